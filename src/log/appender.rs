@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::disk::DiskFile;
 use super::record::WriteFrame;
-use super::segment_file::{START, SegmentHead};
+use super::segment_file::{RECORDS_START, SegmentHeader};
 
 const BLOCK: usize = 4096;
 const BUFFER: usize = 1024 * 1024;
@@ -47,13 +47,13 @@ impl Appender {
     /// Starts a segment by buffering its header block and first write frame.
     pub(super) fn begin(
         file: Arc<dyn DiskFile>,
-        head: &SegmentHead,
+        head: &SegmentHeader,
         nonce: u32,
     ) -> io::Result<Self> {
         let mut out = Self::new(file);
         out.put(&head.encode())?;
-        let durable = START;
-        out.put(&WriteFrame { nonce, durable }.encode(head.salt, START))?;
+        let durable = RECORDS_START;
+        out.put(&WriteFrame { nonce, durable }.encode(head.salt, RECORDS_START))?;
         Ok(out)
     }
 

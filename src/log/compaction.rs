@@ -17,14 +17,14 @@ use super::disk::{Disk, OpenMode, or_poison, read_exact, temp_path};
 use super::options::LogOptions;
 use super::read_buffers::ReadBuffers;
 use super::reading::READ_AHEAD;
-use super::record::{Header, RecordKind};
-use super::recovery::{Recovered, Survey};
+use super::record::{RecordHeader, RecordKind};
+use super::recovery::{Recovered, RecoveredSegments};
 use super::segment::{Segment, Segments, segment_path};
-use super::segment_file::{GONE, START, SegmentHead};
-use super::spare::Spares;
+use super::segment_file::{GONE, RECORDS_START, SegmentHeader};
+use super::spare::SpareSegments;
 use super::stats::Counters;
 use super::wal::{Log, LogShared, TailCache};
-use super::writer::begin;
+use super::writer::create_segment;
 
 /// The action to take on a record when its segment is compacted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,8 +52,8 @@ pub struct CompactOutcome {
 
 /// Builds the log's shared state from the segments that recovery found.
 pub(super) fn open(
-    found: Survey,
-    spare: Spares,
+    found: RecoveredSegments,
+    spare: SpareSegments,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     options: LogOptions,
@@ -62,7 +62,8 @@ pub(super) fn open(
     let (active, active_offsets, new_file) = match all.pop() {
         Some((segment, offsets)) => (segment, offsets.unwrap_or_default(), None),
         None => {
-            let (segment, file) = begin(&*disk, &dir, options.direct, &spare, 1, START)?;
+            let (segment, file) =
+                create_segment(&*disk, &dir, options.direct, &spare, 1, RECORDS_START)?;
             (segment, Vec::new(), Some(file))
         }
     };
@@ -75,14 +76,14 @@ pub(super) fn open(
         poisoned: Arc::clone(&poisoned),
         active,
         active_offsets,
-        loaded: Vec::new(),
+        cached_offsets: Vec::new(),
     };
     // The recovered data may be only in the page cache, and it decides which files are deleted, so sync it first.
     segments.sync_active()?;
     let mut empty = Vec::new();
     let mut cut_any = segments.active.cut.is_some();
     for (segment, offsets) in all {
-        segments.cut_sealed(segment.lowest())?;
+        segments.truncate_sealed(segment.lowest())?;
         cut_any |= segment.cut.is_some();
         if segment.count > 0 {
             if let Some(offsets) = offsets {
@@ -93,7 +94,7 @@ pub(super) fn open(
             empty.push(segment.number);
         }
     }
-    segments.cut_sealed(segments.active.lowest())?;
+    segments.truncate_sealed(segments.active.lowest())?;
     check_complete(&segments, &found.recovered, &empty, cut_any)?;
     // Without a purge mark, keep the first file: it proves that the start of the log was not lost.
     if found.recovered.purged.is_some() {
@@ -113,7 +114,7 @@ pub(super) fn open(
         counters: Counters::default(),
         poisoned,
         spare: Arc::new(spare),
-        upkeep: Mutex::new(()),
+        maintenance: Mutex::new(()),
     });
     Ok((shared, found.recovered))
 }
@@ -180,7 +181,7 @@ impl Log {
     /// [`LogError::SegmentInUse`], [`LogError::Io`].
     pub fn delete_segment(&self, first: u64) -> Result<(), LogError> {
         let shared = self.shared();
-        let _guard = shared.upkeep.lock();
+        let _guard = shared.maintenance.lock();
         self.sync_barrier()?;
         // Look up the segment after the barrier, because a queued truncation may have removed it.
         let segment = self.find_purged_segment(first)?;
@@ -189,7 +190,7 @@ impl Log {
         let mut segments = shared.segments.lock();
         segments.sealed.retain(|one| one.number != segment.number);
         shared.cache.lock().clear();
-        let retired = shared.spare.put_aside(&path).map_err(failed)?;
+        let retired = shared.spare.retire(&path).map_err(failed)?;
         segments.remove_files(segment.number)?;
         drop(segments);
         or_poison(shared.disk.sync_dir(&shared.dir), &shared.poisoned).map_err(failed)?;
@@ -207,20 +208,20 @@ impl Log {
         decide: &mut dyn FnMut(u64, &Bytes) -> CompactionDecision,
     ) -> Result<CompactOutcome, LogError> {
         let shared = self.shared();
-        let _guard = shared.upkeep.lock();
+        let _guard = shared.maintenance.lock();
         self.sync_barrier()?;
         let old = self.find_purged_segment(first)?;
         let path = segment_path(&shared.dir, old.number);
         let temp_file = temp_path(&path);
         let failed = |error| LogError::io(&path, error);
         let block = read_exact(&*old.file, 64, 0).map_err(failed)?;
-        let previous_end = SegmentHead::decode(&block).map_or(0, |head| head.previous_end);
+        let previous_end = SegmentHeader::decode(&block).map_or(0, |head| head.previous_end);
         self.remove_temp_file(&temp_file)?;
         let file = shared
             .disk
             .open(&temp_file, OpenMode::Write)
             .map_err(failed)?;
-        let mut head = SegmentHead {
+        let mut head = SegmentHeader {
             number: old.number,
             salt: rand::random(),
             compacted: true,
@@ -254,7 +255,7 @@ impl Log {
             };
             let at = u32::try_from(out.end()).map_err(|_| LogError::TooLarge { index })?;
             let header =
-                Header::encode(RecordKind::Entry, index, &meta, &payload, nonce, head.salt);
+                RecordHeader::encode(RecordKind::Entry, index, &meta, &payload, nonce, head.salt);
             for part in [&header[..], &meta, &payload] {
                 out.put(part).map_err(failed)?;
             }
@@ -280,7 +281,7 @@ impl Log {
         shared.disk.rename(&temp_file, &path).map_err(failed)?;
         or_poison(shared.disk.sync_dir(&shared.dir), &shared.poisoned).map_err(failed)?;
         segments.write_index(&new, &offsets, false)?;
-        segments.remember(new.number, Arc::new(offsets));
+        segments.cache_offsets(new.number, Arc::new(offsets));
         if let Some(slot) = segments
             .sealed
             .iter_mut()

@@ -16,7 +16,7 @@ fn options() -> LogOptions {
         read_cache_bytes: 0,
         direct: false,
         spare_segments: 0,
-        whole: false,
+        require_newest_segment: false,
         host: None,
     }
 }

@@ -10,7 +10,7 @@ use super::LogError;
 use super::disk::{Disk, OpenMode};
 use super::page_file::PageFiles;
 use super::segment::{index_path, segment_path};
-use super::segment_file::START;
+use super::segment_file::RECORDS_START;
 
 /// The number of zero bytes written at a time.
 const ZERO_CHUNK_BYTES: usize = 1 << 20;
@@ -20,7 +20,7 @@ const ZERO_CHUNK_BYTES: usize = 1 << 20;
 /// # Errors
 /// [`LogError::Io`]. Some files may already have been removed.
 pub fn erase(disk: &dyn Disk, dir: &Path, kept: &str) -> Result<(), LogError> {
-    for dir in [dir.join(PageFiles::FOLDER), dir.to_owned()] {
+    for dir in [dir.join(PageFiles::DIRECTORY), dir.to_owned()] {
         let failed = |error| LogError::io(&dir, error);
         let names = match disk.list(&dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -49,7 +49,7 @@ pub fn truncate_at_damage(disk: &dyn Disk, dir: &Path, error: &LogError) -> Resu
     let number = number.filter(|number| *path == segment_path(dir, *number));
     let number = number.ok_or_else(|| error.clone())?;
     let failed = |error| LogError::io(path, error);
-    let header_intact = *offset >= START;
+    let header_intact = *offset >= RECORDS_START;
     let names = disk.list(dir).map_err(failed)?;
     let segments = names.iter().filter_map(|name| name.strip_suffix(".seg"));
     let mut later: Vec<u64> = segments.filter_map(|stem| stem.parse().ok()).collect();

@@ -19,7 +19,7 @@ fn options(direct: bool, spare_segments: usize) -> LogOptions {
         read_cache_bytes: 4096,
         direct,
         spare_segments,
-        whole: true,
+        require_newest_segment: true,
         host: None,
     }
 }
@@ -107,7 +107,7 @@ impl Model {
     }
 
     /// Returns a callback that marks the next step as acknowledged.
-    fn done(&self) -> Done {
+    fn done(&self) -> WriteCallback {
         let (step, acknowledged) = (self.history.len(), Arc::clone(&self.acknowledged));
         Box::new(move |result| {
             // Errors are expected after a power cut. An out-of-order acknowledgement matches no state, which fails the test.

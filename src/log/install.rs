@@ -27,13 +27,13 @@ use bytes::Bytes;
 use super::LogError;
 use super::appender::Appender;
 use super::disk::{Disk, DiskFile, OpenMode, or_poison, read_full, write_atomically};
-use super::reading::parse;
-use super::record::{HEADER_SIZE, Header, META_SIZE_MAX, Record, RecordKind};
+use super::reading::parse_record;
+use super::record::{HEADER_SIZE, META_SIZE_MAX, Record, RecordHeader, RecordKind};
 use super::segment::{Segment, index_path, segment_path};
-use super::segment_file::{DAMAGED, GONE, IndexHead, START, SegmentHead};
-use super::snapshot_file::{self, seal, unseal};
-use super::wal::{Done, Log, LogShared};
-use super::writer::{Job, LogWriter};
+use super::segment_file::{DAMAGED, GONE, IndexHeader, RECORDS_START, SegmentHeader};
+use super::snapshot_file::{self, add_checksum, read_checked};
+use super::wal::{Log, LogShared, WriteCallback};
+use super::writer::{LogWriter, WriterJob};
 
 const MAGIC: &[u8; 8] = b"LVRTINS\x01";
 const SUFFIX: &str = ".staged";
@@ -54,7 +54,7 @@ fn commit_path(dir: &Path) -> PathBuf {
 
 /// A segment being written.
 struct StagedSegment {
-    head: SegmentHead,
+    head: SegmentHeader,
     nonce: u32,
     offsets: Vec<u32>,
     file: Arc<dyn DiskFile>,
@@ -66,7 +66,7 @@ pub struct StagedLog {
     log: Log,
     base: u64,
     open: Option<StagedSegment>,
-    sealed: Vec<IndexHead>,
+    sealed: Vec<IndexHeader>,
     next: u64,
     /// The installation was passed to the writer. From then on, `install.commit` decides whether the staged files are kept.
     submitted: bool,
@@ -75,7 +75,7 @@ pub struct StagedLog {
 /// The information that the writer needs to switch to the staged log.
 pub(super) struct InstallPlan {
     base: u64,
-    sealed: Vec<IndexHead>,
+    sealed: Vec<IndexHeader>,
     upto: u64,
     meta: Bytes,
     snapshot: u64,
@@ -124,11 +124,11 @@ impl StagedLog {
 
     fn begin(&self, first: u64) -> Result<StagedSegment, LogError> {
         let number = self.base + self.sealed.len() as u64;
-        let head = SegmentHead {
+        let head = SegmentHeader {
             number,
             salt: rand::random(),
             compacted: true,
-            previous_end: self.sealed.last().map_or(START, |last| last.end),
+            previous_end: self.sealed.last().map_or(RECORDS_START, |last| last.end),
             first,
             count: 0,
             end: 0,
@@ -156,7 +156,7 @@ impl StagedLog {
         let path = self.path(open.head.number);
         let failed = |error| LogError::io(&path, error);
         or_poison(open.finish(), &shared.poisoned).map_err(failed)?;
-        let head = IndexHead {
+        let head = IndexHeader {
             number: open.head.number,
             salt: open.head.salt,
             first: open.head.first,
@@ -179,7 +179,8 @@ impl StagedSegment {
         let at = u32::try_from(self.out.end()).map_err(std::io::Error::other)?;
         let (index, salt) = (record.index, self.head.salt);
         let (meta, payload) = (&record.meta, &record.payload);
-        let header = Header::encode(RecordKind::Entry, index, meta, payload, self.nonce, salt);
+        let header =
+            RecordHeader::encode(RecordKind::Entry, index, meta, payload, self.nonce, salt);
         for part in [&header[..], meta, payload] {
             self.out.put(part)?;
         }
@@ -252,7 +253,7 @@ impl Log {
         snapshot: &[u8],
     ) -> Result<(), LogError> {
         let shared = self.shared();
-        let _guard = shared.upkeep.lock();
+        let _guard = shared.maintenance.lock();
         if staged.next > upto + 1 {
             return Err(LogError::NotContiguous {
                 index: staged.next - 1,
@@ -265,7 +266,7 @@ impl Log {
         staged.seal()?;
         let path = self::staged_path(&snapshot_file::path(&shared.dir, name));
         let written = shared.disk.open(&path, OpenMode::Write).and_then(|file| {
-            file.write_at(&seal(snapshot_file::MAGIC, snapshot), 0)?;
+            file.write_at(&add_checksum(snapshot_file::MAGIC, snapshot), 0)?;
             or_poison(file.sync(), &shared.poisoned)
         });
         written.map_err(|error| LogError::io(&path, error))?;
@@ -277,10 +278,10 @@ impl Log {
             snapshot: name,
         };
         let (tx, rx) = channel();
-        let done: Done = Box::new(move |result| drop(tx.send(result)));
+        let done: WriteCallback = Box::new(move |result| drop(tx.send(result)));
         staged.submitted = true;
         self.submit_install(plan, done)?;
-        self.answer(&rx)
+        self.wait_for_writer(&rx)
     }
 
     /// Counts how often [`Self::install`] has replaced the log's contents since it was opened.
@@ -290,14 +291,14 @@ impl Log {
     }
 
     /// Drops the old records from memory immediately, and queues the file switch for the writer.
-    fn submit_install(&self, plan: InstallPlan, done: Done) -> Result<(), LogError> {
+    fn submit_install(&self, plan: InstallPlan, done: WriteCallback) -> Result<(), LogError> {
         let mut tail = self.shared().tail.write();
         let queue = self.queue().ok_or(LogError::Closed)?;
         let installs = &self.shared().counters.installs;
         installs.fetch_add(1, Ordering::SeqCst);
-        tail.restart(plan.upto, plan.meta.clone());
+        tail.reset(plan.upto, plan.meta.clone());
         self.shared().cache.lock().clear();
-        self.send(&queue, Job::Install(Box::new(plan), done));
+        self.send(&queue, WriterJob::Install(Box::new(plan), done));
         Ok(())
     }
 
@@ -347,7 +348,7 @@ impl Log {
                 let Some(skip) = offset.checked_sub(at) else {
                     break;
                 };
-                match parse(&buffer, skip as usize, index, segment.salt) {
+                match parse_record(&buffer, skip as usize, index, segment.salt) {
                     Ok(record) => found.push(record),
                     Err(()) => break,
                 }
@@ -406,21 +407,25 @@ impl LogWriter {
         let mut content = plan.base.to_le_bytes().to_vec();
         content.extend_from_slice(&plan.snapshot.to_le_bytes());
         let path = commit_path(dir);
-        let committed =
-            write_atomically(disk, &path, &seal(MAGIC, &content), Some(&*shared.poisoned));
+        let committed = write_atomically(
+            disk,
+            &path,
+            &add_checksum(MAGIC, &content),
+            Some(&*shared.poisoned),
+        );
         committed.map_err(|error| LogError::io(&path, error))?;
         switch_files(disk, dir, plan.base, plan.snapshot)?;
         self.open_installed_files(plan, &head, end, &shared)
     }
 
     /// Stages the new active segment, which begins with the hard state and the purge mark.
-    fn stage_active(&self, plan: &InstallPlan) -> Result<(SegmentHead, u64), LogError> {
+    fn stage_active(&self, plan: &InstallPlan) -> Result<(SegmentHeader, u64), LogError> {
         let shared = &self.shared;
-        let head = SegmentHead {
+        let head = SegmentHeader {
             number: plan.base + plan.sealed.len() as u64,
             salt: rand::random(),
             compacted: false,
-            previous_end: plan.sealed.last().map_or(START, |last| last.end),
+            previous_end: plan.sealed.last().map_or(RECORDS_START, |last| last.end),
             first: 0,
             count: 0,
             end: 0,
@@ -431,7 +436,7 @@ impl LogWriter {
             let mut out = Appender::begin(file, &head, self.nonce)?;
             let (nonce, salt) = (self.nonce, head.salt);
             if let Some(state) = &self.hard_state {
-                out.put(&Header::encode(
+                out.put(&RecordHeader::encode(
                     RecordKind::HardState,
                     0,
                     &[],
@@ -442,7 +447,7 @@ impl LogWriter {
                 out.put(state)?;
             }
             let (upto, meta) = (plan.upto, &plan.meta);
-            out.put(&Header::encode(
+            out.put(&RecordHeader::encode(
                 RecordKind::Purge,
                 upto,
                 meta,
@@ -462,7 +467,7 @@ impl LogWriter {
     fn open_installed_files(
         &mut self,
         plan: &InstallPlan,
-        head: &SegmentHead,
+        head: &SegmentHeader,
         end: u64,
         shared: &Arc<LogShared>,
     ) -> Result<(), LogError> {
@@ -503,13 +508,13 @@ impl LogWriter {
             file: reader,
         };
         segments.active_offsets.clear();
-        segments.loaded.clear();
+        segments.cached_offsets.clear();
         drop(segments);
         shared.cache.lock().clear();
         (self.number, self.salt) = (head.number, head.salt);
         self.durable = end;
         self.next = Some(plan.upto + 1);
-        self.begin();
+        self.on_new_file();
         Ok(())
     }
 }
@@ -517,7 +522,7 @@ impl LogWriter {
 /// Completes or rolls back an interrupted installation. Must be called before the log is read.
 pub(super) fn recover_install(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
     let path = commit_path(dir);
-    let content = match unseal(disk, &path, MAGIC) {
+    let content = match read_checked(disk, &path, MAGIC) {
         Ok(content) => content,
         Err(LogError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
             return remove_staged(disk, dir);

@@ -19,6 +19,7 @@ mod discard;
 mod disk;
 mod disk_os;
 mod error;
+mod hosted_writer;
 mod install;
 mod note;
 mod options;
@@ -33,7 +34,6 @@ mod segment_file;
 pub mod snapshot_file;
 mod spare;
 mod stats;
-mod turns;
 mod wal;
 mod writer;
 
@@ -42,17 +42,17 @@ pub use discard::{erase, truncate_at_damage};
 pub use disk::{Disk, DiskFile, OpenMode};
 pub use disk_os::OsDisk;
 pub use error::LogError;
+pub use hosted_writer::{HostedWriter, WakeWriter, WriterHost};
 pub use install::StagedLog;
 pub use note::{read_note, remove_note, write_note};
 pub use options::LogOptions;
 pub use page_file::PageFiles;
 pub use record::Record;
 pub use recovery::{Damage, Recovered};
-pub use repair::{Repair, Repaired};
+pub use repair::{RepairedSegment, SegmentRepair};
 pub use segment::SegmentInfo;
 pub use stats::LogStats;
-pub use turns::{Turns, Wake, WriterHost};
-pub use wal::{Done, Log};
+pub use wal::{Log, WriteCallback};
 
 #[cfg(test)]
 mod damage_test;

@@ -11,7 +11,7 @@ fn options() -> LogOptions {
         read_cache_bytes: 4096,
         direct: true,
         spare_segments: 1,
-        whole: true,
+        require_newest_segment: true,
         host: None,
     }
 }
@@ -94,14 +94,14 @@ fn nearly_full_size_spare_is_reused_as_a_full_segment() {
 #[test]
 fn idle_log_keeps_only_its_newest_records_in_memory() {
     #[derive(Default)]
-    struct Host(std::sync::OnceLock<Arc<Turns>>);
+    struct Host(std::sync::OnceLock<Arc<HostedWriter>>);
     impl std::fmt::Debug for Host {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
             f.write_str("Host")
         }
     }
     impl WriterHost for Host {
-        fn host(&self, turns: Arc<Turns>) -> Wake {
+        fn host(&self, turns: Arc<HostedWriter>) -> WakeWriter {
             self.0.get_or_init(|| turns);
             Arc::new(|| {})
         }

@@ -1,7 +1,7 @@
-//! A short note beside a log, for what a replica must know before it opens that.
+//! Small note files next to a log, for information that a replica needs before it opens the log.
 //!
-//! It is framed as a snapshot is, magic "LVRTNOT" and version 1. It is there whole and durable, or not at all.
-//! Not here: what it says.
+//! A note is framed like a snapshot, with magic "LVRTNOT" and version 1, and is written atomically and durably. The caller defines its
+//! contents.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -11,31 +11,31 @@ use bytes::Bytes;
 
 use super::LogError;
 use super::disk::{Disk, write_atomically};
-use super::snapshot_file::{seal, unseal};
+use super::snapshot_file::{add_checksum, read_checked};
 
 const MAGIC: &[u8; 8] = b"LVRTNOT\x01";
 
-/// The note `name` in `dir`, if there is one.
+/// Reads the note `name` in `dir`, if it exists.
 ///
 /// # Errors
 /// [`LogError::Damaged`], [`LogError::Io`].
 pub fn read_note(disk: &dyn Disk, dir: &Path, name: &str) -> Result<Option<Bytes>, LogError> {
-    match unseal(disk, &dir.join(name), MAGIC) {
+    match read_checked(disk, &dir.join(name), MAGIC) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(LogError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// Writes the note `name` in place of what it said.
+/// Creates or replaces the note `name`.
 ///
 /// # Errors
 /// [`LogError::Io`], [`LogError::DiskFull`].
 pub fn write_note(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<(), LogError> {
     let path = dir.join(name);
-    // A failed sync ends the caller's start; nothing else is written by then.
+    // The flag is unused: a failed sync aborts the caller's startup before anything else is written.
     let poisoned = AtomicBool::new(false);
-    write_atomically(disk, &path, &seal(MAGIC, bytes), Some(&poisoned))
+    write_atomically(disk, &path, &add_checksum(MAGIC, bytes), Some(&poisoned))
         .map_err(|error| LogError::io(&path, error))
 }
 

@@ -1,25 +1,25 @@
-//! What a log is opened with.
+//! Options for opening a log.
 
 use std::sync::Arc;
 
-use super::turns::WriterHost;
+use super::hosted_writer::WriterHost;
 
-/// How a log works.
+/// The settings of a log.
 #[derive(Clone, Debug)]
 pub struct LogOptions {
     /// Size at which a segment is sealed, bytes; a multiple of 4096.
     pub segment_size_bytes: u64,
-    /// Bytes of durable records kept in memory.
+    /// Size of the tail cache of durable records, in bytes.
     pub cache_bytes: usize,
-    /// Bytes of records read from disk kept in memory.
+    /// Size of the cache of records read from disk, in bytes.
     pub read_cache_bytes: usize,
-    /// Whether to write past the page cache where the file system can.
+    /// Whether to use direct I/O for writes if the file system supports it.
     pub direct: bool,
-    /// Segments filled with zeros ahead.
+    /// The number of zero-filled segments to preallocate.
     pub spare_segments: usize,
-    /// Whether to refuse a log whose newest segment is gone, with what was acknowledged in it.
-    pub whole: bool,
-    /// Who runs the writer; a thread of its own if nobody.
+    /// Whether opening fails if the newest segment is missing, because acknowledged records may be lost with it.
+    pub require_newest_segment: bool,
+    /// The host that drives the writer. If `None`, the writer has its own thread.
     pub host: Option<Arc<dyn WriterHost>>,
 }
 
@@ -31,7 +31,7 @@ impl Default for LogOptions {
             read_cache_bytes: 8 << 20,
             direct: true,
             spare_segments: 1,
-            whole: false,
+            require_newest_segment: false,
             host: None,
         }
     }

@@ -1,11 +1,12 @@
-//! Pages of indexes: `pages/<id>.page`, framed as a snapshot is, magic "LVRTPAG" and version 1.
+//! Queue index pages, stored as `pages/<id>.page` and framed like a snapshot, with magic "LVRTPAG" and version 1.
 //!
-//! A page is written without a sync; a snapshot that refers to it calls [`PageFiles::snapshot_prepare`] first. What is
-//! discarded stays until a snapshot begun later is durable, because the one before it may refer to the page.
-//! Beside each stands `<id>.page.copy`, the same bytes, never synced: a queue's index cannot be had from its messages, so a page
-//! that does not check out is read, and written anew, from there.
-//! Pages that come from a peer are staged as `<id>.page.staged` and adopted all at once, or removed when the files are
-//! opened.
+//! A page is written without a sync, so a snapshot that refers to it must call [`PageFiles::snapshot_prepare`] first. A discarded page is
+//! kept until a later snapshot is durable, because the previous snapshot may refer to it.
+//!
+//! Each locally written page has an unsynced copy, `<id>.page.copy`. A queue's index cannot be rebuilt from its messages, so a corrupt page
+//! is restored from the copy.
+//!
+//! Pages from a peer are staged as `<id>.page.staged`. They are either committed together, or removed when the directory is next opened.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -17,7 +18,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::disk::{Disk, OpenMode, or_poison, write_atomically};
-use super::snapshot_file::{seal, unseal};
+use super::snapshot_file::{add_checksum, read_checked};
 use super::{Log, LogError};
 
 const MAGIC: &[u8; 8] = b"LVRTPAG\x01";
@@ -26,11 +27,11 @@ const MAGIC: &[u8; 8] = b"LVRTPAG\x01";
 struct State {
     unsynced: BTreeSet<u64>,
     discarded: BTreeSet<u64>,
-    leaving: BTreeSet<u64>,
+    pending_removal: BTreeSet<u64>,
     staged: BTreeSet<u64>,
 }
 
-/// The pages of one set. An id is written once.
+/// The page files of one broker set. Each ID is written only once.
 #[derive(Debug)]
 pub struct PageFiles {
     disk: Arc<dyn Disk>,
@@ -40,10 +41,10 @@ pub struct PageFiles {
 }
 
 impl PageFiles {
-    /// The folder of a set's pages, beside its log.
-    pub const FOLDER: &str = "pages";
+    /// The name of the page directory, inside the log's directory.
+    pub const DIRECTORY: &str = "pages";
 
-    /// The pages in `dir`.
+    /// Opens the pages in `dir`, and removes any staged ones.
     ///
     /// # Errors
     /// [`LogError::Io`].
@@ -67,17 +68,17 @@ impl PageFiles {
         Ok(files)
     }
 
-    /// From here on a failed sync of a page poisons `log` too, and a poisoned log stops the pages.
+    /// Shares the poison flag with `log`, so that a failed sync in either stops writes to both.
     pub fn bind(&self, log: &Log) {
         let mut poisoned = self.poisoned.lock();
-        let of_log = Arc::clone(&log.shared().poisoned);
-        // A sync may have failed before.
-        of_log.fetch_or(poisoned.load(Relaxed), Relaxed);
-        *poisoned = of_log;
+        let log_poisoned = Arc::clone(&log.shared().poisoned);
+        // A page sync may already have failed.
+        log_poisoned.fetch_or(poisoned.load(Relaxed), Relaxed);
+        *poisoned = log_poisoned;
     }
 
-    /// The flag of a failed sync, unless there was one.
-    fn sound(&self) -> Result<Arc<AtomicBool>, LogError> {
+    /// Returns the poison flag, or an error if it is already set.
+    fn check_not_poisoned(&self) -> Result<Arc<AtomicBool>, LogError> {
         let poisoned = Arc::clone(&self.poisoned.lock());
         if poisoned.load(Relaxed) {
             return Err(LogError::Poisoned);
@@ -85,7 +86,7 @@ impl PageFiles {
         Ok(poisoned)
     }
 
-    /// Removes the files of all pages but these: after a restart, what no restored state refers to.
+    /// Removes all pages except `ids`. Used after a restart to delete pages that the restored state does not refer to.
     ///
     /// # Errors
     /// [`LogError::Io`].
@@ -106,13 +107,13 @@ impl PageFiles {
         let mut state = self.state.lock();
         state.unsynced.retain(|id| ids.contains(id));
         state.discarded.retain(|id| ids.contains(id));
-        state.leaving.retain(|id| ids.contains(id));
+        state.pending_removal.retain(|id| ids.contains(id));
         Ok(())
     }
 
-    /// Where the pages are.
+    /// Returns the disk and the directory of the pages.
     #[must_use]
-    pub fn place_on_disk(&self) -> (&dyn Disk, &Path) {
+    pub fn location(&self) -> (&dyn Disk, &Path) {
         (&*self.disk, &self.dir)
     }
 
@@ -125,9 +126,9 @@ impl PageFiles {
     /// # Errors
     /// [`LogError::Io`], [`LogError::DiskFull`], [`LogError::Poisoned`].
     pub fn write(&self, id: u64, bytes: &[u8]) -> Result<(), LogError> {
-        self.sound()?;
+        self.check_not_poisoned()?;
         let path = self.path(id);
-        let sealed = seal(MAGIC, bytes);
+        let sealed = add_checksum(MAGIC, bytes);
         write_atomically(&*self.disk, &path, &sealed, None)
             .map_err(|error| LogError::io(&path, error))?;
         let copy = self.copy_path(id);
@@ -138,7 +139,7 @@ impl PageFiles {
         let mut state = self.state.lock();
         state.unsynced.insert(id);
         state.discarded.remove(&id);
-        state.leaving.remove(&id);
+        state.pending_removal.remove(&id);
         Ok(())
     }
 
@@ -150,26 +151,26 @@ impl PageFiles {
         self.dir.join(format!("{id:020}.page.staged"))
     }
 
-    /// Stores a page of a peer beside the others; neither read nor durable before [`PageFiles::adopt`].
+    /// Stages a page from a peer. It is neither readable nor durable until [`PageFiles::commit_staged`].
     ///
     /// # Errors
     /// [`LogError::Io`], [`LogError::DiskFull`], [`LogError::Poisoned`].
     pub fn stage(&self, id: u64, bytes: &[u8]) -> Result<(), LogError> {
-        self.sound()?;
+        self.check_not_poisoned()?;
         self.state.lock().staged.insert(id);
         let path = self.staged_path(id);
         let written = self.disk.open(&path, OpenMode::Write);
         written
-            .and_then(|file| file.write_at(&seal(MAGIC, bytes), 0))
+            .and_then(|file| file.write_at(&add_checksum(MAGIC, bytes), 0))
             .map_err(|error| LogError::io(&path, error))
     }
 
-    /// Gives the staged pages their names, durably. A page that is already there has the same bytes.
+    /// Durably renames the staged pages to their final names. An existing page with the same ID has the same bytes.
     ///
     /// # Errors
-    /// [`LogError::Io`], [`LogError::Poisoned`]; some may then be adopted and others not.
-    pub fn adopt(&self) -> Result<(), LogError> {
-        let poisoned = self.sound()?;
+    /// [`LogError::Io`], [`LogError::Poisoned`]. Some pages may already have been renamed.
+    pub fn commit_staged(&self) -> Result<(), LogError> {
+        let poisoned = self.check_not_poisoned()?;
         let ids = self.state.lock().staged.clone();
         for id in &ids {
             let path = self.staged_path(*id);
@@ -180,17 +181,17 @@ impl PageFiles {
             let mut state = self.state.lock();
             state.staged.remove(id);
             state.discarded.remove(id);
-            state.leaving.remove(id);
+            state.pending_removal.remove(id);
         }
         or_poison(self.disk.sync_dir(&self.dir), &poisoned)
             .map_err(|error| LogError::io(&self.dir, error))
     }
 
-    /// Removes the staged pages: the transfer broke off.
+    /// Removes the staged pages after an interrupted transfer.
     ///
     /// # Errors
-    /// [`LogError::Io`]; what is left goes when the files are next opened.
-    pub fn unstage(&self) -> Result<(), LogError> {
+    /// [`LogError::Io`]. Remaining files are removed when the directory is next opened.
+    pub fn discard_staged(&self) -> Result<(), LogError> {
         let ids = std::mem::take(&mut self.state.lock().staged);
         for id in ids {
             let path = self.staged_path(id);
@@ -204,49 +205,49 @@ impl PageFiles {
         Ok(())
     }
 
-    /// Reads a page; one that is damaged is written anew from its copy.
+    /// Reads a page, and restores it from its copy if it is corrupt.
     ///
     /// # Errors
-    /// [`LogError::Damaged`], [`LogError::Io`]: of the page, if the copy is no better.
+    /// The page's [`LogError::Damaged`] or [`LogError::Io`], if the copy is unreadable too.
     pub fn read(&self, id: u64) -> Result<Bytes, LogError> {
         let path = self.path(id);
-        let error = match unseal(&*self.disk, &path, MAGIC) {
+        let error = match read_checked(&*self.disk, &path, MAGIC) {
             Ok(bytes) => return Ok(bytes),
             Err(error) => error,
         };
-        let Ok(bytes) = unseal(&*self.disk, &self.copy_path(id), MAGIC) else {
+        let Ok(bytes) = read_checked(&*self.disk, &self.copy_path(id), MAGIC) else {
             return Err(error);
         };
         tracing::warn!(%error, "an index page is damaged; restoring it from its copy");
-        write_atomically(&*self.disk, &path, &seal(MAGIC, &bytes), None)
+        write_atomically(&*self.disk, &path, &add_checksum(MAGIC, &bytes), None)
             .map_err(|error| LogError::io(&path, error))?;
         self.state.lock().unsynced.insert(id);
         Ok(bytes)
     }
 
-    /// Gives a page up; its file goes after the next snapshot.
+    /// Marks a page as unused. Its file is deleted after the next snapshot.
     pub fn discard(&self, id: u64) {
         self.state.lock().discarded.insert(id);
     }
 
-    /// Has the system read a page, so that a later read finds it in the page cache. Blocks.
+    /// Reads a page to load it into the operating system's page cache. Blocks.
     pub fn prefetch(&self, id: u64) {
         drop(self.read(id));
     }
 
-    /// A snapshot was just taken of what refers to these pages: what was given up so far is not in it.
+    /// Records that a snapshot was just taken. It does not refer to the pages discarded so far.
     pub fn snapshot_begin(&self) {
         let mut state = self.state.lock();
         let discarded = std::mem::take(&mut state.discarded);
-        state.leaving.extend(discarded);
+        state.pending_removal.extend(discarded);
     }
 
-    /// Makes all pages durable, for the snapshot that began last.
+    /// Makes all pages durable for the most recent snapshot.
     ///
     /// # Errors
-    /// [`LogError::Io`], [`LogError::Poisoned`]; nothing may then be published that refers to these pages.
+    /// [`LogError::Io`], [`LogError::Poisoned`]. No snapshot that refers to these pages may then be published.
     pub fn snapshot_prepare(&self) -> Result<(), LogError> {
-        let poisoned = self.sound()?;
+        let poisoned = self.check_not_poisoned()?;
         let unsynced: Vec<u64> = {
             let mut state = self.state.lock();
             std::mem::take(&mut state.unsynced).into_iter().collect()
@@ -269,13 +270,13 @@ impl PageFiles {
             .map_err(|error| LogError::io(&self.dir, error))
     }
 
-    /// The snapshot is durable: removes what was discarded before it began.
+    /// Removes the pages that were discarded before the snapshot began. Call it once the snapshot is durable.
     ///
     /// # Errors
     /// [`LogError::Io`].
     pub fn snapshot_done(&self) -> Result<(), LogError> {
         loop {
-            let Some(id) = self.state.lock().leaving.first().copied() else {
+            let Some(id) = self.state.lock().pending_removal.first().copied() else {
                 return Ok(());
             };
             for path in [self.path(id), self.copy_path(id)] {
@@ -287,7 +288,7 @@ impl PageFiles {
                 }
             }
             let mut state = self.state.lock();
-            state.leaving.remove(&id);
+            state.pending_removal.remove(&id);
             state.unsynced.remove(&id);
         }
     }
@@ -320,15 +321,15 @@ mod test {
     }
 
     #[test]
-    fn a_page_with_any_byte_changed_is_had_from_its_copy_and_whole_again() {
-        let folder = tempfile::tempdir().unwrap();
+    fn corrupt_page_is_restored_from_its_copy() {
+        let dir = tempfile::tempdir().unwrap();
         let disk: Arc<dyn Disk> = Arc::new(super::super::OsDisk);
-        let pages = PageFiles::open(disk, folder.path().into()).unwrap();
+        let pages = PageFiles::open(disk, dir.path().into()).unwrap();
         pages.write(7, b"the runs of a queue").unwrap();
         let (path, copy) = (pages.path(7), pages.copy_path(7));
-        let sound = std::fs::read(&path).unwrap();
-        for at in 0..sound.len() {
-            let mut bad = sound.clone();
+        let intact = std::fs::read(&path).unwrap();
+        for at in 0..intact.len() {
+            let mut bad = intact.clone();
             bad[at] ^= 1;
             std::fs::write(&path, &bad).unwrap();
             assert_eq!(
@@ -336,7 +337,7 @@ mod test {
                 b"the runs of a queue"[..],
                 "byte {at}"
             );
-            assert_eq!(std::fs::read(&path).unwrap(), sound);
+            assert_eq!(std::fs::read(&path).unwrap(), intact);
         }
         std::fs::write(&path, b"nothing").unwrap();
         std::fs::write(&copy, b"nothing").unwrap();

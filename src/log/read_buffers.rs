@@ -1,16 +1,16 @@
-//! Buffers for reads of many records, recycled: fresh pages cost more than the read itself, and an allocator that
-//! keeps them per thread makes a backlog's drain look like a leak.
+//! A pool of buffers for multi-record reads. Fresh memory pages cost more than the read itself, and an allocator that caches them per
+//! thread makes draining a backlog look like a leak.
 //!
-//! A buffer comes back when the last record read into it is dropped. At most [`KEPT_MAX`] wait for use.
+//! A buffer returns to the pool when the last record read into it is dropped. At most [`POOLED_MAX`] idle buffers are kept.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-const KEPT_MAX: usize = 8;
+const POOLED_MAX: usize = 8;
 
-/// The buffers that wait for use, all of one size.
+/// A pool of equally sized buffers.
 #[derive(Clone, Debug)]
 pub(super) struct ReadBuffers {
     size: usize,
@@ -18,7 +18,7 @@ pub(super) struct ReadBuffers {
 }
 
 impl ReadBuffers {
-    /// Of `size` bytes each.
+    /// Creates a pool of buffers of `size` bytes.
     pub fn new(size: usize) -> Self {
         Self {
             size,
@@ -26,34 +26,34 @@ impl ReadBuffers {
         }
     }
 
-    /// Reads into a buffer, at most its size; what `read` says it read becomes the bytes.
+    /// Passes a pooled buffer to `read`, and returns as many bytes as `read` reports.
     pub fn fill<E>(&self, read: impl FnOnce(&mut [u8]) -> Result<usize, E>) -> Result<Bytes, E> {
         let mut buffer = self.free.lock().pop().unwrap_or_else(|| vec![0; self.size]);
         let len = read(&mut buffer)?.min(buffer.len());
-        Ok(Bytes::from_owner(Lent {
+        Ok(Bytes::from_owner(PooledBuffer {
             buffer,
             len,
-            home: self.clone(),
+            pool: self.clone(),
         }))
     }
 }
 
-struct Lent {
+struct PooledBuffer {
     buffer: Vec<u8>,
     len: usize,
-    home: ReadBuffers,
+    pool: ReadBuffers,
 }
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for PooledBuffer {
     fn as_ref(&self) -> &[u8] {
         self.buffer.get(..self.len).unwrap_or_default()
     }
 }
 
-impl Drop for Lent {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
-        let mut free = self.home.free.lock();
-        if free.len() < KEPT_MAX {
+        let mut free = self.pool.free.lock();
+        if free.len() < POOLED_MAX {
             free.push(std::mem::take(&mut self.buffer));
         }
     }
@@ -64,7 +64,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_buffer_comes_back_when_its_last_slice_is_gone() {
+    fn buffer_returns_to_the_pool_when_its_last_slice_is_dropped() {
         let buffers = ReadBuffers::new(16);
         let fill = |to: &mut [u8]| {
             to[..3].copy_from_slice(b"abc");

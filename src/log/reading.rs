@@ -1,9 +1,7 @@
-//! Reading a log: from the tail cache, from what was read lately, from disk.
+//! Reads records from the tail cache, the read cache or the disk.
 //!
-//! Every record that comes from disk is checked against its crc and its index; one that does not check out was
-//! overwritten because its segment went, or it is damaged.
-//!
-//! Not here: what may be read below the purge mark (whatever segment still lives).
+//! Every record read from disk is checked against its CRC and index. A record that fails the check is either corrupt, or was overwritten
+//! after its segment was deleted. Records below the purge mark stay readable for as long as their segment exists.
 
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,20 +10,20 @@ use bytes::Bytes;
 
 use super::LogError;
 use super::disk::read_full;
-use super::record::{HEADER_SIZE, Header, Record, RecordKind};
-use super::segment::{RecordPlace, segment_path};
+use super::record::{HEADER_SIZE, Record, RecordHeader, RecordKind};
+use super::segment::{RecordLocation, segment_path};
 use super::wal::Log;
 
-/// A read of one record begins with so many bytes.
-const GUESS: usize = 4096;
-/// A read of several records that are not in memory brings at most so many bytes.
+/// Size of the first disk read for a single record.
+const INITIAL_READ_BYTES: usize = 4096;
+/// Maximum size of one disk read for several records.
 pub(super) const READ_AHEAD: usize = 1024 * 1024;
 
 impl Log {
-    /// Raft's records from `from` to before `to_exclusive`, at most `bytes_max` bytes but at least one record.
+    /// Reads the unpurged records in `from..to_exclusive`: at most `bytes_max` bytes, but at least one record.
     ///
     /// # Errors
-    /// [`LogError::Missing`] if one of them was never there or is purged.
+    /// [`LogError::Missing`] if one of them was never appended or is purged.
     pub fn read(
         &self,
         from: u64,
@@ -54,7 +52,7 @@ impl Log {
             if index > before {
                 continue;
             }
-            // Raft asks for a few entries at a time: what one disk read brought serves the next calls too.
+            // Raft reads a few entries at a time, so one disk read also serves the next calls.
             let more = match self.read_cached(index) {
                 Some(record) => vec![record],
                 None => self.read_ahead(index, READ_AHEAD)?,
@@ -75,7 +73,7 @@ impl Log {
         Ok(out)
     }
 
-    /// One record, also below the purge mark while its segment lives.
+    /// Reads one record. A purged record can be read for as long as its segment exists.
     ///
     /// # Errors
     /// [`LogError::Gone`], [`LogError::Missing`], [`LogError::Damaged`], [`LogError::Io`].
@@ -100,49 +98,51 @@ impl Log {
         self.shared().tail.read().get(index).cloned()
     }
 
-    /// A record read from disk lately. Never touches the disk.
+    /// Returns a record from the read cache. Never touches the disk.
     #[must_use]
     pub fn read_cached(&self, index: u64) -> Option<Record> {
         self.shared().cache.lock().get(index)
     }
 
-    fn place(&self, index: u64, count: usize) -> Result<RecordPlace, LogError> {
-        // What is on disk from here on is cut, though the writer may not have come to it yet.
+    fn locate(&self, index: u64, count: usize) -> Result<RecordLocation, LogError> {
+        // Records on disk from this index on are truncated, even if the writer has not processed the truncation yet.
         let written = self.shared().tail.read().written;
-        let room = written.checked_sub(index).filter(|room| *room > 0);
-        let room = room.ok_or(LogError::Missing { index })?;
-        let count = usize::try_from(room).unwrap_or(count).min(count);
-        self.shared().segments.lock().place(index, count)
+        let available = written
+            .checked_sub(index)
+            .filter(|available| *available > 0);
+        let available = available.ok_or(LogError::Missing { index })?;
+        let count = usize::try_from(available).unwrap_or(count).min(count);
+        self.shared().segments.lock().locate(index, count)
     }
 
     pub(super) fn load(&self, index: u64) -> Result<Record, LogError> {
-        let place = self.place(index, 1)?;
-        let at = place
+        let location = self.locate(index, 1)?;
+        let at = location
             .offsets
             .first()
             .copied()
             .ok_or(LogError::Gone { index })?;
-        let path = segment_path(&self.shared().dir, place.number);
+        let path = segment_path(&self.shared().dir, location.number);
         let failed = |error| LogError::io(&path, error);
         self.shared().counters.disk_reads.fetch_add(1, Relaxed);
-        let mut bytes = vec![0; GUESS];
-        let read = read_full(&*place.file, &mut bytes, u64::from(at)).map_err(failed)?;
+        let mut bytes = vec![0; INITIAL_READ_BYTES];
+        let read = read_full(&*location.file, &mut bytes, u64::from(at)).map_err(failed)?;
         bytes.truncate(read);
-        if let Some(header) = Header::decode(&bytes)
+        if let Some(header) = RecordHeader::decode(&bytes)
             && header.record_size() > read
-            && u64::from(at) + header.record_size() as u64 <= place.end
+            && u64::from(at) + header.record_size() as u64 <= location.end
         {
             bytes.resize(header.record_size(), 0);
             let rest = &mut bytes[read..];
-            read_full(&*place.file, rest, u64::from(at) + read as u64).map_err(failed)?;
+            read_full(&*location.file, rest, u64::from(at) + read as u64).map_err(failed)?;
         }
-        parse(&Bytes::from(bytes), 0, index, place.salt)
-            .map_err(|()| self.unsound(index, &path, at))
+        parse_record(&Bytes::from(bytes), 0, index, location.salt)
+            .map_err(|()| self.invalid_record_error(index, &path, at))
     }
 
-    /// A record that does not check out was overwritten because its segment went, or it is damaged.
-    fn unsound(&self, index: u64, path: &Path, at: u32) -> LogError {
-        if let Err(LogError::Gone { index }) = self.place(index, 1) {
+    /// Returns the error for a record that failed validation: `Gone` if its segment was deleted meanwhile, otherwise `Damaged`.
+    fn invalid_record_error(&self, index: u64, path: &Path, at: u32) -> LogError {
+        if let Err(LogError::Gone { index }) = self.locate(index, 1) {
             return LogError::Gone { index };
         }
         LogError::Damaged {
@@ -158,31 +158,31 @@ impl Log {
     /// # Errors
     /// As [`Log::get`], for the first record.
     pub fn read_ahead(&self, index: u64, bytes: usize) -> Result<Vec<Record>, LogError> {
-        let bytes = bytes.clamp(GUESS, READ_AHEAD);
+        let bytes = bytes.clamp(INITIAL_READ_BYTES, READ_AHEAD);
         let generation = self.shared().cache.lock().generation();
-        let place = self.place(index, bytes / HEADER_SIZE)?;
-        let at = place
+        let location = self.locate(index, bytes / HEADER_SIZE)?;
+        let at = location
             .offsets
             .first()
             .copied()
             .ok_or(LogError::Gone { index })?;
-        let len = usize::try_from(place.end.saturating_sub(u64::from(at)))
+        let len = usize::try_from(location.end.saturating_sub(u64::from(at)))
             .unwrap_or(bytes)
             .min(bytes);
-        let path = segment_path(&self.shared().dir, place.number);
+        let path = segment_path(&self.shared().dir, location.number);
         let read = self.shared().buffers.fill(|buffer| {
             let len = len.min(buffer.len());
             let into = buffer.get_mut(..len).unwrap_or_default();
-            read_full(&*place.file, into, u64::from(at))
+            read_full(&*location.file, into, u64::from(at))
         });
         let buffer = read.map_err(|error| LogError::io(&path, error))?;
         self.shared().counters.disk_reads.fetch_add(1, Relaxed);
         let mut out = Vec::new();
-        for (skip, offset) in place.offsets.iter().enumerate() {
+        for (skip, offset) in location.offsets.iter().enumerate() {
             let Some(from) = offset.checked_sub(at) else {
                 continue;
             };
-            match parse(&buffer, from as usize, index + skip as u64, place.salt) {
+            match parse_record(&buffer, from as usize, index + skip as u64, location.salt) {
                 Ok(record) => out.push(record),
                 Err(()) => break,
             }
@@ -198,11 +198,16 @@ impl Log {
     }
 }
 
-/// The record at `from`, if it is all there, checks out and is the one wanted.
-pub(super) fn parse(buffer: &Bytes, from: usize, index: u64, salt: u32) -> Result<Record, ()> {
+/// Parses the record at offset `from`. Fails unless it is complete, valid and has the expected index.
+pub(super) fn parse_record(
+    buffer: &Bytes,
+    from: usize,
+    index: u64,
+    salt: u32,
+) -> Result<Record, ()> {
     let bytes = buffer.get(from..).ok_or(())?;
-    let header = Header::decode(bytes).ok_or(())?;
-    if header.kind != RecordKind::Entry || header.index != index || !header.sound(bytes, salt) {
+    let header = RecordHeader::decode(bytes).ok_or(())?;
+    if header.kind != RecordKind::Entry || header.index != index || !header.is_valid(bytes, salt) {
         return Err(());
     }
     let meta = from + HEADER_SIZE;

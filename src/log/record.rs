@@ -1,30 +1,30 @@
-//! What a segment holds after its first 4 KiB: a stream of frames and records, byte after byte, no padding.
+//! The format of a segment after its first 4 KiB: a sequence of write frames and records, without padding.
 //!
-//! Little-endian. Every crc is crc32 begun with the segment's salt, so records of an earlier life of a recycled file
-//! never check out. A frame begins each write:
+//! Integers are little-endian. Every CRC is a CRC32 seeded with the segment's salt, so records left from an earlier use of a recycled file
+//! are never valid. Each write begins with a frame:
 //!
-//! | at | size | field | why |
+//! | Offset | Size | Field | Notes |
 //! | --- | --- | --- | --- |
-//! | 0 | 4 | magic B5 'L' 'V' 'F' | told from a record by its first byte |
-//! | 4 | 4 | nonce | drawn when the log is opened; ties records to their frame |
-//! | 8 | 8 | durable | this segment was synced up to here before this write |
-//! | 16 | 4 | crc | of its own offset (u64) and bytes 0..16 |
+//! | 0 | 4 | magic B5 'L' 'V' 'F' | The first byte distinguishes it from a record |
+//! | 4 | 4 | nonce | Chosen when the log is opened; ties records to their frame |
+//! | 8 | 8 | durable | The offset up to which the segment was synced before this write |
+//! | 16 | 4 | CRC | Covers the frame's offset (u64) and bytes 0..16 |
 //!
 //! A record:
 //!
-//! | at | size | field | why |
+//! | Offset | Size | Field | Notes |
 //! | --- | --- | --- | --- |
-//! | 0 | 1 | kind | 1 entry, 2 hard state, 3 truncate, 4 purge; 0 is the end |
+//! | 0 | 1 | kind | 1 entry, 2 hard state, 3 truncate, 4 purge; 0 marks the end |
 //! | 1 | 1 | length of meta | |
 //! | 2 | 2 | zero | |
 //! | 4 | 4 | length of payload | |
-//! | 8 | 8 | index | entry: its own; truncate: the first that is cut; purge: the last that is purged |
-//! | 16 | 4 | nonce | of the frame it was written under |
-//! | 20 | 4 | crc | of bytes 0..20, meta and payload |
+//! | 8 | 8 | index | Entry: its index. Truncate: the first removed. Purge: the last purged |
+//! | 16 | 4 | nonce | The nonce of the record's frame |
+//! | 20 | 4 | CRC | Covers bytes 0..20, meta and payload |
 //! | 24 | | meta, payload | |
 //!
-//! The nonce: a torn write leaves old sectors behind new ones; a leftover record of a write that was cut must not
-//! pass for one of the write that replaced it.
+//! A torn write can leave old sectors after new ones. The nonce stops a leftover record of a discarded write from being mistaken for part
+//! of the write that replaced it.
 
 use bytes::Bytes;
 
@@ -40,7 +40,7 @@ pub(super) const META_SIZE_MAX: usize = 255;
 /// One record of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Its place; each record follows the one before.
+    /// The record's index, one more than that of the previous record.
     pub index: u64,
     /// A small header whose meaning is the caller's; at most 255 bytes.
     pub meta: Bytes,
@@ -49,13 +49,13 @@ pub struct Record {
 }
 
 impl Record {
-    /// Bytes it counts for in a cache.
+    /// Returns the bytes that the record is charged in a cache.
     pub(super) fn weight(&self) -> usize {
         self.meta.len() + self.payload.len() + size_of::<Self>()
     }
 }
 
-/// What a record is.
+/// The type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum RecordKind {
@@ -80,9 +80,9 @@ pub(super) struct WriteFrame {
     pub(super) durable: u64,
 }
 
-/// A record's head.
+/// A record's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Header {
+pub(super) struct RecordHeader {
     pub(super) kind: RecordKind,
     pub(super) meta_len: usize,
     pub(super) payload_len: usize,
@@ -91,11 +91,11 @@ pub(super) struct Header {
     crc: u32,
 }
 
-fn word(bytes: &[u8], at: usize) -> Option<u32> {
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-fn long(bytes: &[u8], at: usize) -> Option<u64> {
+fn read_u64(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
@@ -107,7 +107,7 @@ fn frame_crc(salt: u32, offset: u64, head: &[u8]) -> u32 {
 }
 
 impl WriteFrame {
-    /// Its bytes, at `offset` of a segment salted with `salt`.
+    /// Encodes the frame for position `offset` in a segment with this `salt`.
     pub(super) fn encode(self, salt: u32, offset: u64) -> [u8; FRAME_SIZE] {
         let mut out = [0; FRAME_SIZE];
         out[..4].copy_from_slice(&FRAME_MAGIC);
@@ -118,20 +118,20 @@ impl WriteFrame {
         out
     }
 
-    /// The frame at the front of `bytes`, if there is one and it checks out.
+    /// Decodes the frame at the front of `bytes`, if there is a valid one.
     pub(super) fn decode(bytes: &[u8], salt: u32, offset: u64) -> Option<Self> {
         let head = bytes.get(..16)?;
-        let sound =
-            head.starts_with(&FRAME_MAGIC) && word(bytes, 16)? == frame_crc(salt, offset, head);
-        sound.then_some(Self {
-            nonce: word(bytes, 4)?,
-            durable: long(bytes, 8)?,
+        let valid =
+            head.starts_with(&FRAME_MAGIC) && read_u32(bytes, 16)? == frame_crc(salt, offset, head);
+        valid.then_some(Self {
+            nonce: read_u32(bytes, 4)?,
+            durable: read_u64(bytes, 8)?,
         })
     }
 }
 
-impl Header {
-    /// The bytes of a record's head; meta and payload follow it. Both lengths were checked by the caller.
+impl RecordHeader {
+    /// Encodes a record's header, which meta and payload follow. The caller has checked both lengths.
     pub(super) fn encode(
         kind: RecordKind,
         index: u64,
@@ -152,7 +152,7 @@ impl Header {
         out
     }
 
-    /// Reads a head; nothing is checked yet but its kind.
+    /// Decodes a header without verifying its CRC.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let kind = RecordKind::from_byte(*bytes.first()?)?;
         if bytes.get(2..4)? != [0, 0] {
@@ -161,10 +161,10 @@ impl Header {
         Some(Self {
             kind,
             meta_len: usize::from(*bytes.get(1)?),
-            payload_len: word(bytes, 4)? as usize,
-            index: long(bytes, 8)?,
-            nonce: word(bytes, 16)?,
-            crc: word(bytes, 20)?,
+            payload_len: read_u32(bytes, 4)? as usize,
+            index: read_u64(bytes, 8)?,
+            nonce: read_u32(bytes, 16)?,
+            crc: read_u32(bytes, 20)?,
         })
     }
 
@@ -173,8 +173,8 @@ impl Header {
         HEADER_SIZE + self.meta_len + self.payload_len
     }
 
-    /// Whether the record that begins `bytes` is all there and checks out.
-    pub(super) fn sound(&self, bytes: &[u8], salt: u32) -> bool {
+    /// Whether the record at the front of `bytes` is complete and matches its CRC.
+    pub(super) fn is_valid(&self, bytes: &[u8], salt: u32) -> bool {
         let Some(body) = bytes.get(HEADER_SIZE..self.record_size()) else {
             return false;
         };
@@ -204,19 +204,23 @@ mod test {
         let bytes = frame.encode(9, 4096);
         assert_eq!(bytes[..16], *b"\xb5LVF\x07\0\0\0\0\x10\0\0\0\0\0\0");
         assert_eq!(WriteFrame::decode(&bytes, 9, 4096), Some(frame));
-        assert_eq!(WriteFrame::decode(&bytes, 8, 4096), None, "another life");
-        assert_eq!(WriteFrame::decode(&bytes, 9, 4097), None, "another place");
-        let mut record = Header::encode(RecordKind::Entry, 3, b"m", b"pay", 7, 9).to_vec();
+        assert_eq!(WriteFrame::decode(&bytes, 8, 4096), None, "different salt");
+        assert_eq!(
+            WriteFrame::decode(&bytes, 9, 4097),
+            None,
+            "different offset"
+        );
+        let mut record = RecordHeader::encode(RecordKind::Entry, 3, b"m", b"pay", 7, 9).to_vec();
         assert_eq!(
             record[..20],
             *b"\x01\x01\0\0\x03\0\0\0\x03\0\0\0\0\0\0\0\x07\0\0\0"
         );
         record.extend_from_slice(b"mpay");
-        let header = Header::decode(&record).unwrap();
-        assert!(header.sound(&record, 9));
+        let header = RecordHeader::decode(&record).unwrap();
+        assert!(header.is_valid(&record, 9));
         for at in 0..record.len() {
             record[at] ^= 1;
-            assert!(!Header::decode(&record).is_some_and(|head| head.sound(&record, 9)));
+            assert!(!RecordHeader::decode(&record).is_some_and(|head| head.is_valid(&record, 9)));
             record[at] ^= 1;
         }
     }

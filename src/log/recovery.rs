@@ -1,33 +1,32 @@
-//! What a log does with the files it finds.
+//! Crash recovery: rebuilds a log's state from its files.
 //!
-//! | found | and | means | done |
+//! | Finding | Condition | Meaning | Action |
 //! | --- | --- | --- | --- |
-//! | newest file, foreign or empty first block | | the crash was before its first write | file removed |
-//! | older file with the first block of the next segment | no write follows | release 0.2.0 reused it, the rename was lost | file removed |
-//! | any other first block that does not check out | | damage | refuse |
-//! | newest segment ends in an unsound item | no later frame says it was durable | torn, unacknowledged write | cut there |
-//! | the same | a later frame's `durable` is past it | damage | see below |
-//! | older segment unsound before the end its successor notes | | damage | see below |
-//! | damage | the next sound record after it is at most one past the purge mark | nobody needs for Raft what it hides | noted |
-//! | damage | a later truncation cut its whole segment | nobody needs it | noted |
-//! | damage before the oldest segment's first sound record | never purged, its index is not 0 | the beginning is lost | refuse |
-//! | damage | otherwise | an acknowledged record is lost | refuse |
-//! | a record of an index the segment had, after damage | | the damage hid a truncation | records before it: damaged |
-//! | records past a later segment's truncation or first record | | the cut was not finished | cut again |
-//! | no record, and the log ends before the last truncation | | a lost segment | refuse |
-//! | the newest segment has a side index | it ends where that says | its successor is lost | refuse if no other has it |
-//! | side index missing, torn or of another life | | it was not synced | made again by a scan |
+//! | Newest file has a foreign or empty header | | Crash before its first write | Remove it |
+//! | Older file has the next segment's header | No write follows | Release 0.2.0 reused it and the rename was lost | Remove it |
+//! | Any other invalid header | | Corruption | Fail |
+//! | Newest segment ends in an invalid item | No later frame marks it durable | Torn, unacknowledged write | Truncate there |
+//! | Newest segment ends in an invalid item | A later frame's `durable` is past it | Corruption | See below |
+//! | Older segment is invalid before the end that its successor records | | Corruption | See below |
+//! | Corruption | The next valid record is at most one past the purge mark | Raft does not need the lost records | Report |
+//! | Corruption | A later truncation removed the whole segment | The records are not needed | Report |
+//! | Corruption before the oldest segment's first valid record | Never purged, and that index is not 0 | The start of the log is lost | Fail |
+//! | Corruption | Otherwise | An acknowledged record is lost | Fail |
+//! | An index repeats after corruption | | The corruption hid a truncation | Mark earlier records as damaged |
+//! | Records past a later segment's truncation or first record | | Unfinished truncation | Truncate again |
+//! | No record, and the log ends before the last truncation | | A segment is lost | Fail |
+//! | Newest segment has an index file | It ends where the index says | Its successor is lost | Fail unless a peer has it |
+//! | Index file is missing, torn or has another salt | | It was not synced | Rebuild it by scanning |
 //!
-//! A truncation is written in the active segment first. Sealed segments that it kills are removed, after the last one it
-//! spares has been given a truncation record of its own behind its end: the active segment may be deleted before that one,
-//! and what it holds past the cut must not come back. The frame of that record also vouches for the segment's end, which
-//! its successor, if removed, no longer notes.
+//! A truncation is first written to the active segment. The last sealed segment that survives then gets its own truncation record after its
+//! end, and only then are the later ones removed. This is needed because the active segment may be deleted first, and the truncated records
+//! must not reappear. That record's frame also proves where the segment ends, which a removed successor can no longer do.
 //!
-//! Damage can hide a truncation: what precedes it in its segment is only trusted below the purge mark, and may there be
-//! a record that was cut.
+//! Corruption can hide a truncation. Records before it in the same segment are trusted only below the purge mark, and even there one may be
+//! a truncated record.
 //!
-//! Segments are read whole from the newest back until hard state and purge mark are known; older ones through their side
-//! index. A log that was never purged is read whole.
+//! Segments are scanned in full from the newest backwards, until the hard state and the purge mark are known. Older ones are loaded from
+//! their index files. A log that was never purged is scanned in full.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -36,22 +35,24 @@ use bytes::Bytes;
 
 use super::LogError;
 use super::disk::{Disk, DiskFile, OpenMode, read_exact, read_full};
-use super::record::{FRAME_MAGIC, FRAME_SIZE, HEADER_SIZE, Header, RecordKind, WriteFrame};
+use super::record::{FRAME_MAGIC, FRAME_SIZE, HEADER_SIZE, RecordHeader, RecordKind, WriteFrame};
 use super::segment::{Segment, index_path, segment_path};
-use super::segment_file::{DAMAGED, GONE, INDEX_HEAD, IndexHead, START, SegmentHead};
+use super::segment_file::{
+    DAMAGED, GONE, INDEX_HEADER_BYTES, IndexHeader, RECORDS_START, SegmentHeader,
+};
 
-/// A part of a segment that was lost.
+/// A corrupt part of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// Number of the segment.
     pub segment: u64,
-    /// Where it begins, bytes.
+    /// The byte offset at which the corruption begins.
     pub offset: u64,
     /// The first record index that may be lost.
     pub first: u64,
 }
 
-/// What opening a log found and did.
+/// The result of opening a log.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
     /// The newest durable hard state.
@@ -62,43 +63,43 @@ pub struct Recovered {
     pub last: Option<u64>,
     /// The purge mark.
     pub purged: Option<(u64, Bytes)>,
-    /// Bytes of a torn write that were cut: 0 or the distance to the last byte that is not zero.
+    /// Bytes discarded after a torn write: the distance from the log's end to the last non-zero byte, or 0.
     pub cut_bytes: u64,
-    /// Lost parts of segments that Raft no longer needs.
+    /// Corrupt parts of segments that Raft no longer needs.
     pub damages: Vec<Damage>,
-    /// The segment that followed the newest one there is, if it is lost, and the first record that may have been in it.
-    pub end_lost: Option<(u64, u64)>,
+    /// If the newest segment is missing: its number, and the first index that it may have held.
+    pub missing_segment: Option<(u64, u64)>,
 }
 
-/// A segment read from end to end.
+/// The result of reading a whole segment.
 #[derive(Debug, Default)]
-pub(super) struct Scan {
+pub(super) struct SegmentScan {
     pub(super) first: u64,
     pub(super) offsets: Vec<u32>,
     pub(super) cut: Option<u64>,
     pub(super) end: u64,
     pub(super) hard_state: Option<Bytes>,
     pub(super) purged: Option<(u64, Bytes)>,
-    damages: Vec<Lost>,
+    damages: Vec<DamagedRange>,
 }
 
-/// A damage: what it hides may have been any records before `until`.
+/// A corrupt range, which may have held any records before `until`.
 #[derive(Clone, Copy, Debug)]
-struct Lost {
+struct DamagedRange {
     offset: u64,
     /// The index that was expected.
     first: u64,
-    /// Index of the next sound record, or of a later cut; `u64::MAX` if there is none.
+    /// The index of the next valid record or of a later truncation, or `u64::MAX` if there is neither.
     until: u64,
 }
 
-/// Reads the items of a segment. `known_end`: all before it was once durable.
-pub(super) fn scan(bytes: &[u8], head: &SegmentHead, known_end: Option<u64>) -> Scan {
-    let mut scan = Scan {
+/// Reads all frames and records of a segment. Everything before `known_end` was once durable.
+pub(super) fn scan(bytes: &[u8], head: &SegmentHeader, known_end: Option<u64>) -> SegmentScan {
+    let mut scan = SegmentScan {
         first: head.first,
-        ..Scan::default()
+        ..SegmentScan::default()
     };
-    let mut at = START as usize;
+    let mut at = RECORDS_START as usize;
     let mut nonce = None;
     loop {
         let rest = bytes.get(at..).unwrap_or_default();
@@ -107,10 +108,10 @@ pub(super) fn scan(bytes: &[u8], head: &SegmentHead, known_end: Option<u64>) -> 
             at += FRAME_SIZE;
             continue;
         }
-        let record = Header::decode(rest)
-            .filter(|header| Some(header.nonce) == nonce && header.sound(rest, head.salt));
+        let record = RecordHeader::decode(rest)
+            .filter(|header| Some(header.nonce) == nonce && header.is_valid(rest, head.salt));
         if let Some(header) = record {
-            scan.take(&header, rest, at, head);
+            scan.apply_record(&header, rest, at, head);
             at += header.record_size();
             continue;
         }
@@ -119,14 +120,14 @@ pub(super) fn scan(bytes: &[u8], head: &SegmentHead, known_end: Option<u64>) -> 
         }
         let Some(next) = next_frame(bytes, head.salt, at) else {
             if known_end.is_some_and(|end| end > at as u64) {
-                scan.lose(at);
+                scan.record_damage(at);
             }
             break;
         };
-        scan.lose(at);
+        scan.record_damage(at);
         at = next;
     }
-    // Behind a known end there is only the note of a cut.
+    // Only a truncation record can follow a known end.
     scan.end = known_end.map_or(at as u64, |end| end.min(at as u64));
     if head.compacted {
         scan.offsets.resize(head.count as usize, GONE);
@@ -134,7 +135,7 @@ pub(super) fn scan(bytes: &[u8], head: &SegmentHead, known_end: Option<u64>) -> 
     scan
 }
 
-/// The next frame that proves that `at` was durable before it.
+/// Finds the next frame which proves that offset `at` was durable.
 fn next_frame(bytes: &[u8], salt: u32, at: usize) -> Option<usize> {
     let mut from = at + 1;
     while let Some(rest) = bytes.get(from..) {
@@ -148,40 +149,50 @@ fn next_frame(bytes: &[u8], salt: u32, at: usize) -> Option<usize> {
     None
 }
 
-impl Scan {
-    /// Where each damage begins.
+impl SegmentScan {
+    /// Returns the offset at which each corrupt range begins.
     pub(super) fn damage_offsets(&self) -> impl Iterator<Item = u64> {
-        self.damages.iter().map(|lost| lost.offset)
+        self.damages
+            .iter()
+            .map(|damaged_range| damaged_range.offset)
     }
 
-    fn next(&self) -> u64 {
+    fn next_index(&self) -> u64 {
         self.first + self.offsets.len() as u64
     }
 
-    fn lose(&mut self, at: usize) {
-        self.damages.push(Lost {
+    fn record_damage(&mut self, at: usize) {
+        self.damages.push(DamagedRange {
             offset: at as u64,
-            first: self.next(),
+            first: self.next_index(),
             until: u64::MAX,
         });
     }
 
-    fn take(&mut self, header: &Header, bytes: &[u8], at: usize, head: &SegmentHead) {
+    fn apply_record(
+        &mut self,
+        header: &RecordHeader,
+        bytes: &[u8],
+        at: usize,
+        head: &SegmentHeader,
+    ) {
         let body = &bytes[HEADER_SIZE..header.record_size()];
         let (meta, payload) = body.split_at(header.meta_len);
         match header.kind {
-            RecordKind::Entry if head.compacted => self.survivor(header.index, at, head.count),
-            RecordKind::Entry => self.entry(header.index, at, (at + bytes.len()) as u64),
+            RecordKind::Entry if head.compacted => {
+                self.add_compacted_entry(header.index, at, head.count)
+            }
+            RecordKind::Entry => self.add_entry(header.index, at, (at + bytes.len()) as u64),
             RecordKind::HardState => self.hard_state = Some(Bytes::copy_from_slice(payload)),
             RecordKind::Purge => self.purged = Some((header.index, Bytes::copy_from_slice(meta))),
-            // All of a compacted segment is purged, and so never cut.
+            // A compacted segment is fully purged, so it is never truncated.
             RecordKind::Truncate if head.compacted => {}
             RecordKind::Truncate => self.truncate(header.index),
         }
     }
 
-    fn survivor(&mut self, index: u64, at: usize, count: u64) {
-        let Some(skip) = index.checked_sub(self.next()) else {
+    fn add_compacted_entry(&mut self, index: u64, at: usize, count: u64) {
+        let Some(skip) = index.checked_sub(self.next_index()) else {
             return;
         };
         if index - self.first < count {
@@ -191,9 +202,9 @@ impl Scan {
         }
     }
 
-    fn entry(&mut self, index: u64, at: usize, size: u64) {
-        if index < self.next() {
-            // Only damage hides a truncation; how far it went is not known.
+    fn add_entry(&mut self, index: u64, at: usize, size: u64) {
+        if index < self.next_index() {
+            // An index can repeat only if corruption hid a truncation, whose extent is then unknown.
             if self.damages.is_empty() {
                 return;
             }
@@ -203,16 +214,16 @@ impl Scan {
         if self.offsets.is_empty() {
             self.first = index;
         }
-        let skip = index - self.next();
-        // Holes come from damage.
+        let skip = index - self.next_index();
+        // Only corruption can explain a gap in the indexes.
         if skip > 0 && (self.damages.is_empty() || skip > size) {
             return;
         }
         self.offsets
             .resize(self.offsets.len() + skip as usize, DAMAGED);
         self.offsets.push(at as u32);
-        for lost in self.damages.iter_mut().filter(|one| one.until == u64::MAX) {
-            lost.until = index;
+        for damaged_range in self.damages.iter_mut().filter(|one| one.until == u64::MAX) {
+            damaged_range.until = index;
         }
     }
 
@@ -225,23 +236,23 @@ impl Scan {
             self.first = index;
             self.cut = Some(self.cut.map_or(index, |cut| cut.min(index)));
         }
-        for lost in &mut self.damages {
-            lost.until = lost.until.min(index);
+        for damaged_range in &mut self.damages {
+            damaged_range.until = damaged_range.until.min(index);
         }
     }
 }
 
-/// The offsets of a sealed segment, found by reading it.
+/// Rebuilds a sealed segment's record offsets by scanning it.
 pub(super) fn rescan(dir: &Path, segment: &Segment) -> Result<Vec<u32>, LogError> {
     let path = segment_path(dir, segment.number);
     let failed = |error| LogError::io(&path, error);
-    let bytes = whole(&*segment.file).map_err(failed)?;
-    let head = SegmentHead::decode(&bytes).filter(|head| head.salt == segment.salt);
+    let bytes = read_file(&*segment.file).map_err(failed)?;
+    let head = SegmentHeader::decode(&bytes).filter(|head| head.salt == segment.salt);
     let head = head.ok_or_else(|| damaged(&path, 0, segment.first))?;
     let mut found = scan(&bytes, &head, Some(segment.end));
-    // If the first records are damaged the scan begins later.
-    let late = found.first.saturating_sub(segment.first).min(segment.count);
-    let mut offsets = vec![DAMAGED; late as usize];
+    // If the first records are corrupt, the scan starts at a later index.
+    let skipped = found.first.saturating_sub(segment.first).min(segment.count);
+    let mut offsets = vec![DAMAGED; skipped as usize];
     offsets.append(&mut found.offsets);
     offsets.resize(segment.count as usize, DAMAGED);
     Ok(offsets)
@@ -256,28 +267,28 @@ fn damaged(path: &Path, offset: u64, first: u64) -> LogError {
     }
 }
 
-fn whole(file: &dyn DiskFile) -> std::io::Result<Vec<u8>> {
+fn read_file(file: &dyn DiskFile) -> std::io::Result<Vec<u8>> {
     let size = usize::try_from(file.size()?).unwrap_or(usize::MAX);
     read_exact(file, size, 0)
 }
 
-/// All that was found.
+/// The segments and state that recovery found.
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct RecoveredSegments {
     /// In order; the last was the active one.
     pub(super) segments: Vec<(Segment, Option<Vec<u32>>)>,
     pub(super) recovered: Recovered,
 }
 
 /// Reads the log in `dir`.
-pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Survey, LogError> {
-    let mut heads = heads(disk, dir)?;
-    drop_reused(disk, dir, &mut heads)?;
-    drop_unborn(disk, dir, &mut heads)?;
-    let mut found = Survey::default();
+pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredSegments, LogError> {
+    let mut heads = read_heads(disk, dir)?;
+    remove_reused(disk, dir, &mut heads)?;
+    remove_unwritten(disk, dir, &mut heads)?;
+    let mut found = RecoveredSegments::default();
     let mut damages = Vec::new();
-    // All before a later segment's truncation or first record is cut from there on.
-    let mut floor = u64::MAX;
+    // Earlier segments are truncated from this index on, by a later segment's truncation or first record.
+    let mut truncated_from = u64::MAX;
     for at in (0..heads.len()).rev() {
         let (number, head, file) = &heads[at];
         let path = segment_path(dir, *number);
@@ -291,7 +302,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Survey, LogError> {
             Some((next, after)) if next == number + 1 => Some(after.previous_end),
             _ => None,
         };
-        // Both marks stand in every segment that was written to since they were known, unless its first writes were torn.
+        // Every segment repeats the hard state and the purge mark once they exist, unless its first writes were torn.
         let known = found.recovered.hard_state.is_some() && found.recovered.purged.is_some();
         let side = side_index(disk, dir, &head, known_end).filter(|_| !newest && known);
         let segment = |first, count, end, cut| Segment {
@@ -305,59 +316,62 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<Survey, LogError> {
         };
         if let Some(side) = side {
             let one = segment(side.first, side.count, side.end, side.cut);
-            floor = floor.min(one.lowest());
+            truncated_from = truncated_from.min(one.lowest());
             found.segments.push((one, None));
             continue;
         }
-        let bytes = whole(&**file).map_err(|error| LogError::io(&path, error))?;
-        let seen = scan(&bytes, &head, known_end);
+        let bytes = read_file(&**file).map_err(|error| LogError::io(&path, error))?;
+        let scanned = scan(&bytes, &head, known_end);
         if newest {
-            let tail = bytes.get(seen.end as usize..).unwrap_or_default();
+            let tail = bytes.get(scanned.end as usize..).unwrap_or_default();
             let used = tail
                 .iter()
                 .rposition(|byte| *byte != 0)
                 .map_or(0, |last| last + 1);
             found.recovered.cut_bytes = used as u64;
-            // A segment gets its side index when its successor is durable, and nothing behind its end before.
-            let sealed = !head.compacted && side_index(disk, dir, &head, Some(seen.end)).is_some();
-            found.recovered.end_lost = sealed.then(|| (number + 1, seen.next()));
+            // The index file is written only once the successor is durable, so its presence means that the successor is lost.
+            let sealed =
+                !head.compacted && side_index(disk, dir, &head, Some(scanned.end)).is_some();
+            found.recovered.missing_segment = sealed.then(|| (number + 1, scanned.next_index()));
         }
-        for lost in &seen.damages {
-            let (offset, first) = (lost.offset, lost.first);
+        for damaged_range in &scanned.damages {
+            let (offset, first) = (damaged_range.offset, damaged_range.first);
             let segment = *number;
             let damage = Damage {
                 segment,
                 offset,
                 first,
             };
-            let until = lost.until.min(floor);
-            // Of a segment without a sound record, a gap tells what is missed, if there is a mark to count from.
-            let hollow = seen.offsets.is_empty() && found.recovered.purged.is_some();
-            // Before the first sound record of a later segment a gap is seen; the log's own beginning has nothing to miss.
-            let beginning = at == 0 && found.recovered.purged.is_none() && seen.first > 0;
-            let gone = floor <= seen.first || (until <= seen.first && !beginning);
-            let dead = !newest && (gone || (hollow && until < u64::MAX));
-            damages.push((damage, Some(until).filter(|_| !dead)));
+            let until = damaged_range.until.min(truncated_from);
+            // If the segment has no valid record, the check for gaps finds what is missing, provided that there is a purge mark to count
+            // from.
+            let no_valid_records = scanned.offsets.is_empty() && found.recovered.purged.is_some();
+            // Records lost before a later segment's first valid record show up as a gap. Those lost at the start of the log do not.
+            let beginning = at == 0 && found.recovered.purged.is_none() && scanned.first > 0;
+            let gone = truncated_from <= scanned.first || (until <= scanned.first && !beginning);
+            let harmless = !newest && (gone || (no_valid_records && until < u64::MAX));
+            damages.push((damage, Some(until).filter(|_| !harmless)));
         }
         if !head.compacted {
             let state = &mut found.recovered;
-            state.hard_state = state.hard_state.take().or(seen.hard_state);
-            state.purged = state.purged.take().or(seen.purged);
+            state.hard_state = state.hard_state.take().or(scanned.hard_state);
+            state.purged = state.purged.take().or(scanned.purged);
         }
-        let count = seen.offsets.len() as u64;
-        let one = segment(seen.first, count, seen.end, seen.cut);
-        floor = floor.min(one.lowest());
-        found.segments.push((one, Some(seen.offsets)));
+        let count = scanned.offsets.len() as u64;
+        let one = segment(scanned.first, count, scanned.end, scanned.cut);
+        truncated_from = truncated_from.min(one.lowest());
+        found.segments.push((one, Some(scanned.offsets)));
     }
     found.segments.reverse();
-    judge(dir, &found, damages).map(|damages| found.recovered.damages = damages)?;
+    check_damages(dir, &found, damages).map(|damages| found.recovered.damages = damages)?;
     Ok(found)
 }
 
-/// Refuses damage that may hide what Raft needs: each with the index before which that is, if it matters.
-fn judge(
+/// Fails if any corruption may hide records that Raft needs. Each item has the index before which records may be lost, or `None` if it is
+/// harmless.
+fn check_damages(
     dir: &Path,
-    found: &Survey,
+    found: &RecoveredSegments,
     damages: Vec<(Damage, Option<u64>)>,
 ) -> Result<Vec<Damage>, LogError> {
     let purged = found.recovered.purged.as_ref().map(|(index, _)| *index);
@@ -380,10 +394,10 @@ fn judge(
     Ok(damages.into_iter().map(|(damage, ..)| damage).collect())
 }
 
-type Head = (u64, Option<SegmentHead>, Arc<dyn DiskFile>);
+type SegmentFile = (u64, Option<SegmentHeader>, Arc<dyn DiskFile>);
 
-fn heads(disk: &dyn Disk, dir: &Path) -> Result<Vec<Head>, LogError> {
-    let mut heads = Vec::new();
+fn read_heads(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentFile>, LogError> {
+    let mut read_heads = Vec::new();
     for name in disk.list(dir).map_err(|error| LogError::io(dir, error))? {
         let Some(number) = name.strip_suffix(".seg").and_then(|stem| stem.parse().ok()) else {
             continue;
@@ -393,21 +407,22 @@ fn heads(disk: &dyn Disk, dir: &Path) -> Result<Vec<Head>, LogError> {
         let file = disk.open(&path, OpenMode::Read).map_err(failed)?;
         let mut block = [0; 64];
         let read = read_full(&*file, &mut block, 0).map_err(failed)?;
-        let head = SegmentHead::decode(&block[..read]);
+        let head = SegmentHeader::decode(&block[..read]);
         let foreign = head.is_some_and(|head| head.number != number);
-        let unborn = foreign || block.iter().all(|byte| *byte == 0);
-        // Kept apart from damage by the order of the rows: an unborn file has no head, and number 0 marks it.
-        heads.push((
+        let unwritten = foreign || block.iter().all(|byte| *byte == 0);
+        // Number 0 marks a file that was never written, which distinguishes it from one with a corrupt header (`None`).
+        read_heads.push((
             number,
-            head.filter(|_| !unborn).or(unborn.then(unborn_head)),
+            head.filter(|_| !unwritten)
+                .or(unwritten.then(unwritten_head)),
             file,
         ));
     }
-    Ok(heads)
+    Ok(read_heads)
 }
 
-fn unborn_head() -> SegmentHead {
-    SegmentHead {
+fn unwritten_head() -> SegmentHeader {
+    SegmentHeader {
         number: 0,
         salt: 0,
         compacted: false,
@@ -420,7 +435,11 @@ fn unborn_head() -> SegmentHead {
 
 /// Removes a dead segment that was being reused as the next one when a power cut undid its renames. Releases up to 0.2.0 could
 /// leave such a file. It holds no records, because records are written only after the new name is durable.
-fn drop_reused(disk: &dyn Disk, dir: &Path, heads: &mut Vec<Head>) -> Result<(), LogError> {
+fn remove_reused(
+    disk: &dyn Disk,
+    dir: &Path,
+    heads: &mut Vec<SegmentFile>,
+) -> Result<(), LogError> {
     let Some(((newest, ..), older)) = heads.split_last() else {
         return Ok(());
     };
@@ -430,10 +449,10 @@ fn drop_reused(disk: &dyn Disk, dir: &Path, heads: &mut Vec<Head>) -> Result<(),
         }
         let path = segment_path(dir, *number);
         let failed = |error| LogError::io(&path, error);
-        let bytes = whole(&**file).map_err(failed)?;
-        let reused = SegmentHead::decode(&bytes).is_some_and(|head| {
-            let seen = scan(&bytes, &head, None);
-            let unwritten = seen.end == START && seen.damages.is_empty();
+        let bytes = read_file(&**file).map_err(failed)?;
+        let reused = SegmentHeader::decode(&bytes).is_some_and(|head| {
+            let scanned = scan(&bytes, &head, None);
+            let unwritten = scanned.end == RECORDS_START && scanned.damages.is_empty();
             head.number == newest + 1 && !head.compacted && unwritten
         });
         if reused {
@@ -446,7 +465,11 @@ fn drop_reused(disk: &dyn Disk, dir: &Path, heads: &mut Vec<Head>) -> Result<(),
     Ok(())
 }
 
-fn drop_unborn(disk: &dyn Disk, dir: &Path, heads: &mut Vec<Head>) -> Result<(), LogError> {
+fn remove_unwritten(
+    disk: &dyn Disk,
+    dir: &Path,
+    heads: &mut Vec<SegmentFile>,
+) -> Result<(), LogError> {
     while let Some((number, Some(head), _)) = heads.last()
         && head.number == 0
     {
@@ -467,14 +490,14 @@ fn drop_unborn(disk: &dyn Disk, dir: &Path, heads: &mut Vec<Head>) -> Result<(),
 fn side_index(
     disk: &dyn Disk,
     dir: &Path,
-    head: &SegmentHead,
+    head: &SegmentHeader,
     end: Option<u64>,
-) -> Option<IndexHead> {
+) -> Option<IndexHeader> {
     let file = disk
         .open(&index_path(dir, head.number), OpenMode::Read)
         .ok()?;
-    let bytes = read_exact(&*file, INDEX_HEAD, 0).ok()?;
-    let side = IndexHead::decode(&bytes)?;
+    let bytes = read_exact(&*file, INDEX_HEADER_BYTES, 0).ok()?;
+    let side = IndexHeader::decode(&bytes)?;
     let same = side.number == head.number && side.salt == head.salt;
     (same && end.is_none_or(|end| end == side.end)).then_some(side)
 }

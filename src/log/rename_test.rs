@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::disk::read_exact;
 use super::faulty_disk::FaultyDisk;
 use super::segment::segment_path;
-use super::segment_file::{START, SegmentHead};
+use super::segment_file::{RECORDS_START, SegmentHeader};
 use super::*;
 
 const DIR: &str = "/log";
@@ -23,10 +23,10 @@ const END: u64 = 30;
 #[derive(Clone)]
 struct SlowSyncDisk {
     disk: FaultyDisk,
-    meanwhile: Arc<Mutex<Option<Meanwhile>>>,
+    before_sync: Arc<Mutex<Option<SyncHook>>>,
 }
 
-type Meanwhile = Box<dyn FnOnce() + Send>;
+type SyncHook = Box<dyn FnOnce() + Send>;
 
 impl std::fmt::Debug for SlowSyncDisk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -56,9 +56,9 @@ impl Disk for SlowSyncDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let meanwhile = self.meanwhile.lock().take();
-        if let Some(meanwhile) = meanwhile {
-            meanwhile();
+        let before_sync = self.before_sync.lock().take();
+        if let Some(before_sync) = before_sync {
+            before_sync();
         }
         self.disk.sync_dir(dir)
     }
@@ -67,7 +67,7 @@ impl Disk for SlowSyncDisk {
 fn open(disk: impl Disk + 'static) -> Result<Log, LogError> {
     let options = LogOptions {
         segment_size_bytes: 16 * 1024,
-        whole: true,
+        require_newest_segment: true,
         ..LogOptions::default()
     };
     Log::open(Arc::new(disk), DIR, options).map(|(log, _)| log)
@@ -104,14 +104,14 @@ fn assert_opens_complete(disk: &FaultyDisk) {
     append(&log, next..next + 10).unwrap();
 }
 
-/// The number in the name of each segment file, and its first block.
-fn heads(disk: &FaultyDisk) -> Vec<(u64, Option<SegmentHead>)> {
+/// Returns each segment file's number (from its name) and header.
+fn heads(disk: &FaultyDisk) -> Vec<(u64, Option<SegmentHeader>)> {
     let names = disk.list(Path::new(DIR)).unwrap();
     let stems = names.iter().filter_map(|name| name.strip_suffix(".seg"));
     let head = |number| {
         let file = disk.open(&segment_path(Path::new(DIR), number), OpenMode::Read);
         let block = read_exact(&*file.unwrap(), 64, 0).unwrap_or_default();
-        (number, SegmentHead::decode(&block))
+        (number, SegmentHeader::decode(&block))
     };
     stems.map(|stem| head(stem.parse().unwrap())).collect()
 }
@@ -141,11 +141,11 @@ fn a_deleted_segment_is_not_reused_before_its_rename_is_durable() {
         let disk = FaultyDisk::new(seed);
         let slow = SlowSyncDisk {
             disk: disk.clone(),
-            meanwhile: Arc::default(),
+            before_sync: Arc::default(),
         };
         let log = filled(slow.clone());
         let (writer, power) = (log.clone(), disk.clone());
-        *slow.meanwhile.lock() = Some(Box::new(move || {
+        *slow.before_sync.lock() = Some(Box::new(move || {
             // The writer starts a new segment, and the power fails before either thread has synced the directory.
             power.power_off_after_dir_syncs(0);
             append(&writer, END..END + 10).unwrap_err();
@@ -165,7 +165,7 @@ fn a_deleted_segment_that_a_release_reused_too_early_is_removed_at_the_start() {
     let disk = FaultyDisk::new(1);
     filled(disk.clone()).close().unwrap();
     let (newest, head) = heads(&disk).pop().unwrap();
-    let next = SegmentHead {
+    let next = SegmentHeader {
         number: newest + 1,
         salt: head.unwrap().salt ^ 1,
         ..head.unwrap()
@@ -185,5 +185,5 @@ fn a_misplaced_segment_with_records_is_refused_and_kept() {
     disk.rename(&path(newest), &path(1)).unwrap();
     assert!(matches!(open(disk.clone()), Err(LogError::Damaged { .. })));
     let kept = disk.open(&path(1), OpenMode::Read).unwrap();
-    assert!(kept.size().unwrap() > START);
+    assert!(kept.size().unwrap() > RECORDS_START);
 }

@@ -1,4 +1,4 @@
-//! A damaged sealed segment is made whole with a peer's records, before the log is opened and while it is open.
+//! Tests the repair of a corrupt sealed segment with a peer's records, both before the log is opened and while it is open.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::repair::Repair;
+use super::repair::SegmentRepair;
 use super::*;
 
 const RECORDS: u64 = 200;
@@ -18,7 +18,7 @@ fn options() -> LogOptions {
         read_cache_bytes: 0,
         direct: false,
         spare_segments: 0,
-        whole: false,
+        require_newest_segment: false,
         host: None,
     }
 }
@@ -35,7 +35,7 @@ fn open(dir: &Path) -> Result<(Log, Recovered), LogError> {
     Log::open(Arc::new(OsDisk), dir, options())
 }
 
-/// A log of several segments that was closed in order; the paths of all but the newest.
+/// Writes and cleanly closes a log of several segments. Returns the paths of all but the newest.
 fn write(dir: &Path, purged: Option<u64>) -> Vec<PathBuf> {
     let (log, _) = open(dir).unwrap();
     log.save_hard_state(
@@ -72,7 +72,7 @@ fn number(path: &Path) -> u64 {
     path.file_stem().unwrap().to_str().unwrap().parse().unwrap()
 }
 
-fn had(repair: &Repair) -> BTreeMap<u64, Record> {
+fn fetch_wanted(repair: &SegmentRepair) -> BTreeMap<u64, Record> {
     repair
         .wanted()
         .iter()
@@ -94,49 +94,49 @@ fn a_sealed_segment_damaged_anywhere_is_repaired_before_the_log_is_opened() {
     let paths = write(dir.path(), None);
     let mut repaired = 0;
     for path in &paths {
-        let whole = std::fs::read(path).unwrap();
-        let used = whole.iter().rposition(|byte| *byte != 0).unwrap();
+        let original = std::fs::read(path).unwrap();
+        let used = original.iter().rposition(|byte| *byte != 0).unwrap();
         for at in (4096..used).step_by(37) {
             flip(path, at);
             let refused = match open(dir.path()) {
-                // Nothing of ours stands there.
+                // The flipped byte is not part of any needed data.
                 Ok((log, _)) => {
                     check(&log);
                     drop(log);
-                    std::fs::write(path, &whole).unwrap();
+                    std::fs::write(path, &original).unwrap();
                     continue;
                 }
                 Err(error) => error,
             };
             assert!(matches!(refused, LogError::Damaged { .. }), "{refused}");
-            let repair = Repair::of(Arc::new(OsDisk), dir.path(), number(path)).unwrap();
-            // The first write of the first segment says where the log begins, and nothing stands before it.
+            let repair = SegmentRepair::plan(Arc::new(OsDisk), dir.path(), number(path)).unwrap();
+            // Corruption in the first write of the first segment is not repairable, because nothing else shows where the log begins.
             let Some(repair) = repair else {
                 assert_eq!(path, &paths[0], "byte {at}");
-                std::fs::write(path, &whole).unwrap();
+                std::fs::write(path, &original).unwrap();
                 continue;
             };
             assert!(repair.wanted().len() < 4, "{at}: {:?}", repair.wanted());
-            let made = repair.write(&had(&repair)).unwrap();
-            made.put(&OsDisk, dir.path()).unwrap();
+            let repaired_segment = repair.write(&fetch_wanted(&repair)).unwrap();
+            repaired_segment.replace_file(&OsDisk, dir.path()).unwrap();
             let (log, recovered) = open(dir.path()).unwrap();
             assert!(recovered.damages.is_empty());
             check(&log);
             drop(log);
             repaired += 1;
-            std::fs::write(path, &whole).unwrap();
+            std::fs::write(path, &original).unwrap();
         }
     }
     assert!(repaired > 100, "{repaired}");
 }
 
 #[test]
-fn a_record_that_raft_needs_and_nobody_has_leaves_the_segment_as_it_was() {
+fn unavailable_required_record_leaves_the_segment_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let paths = write(dir.path(), None);
     flip(&paths[1], 4096 + 200);
     let before = std::fs::read(&paths[1]).unwrap();
-    let repair = Repair::of(Arc::new(OsDisk), dir.path(), number(&paths[1])).unwrap();
+    let repair = SegmentRepair::plan(Arc::new(OsDisk), dir.path(), number(&paths[1])).unwrap();
     let repair = repair.unwrap();
     let first = repair.wanted()[0];
     let Err(error) = repair.write(&BTreeMap::new()) else {
@@ -147,7 +147,7 @@ fn a_record_that_raft_needs_and_nobody_has_leaves_the_segment_as_it_was() {
 }
 
 #[test]
-fn an_open_log_gets_its_damaged_segment_back_while_it_is_read() {
+fn damaged_segment_is_repaired_while_the_log_is_open() {
     let dir = tempfile::tempdir().unwrap();
     let paths = write(dir.path(), Some(RECORDS - 1));
     let (log, _) = open(dir.path()).unwrap();
@@ -157,11 +157,13 @@ fn an_open_log_gets_its_damaged_segment_back_while_it_is_read() {
         .unwrap();
     let segment = log.sealed_segment(damaged).unwrap();
     assert_eq!(segment, number(&paths[1]));
-    let (disk, place) = log.place_on_disk();
-    let repair = Repair::of(disk, &place, segment).unwrap().unwrap();
+    let (disk, log_dir) = log.location();
+    let repair = SegmentRepair::plan(disk, &log_dir, segment)
+        .unwrap()
+        .unwrap();
     assert!(repair.range().contains(&damaged));
-    assert!(!repair.must_have(damaged), "it is below the purge mark");
-    log.put_repaired(repair.write(&had(&repair)).unwrap())
+    assert!(!repair.is_required(damaged), "it is below the purge mark");
+    log.install_repaired(repair.write(&fetch_wanted(&repair)).unwrap())
         .unwrap();
     check(&log);
     drop(log);
@@ -171,7 +173,7 @@ fn an_open_log_gets_its_damaged_segment_back_while_it_is_read() {
 }
 
 #[test]
-fn a_compacted_segment_is_repaired_and_what_it_dropped_stays_away() {
+fn repairing_a_compacted_segment_does_not_restore_dropped_records() {
     let dir = tempfile::tempdir().unwrap();
     let paths = write(dir.path(), Some(RECORDS - 1));
     let (log, _) = open(dir.path()).unwrap();
@@ -185,12 +187,12 @@ fn a_compacted_segment_is_repaired_and_what_it_dropped_stays_away() {
     log.close().unwrap();
     drop(log);
     flip(&paths[1], 4096 + 60);
-    let repair = Repair::of(Arc::new(OsDisk), dir.path(), number(&paths[1])).unwrap();
+    let repair = SegmentRepair::plan(Arc::new(OsDisk), dir.path(), number(&paths[1])).unwrap();
     let repair = repair.unwrap();
     assert!(repair.wanted().iter().all(|index| index % 2 == 0));
     assert_eq!(repair.wanted().len(), 1);
-    let made = repair.write(&had(&repair)).unwrap();
-    made.put(&OsDisk, dir.path()).unwrap();
+    let repaired_segment = repair.write(&fetch_wanted(&repair)).unwrap();
+    repaired_segment.replace_file(&OsDisk, dir.path()).unwrap();
     let (log, _) = open(dir.path()).unwrap();
     for index in first..=last {
         assert_eq!(log.get(index).is_ok(), index % 2 == 0, "{index}");

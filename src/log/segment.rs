@@ -1,7 +1,7 @@
-//! The segments of a log, and where in them each record is.
+//! The segments of a log, and the locations of their records.
 //!
-//! Invariants: sealed segments are in order of number and of index, none is empty, their ranges do not overlap; the
-//! active one comes after them. Limits: offsets of at most [`LOADED_MAX`] sealed segments are in memory.
+//! Sealed segments are ordered by number and by index, are not empty, and do not overlap. The active segment follows them. The offsets of
+//! at most [`CACHED_OFFSETS_MAX`] sealed segments are in memory.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use std::sync::atomic::AtomicBool;
 
 use super::LogError;
 use super::disk::{Disk, DiskFile, OpenMode, or_poison, read_exact, write_atomically};
-use super::record::{Header, RecordKind, WriteFrame};
-use super::segment_file::{DAMAGED, GONE, IndexHead};
+use super::record::{RecordHeader, RecordKind, WriteFrame};
+use super::segment_file::{DAMAGED, GONE, IndexHeader};
 
-/// Sealed segments whose offsets are kept.
-const LOADED_MAX: usize = 8;
+/// Maximum number of sealed segments whose offsets are cached.
+const CACHED_OFFSETS_MAX: usize = 8;
 
-/// One segment, as upkeep sees it.
+/// A summary of one segment, for log maintenance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentInfo {
     /// Index of its first record.
@@ -50,14 +50,14 @@ impl Segment {
         }
     }
 
-    /// No earlier segment has a record from this index on.
+    /// Returns the index from which no earlier segment has live records.
     pub(super) fn lowest(&self) -> u64 {
         let first = (self.count > 0).then_some(self.first);
         first.into_iter().chain(self.cut).min().unwrap_or(u64::MAX)
     }
 
-    pub(super) fn index_head(&self) -> IndexHead {
-        IndexHead {
+    pub(super) fn index_head(&self) -> IndexHeader {
+        IndexHeader {
             number: self.number,
             salt: self.salt,
             first: self.first,
@@ -69,11 +69,11 @@ impl Segment {
 }
 
 /// Where a record is.
-pub(super) struct RecordPlace {
+pub(super) struct RecordLocation {
     pub(super) number: u64,
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) salt: u32,
-    /// Offsets from the record's on, as many as were asked for and are in this segment.
+    /// The offsets of the record and its successors, up to the requested count or the end of the segment.
     pub(super) offsets: Vec<u32>,
     pub(super) end: u64,
 }
@@ -87,7 +87,7 @@ pub(super) struct Segments {
     pub(super) active: Segment,
     pub(super) active_offsets: Vec<u32>,
     /// Least recently used first.
-    pub(super) loaded: Vec<(u64, Arc<Vec<u32>>)>,
+    pub(super) cached_offsets: Vec<(u64, Arc<Vec<u32>>)>,
 }
 
 pub(super) fn segment_path(dir: &Path, number: u64) -> PathBuf {
@@ -107,7 +107,7 @@ impl Segments {
         all
     }
 
-    /// Makes durable what was read of the active segment, and the names in the folder.
+    /// Syncs the active segment and the directory.
     pub(super) fn sync_active(&self) -> Result<(), LogError> {
         let path = segment_path(&self.dir, self.active.number);
         let failed = |error| LogError::io(&path, error);
@@ -122,12 +122,12 @@ impl Segments {
         (index - self.sealed[at].first < self.sealed[at].count).then_some(at)
     }
 
-    /// Where `index` and up to `count - 1` following records are.
-    pub(super) fn place(&mut self, index: u64, count: usize) -> Result<RecordPlace, LogError> {
+    /// Locates record `index` and up to `count - 1` following records.
+    pub(super) fn locate(&mut self, index: u64, count: usize) -> Result<RecordLocation, LogError> {
         let active = &self.active;
         if active.count > 0 && index >= active.first && index - active.first < active.count {
             let skip = (index - active.first) as usize;
-            return Ok(RecordPlace {
+            return Ok(RecordLocation {
                 number: active.number,
                 file: Arc::clone(&active.file),
                 salt: active.salt,
@@ -154,7 +154,7 @@ impl Segments {
                 first: index,
                 last: index,
             }),
-            Some(_) => Ok(RecordPlace {
+            Some(_) => Ok(RecordLocation {
                 number: one.number,
                 file: Arc::clone(&one.file),
                 salt: one.salt,
@@ -164,13 +164,17 @@ impl Segments {
         }
     }
 
-    /// The offsets of a sealed segment; from its side index, or by a scan if that is lost.
+    /// Returns a sealed segment's record offsets, from its index file or, if that is lost, by scanning.
     pub(super) fn offsets(&mut self, at: usize) -> Result<Arc<Vec<u32>>, LogError> {
         let number = self.sealed[at].number;
-        if let Some(known) = self.loaded.iter().position(|(one, _)| *one == number) {
-            let entry = self.loaded.remove(known);
+        if let Some(known) = self
+            .cached_offsets
+            .iter()
+            .position(|(one, _)| *one == number)
+        {
+            let entry = self.cached_offsets.remove(known);
             let offsets = Arc::clone(&entry.1);
-            self.loaded.push(entry);
+            self.cached_offsets.push(entry);
             return Ok(offsets);
         }
         let offsets = match self.read_index(&self.sealed[at]) {
@@ -182,15 +186,15 @@ impl Segments {
             }
         };
         let offsets = Arc::new(offsets);
-        self.remember(number, Arc::clone(&offsets));
+        self.cache_offsets(number, Arc::clone(&offsets));
         Ok(offsets)
     }
 
-    pub(super) fn remember(&mut self, number: u64, offsets: Arc<Vec<u32>>) {
-        self.loaded.retain(|(one, _)| *one != number);
-        self.loaded.push((number, offsets));
-        if self.loaded.len() > LOADED_MAX {
-            self.loaded.remove(0);
+    pub(super) fn cache_offsets(&mut self, number: u64, offsets: Arc<Vec<u32>>) {
+        self.cached_offsets.retain(|(one, _)| *one != number);
+        self.cached_offsets.push((number, offsets));
+        if self.cached_offsets.len() > CACHED_OFFSETS_MAX {
+            self.cached_offsets.remove(0);
         }
     }
 
@@ -199,7 +203,7 @@ impl Segments {
         let file = self.disk.open(&path, OpenMode::Read).ok()?;
         let size = usize::try_from(file.size().ok()?).ok()?;
         let bytes = read_exact(&*file, size, 0).ok()?;
-        let head = IndexHead::decode(&bytes)?;
+        let head = IndexHeader::decode(&bytes)?;
         (head == segment.index_head()).then(|| head.offsets(&bytes))?
     }
 
@@ -216,8 +220,8 @@ impl Segments {
             .map_err(|error| LogError::io(&path, error))
     }
 
-    /// Removes records from `next` on from all segments. The mark that says so is durable.
-    pub(super) fn cut(&mut self, next: u64) -> Result<(), LogError> {
+    /// Removes the records from `next` on from all segments. The truncation record must already be durable.
+    pub(super) fn truncate(&mut self, next: u64) -> Result<(), LogError> {
         let active = &mut self.active;
         let keep = next.saturating_sub(active.first).min(active.count);
         if active.count > 0 {
@@ -226,43 +230,43 @@ impl Segments {
         }
         if active.count == 0 {
             active.first = next;
-            active.cut = Some(active.cut.map_or(next, |cut| cut.min(next)));
+            active.cut = Some(active.cut.map_or(next, |truncate| truncate.min(next)));
         }
-        self.cut_sealed(next)
+        self.truncate_sealed(next)
     }
 
-    /// Removes records from `next` on from sealed segments. Until it returns, the mark that says so must stay.
-    pub(super) fn cut_sealed(&mut self, next: u64) -> Result<(), LogError> {
+    /// Removes the records from `next` on from the sealed segments. The truncation record must be kept until this returns.
+    pub(super) fn truncate_sealed(&mut self, next: u64) -> Result<(), LogError> {
         let keep = self.sealed.partition_point(|one| one.first < next);
-        let dead: Vec<u64> = self.sealed[keep..].iter().map(|one| one.number).collect();
+        let removed: Vec<u64> = self.sealed[keep..].iter().map(|one| one.number).collect();
         let last = keep.checked_sub(1);
-        let over = last.filter(|at| self.sealed[*at].first + self.sealed[*at].count > next);
-        if dead.is_empty() && over.is_none() {
+        let straddling = last.filter(|at| self.sealed[*at].first + self.sealed[*at].count > next);
+        if removed.is_empty() && straddling.is_none() {
             return Ok(());
         }
         if let Some(last) = last {
-            self.note_cut(last, next)?;
+            self.append_truncation(last, next)?;
         }
-        if let Some(at) = over {
+        if let Some(at) = straddling {
             let mut offsets = self.offsets(at)?.as_ref().clone();
             let one = &mut self.sealed[at];
             one.count = next - one.first;
             offsets.truncate(one.count as usize);
-            // Durable, because an index of before the cut would be taken for sound.
+            // Sync it, because the index file from before the truncation would still look valid.
             self.write_index(&self.sealed[at], &offsets, true)?;
-            self.remember(self.sealed[at].number, Arc::new(offsets));
+            self.cache_offsets(self.sealed[at].number, Arc::new(offsets));
         }
         self.sealed.truncate(keep);
-        // The newest goes first, so that what a crash leaves has no gap.
-        for number in dead.iter().rev() {
+        // Remove the newest first, so that a crash leaves no gap.
+        for number in removed.iter().rev() {
             self.remove_files(*number)?;
         }
         let synced = self.disk.sync_dir(&self.dir);
         or_poison(synced, &self.poisoned).map_err(|error| LogError::io(&self.dir, error))
     }
 
-    /// Writes a truncation behind the end of a sealed segment, where a scan finds it. One that was there before said less.
-    fn note_cut(&self, at: usize, next: u64) -> Result<(), LogError> {
+    /// Writes a truncation record after the end of a sealed segment, where a scan finds it. It supersedes any earlier one there.
+    fn append_truncation(&self, at: usize, next: u64) -> Result<(), LogError> {
         let Segment {
             number, salt, end, ..
         } = self.sealed[at];
@@ -274,7 +278,7 @@ impl Segments {
             durable: end,
         };
         let mut bytes = frame.encode(salt, end).to_vec();
-        bytes.extend_from_slice(&Header::encode(
+        bytes.extend_from_slice(&RecordHeader::encode(
             RecordKind::Truncate,
             next,
             &[],
@@ -288,7 +292,7 @@ impl Segments {
     }
 
     pub(super) fn remove_files(&mut self, number: u64) -> Result<(), LogError> {
-        self.loaded.retain(|(one, _)| *one != number);
+        self.cached_offsets.retain(|(one, _)| *one != number);
         for path in [
             index_path(&self.dir, number),
             segment_path(&self.dir, number),

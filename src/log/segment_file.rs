@@ -1,42 +1,43 @@
-//! A segment's first block, and the side index of a sealed segment. Little-endian.
+//! The formats of a segment's header block and of a sealed segment's index file. Integers are little-endian.
 //!
-//! The first block of `<number>.seg`, padded with zeros to 4 KiB:
+//! The header of `<number>.seg`, padded with zeros to 4 KiB:
 //!
-//! | at | size | field | why |
+//! | Offset | Size | Field | Notes |
 //! | --- | --- | --- | --- |
 //! | 0 | 8 | magic "LVRTSEG" and version 1 | |
-//! | 8 | 8 | number | order of the segments; also the file's name, so a misplaced file is seen |
-//! | 16 | 4 | salt | random per life of the file |
-//! | 20 | 4 | compacted: 0 or 1 | a compacted segment has holes |
-//! | 24 | 8 | end of the previous segment | all before it was durable when this segment began |
-//! | 32 | 8 | first index | compacted: of the range it stands for; otherwise 0 |
-//! | 40 | 8 | count | compacted: of that range; otherwise 0 |
-//! | 48 | 8 | end | compacted: of its records; otherwise 0 |
-//! | 56 | 4 | crc | of bytes 0..56 |
+//! | 8 | 8 | number | Orders the segments. Must match the file name, which detects misplaced files |
+//! | 16 | 4 | salt | Chosen at random each time the file is reused |
+//! | 20 | 4 | compacted: 0 or 1 | A compacted segment has gaps |
+//! | 24 | 8 | end of the previous segment | Everything before it was durable when this segment began |
+//! | 32 | 8 | first index | Of the range that a compacted segment covers; otherwise 0 |
+//! | 40 | 8 | count | Of that range; otherwise 0 |
+//! | 48 | 8 | end | Of a compacted segment's records; otherwise 0 |
+//! | 56 | 4 | CRC | Covers bytes 0..56 |
 //!
-//! Behind the end of a sealed segment there may be one more frame with a truncation: a later one reached into it, or
-//! took all that followed it. See the head of recovery.
+//! A sealed segment's end may be followed by one more frame with a truncation record, if a later truncation reached into the segment or
+//! removed everything after it. See the `recovery` module.
 //!
-//! `<number>.idx`: magic "LVRTIDX" and version 1 (8), number (8), salt (4), zero (4), first index (8), count (8), end
-//! (8), cut (8, `u64::MAX` if none), crc of all before (4), `count` offsets (4 each: 0 gone, 1 damaged), crc of these
-//! (4). It can be lost: a scan of the segment makes it again. A wrong salt means it is of an earlier life.
+//! `<number>.idx` holds: magic "LVRTIDX" and version 1 (8 bytes), number (8), salt (4), zero (4), first index (8), count (8), end (8),
+//! truncation index (8; `u64::MAX` if none), a CRC of all these (4), `count` offsets (4 each; 0 = dropped, 1 = damaged), and a CRC of the
+//! offsets (4). If the file is lost, a scan of the segment rebuilds it. A different salt means that it belongs to an earlier use of the
+//! segment file.
 
 use leveret_base::coding::{Reader, Truncated};
 
-/// Where records begin: after the first block.
-pub(super) const START: u64 = 4096;
+/// The offset at which records begin, after the header block.
+pub(super) const RECORDS_START: u64 = 4096;
 /// Offset of a record that was dropped.
 pub(super) const GONE: u32 = 0;
 /// Offset of a record that could not be read.
 pub(super) const DAMAGED: u32 = 1;
-/// Bytes of a side index before the offsets.
-pub(super) const INDEX_HEAD: usize = 60;
+/// Size of an index file's header, which precedes the offsets.
+pub(super) const INDEX_HEADER_BYTES: usize = 60;
 const SEGMENT_MAGIC: &[u8; 8] = b"LVRTSEG\x01";
 const INDEX_MAGIC: &[u8; 8] = b"LVRTIDX\x01";
 
-/// A segment's first block.
+/// A segment's header block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct SegmentHead {
+pub(super) struct SegmentHeader {
     pub(super) number: u64,
     pub(super) salt: u32,
     pub(super) compacted: bool,
@@ -46,9 +47,9 @@ pub(super) struct SegmentHead {
     pub(super) end: u64,
 }
 
-impl SegmentHead {
+impl SegmentHeader {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(START as usize);
+        let mut out = Vec::with_capacity(RECORDS_START as usize);
         out.extend_from_slice(SEGMENT_MAGIC);
         out.extend_from_slice(&self.number.to_le_bytes());
         out.extend_from_slice(&self.salt.to_le_bytes());
@@ -57,7 +58,7 @@ impl SegmentHead {
             out.extend_from_slice(&word.to_le_bytes());
         }
         out.extend_from_slice(&crc32fast::hash(&out).to_le_bytes());
-        out.resize(START as usize, 0);
+        out.resize(RECORDS_START as usize, 0);
         out
     }
 
@@ -82,21 +83,21 @@ impl SegmentHead {
     }
 }
 
-/// The head of a side index.
+/// The header of an index file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct IndexHead {
+pub(super) struct IndexHeader {
     pub(super) number: u64,
     pub(super) salt: u32,
     pub(super) first: u64,
     pub(super) count: u64,
     pub(super) end: u64,
-    /// Records from this index on in earlier segments are cut.
+    /// Records from this index on are truncated in earlier segments.
     pub(super) cut: Option<u64>,
 }
 
-impl IndexHead {
+impl IndexHeader {
     pub(super) fn encode(&self, offsets: &[u32]) -> Vec<u8> {
-        let mut out = Vec::with_capacity(INDEX_HEAD + offsets.len() * 4 + 4);
+        let mut out = Vec::with_capacity(INDEX_HEADER_BYTES + offsets.len() * 4 + 4);
         out.extend_from_slice(INDEX_MAGIC);
         out.extend_from_slice(&self.number.to_le_bytes());
         out.extend_from_slice(&self.salt.to_le_bytes());
@@ -109,7 +110,7 @@ impl IndexHead {
         for offset in offsets {
             out.extend_from_slice(&offset.to_le_bytes());
         }
-        let crc = crc32fast::hash(&out[INDEX_HEAD..]);
+        let crc = crc32fast::hash(&out[INDEX_HEADER_BYTES..]);
         out.extend_from_slice(&crc.to_le_bytes());
         out
     }
@@ -134,13 +135,13 @@ impl IndexHead {
         Ok((magic && reader.u32()? == crc).then_some(head))
     }
 
-    /// The offsets after the head, if `bytes`, a whole file, checks out.
+    /// Returns the offsets that follow the header, if the whole file in `bytes` is valid.
     pub(super) fn offsets(&self, bytes: &[u8]) -> Option<Vec<u32>> {
-        let (body, crc) = bytes.get(INDEX_HEAD..)?.split_last_chunk::<4>()?;
-        let sound = body.len() as u64 == self.count.checked_mul(4)?
+        let (body, crc) = bytes.get(INDEX_HEADER_BYTES..)?.split_last_chunk::<4>()?;
+        let valid = body.len() as u64 == self.count.checked_mul(4)?
             && crc32fast::hash(body) == u32::from_le_bytes(*crc);
         let words = body.as_chunks::<4>().0.iter();
-        sound.then(|| words.map(|word| u32::from_le_bytes(*word)).collect())
+        valid.then(|| words.map(|word| u32::from_le_bytes(*word)).collect())
     }
 }
 
@@ -149,8 +150,8 @@ mod test {
     use super::*;
 
     #[test]
-    fn heads_come_back_and_a_flipped_byte_is_seen() {
-        let head = SegmentHead {
+    fn headers_round_trip_and_detect_a_flipped_byte() {
+        let head = SegmentHeader {
             number: 3,
             salt: 77,
             compacted: true,
@@ -160,18 +161,18 @@ mod test {
             end: 8000,
         };
         let mut bytes = head.encode();
-        assert_eq!(bytes.len() as u64, START);
+        assert_eq!(bytes.len() as u64, RECORDS_START);
         assert_eq!(
             bytes[..24],
             *b"LVRTSEG\x01\x03\0\0\0\0\0\0\0\x4d\0\0\0\x01\0\0\0"
         );
-        assert_eq!(SegmentHead::decode(&bytes), Some(head));
+        assert_eq!(SegmentHeader::decode(&bytes), Some(head));
         for at in 0..60 {
             bytes[at] ^= 4;
-            assert_eq!(SegmentHead::decode(&bytes), None);
+            assert_eq!(SegmentHeader::decode(&bytes), None);
             bytes[at] ^= 4;
         }
-        let index = IndexHead {
+        let index = IndexHeader {
             number: 3,
             salt: 77,
             first: 9,
@@ -181,7 +182,7 @@ mod test {
         };
         let bytes = index.encode(&[4096, 5000]);
         assert_eq!(bytes[..20], *b"LVRTIDX\x01\x03\0\0\0\0\0\0\0\x4d\0\0\0");
-        assert_eq!(IndexHead::decode(&bytes), Some(index));
+        assert_eq!(IndexHeader::decode(&bytes), Some(index));
         assert_eq!(index.offsets(&bytes), Some(vec![4096, 5000]));
         assert_eq!(index.offsets(&bytes[..bytes.len() - 1]), None);
     }

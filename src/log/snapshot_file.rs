@@ -1,9 +1,10 @@
-//! Snapshots: `<name>.snap`, written aside, synced, renamed; older ones go only when the new one is durable.
+//! Snapshot files, `<name>.snap`. Each is written to a temporary file, synced and renamed. Older ones are deleted only once the new one is
+//! durable.
 //!
-//! | at | size | field |
+//! | Offset | Size | Field |
 //! | --- | --- | --- |
 //! | 0 | 8 | magic "LVRTSNP" and version 1 |
-//! | 8 | 4 | crc32 of the content |
+//! | 8 | 4 | CRC32 of the content |
 //! | 12 | | content |
 
 use std::path::{Path, PathBuf};
@@ -15,31 +16,35 @@ use super::LogError;
 use super::disk::{Disk, OpenMode, read_exact, write_atomically};
 
 pub(super) const MAGIC: &[u8; 8] = b"LVRTSNP\x01";
-const HEAD: usize = 12;
+const HEADER_BYTES: usize = 12;
 
 pub(super) fn path(dir: &Path, name: u64) -> PathBuf {
     dir.join(format!("{name:020}.snap"))
 }
 
 /// Frames `bytes` with `magic` and a crc.
-pub(super) fn seal(magic: &[u8; 8], bytes: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(HEAD + bytes.len());
+pub(super) fn add_checksum(magic: &[u8; 8], bytes: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(HEADER_BYTES + bytes.len());
     out.extend_from_slice(magic);
     out.extend_from_slice(&crc32fast::hash(bytes).to_le_bytes());
     out.extend_from_slice(bytes);
     out
 }
 
-/// Reads a sealed file whole and checks it.
-pub(super) fn unseal(disk: &dyn Disk, path: &Path, magic: &[u8; 8]) -> Result<Bytes, LogError> {
+/// Reads a whole file, verifies its magic and CRC, and returns its content.
+pub(super) fn read_checked(
+    disk: &dyn Disk,
+    path: &Path,
+    magic: &[u8; 8],
+) -> Result<Bytes, LogError> {
     let failed = |error| LogError::io(path, error);
     let file = disk.open(path, OpenMode::Read).map_err(failed)?;
     let size = usize::try_from(file.size().map_err(failed)?).unwrap_or(usize::MAX);
     let bytes = Bytes::from(read_exact(&*file, size, 0).map_err(failed)?);
-    let sound = bytes.len() >= HEAD
+    let valid = bytes.len() >= HEADER_BYTES
         && bytes.starts_with(magic)
-        && bytes[8..HEAD] == crc32fast::hash(&bytes[HEAD..]).to_le_bytes();
-    if !sound {
+        && bytes[8..HEADER_BYTES] == crc32fast::hash(&bytes[HEADER_BYTES..]).to_le_bytes();
+    if !valid {
         return Err(LogError::Damaged {
             path: path.to_owned(),
             offset: 0,
@@ -47,11 +52,11 @@ pub(super) fn unseal(disk: &dyn Disk, path: &Path, magic: &[u8; 8]) -> Result<By
             last: u64::MAX,
         });
     }
-    Ok(bytes.slice(HEAD..))
+    Ok(bytes.slice(HEADER_BYTES..))
 }
 
-/// Makes a snapshot durable, then removes all but it and the one before. A sync that fails sets the flag, after which
-/// nothing more is written.
+/// Writes a snapshot durably, then removes all older ones except the previous one. A failed sync sets `poisoned`, after which nothing more
+/// is written.
 ///
 /// # Errors
 /// [`LogError::Io`], [`LogError::DiskFull`], [`LogError::Poisoned`].
@@ -66,7 +71,7 @@ pub(super) fn write(
         return Err(LogError::Poisoned);
     }
     let path = path(dir, name);
-    write_atomically(disk, &path, &seal(MAGIC, bytes), Some(poisoned))
+    write_atomically(disk, &path, &add_checksum(MAGIC, bytes), Some(poisoned))
         .map_err(|error| LogError::io(&path, error))?;
     let older: Vec<u64> = names(disk, dir)?
         .into_iter()
@@ -86,10 +91,10 @@ fn names(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, LogError> {
     Ok(stems.filter_map(|stem| stem.parse().ok()).collect())
 }
 
-/// The newest snapshot that checks out.
+/// Returns the newest valid snapshot.
 ///
 /// # Errors
-/// [`LogError::Damaged`] if there are some and none does.
+/// [`LogError::Damaged`] if snapshots exist but none is valid.
 pub fn newest(disk: &dyn Disk, dir: &Path) -> Result<Option<(u64, Bytes)>, LogError> {
     let mut first_error = None;
     for name in names(disk, dir)?.into_iter().rev() {
@@ -106,5 +111,5 @@ pub fn newest(disk: &dyn Disk, dir: &Path) -> Result<Option<(u64, Bytes)>, LogEr
 /// # Errors
 /// [`LogError::Damaged`], [`LogError::Io`].
 pub fn read(disk: &dyn Disk, dir: &Path, name: u64) -> Result<Bytes, LogError> {
-    unseal(disk, &path(dir, name), MAGIC)
+    read_checked(disk, &path(dir, name), MAGIC)
 }

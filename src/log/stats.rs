@@ -5,20 +5,20 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Upper bounds in microseconds of the classes commits are counted in; the last class has none.
+/// Upper bounds, in microseconds, of the commit latency histogram's buckets. The last bucket is unbounded.
 pub const COMMIT_MICROS_BOUNDS: [u64; 9] =
     [100, 200, 500, 1000, 2000, 5000, 10_000, 100_000, 1_000_000];
 
-/// Figures since the log was opened.
+/// Statistics since the log was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogStats {
     /// Writes to segments.
     pub writes: u64,
     /// Bytes of these writes, padding and rewritten blocks included.
     pub bytes_written: u64,
-    /// Groups made durable.
+    /// The number of group commits.
     pub syncs: u64,
-    /// Groups by how long write and sync took, see [`COMMIT_MICROS_BOUNDS`].
+    /// Histogram of group commit latency (write and sync), with the buckets of [`COMMIT_MICROS_BOUNDS`].
     pub sync_micros: [u64; 10],
     /// Sum of these times, microseconds.
     pub sync_micros_sum: u64,
@@ -33,7 +33,7 @@ pub struct LogStats {
 }
 
 impl LogStats {
-    /// Upper bounds in microseconds of the classes of [`Self::sync_micros`]; the last class has none.
+    /// Returns the upper bounds, in microseconds, of the buckets of [`Self::sync_micros`]. The last bucket is unbounded.
     #[must_use]
     pub fn sync_bounds(&self) -> &'static [u64] {
         &COMMIT_MICROS_BOUNDS
@@ -52,16 +52,16 @@ pub(super) struct Counters {
     pub(super) disk_reads: AtomicU64,
     pub(super) queued_bytes: AtomicU64,
     pub(super) installs: AtomicU64,
-    /// When the writer began what it is at.
+    /// The start time of the writer's current group, if it is busy.
     pub(super) busy_since: Mutex<Option<Instant>>,
 }
 
 impl Counters {
-    pub(super) fn committed(&self, took: Duration) {
+    pub(super) fn record_commit(&self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        let class = COMMIT_MICROS_BOUNDS.partition_point(|bound| *bound < micros);
+        let bucket = COMMIT_MICROS_BOUNDS.partition_point(|bound| *bound < micros);
         self.syncs.fetch_add(1, Relaxed);
-        self.sync_micros[class].fetch_add(1, Relaxed);
+        self.sync_micros[bucket].fetch_add(1, Relaxed);
         self.sync_micros_sum.fetch_add(micros, Relaxed);
     }
 

@@ -1,4 +1,4 @@
-//! Truncations over several segments, and what a power cut, a deletion or damage makes of them.
+//! Tests truncations that span several segments, combined with power cuts, deletions and corruption.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,12 +15,12 @@ fn options() -> LogOptions {
         read_cache_bytes: 0,
         direct: false,
         spare_segments: 0,
-        whole: true,
+        require_newest_segment: true,
         host: None,
     }
 }
 
-/// Records of one generation are told from those of another.
+/// Creates a record whose contents identify its generation.
 fn record(index: u64, generation: u8) -> Record {
     Record {
         index,
@@ -29,7 +29,7 @@ fn record(index: u64, generation: u8) -> Record {
     }
 }
 
-/// Each record in a group of its own.
+/// Appends each record in its own group commit.
 fn append(log: &Log, range: std::ops::Range<u64>, generation: u8) {
     for index in range {
         let record = record(index, generation);
@@ -59,21 +59,21 @@ fn ranges(log: &Log) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn what_was_cut_stays_away_when_the_segment_with_the_truncation_is_deleted_first() {
+fn truncated_records_stay_removed_after_the_truncations_segment_is_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, log) = on_disk(dir.path());
     append(&log, 1..12, 1);
     assert_eq!(ranges(&log), [(1, 4), (5, 8), (9, 11)]);
     log.truncate_after(Some(3)).unwrap();
     append(&log, 4..13, 2);
-    // Raft goes on after a snapshot: nothing is left that begins where the first segment ended.
+    // Raft continues after a snapshot, and no remaining segment begins where the first one ended.
     log.purge(20, Bytes::new()).unwrap();
     append(&log, 21..22, 3);
     for (first, _) in ranges(&log).into_iter().skip(1).rev().skip(1) {
         log.delete_segment(first).unwrap();
     }
     drop(log);
-    // Neither a hard state is there nor, for good measure, a side index: all is read whole.
+    // Without a hard state or an index file, recovery must scan every segment.
     let index = dir.path().join(format!("{:020}.idx", 1));
     std::fs::remove_file(index).unwrap();
     let (log, _) = open(&disk, dir.path()).unwrap();
@@ -103,7 +103,7 @@ fn a_truncation_survives_a_power_cut_at_any_of_its_writes() {
         log.truncate_after(Some(3)).unwrap();
         let cut = log.sync_barrier().is_ok();
         let mut disk = first;
-        // What recovery does is cut short as well.
+        // Crash again after each recovery.
         for _ in 0..3 {
             disk = disk.crash();
             let again: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -125,8 +125,8 @@ fn a_truncation_survives_a_power_cut_at_any_of_its_writes() {
 }
 
 #[test]
-fn damage_in_a_segment_that_was_cut_whole_is_no_reason_to_refuse() {
-    // One record of it, or all.
+fn damage_in_a_fully_truncated_segment_is_tolerated() {
+    // Corrupt one record of the segment, or all of them.
     for flipped in [5000..5001, 4096..16_000] {
         let dir = tempfile::tempdir().unwrap();
         let (disk, log) = on_disk(dir.path());
@@ -154,14 +154,14 @@ fn damage_in_a_segment_that_was_cut_whole_is_no_reason_to_refuse() {
 }
 
 #[test]
-fn a_segment_whose_successor_was_cut_still_knows_its_end() {
+fn segment_end_is_known_after_its_successor_is_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let (disk, log) = on_disk(dir.path());
     append(&log, 1..12, 1);
     log.truncate_after(Some(4)).unwrap();
     log.sync_barrier().unwrap();
     drop(log);
-    // In the last record of the first segment; no segment follows it by number.
+    // Corrupt the last record of the first segment, whose successor no longer exists.
     let file = path(dir.path(), 1);
     let mut bytes = std::fs::read(&file).unwrap();
     let group = 20 + 24 + 1 + 3000;
@@ -172,17 +172,17 @@ fn a_segment_whose_successor_was_cut_still_knows_its_end() {
 }
 
 #[test]
-fn a_segment_does_not_count_what_a_waiting_truncation_cut() {
+fn segment_ranges_reflect_a_queued_truncation() {
     let dir = tempfile::tempdir().unwrap();
     let (_disk, log) = on_disk(dir.path());
     append(&log, 1..12, 1);
-    // The writer waits in an answer.
+    // Block the writer in a callback.
     let (go, wait) = std::sync::mpsc::channel::<()>();
-    let (there, arrived) = std::sync::mpsc::channel();
+    let (entered, arrived) = std::sync::mpsc::channel();
     log.save_hard_state(
         Bytes::new(),
         Box::new(move |_| {
-            there.send(()).unwrap();
+            entered.send(()).unwrap();
             wait.recv().unwrap();
         }),
     );
@@ -198,7 +198,7 @@ fn a_segment_does_not_count_what_a_waiting_truncation_cut() {
 }
 
 #[test]
-fn a_second_compaction_does_not_bring_back_what_the_tail_cache_still_has() {
+fn second_compaction_does_not_restore_records_from_the_tail_cache() {
     let dir = tempfile::tempdir().unwrap();
     let cached = LogOptions {
         cache_bytes: 1 << 20,
@@ -207,7 +207,10 @@ fn a_second_compaction_does_not_bring_back_what_the_tail_cache_still_has() {
     let (log, _) = Log::open(Arc::new(OsDisk), dir.path(), cached).unwrap();
     append(&log, 1..12, 1);
     log.purge(5, Bytes::new()).unwrap();
-    let keep = |fate: CompactionDecision| log.compact_segment(1, &mut |_, _| fate.clone()).unwrap();
+    let keep = |decision: CompactionDecision| {
+        log.compact_segment(1, &mut |_, _| decision.clone())
+            .unwrap()
+    };
     assert_eq!(keep(CompactionDecision::Drop).kept, 0);
     assert!(log.cached(2).is_some());
     assert_eq!(keep(CompactionDecision::Keep).kept, 0);

@@ -1,9 +1,10 @@
-//! The handle of a log.
+//! The `Log` handle and its tail cache.
 //!
-//! Appends are readable at once from the tail cache; the writer thread makes them durable and calls back. Truncate and
-//! purge act on memory at once and on disk with the next commit.
-//! Invariant: a record leaves the tail cache only when it is on disk.
-//! Limits: `cache_bytes` for records already on disk, plus what waits for the writer, which the caller bounds.
+//! Appended records are readable from the tail cache immediately. The writer thread makes them durable and then calls back. Truncation and
+//! purging take effect in memory immediately, and on disk with the next commit.
+//!
+//! A record leaves the tail cache only after it is on disk. The cache holds `cache_bytes` of durable records, plus those queued for the
+//! writer, which the caller must limit.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -19,20 +20,20 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock};
 use super::appender::Appender;
 use super::cache::ReadCache;
 use super::disk::{Disk, OpenMode};
+use super::hosted_writer::{HostedWriter, WakeWriter};
 use super::options::LogOptions;
 use super::read_buffers::ReadBuffers;
 use super::record::{META_SIZE_MAX, Record};
 use super::recovery::{Recovered, recover};
 use super::segment::{SegmentInfo, Segments, segment_path};
-use super::segment_file::START;
-use super::spare::{Filler, Spares};
+use super::segment_file::RECORDS_START;
+use super::spare::{PreallocationThread, SpareSegments};
 use super::stats::{Counters, LogStats};
-use super::turns::{Turns, Wake};
-use super::writer::{Job, LogWriter};
+use super::writer::{LogWriter, WriterJob};
 use super::{LogError, snapshot_file};
 
-/// Called by the writer thread when a wish is durable, or failed. Must not block.
-pub type Done = Box<dyn FnOnce(Result<(), LogError>) + Send>;
+/// Called by the writer thread when a write has become durable or failed. Must not block.
+pub type WriteCallback = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
 /// Longest payload, bytes.
 const PAYLOAD_SIZE_MAX: usize = 1 << 30;
@@ -48,10 +49,10 @@ pub(super) struct TailCache {
     last_meta: Option<Bytes>,
     purged: Option<(u64, Bytes)>,
     hard_state: Option<Bytes>,
-    /// Counts truncations, so that an old record's write does not free a new record of its index.
+    /// Counts truncations, so that completing the write of a truncated record does not evict a newer record with the same index.
     epoch: u64,
-    /// Truncations the writer has not come to: the epoch each began, and the first index that goes.
-    cutting: VecDeque<(u64, u64)>,
+    /// Truncations that the writer has not processed: the epoch that each starts, and the first removed index.
+    pending_truncations: VecDeque<(u64, u64)>,
     pub(super) written: u64,
 }
 
@@ -61,7 +62,7 @@ impl TailCache {
         self.records.get(usize::try_from(skip).ok()?)
     }
 
-    /// Whether these records may follow.
+    /// Checks that the records are within the size limits and contiguous with the log.
     fn check(&self, records: &[Record]) -> Result<(), LogError> {
         let base = self.last().map(|(last, _)| last + 1);
         let base = base.or_else(|| self.purged.as_ref().map(|(purged, _)| purged + 1));
@@ -93,8 +94,8 @@ impl TailCache {
         self.records.push_back(record);
     }
 
-    /// Forgets all records; the log goes on behind `upto`.
-    pub(super) fn restart(&mut self, upto: u64, meta: Bytes) {
+    /// Drops all records. The log continues after `upto`.
+    pub(super) fn reset(&mut self, upto: u64, meta: Bytes) {
         self.records.clear();
         self.bytes = 0;
         self.next = upto + 1;
@@ -104,21 +105,22 @@ impl TailCache {
         self.written = self.next;
     }
 
-    pub(super) fn written(&mut self, epoch: u64, next: u64) {
-        self.cutting.retain(|(began, _)| *began > epoch);
+    pub(super) fn mark_written(&mut self, epoch: u64, next: u64) {
+        self.pending_truncations
+            .retain(|(truncation_epoch, _)| *truncation_epoch > epoch);
         if epoch == self.epoch {
             self.written = next;
         }
         self.trim(self.bytes_max);
     }
 
-    /// Keeps so many bytes, and no room for more: that of many small records takes half as much as they did.
-    pub(super) fn rest(&mut self, bytes: usize) {
+    /// Trims the cache to `bytes` and frees spare capacity, which for small records can be half the size of the records themselves.
+    pub(super) fn shrink(&mut self, bytes: usize) {
         self.trim(bytes);
         self.records.shrink_to(2 * self.records.len());
     }
 
-    /// Forgets the oldest of what is on disk, down to so many bytes.
+    /// Evicts the oldest durable records until at most `bytes` remain.
     fn trim(&mut self, bytes: usize) {
         while self.bytes > bytes
             && let Some(first) = self.records.front()
@@ -150,29 +152,29 @@ pub(super) struct LogShared {
     pub(super) buffers: ReadBuffers,
     pub(super) counters: Counters,
     pub(super) poisoned: Arc<AtomicBool>,
-    pub(super) spare: Arc<Spares>,
-    /// Serialises deletion, compaction and the side of a log that changes sealed files.
-    pub(super) upkeep: Mutex<()>,
+    pub(super) spare: Arc<SpareSegments>,
+    /// Serialises deletion, compaction and other operations that change sealed files.
+    pub(super) maintenance: Mutex<()>,
 }
 
 struct Handle {
     shared: Arc<LogShared>,
-    jobs: Mutex<Option<Sender<Job>>>,
+    jobs: Mutex<Option<Sender<WriterJob>>>,
     writer: Mutex<Option<JoinHandle<()>>>,
     /// The writer, if it has no thread.
-    hosted: Option<(Arc<Turns>, Wake)>,
-    /// Whether a peer's log is on its way.
+    hosted: Option<(Arc<HostedWriter>, WakeWriter)>,
+    /// Whether a peer's log is being staged.
     installing: AtomicBool,
 }
 
-/// A broker set's log. Clones are handles of the same log; the last one to go closes it.
+/// A broker set's log. Clones refer to the same log, and dropping the last one closes it.
 #[derive(Clone)]
 pub struct Log(Arc<Handle>);
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        // The writer ends when it has done all that was asked. It is waited for, so that the log can be opened again at
-        // once; but not by itself: its answers may be the last to hold this handle.
+        // The writer ends after its queued jobs. Join it so that the log can be reopened immediately, unless this is the writer thread
+        // itself: one of its callbacks may hold the last handle.
         self.jobs.lock().take();
         if let Some(writer) = self.writer.lock().take()
             && writer.thread().id() != std::thread::current().id()
@@ -197,12 +199,16 @@ impl Log {
         disk.create_dir(&dir).map_err(failed)?;
         super::install::recover_install(&*disk, &dir)?;
         let found = recover(&*disk, &dir)?;
-        // Before anything is written, so that the next start sees it too.
-        if let Some((number, first)) = found.recovered.end_lost.filter(|_| options.whole) {
+        // Check before anything is written, so that the next start detects the loss too.
+        if let Some((number, first)) = found
+            .recovered
+            .missing_segment
+            .filter(|_| options.require_newest_segment)
+        {
             let path = segment_path(&dir, number);
             return Err(LogError::NewestSegmentMissing { path, first });
         }
-        let spare = Spares::open(
+        let spare = SpareSegments::open(
             Arc::clone(&disk),
             dir.clone(),
             options.segment_size_bytes,
@@ -230,7 +236,7 @@ impl Log {
         let reader = Arc::clone(&shared.segments.lock().active.file);
         let mut appender = Appender::new(Arc::clone(&file));
         appender
-            .resume(file, &*reader, end.max(START))
+            .resume(file, &*reader, end.max(RECORDS_START))
             .map_err(failed)?;
         let mut writer = LogWriter::new(Arc::clone(&shared), appender);
         {
@@ -239,17 +245,17 @@ impl Log {
         }
         writer.hard_state.clone_from(&recovered.hard_state);
         writer.purged.clone_from(&recovered.purged);
-        // The active segment may have lost its own marks with a torn first write: they go before anything new.
-        writer.marks()?;
+        // A torn first write may have lost the active segment's hard state and purge mark, so write them before anything new.
+        writer.write_state_records()?;
         let (jobs, queue) = channel();
         let (mut hosted, mut running) = (None, None);
         if let Some(host) = shared.options.host.clone() {
-            let turns = Arc::new(Turns::new(writer, queue));
-            let wake = host.host(Arc::clone(&turns));
-            hosted = Some((turns, wake));
+            let hosted_writer = Arc::new(HostedWriter::new(writer, queue));
+            let wake = host.host(Arc::clone(&hosted_writer));
+            hosted = Some((hosted_writer, wake));
         } else {
             let thread = std::thread::Builder::new().name("log".into());
-            let filler = Filler::start(&writer.shared.spare).map_err(failed)?;
+            let filler = PreallocationThread::start(&writer.shared.spare).map_err(failed)?;
             let work = move || {
                 writer.run(&queue);
                 drop(filler);
@@ -269,7 +275,7 @@ impl Log {
         Ok((log, recovered))
     }
 
-    /// Learns the last record's meta from disk.
+    /// Loads the last record's meta from disk.
     fn find_last(&self) -> Result<(), LogError> {
         let Some(last) = self
             .shared()
@@ -299,18 +305,18 @@ impl Log {
         &self.0.installing
     }
 
-    /// Hands a job to the writer; `None` if the log is closed. The guard keeps the order of a caller that first changes
-    /// memory.
-    pub(super) fn queue(&self) -> Option<MappedMutexGuard<'_, Sender<Job>>> {
+    /// Locks the writer's job queue, or returns `None` if the log is closed. Holding the guard keeps jobs in the same order as the caller's
+    /// changes in memory.
+    pub(super) fn queue(&self) -> Option<MappedMutexGuard<'_, Sender<WriterJob>>> {
         MutexGuard::try_map(self.0.jobs.lock(), Option::as_mut).ok()
     }
 
-    pub(super) fn send(&self, queue: &Sender<Job>, job: Job) {
+    pub(super) fn send(&self, queue: &Sender<WriterJob>, job: WriterJob) {
         let weight = job.weight() as u64;
         let queued = &self.shared().counters.queued_bytes;
         queued.fetch_add(weight, Relaxed);
         if queue.send(job).is_err() {
-            // The writer is gone without having been told to: it panicked.
+            // The writer ended without being closed, so it panicked.
             self.shared().poisoned.store(true, Relaxed);
         }
         if let Some((_, wake)) = &self.0.hosted {
@@ -318,34 +324,43 @@ impl Log {
         }
     }
 
-    /// Waits for the writer; one without a thread works meanwhile.
-    pub(super) fn answer(&self, answer: &Receiver<Result<(), LogError>>) -> Result<(), LogError> {
-        if let Some((turns, _)) = &self.0.hosted {
-            turns.all();
+    /// Waits for a job's result. Runs the writer first if it has no thread.
+    pub(super) fn wait_for_writer(
+        &self,
+        wait_for_writer: &Receiver<Result<(), LogError>>,
+    ) -> Result<(), LogError> {
+        if let Some((hosted_writer, _)) = &self.0.hosted {
+            hosted_writer.run_all();
         }
-        answer.recv().unwrap_or(Err(LogError::Closed))
+        wait_for_writer.recv().unwrap_or(Err(LogError::Closed))
     }
 
-    /// Whether something may still be written.
-    fn sound(&self) -> Result<(), LogError> {
+    /// Fails if the log is poisoned.
+    fn check_not_poisoned(&self) -> Result<(), LogError> {
         if self.poisoned() {
             return Err(LogError::Poisoned);
         }
         Ok(())
     }
 
-    /// Appends records, readable when this returns, durable when `done` says so. The first follows the last record, or
-    /// the purge mark if that is further.
-    pub fn append(&self, records: Vec<Record>, done: Done) {
+    /// Appends records. They are readable when this returns, and durable when `done` reports success. The first must follow the last
+    /// record, or the purge mark if that is later.
+    pub fn append(&self, records: Vec<Record>, done: WriteCallback) {
         if let Err((error, done)) = self.try_append(records, done) {
             done(Err(error));
         }
     }
 
-    /// No lock is held any more when the caller gets `done` back.
-    fn try_append(&self, records: Vec<Record>, done: Done) -> Result<(), (LogError, Done)> {
+    /// Returns `done` on failure, so that the caller can invoke it with no lock held.
+    fn try_append(
+        &self,
+        records: Vec<Record>,
+        done: WriteCallback,
+    ) -> Result<(), (LogError, WriteCallback)> {
         let mut tail = self.shared().tail.write();
-        let checked = self.sound().and_then(|()| tail.check(&records));
+        let checked = self
+            .check_not_poisoned()
+            .and_then(|()| tail.check(&records));
         let queue = match checked.and_then(|()| self.queue().ok_or(LogError::Closed)) {
             Ok(queue) => queue,
             Err(error) => return Err((error, done)),
@@ -354,8 +369,8 @@ impl Log {
             tail.push(record.clone());
         }
         let epoch = tail.epoch;
-        // Sent under the lock, so that the queue has the order memory has.
-        let job = Job::Append {
+        // Send under the lock, so that the queue has the same order as memory.
+        let job = WriterJob::Append {
             records,
             epoch,
             done,
@@ -365,23 +380,23 @@ impl Log {
     }
 
     /// Stores a small state (a vote) in the order of the appends; the latest wins.
-    pub fn save_hard_state(&self, state: Bytes, done: Done) {
+    pub fn save_hard_state(&self, state: Bytes, done: WriteCallback) {
         if let Err((error, done)) = self.try_save(state, done) {
             done(Err(error));
         }
     }
 
-    fn try_save(&self, state: Bytes, done: Done) -> Result<(), (LogError, Done)> {
+    fn try_save(&self, state: Bytes, done: WriteCallback) -> Result<(), (LogError, WriteCallback)> {
         let mut tail = self.shared().tail.write();
         let queue = match self
-            .sound()
+            .check_not_poisoned()
             .and_then(|()| self.queue().ok_or(LogError::Closed))
         {
             Ok(queue) => queue,
             Err(error) => return Err((error, done)),
         };
         tail.hard_state = Some(state.clone());
-        self.send(&queue, Job::HardState(state, done));
+        self.send(&queue, WriterJob::HardState(state, done));
         Ok(())
     }
 
@@ -391,19 +406,20 @@ impl Log {
         self.shared().tail.read().hard_state.clone()
     }
 
-    /// Cuts all records after `index`, or all that are not purged. Durable with the next commit.
+    /// Removes all records after `index`, or all unpurged records if it is `None`. Durable with the next commit.
     ///
     /// # Errors
-    /// [`LogError::Poisoned`], [`LogError::Closed`], or what reading the new last record met.
+    /// [`LogError::Poisoned`], [`LogError::Closed`], or an error from reading the new last record.
     pub fn truncate_after(&self, index: Option<u64>) -> Result<(), LogError> {
-        self.sound()?;
-        let floor = self.purged().map_or(0, |(purged, _)| purged + 1);
-        let next = index.map_or(0, |index| index + 1).max(floor);
+        self.check_not_poisoned()?;
+        let first_unpurged = self.purged().map_or(0, |(purged, _)| purged + 1);
+        let next = index.map_or(0, |index| index + 1).max(first_unpurged);
         if next >= self.shared().tail.read().next {
             return Ok(());
         }
-        let rest = next > floor && self.first_index().is_some_and(|first| first < next);
-        let meta = if rest {
+        let has_remaining =
+            next > first_unpurged && self.first_index().is_some_and(|first| first < next);
+        let meta = if has_remaining {
             Some(self.get(next - 1)?.meta)
         } else {
             None
@@ -417,12 +433,12 @@ impl Log {
         tail.next = next;
         tail.last_meta = meta;
         tail.epoch += 1;
-        let began = tail.epoch;
-        tail.cutting.push_back((began, next));
+        let truncation_epoch = tail.epoch;
+        tail.pending_truncations.push_back((truncation_epoch, next));
         tail.written = tail.written.min(next);
         self.shared().cache.lock().clear();
         let epoch = tail.epoch;
-        self.send(&queue, Job::Truncate(next, epoch));
+        self.send(&queue, WriterJob::Truncate(next, epoch));
         Ok(())
     }
 
@@ -431,7 +447,7 @@ impl Log {
     /// # Errors
     /// [`LogError::Poisoned`], [`LogError::Closed`], [`LogError::TooLarge`] for a meta of more than 255 bytes.
     pub fn purge(&self, upto: u64, meta: Bytes) -> Result<(), LogError> {
-        self.sound()?;
+        self.check_not_poisoned()?;
         if meta.len() > META_SIZE_MAX {
             return Err(LogError::TooLarge { index: upto });
         }
@@ -443,7 +459,7 @@ impl Log {
             .is_none_or(|(purged, _)| *purged < upto)
         {
             tail.purged = Some((upto, meta.clone()));
-            self.send(&queue, Job::Purge(upto, meta));
+            self.send(&queue, WriterJob::Purge(upto, meta));
         }
         Ok(())
     }
@@ -487,11 +503,11 @@ impl Log {
     /// All segments that hold records, oldest first.
     #[must_use]
     pub fn segments(&self) -> Vec<SegmentInfo> {
-        // What a truncation cut does not count, though the writer may not have come to it yet: another record may have its
-        // index by the time that the segment is deleted. Both locks, so that nothing is sealed in between.
+        // Exclude truncated records even if the writer has not processed the truncation: their indexes may be reused by the time the
+        // segment is deleted. Hold both locks, so that no segment is sealed in between.
         let tail = self.shared().tail.read();
         let mut infos = self.shared().segments.lock().infos();
-        let cuts = tail.cutting.iter().map(|(_, next)| *next);
+        let cuts = tail.pending_truncations.iter().map(|(_, next)| *next);
         let cut = cuts.min().unwrap_or(u64::MAX);
         drop(tail);
         infos.retain(|one| one.first < cut);
@@ -501,27 +517,27 @@ impl Log {
         infos
     }
 
-    /// Waits until all that was asked before is durable. Blocks.
+    /// Blocks until all earlier writes are durable.
     ///
     /// # Errors
-    /// [`LogError::Poisoned`], [`LogError::Closed`], or the failure itself.
+    /// [`LogError::Poisoned`], [`LogError::Closed`], or the write error itself.
     pub fn sync_barrier(&self) -> Result<(), LogError> {
         let (tx, rx) = channel();
-        let done: Done = Box::new(move |result| drop(tx.send(result)));
+        let done: WriteCallback = Box::new(move |result| drop(tx.send(result)));
         let queue = self.queue().ok_or(LogError::Closed)?;
-        self.send(&queue, Job::Barrier(done));
+        self.send(&queue, WriterJob::Barrier(done));
         drop(queue);
-        self.answer(&rx)
+        self.wait_for_writer(&rx)
     }
 
-    /// Figures since the log was opened.
+    /// Returns statistics since the log was opened.
     #[must_use]
     pub fn stats(&self) -> LogStats {
         self.shared().counters.read()
     }
 
-    /// How long the writer has been at what it does, if it does anything. Longer than a few syncs means that the disk
-    /// stalls.
+    /// Returns how long the writer has been working on its current group, if any. More than a few sync times means that the disk is
+    /// stalled.
     #[must_use]
     pub fn busy_for(&self) -> Option<Duration> {
         let since = *self.shared().counters.busy_since.lock();
@@ -534,24 +550,24 @@ impl Log {
         self.shared().poisoned.load(Relaxed)
     }
 
-    /// Makes everything durable and ends the writer. Blocks. May be repeated.
+    /// Makes everything durable and stops the writer. Blocks. Idempotent.
     ///
     /// # Errors
-    /// What the last commit met.
+    /// The error of the last commit.
     pub fn close(&self) -> Result<(), LogError> {
         let writer = self.0.writer.lock().take();
         if writer.is_none() && self.0.hosted.is_none() || self.0.jobs.lock().is_none() {
             return Ok(());
         }
         let result = self.sync_barrier();
-        // Under one lock, so that nothing is queued behind the end.
+        // Do both under one lock, so that no job is queued after `Close`.
         let mut jobs = self.0.jobs.lock();
         if let Some(queue) = jobs.take() {
-            self.send(&queue, Job::Close);
+            self.send(&queue, WriterJob::Close);
         }
         drop(jobs);
-        if let Some((turns, _)) = &self.0.hosted {
-            turns.all();
+        if let Some((hosted_writer, _)) = &self.0.hosted {
+            hosted_writer.run_all();
         }
         if let Some(writer) = writer {
             writer.join().map_err(|_| LogError::Poisoned)?;
@@ -559,7 +575,7 @@ impl Log {
         result
     }
 
-    /// Makes a snapshot durable under `name`; names grow. The one before it is kept until then.
+    /// Writes a snapshot durably under `name`, which must increase. The previous snapshot is kept.
     ///
     /// # Errors
     /// [`LogError::Io`], [`LogError::DiskFull`], [`LogError::Poisoned`].
@@ -568,10 +584,10 @@ impl Log {
         snapshot_file::write(&*shared.disk, &shared.dir, name, bytes, &shared.poisoned)
     }
 
-    /// The newest snapshot that checks out.
+    /// Returns the newest valid snapshot.
     ///
     /// # Errors
-    /// [`LogError::Damaged`] if there are some and none does.
+    /// [`LogError::Damaged`] if snapshots exist but none is valid.
     pub fn newest_snapshot(&self) -> Result<Option<(u64, Bytes)>, LogError> {
         snapshot_file::newest(&*self.shared().disk, &self.shared().dir)
     }

@@ -1,7 +1,7 @@
-//! The writer: takes all that waits, writes it with one frame, makes it durable once, then answers everybody.
+//! The log writer. It takes all queued jobs, writes them under one frame, syncs once, and then calls their callbacks.
 //!
-//! Invariants: what is durable is a prefix of what was queued; after a failure nothing is written and all is answered
-//! with an error. Limits: a group is at most [`GROUP_BYTES`] and one more job.
+//! The durable data is always a prefix of the queue. After a failure, nothing more is written and every job gets an error. A group is at
+//! most [`GROUP_BYTES`] plus one job.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,44 +15,44 @@ use super::LogError;
 use super::appender::Appender;
 use super::disk::{Disk, OpenMode};
 use super::install::InstallPlan;
-use super::record::{FRAME_SIZE, HEADER_SIZE, Header, Record, RecordKind, WriteFrame};
+use super::record::{FRAME_SIZE, HEADER_SIZE, Record, RecordHeader, RecordKind, WriteFrame};
 use super::segment::{Segment, segment_path};
-use super::segment_file::{START, SegmentHead};
-use super::spare::Spares;
-use super::wal::{Done, LogShared};
+use super::segment_file::{RECORDS_START, SegmentHeader};
+use super::spare::SpareSegments;
+use super::wal::{LogShared, WriteCallback};
 
-/// Bytes one group takes before it is committed.
+/// Size at which a group is committed without taking more jobs.
 const GROUP_BYTES: usize = 4 * 1024 * 1024;
 
-/// Bytes after which it is looked again whether a spare segment is worth making.
-const HURRY_BYTES: u64 = 1024 * 1024;
+/// Bytes written between checks of whether a spare segment is worth creating.
+const SPARE_CHECK_BYTES: u64 = 1024 * 1024;
 
-/// Writes of this size on average cost little more in a file that grows, and less than writing zeros there first.
+/// At this average write size, growing the file costs little extra, and less than zero-filling it first.
 const LARGE_WRITE_BYTES: u64 = 48 * 1024;
 
-/// How long nothing is asked before the last write is vouched for.
-const VOUCH_AFTER: Duration = Duration::from_secs(1);
+/// Idle time after which the last write is marked as durable.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
 
-/// What the tail cache keeps from then on: a node has many logs, and few are busy.
+/// Size of an idle log's tail cache. A node has many logs, and few are busy.
 const IDLE_CACHE_BYTES: usize = 1024 * 1024;
 
-/// One wish, in the order of its caller.
-pub(super) enum Job {
+/// A job for the writer. Jobs run in the order in which they were queued.
+pub(super) enum WriterJob {
     Append {
         records: Vec<Record>,
         epoch: u64,
-        done: Done,
+        done: WriteCallback,
     },
-    HardState(Bytes, Done),
-    /// The first index that goes, and the epoch that begins.
+    HardState(Bytes, WriteCallback),
+    /// The first index to remove, and the new epoch.
     Truncate(u64, u64),
     Purge(u64, Bytes),
-    Install(Box<InstallPlan>, Done),
-    Barrier(Done),
+    Install(Box<InstallPlan>, WriteCallback),
+    Barrier(WriteCallback),
     Close,
 }
 
-impl Job {
+impl WriterJob {
     pub(super) fn weight(&self) -> usize {
         match self {
             Self::Append { records, .. } => records.iter().map(Record::weight).sum(),
@@ -77,14 +77,14 @@ pub(super) struct LogWriter {
     steps: Vec<Step>,
     written: Option<(u64, u64)>,
     framed: bool,
-    /// Whether the last thing on disk is a frame that says that all before it was durable.
-    vouched: bool,
+    /// Whether the last item on disk is a frame that marks everything before it as durable.
+    durability_marked: bool,
     pub(super) number: u64,
     pub(super) salt: u32,
-    /// Size of the file when it became the active one: from there on it grows.
-    filled: u64,
-    /// The appender's writes and its end when it was last looked whether a spare is worth making.
-    looked: (u64, u64),
+    /// The file's size when it became the active segment. Writes beyond it grow the file.
+    preallocated: u64,
+    /// The appender's write count and end offset at the last check of whether a spare is worth creating.
+    last_spare_check: (u64, u64),
 }
 
 impl LogWriter {
@@ -105,49 +105,52 @@ impl LogWriter {
             steps: Vec::new(),
             written: None,
             framed: false,
-            vouched: false,
+            durability_marked: false,
             number,
             salt,
-            filled: 0,
-            looked: (0, 0),
+            preallocated: 0,
+            last_spare_check: (0, 0),
         }
     }
 
-    /// Works until told to close or nobody is left.
-    pub(super) fn run(mut self, jobs: &Receiver<Job>) {
-        self.begin();
-        let mut answers: Vec<Done> = Vec::new();
+    /// Runs until the log is closed or all handles are dropped.
+    pub(super) fn run(mut self, jobs: &Receiver<WriterJob>) {
+        self.on_new_file();
+        let mut callbacks: Vec<WriteCallback> = Vec::new();
         while let Some(first) = self.wait(jobs) {
-            if self.group(first, jobs, &mut answers) {
+            if self.commit_group(first, jobs, &mut callbacks) {
                 return;
             }
         }
     }
 
-    /// The appender has another file.
-    pub(super) fn begin(&mut self) {
-        self.filled = self.appender.file_size();
-        self.looked = (self.appender.writes, self.appender.end());
+    /// Resets the per-file state after the appender has switched files.
+    pub(super) fn on_new_file(&mut self) {
+        self.preallocated = self.appender.file_size();
+        self.last_spare_check = (self.appender.writes, self.appender.end());
     }
 
-    /// Has a spare made for a log that takes many small writes. One that is hardly written, as most are, needs none.
-    fn look_ahead(&mut self) {
+    /// Requests a spare segment if the log is taking many small writes. Most logs are rarely written and need none.
+    fn update_spare_demand(&mut self) {
         let now = (self.appender.writes, self.appender.end());
-        let (writes, bytes) = (now.0 - self.looked.0, now.1 - self.looked.1);
-        if bytes > HURRY_BYTES.min(self.shared.options.segment_size_bytes / 4) {
-            self.looked = now;
+        let (writes, bytes) = (
+            now.0 - self.last_spare_check.0,
+            now.1 - self.last_spare_check.1,
+        );
+        if bytes > SPARE_CHECK_BYTES.min(self.shared.options.segment_size_bytes / 4) {
+            self.last_spare_check = now;
             self.shared
                 .spare
-                .want(bytes < writes.max(1) * LARGE_WRITE_BYTES);
+                .set_worthwhile(bytes < writes.max(1) * LARGE_WRITE_BYTES);
         }
     }
 
-    /// Does `first` and what waits behind it, commits once, and answers; whether the log is closed now.
-    pub(super) fn group(
+    /// Writes `first` and the jobs queued after it, commits once, and calls their callbacks. Returns whether the log is now closed.
+    pub(super) fn commit_group(
         &mut self,
-        first: Job,
-        jobs: &Receiver<Job>,
-        answers: &mut Vec<Done>,
+        first: WriterJob,
+        jobs: &Receiver<WriterJob>,
+        callbacks: &mut Vec<WriteCallback>,
     ) -> bool {
         *self.shared.counters.busy_since.lock() = Some(Instant::now());
         let (mut weight, mut closing) = (0, false);
@@ -155,8 +158,8 @@ impl LogWriter {
         let mut job = Some(first);
         while let Some(one) = job {
             weight += one.weight();
-            closing |= matches!(one, Job::Close);
-            if let Err(error) = self.take(one, &result, answers) {
+            closing |= matches!(one, WriterJob::Close);
+            if let Err(error) = self.write_job(one, &result, callbacks) {
                 result = Err(error);
             }
             job = if weight < GROUP_BYTES && !closing {
@@ -168,8 +171,8 @@ impl LogWriter {
         if result.is_ok() {
             result = self.commit();
         }
-        if result.is_ok() && closing && !self.vouched {
-            result = self.vouch();
+        if result.is_ok() && closing && !self.durability_marked {
+            result = self.mark_durable();
         }
         if result.is_err() {
             self.shared.poisoned.store(true, Relaxed);
@@ -179,17 +182,17 @@ impl LogWriter {
             .counters
             .queued_bytes
             .fetch_sub(weight as u64, Relaxed);
-        for done in answers.drain(..) {
+        for done in callbacks.drain(..) {
             done(result.clone());
         }
         closing
     }
 
-    /// The next wish; `None` when nobody is left. While none comes the last write is vouched for, so that only damage
-    /// of the last moments before a crash can pass for a torn write.
-    fn wait(&mut self, jobs: &Receiver<Job>) -> Option<Job> {
-        if !self.vouched && self.poison_check().is_ok() {
-            match jobs.recv_timeout(VOUCH_AFTER) {
+    /// Waits for the next job, or returns `None` if all handles are dropped. While idle, marks the last write as durable, so that only
+    /// corruption of writes just before a crash can be mistaken for a torn write.
+    fn wait(&mut self, jobs: &Receiver<WriterJob>) -> Option<WriterJob> {
+        if !self.durability_marked && self.poison_check().is_ok() {
+            match jobs.recv_timeout(IDLE_AFTER) {
                 Ok(job) => return Some(job),
                 Err(RecvTimeoutError::Disconnected) => return None,
                 Err(RecvTimeoutError::Timeout) => {}
@@ -199,13 +202,13 @@ impl LogWriter {
         jobs.recv().ok()
     }
 
-    /// Nothing was asked for [`VOUCH_AFTER`].
+    /// Shrinks the tail cache and marks the last write as durable. Called after [`IDLE_AFTER`] without jobs.
     pub(super) fn idle(&mut self) {
-        self.shared.tail.write().rest(IDLE_CACHE_BYTES);
-        if self.vouched || self.poison_check().is_err() {
+        self.shared.tail.write().shrink(IDLE_CACHE_BYTES);
+        if self.durability_marked || self.poison_check().is_err() {
             return;
         }
-        if let Err(error) = self.vouch() {
+        if let Err(error) = self.mark_durable() {
             tracing::error!(%error, "cannot write to the log; check the disk");
             self.shared.poisoned.store(true, Relaxed);
         }
@@ -218,68 +221,68 @@ impl LogWriter {
         Ok(())
     }
 
-    fn take(
+    fn write_job(
         &mut self,
-        job: Job,
+        job: WriterJob,
         so_far: &Result<(), LogError>,
-        answers: &mut Vec<Done>,
+        callbacks: &mut Vec<WriteCallback>,
     ) -> Result<(), LogError> {
-        let sound = so_far.is_ok();
+        let healthy = so_far.is_ok();
         match job {
-            Job::Append {
+            WriterJob::Append {
                 records,
                 epoch,
                 done,
             } => {
-                answers.push(done);
-                if sound {
+                callbacks.push(done);
+                if healthy {
                     for record in &records {
-                        self.entry(record)?;
+                        self.write_entry(record)?;
                     }
                     if let Some(last) = records.last() {
                         self.written = Some((epoch, last.index + 1));
                     }
                 }
             }
-            Job::HardState(state, done) => {
-                answers.push(done);
-                if sound {
+            WriterJob::HardState(state, done) => {
+                callbacks.push(done);
+                if healthy {
                     self.put(RecordKind::HardState, 0, &[], &state)?;
                     self.hard_state = Some(state);
                 }
             }
-            Job::Truncate(next, epoch) if sound => {
+            WriterJob::Truncate(next, epoch) if healthy => {
                 self.written = Some((epoch, next));
                 self.put(RecordKind::Truncate, next, &[], &[])?;
                 self.steps.push(Step::Cut(next));
                 self.next = Some(next);
             }
-            Job::Purge(upto, meta) if sound => {
+            WriterJob::Purge(upto, meta) if healthy => {
                 self.put(RecordKind::Purge, upto, &meta, &[])?;
                 self.purged = Some((upto, meta));
             }
-            Job::Install(plan, done) => {
-                answers.push(done);
-                if sound {
+            WriterJob::Install(plan, done) => {
+                callbacks.push(done);
+                if healthy {
                     self.install(&plan)?;
                 }
             }
-            Job::Barrier(done) => answers.push(done),
-            Job::Truncate(..) | Job::Purge(..) | Job::Close => {}
+            WriterJob::Barrier(done) => callbacks.push(done),
+            WriterJob::Truncate(..) | WriterJob::Purge(..) | WriterJob::Close => {}
         }
         Ok(())
     }
 
-    fn entry(&mut self, record: &Record) -> Result<(), LogError> {
+    fn write_entry(&mut self, record: &Record) -> Result<(), LogError> {
         let size = (HEADER_SIZE + record.meta.len() + record.payload.len() + FRAME_SIZE) as u64;
         let spare = &self.shared.spare;
         let end = self.appender.end();
         let full = end + size > self.shared.options.segment_size_bytes;
-        // A file that grows costs a journal commit per sync; it is left as soon as a spare is there.
-        let full = full || (end + size > self.filled && spare.any());
-        self.look_ahead();
+        // Growing a file costs a journal commit per sync, so switch as soon as a spare is available.
+        let full = full || (end + size > self.preallocated && spare.has_spare());
+        self.update_spare_demand();
         let gap = self.next.is_some_and(|next| next != record.index);
-        let used = self.appender.end() > START + FRAME_SIZE as u64;
+        let used = self.appender.end() > RECORDS_START + FRAME_SIZE as u64;
         if used && (full || gap) {
             self.commit()?;
             if gap || self.shared.segments.lock().active.count > 0 {
@@ -314,19 +317,19 @@ impl LogWriter {
             let bytes = frame.encode(salt, self.appender.end());
             self.appender.put(&bytes).map_err(failed)?;
             self.framed = true;
-            self.vouched = false;
+            self.durability_marked = false;
         }
         let at = u32::try_from(self.appender.end()).map_err(|_| LogError::TooLarge { index })?;
-        let header = Header::encode(kind, index, meta, payload, self.nonce, salt);
+        let header = RecordHeader::encode(kind, index, meta, payload, self.nonce, salt);
         for part in [&header[..], meta, payload] {
             self.appender.put(part).map_err(failed)?;
         }
         Ok(at)
     }
 
-    /// A frame with nothing behind it, for a log that is closed in order or left alone: it says that all before it was
-    /// durable, so that no damage can pass for a torn write.
-    fn vouch(&mut self) -> Result<(), LogError> {
+    /// Writes an empty frame when the log is closed or idle. It proves that everything before it was durable, so that corruption cannot be
+    /// mistaken for a torn write.
+    fn mark_durable(&mut self) -> Result<(), LogError> {
         let frame = WriteFrame {
             nonce: self.nonce,
             durable: self.durable,
@@ -337,19 +340,19 @@ impl LogWriter {
         put.map_err(|error| LogError::io(&path(), error))?;
         self.framed = true;
         self.commit()?;
-        self.vouched = true;
+        self.durability_marked = true;
         Ok(())
     }
 
-    /// Makes all that was put durable, then readable from disk.
+    /// Makes all buffered records durable, and then readable from disk.
     pub(super) fn commit(&mut self) -> Result<(), LogError> {
         if self.framed {
-            let begun = Instant::now();
+            let started = Instant::now();
             let result = self.appender.commit();
             let path = || segment_path(&self.shared.dir, self.number);
             result.map_err(|error| LogError::io(&path(), error))?;
             let counters = &self.shared.counters;
-            counters.committed(begun.elapsed());
+            counters.record_commit(started.elapsed());
             counters.writes.store(self.appender.writes, Relaxed);
             counters
                 .bytes_written
@@ -368,22 +371,22 @@ impl LogWriter {
                     segments.active.count += 1;
                     segments.active_offsets.push(at);
                 }
-                Step::Cut(next) => segments.cut(next)?,
+                Step::Cut(next) => segments.truncate(next)?,
             }
         }
         drop(segments);
         if let Some((epoch, next)) = self.written.take() {
-            self.shared.tail.write().written(epoch, next);
+            self.shared.tail.write().mark_written(epoch, next);
         }
         Ok(())
     }
 
-    /// Seals the active segment and begins the next one, which repeats hard state and purge mark. Its files are made
-    /// before the lock is taken, as readers need that.
+    /// Seals the active segment and starts the next one, which repeats the hard state and purge mark. The new file is created before taking
+    /// the lock that readers need.
     fn roll(&mut self) -> Result<(), LogError> {
         let shared = Arc::clone(&self.shared);
         let number = self.number + 1;
-        let (segment, file) = begin(
+        let (segment, file) = create_segment(
             &*shared.disk,
             &shared.dir,
             shared.options.direct,
@@ -397,7 +400,7 @@ impl LogWriter {
         let offsets = std::mem::take(&mut segments.active_offsets);
         if old.count > 0 {
             segments.write_index(&old, &offsets, false)?;
-            segments.remember(old.number, Arc::new(offsets));
+            segments.cache_offsets(old.number, Arc::new(offsets));
             segments.sealed.push(old);
         } else {
             segments.active.cut = old.cut;
@@ -405,15 +408,15 @@ impl LogWriter {
         let reader = Arc::clone(&segments.active.file);
         drop(segments);
         let path = segment_path(&shared.dir, number);
-        let resumed = self.appender.resume(file, &*reader, START);
+        let resumed = self.appender.resume(file, &*reader, RECORDS_START);
         resumed.map_err(|error| LogError::io(&path, error))?;
-        self.durable = START;
-        self.begin();
-        self.marks()
+        self.durable = RECORDS_START;
+        self.on_new_file();
+        self.write_state_records()
     }
 
     /// Repeats hard state and purge mark in the active segment, so that older ones are not needed for them.
-    pub(super) fn marks(&mut self) -> Result<(), LogError> {
+    pub(super) fn write_state_records(&mut self) -> Result<(), LogError> {
         if let Some(state) = self.hard_state.clone() {
             self.put(RecordKind::HardState, 0, &[], &state)?;
         }
@@ -424,12 +427,12 @@ impl LogWriter {
     }
 }
 
-/// Makes a new, empty, durable segment, from a spare if there is one; also its file for writing.
-pub(super) fn begin(
+/// Creates an empty, durable segment, from a spare if there is one. Also returns its file, opened for writing.
+pub(super) fn create_segment(
     disk: &dyn Disk,
     dir: &Path,
     direct: bool,
-    spare: &Spares,
+    spare: &SpareSegments,
     number: u64,
     previous_end: u64,
 ) -> Result<(Segment, Arc<dyn super::DiskFile>), LogError> {
@@ -443,7 +446,7 @@ pub(super) fn begin(
     };
     let file = disk.open(&path, mode).map_err(failed)?;
     let salt = rand::random();
-    let head = SegmentHead {
+    let head = SegmentHeader {
         number,
         salt,
         compacted: false,
@@ -462,7 +465,7 @@ pub(super) fn begin(
         salt,
         first: 0,
         count: 0,
-        end: START,
+        end: RECORDS_START,
         cut: None,
         file: reader,
     };

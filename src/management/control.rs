@@ -426,7 +426,11 @@ impl Shared {
             "memory_high_watermark" => ProcessCommand::MemoryHighWatermark(body),
             "disk_free_limit" => ProcessCommand::DiskFreeLimit(body),
             _ => {
-                return error_response(StatusCode::NOT_FOUND, "not_found", "unknown control action");
+                return error_response(
+                    StatusCode::NOT_FOUND,
+                    "not_found",
+                    "unknown control action",
+                );
             }
         };
         match self.host.execute(verb).await {

@@ -1,10 +1,10 @@
-//! openraft's state machine: feeds committed entries to the machine, takes and installs snapshots.
+//! openraft's state machine adapter: applies committed entries, and takes and installs snapshots.
 //!
-//! Shape: entries come as a stream; each payload goes by reference to the machine, whose mutex is held for one entry
-//! at a time, so that readers of the machine get in between. A snapshot is cut here, between two entries, and written
-//! by a task of its own.
-//! Invariants: the machine's state, `applied` and `members` always belong together when a snapshot is cut.
-//! Not here: when snapshots are taken, what becomes of the log behind them ([`super::upkeep`]).
+//! Each payload is passed to the state machine by reference. The mutex is held for one entry at a time, so that readers can run in between.
+//! A snapshot is captured here, between two entries, and written by a separate task. The state machine's state, `applied` and `members` are
+//! always consistent at that point.
+//!
+//! [`super::maintenance`] decides when to take snapshots, and compacts the log afterwards.
 
 use std::io;
 use std::sync::Arc;
@@ -16,17 +16,17 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 
 use super::codec;
 use super::machine::SnapshotPages;
-use super::mend::mend;
-use super::receiving::Arrived;
+use super::maintenance::SegmentLiveness;
+use super::receiving::ReceivedSnapshot;
+use super::repair::repair_segment;
 use super::shared::GroupShared;
 use super::snapshot::{DurableSnapshot, SnapshotHandle, SnapshotSource, blocking, decode, encode};
 use super::types::{
-    EntryContent, LogId, ProposedPayload, Snapshot, SnapshotMeta, StoredMembers, Types,
+    EntryContent, LogId, ProposedPayload, RaftTypes, Snapshot, SnapshotMeta, StoredMembers,
 };
-use super::upkeep::Liveness;
 use leveret_log::LogError;
 
-/// Feeds the machine.
+/// Applies committed entries to the state machine.
 pub struct Applier {
     shared: Arc<GroupShared>,
     applied: Option<LogId>,
@@ -34,13 +34,13 @@ pub struct Applier {
 }
 
 impl Applier {
-    /// An applier whose machine stands where the newest snapshot, if any, left it.
+    /// Creates an applier whose state machine is at the newest snapshot, if there is one.
     pub(super) fn new(shared: Arc<GroupShared>) -> Self {
         let meta = shared
             .snapshot
             .lock()
             .as_ref()
-            .map(|held| held.meta.clone());
+            .map(|durable| durable.meta.clone());
         let meta = meta.unwrap_or_default();
         Self {
             shared,
@@ -56,7 +56,7 @@ impl Applier {
             EntryContent::Normal(ProposedPayload(bytes)) => {
                 machine.apply(index, term, bytes);
                 drop(machine);
-                self.count(bytes.len() as u64);
+                self.count_applied_bytes(bytes.len() as u64);
             }
             EntryContent::Blank => machine.applied_blank(index, term),
             EntryContent::Members(members) => {
@@ -66,30 +66,34 @@ impl Applier {
         }
     }
 
-    /// Makes what came with a snapshot this replica's own: pages, then log and snapshot at once.
-    async fn put_in_place(&self, held: &DurableSnapshot, arrived: Arrived) -> io::Result<()> {
-        let last = held.meta.last_log_id;
+    /// Installs a received snapshot's files: first the pages, then the log and the snapshot atomically.
+    async fn install_received(
+        &self,
+        durable: &DurableSnapshot,
+        arrived: ReceivedSnapshot,
+    ) -> io::Result<()> {
+        let last = durable.meta.last_log_id;
         let last = last.ok_or_else(|| io::Error::other("the snapshot covers no log entries"))?;
-        let there = holds(&self.shared, last).await?;
-        let (shared, name) = (Arc::clone(&self.shared), held.name());
+        let has_last_entry = log_contains(&self.shared, last).await?;
+        let (shared, name) = (Arc::clone(&self.shared), durable.name());
         blocking(move || {
             if let Some(pages) = arrived.pages() {
-                pages.adopt()?;
+                pages.commit_staged()?;
             }
             let log = &shared.log;
             let bytes = arrived.bytes.clone();
-            if there {
-                // All that came before it is there as well, and what is behind it may be needed.
+            if has_last_entry {
+                // Keep the log: it has all earlier entries too, and the later ones may still be needed.
                 return log.write_snapshot(name, &bytes).map_err(io::Error::other);
             }
-            let mark = codec::id_meta(&last);
+            let mark = codec::purge_mark_meta(&last);
             let installed = log.install(arrived.records, last.index, mark, name, &bytes);
             installed.map_err(io::Error::other)
         })
         .await
     }
 
-    fn count(&self, bytes: u64) {
+    fn count_applied_bytes(&self, bytes: u64) {
         let due = self.shared.snapshot_every_bytes;
         let before = self.shared.replay_bytes.fetch_add(bytes, Ordering::Relaxed);
         if before < due && before.saturating_add(bytes) >= due {
@@ -98,7 +102,7 @@ impl Applier {
     }
 }
 
-impl RaftStateMachine<Types> for Applier {
+impl RaftStateMachine<RaftTypes> for Applier {
     type SnapshotData = SnapshotHandle;
     type SnapshotBuilder = SnapshotWriter;
 
@@ -108,7 +112,7 @@ impl RaftStateMachine<Types> for Applier {
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
     where
-        Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + Send,
+        Strm: Stream<Item = Result<EntryResponder<RaftTypes>, io::Error>> + Unpin + Send,
     {
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
@@ -117,8 +121,8 @@ impl RaftStateMachine<Types> for Applier {
                 Some(entry.log_id.leader_id.term) != self.applied.map(|id| id.leader_id.term);
             self.applied = Some(entry.log_id);
             if new_term {
-                // The first entry of a leader's own term makes it leading, and its followers ready.
-                self.shared.applied(entry.log_id);
+                // Applying the first entry of a term makes its leader `leading` and the followers ready.
+                self.shared.publish_applied(entry.log_id);
             }
             self.shared.note_applied(entry.log_id.index);
             if let Some(responder) = responder {
@@ -126,7 +130,7 @@ impl RaftStateMachine<Types> for Applier {
             }
         }
         if let Some(id) = self.applied {
-            self.shared.applied(id);
+            self.shared.publish_applied(id);
         }
         Ok(())
     }
@@ -142,7 +146,7 @@ impl RaftStateMachine<Types> for Applier {
         let state = machine.snapshot();
         let pages = machine.pages();
         let page_ids = machine.page_ids();
-        let live = Liveness::of(&*machine, &segments, horizon);
+        let live = SegmentLiveness::of(&*machine, &segments, horizon);
         drop(machine);
         let replayed = self.shared.replay_bytes.load(Ordering::Relaxed);
         SnapshotWriter {
@@ -166,8 +170,8 @@ impl RaftStateMachine<Types> for Applier {
     ) -> Result<(), io::Error> {
         let (bytes, arrived) = match snapshot.0 {
             SnapshotSource::Received(arrived) => (arrived.bytes.clone(), Some(arrived)),
-            SnapshotSource::File { log, held } => {
-                let read = move || log.read_snapshot(held.name()).map_err(io::Error::other);
+            SnapshotSource::File { log, durable } => {
+                let read = move || log.read_snapshot(durable.name()).map_err(io::Error::other);
                 (blocking(read).await?, None)
             }
         };
@@ -175,19 +179,19 @@ impl RaftStateMachine<Types> for Applier {
         if found != *meta {
             return Err(io::Error::other("the snapshot is not the one announced"));
         }
-        let mut held = DurableSnapshot::new(found);
+        let mut durable = DurableSnapshot::new(found);
         let shared = Arc::clone(&self.shared);
-        let _alone = shared.publishing.lock().await;
+        let _guard = shared.publishing.lock().await;
         match arrived {
-            Some(arrived) => self.put_in_place(&held, *arrived).await?,
-            None => held.write(&self.shared.log, bytes).await?,
+            Some(arrived) => self.install_received(&durable, *arrived).await?,
+            None => durable.write(&self.shared.log, bytes).await?,
         }
         {
             let mut machine = self.shared.machine.lock();
             machine.restore(&state).map_err(io::Error::other)?;
-            held.pages = machine.page_ids().into();
+            durable.pages = machine.page_ids().into();
         }
-        *self.shared.snapshot.lock() = Some(held);
+        *self.shared.snapshot.lock() = Some(durable);
         *self.shared.live.lock() = None;
         self.applied = meta.last_log_id;
         self.members = meta.last_membership.clone();
@@ -195,20 +199,22 @@ impl RaftStateMachine<Types> for Applier {
         tracing::info!(set = %self.shared.set, index, "a snapshot of the leader was installed");
         if let Some(id) = self.applied {
             self.shared.note_applied(id.index);
-            self.shared.applied(id);
+            self.shared.publish_applied(id);
         }
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        let held = self.shared.snapshot.lock();
-        Ok(held.as_ref().map(|held| held.snapshot(&self.shared.log)))
+        let durable = self.shared.snapshot.lock();
+        Ok(durable
+            .as_ref()
+            .map(|durable| durable.snapshot(&self.shared.log)))
     }
 }
 
-/// Whether the log has exactly this entry. One that cannot be read is had from a peer: the entries behind it, which this
-/// replica may have acknowledged, would go with a wrong "no".
-pub(super) async fn holds(shared: &GroupShared, last: LogId) -> io::Result<bool> {
+/// Whether the log contains exactly this entry. An unreadable entry is first repaired from a peer, because wrongly returning false would
+/// discard later entries that this replica may have acknowledged.
+pub(super) async fn log_contains(shared: &GroupShared, last: LogId) -> io::Result<bool> {
     let purged = shared.log.purged();
     if purged.is_some_and(|(purged, _)| purged >= last.index) {
         return Ok(false);
@@ -224,8 +230,8 @@ pub(super) async fn holds(shared: &GroupShared, last: LogId) -> io::Result<bool>
     let found = match get().await {
         Ok(found) => found,
         Err(_) => {
-            let mended = mend(shared, last.index).await;
-            mended.map_err(|error| io::Error::other(error.to_string()))?;
+            let repaired = repair_segment(shared, last.index).await;
+            repaired.map_err(|error| io::Error::other(error.to_string()))?;
             get().await?
         }
     };
@@ -237,26 +243,28 @@ pub(super) async fn holds(shared: &GroupShared, last: LogId) -> io::Result<bool>
     Ok(term == last.leader_id.term)
 }
 
-/// A snapshot that is cut and not written yet.
+/// A snapshot that has been captured but not yet written.
 pub struct SnapshotWriter {
     shared: Arc<GroupShared>,
     meta: SnapshotMeta,
     state: Vec<u8>,
     pages: Option<Box<dyn SnapshotPages>>,
     page_ids: Vec<u64>,
-    live: Liveness,
+    live: SegmentLiveness,
     replayed: u64,
 }
 
-impl RaftSnapshotBuilder<Types> for SnapshotWriter {
+impl RaftSnapshotBuilder<RaftTypes> for SnapshotWriter {
     type SnapshotData = SnapshotHandle;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let shared = Arc::clone(&self.shared);
-        let _alone = shared.publishing.lock().await;
+        let _guard = shared.publishing.lock().await;
         let newer = shared.snapshot.lock().clone();
-        if let Some(newer) = newer.filter(|held| held.meta.last_log_id > self.meta.last_log_id) {
-            // The leader's came meanwhile: what was cut here is of a state that is gone.
+        if let Some(newer) =
+            newer.filter(|durable| durable.meta.last_log_id > self.meta.last_log_id)
+        {
+            // A newer snapshot from the leader was installed meanwhile, so this one is obsolete.
             return Ok(newer.snapshot(&shared.log));
         }
         let pages = self.pages.take();
@@ -265,26 +273,26 @@ impl RaftSnapshotBuilder<Types> for SnapshotWriter {
             None => Ok(None),
         })
         .await?;
-        // What is applied was committed by a majority, which need not have included this disk: a snapshot that outlives
-        // the entries before it would stand for bodies that are gone.
+        // The quorum that committed the applied entries need not include this disk. Sync the log first, or after a crash the snapshot could
+        // refer to message bodies that were lost.
         let log = self.shared.log.clone();
         blocking(move || log.sync_barrier().map_err(io::Error::other)).await?;
         let bytes = encode(&self.meta, &self.state);
         self.state = Vec::new();
-        let mut held = DurableSnapshot::new(self.meta.clone());
-        held.pages = std::mem::take(&mut self.page_ids).into();
-        held.live = Arc::new(self.live.scarcity());
-        held.write(&self.shared.log, bytes).await?;
-        let snapshot = held.snapshot(&self.shared.log);
-        *self.shared.snapshot.lock() = Some(held);
+        let mut durable = DurableSnapshot::new(self.meta.clone());
+        durable.pages = std::mem::take(&mut self.page_ids).into();
+        durable.live = Arc::new(self.live.unneeded_entries());
+        durable.write(&self.shared.log, bytes).await?;
+        let snapshot = durable.snapshot(&self.shared.log);
+        *self.shared.snapshot.lock() = Some(durable);
         *self.shared.live.lock() = Some(std::mem::take(&mut self.live));
         self.shared
             .replay_bytes
             .fetch_sub(self.replayed, Ordering::Relaxed);
         if let Some(pages) = pages {
             let shared = Arc::clone(&self.shared);
-            // While a snapshot is sent its pages stay; the next one that is published frees these too.
-            blocking(move || Ok(shared.unpinned(|| pages.published()))).await?;
+            // Pages are kept while a snapshot is being sent. The next published snapshot then frees them.
+            blocking(move || Ok(shared.if_unpinned(|| pages.published()))).await?;
         }
         Ok(snapshot)
     }

@@ -1,21 +1,21 @@
-//! Backs up one set as a stream of frames, and restores a single-member set from such frames.
+//! Backs up one broker set as a stream of frames, and restores a single-member set from such frames.
 //!
-//! The frames are those that a new member would receive ([`super::transfer`]): the machine's state, its pages, and the entries
-//! that hold its messages. The node that takes a backup drives a [`SetBackup`] through four steps, which the set's leader performs
-//! ([`Group::answer_backup`]):
+//! The frames are those that a new member would receive ([`super::transfer`]): the state machine's state, its pages, and the entries that
+//! hold its messages. The node that takes a backup drives a [`SetBackup`] through four steps, which the set's leader performs
+//! ([`Group::handle_backup`]):
 //!
-//! | step | the leader |
+//! | Step | The leader |
 //! | --- | --- |
 //! | prepare (1) | confirms with a quorum that it leads, and stops deleting segments and pages |
-//! | capture (2) | pauses proposals, waits until its whole log is applied, and copies the machine's state to memory |
+//! | capture (2) | pauses proposals, waits until its whole log is applied, and copies the state to memory |
 //! | resume (3) | ends the pause, and checks that its log has not grown since the capture and that it still leads in the same term |
 //! | send (4) | sends the frames |
 //!
-//! A step is one byte. The first three are answered with 0 and the index of the last log entry (8), or with 1 and an error text.
-//! Invariants: if resume succeeds, the captured state was the set's committed state at every moment between the answer to capture
-//! and the request to resume. A directory becomes a replica completely or not at all.
-//! Limits: a pause ends after [`PAUSE_MAX`] at the latest. The captured state stays in memory until it is sent.
-//! Not here: how the sets of a cluster are combined, and where the frames are kept.
+//! A step is one byte. The response to the first three is 0 and the index of the last log entry (8 bytes), or 1 and an error text.
+//!
+//! If resume succeeds, the captured state was the set's committed state at every moment between the response to capture and the request to
+//! resume. A restore is atomic. A pause ends after at most [`PAUSE_MAX`], and the captured state stays in memory until it is sent. The
+//! caller combines the backups of a cluster's sets and stores the frames.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -31,13 +31,13 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::codec;
-use super::receiving::stage;
-use super::rescue::alone;
-use super::shipping::{Pin, ShippingProgress, frames_with_state};
+use super::maintenance::SegmentLiveness;
+use super::receiving::stage_snapshot;
+use super::rescue::single_member;
+use super::shipping::{ShippingProgress, SnapshotPin, frames_with_state};
 use super::snapshot::{DurableSnapshot, blocking, decode, encode};
 use super::store::encode_vote;
 use super::types::{LogId, SnapshotMeta, StoredMembers, Vote};
-use super::upkeep::Liveness;
 use super::{BoxStream, Group, GroupOptions, MachineError, PageStore, PeerFrame, RaftError};
 use leveret_base::NodeId;
 use leveret_log::Log;
@@ -54,7 +54,7 @@ const FAILED: u8 = 1;
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 /// The longest wait for the answer to a step.
 const STEP_MAX: Duration = Duration::from_secs(10);
-const CONFIRM_AGAIN: Duration = Duration::from_millis(50);
+const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const DRAIN_POLL: Duration = Duration::from_millis(1);
 
 /// The frames of a set. They end with an error if the set cannot be read completely.
@@ -67,7 +67,7 @@ pub struct SetBackup {
 }
 
 impl SetBackup {
-    /// Starts a backup and prepares it. `connect` carries the steps to [`Group::answer_backup`] and returns the answers.
+    /// Starts a backup and prepares it. `connect` carries the steps to [`Group::handle_backup`] and returns the answers.
     ///
     /// # Errors
     /// The error of `connect`, or the replica does not lead its set.
@@ -121,7 +121,7 @@ impl SetBackup {
         let answer = timeout(STEP_MAX, self.answers.next()).await;
         let answer = answer.ok().flatten().ok_or_else(no_answer)??.concat();
         match answer.split_first() {
-            Some((&DONE, index)) => index.try_into().map(u64::from_le_bytes).map_err(text),
+            Some((&DONE, index)) => index.try_into().map(u64::from_le_bytes).map_err(error_text),
             Some((_, reason)) => Err(String::from_utf8_lossy(reason).into_owned()),
             None => Err(no_answer()),
         }
@@ -132,14 +132,14 @@ fn no_answer() -> String {
     "the leader did not answer".to_owned()
 }
 
-fn text(error: impl ToString) -> String {
+fn error_text(error: impl ToString) -> String {
     error.to_string()
 }
 
 /// The backup of one set, on its leader.
 struct LeaderBackup {
     group: Group,
-    pin: Option<Pin>,
+    pin: Option<SnapshotPin>,
     pause: Option<oneshot::Sender<()>>,
     captured: Option<Captured>,
 }
@@ -167,7 +167,7 @@ impl LeaderBackup {
         let log = self.group.log();
         let last = log.last().or_else(|| log.purged());
         let (index, meta) = last.ok_or("the log is empty")?;
-        let (_, term) = codec::record_term(&meta).map_err(text)?;
+        let (_, term) = codec::record_term(&meta).map_err(error_text)?;
         Ok(codec::log_id(term, index))
     }
 
@@ -184,7 +184,7 @@ impl LeaderBackup {
                 if round.await.is_ok() && leads() {
                     return Ok(last.index);
                 }
-                sleep(CONFIRM_AGAIN).await;
+                sleep(CONFIRM_RETRY_INTERVAL).await;
             }
             Err("the replica is not the leader".to_owned())
         };
@@ -195,8 +195,8 @@ impl LeaderBackup {
     async fn prepare(&mut self) -> Result<u64, String> {
         let index = self.confirm_leadership(self.last_entry()?).await?;
         let shared = Arc::clone(self.group.shared());
-        let pin = blocking(move || Ok(Pin::new(&shared, index)));
-        self.pin = Some(pin.await.map_err(text)?);
+        let pin = blocking(move || Ok(SnapshotPin::new(&shared, index)));
+        self.pin = Some(pin.await.map_err(error_text)?);
         Ok(index)
     }
 
@@ -218,7 +218,8 @@ impl LeaderBackup {
         let mut machine = shared.machine.lock();
         let state = machine.snapshot();
         snapshot.pages = machine.page_ids().into();
-        snapshot.live = Arc::new(Liveness::of(&*machine, &segments, last.index).scarcity());
+        snapshot.live =
+            Arc::new(SegmentLiveness::of(&*machine, &segments, last.index).unneeded_entries());
         drop(machine);
         self.captured = Some(Captured {
             snapshot,
@@ -281,7 +282,7 @@ fn single(answer: Result<PeerFrame, String>) -> BackupFrames {
 impl Group {
     /// Performs the steps of a [`SetBackup`], and answers each. The answers end after the first step that fails.
     #[must_use]
-    pub fn answer_backup(&self, steps: BoxStream<Bytes>) -> BackupFrames {
+    pub fn handle_backup(&self, steps: BoxStream<Bytes>) -> BackupFrames {
         let start = Some((LeaderBackup::new(self.clone()), steps));
         let answers = stream::unfold(start, |next| async move {
             let (mut backup, mut steps) = next?;
@@ -323,38 +324,38 @@ impl Group {
     }
 }
 
-/// Turns the empty directory of `options` into the only replica of a set, from a backup's frames, and returns the index of its last
-/// entry. `found` receives the machine's state, and returns the state to store and the id of the member at `address`. Blocks.
+/// Restores a backup's frames into the empty directory of `options`, as the only replica of a broker set, and returns the index of its last
+/// entry. `rewrite_state` receives the state machine's state, and returns the state to store and the ID of the member at `address`. Blocks.
 ///
 /// # Errors
-/// [`RaftError`]: the frames are incomplete or damaged, or cannot be written.
+/// [`RaftError`] if the frames are incomplete or corrupt, or cannot be written.
 pub fn restore(
     options: &GroupOptions,
     address: &str,
     pages: Option<Arc<dyn PageStore>>,
     frame: impl FnMut() -> Option<Bytes>,
-    found: impl FnOnce(&[u8]) -> Result<(Vec<u8>, NodeId), MachineError>,
+    rewrite_state: impl FnOnce(&[u8]) -> Result<(Vec<u8>, NodeId), MachineError>,
 ) -> Result<u64, RaftError> {
     let failed = |error: &dyn std::fmt::Display| RaftError::Log(error.to_string());
     let (disk, dir) = (Arc::clone(&options.disk), options.dir.clone());
     let opened = Log::open(disk, dir, options.log.clone());
     let (log, _) = opened.map_err(|error| failed(&error))?;
-    let (vote, meta, arrived) = stage(&log, pages, frame).map_err(RaftError::Snapshot)?;
+    let (vote, meta, arrived) = stage_snapshot(&log, pages, frame).map_err(RaftError::Snapshot)?;
     let last = meta.last_log_id;
     let last = last.ok_or_else(|| RaftError::Snapshot("the backup of this set is empty".into()))?;
     let read = decode(&arrived.bytes).map_err(|error| RaftError::Snapshot(error.to_string()));
     let (_, state) = read?;
-    let (state, node) = found(&state)?;
-    let held = DurableSnapshot::new(SnapshotMeta {
+    let (state, node) = rewrite_state(&state)?;
+    let durable = DurableSnapshot::new(SnapshotMeta {
         last_log_id: Some(last),
-        last_membership: StoredMembers::new(Some(last), alone(node, address)?),
+        last_membership: StoredMembers::new(Some(last), single_member(node, address)?),
     });
     if let Some(pages) = arrived.pages() {
-        pages.adopt().map_err(|error| failed(&error))?;
+        pages.commit_staged().map_err(|error| failed(&error))?;
     }
-    let snapshot = encode(&held.meta, &state);
-    let mark = codec::id_meta(&last);
-    let installed = log.install(arrived.records, last.index, mark, held.name(), &snapshot);
+    let snapshot = encode(&durable.meta, &state);
+    let mark = codec::purge_mark_meta(&last);
+    let installed = log.install(arrived.records, last.index, mark, durable.name(), &snapshot);
     installed.map_err(|error| failed(&error))?;
     let (done, saved) = channel();
     let vote = Vote::new_committed(vote.leader_id.term + 1, node.0);

@@ -1,10 +1,10 @@
-//! The bytes of everything this floor writes: record heads, hard state, members, log ids.
+//! The encoding of record headers, votes, memberships and log IDs.
 //!
-//! Shape: little-endian integers and varints, a version in front of whatever stands on disk or goes to a peer by
-//! itself. A record's head is 10 bytes: version, kind, term; its payload is the proposal's own bytes, or the encoded
-//! members.
-//! Invariants: decoding never panics and never reserves more than the input holds.
-//! Not here: framing and checksums of records, which the log adds.
+//! Integers are little-endian or varints, and every value that is stored or sent by itself starts with a version. A record's header (its
+//! meta) is 10 bytes: version, kind and term. Its payload is the proposal's bytes or the encoded membership. The log adds framing and
+//! checksums.
+//!
+//! Decoding never panics, and never allocates more than the input holds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,14 +17,14 @@ use leveret_base::coding::{Reader, Truncated, Writer};
 
 const VERSION: u8 = 1;
 
-/// Bytes of a record's head.
-pub(super) const HEAD_LEN: usize = 10;
+/// Size of a record's header.
+pub(super) const HEADER_LEN: usize = 10;
 
 const KIND_BLANK: u8 = 0;
 const KIND_NORMAL: u8 = 1;
 const KIND_MEMBERS: u8 = 2;
 
-/// Bytes that are not what they should be.
+/// An error in decoding Raft data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RaftCodecError {
     /// The input ends inside a value.
@@ -33,15 +33,15 @@ pub enum RaftCodecError {
     /// Written by a version this build does not know.
     #[error("unsupported format version {0}")]
     Version(u8),
-    /// A byte that names nothing.
+    /// An unknown record kind.
     #[error("unknown record type {0}")]
     Kind(u8),
-    /// Members that cannot be: an empty or unknown set of voters.
+    /// An invalid membership: its set of voters is empty or refers to unknown nodes.
     #[error("invalid membership configuration")]
     Members,
 }
 
-/// The head of an entry's record, and the part that is its payload.
+/// Encodes an entry as a record's header and payload.
 pub(super) fn entry_record(entry: Entry) -> (Bytes, Bytes) {
     let (kind, payload) = match entry.payload {
         EntryContent::Blank => (KIND_BLANK, Bytes::new()),
@@ -52,25 +52,25 @@ pub(super) fn entry_record(entry: Entry) -> (Bytes, Bytes) {
             (KIND_MEMBERS, Bytes::from(out))
         }
     };
-    (head(kind, entry.log_id.leader_id.term), payload)
+    (encode_header(kind, entry.log_id.leader_id.term), payload)
 }
 
-/// The head of the record of an entry that is only named: the mark up to which the log is purged.
-pub(super) fn id_meta(id: &LogId) -> Bytes {
-    head(KIND_BLANK, id.leader_id.term)
+/// Encodes the record header that is stored with the purge mark for this log ID.
+pub(super) fn purge_mark_meta(id: &LogId) -> Bytes {
+    encode_header(KIND_BLANK, id.leader_id.term)
 }
 
-fn head(kind: u8, term: u64) -> Bytes {
-    let mut head = Vec::with_capacity(10);
-    head.put_slice(&[VERSION, kind]);
-    head.put_u64_le(term);
-    Bytes::from(head)
+fn encode_header(kind: u8, term: u64) -> Bytes {
+    let mut encode_header = Vec::with_capacity(10);
+    encode_header.put_slice(&[VERSION, kind]);
+    encode_header.put_u64_le(term);
+    Bytes::from(encode_header)
 }
 
-/// The kind and the term in a record's head.
+/// Decodes the kind and the term from a record's header.
 pub(super) fn record_term(head: &[u8]) -> Result<(u8, u64), RaftCodecError> {
     let mut reader = Reader::new(head);
-    version(&mut reader)?;
+    read_version(&mut reader)?;
     Ok((reader.u8()?, reader.u64()?))
 }
 
@@ -84,7 +84,7 @@ pub(super) fn record_entry(
     let payload = match kind {
         KIND_BLANK => EntryContent::Blank,
         KIND_NORMAL => EntryContent::Normal(ProposedPayload(payload)),
-        KIND_MEMBERS => EntryContent::Members(members(&mut Reader::new(&payload))?),
+        KIND_MEMBERS => EntryContent::Members(read_members(&mut Reader::new(&payload))?),
         other => return Err(RaftCodecError::Kind(other)),
     };
     Ok(Entry {
@@ -99,7 +99,7 @@ pub(super) fn log_id(term: u64, index: u64) -> LogId {
 }
 
 /// Reads and checks a version byte.
-pub(super) fn version(reader: &mut Reader<'_>) -> Result<(), RaftCodecError> {
+pub(super) fn read_version(reader: &mut Reader<'_>) -> Result<(), RaftCodecError> {
     match reader.u8()? {
         VERSION => Ok(()),
         other => Err(RaftCodecError::Version(other)),
@@ -119,7 +119,7 @@ pub(super) fn put_vote(out: &mut Vec<u8>, vote: &Vote) {
 }
 
 /// Reads a vote.
-pub(super) fn vote(reader: &mut Reader<'_>) -> Result<Vote, RaftCodecError> {
+pub(super) fn read_vote(reader: &mut Reader<'_>) -> Result<Vote, RaftCodecError> {
     let (term, node) = (reader.u64()?, reader.u64()?);
     Ok(if reader.flag()? {
         Vote::new_committed(term, node)
@@ -128,7 +128,7 @@ pub(super) fn vote(reader: &mut Reader<'_>) -> Result<Vote, RaftCodecError> {
     })
 }
 
-/// Writes a log id that may be missing.
+/// Writes an optional log ID.
 pub(super) fn put_log_id(out: &mut Vec<u8>, id: Option<&LogId>) {
     out.put_flag(id.is_some());
     if let Some(id) = id {
@@ -137,8 +137,8 @@ pub(super) fn put_log_id(out: &mut Vec<u8>, id: Option<&LogId>) {
     }
 }
 
-/// Reads a log id that may be missing.
-pub(super) fn opt_log_id(reader: &mut Reader<'_>) -> Result<Option<LogId>, RaftCodecError> {
+/// Reads an optional log ID.
+pub(super) fn read_log_id(reader: &mut Reader<'_>) -> Result<Option<LogId>, RaftCodecError> {
     if !reader.flag()? {
         return Ok(None);
     }
@@ -166,8 +166,8 @@ pub(super) fn put_members(out: &mut Vec<u8>, members: &RaftMembers) {
 }
 
 /// Reads a list of members.
-pub(super) fn members(reader: &mut Reader<'_>) -> Result<RaftMembers, RaftCodecError> {
-    version(reader)?;
+pub(super) fn read_members(reader: &mut Reader<'_>) -> Result<RaftMembers, RaftCodecError> {
+    read_version(reader)?;
     let mut configs = Vec::new();
     for _ in 0..reader.varint()? {
         let mut voters = BTreeSet::new();
@@ -187,14 +187,16 @@ pub(super) fn members(reader: &mut Reader<'_>) -> Result<RaftMembers, RaftCodecE
     RaftMembers::new(configs, nodes).map_err(|_| RaftCodecError::Members)
 }
 
-/// Writes members with the id of the entry that made them so.
+/// Writes a membership with the ID of the entry that introduced it.
 pub(super) fn put_stored_members(out: &mut Vec<u8>, members: &StoredMembers) {
     put_log_id(out, members.log_id().as_ref());
     put_members(out, members.membership());
 }
 
-/// Reads members with the id of the entry that made them so.
-pub(super) fn stored_members(reader: &mut Reader<'_>) -> Result<StoredMembers, RaftCodecError> {
-    let id = opt_log_id(reader)?;
-    Ok(StoredMembers::new(id, members(reader)?))
+/// Reads a membership with the ID of the entry that introduced it.
+pub(super) fn read_stored_members(
+    reader: &mut Reader<'_>,
+) -> Result<StoredMembers, RaftCodecError> {
+    let id = read_log_id(reader)?;
+    Ok(StoredMembers::new(id, read_members(reader)?))
 }

@@ -1,4 +1,4 @@
-//! The one error enum of the floor, and the two things a proposal can be refused for.
+//! Errors of replicas and proposals.
 
 use leveret_base::NodeId;
 
@@ -11,51 +11,51 @@ pub enum RaftError {
     /// The newest snapshot is damaged or of a version this build does not know.
     #[error("snapshot: {0}")]
     Snapshot(String),
-    /// The machine refused the snapshot.
+    /// The state machine rejected the snapshot.
     #[error("state machine: {0}")]
     Machine(#[from] super::MachineError),
     /// The options contradict each other.
     #[error("configuration: {0}")]
     Configuration(String),
-    /// Only the leader can do it.
+    /// The operation requires the leader.
     #[error("this replica is not the leader (known leader: {leader:?})")]
     NotLeader {
-        /// Who leads, as far as this replica knows.
+        /// The leader, if this replica knows it.
         leader: Option<NodeId>,
     },
-    /// An earlier change of members, or the first entry of this leader, is not committed yet.
+    /// An earlier membership change, or this leader's first entry, is not committed yet.
     #[error("a membership change is in progress")]
     ChangeInProgress,
-    /// Leadership was lost while the members changed: the change may or may not come to be committed.
+    /// Leadership was lost during the membership change, which may or may not be committed.
     #[error("leadership was lost, the outcome is unknown")]
     OutcomeUnknown,
-    /// A voter to be is neither a voter nor a learner.
+    /// A proposed voter is neither a voter nor a learner.
     #[error("node {0} is not a member")]
     UnknownMember(NodeId),
-    /// A set without voters could never decide anything.
+    /// A membership needs at least one voter.
     #[error("no voters")]
     NoVoters,
-    /// A voter must become a learner before it can go.
+    /// A voter must be demoted to a learner before it is removed.
     #[error("node {0} is still a voter")]
     StillVoter(NodeId),
-    /// The consensus core has stopped; the reason is its last words.
+    /// The Raft core has stopped, for this reason.
     #[error("raft core stopped: {0}")]
     Stopped(String),
 }
 
-/// Why a payload was not, or may not have been, replicated.
+/// The reason that a payload was not, or may not have been, replicated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This replica does not lead; the payload was not appended.
     #[error("this replica is not the leader (known leader: {leader:?})")]
     NotLeader {
-        /// Who leads, as far as this replica knows.
+        /// The leader, if this replica knows it.
         leader: Option<NodeId>,
     },
-    /// Too many proposals are on their way; the payload was not appended.
+    /// Too many proposals are in flight; the payload was not appended.
     #[error("too many proposals in flight")]
     Busy,
-    /// Leadership was lost on the way, or the replica stopped: the entry may or may not come to be committed.
+    /// Leadership was lost or the replica stopped. The entry may or may not be committed.
     #[error("outcome unknown")]
     Unknown,
 }

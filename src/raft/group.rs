@@ -1,10 +1,10 @@
-//! One replica of one set: the handle everything above uses.
+//! [`Group`], the handle through which higher layers use one replica of a broker set.
 //!
-//! Shape: [`Group`] is a cheap clone around the core, the log and a watch of who leads. Proposing is synchronous and
-//! pipelined; a background task takes snapshots and tidies the log.
-//! Invariants: a replica is `leading` only after it applied its own first entry, so it then knows all that was
-//! committed before; a proposal is fenced to the term in which it was made.
-//! Limits: proposals in flight are counted and bounded.
+//! It is a cheaply cloned wrapper around the openraft core, the log and a watch on the leadership. Proposals are synchronous, pipelined and
+//! limited in number. A background task takes snapshots and compacts the log.
+//!
+//! A replica is `leading` only after it has applied the first entry of its term, so it has applied everything committed earlier. A proposal
+//! is valid only in the term in which it was made.
 
 use std::sync::Arc;
 
@@ -23,65 +23,65 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::applier::Applier;
-use super::lead::{Lead, heir};
+use super::leadership_monitor::{LeadershipMonitor, best_successor};
+use super::maintenance::{LogMaintenance, MaintenancePolicy, SnapshotRequest};
 use super::proposal::{InFlight, Proposal, ProposalReceipt};
 use super::shared::GroupShared;
 use super::snapshot::blocking;
-use super::types::{LeaderTerm, ProposedPayload, Types};
-use super::upkeep::{SnapshotWish, Upkeep, UpkeepRule};
+use super::types::{LeaderTerm, ProposedPayload, RaftTypes};
 use super::{GroupOptions, Machine, ProposeError, RaftError, start};
 use leveret_base::NodeId;
 use leveret_log::{Log, LogStats};
 
-/// Wishes for a snapshot that may wait.
-const WISHES_MAX: usize = 16;
+/// Maximum number of queued snapshot requests.
+const SNAPSHOT_REQUESTS_MAX: usize = 16;
 /// Longest wait for a follower to take over at a planned stop.
-const HAND_OVER_MAX: Duration = Duration::from_secs(1);
-/// Longest wait for the snapshot of a replica that stops.
+const TRANSFER_WAIT_MAX: Duration = Duration::from_secs(1);
+/// Longest wait for the final snapshot at shutdown.
 const LAST_SNAPSHOT_MAX: Duration = Duration::from_secs(10);
 
-/// Who leads a set, as one replica knows it.
+/// One replica's view of its broker set's leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     /// The term this replica is in.
     pub term: u64,
-    /// Who leads, if known.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// This replica leads and has applied everything committed before: it takes proposals.
+    /// This replica is the leader, has applied all earlier committed entries, and accepts proposals.
     pub leading: bool,
-    /// The replica knows the leader and has applied everything committed before that leader came.
+    /// The replica knows the leader, and has applied everything committed before that leader's term.
     pub ready: bool,
-    /// The replica has stopped, for good.
+    /// The replica has stopped permanently.
     pub stopped: bool,
-    /// How often the core refused what was proposed here while it led on in the same term.
-    pub lapses: u64,
+    /// How often the core rejected a proposal while this replica remained the leader in the same term.
+    pub rejections: u64,
 }
 
 impl Leadership {
-    /// The present stretch of the lead.
+    /// Returns the current tenure.
     #[must_use]
     pub fn tenure(&self) -> Tenure {
         Tenure {
             term: self.term,
-            lapses: self.lapses,
+            rejections: self.rejections,
         }
     }
 }
 
-/// A stretch of one lead: what was proposed in an earlier one may be gone, and must go again before what follows it.
+/// An uninterrupted period of leadership. Proposals from an earlier tenure may be lost, and must be resent before any later ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tenure {
     /// The term.
     pub term: u64,
-    lapses: u64,
+    rejections: u64,
 }
 
-/// Figures of one replica.
+/// Metrics of one replica.
 #[derive(Clone, Debug, Default)]
 pub struct GroupMetrics {
     /// Current term.
     pub term: u64,
-    /// Who leads, if known.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
     /// Index of the last entry in the log, if any.
     pub last_log: Option<u64>,
@@ -95,7 +95,7 @@ pub struct GroupMetrics {
     pub purged: Option<u64>,
     /// Proposals not yet applied here.
     pub proposals_in_flight: usize,
-    /// Figures of the log.
+    /// The log's statistics.
     pub log: LogStats,
 }
 
@@ -107,14 +107,14 @@ pub struct Group {
 
 struct Inner {
     shared: Arc<GroupShared>,
-    raft: Raft<Types, Applier>,
+    raft: Raft<RaftTypes, Applier>,
     in_flight_max: usize,
-    wishes: mpsc::Sender<SnapshotWish>,
+    snapshot_requests: mpsc::Sender<SnapshotRequest>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     pauses: Mutex<Pauses>,
 }
 
-type WriteProposal = Proposal<ClientWriteResult<Types>>;
+type WriteProposal = Proposal<ClientWriteResult<RaftTypes>>;
 
 /// The pauses in force (see [`Group::pause_proposals`]), and the proposals that wait for their end, with their terms.
 #[derive(Default)]
@@ -125,7 +125,7 @@ struct Pauses {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        // The tasks hold the core, which ends with the last handle of it.
+        // Abort the tasks, because they hold handles that keep the core running.
         for task in self.tasks.get_mut().drain(..) {
             task.abort();
         }
@@ -149,41 +149,41 @@ impl Group {
 
     pub(super) fn assemble(
         shared: Arc<GroupShared>,
-        raft: Raft<Types, Applier>,
+        raft: Raft<RaftTypes, Applier>,
         in_flight_max: usize,
-        rule: UpkeepRule,
-        lead: Lead,
+        rule: MaintenancePolicy,
+        monitor: LeadershipMonitor,
     ) -> Self {
-        let (wishes, heard) = mpsc::channel(WISHES_MAX);
-        let upkeep = Upkeep {
+        let (snapshot_requests, receiver) = mpsc::channel(SNAPSHOT_REQUESTS_MAX);
+        let upkeep = LogMaintenance {
             shared: Arc::clone(&shared),
             raft: raft.clone(),
-            rule,
+            policy: rule,
         };
         let watcher = watch_core(Arc::clone(&shared), raft.clone());
         let tasks = vec![
-            tokio::spawn(upkeep.run(heard)),
+            tokio::spawn(upkeep.run(receiver)),
             tokio::spawn(watcher),
-            tokio::spawn(lead.run()),
+            tokio::spawn(monitor.run()),
         ];
         Self {
             inner: Arc::new(Inner {
                 shared,
                 raft,
                 in_flight_max,
-                wishes,
+                snapshot_requests,
                 tasks: Mutex::new(tasks),
                 pauses: Mutex::default(),
             }),
         }
     }
 
-    /// Runs `task` as long as the replica.
-    pub(super) fn attend(&self, task: impl Future<Output = ()> + Send + 'static) {
+    /// Spawns a task that is aborted when the replica stops.
+    pub(super) fn spawn_task(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.inner.tasks.lock().push(tokio::spawn(task));
     }
 
-    pub(super) fn raft(&self) -> &Raft<Types, Applier> {
+    pub(super) fn raft(&self) -> &Raft<RaftTypes, Applier> {
         &self.inner.raft
     }
 
@@ -213,21 +213,21 @@ impl Group {
         }
     }
 
-    /// Hands `payload` to the core and returns at once; entries are appended in the order of the calls. The receipt
-    /// need not be waited for. Does not lock the machine, so a machine's effects may call it.
+    /// Passes `payload` to the core and returns immediately. Entries are appended in call order, and the receipt may be dropped. This does
+    /// not lock the state machine, so its effects may call it.
     ///
     /// # Errors
-    /// [`ProposeError`] if this replica does not lead or too much is on its way; nothing was appended then.
+    /// [`ProposeError`] if this replica is not the leader or too many proposals are in flight. Nothing was appended.
     pub fn propose(&self, payload: Bytes) -> Result<ProposalReceipt, ProposeError> {
         let term = self.inner.shared.leadership.borrow().term;
         self.propose_in(term, payload)
     }
 
-    /// As [`Self::propose`], but only in `term`: whoever sends a sequence of payloads must not go on with it in a term
-    /// that may lack what was proposed in the one before.
+    /// Like [`Self::propose`], but only in `term`. A caller that sends a sequence of payloads must not continue it in a later term, which
+    /// may lack the earlier payloads.
     ///
     /// # Errors
-    /// As [`Self::propose`], also if this replica leads in another term.
+    /// As for [`Self::propose`], and if this replica leads in another term.
     pub fn propose_in(&self, term: u64, payload: Bytes) -> Result<ProposalReceipt, ProposeError> {
         let state = *self.inner.shared.leadership.borrow();
         if !state.leading || state.term != term {
@@ -236,10 +236,10 @@ impl Group {
             });
         }
         let mut pauses = self.inner.pauses.lock();
-        let place = InFlight::take(&self.inner.shared.in_flight, self.inner.in_flight_max)
+        let slot = InFlight::take(&self.inner.shared.in_flight, self.inner.in_flight_max)
             .ok_or(ProposeError::Busy)?;
         let shared = Arc::clone(&self.inner.shared);
-        let (proposal, receipt) = Proposal::new(place, shared, term);
+        let (proposal, receipt) = Proposal::new(slot, shared, term);
         if pauses.count > 0 {
             pauses.waiting.push((payload, proposal, term));
             return Ok(receipt);
@@ -263,7 +263,7 @@ impl Group {
             }
             for (payload, proposal, term) in std::mem::take(&mut pauses.waiting) {
                 if group.submit(payload, proposal, term).is_err() {
-                    group.inner.shared.refused(term);
+                    group.inner.shared.record_rejection(term);
                 }
             }
         });
@@ -288,12 +288,13 @@ impl Group {
             .write(ProposedPayload(payload))
             .responder(proposal)
             .with_leader(LeaderTerm::new(term));
-        // The channel to the core is longer than the bound of proposals in flight, so this never waits; the budget
-        // of the calling task is no reason to refuse.
+        // The channel to the core is larger than the limit on proposals in flight, so this never waits. `unconstrained` stops the calling
+        // task's cooperative budget from causing a rejection.
         match tokio::task::unconstrained(write.into_future()).now_or_never() {
             Some(Ok(())) => Ok(()),
             Some(Err(_)) => {
-                // The core has ended, and whoever says so may have ended before: nobody is to try again.
+                // The core has ended, and the task that reports this may have ended first. Mark the replica as stopped, so that callers do
+                // not retry.
                 self.inner.shared.stop();
                 Err(ProposeError::NotLeader { leader: None })
             }
@@ -301,11 +302,11 @@ impl Group {
         }
     }
 
-    /// As if the core had refused a proposal.
+    /// Simulates the core rejecting a proposal.
     #[cfg(feature = "testing")]
-    pub fn refuse(&self) {
+    pub fn inject_rejection(&self) {
         let term = self.leadership().borrow().term;
-        self.inner.shared.refused(term);
+        self.inner.shared.record_rejection(term);
     }
 
     /// Whether this replica leads and takes proposals.
@@ -314,13 +315,13 @@ impl Group {
         self.inner.shared.leadership.borrow().leading
     }
 
-    /// Who leads, if known.
+    /// Returns the leader, if known.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.inner.shared.leadership.borrow().leader
     }
 
-    /// Every change of who leads; a slow reader sees the newest only.
+    /// Subscribes to leadership changes. A slow reader sees only the latest.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.shared.leadership.subscribe()
@@ -332,42 +333,46 @@ impl Group {
         &self.inner.shared.log
     }
 
-    /// Takes a snapshot now, and waits until it is durable and the log behind it tidied.
+    /// Takes a snapshot now, and waits until it is durable and the log is compacted.
     ///
     /// # Errors
-    /// [`RaftError::Stopped`] if the replica has stopped, [`RaftError::Log`] if a segment could not be tidied.
+    /// [`RaftError::Stopped`] if the replica has stopped, [`RaftError::Log`] if a segment could not be deleted or compacted.
     pub async fn snapshot_now(&self) -> Result<(), RaftError> {
-        self.wish(false).await
+        self.request_snapshot(false).await
     }
 
-    /// As [`Self::snapshot_now`], when the disk is short: nothing of the log is kept for members that are away.
+    /// Like [`Self::snapshot_now`], but keeps no entries for unreachable members. Used when disk space is low.
     ///
     /// # Errors
-    /// As [`Self::snapshot_now`].
-    pub async fn make_room(&self) -> Result<(), RaftError> {
-        self.wish(true).await
+    /// As for [`Self::snapshot_now`].
+    pub async fn reclaim_disk_space(&self) -> Result<(), RaftError> {
+        self.request_snapshot(true).await
     }
 
-    async fn wish(&self, thrifty: bool) -> Result<(), RaftError> {
-        let gone = || RaftError::Stopped("before the snapshot was taken".into());
+    async fn request_snapshot(&self, purge_all: bool) -> Result<(), RaftError> {
+        let stopped_error = || RaftError::Stopped("before the snapshot was taken".into());
         let (done, answer) = oneshot::channel();
-        let wish = SnapshotWish { done, thrifty };
-        self.inner.wishes.send(wish).await.map_err(|_| gone())?;
-        answer.await.map_err(|_| gone())?
+        let request_snapshot = SnapshotRequest { done, purge_all };
+        self.inner
+            .snapshot_requests
+            .send(request_snapshot)
+            .await
+            .map_err(|_| stopped_error())?;
+        answer.await.map_err(|_| stopped_error())?
     }
 
-    /// Makes `to` the leader, if this replica is. Returns when the request is made, not when it is done.
+    /// Transfers the leadership to `to`, if this replica is the leader. Returns when the transfer is requested, not when it completes.
     ///
     /// # Errors
     /// [`RaftError::Stopped`] if the replica has stopped.
-    pub async fn hand_over(&self, to: NodeId) -> Result<(), RaftError> {
+    pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), RaftError> {
         let state = *self.inner.shared.leadership.borrow();
         if state.leading {
-            // If nobody takes over, the lead ends this term: no proposal is taken in it any more.
-            *self.inner.shared.handing_over.lock() = Some((state.term, Instant::now()));
+            // Record the transfer. If no follower takes over, the leadership monitor retries it and stops accepting proposals in this term.
+            *self.inner.shared.pending_transfer.lock() = Some((state.term, Instant::now()));
         }
-        let asked = self.inner.raft.trigger().transfer_leader(to.0).await;
-        asked.map_err(|error| RaftError::Stopped(error.to_string()))
+        let requested = self.inner.raft.trigger().transfer_leader(to.0).await;
+        requested.map_err(|error| RaftError::Stopped(error.to_string()))
     }
 
     /// Stops the replica: hands the leadership over if there are others, takes a snapshot, closes the log.
@@ -377,7 +382,7 @@ impl Group {
     /// durable even then.
     pub async fn shutdown(&self) -> Result<(), RaftError> {
         self.yield_leadership().await;
-        // It shortens the next start, no more.
+        // The snapshot only speeds up the next start.
         let snapshot = match tokio::time::timeout(LAST_SNAPSHOT_MAX, self.snapshot_now()).await {
             Ok(snapshot) => snapshot,
             Err(_) => Err(RaftError::Stopped(
@@ -397,56 +402,60 @@ impl Group {
         snapshot
     }
 
-    /// Hands the leadership to another member, if this replica has it, and waits a moment until it is gone.
+    /// Transfers the leadership to another member if this replica is the leader, and waits briefly for the transfer.
     pub async fn yield_leadership(&self) {
         if !self.is_leader() {
             return;
         }
-        let Some(heir) = heir(&self.inner.raft, self.node(), None) else {
+        let Some(successor) = best_successor(&self.inner.raft, self.node(), None) else {
             return;
         };
-        if self.hand_over(heir).await.is_ok() {
+        if self.transfer_leadership(successor).await.is_ok() {
             let mut watch = self.leadership();
             let left = watch.wait_for(|state| !state.leading);
-            // A peer that does not answer must not hold up the stop: it will stand for election by itself.
-            drop(tokio::time::timeout(HAND_OVER_MAX, left).await);
+            // An unresponsive peer must not delay shutdown. It will start an election by itself.
+            drop(tokio::time::timeout(TRANSFER_WAIT_MAX, left).await);
         }
     }
 
-    /// Figures of this replica.
+    /// Returns this replica's metrics.
     #[must_use]
     pub fn metrics(&self) -> GroupMetrics {
         let shared = &self.inner.shared;
         let state = *shared.leadership.borrow();
         let metrics = self.inner.raft.metrics();
-        let seen = metrics.borrow_watched();
+        let current = metrics.borrow_watched();
         GroupMetrics {
-            term: seen.current_term,
+            term: current.current_term,
             leader: state.leader,
-            last_log: seen.last_log_index,
-            committed: seen.local_committed.map(|id| id.index),
-            applied: seen.last_applied.map(|id| id.index),
-            snapshot: seen.snapshot.map(|id| id.index),
-            purged: seen.purged.map(|id| id.index),
+            last_log: current.last_log_index,
+            committed: current.local_committed.map(|id| id.index),
+            applied: current.last_applied.map(|id| id.index),
+            snapshot: current.snapshot.map(|id| id.index),
+            purged: current.purged.map(|id| id.index),
             proposals_in_flight: shared.in_flight.load(Ordering::Relaxed),
             log: shared.log.stats(),
         }
     }
 }
 
-/// Carries the core's view of who leads to [`GroupShared`], and its end.
-async fn watch_core(shared: Arc<GroupShared>, raft: Raft<Types, Applier>) {
+/// Forwards the core's view of the leadership, and its termination, to [`GroupShared`].
+async fn watch_core(shared: Arc<GroupShared>, raft: Raft<RaftTypes, Applier>) {
     let mut servers = raft.server_metrics();
     loop {
         let (vote, leader, leads) = {
-            let seen = servers.borrow_watched();
-            let members = seen.membership_config.nodes();
+            let current = servers.borrow_watched();
+            let members = current.membership_config.nodes();
             *shared.addresses.lock() = members
                 .map(|(id, node)| (NodeId(*id), node.addr.clone()))
                 .collect();
-            (seen.vote, seen.current_leader, seen.state.is_leader())
+            (
+                current.vote,
+                current.current_leader,
+                current.state.is_leader(),
+            )
         };
-        shared.led_by(vote.leader_id.term, leader, leads);
+        shared.set_leader(vote.leader_id.term, leader, leads);
         if servers.changed().await.is_err() {
             break;
         }

@@ -8,21 +8,22 @@
 //! Invariants: what is proposed is encoded once and never copied here; a write that failed stops the replica for good.
 //! Not here: what payloads mean, sockets, who is a member of what.
 
-mod answer;
 mod applier;
 mod backup;
 mod codec;
 mod error;
 mod group;
-mod lead;
+mod leadership_monitor;
 mod machine;
+mod maintenance;
 mod members;
-mod mend;
 mod network;
 mod options;
 mod proposal;
+mod rebuild;
 mod receiving;
-mod regrow;
+mod repair;
+mod request_handler;
 mod rescue;
 mod shared;
 mod shipping;
@@ -36,18 +37,17 @@ pub mod testing;
 mod transfer;
 mod transport;
 mod types;
-mod upkeep;
 mod wire;
 
 pub use backup::{BackupFrames, SetBackup, restore};
 pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupMetrics, Leadership, Tenure};
 pub use machine::{CompactPayload, LiveEntry, Machine, MachineError, PageStore, SnapshotPages};
-pub use members::{Heard, Members};
-pub use options::{GroupOptions, HAD_MORE, OnFatal};
+pub use members::{LastContact, Members};
+pub use options::{ACKNOWLEDGED_UNKNOWN, GroupOptions, OnFatal};
 pub use proposal::{Committed, ProposalReceipt};
-pub use regrow::give_up;
+pub use rebuild::mark_for_rebuild;
 pub use rescue::{accept_damage, rescue};
 pub use transport::{
-    Alone, BoxFuture, BoxStream, Lane, Peer, PeerFrame, Transport, TransportError,
+    BoxFuture, BoxStream, Lane, NoPeersTransport, Peer, PeerFrame, Transport, TransportError,
 };

@@ -1,10 +1,10 @@
-//! What the raft floor asks of the machine it replicates.
+//! The interface between the Raft layer and the state machine that it replicates.
 //!
-//! Shape: payload bytes in, in log order; snapshot bytes out; and, because the log is also the message store, a word
-//! on which old entries still hold something the machine needs.
-//! Invariants: `apply` sees each committed entry once per process life, in order, and nothing before `restore`
-//! returned; every call is made under the machine's mutex and never from two threads at a time.
-//! Not here: what the bytes mean.
+//! The state machine receives opaque payloads in log order and produces snapshots. Because the log is also the message store, it also
+//! reports which old entries it still needs.
+//!
+//! `apply` sees each committed entry once per process, in order, and only after `restore` has returned. Every call is made under the state
+//! machine's mutex.
 
 use std::io;
 use std::ops::Range;
@@ -12,16 +12,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// A machine refused what it was given.
+/// The state machine rejected its input.
 #[derive(Debug, thiserror::Error)]
 #[error("{reason}")]
 pub struct MachineError {
-    /// What is wrong, in words an operator can act on.
+    /// A description that an operator can act on.
     pub reason: String,
 }
 
 impl MachineError {
-    /// An error that says `reason`.
+    /// Creates an error with this reason.
     pub fn new(reason: impl Into<String>) -> Self {
         Self {
             reason: reason.into(),
@@ -29,7 +29,7 @@ impl MachineError {
     }
 }
 
-/// One old entry of which a part is still needed.
+/// An old entry that is still partly needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiveEntry {
     /// Raft index of the entry.
@@ -38,57 +38,57 @@ pub struct LiveEntry {
     pub slots: Vec<Range<u32>>,
 }
 
-/// Files a snapshot leans on, handed over by the machine at the moment of the snapshot.
+/// The page files that a snapshot refers to, which the state machine provides when the snapshot is taken.
 ///
-/// Both calls are made outside the machine's mutex.
+/// Both methods are called outside the state machine's mutex.
 pub trait SnapshotPages: Send + Sync {
-    /// Makes every page the snapshot names durable. The snapshot is published only after this succeeded.
+    /// Makes every page that the snapshot refers to durable. The snapshot is published only if this succeeds.
     ///
     /// # Errors
-    /// Whatever the disk says; the snapshot is then given up and the node stops.
+    /// Any I/O error. The snapshot is then abandoned and the node stops.
     fn sync(&mut self) -> io::Result<()>;
 
-    /// The snapshot is durable: what only older snapshots named may go.
+    /// Called once the snapshot is durable. Pages that only older snapshots refer to may be deleted.
     fn published(self: Box<Self>);
 }
 
-/// The pages that a machine's snapshots name. The bytes of an id are the same on every replica.
+/// Storage for the pages that a state machine's snapshots refer to. A page has the same ID and bytes on every replica.
 ///
-/// A peer's snapshot brings its pages: they are staged one by one, then adopted, then the machine is restored.
-/// No call is made under the machine's mutex.
+/// The pages of a peer's snapshot are staged one by one and then committed, before the state machine is restored. No method is called under
+/// the state machine's mutex.
 pub trait PageStore: Send + Sync {
-    /// The bytes of a page.
+    /// Reads a page.
     ///
     /// # Errors
-    /// Whatever the disk says.
+    /// Any I/O error.
     fn read(&self, id: u64) -> io::Result<Bytes>;
 
-    /// Puts a page aside: it must not be seen yet, and be gone if the process ends.
+    /// Stages a page. It must not be visible yet, and must not survive a restart.
     ///
     /// # Errors
-    /// Whatever the disk says.
+    /// Any I/O error.
     fn stage(&self, id: u64, bytes: &[u8]) -> io::Result<()>;
 
     /// Makes all staged pages durable and readable.
     ///
     /// # Errors
-    /// Whatever the disk says; the snapshot is then given up and the node stops.
-    fn adopt(&self) -> io::Result<()>;
+    /// Any I/O error. The snapshot is then abandoned and the node stops.
+    fn commit_staged(&self) -> io::Result<()>;
 
     /// Forgets the staged pages.
-    fn unstage(&self);
+    fn discard_staged(&self);
 }
 
 /// Shrinks the payload of one entry to the slots still needed; `None` keeps nothing of it.
 pub type CompactPayload = fn(index: u64, payload: &Bytes, live: &[Range<u32>]) -> Option<Bytes>;
 
-/// The replicated machine of a set as the raft floor sees it.
+/// A broker set's replicated state machine, as the Raft layer sees it.
 pub trait Machine: Send + 'static {
-    /// Applies a committed entry, and runs its effects. `payload` is the very buffer of the log's tail cache: a clone
-    /// of a part of it costs nothing but keeps the whole alive.
+    /// Applies a committed entry and runs its effects. `payload` is the buffer in the log's tail cache: a slice of it is free to clone, but
+    /// keeps the whole buffer alive.
     fn apply(&mut self, index: u64, term: u64, payload: &Bytes);
 
-    /// A committed entry without payload was passed: a new leader's first, or a change of members.
+    /// Called for a committed entry without a payload: a new leader's first entry, or a membership change.
     fn applied_blank(&mut self, index: u64, term: u64) {
         let _ = (index, term);
     }
@@ -96,42 +96,42 @@ pub trait Machine: Send + 'static {
     /// The whole state as bytes, as of the last applied entry. The apply path waits for it, so it must be quick.
     fn snapshot(&mut self) -> Vec<u8>;
 
-    /// Called right after [`Self::snapshot`], under the same lock: the files that snapshot leans on, if any.
+    /// Returns the page files that the snapshot refers to, if any. Called right after [`Self::snapshot`], under the same lock.
     fn pages(&mut self) -> Option<Box<dyn SnapshotPages>> {
         None
     }
 
-    /// The pages the state names, in any order. Called right after [`Self::snapshot`] or [`Self::restore`], under the
-    /// same lock.
+    /// Returns the IDs of the pages that the state refers to, in any order. Called right after [`Self::snapshot`] or [`Self::restore`],
+    /// under the same lock.
     fn page_ids(&self) -> Vec<u64> {
         Vec::new()
     }
 
-    /// Where these pages are, if the machine has any.
+    /// Returns the store for these pages, if the state machine uses any.
     fn page_store(&self) -> Option<Arc<dyn PageStore>> {
         None
     }
 
-    /// Replaces the state by a snapshot's bytes. All pages it names are there.
+    /// Replaces the state with a snapshot. All pages that it refers to already exist.
     ///
     /// # Errors
-    /// [`MachineError`] if the bytes are of another version or damaged; the replica then does not start.
+    /// [`MachineError`] if the snapshot is corrupt or has an unsupported version. The replica then does not start.
     fn restore(&mut self, bytes: &[u8]) -> Result<(), MachineError>;
 
-    /// Bytes of entries `first..=last` that are still needed, counted or estimated; 0 exactly if none is.
-    /// Asked once per old segment and snapshot.
+    /// Returns the exact or estimated bytes of entries `first..=last` that are still needed; 0 only if none is. Called once per old segment
+    /// and snapshot.
     fn live_bytes(&self, first: u64, last: u64) -> u64 {
         let _ = (first, last);
         0
     }
 
-    /// The entries of `first..=last` that are still needed, ascending. Asked only of segments that are nearly dead.
+    /// Returns the entries in `first..=last` that are still needed, in ascending order. Called only for segments with little live data.
     fn live_entries(&self, first: u64, last: u64) -> Vec<LiveEntry> {
         let _ = (first, last);
         Vec::new()
     }
 
-    /// See [`CompactPayload`]. Runs without the machine, off the apply path.
+    /// See [`CompactPayload`]. Runs without the state machine, off the apply path.
     fn compact_payload(index: u64, payload: &Bytes, live: &[Range<u32>]) -> Option<Bytes>
     where
         Self: Sized,
@@ -140,8 +140,8 @@ pub trait Machine: Send + 'static {
         Some(payload.clone())
     }
 
-    /// This replica leads from now on (it has applied the first entry of its own term, so it has applied all that was
-    /// committed before), or no longer does.
+    /// Called when this replica starts or stops leading. It starts once it has applied the first entry of its term, and so everything
+    /// committed earlier.
     fn leadership(&mut self, leading: bool, term: u64) {
         let _ = (leading, term);
     }

@@ -1,10 +1,10 @@
-//! Who belongs to a set, how that changes, and how far each member has come.
+//! A broker set's Raft membership: queries, changes and replication progress.
 //!
-//! Shape: voters decide, learners only receive. A change is an entry like any other: the leader proposes it and waits
-//! until it is committed; a change of voters is two entries, a joint list and the new one (joint consensus).
-//! Invariants: one change at a time; the leader counts a change from the moment it is in its log, not committed yet.
-//! A change whose caller gave up half-way leaves the joint list in force, which is safe; asking again completes it.
-//! Not here: who should be a member, and when.
+//! Voters form the quorum, and learners only receive entries. A membership change is a log entry that the leader proposes and waits for.
+//! Changing the voters takes two entries, the joint configuration and the new one.
+//!
+//! Only one change runs at a time, and it takes effect as soon as it is in the log. If the caller abandons a change halfway, the joint
+//! configuration stays in force, which is safe; repeating the call completes it. The `cluster` layer decides which nodes should be members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,29 +13,29 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError as CoreError};
 use openraft::{BasicNode, ChangeMembers, Instant};
 
-use super::types::{StoredMembers, Types};
+use super::types::{RaftTypes, StoredMembers};
 use super::{Group, RaftError};
 use leveret_base::NodeId;
 
-/// The members of a set, and where their nodes are.
+/// The members of a broker set and their addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    /// Those who vote and are counted for a majority, in either list of a joint change.
+    /// The voters. During a joint change, those of both configurations.
     pub voters: BTreeMap<NodeId, String>,
-    /// Those who receive entries and are not counted.
+    /// The learners, which receive entries but do not count towards a quorum.
     pub learners: BTreeMap<NodeId, String>,
 }
 
-/// How long ago a leader last heard of its members.
+/// The time since a leader last had contact with its members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Heard {
-    /// Since a majority of voters had last answered; `None` if this replica does not lead or none has answered yet.
+pub struct LastContact {
+    /// Time since a quorum last responded. `None` if this replica is not the leader or no quorum has responded yet.
     pub majority: Option<Duration>,
-    /// The same for each member but this one.
+    /// Time since each other member last responded.
     pub members: BTreeMap<NodeId, Option<Duration>>,
 }
 
-type Written<T> = Result<T, CoreError<Types, ClientWriteError<Types>>>;
+type WriteResult<T> = Result<T, CoreError<RaftTypes, ClientWriteError<RaftTypes>>>;
 
 fn members(stored: &StoredMembers) -> Members {
     let voters: BTreeSet<u64> = stored.voter_ids().collect();
@@ -52,8 +52,8 @@ fn members(stored: &StoredMembers) -> Members {
 }
 
 impl Group {
-    /// The members this replica acts by: those of the last such entry in its log, committed or not. A learner that has
-    /// heard nothing yet knows none.
+    /// Returns the effective membership: the last one in this replica's log, committed or not. It is empty for a learner that has received
+    /// nothing yet.
     #[must_use]
     pub fn members(&self) -> Members {
         members(
@@ -65,17 +65,18 @@ impl Group {
         )
     }
 
-    /// Makes `node` a learner, or notes that a known member moved to `address`. Returns when the change is committed,
-    /// not when the learner has caught up ([`Self::replication`] tells). May be repeated; a change that changes nothing
-    /// is not proposed.
+    /// Adds `node` as a learner, or updates an existing member's address. Returns when the change is committed, not when the learner has
+    /// caught up (see [`Self::replication`]). Idempotent: nothing is proposed if nothing would change.
     ///
     /// # Errors
-    /// [`RaftError::NotLeader`]; [`RaftError::ChangeInProgress`]: try again later; [`RaftError::OutcomeUnknown`];
-    /// [`RaftError::Stopped`].
+    /// [`RaftError::NotLeader`]; [`RaftError::ChangeInProgress`] (retry later); [`RaftError::OutcomeUnknown`]; [`RaftError::Stopped`].
     pub async fn add_learner(&self, node: NodeId, address: String) -> Result<(), RaftError> {
-        self.leads()?;
-        let now = self.members();
-        let known = now.voters.get(&node).or_else(|| now.learners.get(&node));
+        self.check_leader()?;
+        let membership = self.members();
+        let known = membership
+            .voters
+            .get(&node)
+            .or_else(|| membership.learners.get(&node));
         if known == Some(&address) && self.members_settled() {
             return Ok(());
         }
@@ -83,23 +84,23 @@ impl Group {
         self.change(ChangeMembers::SetNodes(nodes), true).await
     }
 
-    /// Makes exactly `voters` the voters, by joint consensus. Each must be a voter or a learner already, and one that
-    /// is not up to date delays every commit until it is. Who no longer votes stays as a learner or leaves. Returns when
-    /// both steps are committed; a leader that is no longer a voter goes on leading until then.
+    /// Replaces the voters with `voters`, by joint consensus. Each must already be a voter or a learner, and one that lags can delay
+    /// commits until it catches up. Former voters become learners if `keep_as_learners` is set, and are otherwise removed. Returns when
+    /// both steps are committed. A leader that is no longer a voter keeps leading until then.
     ///
     /// # Errors
-    /// As [`Self::add_learner`]; [`RaftError::UnknownMember`]; [`RaftError::NoVoters`].
+    /// As for [`Self::add_learner`]; [`RaftError::UnknownMember`]; [`RaftError::NoVoters`].
     pub async fn set_voters(
         &self,
         voters: BTreeSet<NodeId>,
         keep_as_learners: bool,
     ) -> Result<(), RaftError> {
-        self.leads()?;
-        let now = self.members();
+        self.check_leader()?;
+        let membership = self.members();
         if voters.is_empty() {
             return Err(RaftError::NoVoters);
         }
-        let same = now.voters.keys().eq(voters.iter());
+        let same = membership.voters.keys().eq(voters.iter());
         if same && self.members_settled() {
             return Ok(());
         }
@@ -108,17 +109,17 @@ impl Group {
         self.change(change, keep_as_learners).await
     }
 
-    /// Takes a learner out of the set. May be repeated: who is no member is gone already.
+    /// Removes a learner. Succeeds if the node is not a member.
     ///
     /// # Errors
-    /// As [`Self::add_learner`]; [`RaftError::StillVoter`].
+    /// As for [`Self::add_learner`]; [`RaftError::StillVoter`].
     pub async fn remove_learner(&self, node: NodeId) -> Result<(), RaftError> {
-        self.leads()?;
-        let now = self.members();
-        if now.voters.contains_key(&node) {
+        self.check_leader()?;
+        let membership = self.members();
+        if membership.voters.contains_key(&node) {
             return Err(RaftError::StillVoter(node));
         }
-        if !now.learners.contains_key(&node) && self.members_settled() {
+        if !membership.learners.contains_key(&node) && self.members_settled() {
             return Ok(());
         }
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([node.0]));
@@ -129,27 +130,27 @@ impl Group {
     #[must_use]
     pub fn replication(&self) -> BTreeMap<NodeId, Option<u64>> {
         let metrics = self.raft().data_metrics();
-        let seen = metrics.borrow_watched();
-        let matched = seen.replication.iter().flatten();
+        let current = metrics.borrow_watched();
+        let matched = current.replication.iter().flatten();
         matched
             .map(|(id, matched)| (NodeId(*id), matched.as_ref().map(|id| id.index)))
             .collect()
     }
 
-    /// How long ago this leader last heard of its members; nothing if this replica does not lead.
+    /// Returns the time since this leader last had contact with its members. Empty if this replica is not the leader.
     #[must_use]
-    pub fn heard(&self) -> Heard {
-        let own = self.node().0;
+    pub fn last_contact(&self) -> LastContact {
+        let own_id = self.node().0;
         let metrics = self.raft().data_metrics();
-        let seen = metrics.borrow_watched();
-        let Some(heartbeat) = seen.heartbeat.as_ref() else {
-            return Heard::default();
+        let current = metrics.borrow_watched();
+        let Some(heartbeat) = current.heartbeat.as_ref() else {
+            return LastContact::default();
         };
-        let members = heartbeat.iter().filter(|(id, _)| **id != own);
-        let alone = self.members().voters.keys().all(|voter| voter.0 == own);
-        let majority = seen.last_quorum_acked.map(|at| at.elapsed());
-        Heard {
-            majority: if alone {
+        let members = heartbeat.iter().filter(|(id, _)| **id != own_id);
+        let single_voter = self.members().voters.keys().all(|voter| voter.0 == own_id);
+        let majority = current.last_quorum_acked.map(|at| at.elapsed());
+        LastContact {
+            majority: if single_voter {
                 Some(Duration::ZERO)
             } else {
                 majority
@@ -170,14 +171,14 @@ impl Group {
         let mut state = self.leadership();
         // A replica whose disk failed stops before its core does.
         let stopped = state.wait_for(|state| state.stopped);
-        let gone = || RaftError::Stopped(format!("before entry {index} was applied"));
+        let stopped_error = || RaftError::Stopped(format!("before entry {index} was applied"));
         tokio::select! {
-            applied = applied => applied.map(drop).map_err(|_| gone()),
-            _ = stopped => Err(gone()),
+            applied = applied => applied.map(drop).map_err(|_| stopped_error()),
+            _ = stopped => Err(stopped_error()),
         }
     }
 
-    fn leads(&self) -> Result<(), RaftError> {
+    fn check_leader(&self) -> Result<(), RaftError> {
         let state = *self.leadership().borrow();
         match state {
             state if state.stopped => Err(RaftError::Stopped("before the members changed".into())),
@@ -192,10 +193,10 @@ impl Group {
     #[must_use]
     pub fn members_settled(&self) -> bool {
         let metrics = self.raft().server_metrics();
-        let seen = metrics.borrow_watched();
-        let now = &seen.membership_config;
-        let single = now.membership().get_joint_config().len() <= 1;
-        single && now.log_id() == seen.committed_membership_config.log_id()
+        let current = metrics.borrow_watched();
+        let membership = &current.membership_config;
+        let single = membership.membership().get_joint_config().len() <= 1;
+        single && membership.log_id() == current.committed_membership_config.log_id()
     }
 
     async fn change(
@@ -203,12 +204,12 @@ impl Group {
         change: ChangeMembers<u64, BasicNode>,
         keep: bool,
     ) -> Result<(), RaftError> {
-        let written: Written<_> = self.raft().change_membership(change, keep).await;
-        written.map(drop).map_err(refusal)
+        let written: WriteResult<_> = self.raft().change_membership(change, keep).await;
+        written.map(drop).map_err(to_raft_error)
     }
 }
 
-fn refusal(error: CoreError<Types, ClientWriteError<Types>>) -> RaftError {
+fn to_raft_error(error: CoreError<RaftTypes, ClientWriteError<RaftTypes>>) -> RaftError {
     let refused = match error {
         CoreError::APIError(refused) => refused,
         CoreError::Fatal(fatal) => return RaftError::Stopped(fatal.to_string()),
@@ -222,7 +223,7 @@ fn refusal(error: CoreError<Types, ClientWriteError<Types>>) -> RaftError {
                 RaftError::UnknownMember(NodeId(missing.node_id))
             }
             ChangeMembershipError::EmptyMembership(_) => RaftError::NoVoters,
-            // The rest is about the moment: an earlier change, or this term's first entry, is not committed yet.
+            // The other errors are temporary: an earlier change, or this term's first entry, is not committed yet.
             _ => RaftError::ChangeInProgress,
         },
         // Another change came between the two steps.

@@ -1,10 +1,10 @@
-//! openraft's calls to other members, as frames over the [`Transport`].
+//! Sends openraft's RPCs to other members as frames over the [`Transport`].
 //!
-//! Shape: a [`RaftNetwork`] makes one [`MemberLine`] per member and lane. Appends are a pipelined stream; the rest is request
-//! and answer, each with the time openraft allows. A line looks its member's address up each time, as members move.
-//! Invariants: an answer that cannot be read counts as no answer. No call waits for ever: whatever holds an answer up, the
-//! core hears of a failure and tries again.
-//! Not here: sockets, and the answering side ([`super::answer`]).
+//! [`RaftNetwork`] creates one [`MemberClient`] per member and lane. Appends are a pipelined stream; other RPCs are single requests with
+//! openraft's timeout. A client looks up its member's address for each call, because addresses can change.
+//!
+//! An undecodable response counts as a failure. Every call has a timeout, after which the core sees a failure and retries. The receiving
+//! side is in [`super::answer`].
 
 use std::future::Future;
 use std::sync::Arc;
@@ -27,18 +27,18 @@ use openraft::raft::{
 use super::shared::GroupShared;
 use super::shipping::{self, ShippingProgress};
 use super::snapshot::{SnapshotHandle, SnapshotSource};
-use super::types::{Snapshot, Types, Vote};
+use super::types::{RaftTypes, Snapshot, Vote};
 use super::wire::{self, RaftResponseError};
 use super::{Lane, Peer, PeerFrame, Transport, TransportError};
 use leveret_base::NodeId;
 
-/// Longest time without a frame moving, or from the last frame to the answer: the far side syncs and restores then.
+/// Maximum time without sending a frame, or between the last frame and the response, during which the receiver syncs and restores.
 const SNAPSHOT_STUCK_MAX: Duration = Duration::from_secs(60);
 
-/// Time between two attempts to reach a member that is away.
-const AWAY_PAUSE: Duration = Duration::from_millis(100);
+/// Delay between attempts to connect to an unreachable member.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// Makes lines to members.
+/// Creates the RPC clients for other members.
 pub(super) struct RaftNetwork {
     pub(super) shared: Arc<GroupShared>,
     pub(super) transport: Arc<dyn Transport>,
@@ -47,8 +47,8 @@ pub(super) struct RaftNetwork {
 }
 
 impl RaftNetwork {
-    fn line(&self, target: u64, node: &openraft::BasicNode, lane: Lane) -> MemberLine {
-        MemberLine {
+    fn client(&self, target: u64, node: &openraft::BasicNode, lane: Lane) -> MemberClient {
+        MemberClient {
             shared: Arc::clone(&self.shared),
             transport: Arc::clone(&self.transport),
             node: NodeId(target),
@@ -59,60 +59,64 @@ impl RaftNetwork {
     }
 }
 
-impl RaftNetworkFactory<Types> for RaftNetwork {
-    type Network = MemberLine;
+impl RaftNetworkFactory<RaftTypes> for RaftNetwork {
+    type Network = MemberClient;
 
-    async fn new_client(&mut self, target: u64, node: &openraft::BasicNode) -> MemberLine {
-        self.line(target, node, Lane::Appends)
+    async fn new_client(&mut self, target: u64, node: &openraft::BasicNode) -> MemberClient {
+        self.client(target, node, Lane::Appends)
     }
 
     async fn new_heartbeat_client(
         &mut self,
         target: u64,
         node: &openraft::BasicNode,
-    ) -> MemberLine {
-        self.line(target, node, Lane::Urgent)
+    ) -> MemberClient {
+        self.client(target, node, Lane::Urgent)
     }
 
-    async fn new_snapshot_client(&mut self, target: u64, node: &openraft::BasicNode) -> MemberLine {
-        self.line(target, node, Lane::Snapshot)
+    async fn new_snapshot_client(
+        &mut self,
+        target: u64,
+        node: &openraft::BasicNode,
+    ) -> MemberClient {
+        self.client(target, node, Lane::Snapshot)
     }
 }
 
-/// A way to one member.
-pub(super) struct MemberLine {
+/// An RPC client for one member.
+pub(super) struct MemberClient {
     shared: Arc<GroupShared>,
     transport: Arc<dyn Transport>,
     node: NodeId,
-    /// Where it was when the line was made.
+    /// The member's address when the client was created.
     address: String,
     lane: Lane,
     append_limit: Duration,
 }
 
-type Rpc<T> = Result<T, RPCError<Types>>;
+type Rpc<T> = Result<T, RPCError<RaftTypes>>;
 
-fn unreachable(reason: impl ToString) -> RPCError<Types> {
+fn unreachable(reason: impl ToString) -> RPCError<RaftTypes> {
     RPCError::Unreachable(Unreachable::from_string(reason))
 }
 
-fn unread(error: &RaftResponseError) -> RPCError<Types> {
+fn invalid_response(error: &RaftResponseError) -> RPCError<RaftTypes> {
     RPCError::Network(NetworkError::from_string(error))
 }
 
-impl MemberLine {
+impl MemberClient {
     fn peer(&self) -> Peer {
-        let moved = self.shared.addresses.lock().get(&self.node).cloned();
+        let current_address = self.shared.addresses.lock().get(&self.node).cloned();
         Peer {
             set: self.shared.set,
             node: self.node,
-            address: moved.unwrap_or_else(|| self.address.clone()),
+            address: current_address.unwrap_or_else(|| self.address.clone()),
         }
     }
 
-    async fn ask(&self, lane: Lane, frame: PeerFrame, option: &RPCOption) -> Rpc<Bytes> {
-        let answer = self.transport.request(&self.peer(), lane, frame);
-        match tokio::time::timeout(option.hard_ttl(), answer).await {
+    async fn send_request(&self, lane: Lane, frame: PeerFrame, option: &RPCOption) -> Rpc<Bytes> {
+        let response = self.transport.request(&self.peer(), lane, frame);
+        match tokio::time::timeout(option.hard_ttl(), response).await {
             Ok(Ok(bytes)) => Ok(bytes),
             Ok(Err(error)) => Err(unreachable(error)),
             Err(_) => Err(unreachable("timed out")),
@@ -120,48 +124,48 @@ impl MemberLine {
     }
 }
 
-impl NetBackoff<Types> for MemberLine {
+impl NetBackoff<RaftTypes> for MemberClient {
     fn backoff(&self) -> Option<Backoff> {
         None
     }
 }
 
-impl NetVote<Types> for MemberLine {
+impl NetVote<RaftTypes> for MemberClient {
     async fn vote(
         &mut self,
-        rpc: VoteRequest<Types>,
+        rpc: VoteRequest<RaftTypes>,
         option: RPCOption,
-    ) -> Rpc<VoteResponse<Types>> {
+    ) -> Rpc<VoteResponse<RaftTypes>> {
         let frame = wire::put_vote_request(&rpc, false);
-        let bytes = self.ask(Lane::Urgent, frame, &option).await?;
-        wire::decode_vote_response(&bytes).map_err(|error| unread(&error))
+        let bytes = self.send_request(Lane::Urgent, frame, &option).await?;
+        wire::decode_vote_response(&bytes).map_err(|error| invalid_response(&error))
     }
 
     async fn pre_vote(
         &mut self,
-        rpc: VoteRequest<Types>,
+        rpc: VoteRequest<RaftTypes>,
         option: RPCOption,
-    ) -> Rpc<VoteResponse<Types>> {
+    ) -> Rpc<VoteResponse<RaftTypes>> {
         let frame = wire::put_vote_request(&rpc, true);
-        let bytes = self.ask(Lane::Urgent, frame, &option).await?;
-        wire::decode_vote_response(&bytes).map_err(|error| unread(&error))
+        let bytes = self.send_request(Lane::Urgent, frame, &option).await?;
+        wire::decode_vote_response(&bytes).map_err(|error| invalid_response(&error))
     }
 }
 
-impl NetTransferLeader<Types> for MemberLine {
+impl NetTransferLeader<RaftTypes> for MemberClient {
     async fn transfer_leader(
         &mut self,
-        req: TransferLeaderRequest<Types>,
+        req: TransferLeaderRequest<RaftTypes>,
         option: RPCOption,
-    ) -> Rpc<TransferLeaderResponse<Types>> {
+    ) -> Rpc<TransferLeaderResponse<RaftTypes>> {
         let bytes = self
-            .ask(Lane::Urgent, wire::put_transfer(&req), &option)
+            .send_request(Lane::Urgent, wire::put_transfer(&req), &option)
             .await?;
-        wire::decode_transfer_response(&bytes).map_err(|error| unread(&error))
+        wire::decode_transfer_response(&bytes).map_err(|error| invalid_response(&error))
     }
 }
 
-impl NetSnapshot<Types> for MemberLine {
+impl NetSnapshot<RaftTypes> for MemberClient {
     type SnapshotData = SnapshotHandle;
 
     async fn full_snapshot(
@@ -170,31 +174,31 @@ impl NetSnapshot<Types> for MemberLine {
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let SnapshotSource::File { held, .. } = snapshot.snapshot.0 else {
+    ) -> Result<SnapshotResponse<RaftTypes>, StreamingError<RaftTypes>> {
+        let SnapshotSource::File { durable, .. } = snapshot.snapshot.0 else {
             let error = NetworkError::from_string("a received snapshot is not passed on");
             return Err(StreamingError::Network(error));
         };
         let progress = Arc::new(ShippingProgress::default());
-        let frames = shipping::frames(&self.shared, *held, vote, &progress);
+        let frames = shipping::frames(&self.shared, *durable, vote, &progress);
         let sent = self.transport.snapshot(&self.peer(), frames);
-        let answer = tokio::select! {
-            answer = sent => answer,
-            () = stuck(&progress) => Err(TransportError("the transfer is stuck".into())),
+        let response = tokio::select! {
+            response = sent => response,
+            () = wait_until_stuck(&progress) => Err(TransportError("the transfer is stuck".into())),
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
         if let Some(reason) = progress.failure() {
             return Err(StreamingError::Network(NetworkError::from_string(reason)));
         }
-        let answer = answer.map_err(|error| StreamingError::from(unreachable(error)))?;
-        let vote = wire::decode_snapshot_response(&answer)
-            .map_err(|error| StreamingError::from(unread(&error)))?;
+        let response = response.map_err(|error| StreamingError::from(unreachable(error)))?;
+        let vote = wire::decode_snapshot_response(&response)
+            .map_err(|error| StreamingError::from(invalid_response(&error)))?;
         Ok(SnapshotResponse::new(vote))
     }
 }
 
 /// Completes when the transport has taken no frame for [`SNAPSHOT_STUCK_MAX`].
-async fn stuck(progress: &ShippingProgress) {
+async fn wait_until_stuck(progress: &ShippingProgress) {
     let mut before = progress.taken();
     loop {
         tokio::time::sleep(SNAPSHOT_STUCK_MAX).await;
@@ -206,14 +210,14 @@ async fn stuck(progress: &ShippingProgress) {
     }
 }
 
-/// What a stream of entries has sent and heard.
+/// The numbers of requests sent and answered on an append stream.
 #[derive(Default)]
-struct Open {
+struct AppendCounters {
     sent: AtomicU64,
     answered: AtomicU64,
 }
 
-impl Open {
+impl AppendCounters {
     fn sent(&self) {
         self.sent.fetch_add(1, Ordering::Relaxed);
     }
@@ -222,74 +226,74 @@ impl Open {
         self.answered.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Completes when nothing was answered for `limit`, and at most twice that, though something waited all the time.
+    /// Completes when requests have been pending without any response for between `limit` and twice `limit`.
     async fn overdue(&self, limit: Duration) {
-        let mut waits = None;
+        let mut waiting_at = None;
         loop {
             tokio::time::sleep(limit).await;
             let answered = self.answered.load(Ordering::Relaxed);
-            if waits == Some(answered) {
+            if waiting_at == Some(answered) {
                 return;
             }
-            let open = self.sent.load(Ordering::Relaxed) > answered;
-            waits = open.then_some(answered);
+            let has_pending = self.sent.load(Ordering::Relaxed) > answered;
+            waiting_at = has_pending.then_some(answered);
         }
     }
 }
 
-type Answers<'s> = BoxStream<'s, Rpc<StreamAppendResult<Types>>>;
+type AppendResponses<'s> = BoxStream<'s, Rpc<StreamAppendResult<RaftTypes>>>;
 
-impl NetStreamAppend<Types> for MemberLine {
+impl NetStreamAppend<RaftTypes> for MemberClient {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Rpc<Answers<'s>>>
+    ) -> BoxFuture<'s, Rpc<AppendResponses<'s>>>
     where
-        S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+        S: Stream<Item = AppendEntriesRequest<RaftTypes>> + Send + Unpin + 'static,
     {
-        let open = Arc::new(Open::default());
-        let sent = Arc::clone(&open);
+        let counters = Arc::new(AppendCounters::default());
+        let sent = Arc::clone(&counters);
         let frames = Box::pin(input.map(move |request| {
             sent.sent();
             wire::put_append(request)
         }));
-        let answers = self.transport.appends(&self.peer(), self.lane, frames);
+        let responses = self.transport.appends(&self.peer(), self.lane, frames);
         let (limit, set, node) = (self.append_limit, self.shared.set, self.node);
         Box::pin(async move {
-            let answers = tokio::time::timeout(limit, answers).await;
-            let answers = answers.map_err(|_| unreachable("timed out opening a stream"))?;
-            let answers = match answers {
-                Ok(answers) => answers,
+            let responses = tokio::time::timeout(limit, responses).await;
+            let responses = responses.map_err(|_| unreachable("timed out opening a stream"))?;
+            let responses = match responses {
+                Ok(responses) => responses,
                 Err(error) => {
-                    // The core's own pause is in the entries, which nobody has asked for: it would try again at once.
-                    tokio::time::sleep(AWAY_PAUSE).await;
+                    // The core's own backoff is in the input stream, which has not been polled. Without this delay, it would retry
+                    // immediately.
+                    tokio::time::sleep(RECONNECT_DELAY).await;
                     return Err(unreachable(error));
                 }
             };
-            let heard = Arc::clone(&open);
-            let read = answers.map(move |answer| {
-                heard.answered();
-                match answer {
-                    Ok(bytes) => {
-                        wire::decode_append_response(&bytes).map_err(|error| unread(&error))
-                    }
+            let received = Arc::clone(&counters);
+            let read = responses.map(move |response| {
+                received.answered();
+                match response {
+                    Ok(bytes) => wire::decode_append_response(&bytes)
+                        .map_err(|error| invalid_response(&error)),
                     Err(error) => Err(unreachable(error)),
                 }
             });
-            let overdue = Box::pin(async move { open.overdue(limit).await });
+            let overdue = Box::pin(async move { counters.overdue(limit).await });
             let both = stream::unfold(Some((read, overdue)), move |both| async move {
                 let (mut read, mut overdue) = both?;
                 tokio::select! {
                     biased;
-                    answer = read.next() => Some((answer?, Some((read, overdue)))),
+                    response = read.next() => Some((response?, Some((read, overdue)))),
                     () = &mut overdue => {
                         tracing::warn!(%set, %node, "a follower does not acknowledge entries; reconnecting to it");
                         Some((Err(unreachable("timed out")), None))
                     }
                 }
             });
-            let boxed: Answers<'s> = Box::pin(both);
+            let boxed: AppendResponses<'s> = Box::pin(both);
             Ok(boxed)
         })
     }

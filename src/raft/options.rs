@@ -1,67 +1,67 @@
-//! What a replica is started with.
+//! Options for starting a replica.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::transport::{Alone, Transport};
+use super::transport::{NoPeersTransport, Transport};
 use leveret_base::{NodeId, SetId};
 use leveret_log::{Disk, LogOptions};
 
-/// Told once, from any thread, why the replica can no longer be trusted. The process must end.
+/// Called once, from any thread, with the reason that the replica has failed. The process must then exit.
 pub type OnFatal = Arc<dyn Fn(SetId, &str) + Send + Sync>;
 
 /// See [`GroupOptions::acknowledged`].
-pub const HAD_MORE: u64 = u64::MAX;
+pub const ACKNOWLEDGED_UNKNOWN: u64 = u64::MAX;
 
-/// What a replica is started with.
+/// The settings of one replica.
 #[derive(Clone)]
 pub struct GroupOptions {
     /// The set this replica belongs to.
     pub set: SetId,
     /// This node.
     pub node: NodeId,
-    /// Folder of the replica: its log segments, hard state and snapshots.
+    /// The replica's directory, which holds its log segments, hard state and snapshots.
     pub dir: PathBuf,
-    /// Members a fresh group starts with, and where their nodes are; not looked at once the log has an entry.
+    /// The initial voters of a new group, with their addresses. Ignored once the log has an entry.
     pub voters: Vec<(NodeId, String)>,
-    /// Nodes that hold replicas, and where they are: asked for what this one's disk lost.
+    /// The nodes that hold replicas, with their addresses. Data that this replica has lost is fetched from them.
     pub peers: Vec<(NodeId, String)>,
-    /// The last entry that others know this replica to have had: one that has less is an older copy. [`HAD_MORE`]: it is one,
-    /// and nobody knows what it had.
+    /// The last entry that this replica is known to have acknowledged. A replica with a shorter log is an outdated copy.
+    /// [`ACKNOWLEDGED_UNKNOWN`] means that it is outdated, but by an unknown amount.
     pub acknowledged: Option<u64>,
     /// Options of the log.
     pub log: LogOptions,
     /// The disk the log writes to.
     pub disk: Arc<dyn Disk>,
-    /// How other members are reached.
+    /// The transport to the other members.
     pub transport: Arc<dyn Transport>,
     /// Log bytes after which a snapshot is taken.
     pub snapshot_every_bytes: u64,
     /// Time after which a snapshot is taken if anything was applied since the last one.
     pub snapshot_every: Duration,
-    /// Log bytes kept behind a snapshot so that a member that was away shortly catches up from the log.
+    /// Bytes of log kept before a snapshot, so that a briefly unreachable member can catch up from the log.
     pub keep_log_bytes: u64,
-    /// Idle leader's message to its followers; also the tick of all timeouts.
+    /// The leader's heartbeat interval, which is also the resolution of all timeouts.
     pub heartbeat: Duration,
-    /// Shortest silence of the leader after which a follower stands for election.
+    /// Minimum time without contact with the leader before a follower starts an election.
     pub election_timeout_min: Duration,
-    /// Longest silence of the leader after which a follower stands for election; also the leader's lease.
+    /// Maximum time without contact with the leader before a follower starts an election. Also the leader's lease.
     pub election_timeout_max: Duration,
-    /// How long a leader's write or sync may take before it hands the lead over.
+    /// How long a leader's write or sync may take before it transfers the leadership.
     pub stall_limit: Duration,
-    /// How long a leader may hear no majority, or have proposals that come to nothing, before it hands the lead over.
+    /// How long a leader may go without a quorum, or without progress on its proposals, before it transfers the leadership.
     pub stuck_limit: Duration,
     /// How long a follower may leave entries unanswered before they are sent over a new stream.
     pub append_limit: Duration,
-    /// Proposals on their way at once; past it [`super::Group::propose`] says busy.
+    /// Maximum number of proposals in flight. Above it, [`super::Group::propose`] returns `Busy`.
     pub proposals_in_flight_max: usize,
-    /// Told why the replica stopped.
+    /// Called with the reason if the replica fails.
     pub on_fatal: OnFatal,
 }
 
 impl GroupOptions {
-    /// The defaults for a replica on `disk`, alone and with nobody told of failures.
+    /// Returns the defaults for a single replica on `disk`, with no failure callback.
     #[must_use]
     pub fn new(set: SetId, node: NodeId, dir: PathBuf, disk: Arc<dyn Disk>) -> Self {
         Self {
@@ -73,7 +73,7 @@ impl GroupOptions {
             acknowledged: None,
             log: LogOptions::default(),
             disk,
-            transport: Arc::new(Alone),
+            transport: Arc::new(NoPeersTransport),
             snapshot_every_bytes: 256 * 1024 * 1024,
             snapshot_every: Duration::from_secs(60),
             keep_log_bytes: 64 * 1024 * 1024,
@@ -88,8 +88,8 @@ impl GroupOptions {
         }
     }
 
-    /// A heartbeat that is not answered within its own interval counts as lost: between sites that are further apart it must
-    /// be longer. The other times follow it; the same at all members.
+    /// Sets the heartbeat interval and scales the other timeouts with it. A heartbeat that is not answered within one interval counts as
+    /// lost, so distant sites need a longer one. All members must use the same value.
     #[must_use]
     pub fn with_heartbeat(mut self, heartbeat: Duration) -> Self {
         self.heartbeat = heartbeat;

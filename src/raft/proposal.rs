@@ -1,10 +1,10 @@
-//! The fate of a proposal, told when it is known.
+//! Reports the outcome of a proposal.
 //!
-//! Shape: a [`Proposal`] travels with the payload through the core and answers the [`ProposalReceipt`]; it also holds
-//! the proposal's place in the count of those in flight, and gives it back on every way out.
-//! Invariant: a proposal that was taken and is refused after all interrupts the lead ([`GroupShared::refused`]) before its
-//! receipt tells, as mostly nobody waits for that.
-//! Not here: the proposing itself ([`super::Group::propose`]).
+//! A [`Proposal`] accompanies the payload through the core and completes the [`ProposalReceipt`]. It also holds an in-flight slot, which is
+//! released however the proposal ends.
+//!
+//! If an accepted proposal is later rejected, the tenure ends ([`GroupShared::record_rejection`]) before the receipt completes, because
+//! most callers do not wait for receipts. Proposals are made with [`super::Group::propose`].
 
 use std::future::Future;
 use std::pin::Pin;
@@ -19,10 +19,10 @@ use tokio::sync::oneshot;
 
 use super::ProposeError;
 use super::shared::GroupShared;
-use super::types::Types;
+use super::types::RaftTypes;
 use leveret_base::NodeId;
 
-/// Where a proposal's entry came to be: it is committed, and applied here.
+/// The position of a proposal's entry, which is committed and applied on this replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Committed {
     /// Raft index of the entry.
@@ -31,7 +31,7 @@ pub struct Committed {
     pub term: u64,
 }
 
-/// Tells the fate of one proposal. Dropping it changes nothing.
+/// A future for the outcome of one proposal. Dropping it does not cancel the proposal.
 #[derive(Debug)]
 pub struct ProposalReceipt(oneshot::Receiver<Result<Committed, ProposeError>>);
 
@@ -45,16 +45,16 @@ impl Future for ProposalReceipt {
     }
 }
 
-/// A place among the proposals in flight.
+/// One slot in the count of proposals in flight.
 #[derive(Debug)]
 pub(super) struct InFlight(Arc<AtomicUsize>);
 
 impl InFlight {
-    /// A place, unless `max` are taken.
+    /// Takes a slot, unless `max` are in use.
     pub(super) fn take(count: &Arc<AtomicUsize>, max: usize) -> Option<Self> {
         let before = count.fetch_add(1, Ordering::Relaxed);
-        let place = Self(Arc::clone(count));
-        (before < max).then_some(place)
+        let slot = Self(Arc::clone(count));
+        (before < max).then_some(slot)
     }
 }
 
@@ -64,13 +64,13 @@ impl Drop for InFlight {
     }
 }
 
-/// What a result of the core says about the proposal.
+/// Converts a result of the core into a proposal's outcome.
 pub trait ProposalResult {
     /// See [`ProposalReceipt`].
     fn outcome(self) -> Result<Committed, ProposeError>;
 }
 
-impl ProposalResult for ClientWriteResult<Types> {
+impl ProposalResult for ClientWriteResult<RaftTypes> {
     fn outcome(self) -> Result<Committed, ProposeError> {
         match self {
             Ok(done) => Ok(Committed {
@@ -85,27 +85,27 @@ impl ProposalResult for ClientWriteResult<Types> {
     }
 }
 
-/// The end of a proposal that the core holds.
+/// The responder for a proposal, which the core holds.
 pub struct Proposal<T> {
     convert: fn(T) -> Result<Committed, ProposeError>,
-    answer: oneshot::Sender<Result<Committed, ProposeError>>,
-    place: InFlight,
+    sender: oneshot::Sender<Result<Committed, ProposeError>>,
+    slot: InFlight,
     shared: Arc<GroupShared>,
     term: u64,
 }
 
 impl<T: ProposalResult> Proposal<T> {
-    /// A proposal in `term` that holds `place`, and its receipt.
+    /// Creates a proposal in `term` that holds `slot`, and its receipt.
     pub(super) fn new(
-        place: InFlight,
+        slot: InFlight,
         shared: Arc<GroupShared>,
         term: u64,
     ) -> (Self, ProposalReceipt) {
-        let (answer, receipt) = oneshot::channel();
+        let (sender, receipt) = oneshot::channel();
         let proposal = Self {
             convert: T::outcome,
-            answer,
-            place,
+            sender,
+            slot,
             shared,
             term,
         };
@@ -113,15 +113,15 @@ impl<T: ProposalResult> Proposal<T> {
     }
 }
 
-impl<T: Send + 'static> Responder<Types, T> for Proposal<T> {
+impl<T: Send + 'static> Responder<RaftTypes, T> for Proposal<T> {
     fn on_complete(self, result: T) {
-        // Whoever hears the answer may use the place.
-        drop(self.place);
+        // Release the slot first, so that the receiver of the outcome can reuse it.
+        drop(self.slot);
         let outcome = (self.convert)(result);
         if outcome.is_err() {
-            self.shared.refused(self.term);
+            self.shared.record_rejection(self.term);
         }
-        // Nobody need be waiting for the receipt.
-        drop(self.answer.send(outcome));
+        // The receipt may have been dropped.
+        drop(self.sender.send(outcome));
     }
 }

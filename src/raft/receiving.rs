@@ -1,12 +1,10 @@
-//! Taking a peer's snapshot: everything is on disk, beside what this replica has, before openraft is told.
+//! Receives a snapshot from a peer, and stages all of it on disk before passing it to openraft.
 //!
-//! Shape: frames go to a thread of their own, which unpacks them and stages records and pages; the whole result is one
-//! handle for openraft, which installs it if it still wants it. Dropped at any point, the handle takes what was staged
-//! with it.
-//! Invariants: nothing of this replica's state changes before the last frame has arrived and checked out; one transfer
-//! at a time.
-//! Limits: one frame, one item and the state are in memory.
-//! Not here: the change of the log itself ([`leveret_log::StagedLog`]).
+//! A blocking thread unpacks the frames and stages the records and pages. The result is one handle, which openraft installs if it still
+//! needs the snapshot. Dropping the handle at any point removes the staged files.
+//!
+//! The replica's state does not change until the last frame has arrived and been verified, and only one transfer runs at a time. Memory
+//! holds one frame, one item and the state. [`leveret_log::Install`] replaces the log itself.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +16,7 @@ use tokio::sync::mpsc;
 use super::machine::PageStore;
 use super::shared::GroupShared;
 use super::snapshot::{SnapshotHandle, decode};
-use super::transfer::{SnapshotPart, TransferError, Unpacker};
+use super::transfer::{SnapshotPart, SnapshotUnpacker, TransferError};
 use super::types::{LogId, Snapshot, SnapshotMeta, Vote};
 use super::wire;
 use super::{BoxFuture, BoxStream, Group};
@@ -27,41 +25,41 @@ use leveret_log::{Log, LogError, StagedLog};
 /// Longest wait for the next frame.
 const FRAME_WAIT_MAX: Duration = Duration::from_secs(15);
 
-/// Pages that are staged and not adopted yet.
-struct Staged(Arc<dyn PageStore>);
+/// Staged pages, which are discarded on drop unless they were committed.
+struct StagedPages(Arc<dyn PageStore>);
 
-impl Drop for Staged {
+impl Drop for StagedPages {
     fn drop(&mut self) {
-        // After an adoption there are none.
-        self.0.unstage();
+        // This does nothing if the pages were committed.
+        self.0.discard_staged();
     }
 }
 
-/// A snapshot that is whole and waits beside the present state. The pages go before the log's claim does.
-pub(super) struct Arrived {
+/// A complete, staged snapshot. The field order matters: the pages are dropped before `records` allows another transfer.
+pub(super) struct ReceivedSnapshot {
     /// The bytes of the snapshot's file.
     pub(super) bytes: Bytes,
-    pages: Option<Staged>,
+    pages: Option<StagedPages>,
     pub(super) records: StagedLog,
 }
 
-impl Arrived {
-    /// Where to adopt the staged pages.
+impl ReceivedSnapshot {
+    /// Returns the store that holds the staged pages.
     pub(super) fn pages(&self) -> Option<&Arc<dyn PageStore>> {
         self.pages.as_ref().map(|staged| &staged.0)
     }
 }
 
-/// What became of a stream of frames.
+/// The outcome of a snapshot transfer.
 enum Outcome {
-    Whole(Vote, SnapshotMeta, Box<Arrived>),
-    /// The sender leads no longer.
-    Outvoted(Vote),
+    Complete(Vote, SnapshotMeta, Box<ReceivedSnapshot>),
+    /// The sender is no longer the leader.
+    StaleSender(Vote),
 }
 
-/// Why a snapshot was not taken.
+/// The reason that a snapshot could not be received.
 #[derive(Debug, thiserror::Error)]
-enum IntakeError {
+enum ReceiveError {
     #[error(transparent)]
     Transfer(#[from] TransferError),
     #[error(transparent)]
@@ -77,10 +75,10 @@ enum IntakeError {
 }
 
 impl Group {
-    /// Answers a peer's snapshot: see [`super::Transport::snapshot`]. A stream that ends early changes nothing and leaves
-    /// nothing behind. The answer comes when all that was sent is durable and in force.
+    /// Handles a peer's snapshot: see [`super::Transport::snapshot`]. An interrupted stream changes nothing and leaves no files. The
+    /// response is sent once the snapshot is durable and installed.
     #[must_use]
-    pub fn answer_snapshot(&self, frames: BoxStream<Bytes>) -> BoxFuture<Bytes> {
+    pub fn handle_snapshot(&self, frames: BoxStream<Bytes>) -> BoxFuture<Bytes> {
         let group = self.clone();
         Box::pin(async move {
             match group.receive(frames).await {
@@ -88,7 +86,7 @@ impl Group {
                 Err(reason) => {
                     let shared = group.shared();
                     if shared.log.poisoned() {
-                        // Staging syncs too; after a failed sync this replica must not go on.
+                        // Staging also syncs, and a replica must stop after a failed sync.
                         shared.fail(&reason);
                     }
                     tracing::warn!(set = %shared.set, reason, "failed to receive a snapshot from the leader");
@@ -99,57 +97,62 @@ impl Group {
     }
 
     async fn receive(&self, frames: BoxStream<Bytes>) -> Result<Bytes, String> {
-        let (vote, meta, arrived) = match collect(self.shared(), frames).await? {
-            Outcome::Whole(vote, meta, arrived) => (vote, meta, arrived),
-            Outcome::Outvoted(vote) => return Ok(wire::put_snapshot_response(&vote)),
+        let (vote, meta, received) = match collect(self.shared(), frames).await? {
+            Outcome::Complete(vote, meta, received) => (vote, meta, received),
+            Outcome::StaleSender(vote) => return Ok(wire::put_snapshot_response(&vote)),
         };
         let committed = self
             .raft()
             .with_raft_state(|state| state.local_committed().copied());
-        let committed = committed.await.map_err(text)?;
-        possible(&vote, meta.last_log_id, committed).map_err(text)?;
+        let committed = committed.await.map_err(error_text)?;
+        check_snapshot_meta(&vote, meta.last_log_id, committed).map_err(error_text)?;
         let snapshot = Snapshot {
             meta,
-            snapshot: SnapshotHandle::received(arrived),
+            snapshot: SnapshotHandle::received(received),
         };
         let installed = self.raft().install_full_snapshot(vote, snapshot).await;
-        let answer = installed.map_err(text)?;
-        Ok(wire::put_snapshot_response(&answer.vote))
+        let response = installed.map_err(error_text)?;
+        Ok(wire::put_snapshot_response(&response.vote))
     }
 }
 
-fn text(error: impl ToString) -> String {
+fn error_text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// openraft takes these for granted.
-fn possible(vote: &Vote, last: Option<LogId>, committed: Option<LogId>) -> Result<(), IntakeError> {
-    let last = last.ok_or(IntakeError::Meta)?;
-    let of_leader = last.leader_id.term <= vote.leader_id.term && vote.committed;
+/// Checks the conditions that openraft assumes of a snapshot's vote and last log ID.
+fn check_snapshot_meta(
+    vote: &Vote,
+    last: Option<LogId>,
+    committed: Option<LogId>,
+) -> Result<(), ReceiveError> {
+    let last = last.ok_or(ReceiveError::Meta)?;
+    let from_leader = last.leader_id.term <= vote.leader_id.term && vote.committed;
     let after =
         committed.is_none_or(|committed| (last > committed) == (last.index > committed.index));
-    match of_leader && after {
+    match from_leader && after {
         true => Ok(()),
-        false => Err(IntakeError::Meta),
+        false => Err(ReceiveError::Meta),
     }
 }
 
-/// Moves frames to the thread that takes them in, until that has an outcome.
+/// Forwards frames to the receiving thread until it has an outcome.
 async fn collect(
     shared: &Arc<GroupShared>,
     mut frames: BoxStream<Bytes>,
 ) -> Result<Outcome, String> {
     if cfg!(feature = "sim") {
-        return collect_first(shared, frames).await;
+        return collect_buffered(shared, frames).await;
     }
     let (tx, mut rx) = mpsc::channel(1);
-    let into = Arc::clone(shared);
-    let mut intake = tokio::task::spawn_blocking(move || take_in(&into, || rx.blocking_recv()));
+    let worker_shared = Arc::clone(shared);
+    let mut receiver =
+        tokio::task::spawn_blocking(move || receive_frames(&worker_shared, || rx.blocking_recv()));
     let mut tx = Some(tx);
     loop {
         tokio::select! {
-            outcome = &mut intake => {
-                return outcome.map_err(text)?.map_err(text);
+            outcome = &mut receiver => {
+                return outcome.map_err(error_text)?.map_err(error_text);
             }
             frame = tokio::time::timeout(FRAME_WAIT_MAX, frames.next()), if tx.is_some() => {
                 let sent = match (frame, &tx) {
@@ -157,7 +160,7 @@ async fn collect(
                     _ => false,
                 };
                 if !sent {
-                    // The thread sees the end, and judges.
+                    // Close the channel, so that the thread decides the outcome.
                     tx = None;
                 }
             }
@@ -165,8 +168,8 @@ async fn collect(
     }
 }
 
-/// As [`collect`], without a thread: what arrives is kept until all of it is there.
-async fn collect_first(
+/// Like [`collect`], but without a thread: buffers all frames first.
+async fn collect_buffered(
     shared: &Arc<GroupShared>,
     mut frames: BoxStream<Bytes>,
 ) -> Result<Outcome, String> {
@@ -176,67 +179,67 @@ async fn collect_first(
     }
     drop(tx);
     let mut rx = rx;
-    take_in(shared, || rx.try_recv().ok()).map_err(text)
+    receive_frames(shared, || rx.try_recv().ok()).map_err(error_text)
 }
 
-fn take_in(
+fn receive_frames(
     shared: &GroupShared,
     frame: impl FnMut() -> Option<Bytes>,
-) -> Result<Outcome, IntakeError> {
+) -> Result<Outcome, ReceiveError> {
     let store = || shared.machine.lock().page_store();
-    Intake::run(&shared.log, store, || *shared.vote.lock(), frame)
+    SnapshotReceiver::run(&shared.log, store, || *shared.vote.lock(), frame)
 }
 
-/// What comes beside a log that nobody else has.
-pub(super) fn stage(
+/// Stages a snapshot next to a log that no running replica uses.
+pub(super) fn stage_snapshot(
     log: &Log,
     pages: Option<Arc<dyn PageStore>>,
     frame: impl FnMut() -> Option<Bytes>,
-) -> Result<(Vote, SnapshotMeta, Arrived), String> {
-    match Intake::run(log, || pages, || None, frame).map_err(text)? {
-        Outcome::Whole(vote, meta, arrived) => Ok((vote, meta, *arrived)),
-        Outcome::Outvoted(_) => Err("the sender is no longer the leader".to_owned()),
+) -> Result<(Vote, SnapshotMeta, ReceivedSnapshot), String> {
+    match SnapshotReceiver::run(log, || pages, || None, frame).map_err(error_text)? {
+        Outcome::Complete(vote, meta, received) => Ok((vote, meta, *received)),
+        Outcome::StaleSender(_) => Err("the sender is no longer the leader".to_owned()),
     }
 }
 
-struct Intake {
+struct SnapshotReceiver {
     head: Option<(Vote, SnapshotMeta)>,
     state: Option<Bytes>,
-    pages: Option<Staged>,
+    pages: Option<StagedPages>,
     records: StagedLog,
 }
 
-impl Intake {
-    /// `own` is the vote of this replica: nothing is taken from a sender that is behind it.
+impl SnapshotReceiver {
+    /// Receives and stages all frames. Stops early if `own_vote`, this replica's vote, is newer than the sender's.
     fn run(
         log: &Log,
         store: impl FnOnce() -> Option<Arc<dyn PageStore>>,
-        own: impl Fn() -> Option<Vote>,
+        own_vote: impl Fn() -> Option<Vote>,
         mut frame: impl FnMut() -> Option<Bytes>,
-    ) -> Result<Outcome, IntakeError> {
-        // The log's claim comes first: the pages of another transfer are not touched.
+    ) -> Result<Outcome, ReceiveError> {
+        // Claim the log first, so that the pages of a concurrent transfer are not touched.
         let records = log.begin_install()?;
-        let mut intake = Intake {
+        let mut receiver = SnapshotReceiver {
             head: None,
             state: None,
-            pages: store().map(Staged),
+            pages: store().map(StagedPages),
             records,
         };
-        let mut unpacker = Unpacker::default();
-        while !unpacker.whole() {
-            let frame = frame().ok_or(TransferError::BrokenOff)?;
+        let mut unpacker = SnapshotUnpacker::default();
+        while !unpacker.is_complete() {
+            let frame = frame().ok_or(TransferError::Interrupted)?;
             unpacker.take(&frame)?;
             while let Some(item) = unpacker.next()? {
-                intake.take(item)?;
-                if let Some(vote) = intake.outvoted(own()) {
-                    return Ok(Outcome::Outvoted(vote));
+                receiver.add_part(item)?;
+                if let Some(vote) = receiver.newer_vote(own_vote()) {
+                    return Ok(Outcome::StaleSender(vote));
                 }
             }
         }
-        intake.finish()
+        receiver.finish()
     }
 
-    fn take(&mut self, item: SnapshotPart) -> Result<(), IntakeError> {
+    fn add_part(&mut self, item: SnapshotPart) -> Result<(), ReceiveError> {
         match item {
             SnapshotPart::Head { vote, meta } if self.head.is_none() => {
                 self.head = Some((vote, meta))
@@ -245,33 +248,36 @@ impl Intake {
                 self.state = Some(bytes);
             }
             SnapshotPart::Page(id, bytes) if self.state.is_some() => {
-                let pages = self.pages.as_ref().ok_or(IntakeError::NoPages)?;
+                let pages = self.pages.as_ref().ok_or(ReceiveError::NoPages)?;
                 pages.0.stage(id, &bytes)?;
             }
             SnapshotPart::Record(record) if self.state.is_some() => self.records.push(&record)?,
-            _ => return Err(TransferError::Place.into()),
+            _ => return Err(TransferError::UnexpectedItem.into()),
         }
         Ok(())
     }
 
-    /// The vote of this replica, if it is past the sender's.
-    fn outvoted(&self, own: Option<Vote>) -> Option<Vote> {
+    /// Returns this replica's vote if it is newer than the sender's.
+    fn newer_vote(&self, own_vote: Option<Vote>) -> Option<Vote> {
         let (vote, _) = self.head.as_ref()?;
-        let own = own?;
-        (own.leader_id.term > vote.leader_id.term).then_some(own)
+        let own_vote = own_vote?;
+        (own_vote.leader_id.term > vote.leader_id.term).then_some(own_vote)
     }
 
-    fn finish(self) -> Result<Outcome, IntakeError> {
-        let ((vote, meta), bytes) = self.head.zip(self.state).ok_or(TransferError::Place)?;
+    fn finish(self) -> Result<Outcome, ReceiveError> {
+        let ((vote, meta), bytes) = self
+            .head
+            .zip(self.state)
+            .ok_or(TransferError::UnexpectedItem)?;
         let (found, _) = decode(&bytes)?;
         if found != meta {
-            return Err(IntakeError::Meta);
+            return Err(ReceiveError::Meta);
         }
-        let arrived = Arrived {
+        let received = ReceivedSnapshot {
             bytes,
             pages: self.pages,
             records: self.records,
         };
-        Ok(Outcome::Whole(vote, meta, Box::new(arrived)))
+        Ok(Outcome::Complete(vote, meta, Box::new(received)))
     }
 }

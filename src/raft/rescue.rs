@@ -1,13 +1,14 @@
-//! One survivor of a set whose majority is lost for good goes on alone.
+//! Lets one surviving replica continue alone after its broker set has permanently lost its quorum.
 //!
-//! Need: a replica without a majority decides nothing, so what it has is of no use to anybody; only an operator can know that
-//! the others never come back.
-//! Shape: on the closed log of a replica that does not run, a new vote of this node in a later term, and behind the last
-//! entry one that makes it the only member. Its next start elects it at once, and commits all that its log holds.
-//! Invariants: nothing is removed; a crash in between leaves a replica that waits as before. May be repeated.
-//! What may be missing: what the others had confirmed and this replica did not hold yet. What was never confirmed may be there.
-//! [`accept_damage`] is for a set's only replica whose log is damaged: it goes on without the records from there on.
-//! Not here: that the others are really gone. Should a majority of them come back, they are a second set of the same name.
+//! A replica without a quorum cannot make progress, and only an operator can know that the other members will never return. With the
+//! replica stopped, [`rescue`] writes a vote for this node in a later term, and appends an entry that makes it the only member. At the next
+//! start it is elected immediately and commits its whole log.
+//!
+//! Nothing is deleted, the operation can be repeated, and after a crash during it the replica waits as before. Confirmed messages that had
+//! not reached this replica are lost, and unconfirmed ones may appear. If a quorum of the other members does return, it forms a second
+//! broker set with the same ID.
+//!
+//! [`accept_damage`] is for a set's only replica when its log is corrupt. It discards the records from the corruption onwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,14 +20,14 @@ use super::codec::{self, entry_record, log_id};
 use super::snapshot::DurableSnapshot;
 use super::store::{decode_vote, encode_vote};
 use super::types::{Entry, EntryContent, RaftMembers, Vote};
-use super::{GroupOptions, RaftError, mend};
+use super::{GroupOptions, RaftError, repair};
 use leveret_base::NodeId;
 use leveret_log::{self as log, Log, LogError, Record};
 
-/// Makes the node of `options`, which is reached at `address`, the only member of its set; the last entry it holds. Blocks.
+/// Makes the node in `options`, at `address`, the only member of its broker set. Returns the index of the last entry that it held. Blocks.
 ///
 /// # Errors
-/// [`RaftError::Log`], [`RaftError::Snapshot`]: the replica cannot be read or written, or holds nothing.
+/// [`RaftError::Log`] or [`RaftError::Snapshot`] if the replica is empty, or cannot be read or written.
 pub fn rescue(options: &GroupOptions, address: &str) -> Result<u64, RaftError> {
     let failed = |error: &dyn std::fmt::Display| RaftError::Log(error.to_string());
     let opened = Log::open(
@@ -36,7 +37,7 @@ pub fn rescue(options: &GroupOptions, address: &str) -> Result<u64, RaftError> {
     );
     let (log, _) = opened.map_err(|error| failed(&error))?;
     let snapshot = DurableSnapshot::newest(&log)?;
-    let snapshot = snapshot.and_then(|(held, _)| held.meta.last_log_id);
+    let snapshot = snapshot.and_then(|(durable, _)| durable.meta.last_log_id);
     let last = log.last().or_else(|| log.purged());
     let (last, meta) = last.ok_or_else(|| RaftError::Log("the log is empty".into()))?;
     if snapshot.is_some_and(|snapshot| snapshot.index > last) {
@@ -47,7 +48,7 @@ pub fn rescue(options: &GroupOptions, address: &str) -> Result<u64, RaftError> {
     let vote = vote.transpose().map_err(|error| failed(&error))?;
     let voted = vote.map_or(0, |vote| vote.leader_id.term);
     let (term, node) = (voted.max(last_term) + 1, options.node.0);
-    let members = alone(options.node, address)?;
+    let members = single_member(options.node, address)?;
     let (meta, payload) = entry_record(Entry {
         log_id: log_id(term, last + 1),
         payload: EntryContent::Members(members),
@@ -58,9 +59,9 @@ pub fn rescue(options: &GroupOptions, address: &str) -> Result<u64, RaftError> {
         payload,
     };
     let (done, wait) = channel();
-    let told = done.clone();
+    let vote_done = done.clone();
     let vote = encode_vote(&Vote::new_committed(term, node));
-    log.save_hard_state(vote, Box::new(move |saved| drop(told.send(saved))));
+    log.save_hard_state(vote, Box::new(move |saved| drop(vote_done.send(saved))));
     log.append(vec![record], Box::new(move |saved| drop(done.send(saved))));
     for saved in wait {
         saved.map_err(|error| failed(&error))?;
@@ -69,19 +70,19 @@ pub fn rescue(options: &GroupOptions, address: &str) -> Result<u64, RaftError> {
     Ok(last)
 }
 
-/// The members of a set that has only this one.
-pub(super) fn alone(node: NodeId, address: &str) -> Result<RaftMembers, RaftError> {
+/// Returns a membership with this node as the only voter.
+pub(super) fn single_member(node: NodeId, address: &str) -> Result<RaftMembers, RaftError> {
     let nodes = BTreeMap::from([(node.0, BasicNode::new(address))]);
     let members = RaftMembers::new(vec![BTreeSet::from([node.0])], nodes);
     members.map_err(|error| RaftError::Configuration(error.to_string()))
 }
 
-/// Cuts the log of a set's only replica where it is damaged, so that it starts again; what was given up, a line each. Blocks.
+/// Truncates the log of a broker set's only replica at the corruption, so that it can start again. Returns one line for each loss. Blocks.
 ///
 /// # Errors
-/// [`RaftError::Log`]: the damage is none that a cut mends, or the log cannot be written.
+/// [`RaftError::Log`] if truncation cannot fix the corruption, or the log cannot be written.
 pub fn accept_damage(options: &GroupOptions) -> Result<Vec<String>, RaftError> {
-    let mut done = Vec::new();
+    let mut losses = Vec::new();
     loop {
         let opened = Log::open(
             Arc::clone(&options.disk),
@@ -90,28 +91,28 @@ pub fn accept_damage(options: &GroupOptions) -> Result<Vec<String>, RaftError> {
         );
         match opened {
             Ok((log, recovered)) => {
-                if let Some((segment, first)) = recovered.end_lost {
-                    done.push(format!(
+                if let Some((segment, first)) = recovered.missing_segment {
+                    losses.push(format!(
                         "segment {segment} is missing, with all records from {first} on"
                     ));
                 }
                 let snapshot = DurableSnapshot::newest(&log)?;
-                let snapshot = snapshot.and_then(|(held, _)| held.meta.last_log_id);
+                let snapshot = snapshot.and_then(|(durable, _)| durable.meta.last_log_id);
                 let end = log.last().or_else(|| log.purged()).map(|(index, _)| index);
                 log.close()
                     .map_err(|error| RaftError::Log(error.to_string()))?;
                 if snapshot.map(|id| id.index) > end {
-                    done.push("the log ends before its snapshot".to_owned());
+                    losses.push("the log ends before its snapshot".to_owned());
                 }
-                if !done.is_empty() {
-                    mend::accept_loss(options)?;
+                if !losses.is_empty() {
+                    repair::accept_loss(options)?;
                 }
-                return Ok(done);
+                return Ok(losses);
             }
             Err(error @ LogError::Damaged { .. }) => {
                 let cut = log::truncate_at_damage(&*options.disk, &options.dir, &error);
                 cut.map_err(|error| RaftError::Log(error.to_string()))?;
-                done.push(error.to_string());
+                losses.push(error.to_string());
             }
             Err(error) => return Err(RaftError::Log(error.to_string())),
         }

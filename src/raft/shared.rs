@@ -1,9 +1,8 @@
-//! What the parts of one replica share: the log, the machine, the vote, and who leads.
+//! The state that a replica's components share: the log, the state machine, the vote and the leadership.
 //!
-//! Shape: one [`GroupShared`] behind an `Arc`, held by the store, the applier, the upkeep task and the handle.
-//! Invariants: locks are taken in the order roles, machine, and never the other way; the machine hears `leadership`
-//! exactly when the published [`Leadership::leading`] changes, and before it is published.
-//! Not here: any decision of Raft.
+//! The store, the applier, the maintenance task and the handle all hold one [`GroupShared`] in an `Arc`. `role_state` is always locked
+//! before `machine`. The state machine's `leadership` method is called exactly when [`Leadership::leading`] changes, before the change is
+//! published.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,36 +14,36 @@ use tokio::time::Instant;
 
 use super::Leadership;
 use super::machine::{CompactPayload, Machine};
-use super::mend::Mender;
+use super::maintenance::SegmentLiveness;
 use super::options::OnFatal;
+use super::repair::Repairer;
 use super::snapshot::DurableSnapshot;
 use super::types::{LogId, Vote};
-use super::upkeep::Liveness;
 use leveret_base::{NodeId, SetId};
 use leveret_log::Log;
 
-/// Damaged entries that are remembered; more are found again when they are read.
+/// Maximum number of corrupt entries queued for repair. Others are found again when they are read.
 const DAMAGES_MAX: usize = 64;
 
-/// What is known of who leads and how far this replica has applied.
+/// The inputs from which the published leadership is computed.
 #[derive(Debug, Default)]
-struct Roles {
-    /// Term, leader, and whether this replica's core is in the leader's state.
+struct RoleState {
+    /// The core's current term. The next two fields are its leader, and whether that is this replica.
     term: u64,
     leader: Option<u64>,
     core_leads: bool,
-    /// No majority hears this leader.
-    cut_off: bool,
-    /// This follower has not heard its leader for long.
-    unheard: bool,
-    /// The term in which this leader has given up.
-    yielded: Option<u64>,
-    /// See [`Leadership::lapses`].
-    lapses: u64,
+    /// This leader cannot reach a quorum.
+    quorum_lost: bool,
+    /// This follower has had no contact with its leader for a long time.
+    leader_unreachable: bool,
+    /// The term in which this leader has resigned.
+    resigned_term: Option<u64>,
+    /// See [`Leadership::rejections`].
+    rejections: u64,
     applied: Option<LogId>,
 }
 
-/// What the parts of one replica share.
+/// The state that a replica's components share.
 pub(super) struct GroupShared {
     pub(super) set: SetId,
     pub(super) node: NodeId,
@@ -55,43 +54,43 @@ pub(super) struct GroupShared {
     pub(super) vote: Mutex<Option<Vote>>,
     /// The committed log id as last reported; memory only.
     pub(super) committed: Mutex<Option<LogId>>,
-    /// The newest durable snapshot, and what was live in it.
+    /// The newest durable snapshot. `live` holds the entries that were live when it was taken.
     pub(super) snapshot: Mutex<Option<DurableSnapshot>>,
-    pub(super) live: Mutex<Option<Liveness>>,
+    pub(super) live: Mutex<Option<SegmentLiveness>>,
     /// Held while a snapshot is made durable and published, so that none replaces a newer one.
     pub(super) publishing: tokio::sync::Mutex<()>,
-    /// Last entries of the snapshots being sent: see [`super::shipping::Pin`].
+    /// Last entries of the snapshots being sent: see [`super::shipping::SnapshotPin`].
     pub(super) pins: Mutex<Vec<u64>>,
     /// Payload bytes applied since the newest snapshot: what a restart replays.
     pub(super) replay_bytes: AtomicU64,
-    /// Woken when `replay_bytes` passes `snapshot_every_bytes`, or somebody asks for a snapshot.
+    /// Notified when `replay_bytes` passes `snapshot_every_bytes`, or a snapshot is requested.
     pub(super) snapshot_due: Notify,
     pub(super) snapshot_every_bytes: u64,
     pub(super) in_flight: Arc<AtomicUsize>,
-    /// The leader was heard since [`super::lead`] looked.
-    pub(super) heard: AtomicBool,
+    /// Whether the leader has made contact since the last check by [`super::lead`].
+    pub(super) leader_contact: AtomicBool,
     pub(super) leadership: watch::Sender<Leadership>,
-    /// The term in which the lead is being handed over, and since when.
-    pub(super) handing_over: Mutex<Option<(u64, Instant)>>,
-    /// Where members are, as last agreed.
+    /// The term and start time of a leadership transfer in progress.
+    pub(super) pending_transfer: Mutex<Option<(u64, Instant)>>,
+    /// The members' addresses, from the latest membership.
     pub(super) addresses: Mutex<BTreeMap<NodeId, String>>,
-    roles: Mutex<Roles>,
-    /// Index after the last applied entry; ahead of `roles`, which learn of whole batches.
+    role_state: Mutex<RoleState>,
+    /// The index after the last applied entry. It is ahead of `role_state`, which is updated once per batch.
     applied_end: AtomicU64,
     /// Last entry of the log when the replica started; until it is applied or replaced the replica is not ready.
     tail_at_start: Option<LogId>,
-    /// Who may have what the disk lost.
-    pub(super) mender: Mender,
-    /// Entries whose messages were found damaged and are to be had from a peer.
+    /// Fetches lost records from peers.
+    pub(super) repairer: Repairer,
+    /// Indexes of corrupt entries that await repair from a peer.
     pub(super) damaged: Mutex<Vec<u64>>,
-    /// The replica may have less than it acknowledged, and has no say until that is mended: see [`super::regrow`].
-    pub(super) growing: AtomicBool,
+    /// The replica may have lost acknowledged entries, and does not vote until it is rebuilt: see [`super::rebuild`].
+    pub(super) rebuilding: AtomicBool,
     on_fatal: OnFatal,
     failed: AtomicBool,
 }
 
-/// What a [`GroupShared`] is made of.
-pub(super) struct Parts {
+/// The arguments for creating a [`GroupShared`].
+pub(super) struct GroupSharedInit {
     pub(super) set: SetId,
     pub(super) node: NodeId,
     pub(super) log: Log,
@@ -101,14 +100,14 @@ pub(super) struct Parts {
     pub(super) snapshot: Option<DurableSnapshot>,
     pub(super) snapshot_every_bytes: u64,
     pub(super) tail_at_start: Option<LogId>,
-    pub(super) mender: Mender,
+    pub(super) repairer: Repairer,
     pub(super) damaged: Vec<u64>,
-    pub(super) growing: bool,
+    pub(super) rebuilding: bool,
     pub(super) on_fatal: OnFatal,
 }
 
 impl GroupShared {
-    /// The entry at `index` cannot be read here: it is had from a peer soon.
+    /// Queues the unreadable entry at `index` for repair from a peer.
     pub(super) fn note_damage(&self, index: u64) {
         let mut damaged = self.damaged.lock();
         if damaged.len() < DAMAGES_MAX && !damaged.contains(&index) {
@@ -116,47 +115,47 @@ impl GroupShared {
         }
     }
 
-    pub(super) fn new(parts: Parts) -> Self {
-        let applied = parts
+    pub(super) fn new(init: GroupSharedInit) -> Self {
+        let applied = init
             .snapshot
             .as_ref()
-            .and_then(|held| held.meta.last_log_id);
-        let roles = Roles {
+            .and_then(|durable| durable.meta.last_log_id);
+        let role_state = RoleState {
             applied,
-            ..Roles::default()
+            ..RoleState::default()
         };
         Self {
-            set: parts.set,
-            node: parts.node,
-            log: parts.log,
-            machine: parts.machine,
-            compact: parts.compact,
-            vote: Mutex::new(parts.vote),
+            set: init.set,
+            node: init.node,
+            log: init.log,
+            machine: init.machine,
+            compact: init.compact,
+            vote: Mutex::new(init.vote),
             committed: Mutex::new(None),
-            snapshot: Mutex::new(parts.snapshot),
+            snapshot: Mutex::new(init.snapshot),
             live: Mutex::new(None),
             publishing: tokio::sync::Mutex::default(),
             pins: Mutex::default(),
             replay_bytes: AtomicU64::new(0),
             snapshot_due: Notify::new(),
-            snapshot_every_bytes: parts.snapshot_every_bytes,
+            snapshot_every_bytes: init.snapshot_every_bytes,
             in_flight: Arc::default(),
-            heard: AtomicBool::new(false),
+            leader_contact: AtomicBool::new(false),
             leadership: watch::Sender::new(Leadership::default()),
-            handing_over: Mutex::new(None),
+            pending_transfer: Mutex::new(None),
             addresses: Mutex::default(),
-            roles: Mutex::new(roles),
+            role_state: Mutex::new(role_state),
             applied_end: AtomicU64::new(applied.map_or(0, |id| id.index + 1)),
-            tail_at_start: parts.tail_at_start,
-            mender: parts.mender,
-            damaged: Mutex::new(parts.damaged),
-            growing: AtomicBool::new(parts.growing),
-            on_fatal: parts.on_fatal,
+            tail_at_start: init.tail_at_start,
+            repairer: init.repairer,
+            damaged: Mutex::new(init.damaged),
+            rebuilding: AtomicBool::new(init.rebuilding),
+            on_fatal: init.on_fatal,
             failed: AtomicBool::new(false),
         }
     }
 
-    /// The replica can no longer be trusted: says so, once.
+    /// Stops the replica after a fatal error, and reports the first such error.
     pub(super) fn fail(&self, reason: &str) {
         if !self.failed.swap(true, Ordering::AcqRel) {
             (self.on_fatal)(self.set, reason);
@@ -164,69 +163,69 @@ impl GroupShared {
         self.stop();
     }
 
-    /// The replica has stopped: it leads nothing from now on.
+    /// Marks the replica as stopped, and no longer the leader.
     pub(super) fn stop(&self) {
-        let mut roles = self.roles.lock();
-        roles.core_leads = false;
-        roles.leader = None;
-        self.publish(&roles, true);
+        let mut role_state = self.role_state.lock();
+        role_state.core_leads = false;
+        role_state.leader = None;
+        self.publish(&role_state, true);
     }
 
-    /// The core's view of who leads.
-    pub(super) fn led_by(&self, term: u64, leader: Option<u64>, core_leads: bool) {
-        let mut roles = self.roles.lock();
-        roles.term = term;
-        roles.leader = leader;
-        roles.core_leads = core_leads;
-        // Only who leads can be cut off; the next lead begins in good faith.
-        roles.cut_off &= core_leads;
-        self.publish(&roles, false);
+    /// Records the core's view of the leadership.
+    pub(super) fn set_leader(&self, term: u64, leader: Option<u64>, core_leads: bool) {
+        let mut role_state = self.role_state.lock();
+        role_state.term = term;
+        role_state.leader = leader;
+        role_state.core_leads = core_leads;
+        // Only a leader can lose its quorum, so each new leadership starts with the flag cleared.
+        role_state.quorum_lost &= core_leads;
+        self.publish(&role_state, false);
     }
 
-    /// Whether no majority hears this replica, should it lead.
-    pub(super) fn cut_off(&self, cut_off: bool) {
-        let mut roles = self.roles.lock();
-        if roles.cut_off != cut_off {
-            roles.cut_off = cut_off;
-            self.publish(&roles, false);
+    /// Records whether this replica, as leader, has lost contact with a quorum.
+    pub(super) fn quorum_lost(&self, quorum_lost: bool) {
+        let mut role_state = self.role_state.lock();
+        if role_state.quorum_lost != quorum_lost {
+            role_state.quorum_lost = quorum_lost;
+            self.publish(&role_state, false);
         }
     }
 
-    /// Whether this replica, should it follow, has given up hearing who leads.
-    pub(super) fn unheard(&self, unheard: bool) {
-        let mut roles = self.roles.lock();
-        if roles.unheard != unheard {
-            roles.unheard = unheard;
-            self.publish(&roles, false);
+    /// Records whether this replica, as follower, has lost contact with its leader.
+    pub(super) fn leader_unreachable(&self, leader_unreachable: bool) {
+        let mut role_state = self.role_state.lock();
+        if role_state.leader_unreachable != leader_unreachable {
+            role_state.leader_unreachable = leader_unreachable;
+            self.publish(&role_state, false);
         }
     }
 
-    /// The core refused what was proposed in `term`, as it does when its lease has run out, which it may know before
-    /// [`super::lead`]: the lead is interrupted until that has looked again.
-    pub(super) fn refused(&self, term: u64) {
-        let mut roles = self.roles.lock();
-        if roles.core_leads && roles.term == term {
-            roles.lapses += 1;
-            roles.cut_off = true;
-            self.publish(&roles, false);
+    /// Records that the core rejected a proposal in `term`. It does so when its lease expires, possibly before [`super::lead`] notices. The
+    /// replica stops serving as leader until the monitor's next check.
+    pub(super) fn record_rejection(&self, term: u64) {
+        let mut role_state = self.role_state.lock();
+        if role_state.core_leads && role_state.term == term {
+            role_state.rejections += 1;
+            role_state.quorum_lost = true;
+            self.publish(&role_state, false);
         }
     }
 
-    /// This replica no longer leads in `term`, whatever its core thinks.
-    pub(super) fn yielded(&self, term: u64) {
-        let mut roles = self.roles.lock();
-        roles.yielded = Some(term);
-        self.publish(&roles, false);
+    /// Stops serving as leader in `term`, regardless of the core's state.
+    pub(super) fn resign(&self, term: u64) {
+        let mut role_state = self.role_state.lock();
+        role_state.resigned_term = Some(term);
+        self.publish(&role_state, false);
     }
 
-    /// Entries up to `id` are applied, by the machine and in its own time. Must not be called with the machine locked.
-    pub(super) fn applied(&self, id: LogId) {
-        let mut roles = self.roles.lock();
-        roles.applied = Some(id);
-        self.publish(&roles, false);
+    /// Publishes that the entries up to `id` are applied. Must not be called with the state machine locked.
+    pub(super) fn publish_applied(&self, id: LogId) {
+        let mut role_state = self.role_state.lock();
+        role_state.applied = Some(id);
+        self.publish(&role_state, false);
     }
 
-    /// Notes that the entry of `index` is applied, before its proposer is told.
+    /// Records that the entry at `index` is applied, before its proposer is notified.
     pub(super) fn note_applied(&self, index: u64) {
         self.applied_end.store(index + 1, Ordering::Release);
     }
@@ -238,30 +237,31 @@ impl GroupShared {
 
     /// Index of the last entry in the newest durable snapshot.
     pub(super) fn snapshot_index(&self) -> Option<u64> {
-        let held = self.snapshot.lock();
-        held.as_ref()?.meta.last_log_id.map(|id| id.index)
+        let durable = self.snapshot.lock();
+        durable.as_ref()?.meta.last_log_id.map(|id| id.index)
     }
 
-    fn publish(&self, roles: &Roles, stopping: bool) {
+    fn publish(&self, role_state: &RoleState, stopping: bool) {
         let before = *self.leadership.borrow();
-        let of_this_term = roles
+        let of_this_term = role_state
             .applied
-            .is_some_and(|id| id.leader_id.term == roles.term);
-        let doubtful = roles.cut_off || roles.yielded == Some(roles.term);
-        let leading = roles.core_leads && of_this_term && !doubtful;
-        let own = roles.leader == Some(self.node.0);
-        let known = match own {
-            true => !doubtful,
-            false => !roles.unheard,
+            .is_some_and(|id| id.leader_id.term == role_state.term);
+        let suspended = role_state.quorum_lost || role_state.resigned_term == Some(role_state.term);
+        let leading = role_state.core_leads && of_this_term && !suspended;
+        let is_self = role_state.leader == Some(self.node.0);
+        let known = match is_self {
+            true => !suspended,
+            false => !role_state.leader_unreachable,
         };
-        let leader = roles.leader.map(NodeId).filter(|_| known);
-        let following = leader.is_some() && !own && of_this_term && self.past_tail(roles);
+        let leader = role_state.leader.map(NodeId).filter(|_| known);
+        let following =
+            leader.is_some() && !is_self && of_this_term && self.applied_initial_log(role_state);
         let now = Leadership {
-            term: roles.term,
+            term: role_state.term,
             leader,
             leading,
             ready: leading || following,
-            lapses: roles.lapses,
+            rejections: role_state.rejections,
             stopped: before.stopped || stopping,
         };
         if now == before {
@@ -276,7 +276,7 @@ impl GroupShared {
         self.leadership.send_replace(now);
     }
 
-    fn past_tail(&self, roles: &Roles) -> bool {
-        roles.applied >= self.tail_at_start
+    fn applied_initial_log(&self, role_state: &RoleState) -> bool {
+        role_state.applied >= self.tail_at_start
     }
 }

@@ -1,13 +1,13 @@
-//! Sending a snapshot: the state, the pages it names, and the entries that still hold something it needs.
+//! Sends a snapshot: the state, its pages, and the log entries that it still needs.
 //!
-//! Shape: a thread of its own reads and packs; a short channel of frames is what the transport pulls from. What was
-//! dead when the snapshot was cut is left out, whole segments by their range; of a nearly dead segment the survivors go;
-//! of all others everything the segment still holds. So at most a few times the bytes that live are sent, and nothing
-//! is listed or looked up per message.
-//! Invariants: while a [`Pin`] lives no segment and no page goes, so all that the snapshot leans on is there to the
-//! end; the machine is locked for single questions only.
-//! Limits: [`FRAMES_AHEAD`] frames and one read of the log are in memory, and the state.
-//! Not here: the bytes ([`super::transfer`]), the far side ([`super::receiving`]).
+//! A blocking thread reads and packs frames into a short channel, from which the transport pulls. Segments that were dead when the snapshot
+//! was taken are skipped. Only the live entries of nearly dead segments are sent, and all other segments are sent in full. At most a few
+//! times the live bytes are therefore sent, with no per-message lookups.
+//!
+//! While a [`SnapshotPin`] exists, no segment or page is deleted. The state machine is locked only for single queries. Memory holds the
+//! state, [`FRAMES_AHEAD`] frames and one read of the log.
+//!
+//! The wire format is in [`super::transfer`], and the receiver in [`super::receiving`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 
 use super::shared::GroupShared;
 use super::snapshot::DurableSnapshot;
-use super::transfer::{PART_BYTES, Packer, SnapshotPart};
+use super::transfer::{PART_BYTES, SnapshotPacker, SnapshotPart};
 use super::types::Vote;
 use super::{BoxStream, PeerFrame};
 use leveret_log::{LogError, Record};
@@ -30,18 +30,18 @@ use leveret_log::{LogError, Record};
 /// Frames that wait for the transport.
 const FRAMES_AHEAD: usize = if cfg!(feature = "sim") { 1 << 16 } else { 2 };
 
-/// Keeps old segments and pages from going, and what follows the snapshot from being purged.
-pub(super) struct Pin(Arc<GroupShared>, u64);
+/// Prevents the deletion of old segments and pages, and the purging of entries after the snapshot.
+pub(super) struct SnapshotPin(Arc<GroupShared>, u64);
 
-impl Pin {
-    /// For a snapshot that ends with entry `last`. Waits for the deletion or compaction that is under way. Blocks.
+impl SnapshotPin {
+    /// Pins a snapshot that ends with entry `last`. Blocks until any running deletion or compaction has finished.
     pub(super) fn new(shared: &Arc<GroupShared>, last: u64) -> Self {
         shared.pins.lock().push(last);
         Self(Arc::clone(shared), last)
     }
 }
 
-impl Drop for Pin {
+impl Drop for SnapshotPin {
     fn drop(&mut self) {
         let mut pins = self.0.pins.lock();
         if let Some(at) = pins.iter().position(|last| *last == self.1) {
@@ -51,20 +51,20 @@ impl Drop for Pin {
 }
 
 impl GroupShared {
-    /// Does `work`, which takes something away, unless a snapshot is being sent.
-    pub(super) fn unpinned<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+    /// Runs `work`, which deletes data, unless a snapshot is being sent.
+    pub(super) fn if_unpinned<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         let pins = self.pins.lock();
         pins.is_empty().then(work)
     }
 }
 
-/// How a snapshot's sending goes.
+/// The progress of sending a snapshot.
 #[derive(Default)]
 pub(super) struct ShippingProgress {
     taken: AtomicU64,
     failure: Mutex<Option<String>>,
-    /// Held to the answer, so that the far side finds the log going on where its snapshot ends.
-    pin: Mutex<Option<Pin>>,
+    /// Held until the response arrives, so that the entries after the snapshot are still available to the receiver.
+    pin: Mutex<Option<SnapshotPin>>,
 }
 
 impl ShippingProgress {
@@ -73,28 +73,28 @@ impl ShippingProgress {
         self.taken.load(Ordering::Relaxed)
     }
 
-    /// Why this side ended the stream, if it did.
+    /// Returns the error with which the sender ended the stream, if any.
     pub(super) fn failure(&self) -> Option<String> {
         self.failure.lock().clone()
     }
 }
 
-/// The frames of `held`. They end early if something cannot be read; `progress` then says what. Nothing is read or
-/// pinned before the first frame is asked for, as most peers that are away are never asked to take it.
+/// Returns the frames of `durable`. If a read fails, they end early and `progress` has the error. Nothing is read or pinned until the first
+/// frame is polled, which never happens for most unreachable peers.
 pub(super) fn frames(
     shared: &Arc<GroupShared>,
-    held: DurableSnapshot,
+    durable: DurableSnapshot,
     vote: Vote,
     progress: &Arc<ShippingProgress>,
 ) -> BoxStream<PeerFrame> {
-    frames_with_state(shared, held, None, vote, progress)
+    frames_with_state(shared, durable, None, vote, progress)
 }
 
-/// Like [`frames`]. With `state`, the snapshot has no file: these are its bytes, and the caller has held a [`Pin`] since before
+/// Like [`frames`]. With `state`, the snapshot has no file: these are its bytes, and the caller has held a [`SnapshotPin`] since before
 /// it took them.
 pub(super) fn frames_with_state(
     shared: &Arc<GroupShared>,
-    held: DurableSnapshot,
+    durable: DurableSnapshot,
     state: Option<Bytes>,
     vote: Vote,
     progress: &Arc<ShippingProgress>,
@@ -102,8 +102,8 @@ pub(super) fn frames_with_state(
     let (shared, progress) = (Arc::clone(shared), Arc::clone(progress));
     let start = move || {
         let (tx, rx) = mpsc::channel(FRAMES_AHEAD);
-        let told = Arc::clone(&progress);
-        let produce = move || produce(&shared, &held, state, vote, tx, &told);
+        let producer_progress = Arc::clone(&progress);
+        let produce = move || produce(&shared, &durable, state, vote, tx, &producer_progress);
         if cfg!(feature = "sim") {
             produce();
         } else {
@@ -111,53 +111,56 @@ pub(super) fn frames_with_state(
         }
         (rx, progress)
     };
-    Box::pin(stream::unfold(Source::Waiting(start), |source| async {
-        let (mut rx, progress) = match source {
-            Source::Waiting(start) => start(),
-            Source::Running(rx, progress) => (rx, progress),
-        };
-        let frame = rx.recv().await?;
-        progress.taken.fetch_add(1, Ordering::Relaxed);
-        Some((frame, Source::Running(rx, progress)))
-    }))
+    Box::pin(stream::unfold(
+        FrameSource::Waiting(start),
+        |source| async {
+            let (mut rx, progress) = match source {
+                FrameSource::Waiting(start) => start(),
+                FrameSource::Running(rx, progress) => (rx, progress),
+            };
+            let frame = rx.recv().await?;
+            progress.taken.fetch_add(1, Ordering::Relaxed);
+            Some((frame, FrameSource::Running(rx, progress)))
+        },
+    ))
 }
 
-/// Frames to come.
-enum Source<F> {
+/// The state of a lazily started frame stream.
+enum FrameSource<F> {
     Waiting(F),
     Running(mpsc::Receiver<PeerFrame>, Arc<ShippingProgress>),
 }
 
 fn produce(
     shared: &Arc<GroupShared>,
-    held: &DurableSnapshot,
+    durable: &DurableSnapshot,
     state: Option<Bytes>,
     vote: Vote,
     out: mpsc::Sender<PeerFrame>,
     progress: &ShippingProgress,
 ) {
-    let last = held.meta.last_log_id.map_or(0, |id| id.index);
-    *progress.pin.lock() = Some(Pin::new(shared, last));
+    let last = durable.meta.last_log_id.map_or(0, |id| id.index);
+    *progress.pin.lock() = Some(SnapshotPin::new(shared, last));
     let shipment = Shipment {
         shared,
-        held,
-        packer: Packer::default(),
+        durable,
+        packer: SnapshotPacker::default(),
         out,
     };
     match shipment.run(vote, state) {
-        Ok(()) | Err(ShipError::NobodyListens) => {}
+        Ok(()) | Err(ShipError::ReceiverClosed) => {}
         Err(error) => *progress.failure.lock() = Some(error.to_string()),
     }
 }
 
-/// Why a snapshot cannot be sent.
+/// The reason that a snapshot cannot be sent.
 #[derive(Debug, thiserror::Error)]
 enum ShipError {
-    /// The transport has let go of the frames.
-    #[error("nobody listens")]
-    NobodyListens,
+    /// The transport dropped the stream of frames.
+    #[error("the receiver closed the transfer")]
+    ReceiverClosed,
     /// Another snapshot took its place before its files were pinned.
-    #[error("a newer snapshot is there")]
+    #[error("a newer snapshot has replaced this one")]
     Superseded,
     /// A record or the snapshot's file cannot be read.
     #[error(transparent)]
@@ -169,8 +172,8 @@ enum ShipError {
 
 struct Shipment<'a> {
     shared: &'a Arc<GroupShared>,
-    held: &'a DurableSnapshot,
-    packer: Packer,
+    durable: &'a DurableSnapshot,
+    packer: SnapshotPacker,
     out: mpsc::Sender<PeerFrame>,
 }
 
@@ -182,24 +185,24 @@ impl Shipment<'_> {
             .lock()
             .as_ref()
             .map(DurableSnapshot::name);
-        if state.is_none() && current != Some(self.held.name()) {
+        if state.is_none() && current != Some(self.durable.name()) {
             return Err(ShipError::Superseded);
         }
         let log = &self.shared.log;
-        // What is applied was committed by a majority, which need not have included this disk.
+        // The quorum that committed the applied entries need not include this disk, so sync it first.
         log.sync_barrier()?;
-        let meta = self.held.meta.clone();
+        let meta = self.durable.meta.clone();
         self.put(&SnapshotPart::Head { vote, meta })?;
-        let state = state.map_or_else(|| log.read_snapshot(self.held.name()), Ok)?;
+        let state = state.map_or_else(|| log.read_snapshot(self.durable.name()), Ok)?;
         self.put(&SnapshotPart::State(state))?;
         let store = self.shared.machine.lock().page_store();
         if let Some(store) = store {
-            for id in self.held.pages.iter() {
+            for id in self.durable.pages.iter() {
                 let page = store.read(*id)?;
                 self.put(&SnapshotPart::Page(*id, page))?;
             }
         }
-        self.records()?;
+        self.send_records()?;
         for frame in std::mem::take(&mut self.packer).end() {
             send(&self.out, frame)?;
         }
@@ -211,9 +214,9 @@ impl Shipment<'_> {
         self.packer.put(item, &mut |frame| send(&out, frame))
     }
 
-    fn records(&mut self) -> Result<(), ShipError> {
-        let end = self.held.meta.last_log_id.map_or(0, |id| id.index + 1);
-        let live = Arc::clone(&self.held.live);
+    fn send_records(&mut self) -> Result<(), ShipError> {
+        let end = self.durable.meta.last_log_id.map_or(0, |id| id.index + 1);
+        let live = Arc::clone(&self.durable.live);
         let mut from = 0;
         while from < end {
             if let Some(dead) = live.dead_at(from) {
@@ -221,17 +224,17 @@ impl Shipment<'_> {
                 continue;
             }
             let until = live.dead_after(from).unwrap_or(end).min(end);
-            let some = match self.shared.log.read_surviving(from, until, PART_BYTES) {
-                Ok(some) => some,
-                Err(LogError::Damaged { first, .. }) if self.dead(first) => {
+            let batch = match self.shared.log.read_surviving(from, until, PART_BYTES) {
+                Ok(batch) => batch,
+                Err(LogError::Damaged { first, .. }) if self.is_dead(first) => {
                     from = first + 1;
                     continue;
                 }
                 Err(error) => return Err(error.into()),
             };
-            from = some.last().map_or(until, |last| last.index + 1);
-            for record in some {
-                if let Some(record) = self.survivor(&live, record) {
+            from = batch.last().map_or(until, |last| last.index + 1);
+            for record in batch {
+                if let Some(record) = self.live_part(&live, record) {
                     self.put(&SnapshotPart::Record(record))?;
                 }
             }
@@ -239,14 +242,14 @@ impl Shipment<'_> {
         Ok(())
     }
 
-    /// Whether nobody needs the entry any more, so that its damage harms nobody.
-    fn dead(&self, index: u64) -> bool {
+    /// Whether the entry is no longer needed, so that its corruption is harmless.
+    fn is_dead(&self, index: u64) -> bool {
         let machine = self.shared.machine.lock();
         machine.live_entries(index, index).is_empty()
     }
 
-    /// What is sent of an entry.
-    fn survivor(&self, live: &Scarcity, record: Record) -> Option<Record> {
+    /// Returns the part of an entry to send, if any.
+    fn live_part(&self, live: &UnneededEntries, record: Record) -> Option<Record> {
         let Some(slots) = live.slots(record.index) else {
             return Some(record);
         };
@@ -260,31 +263,31 @@ impl Shipment<'_> {
 
 fn send(out: &mpsc::Sender<PeerFrame>, frame: PeerFrame) -> Result<(), ShipError> {
     if cfg!(feature = "sim") {
-        return out.try_send(frame).map_err(|_| ShipError::NobodyListens);
+        return out.try_send(frame).map_err(|_| ShipError::ReceiverClosed);
     }
     out.blocking_send(frame)
-        .map_err(|_| ShipError::NobodyListens)
+        .map_err(|_| ShipError::ReceiverClosed)
 }
 
-/// What a snapshot does not need of the log, by index.
+/// The ranges of the log that a snapshot needs only partly or not at all.
 #[derive(Debug, Default)]
-pub(super) struct Scarcity {
+pub(super) struct UnneededEntries {
     /// Dead ranges, ascending.
     dead: Vec<Range<u64>>,
-    /// Nearly dead ranges, by their first index: their end, and the slots that live.
-    scarce: BTreeMap<u64, (u64, BTreeMap<u64, Vec<Range<u32>>>)>,
+    /// Nearly dead ranges, keyed by first index, each with its end and the live slots of its entries.
+    sparse: BTreeMap<u64, (u64, BTreeMap<u64, Vec<Range<u32>>>)>,
 }
 
-impl Scarcity {
-    /// From ranges in which nothing lives, ascending, and those of which little does.
+impl UnneededEntries {
+    /// Creates it from the dead ranges, in ascending order, and the nearly dead ones.
     pub(super) fn new(
         dead: Vec<Range<u64>>,
-        scarce: impl IntoIterator<Item = (Range<u64>, BTreeMap<u64, Vec<Range<u32>>>)>,
+        sparse: impl IntoIterator<Item = (Range<u64>, BTreeMap<u64, Vec<Range<u32>>>)>,
     ) -> Self {
-        let scarce = scarce.into_iter();
+        let sparse = sparse.into_iter();
         Self {
             dead,
-            scarce: scarce
+            sparse: sparse
                 .map(|(range, slots)| (range.start, (range.end, slots)))
                 .collect(),
         }
@@ -296,15 +299,15 @@ impl Scarcity {
         self.dead.get(at).filter(|range| range.contains(&index))
     }
 
-    /// Where the next dead range after `index` begins.
+    /// Returns the start of the next dead range after `index`.
     fn dead_after(&self, index: u64) -> Option<u64> {
         let at = self.dead.partition_point(|range| range.start <= index);
         self.dead.get(at).map(|range| range.start)
     }
 
-    /// The slots that live of an entry, if it is in a nearly dead range.
+    /// Returns an entry's live slots, if it is in a nearly dead range.
     fn slots(&self, index: u64) -> Option<&[Range<u32>]> {
-        let (_, (end, slots)) = self.scarce.range(..=index).next_back()?;
+        let (_, (end, slots)) = self.sparse.range(..=index).next_back()?;
         (index < *end).then(|| slots.get(&index).map_or(&[][..], Vec::as_slice))
     }
 }
@@ -318,19 +321,19 @@ mod test {
     use super::*;
 
     #[test]
-    fn every_index_is_dead_scarce_or_neither() {
+    fn every_index_is_dead_sparse_or_neither() {
         let slots = BTreeMap::from([(22, vec![1..3])]);
-        let scarcity = Scarcity::new(vec![5..10, 30..31], [(20..25, slots)]);
-        assert_eq!(scarcity.dead_at(4), None);
-        assert_eq!(scarcity.dead_at(5), Some(&(5..10)));
-        assert_eq!(scarcity.dead_at(9), Some(&(5..10)));
-        assert_eq!(scarcity.dead_at(10), None);
-        assert_eq!(scarcity.dead_after(0), Some(5));
-        assert_eq!(scarcity.dead_after(5), Some(30));
-        assert_eq!(scarcity.dead_after(30), None);
-        assert_eq!(scarcity.slots(19), None);
-        assert_eq!(scarcity.slots(20), Some(&[][..]));
-        assert_eq!(scarcity.slots(22), Some(&[1..3][..]));
-        assert_eq!(scarcity.slots(25), None);
+        let unneeded = UnneededEntries::new(vec![5..10, 30..31], [(20..25, slots)]);
+        assert_eq!(unneeded.dead_at(4), None);
+        assert_eq!(unneeded.dead_at(5), Some(&(5..10)));
+        assert_eq!(unneeded.dead_at(9), Some(&(5..10)));
+        assert_eq!(unneeded.dead_at(10), None);
+        assert_eq!(unneeded.dead_after(0), Some(5));
+        assert_eq!(unneeded.dead_after(5), Some(30));
+        assert_eq!(unneeded.dead_after(30), None);
+        assert_eq!(unneeded.slots(19), None);
+        assert_eq!(unneeded.slots(20), Some(&[][..]));
+        assert_eq!(unneeded.slots(22), Some(&[1..3][..]));
+        assert_eq!(unneeded.slots(25), None);
     }
 }

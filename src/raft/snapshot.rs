@@ -1,9 +1,9 @@
-//! A snapshot as bytes, as a file of the log, and as the handle openraft passes around.
+//! A snapshot's encoding, its file, and the handle that openraft passes around.
 //!
-//! Shape of the bytes: version, last log id, members, length of the machine's bytes, these, and a crc32 of all before.
-//! Invariants: a snapshot is published under its name only when it is whole and durable; one that does not check out
-//! is never restored.
-//! Not here: when one is taken; the bodies of messages, which stay in the log's segments.
+//! The encoding is: version, last log ID, membership, the length and bytes of the state machine's state, and a CRC32 of all these. Message
+//! bodies stay in the log's segments.
+//!
+//! A snapshot gets its final name only when it is complete and durable, and an invalid one is never restored.
 
 use std::sync::Arc;
 use std::{fmt, io};
@@ -12,20 +12,20 @@ use bytes::{BufMut, Bytes};
 
 use super::RaftError;
 use super::codec::{self, RaftCodecError};
-use super::receiving::Arrived;
-use super::shipping::Scarcity;
-use super::start::Unread;
+use super::receiving::ReceivedSnapshot;
+use super::shipping::UnneededEntries;
+use super::start::LoadError;
 use super::types::{Snapshot, SnapshotMeta};
 use leveret_base::coding::{Reader, Truncated};
 use leveret_log::{Log, LogError};
 
-/// Why a snapshot's bytes cannot be used.
+/// The reason that a snapshot cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum SnapshotFileError {
     /// The checksum does not match.
     #[error("wrong checksum")]
     Checksum,
-    /// The content is not what it should be.
+    /// The content is malformed.
     #[error(transparent)]
     Codec(#[from] RaftCodecError),
 }
@@ -36,7 +36,7 @@ impl From<Truncated> for SnapshotFileError {
     }
 }
 
-/// The bytes of a snapshot.
+/// Encodes a snapshot.
 pub(super) fn encode(meta: &SnapshotMeta, state: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(state.len() + 256);
     codec::put_version(&mut out);
@@ -49,16 +49,16 @@ pub(super) fn encode(meta: &SnapshotMeta, state: &[u8]) -> Bytes {
     Bytes::from(out)
 }
 
-/// What a snapshot says, and where in `bytes` the machine's own bytes are.
+/// Decodes a snapshot into its metadata and the state machine's bytes.
 pub(super) fn decode(bytes: &Bytes) -> Result<(SnapshotMeta, Bytes), SnapshotFileError> {
     let (body, crc) = bytes.split_last_chunk::<4>().ok_or(Truncated)?;
     if crc32fast::hash(body) != u32::from_le_bytes(*crc) {
         return Err(SnapshotFileError::Checksum);
     }
     let mut reader = Reader::new(body);
-    codec::version(&mut reader)?;
-    let last_log_id = codec::opt_log_id(&mut reader)?;
-    let last_membership = codec::stored_members(&mut reader)?;
+    codec::read_version(&mut reader)?;
+    let last_log_id = codec::read_log_id(&mut reader)?;
+    let last_membership = codec::read_stored_members(&mut reader)?;
     let len = usize::try_from(reader.u64()?).map_err(|_| Truncated)?;
     let state = bytes.slice_ref(reader.bytes(len)?);
     let meta = SnapshotMeta {
@@ -68,31 +68,31 @@ pub(super) fn decode(bytes: &Bytes) -> Result<(SnapshotMeta, Bytes), SnapshotFil
     Ok((meta, state))
 }
 
-/// A snapshot on its way: either the newest file of this replica, or one that came from a peer with all it leans on.
+/// A handle to a snapshot: either this replica's newest file, or one received from a peer with its pages and entries.
 pub struct SnapshotHandle(pub(super) SnapshotSource);
 
-/// Where a snapshot comes from. In boxes: openraft's largest command holds one, and each replica has room for 4,096 commands.
+/// The source of a snapshot. It is boxed because openraft's largest command holds one, and each replica reserves room for 4,096 commands.
 pub(super) enum SnapshotSource {
     File {
         log: Log,
-        held: Box<DurableSnapshot>,
+        durable: Box<DurableSnapshot>,
     },
-    Received(Box<Arrived>),
+    Received(Box<ReceivedSnapshot>),
 }
 
 impl fmt::Debug for SnapshotHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            SnapshotSource::File { held, .. } => write!(f, "file {}", held.name),
-            SnapshotSource::Received(arrived) => write!(f, "{} bytes", arrived.bytes.len()),
+            SnapshotSource::File { durable, .. } => write!(f, "file {}", durable.name),
+            SnapshotSource::Received(received) => write!(f, "{} bytes", received.bytes.len()),
         }
     }
 }
 
 impl SnapshotHandle {
     /// A snapshot that came from a peer.
-    pub(super) fn received(arrived: Box<Arrived>) -> Self {
-        Self(SnapshotSource::Received(arrived))
+    pub(super) fn received(received: Box<ReceivedSnapshot>) -> Self {
+        Self(SnapshotSource::Received(received))
     }
 }
 
@@ -101,20 +101,20 @@ impl SnapshotHandle {
 pub(super) struct DurableSnapshot {
     pub(super) meta: SnapshotMeta,
     name: u64,
-    /// The pages it names.
+    /// The IDs of the pages that it refers to.
     pub(super) pages: Arc<[u64]>,
-    /// What it does not need of the log.
-    pub(super) live: Arc<Scarcity>,
+    /// The parts of the log that it does not need.
+    pub(super) live: Arc<UnneededEntries>,
 }
 
 impl DurableSnapshot {
-    /// The newest snapshot on disk and the machine's bytes in it.
-    pub(super) fn newest(log: &Log) -> Result<Option<(Self, Bytes)>, Unread> {
+    /// Loads the newest snapshot on disk, with the state machine's bytes.
+    pub(super) fn newest(log: &Log) -> Result<Option<(Self, Bytes)>, LoadError> {
         let newest = log.newest_snapshot().map_err(|error| {
             let reason = RaftError::Snapshot(error.to_string());
             match error {
-                LogError::Damaged { .. } => Unread::Damage(reason),
-                _ => Unread::Other(reason),
+                LogError::Damaged { .. } => LoadError::Damage(reason),
+                _ => LoadError::Other(reason),
             }
         })?;
         let Some((name, bytes)) = newest else {
@@ -140,25 +140,25 @@ impl DurableSnapshot {
         self.name
     }
 
-    /// Makes a snapshot durable and publishes it; older ones go. `bytes` is [`encode`]d.
+    /// Writes the snapshot durably and deletes older ones. `bytes` is the output of [`encode`].
     pub(super) async fn write(&self, log: &Log, bytes: Bytes) -> io::Result<()> {
         let (name, log) = (self.name, log.clone());
         blocking(move || log.write_snapshot(name, &bytes).map_err(io::Error::other)).await
     }
 
-    /// As openraft knows it; its file is in `log`.
+    /// Returns openraft's representation of this snapshot, whose file is in `log`.
     pub(super) fn snapshot(&self, log: &Log) -> Snapshot {
         Snapshot {
             meta: self.meta.clone(),
             snapshot: SnapshotHandle(SnapshotSource::File {
                 log: log.clone(),
-                held: Box::new(self.clone()),
+                durable: Box::new(self.clone()),
             }),
         }
     }
 }
 
-/// Runs something that waits for the disk where it holds up nobody.
+/// Runs disk I/O on a blocking thread.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -1,9 +1,10 @@
-//! The start of a replica: log, snapshot, machine, core, first election.
+//! Starts a replica: opens the log, restores the snapshot, starts the core and triggers the first election.
 //!
-//! Shape: what is on disk is read before anything runs; then the core starts, a fresh group is given its members,
-//! and a replica that is its own majority need not wait for a timeout.
-//! Invariants: a replica never forgets a vote or begins with less than it acknowledged: if its disk did, it is had anew from
-//! its peers, or the start is refused.
+//! Everything on disk is read before the core starts. A new group is then initialised with its members, and a replica that is the only
+//! voter is elected without waiting for a timeout.
+//!
+//! A replica never starts with a lost vote or fewer entries than it acknowledged. If its disk lost either, it is rebuilt from its peers or
+//! fails to start.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,20 +16,20 @@ use parking_lot::Mutex;
 
 use super::applier::Applier;
 use super::codec;
-use super::lead::Lead;
+use super::leadership_monitor::LeadershipMonitor;
 use super::machine::{CompactPayload, Machine};
-use super::mend::{self, Mender};
+use super::maintenance::MaintenancePolicy;
 use super::network::RaftNetwork;
-use super::regrow::{self, Regrowth};
-use super::shared::{GroupShared, Parts};
+use super::rebuild::{self, ReplicaRebuild};
+use super::repair::{self, Repairer};
+use super::shared::{GroupShared, GroupSharedInit};
 use super::snapshot::{DurableSnapshot, blocking};
 use super::store::{LogStore, decode_vote};
-use super::types::{Types, Vote};
-use super::upkeep::UpkeepRule;
-use super::{Group, GroupOptions, HAD_MORE, RaftError};
+use super::types::{RaftTypes, Vote};
+use super::{ACKNOWLEDGED_UNKNOWN, Group, GroupOptions, RaftError};
 use leveret_log::{Log, Recovered};
 
-/// Entries one append to a follower carries at most; their bytes are bounded by the store's reads.
+/// Maximum number of entries in one append to a follower. The store's reads limit their bytes.
 const APPEND_ENTRIES_MAX: u64 = 1024;
 
 /// See [`Group::start`].
@@ -38,9 +39,9 @@ pub(super) async fn start<M: Machine>(
     compact: CompactPayload,
 ) -> Result<Group, RaftError> {
     let config = config(&options)?;
-    let (shared, regrowth) = open(&options, machine, compact).await?;
+    let (shared, rebuild) = open(&options, machine, compact).await?;
     let config = Arc::new(Config {
-        enable_elect: regrowth.is_none(),
+        enable_elect: rebuild.is_none(),
         ..config
     });
     let network = RaftNetwork {
@@ -54,51 +55,51 @@ pub(super) async fn start<M: Machine>(
         .await
         .map_err(stopped)?;
     let empty = shared.log.last().is_none() && shared.log.purged().is_none();
-    let rule = UpkeepRule {
+    let policy = MaintenancePolicy {
         every: options.snapshot_every,
         keep_log_bytes: options.keep_log_bytes,
     };
     let in_flight = options.proposals_in_flight_max;
-    let lead = Lead::new(Arc::clone(&shared), raft.clone(), &options);
-    let group = Group::assemble(shared, raft, in_flight, rule, lead);
-    if let Some(regrowth) = regrowth {
-        group.attend(regrow::grow(
-            regrowth,
+    let monitor = LeadershipMonitor::new(Arc::clone(&shared), raft.clone(), &options);
+    let group = Group::assemble(shared, raft, in_flight, policy, monitor);
+    if let Some(rebuild) = rebuild {
+        group.spawn_task(rebuild::wait_for_catch_up(
+            rebuild,
             Arc::clone(group.shared()),
             group.raft().clone(),
         ));
     } else if empty {
-        // Brings an election of its own.
+        // Initialisation starts an election itself.
         initialise(group.raft(), &options).await?;
     } else {
         elect_if_alone(&group, options.node.0).await?;
     }
-    mend::loss_taken(&options)?;
+    repair::clear_accepted_loss(&options)?;
     Ok(group)
 }
 
-/// Why a replica cannot go on with what is on its disk.
-pub(super) enum Unread {
-    /// Something that it once had is lost: peers have it.
+/// The reason that a replica cannot be loaded from disk.
+pub(super) enum LoadError {
+    /// Data was lost, and peers may have it.
     Damage(RaftError),
-    /// Anything else, which no peer can help with.
+    /// Any other error, which peers cannot fix.
     Other(RaftError),
 }
 
-impl From<RaftError> for Unread {
+impl From<RaftError> for LoadError {
     fn from(error: RaftError) -> Self {
         Self::Other(error)
     }
 }
 
-impl From<Unread> for RaftError {
-    fn from(unread: Unread) -> Self {
-        let (Unread::Damage(error) | Unread::Other(error)) = unread;
+impl From<LoadError> for RaftError {
+    fn from(load_error: LoadError) -> Self {
+        let (LoadError::Damage(error) | LoadError::Other(error)) = load_error;
         error
     }
 }
 
-/// What is on disk.
+/// The state loaded from disk.
 struct OnDisk {
     log: Log,
     recovered: Recovered,
@@ -106,22 +107,22 @@ struct OnDisk {
     snapshot: Option<(DurableSnapshot, Bytes)>,
 }
 
-/// Reads all that is on disk; what is too damaged is had anew from peers, if there are any.
+/// Loads the replica from disk. If it is too corrupt to repair, starts rebuilding it from its peers, if it has any.
 pub(super) async fn open<M: Machine>(
     options: &GroupOptions,
     machine: Arc<Mutex<M>>,
     compact: CompactPayload,
-) -> Result<(Arc<GroupShared>, Option<Regrowth>), RaftError> {
-    let mender = Mender::new(options);
-    let mut regrowth = regrow::resume(options).await?;
-    let found = match read(options, &mender).await {
-        Ok(found) if regrowth.is_none() => latest(options, found).await,
+) -> Result<(Arc<GroupShared>, Option<ReplicaRebuild>), RaftError> {
+    let repairer = Repairer::new(options);
+    let mut rebuild = rebuild::resume(options).await?;
+    let found = match read(options, &repairer).await {
+        Ok(found) if rebuild.is_none() => check_not_outdated(options, found).await,
         found => found,
     };
     let found = match found {
-        Err(Unread::Damage(reason)) if mender.has_peers() => {
-            regrowth = Some(regrow::begin(options, &reason).await?);
-            read(options, &mender).await?
+        Err(LoadError::Damage(reason)) if repairer.has_peers() => {
+            rebuild = Some(rebuild::begin(options, &reason).await?);
+            read(options, &repairer).await?
         }
         found => found?,
     };
@@ -131,15 +132,15 @@ pub(super) async fn open<M: Machine>(
         mut vote,
         snapshot,
     } = found;
-    if let Some(regrowth) = &regrowth {
-        vote = Some(regrowth.adopt_vote(&log, vote).await?);
+    if let Some(rebuild) = &rebuild {
+        vote = Some(rebuild.adopt_vote(&log, vote).await?);
     }
     let snapshot = match snapshot {
-        Some((mut held, state)) => {
+        Some((mut durable, state)) => {
             let mut machine = machine.lock();
             machine.restore(&state)?;
-            held.pages = machine.page_ids().into();
-            Some(held)
+            durable.pages = machine.page_ids().into();
+            Some(durable)
         }
         None => None,
     };
@@ -152,7 +153,7 @@ pub(super) async fn open<M: Machine>(
         }
         None => None,
     };
-    let shared = Arc::new(GroupShared::new(Parts {
+    let shared = Arc::new(GroupShared::new(GroupSharedInit {
         set: options.set,
         node: options.node,
         log,
@@ -162,28 +163,28 @@ pub(super) async fn open<M: Machine>(
         snapshot,
         snapshot_every_bytes: options.snapshot_every_bytes,
         tail_at_start,
-        mender,
+        repairer,
         damaged: recovered.damages.iter().map(|one| one.first).collect(),
-        growing: regrowth.is_some(),
+        rebuilding: rebuild.is_some(),
         on_fatal: Arc::clone(&options.on_fatal),
     }));
-    Ok((shared, regrowth))
+    Ok((shared, rebuild))
 }
 
-async fn read(options: &GroupOptions, mender: &Mender) -> Result<OnDisk, Unread> {
-    let (log, recovered) = mend::open_log(options, mender).await?;
-    tell_damage(&recovered);
+async fn read(options: &GroupOptions, repairer: &Repairer) -> Result<OnDisk, LoadError> {
+    let (log, recovered) = repair::open_log(options, repairer).await?;
+    log_damage(&recovered);
     let vote = log.hard_state().map(|bytes| decode_vote(&bytes));
     let vote = vote
         .transpose()
         .map_err(|error| RaftError::Log(format!("hard state: {error}")))?;
     let snapshot = DurableSnapshot::newest(&log)?;
-    let ends = snapshot
+    let snapshot_end = snapshot
         .as_ref()
-        .and_then(|(held, _)| held.meta.last_log_id)
+        .and_then(|(durable, _)| durable.meta.last_log_id)
         .map(|id| id.index);
-    reaches_log(ends, &log)?;
-    mend::reaches_snapshot(options, &log, ends)?;
+    check_snapshot_reaches_log(snapshot_end, &log)?;
+    repair::check_log_reaches_snapshot(options, &log, snapshot_end)?;
     Ok(OnDisk {
         log,
         recovered,
@@ -192,41 +193,42 @@ async fn read(options: &GroupOptions, mender: &Mender) -> Result<OnDisk, Unread>
     })
 }
 
-/// Refuses a log that has less than others know it had.
-async fn latest(options: &GroupOptions, found: OnDisk) -> Result<OnDisk, Unread> {
+/// Fails if the log is shorter than this replica is known to have acknowledged.
+async fn check_not_outdated(options: &GroupOptions, found: OnDisk) -> Result<OnDisk, LoadError> {
     let end = found.log.last().or_else(|| found.log.purged());
     let end = end.map_or(0, |(index, _)| index);
-    // Without others there is nobody to have it from, and it may well be all there is.
-    let alone = options.peers.is_empty();
-    let lacks = |known: &u64| *known > end && !(*known == HAD_MORE && alone);
+    // Without peers there is nothing to rebuild from, and this copy may be complete.
+    let no_peers = options.peers.is_empty();
+    let lacks = |known: &u64| *known > end && !(*known == ACKNOWLEDGED_UNKNOWN && no_peers);
     let Some(known) = options.acknowledged.filter(lacks) else {
         return Ok(found);
     };
     let closed = blocking(move || found.log.close().map_err(std::io::Error::other)).await;
     closed.map_err(|error| RaftError::Log(error.to_string()))?;
-    let had = match known {
-        HAD_MORE => "its last acknowledged entry is unknown".to_owned(),
+    let detail = match known {
+        ACKNOWLEDGED_UNKNOWN => "its last acknowledged entry is unknown".to_owned(),
         known => format!("the replica has acknowledged entry {known}"),
     };
-    let reason = format!("the replica is an outdated copy: its log ends at entry {end}, and {had}");
-    Err(Unread::Damage(RaftError::Log(reason)))
+    let reason =
+        format!("the replica is an outdated copy: its log ends at entry {end}, and {detail}");
+    Err(LoadError::Damage(RaftError::Log(reason)))
 }
 
-/// An older snapshot stands in for a damaged one only as long as the log still holds all that came after it.
-fn reaches_log(ends: Option<u64>, log: &Log) -> Result<(), Unread> {
+/// Checks that the log still holds every entry after the snapshot. Only then can an older snapshot replace a corrupt one.
+fn check_snapshot_reaches_log(snapshot_end: Option<u64>, log: &Log) -> Result<(), LoadError> {
     match log.purged() {
-        Some((purged, _)) if ends.is_none_or(|ends| ends < purged) => {
+        Some((purged, _)) if snapshot_end.is_none_or(|snapshot_end| snapshot_end < purged) => {
             let reason = format!(
                 "the log is purged up to entry {purged}, and no valid snapshot covers that entry"
             );
-            Err(Unread::Damage(RaftError::Snapshot(reason)))
+            Err(LoadError::Damage(RaftError::Snapshot(reason)))
         }
         _ => Ok(()),
     }
 }
 
-/// Damage among entries that Raft may still read has failed the opening already; what is left is bodies.
-fn tell_damage(recovered: &Recovered) {
+/// Logs corrupt entries. Only message bodies are affected, because corruption in entries that Raft needs makes opening fail.
+fn log_damage(recovered: &Recovered) {
     for damage in &recovered.damages {
         tracing::warn!(?damage, "found damaged entries in an old log segment");
     }
@@ -242,11 +244,11 @@ fn config(options: &GroupOptions) -> Result<Config, RaftError> {
         enable_pre_vote: Some(true),
         max_payload_entries: APPEND_ENTRIES_MAX,
         snapshot_policy: SnapshotPolicy::Never,
-        // Entries go to followers while the leader's own disk still syncs. A leader that lost some of them and went on
-        // in its old term would write others under the same log ids.
+        // Entries are sent to followers while the leader's own disk is still syncing. A leader that lost some and resumed its old term
+        // would write different entries with the same log IDs.
         enable_leader_restore: Some(false),
-        // Not a licence for members to forget: each refuses to start with less than it acknowledged. It says only what a leader
-        // does with one that did forget: send it all again, instead of for ever what comes after its lost entries.
+        // This does not allow members to lose entries: each refuses to start with fewer than it acknowledged. It only makes a leader resend
+        // everything to a rebuilt member, instead of retrying the entries after the lost ones forever.
         allow_log_reversion: Some(true),
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
@@ -262,24 +264,27 @@ fn config(options: &GroupOptions) -> Result<Config, RaftError> {
         .map_err(|error| RaftError::Configuration(error.to_string()))
 }
 
-async fn initialise(raft: &Raft<Types, Applier>, options: &GroupOptions) -> Result<(), RaftError> {
+async fn initialise(
+    raft: &Raft<RaftTypes, Applier>,
+    options: &GroupOptions,
+) -> Result<(), RaftError> {
     let voters: BTreeMap<u64, BasicNode> = options
         .voters
         .iter()
         .map(|(id, address)| (id.0, BasicNode::new(address)))
         .collect();
     if !voters.contains_key(&options.node.0) {
-        // A member to be: the group's leader adds it and sends what it lacks.
+        // This node is not a member yet. The leader will add it and send it the log.
         return Ok(());
     }
     match raft.initialize(voters).await {
-        // A peer was quicker, and its entries have arrived.
+        // A peer initialised the group first, and its entries have arrived.
         Ok(()) | Err(CoreError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
         Err(error) => Err(RaftError::Configuration(error.to_string())),
     }
 }
 
-/// Nobody else can vote, so nothing is gained by waiting for a timeout.
+/// Starts an election immediately if this node is the only voter.
 async fn elect_if_alone(group: &Group, node: u64) -> Result<(), RaftError> {
     let voters = group
         .raft()

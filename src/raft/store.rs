@@ -1,12 +1,12 @@
-//! openraft's log over the set's log.
+//! openraft's log storage, implemented on a broker set's log.
 //!
-//! Shape: an append is handed to the log's writer and returns; the writer's callback completes it after the sync. A
-//! vote goes the same way and is waited for. What is committed is kept in memory only: a restart applies again from
-//! the snapshot on. Reads are served from the tail cache, else from disk on a blocking thread.
-//! Invariants: a read never returns a hole: it ends at the first missing index, and an empty answer to a non-empty
-//! range is an error, unless the log ends before it. A write that failed stops the replica for good.
-//! Limits: one read holds [`READ_BYTES_MAX`] of payload, except the range openraft's start-up asks for by count.
-//! Not here: the files.
+//! An append is queued for the log's writer, whose callback completes it after the sync. A vote is written the same way, but awaited. The
+//! commit index is kept only in memory, so a restart reapplies entries from the snapshot on. Reads come from the tail cache, or from disk
+//! on a blocking thread.
+//!
+//! A read never returns a gap. An empty result for a non-empty range is an error, unless the log ends before the range. A failed write
+//! stops the replica permanently. One read returns at most [`READ_BYTES_MAX`] of payload, except for the range that openraft requests at
+//! startup.
 
 use std::fmt::Debug;
 use std::io;
@@ -19,17 +19,17 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::oneshot;
 
 use super::codec;
-use super::mend::mend;
+use super::repair::repair_segment;
 use super::shared::GroupShared;
 use super::snapshot::blocking;
-use super::types::{Entry, LogId, Types, Vote};
+use super::types::{Entry, LogId, RaftTypes, Vote};
 use leveret_base::coding::Reader;
 use leveret_log::{LogError, Record};
 
 /// Payload bytes one read returns at most, but always at least one entry.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// openraft's log, and its readers: both are handles of one log.
+/// openraft's log store and log reader, which are both handles to the same log.
 #[derive(Clone)]
 pub struct LogStore(Arc<GroupShared>);
 
@@ -40,15 +40,15 @@ impl LogStore {
     }
 
     /// Entries from `from` on, before `end`, at most [`READ_BYTES_MAX`] of them and at least one.
-    async fn chunk(&self, from: u64, end: u64) -> io::Result<Vec<Entry>> {
+    async fn read_chunk(&self, from: u64, end: u64) -> io::Result<Vec<Entry>> {
         if let Some(records) = cached(&self.0, from, end) {
             return entries(from, records);
         }
         let records = match self.read(from, end).await? {
-            // The core stops at a log it cannot read, and would at every start: a peer's record is as good.
+            // The core stops on an unreadable log, and would do so at every start. Repair the record from a peer instead.
             Err(LogError::Damaged { first, .. }) => {
-                let mended = mend(&self.0, first).await;
-                mended.map_err(|error| io::Error::other(error.to_string()))?;
+                let repaired = repair_segment(&self.0, first).await;
+                repaired.map_err(|error| io::Error::other(error.to_string()))?;
                 self.read(from, end).await?
             }
             read => read,
@@ -56,10 +56,10 @@ impl LogStore {
         entries(from, records.map_err(io::Error::other)?)
     }
 
-    /// As [`Self::chunk`], as far as the log goes: a reader may still ask for what was just truncated.
-    async fn present(&self, from: u64, end: u64) -> io::Result<Vec<Entry>> {
+    /// Like [`Self::read_chunk`], but stops at the end of the log, because a reader may request entries that were just truncated.
+    async fn read_available(&self, from: u64, end: u64) -> io::Result<Vec<Entry>> {
         let log = &self.0.log;
-        // A log that failed holds less than it should: that is no truncation.
+        // A poisoned log may be missing entries, which must not be mistaken for a truncation.
         let next = || match log.poisoned() {
             true => u64::MAX,
             false => {
@@ -72,7 +72,7 @@ impl LogStore {
             if from >= end {
                 return Ok(Vec::new());
             }
-            match self.chunk(from, end).await {
+            match self.read_chunk(from, end).await {
                 Ok(chunk) if !chunk.is_empty() => return Ok(chunk),
                 _ if next() < end => {}
                 Ok(_) => return Err(io::Error::other(format!("entry {from} is not in the log"))),
@@ -136,7 +136,7 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 }
 
 /// The part of `range` that the log holds, as (first, end).
-fn held(shared: &GroupShared, range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn clamp_to_log(shared: &GroupShared, range: &impl RangeBounds<u64>) -> (u64, u64) {
     let (start, end) = bounds(range);
     let purged = shared.log.purged().map(|(index, _)| index + 1);
     let first = purged.or_else(|| shared.log.first_index()).unwrap_or(0);
@@ -144,48 +144,48 @@ fn held(shared: &GroupShared, range: &impl RangeBounds<u64>) -> (u64, u64) {
     (start.max(first), end.min(next))
 }
 
-struct Walk {
+struct EntryCursor {
     store: LogStore,
     next: u64,
     end: u64,
     ready: std::vec::IntoIter<Entry>,
 }
 
-async fn step(mut walk: Walk) -> Option<(io::Result<Entry>, Walk)> {
+async fn next_entry(mut cursor: EntryCursor) -> Option<(io::Result<Entry>, EntryCursor)> {
     loop {
-        if let Some(entry) = walk.ready.next() {
-            return Some((Ok(entry), walk));
+        if let Some(entry) = cursor.ready.next() {
+            return Some((Ok(entry), cursor));
         }
-        if walk.next >= walk.end {
+        if cursor.next >= cursor.end {
             return None;
         }
-        match walk.store.chunk(walk.next, walk.end).await {
+        match cursor.store.read_chunk(cursor.next, cursor.end).await {
             Ok(chunk) if chunk.is_empty() => {
-                let error = format!("entry {} is not in the log", walk.next);
-                walk.end = walk.next;
-                return Some((Err(io::Error::other(error)), walk));
+                let error = format!("entry {} is not in the log", cursor.next);
+                cursor.end = cursor.next;
+                return Some((Err(io::Error::other(error)), cursor));
             }
             Ok(chunk) => {
-                walk.next += chunk.len() as u64;
-                walk.ready = chunk.into_iter();
+                cursor.next += chunk.len() as u64;
+                cursor.ready = chunk.into_iter();
             }
             Err(error) => {
-                walk.end = walk.next;
-                return Some((Err(error), walk));
+                cursor.end = cursor.next;
+                return Some((Err(error), cursor));
             }
         }
     }
 }
 
-impl RaftLogReader<Types> for LogStore {
+impl RaftLogReader<RaftTypes> for LogStore {
     async fn try_get_log_entries<R>(&mut self, range: R) -> Result<Vec<Entry>, io::Error>
     where
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
-        let (mut next, end) = held(&self.0, &range);
+        let (mut next, end) = clamp_to_log(&self.0, &range);
         let mut entries = Vec::new();
         while next < end {
-            let chunk = self.present(next, end).await?;
+            let chunk = self.read_available(next, end).await?;
             if chunk.is_empty() {
                 break;
             }
@@ -202,18 +202,18 @@ impl RaftLogReader<Types> for LogStore {
     where
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
-        let (mut next, mut end) = held(&self.0, &range);
+        let (mut next, mut end) = clamp_to_log(&self.0, &range);
         if self.0.log.poisoned() {
-            // The core may apply entries whose append has just failed: they are no end of the log but an error.
+            // The core may apply entries whose append has just failed. Report an error for them, not the end of the log.
             (next, end) = bounds(&range);
         }
-        let walk = Walk {
+        let cursor = EntryCursor {
             store: self.clone(),
             next,
             end,
             ready: Vec::new().into_iter(),
         };
-        stream::unfold(walk, step)
+        stream::unfold(cursor, next_entry)
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -228,16 +228,16 @@ impl RaftLogReader<Types> for LogStore {
         if start >= end {
             return Ok(Vec::new());
         }
-        self.present(start, end).await
+        self.read_available(start, end).await
     }
 }
 
-impl RaftLogStorage<Types> for LogStore {
+impl RaftLogStorage<RaftTypes> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
-        let purged = self.0.log.purged().map(id).transpose()?;
-        let last = self.0.log.last().map(id).transpose()?;
+    async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, io::Error> {
+        let purged = self.0.log.purged().map(decode_log_id).transpose()?;
+        let last = self.0.log.last().map(decode_log_id).transpose()?;
         Ok(LogState {
             last_purged_log_id: purged,
             last_log_id: last.or(purged),
@@ -272,7 +272,11 @@ impl RaftLogStorage<Types> for LogStore {
         Ok(*self.0.committed.lock())
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<RaftTypes>,
+    ) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
@@ -312,18 +316,18 @@ impl RaftLogStorage<Types> for LogStore {
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         self.0
             .log
-            .purge(upto.index, codec::id_meta(&upto))
+            .purge(upto.index, codec::purge_mark_meta(&upto))
             .map_err(io::Error::other)
     }
 }
 
-fn id((index, meta): (u64, Bytes)) -> io::Result<LogId> {
+fn decode_log_id((index, meta): (u64, Bytes)) -> io::Result<LogId> {
     codec::record_term(&meta)
         .map(|(_, term)| codec::log_id(term, index))
         .map_err(|error| io::Error::other(format!("entry {index}: {error}")))
 }
 
-/// The hard state: the vote.
+/// Encodes a vote as the log's hard state.
 pub(super) fn encode_vote(vote: &Vote) -> Bytes {
     let mut out = Vec::with_capacity(18);
     codec::put_version(&mut out);
@@ -331,9 +335,9 @@ pub(super) fn encode_vote(vote: &Vote) -> Bytes {
     Bytes::from(out)
 }
 
-/// The vote in a hard state.
+/// Decodes the vote from the log's hard state.
 pub(super) fn decode_vote(bytes: &[u8]) -> Result<Vote, codec::RaftCodecError> {
     let mut reader = Reader::new(bytes);
-    codec::version(&mut reader)?;
-    codec::vote(&mut reader)
+    codec::read_version(&mut reader)?;
+    codec::read_vote(&mut reader)
 }

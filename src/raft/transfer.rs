@@ -1,16 +1,21 @@
-//! A snapshot on the wire: a row of items, cut into frames of about 1 MiB wherever they happen to end.
+//! The wire format of a snapshot: a sequence of items, split into frames of about 1 MiB regardless of item boundaries.
 //!
-//! | frame | fields |
+//! | Frame | Fields (sizes in bytes) |
 //! | --- | --- |
-//! | part | version (1), 1, number of the frame from 0 (4), bytes of items |
-//! | end | version (1), 2, number of the frame (4), crc32 of the bytes of all parts (4) |
+//! | part | version (1), type 1, frame number from 0 (4), item bytes |
+//! | end | version (1), type 2, frame number (4), CRC32 of the bytes of all parts (4) |
 //!
-//! An item is its kind (1), the length of what follows (8), and: head (1): vote, meta of the snapshot; state (2): the
-//! whole snapshot as its file holds it; page (3): id (8), bytes; record (4): index (8), head of the record (varint
-//! length first), payload. The head comes first, once, then the state, then pages, then records by index.
-//! Invariants: large payloads are sent as they lie in memory, not copied; decoding never panics, and never holds more
-//! than one item and one frame.
-//! Not here: where items come from and go ([`super::shipping`], [`super::receiving`]).
+//! An item is its kind (1), the length of its content (8), and the content:
+//!
+//! | Kind | Content |
+//! | --- | --- |
+//! | 1, head | vote, snapshot metadata |
+//! | 2, state | the whole snapshot, as in its file |
+//! | 3, page | ID (8), bytes |
+//! | 4, record | index (8), record header with a varint length, payload |
+//!
+//! The head comes first, then the state, the pages, and the records in index order. Large payloads are sent without copying. Decoding never
+//! panics, and holds at most one item and one frame. [`super::shipping`] produces the items and [`super::receiving`] consumes them.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -23,10 +28,10 @@ use leveret_log::Record;
 /// Bytes of items in one frame.
 pub(super) const PART_BYTES: usize = 1024 * 1024;
 /// Bytes before the items in a frame.
-const FRAME_HEAD: usize = 6;
+const FRAME_HEADER_BYTES: usize = 6;
 /// Bytes before an item's content.
-const ITEM_HEAD: usize = 9;
-/// Shorter content is copied: a part of its own costs more.
+const ITEM_HEADER_BYTES: usize = 9;
+/// Content up to this size is copied, which is cheaper than sending it as a separate buffer.
 const COPY_MAX: usize = 4096;
 
 const PART: u8 = 1;
@@ -37,12 +42,12 @@ const STATE: u8 = 2;
 const PAGE: u8 = 3;
 const RECORD: u8 = 4;
 
-/// Longest content of each kind of item; a peer that announces more is not believed.
-const fn longest(kind: u8) -> u64 {
+/// Returns the maximum content length for a kind of item. A longer one is rejected.
+const fn max_item_len(kind: u8) -> u64 {
     match kind {
         HEAD => 64 * 1024,
         PAGE => 64 << 20,
-        // As the log: a payload of 1 GiB, its head and index.
+        // The log's limit: a payload of 1 GiB, plus its header and index.
         STATE | RECORD => (1 << 30) + 1024,
         _ => 0,
     }
@@ -57,18 +62,18 @@ pub(super) enum SnapshotPart {
     Record(Record),
 }
 
-/// Why a stream of frames is no snapshot.
+/// The reason that a stream of frames is not a valid snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum TransferError {
     /// The stream ended before its last frame, or nothing came for too long.
     #[error("the transfer was interrupted")]
-    BrokenOff,
+    Interrupted,
     /// A frame is missing, or came twice.
     #[error("received frame {found} instead of frame {expected}")]
     Order {
         /// Its number.
         found: u32,
-        /// The number that would follow.
+        /// The expected number.
         expected: u32,
     },
     /// An item is longer than its kind can be.
@@ -76,16 +81,16 @@ pub(super) enum TransferError {
     TooLong {
         /// Its kind.
         kind: u8,
-        /// Bytes it would have.
+        /// Its declared length.
         len: u64,
     },
-    /// An item came where it may not be.
+    /// An item arrived out of order.
     #[error("received an item out of order")]
-    Place,
-    /// Not the bytes that were sent.
+    UnexpectedItem,
+    /// The checksum does not match.
     #[error("wrong checksum")]
     Checksum,
-    /// The content is not what it should be.
+    /// The content is malformed.
     #[error(transparent)]
     Codec(#[from] RaftCodecError),
 }
@@ -98,7 +103,7 @@ impl From<Truncated> for TransferError {
 
 /// Cuts items into frames.
 #[derive(Default)]
-pub(super) struct Packer {
+pub(super) struct SnapshotPacker {
     parts: Vec<Bytes>,
     open: BytesMut,
     size: usize,
@@ -106,7 +111,7 @@ pub(super) struct Packer {
     crc: crc32fast::Hasher,
 }
 
-impl Packer {
+impl SnapshotPacker {
     /// Adds an item; the frames it fills go to `full`.
     pub(super) fn put<E>(
         &mut self,
@@ -132,7 +137,7 @@ impl Packer {
                 (RECORD, record.payload.clone())
             }
         };
-        let mut start = Vec::with_capacity(ITEM_HEAD + head.len());
+        let mut start = Vec::with_capacity(ITEM_HEADER_BYTES + head.len());
         start.put_u8(kind);
         start.put_u64_le((head.len() + content.len()) as u64);
         start.put_slice(&head);
@@ -170,7 +175,7 @@ impl Packer {
 
     fn frame(&mut self, kind: u8, tail: &[u8]) -> PeerFrame {
         self.close();
-        let mut head = Vec::with_capacity(FRAME_HEAD + tail.len());
+        let mut head = Vec::with_capacity(FRAME_HEADER_BYTES + tail.len());
         codec::put_version(&mut head);
         head.put_u8(kind);
         head.put_u32_le(self.number);
@@ -182,7 +187,7 @@ impl Packer {
         frame
     }
 
-    /// The last frames: what is left, and the one that says that all is there.
+    /// Returns the final frames: any remaining bytes, and the end frame.
     pub(super) fn end(mut self) -> Vec<PeerFrame> {
         let mut last = Vec::new();
         if self.size > 0 {
@@ -194,23 +199,23 @@ impl Packer {
     }
 }
 
-/// Puts items together again.
+/// Reassembles items from frames.
 #[derive(Default)]
-pub(super) struct Unpacker {
+pub(super) struct SnapshotUnpacker {
     buffer: BytesMut,
     number: u32,
     crc: crc32fast::Hasher,
-    whole: bool,
+    complete: bool,
 }
 
-impl Unpacker {
-    /// Takes a frame, whose items can then be had by [`Self::next`].
+impl SnapshotUnpacker {
+    /// Consumes a frame. [`Self::next`] then returns its items.
     pub(super) fn take(&mut self, frame: &[u8]) -> Result<(), TransferError> {
         let mut reader = Reader::new(frame);
-        codec::version(&mut reader)?;
+        codec::read_version(&mut reader)?;
         let kind = reader.u8()?;
         let found = reader.u32()?;
-        if found != self.number || self.whole {
+        if found != self.number || self.complete {
             return Err(TransferError::Order {
                 found,
                 expected: self.number,
@@ -224,47 +229,47 @@ impl Unpacker {
                 Ok(())
             }
             END if reader.u32()? != self.crc.clone().finalize() => Err(TransferError::Checksum),
-            END if !self.buffer.is_empty() => Err(TransferError::BrokenOff),
+            END if !self.buffer.is_empty() => Err(TransferError::Interrupted),
             END => {
-                self.whole = true;
+                self.complete = true;
                 Ok(())
             }
             other => Err(RaftCodecError::Kind(other).into()),
         }
     }
 
-    /// Whether the last frame was taken.
-    pub(super) fn whole(&self) -> bool {
-        self.whole
+    /// Whether the end frame has been received.
+    pub(super) fn is_complete(&self) -> bool {
+        self.complete
     }
 
-    /// The next item that is all there.
+    /// Returns the next complete item, if there is one.
     pub(super) fn next(&mut self) -> Result<Option<SnapshotPart>, TransferError> {
         let mut reader = Reader::new(&self.buffer);
         let (Ok(kind), Ok(len)) = (reader.u8(), reader.u64()) else {
             return Ok(None);
         };
-        if len > longest(kind) {
+        if len > max_item_len(kind) {
             return Err(TransferError::TooLong { kind, len });
         }
         let len = usize::try_from(len).map_err(|_| Truncated)?;
         if reader.rest().len() < len {
             return Ok(None);
         }
-        self.buffer.advance(ITEM_HEAD);
+        self.buffer.advance(ITEM_HEADER_BYTES);
         let content = self.buffer.split_to(len).freeze();
-        item(kind, &content).map(Some)
+        decode_item(kind, &content).map(Some)
     }
 }
 
-fn item(kind: u8, content: &Bytes) -> Result<SnapshotPart, TransferError> {
+fn decode_item(kind: u8, content: &Bytes) -> Result<SnapshotPart, TransferError> {
     let mut reader = Reader::new(content);
     match kind {
         HEAD => Ok(SnapshotPart::Head {
-            vote: codec::vote(&mut reader)?,
+            vote: codec::read_vote(&mut reader)?,
             meta: SnapshotMeta {
-                last_log_id: codec::opt_log_id(&mut reader)?,
-                last_membership: codec::stored_members(&mut reader)?,
+                last_log_id: codec::read_log_id(&mut reader)?,
+                last_membership: codec::read_stored_members(&mut reader)?,
             },
         }),
         STATE => Ok(SnapshotPart::State(content.clone())),
@@ -299,7 +304,7 @@ mod test {
     }
 
     fn packed(records: &[Record]) -> Vec<Bytes> {
-        let mut packer = Packer::default();
+        let mut packer = SnapshotPacker::default();
         let mut frames = Vec::new();
         for record in records {
             let mut full = |frame: PeerFrame| {
@@ -318,7 +323,7 @@ mod test {
     }
 
     fn unpacked(frames: &[Bytes]) -> Result<Vec<Record>, TransferError> {
-        let mut unpacker = Unpacker::default();
+        let mut unpacker = SnapshotUnpacker::default();
         let mut records = Vec::new();
         for frame in frames {
             unpacker.take(frame)?;
@@ -329,14 +334,14 @@ mod test {
                 }
             }
         }
-        match unpacker.whole() {
+        match unpacker.is_complete() {
             true => Ok(records),
-            false => Err(TransferError::BrokenOff),
+            false => Err(TransferError::Interrupted),
         }
     }
 
     #[test]
-    fn items_of_any_length_come_back_and_no_frame_is_longer_than_a_part() {
+    fn items_of_any_length_round_trip_within_the_frame_limit() {
         let lens = [
             0,
             1,
@@ -352,7 +357,7 @@ mod test {
         assert!(
             frames
                 .iter()
-                .all(|one| one.len() <= PART_BYTES + FRAME_HEAD)
+                .all(|one| one.len() <= PART_BYTES + FRAME_HEADER_BYTES)
         );
         assert_eq!(unpacked(&frames).unwrap(), records);
     }
@@ -378,10 +383,10 @@ mod test {
     }
 
     #[test]
-    fn a_length_that_cannot_be_is_refused_before_anything_is_kept_for_it() {
+    fn oversized_item_is_refused_before_it_is_buffered() {
         let mut frame = vec![1, PART, 0, 0, 0, 0, RECORD];
         frame.put_u64_le(u64::MAX);
-        let mut unpacker = Unpacker::default();
+        let mut unpacker = SnapshotUnpacker::default();
         unpacker.take(&frame).unwrap();
         let refused = unpacker.next().unwrap_err();
         assert!(matches!(

@@ -1,11 +1,9 @@
-//! How members of a set reach each other: frames of bytes, moved by whoever owns the connections.
+//! The transport between the members of a broker set.
 //!
-//! Shape: a transport moves [`PeerFrame`]s and knows nothing of Raft; the raft floor encodes and decodes them
-//! ([`super::wire`]) and answers on the far side through [`super::Group::answer`], [`super::Group::answer_appends`] and
-//! [`super::Group::answer_snapshot`].
-//! Invariants: frames of one stream arrive in order, and so do their answers; a lost connection ends the stream with
-//! an error, or just ends it, and never skips a frame.
-//! Not here: sockets.
+//! A transport moves opaque [`PeerFrame`]s and owns the connections. The Raft layer encodes and decodes them ([`super::wire`]), and handles
+//! them on the receiving node with [`super::Group::answer`], [`super::Group::handle_appends`] and [`super::Group::handle_snapshot`].
+//!
+//! A stream's frames and responses arrive in order. A lost connection ends the stream, with or without an error, and never skips a frame.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -30,26 +28,25 @@ pub type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send>>;
 #[error("{0}")]
 pub struct TransportError(pub String);
 
-/// What a request is about: a transport may give each lane a connection of its own, so that a snapshot never holds up
-/// a heartbeat.
+/// The class of a request. A transport may use one connection per lane, so that a snapshot never delays a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
-    /// Small and urgent: votes, pre-votes, heartbeats, the hand-over of leadership.
+    /// Small, urgent requests: votes, pre-votes, heartbeats and leadership transfers.
     Urgent,
     /// Entries.
     Appends,
-    /// Large and patient: what goes with a snapshot.
+    /// Large requests that can wait: snapshots and records for repairs.
     Snapshot,
 }
 
-/// Where a frame goes.
+/// The destination of a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// The set whose replica is meant.
+    /// The broker set of the target replica.
     pub set: SetId,
     /// The node that holds it.
     pub node: NodeId,
-    /// The node's address as the members agreed on it.
+    /// The node's address in the Raft membership.
     pub address: String,
 }
 
@@ -63,7 +60,7 @@ pub trait Transport: Send + Sync + 'static {
         frame: PeerFrame,
     ) -> BoxFuture<Result<Bytes, TransportError>>;
 
-    /// Sends a stream of frames, and returns the answers of the peer's [`super::Group::answer_appends`] in order.
+    /// Sends a stream of frames, and returns the answers of the peer's [`super::Group::handle_appends`] in order.
     fn appends(
         &self,
         to: &Peer,
@@ -71,9 +68,9 @@ pub trait Transport: Send + Sync + 'static {
         frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<BoxStream<Result<Bytes, TransportError>>, TransportError>>;
 
-    /// Sends a snapshot as a stream of frames, and returns the one answer of the peer's
-    /// [`super::Group::answer_snapshot`]. A frame is hardly more than 1 MiB; the next one is taken when there is room
-    /// for it. The answer may come before the last frame; the rest need not be sent then.
+    /// Sends a snapshot as a stream of frames, and returns the single response of the peer's [`super::Group::handle_snapshot`]. A frame is
+    /// at most slightly over 1 MiB, and the next one is polled only when there is room for it. If the response arrives before the last
+    /// frame, the rest need not be sent.
     fn snapshot(
         &self,
         to: &Peer,
@@ -81,11 +78,11 @@ pub trait Transport: Send + Sync + 'static {
     ) -> BoxFuture<Result<Bytes, TransportError>>;
 }
 
-/// The transport of a node that is alone: no peer is reachable.
+/// The transport of a single node, which reaches no peers.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Alone;
+pub struct NoPeersTransport;
 
-impl Transport for Alone {
+impl Transport for NoPeersTransport {
     fn request(
         &self,
         to: &Peer,

@@ -1,8 +1,7 @@
-//! The types openraft is instantiated with.
+//! The type configuration for openraft.
 //!
-//! Shape: a payload is nothing, opaque bytes encoded once by the proposer, or a list of members. Standard Raft's
-//! leader id (one leader per term), so an entry is named by (term, index) alone.
-//! Not here: how they are written ([`super::codec`]).
+//! An entry is blank, holds opaque bytes that the proposer encoded once, or holds a membership. Leader IDs are those of standard Raft (one
+//! leader per term), so (term, index) identifies an entry. The encoding is in [`super::codec`].
 
 use std::fmt;
 
@@ -15,11 +14,11 @@ use super::proposal::Proposal;
 
 /// The one instantiation of openraft.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Types;
+pub struct RaftTypes;
 
 type Runtime = openraft::impls::TokioRuntime;
 
-impl openraft::RaftTypeConfig for Types {
+impl openraft::RaftTypeConfig for RaftTypes {
     type D = ProposedPayload;
     type R = ();
     type NodeId = u64;
@@ -41,14 +40,14 @@ impl openraft::RaftTypeConfig for Types {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-pub(super) type Entry = alias::EntryOf<Types>;
-pub(super) type LogId = alias::LogIdOf<Types>;
-pub(super) type Vote = alias::VoteOf<Types>;
-pub(super) type LeaderTerm = alias::CommittedLeaderIdOf<Types>;
+pub(super) type Entry = alias::EntryOf<RaftTypes>;
+pub(super) type LogId = alias::LogIdOf<RaftTypes>;
+pub(super) type Vote = alias::VoteOf<RaftTypes>;
+pub(super) type LeaderTerm = alias::CommittedLeaderIdOf<RaftTypes>;
 pub(super) type RaftMembers = openraft::Membership<u64, openraft::BasicNode>;
-pub(super) type StoredMembers = alias::StoredMembershipOf<Types>;
-pub(super) type Snapshot = alias::SnapshotOf<Types, super::snapshot::SnapshotHandle>;
-pub(super) type SnapshotMeta = alias::SnapshotMetaOf<Types>;
+pub(super) type StoredMembers = alias::StoredMembershipOf<RaftTypes>;
+pub(super) type Snapshot = alias::SnapshotOf<RaftTypes, super::snapshot::SnapshotHandle>;
+pub(super) type SnapshotMeta = alias::SnapshotMetaOf<RaftTypes>;
 
 /// The bytes of a proposal.
 #[derive(Clone)]
@@ -66,7 +65,7 @@ impl fmt::Display for ProposedPayload {
     }
 }
 
-/// What an entry carries.
+/// The content of a log entry.
 #[derive(Clone, Debug)]
 pub enum EntryContent {
     /// Nothing: a new leader's first entry.

@@ -14,8 +14,8 @@ use openraft::raft::{
 
 use super::PeerFrame;
 use super::codec::{self, RaftCodecError};
-use super::mend::PeerRecords;
-use super::types::{Types, Vote};
+use super::repair::PeerRecords;
+use super::types::{RaftTypes, Vote};
 use leveret_base::coding::{Reader, Writer};
 use leveret_log::Record;
 
@@ -35,9 +35,9 @@ const ENTRY_FIELDS_MIN: usize = 11;
 /// A decoded request.
 #[derive(Debug)]
 pub(super) enum RaftRequest {
-    Vote(VoteRequest<Types>),
-    PreVote(VoteRequest<Types>),
-    Transfer(TransferLeaderRequest<Types>),
+    Vote(VoteRequest<RaftTypes>),
+    PreVote(VoteRequest<RaftTypes>),
+    Transfer(TransferLeaderRequest<RaftTypes>),
     /// A request for applied entries, from the first index up to but excluding the second.
     Records(u64, u64),
 }
@@ -50,7 +50,7 @@ fn start_frame(kind: u8) -> Vec<u8> {
 }
 
 /// Encodes a vote or pre-vote request.
-pub(super) fn put_vote_request(request: &VoteRequest<Types>, pre: bool) -> PeerFrame {
+pub(super) fn put_vote_request(request: &VoteRequest<RaftTypes>, pre: bool) -> PeerFrame {
     let mut out = start_frame(if pre { PRE_VOTE } else { VOTE });
     codec::put_vote(&mut out, &request.vote);
     codec::put_log_id(&mut out, request.last_log_id.as_ref());
@@ -59,7 +59,7 @@ pub(super) fn put_vote_request(request: &VoteRequest<Types>, pre: bool) -> PeerF
 }
 
 /// Encodes a leadership transfer request.
-pub(super) fn put_transfer(request: &TransferLeaderRequest<Types>) -> PeerFrame {
+pub(super) fn put_transfer(request: &TransferLeaderRequest<RaftTypes>) -> PeerFrame {
     let mut out = start_frame(TRANSFER);
     codec::put_vote(&mut out, request.from_leader());
     out.put_u64_le(*request.to_node_id());
@@ -70,11 +70,11 @@ pub(super) fn put_transfer(request: &TransferLeaderRequest<Types>) -> PeerFrame 
 /// Decodes any request except AppendEntries.
 pub(super) fn request(frame: &Bytes) -> Result<RaftRequest, RaftCodecError> {
     let mut reader = Reader::new(frame);
-    codec::version(&mut reader)?;
+    codec::read_version(&mut reader)?;
     match reader.u8()? {
         kind @ (VOTE | PRE_VOTE) => {
-            let vote = codec::vote(&mut reader)?;
-            let mut request = VoteRequest::new(vote, codec::opt_log_id(&mut reader)?);
+            let vote = codec::read_vote(&mut reader)?;
+            let mut request = VoteRequest::new(vote, codec::read_log_id(&mut reader)?);
             request.leadership_transfer = reader.flag()?;
             Ok(if kind == VOTE {
                 RaftRequest::Vote(request)
@@ -83,9 +83,9 @@ pub(super) fn request(frame: &Bytes) -> Result<RaftRequest, RaftCodecError> {
             })
         }
         TRANSFER => {
-            let from = codec::vote(&mut reader)?;
+            let from = codec::read_vote(&mut reader)?;
             let to = reader.u64()?;
-            let last = codec::opt_log_id(&mut reader)?;
+            let last = codec::read_log_id(&mut reader)?;
             Ok(RaftRequest::Transfer(TransferLeaderRequest::new(
                 from, to, last,
             )))
@@ -140,7 +140,7 @@ pub(super) fn decode_records_response(bytes: &Bytes) -> Result<PeerRecords, Raft
 }
 
 /// Encodes an AppendEntries request.
-pub(super) fn put_append(request: AppendEntriesRequest<Types>) -> PeerFrame {
+pub(super) fn put_append(request: AppendEntriesRequest<RaftTypes>) -> PeerFrame {
     let mut out = Vec::with_capacity(64 + request.entries.len() * 16);
     codec::put_version(&mut out);
     codec::put_vote(&mut out, &request.vote);
@@ -166,12 +166,14 @@ pub(super) fn put_append(request: AppendEntriesRequest<Types>) -> PeerFrame {
 }
 
 /// Decodes an AppendEntries request. The payloads are slices of `frame`.
-pub(super) fn decode_append(frame: &Bytes) -> Result<AppendEntriesRequest<Types>, RaftCodecError> {
+pub(super) fn decode_append(
+    frame: &Bytes,
+) -> Result<AppendEntriesRequest<RaftTypes>, RaftCodecError> {
     let mut reader = Reader::new(frame);
-    codec::version(&mut reader)?;
-    let vote = codec::vote(&mut reader)?;
-    let prev_log_id = codec::opt_log_id(&mut reader)?;
-    let leader_commit = codec::opt_log_id(&mut reader)?;
+    codec::read_version(&mut reader)?;
+    let vote = codec::read_vote(&mut reader)?;
+    let prev_log_id = codec::read_log_id(&mut reader)?;
+    let leader_commit = codec::read_log_id(&mut reader)?;
     let count = reader.varint()?;
     let first = reader.u64()?;
     if count > (reader.rest().len() / ENTRY_FIELDS_MIN) as u64 {
@@ -179,7 +181,7 @@ pub(super) fn decode_append(frame: &Bytes) -> Result<AppendEntriesRequest<Types>
     }
     let mut heads = Vec::new();
     for _ in 0..count {
-        let head = reader.bytes(codec::HEAD_LEN)?;
+        let head = reader.bytes(codec::HEADER_LEN)?;
         let len = usize::try_from(reader.varint()?).map_err(|_| leveret_base::coding::Truncated)?;
         heads.push((head, len));
     }
@@ -197,7 +199,7 @@ pub(super) fn decode_append(frame: &Bytes) -> Result<AppendEntriesRequest<Types>
 }
 
 /// Encodes an AppendEntries response.
-pub(super) fn put_append_response(response: &StreamAppendResult<Types>) -> Bytes {
+pub(super) fn put_append_response(response: &StreamAppendResult<RaftTypes>) -> Bytes {
     let mut out = match response {
         Ok(id) => {
             let mut out = start_frame(OK);
@@ -222,15 +224,15 @@ pub(super) fn put_append_response(response: &StreamAppendResult<Types>) -> Bytes
 /// Decodes an AppendEntries response.
 pub(super) fn decode_append_response(
     bytes: &[u8],
-) -> Result<StreamAppendResult<Types>, RaftResponseError> {
+) -> Result<StreamAppendResult<RaftTypes>, RaftResponseError> {
     let (status, mut reader) = decode_status(bytes)?;
     match status {
-        OK => Ok(Ok(codec::opt_log_id(&mut reader)?)),
+        OK => Ok(Ok(codec::read_log_id(&mut reader)?)),
         REFUSED => {
-            let id = codec::opt_log_id(&mut reader)?.ok_or(RaftCodecError::Kind(REFUSED))?;
+            let id = codec::read_log_id(&mut reader)?.ok_or(RaftCodecError::Kind(REFUSED))?;
             Ok(Err(StreamAppendError::Conflict(id)))
         }
-        HIGHER_VOTE => Ok(Err(StreamAppendError::HigherVote(codec::vote(
+        HIGHER_VOTE => Ok(Err(StreamAppendError::HigherVote(codec::read_vote(
             &mut reader,
         )?))),
         other => Err(RaftCodecError::Kind(other).into()),
@@ -256,7 +258,7 @@ impl From<leveret_base::coding::Truncated> for RaftResponseError {
 
 fn decode_status(bytes: &[u8]) -> Result<(u8, Reader<'_>), RaftResponseError> {
     let mut reader = Reader::new(bytes);
-    codec::version(&mut reader)?;
+    codec::read_version(&mut reader)?;
     match reader.u8()? {
         FAILED => Err(RaftResponseError::Peer(reader.text()?)),
         status => Ok((status, reader)),
@@ -271,7 +273,7 @@ pub(super) fn put_failure(reason: &str) -> Bytes {
 }
 
 /// Encodes a vote response.
-pub(super) fn put_vote_response(response: &VoteResponse<Types>) -> Bytes {
+pub(super) fn put_vote_response(response: &VoteResponse<RaftTypes>) -> Bytes {
     let mut out = start_frame(OK);
     codec::put_vote(&mut out, &response.vote);
     out.put_flag(response.vote_granted);
@@ -280,11 +282,13 @@ pub(super) fn put_vote_response(response: &VoteResponse<Types>) -> Bytes {
 }
 
 /// Decodes a vote response.
-pub(super) fn decode_vote_response(bytes: &[u8]) -> Result<VoteResponse<Types>, RaftResponseError> {
+pub(super) fn decode_vote_response(
+    bytes: &[u8],
+) -> Result<VoteResponse<RaftTypes>, RaftResponseError> {
     let (_, mut reader) = decode_status(bytes)?;
-    let vote = codec::vote(&mut reader)?;
+    let vote = codec::read_vote(&mut reader)?;
     let granted = reader.flag()?;
-    let last = codec::opt_log_id(&mut reader)?;
+    let last = codec::read_log_id(&mut reader)?;
     Ok(VoteResponse::new(vote, last, granted))
 }
 
@@ -298,11 +302,11 @@ pub(super) fn put_snapshot_response(vote: &Vote) -> Bytes {
 /// Decodes the response to a snapshot.
 pub(super) fn decode_snapshot_response(bytes: &[u8]) -> Result<Vote, RaftResponseError> {
     let (_, mut reader) = decode_status(bytes)?;
-    Ok(codec::vote(&mut reader)?)
+    Ok(codec::read_vote(&mut reader)?)
 }
 
 /// Encodes the response to a leadership transfer request.
-pub(super) fn put_transfer_response(response: &TransferLeaderResponse<Types>) -> Bytes {
+pub(super) fn put_transfer_response(response: &TransferLeaderResponse<RaftTypes>) -> Bytes {
     match response {
         Ok(()) => start_frame(OK).into(),
         Err(TransferLeaderError::VoteChanged { expected, actual }) => {
@@ -323,17 +327,17 @@ pub(super) fn put_transfer_response(response: &TransferLeaderResponse<Types>) ->
 /// Decodes the response to a leadership transfer request.
 pub(super) fn decode_transfer_response(
     bytes: &[u8],
-) -> Result<TransferLeaderResponse<Types>, RaftResponseError> {
+) -> Result<TransferLeaderResponse<RaftTypes>, RaftResponseError> {
     let (status, mut reader) = decode_status(bytes)?;
     match status {
         OK => Ok(Ok(())),
         HIGHER_VOTE => Ok(Err(TransferLeaderError::VoteChanged {
-            expected: codec::vote(&mut reader)?,
-            actual: codec::vote(&mut reader)?,
+            expected: codec::read_vote(&mut reader)?,
+            actual: codec::read_vote(&mut reader)?,
         })),
         REFUSED => Ok(Err(TransferLeaderError::LogNotFlushed {
-            expected: codec::opt_log_id(&mut reader)?,
-            actual: codec::opt_log_id(&mut reader)?,
+            expected: codec::read_log_id(&mut reader)?,
+            actual: codec::read_log_id(&mut reader)?,
         })),
         other => Err(RaftCodecError::Kind(other).into()),
     }

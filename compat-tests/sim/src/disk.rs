@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use leveret::log::{Turns, Wake, WriterHost};
+use leveret::log::{HostedWriter, WakeWriter, WriterHost};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
@@ -35,7 +35,7 @@ impl DiskScheduler {
         Duration::from_millis(if roll < 60 { 0 } else { roll % 5 + 1 })
     }
 
-    async fn run(self, turns: Arc<Turns>, wake: Arc<Notify>) {
+    async fn run(self, turns: Arc<HostedWriter>, wake: Arc<Notify>) {
         loop {
             if timeout(IDLE, wake.notified()).await.is_err() {
                 if !self.stalled() && !self.dead.load(Ordering::Acquire) {
@@ -50,7 +50,7 @@ impl DiskScheduler {
             if self.dead.load(Ordering::Acquire) {
                 return;
             }
-            if turns.turn() {
+            if turns.run_once() {
                 wake.notify_one();
             }
         }
@@ -64,7 +64,7 @@ impl DiskScheduler {
 }
 
 impl WriterHost for DiskScheduler {
-    fn host(&self, turns: Arc<Turns>) -> Wake {
+    fn host(&self, turns: Arc<HostedWriter>) -> WakeWriter {
         let wake = Arc::new(Notify::new());
         tokio::spawn(self.clone().run(turns, Arc::clone(&wake)));
         Arc::new(move || wake.notify_one())

@@ -308,7 +308,7 @@ fn group_options(
             direct: log_settings.direct,
             // Deleted segments are recycled.
             spare_segments: 1,
-            whole: false,
+            require_newest_segment: false,
             host: Some(Arc::new(scheduler.clone())),
         };
         options.snapshot_every_bytes = log_settings.snapshot_every_bytes;

@@ -29,9 +29,9 @@ impl SetPages {
 
     /// Marks the replica as corrupt after a page was lost, so that the next start rebuilds it.
     pub fn mark_replica_corrupt(&self) {
-        let (disk, dir) = self.0.place_on_disk();
+        let (disk, dir) = self.0.location();
         let dir = dir.parent().unwrap_or(dir);
-        if let Err(error) = raft::give_up(disk, dir) {
+        if let Err(error) = raft::mark_for_rebuild(disk, dir) {
             tracing::error!(%error, "failed to mark the replica as corrupt");
         }
     }
@@ -60,12 +60,12 @@ impl PageStore for SetPages {
         self.0.stage(id, bytes).map_err(io::Error::other)
     }
 
-    fn adopt(&self) -> io::Result<()> {
-        self.0.adopt().map_err(io::Error::other)
+    fn commit_staged(&self) -> io::Result<()> {
+        self.0.commit_staged().map_err(io::Error::other)
     }
 
-    fn unstage(&self) {
-        if let Err(error) = self.0.unstage() {
+    fn discard_staged(&self) {
+        if let Err(error) = self.0.discard_staged() {
             tracing::warn!(%error, "failed to delete the index pages of an interrupted snapshot transfer");
         }
     }

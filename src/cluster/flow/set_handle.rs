@@ -279,7 +279,7 @@ impl SetHandle {
             return local_result;
         };
         if matches!(error, ReadError::Log(LogError::Damaged { .. })) {
-            group.damaged(index);
+            group.report_damage(index);
         }
         // A committed entry has the same bytes on every replica.
         match peers.entry(outbox.set(), position).await {

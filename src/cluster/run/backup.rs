@@ -253,7 +253,7 @@ impl Cluster {
 
     async fn prepare_set(&self, set: SetId) -> Result<Source, String> {
         if let Some(group) = self.hosted_group(set).filter(Group::is_leader) {
-            let backup = SetBackup::prepare(|steps| ready(Ok(group.answer_backup(steps)))).await;
+            let backup = SetBackup::prepare(|steps| ready(Ok(group.handle_backup(steps)))).await;
             return Ok((set, Some(backup.map_err(with_set_context(set))?)));
         }
         let mut result = Err(format!("set {set} has no leader"));

@@ -116,7 +116,7 @@ pub async fn watch_nodes(cluster: Arc<Cluster>, timeouts: FailureTimeouts) {
         let group = cluster.topology_group();
         if !group.is_leader() {
             observations = Observations::default();
-        } else if observations.begin_check(Instant::now(), group.heard().majority) {
+        } else if observations.begin_check(Instant::now(), group.last_contact().majority) {
             cluster
                 .check_nodes(timeouts, &mut observations, &set_replied)
                 .await;
@@ -150,7 +150,7 @@ impl Cluster {
 
     /// Returns the nodes that miss the topology's heartbeats. Only the topology's leader knows them.
     pub(super) fn node_health(&self, nodes: &[NodeRecord]) -> NodeHealth {
-        let ages = self.topology_group.heard().members;
+        let ages = self.topology_group.last_contact().members;
         let is_reachable = |node: &NodeId| {
             let age = ages.get(node).copied().flatten();
             *node == self.pipe.node || age.is_some_and(|age| age < UNREACHABLE_AFTER)
@@ -232,7 +232,7 @@ impl Cluster {
     ) {
         let (nodes, sets) = self.records();
         let now = Instant::now();
-        let ages = self.topology_group().heard().members;
+        let ages = self.topology_group().last_contact().members;
         for node in &nodes {
             let age = ages.get(&node.id).copied().flatten();
             let at = match node.id == self.pipe.node {

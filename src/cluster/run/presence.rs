@@ -238,7 +238,7 @@ impl Cluster {
         let now = Instant::now();
         if self.topology_group.is_leader() {
             // No other node can be elected until a majority has not heard from this leader for an election timeout.
-            let silence = self.topology_group.heard().majority?;
+            let silence = self.topology_group.last_contact().majority?;
             return now.checked_sub(silence);
         }
         let leader = self.topology_group.leader()?;

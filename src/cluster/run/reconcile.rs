@@ -261,7 +261,7 @@ impl Cluster {
             return group.add_learner(node, address).await;
         }
         let last = group.metrics().last_log.unwrap_or(0);
-        let (replication, ages) = (group.replication(), group.heard().members);
+        let (replication, ages) = (group.replication(), group.last_contact().members);
         let age = |node: &NodeId| ages.get(node).copied().flatten();
         let heard_within =
             |node: &NodeId, limit| *node == own || age(node).is_some_and(|age| age < limit);
@@ -286,7 +286,7 @@ impl Cluster {
             false => preferred.or_else(|| desired.voters.iter().copied().find(can_lead)),
         };
         if let Some(successor) = successor {
-            return group.hand_over(successor).await;
+            return group.transfer_leadership(successor).await;
         }
         let is_obsolete = |node: &&NodeId| {
             let is_member = |topology: &Topology| topology.node(**node).is_some();

@@ -35,8 +35,11 @@ pub async fn start_set(
     group_options.voters = initial_voters(cluster, record);
     group_options.peers = addresses(cluster, record);
     group_options.transport = Arc::new(options.links.clone());
-    let pages = PageFiles::open(Arc::clone(&group_options.disk), dir.join(PageFiles::FOLDER))
-        .map_err(|error| StartError::Pages { set, error })?;
+    let pages = PageFiles::open(
+        Arc::clone(&group_options.disk),
+        dir.join(PageFiles::DIRECTORY),
+    )
+    .map_err(|error| StartError::Pages { set, error })?;
     let pages = SetPages::new(pages);
     let ring = Arc::new(EventRing::new(cluster.pipe.node));
     let replica = SetReplica::new(

@@ -63,7 +63,7 @@ impl ReplicaReport {
     pub fn from_group(set: SetId, group: &Group) -> Self {
         let metrics = group.metrics();
         let members = group.members();
-        let heard = group.heard().members;
+        let heard = group.last_contact().members;
         let last = metrics.last_log.unwrap_or(0);
         let matched = group.replication().into_iter();
         Self {

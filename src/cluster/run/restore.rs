@@ -190,7 +190,7 @@ fn restore_set<R: Read>(
     let pages = match topology {
         true => None,
         false => {
-            let files = PageFiles::open(Arc::clone(disk), dir.join(PageFiles::FOLDER));
+            let files = PageFiles::open(Arc::clone(disk), dir.join(PageFiles::DIRECTORY));
             let files = files.map_err(|error| error.to_string())?;
             Some(Arc::new(SetPages::new(files)) as Arc<dyn PageStore>)
         }

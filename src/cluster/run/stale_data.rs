@@ -15,7 +15,7 @@ use super::start::Cluster;
 use crate::flow::peer::PeerLinks;
 use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use leveret_base::{HashMap, NodeId, SetId};
-use leveret_raft::HAD_MORE;
+use leveret_raft::ACKNOWLEDGED_UNKNOWN;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -37,7 +37,7 @@ impl KnownToPeers {
             .flatten();
         let names = replicas.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
         for set in names.filter_map(|name| name.parse().ok()) {
-            self.held.entry(SetId(set)).or_insert(HAD_MORE);
+            self.held.entry(SetId(set)).or_insert(ACKNOWLEDGED_UNKNOWN);
         }
     }
 }

@@ -418,7 +418,7 @@ impl Cluster {
     pub async fn reclaim_disk_space(&self) {
         let groups = self.sets().filter_map(|(_, handle)| handle.group());
         for group in groups.chain([&self.topology_group]) {
-            if let Err(error) = group.make_room().await {
+            if let Err(error) = group.reclaim_disk_space().await {
                 tracing::warn!(%error, "cannot compact a replica's log to free disk space");
             }
         }

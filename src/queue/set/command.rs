@@ -122,7 +122,8 @@ pub enum Command {
         last: u64,
         outcome: Outcome,
     },
-    /// Ends or extends lease `no` of `consumer`, for a client that presents its receipt (from [`ClusterLevel::THIRD`] on). `Reply::Done`,
+    /// Ends or extends lease `no` of `consumer`, for a client that presents its receipt (from [`ClusterLevel::THIRD`] on).
+    /// `Reply::WriteCallback`,
     /// or `Reply::Timeout` if the lease has ended. With a `claim` (from [`ClusterLevel::FOURTH`] on), `Reply::Ended` reports the state of a
     /// message whose lease has ended.
     SettleByReceipt {
@@ -142,14 +143,15 @@ pub enum Command {
     /// queues, as a node's local set does on restart.
     OpenPipe,
     /// Declares a node lost: releases everything held by its incarnations up to this one, and ends their consumers. Does nothing if this
-    /// incarnation has returned more than `returns` times. `Reply::Done` or `Reply::Returned`. From [`ClusterLevel::SIXTH`] on, it also
+    /// incarnation has returned more than `returns` times. `Reply::WriteCallback` or `Reply::Returned`. From [`ClusterLevel::SIXTH`] on, it
+    /// also
     /// advances the epoch of the node's pipe, which fences the batches that the node sent.
     CloseNode {
         node: NodeId,
         incarnation: u64,
         returns: u64,
     },
-    /// Reports that this pipe's node is reachable again, which voids any earlier decision to close it. `Reply::Done`.
+    /// Reports that this pipe's node is reachable again, which voids any earlier decision to close it. `Reply::WriteCallback`.
     NodeReturned,
     /// Removes dead letter `id` of `queue`, after it was published or found unroutable.
     DeadLettered { queue: QueueId, id: u64 },

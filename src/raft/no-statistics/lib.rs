@@ -1,14 +1,15 @@
-//! Takes the place of the crate `base2histogram` in openraft, and keeps nothing.
+//! A no-op replacement for the `base2histogram` crate in openraft.
 //!
-//! Need: openraft fills histograms even without its feature `runtime-stats`, the only way to read them, and the first one makes that
-//! crate build 26 MB of tables for scales that are never used: five sixths of an idle node's heap. No decision of Raft's depends on them.
-//! Limits: only the names that openraft uses without that feature; with it, it does not compile. This goes, with the `[patch]` sections
-//! that name it, once the crate builds its tables one at a time (0.2.4 does not).
+//! openraft fills histograms even without its `runtime-stats` feature, which is the only way to read them. The first histogram makes that
+//! crate build 26 MB of tables for unused scales, five sixths of an idle node's heap. No Raft decision depends on them.
+//!
+//! Only the items that openraft uses without that feature are provided, so enabling it fails to compile. Remove this crate and its
+//! `[patch]` sections once `base2histogram` builds its tables on demand (0.2.4 does not).
 
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Always empty.
+/// A histogram that records nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Histogram<T = ()>(PhantomData<T>);
 
@@ -26,7 +27,7 @@ impl<T> Histogram<T> {
     }
 }
 
-/// Of no samples.
+/// Percentiles, which are always zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PercentileStats {
     pub samples: u64,
@@ -42,7 +43,7 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// Of no histograms.
+/// A chart that is always empty.
 #[derive(Clone, Debug, Default)]
 pub struct AsciiChart;
 

@@ -1,4 +1,4 @@
-//! What openraft asks of a store, beyond its own suite.
+//! Tests of openraft's storage contract that its own suite does not cover.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -10,13 +10,13 @@ use openraft::RaftSnapshotBuilder;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
 use parking_lot::Mutex;
 
-use super::super::applier::{Applier, holds};
+use super::super::applier::{Applier, log_contains};
 use super::super::codec::{entry_record, log_id};
 use super::super::shared::GroupShared;
 use super::super::store::LogStore;
 use super::super::types::{Entry, EntryContent, ProposedPayload};
 use super::super::{Machine, start};
-use super::{Toy, options, payload};
+use super::{TestMachine, options, payload};
 use leveret_log::Record;
 
 fn entry(index: u64) -> Entry {
@@ -31,8 +31,8 @@ async fn opened(dir: &Path) -> Arc<GroupShared> {
     let mut options = options(dir);
     options.log.cache_bytes = 0;
     options.log.read_cache_bytes = 0;
-    let machine = Arc::new(Mutex::new(Toy::default()));
-    let shared = start::open(&options, machine, Toy::compact_payload);
+    let machine = Arc::new(Mutex::new(TestMachine::default()));
+    let shared = start::open(&options, machine, TestMachine::compact_payload);
     let (shared, _) = shared.await.unwrap();
     let record = |index| {
         let (meta, payload) = entry_record(entry(index));
@@ -49,7 +49,7 @@ async fn opened(dir: &Path) -> Arc<GroupShared> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_that_comes_after_a_truncation_gets_nothing_and_no_error() {
+async fn reading_truncated_entries_returns_empty() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = LogStore::new(opened(dir.path()).await);
     store.truncate_after(Some(log_id(1, 4))).await.unwrap();
@@ -65,7 +65,7 @@ async fn a_reader_that_comes_after_a_truncation_gets_nothing_and_no_error() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_replaces_no_newer_one_however_late_it_is_written() {
+async fn late_snapshot_does_not_replace_a_newer_one() {
     let dir = tempfile::tempdir().unwrap();
     let mut applier = Applier::new(opened(dir.path()).await);
     let mut late = None;
@@ -85,14 +85,14 @@ async fn a_snapshot_replaces_no_newer_one_however_late_it_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_entry_that_cannot_be_read_is_not_taken_for_one_that_is_not_there() {
+async fn unreadable_entry_is_not_treated_as_missing() {
     let dir = tempfile::tempdir().unwrap();
     let shared = opened(dir.path()).await;
-    assert!(holds(&shared, log_id(1, 5)).await.unwrap());
-    assert!(!holds(&shared, log_id(2, 5)).await.unwrap());
-    assert!(!holds(&shared, log_id(1, 10)).await.unwrap());
+    assert!(log_contains(&shared, log_id(1, 5)).await.unwrap());
+    assert!(!log_contains(&shared, log_id(2, 5)).await.unwrap());
+    assert!(!log_contains(&shared, log_id(1, 10)).await.unwrap());
     flip(dir.path(), &payload(5));
-    assert!(holds(&shared, log_id(1, 5)).await.is_err());
+    assert!(log_contains(&shared, log_id(1, 5)).await.is_err());
 }
 
 /// Flips a bit of `text` in the one segment.

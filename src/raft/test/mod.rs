@@ -1,17 +1,17 @@
-//! The replica against a toy machine: alone, restarted, killed, and as one of three.
+//! Tests of replicas with a minimal state machine: alone, restarted, killed, and in a group of three.
 
-mod alone;
+mod compaction;
 mod contract;
-mod lead;
+mod leadership;
 mod members;
-mod mend;
-mod regrow;
+mod rebuild;
+mod repair;
 mod rescue;
 mod restart;
 mod ship;
+mod single_replica;
 mod suite;
 mod three;
-mod tidy;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,9 +25,9 @@ use leveret_base::coding::{Reader, Writer};
 use leveret_base::{Digest, NodeId, SetId};
 use leveret_log::OsDisk;
 
-/// Remembers the order and the content of all it was given.
+/// A state machine that records the order and content of everything that it applies.
 #[derive(Default)]
-pub(super) struct Toy {
+pub(super) struct TestMachine {
     pub(super) digest: u64,
     pub(super) last_index: Option<u64>,
     pub(super) payloads: u64,
@@ -39,14 +39,14 @@ pub(super) struct Toy {
     pub(super) dead_upto: u64,
 }
 
-impl Toy {
-    /// What two replicas, or two lives of one, must agree on.
-    pub(super) fn standing(&self) -> (u64, u64) {
+impl TestMachine {
+    /// Returns the state that must match between replicas, and across restarts.
+    pub(super) fn fingerprint(&self) -> (u64, u64) {
         (self.digest, self.payloads)
     }
 }
 
-impl Machine for Toy {
+impl Machine for TestMachine {
     fn apply(&mut self, index: u64, term: u64, payload: &Bytes) {
         assert!(self.last_index.is_none_or(|last| last < index), "order");
         let mut digest = Digest::default();
@@ -86,7 +86,7 @@ impl Machine for Toy {
     }
 
     fn leadership(&mut self, leading: bool, term: u64) {
-        assert_ne!(self.leading, leading, "told twice");
+        assert_ne!(self.leading, leading, "leadership change reported twice");
         self.leading = leading;
         if leading {
             self.terms_led.push(term);
@@ -94,7 +94,7 @@ impl Machine for Toy {
     }
 }
 
-pub(super) type ToyHandle = Arc<Mutex<Toy>>;
+pub(super) type TestMachineHandle = Arc<Mutex<TestMachine>>;
 
 pub(super) fn options(dir: &Path) -> GroupOptions {
     let mut options = GroupOptions::new(SetId(7), NodeId(1), dir.to_path_buf(), Arc::new(OsDisk));
@@ -103,15 +103,14 @@ pub(super) fn options(dir: &Path) -> GroupOptions {
     options
 }
 
-pub(super) async fn start(options: GroupOptions) -> (Group, ToyHandle) {
-    let machine = ToyHandle::default();
+pub(super) async fn start(options: GroupOptions) -> (Group, TestMachineHandle) {
+    let machine = TestMachineHandle::default();
     let group = Group::start(options, Arc::clone(&machine)).await.unwrap();
     group.ready().await.unwrap();
     (group, machine)
 }
 
-/// Ends a replica as a lost process would: nothing is handed over, no snapshot is taken. What the log was already
-/// given may still be written.
+/// Stops a replica as a crash would, without a leadership transfer or a snapshot. Writes already queued in the log may still complete.
 pub(super) async fn kill(group: Group) {
     let log = group.log().clone();
     let mut core = group.raft().metrics();

@@ -1,45 +1,45 @@
-//! Two of three are lost for good.
+//! Tests recovery after two of three replicas are permanently lost.
 
 use std::sync::Arc;
 
-use super::super::{Alone, rescue};
-use super::three::{Wires, leader, three};
+use super::super::{NoPeersTransport, rescue};
+use super::three::{TestNetwork, leader, start_three};
 use super::{payload, start};
 use leveret_base::NodeId;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_survivor_goes_on_alone_with_all_that_it_had() {
-    let wires = Wires::default();
-    let mut nodes = three(&wires).await;
-    let lead = leader(&nodes).await;
+async fn survivor_continues_alone_with_all_its_entries() {
+    let wires = TestNetwork::default();
+    let mut nodes = start_three(&wires).await;
+    let leader_at = leader(&nodes).await;
     let mut last = 0;
     for number in 0..50 {
-        let receipt = nodes[lead].group.propose(payload(number)).unwrap();
+        let receipt = nodes[leader_at].group.propose(payload(number)).unwrap();
         last = receipt.await.unwrap().index;
     }
-    let survivor = nodes.remove((lead + 1) % 3);
+    let survivor = nodes.remove((leader_at + 1) % 3);
     survivor.group.wait_applied(last).await.unwrap();
-    let before = survivor.machine.lock().standing();
+    let before = survivor.machine.lock().fingerprint();
     for node in nodes.iter().chain([&survivor]) {
-        wires.part(node.options.node);
+        wires.disconnect(node.options.node);
         node.group.raft().shutdown().await.unwrap();
     }
     let log = survivor.group.log().clone();
     drop(survivor.group);
-    let mut rule = survivor.options.clone();
-    rule.transport = Arc::new(Alone);
-    let had = tokio::task::spawn_blocking(move || {
+    let mut group_options = survivor.options.clone();
+    group_options.transport = Arc::new(NoPeersTransport);
+    let rescued = tokio::task::spawn_blocking(move || {
         log.close().unwrap();
         drop(log);
-        // Twice: an operator who is not sure does it again.
-        rescue(&rule, "here").unwrap();
-        (rescue(&rule, "here").unwrap(), rule)
+        // Run it twice, because an operator may repeat the command.
+        rescue(&group_options, "here").unwrap();
+        (rescue(&group_options, "here").unwrap(), group_options)
     });
-    let (had, rule) = had.await.unwrap();
-    assert!(had > last);
-    let (group, machine) = start(rule).await;
+    let (rescued, group_options) = rescued.await.unwrap();
+    assert!(rescued > last);
+    let (group, machine) = start(group_options).await;
     assert!(group.is_leader());
-    assert_eq!(machine.lock().standing(), before);
+    assert_eq!(machine.lock().fingerprint(), before);
     let voters = group.members().voters;
     assert_eq!(voters.into_keys().collect::<Vec<NodeId>>(), [group.node()]);
     group.propose(payload(50)).unwrap().await.unwrap();

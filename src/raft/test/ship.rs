@@ -1,4 +1,4 @@
-//! A replica behind the purged log gets state, pages and bodies, or nothing.
+//! Tests that a replica behind the purged log receives the state, pages and bodies atomically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::super::{Group, GroupOptions, LiveEntry, Machine, MachineError, PageStore};
-use super::three::{Wires, rule};
+use super::three::{TestNetwork, node_options};
 use leveret_base::NodeId;
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_log::faulty_disk::FaultyDisk;
@@ -35,18 +35,18 @@ impl PageStore for Pages {
         self.0.stage(id, bytes).map_err(io::Error::other)
     }
 
-    fn adopt(&self) -> io::Result<()> {
-        self.0.adopt().map_err(io::Error::other)
+    fn commit_staged(&self) -> io::Result<()> {
+        self.0.commit_staged().map_err(io::Error::other)
     }
 
-    fn unstage(&self) {
-        self.0.unstage().unwrap();
+    fn discard_staged(&self) {
+        self.0.discard_staged().unwrap();
     }
 }
 
-/// Keeps every body until it is told to forget those up to an index; each few entries it writes a page.
+/// A state machine that keeps every body until a `forget` entry releases it, and writes a page every few entries.
 #[derive(Default)]
-struct Shelf {
+struct PagedMachine {
     live: BTreeSet<u64>,
     applied: u64,
     pages: BTreeSet<u64>,
@@ -54,13 +54,13 @@ struct Shelf {
     restores: u64,
 }
 
-impl Shelf {
+impl PagedMachine {
     fn page(id: u64) -> Vec<u8> {
         vec![id as u8; 100]
     }
 }
 
-impl Machine for Shelf {
+impl Machine for PagedMachine {
     fn apply(&mut self, index: u64, _term: u64, payload: &Bytes) {
         match payload.strip_prefix(b"forget ") {
             Some(upto) => {
@@ -74,14 +74,14 @@ impl Machine for Shelf {
         self.applied += 1;
         if self.applied.is_multiple_of(PAGE_EVERY) {
             let files = self.files.as_ref().unwrap();
-            // A disk that is off tells its replica elsewhere.
+            // Ignore the error: the replica learns of a failed disk through its log.
             drop(files.0.write(self.applied, &Self::page(self.applied)));
             self.pages.insert(self.applied);
         }
     }
 
     fn snapshot(&mut self) -> Vec<u8> {
-        // Durable before the snapshot is.
+        // The pages must be durable before the snapshot.
         drop(self.files.as_ref().unwrap().0.snapshot_prepare());
         let mut out = Vec::new();
         out.put_varint(self.applied);
@@ -109,7 +109,7 @@ impl Machine for Shelf {
         read().map_err(|error| MachineError::new(error.to_string()))?;
         assert_eq!(reader.rest().len(), 1_200_000);
         self.restores += 1;
-        self.whole_pages();
+        self.assert_pages_present();
         Ok(())
     }
 
@@ -135,9 +135,9 @@ impl Machine for Shelf {
     }
 }
 
-impl Shelf {
-    /// Every page is there when it is named.
-    fn whole_pages(&self) {
+impl PagedMachine {
+    /// Asserts that every page that the state refers to exists.
+    fn assert_pages_present(&self) {
         let files = self.files.as_ref().unwrap();
         for id in &self.pages {
             assert_eq!(files.0.read(*id).unwrap(), Self::page(*id));
@@ -147,36 +147,36 @@ impl Shelf {
 
 struct Node {
     group: Group,
-    machine: Arc<Mutex<Shelf>>,
+    machine: Arc<Mutex<PagedMachine>>,
     options: GroupOptions,
     _dir: TempDir,
 }
 
-fn small(wires: &Wires, dir: &TempDir, id: u64) -> GroupOptions {
-    let mut options = rule(wires, dir, id);
+fn small_segment_options(wires: &TestNetwork, dir: &TempDir, id: u64) -> GroupOptions {
+    let mut options = node_options(wires, dir, id);
     options.log.segment_size_bytes = 64 * 1024;
     options.log.cache_bytes = 8 * 1024;
     options.log.read_cache_bytes = 0;
-    // Nobody is lost here, but the machine may be slow.
+    // No node fails in these tests, but the host may be slow.
     options.election_timeout_min = Duration::from_secs(2);
     options.election_timeout_max = Duration::from_secs(3);
     options
 }
 
-async fn run(options: &GroupOptions) -> (Group, Arc<Mutex<Shelf>>) {
+async fn run(options: &GroupOptions) -> (Group, Arc<Mutex<PagedMachine>>) {
     let dir = options.dir.join("pages");
     let files = PageFiles::open(Arc::clone(&options.disk), dir).unwrap();
-    let machine = Arc::new(Mutex::new(Shelf {
+    let machine = Arc::new(Mutex::new(PagedMachine {
         files: Some(Arc::new(Pages(files))),
-        ..Shelf::default()
+        ..PagedMachine::default()
     }));
     let started = Group::start(options.clone(), Arc::clone(&machine)).await;
     (started.unwrap(), machine)
 }
 
-async fn join(wires: &Wires, options: GroupOptions, dir: TempDir) -> Node {
+async fn join(wires: &TestNetwork, options: GroupOptions, dir: TempDir) -> Node {
     let (group, machine) = run(&options).await;
-    wires.join(options.node, &group);
+    wires.connect(options.node, &group);
     Node {
         group,
         machine,
@@ -185,12 +185,12 @@ async fn join(wires: &Wires, options: GroupOptions, dir: TempDir) -> Node {
     }
 }
 
-/// Two of three run; the third has never been seen.
-async fn two(wires: &Wires) -> Vec<Node> {
+/// Starts two of three replicas. The third has never run.
+async fn start_two(wires: &TestNetwork) -> Vec<Node> {
     let mut nodes = Vec::new();
     for id in 1..=2 {
         let dir = tempfile::tempdir().unwrap();
-        let options = small(wires, &dir, id);
+        let options = small_segment_options(wires, &dir, id);
         nodes.push(join(wires, options, dir).await);
     }
     nodes
@@ -213,37 +213,37 @@ fn body(number: u64, len: usize) -> Bytes {
 
 type Bodies = BTreeMap<u64, Bytes>;
 
-async fn publish(lead: &Node, bodies: &mut Bodies, numbers: Range<u64>) {
+async fn publish(leader_node: &Node, bodies: &mut Bodies, numbers: Range<u64>) {
     for number in numbers {
         // One is longer than a frame.
         let len = if number == 100 { 2_500_000 } else { BODY };
         let payload = body(number, len);
-        let receipt = lead.group.propose(payload.clone()).unwrap();
+        let receipt = leader_node.group.propose(payload.clone()).unwrap();
         bodies.insert(receipt.await.unwrap().index, payload);
     }
 }
 
-/// Forgets what lies up to `upto`, and says where that was noted.
-async fn forget(lead: &Node, bodies: &mut Bodies, upto: u64) -> u64 {
+/// Releases the bodies up to `upto`, and returns the index of the entry that does so.
+async fn forget(leader_node: &Node, bodies: &mut Bodies, upto: u64) -> u64 {
     let mut payload = b"forget ".to_vec();
     payload.extend_from_slice(&upto.to_le_bytes());
-    let receipt = lead.group.propose(payload.into()).unwrap();
+    let receipt = leader_node.group.propose(payload.into()).unwrap();
     bodies.retain(|index, _| *index > upto);
     receipt.await.unwrap().index
 }
 
-/// All that lives can be read here, and is what was sent.
-fn all_there(group: &Group, machine: &Mutex<Shelf>, bodies: &Bodies) {
+/// Asserts that every live body is readable on this replica and unchanged.
+fn assert_all_present(group: &Group, machine: &Mutex<PagedMachine>, bodies: &Bodies) {
     let machine = machine.lock();
     assert!(machine.live.iter().eq(bodies.keys()));
-    machine.whole_pages();
+    machine.assert_pages_present();
     drop(machine);
     for (index, body) in bodies {
         assert_eq!(group.log().get(*index).unwrap().payload, *body, "{index}");
     }
 }
 
-/// Ends a replica, of which peers may hold handles, without handing anything over.
+/// Stops a replica without a leadership transfer, even if peers still hold handles to it.
 async fn kill(group: Group) {
     group.raft().shutdown().await.unwrap();
     let log = group.log().clone();
@@ -258,112 +258,116 @@ fn staged(disk: &dyn Disk, dir: &Path) -> Vec<String> {
     names.filter(|name| name.ends_with(".staged")).collect()
 }
 
-/// A leader whose log before the snapshot is purged, in part dead and deleted; a forgotten part is not.
-async fn prepared(wires: &Wires) -> (Vec<Node>, Bodies, u64) {
-    let nodes = two(wires).await;
-    let lead = leader(&nodes).await;
+/// Prepares a leader whose log is purged up to its snapshot. Some dead segments are deleted, and some released bodies are still on disk.
+async fn prepared(wires: &TestNetwork) -> (Vec<Node>, Bodies, u64) {
+    let nodes = start_two(wires).await;
+    let leader_node = leader(&nodes).await;
     let mut bodies = Bodies::new();
-    publish(lead, &mut bodies, 0..120).await;
+    publish(leader_node, &mut bodies, 0..120).await;
     let middle = *bodies.keys().nth(70).unwrap();
-    // Forgotten in the middle of a segment, and one before it that is live again by not being forgotten.
-    forget(lead, &mut bodies, middle).await;
-    lead.group.snapshot_now().await.unwrap();
-    let purged = lead.group.metrics().purged.unwrap();
+    // Release the bodies up to the middle of a segment, so that it holds both dead and live ones.
+    forget(leader_node, &mut bodies, middle).await;
+    leader_node.group.snapshot_now().await.unwrap();
+    let purged = leader_node.group.metrics().purged.unwrap();
     assert!(purged > middle);
-    let gone = lead.group.log().get(middle - 40).map(|one| one.index);
-    let held = lead.group.log().segments();
+    let gone = leader_node
+        .group
+        .log()
+        .get(middle - 40)
+        .map(|one| one.index);
+    let segments_held = leader_node.group.log().segments();
     assert!(
         matches!(gone, Err(LogError::Gone { .. })),
-        "{middle} {held:?}"
+        "{middle} {segments_held:?}"
     );
-    publish(lead, &mut bodies, 120..130).await;
+    publish(leader_node, &mut bodies, 120..130).await;
     let last = *bodies.keys().last().unwrap();
     (nodes, bodies, last)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_behind_the_purged_log_gets_every_live_body_and_every_page() {
-    let wires = Wires::default();
+    let wires = TestNetwork::default();
     let (nodes, mut bodies, last) = prepared(&wires).await;
-    let lead = leader(&nodes).await;
+    let leader_node = leader(&nodes).await;
     let dir = tempfile::tempdir().unwrap();
-    let third = join(&wires, small(&wires, &dir, 3), dir).await;
+    let third = join(&wires, small_segment_options(&wires, &dir, 3), dir).await;
     third.group.wait_applied(last).await.unwrap();
     assert_eq!(third.machine.lock().restores, 1);
     assert_eq!(wires.snapshots.load(Ordering::Relaxed), 1);
-    all_there(&third.group, &third.machine, &bodies);
+    assert_all_present(&third.group, &third.machine, &bodies);
     assert!(third.machine.lock().pages.len() >= 15);
     assert_eq!(staged(&OsDisk, &third.options.dir), Vec::<String>::new());
     let sum = |group: &Group| {
         let segments = group.log().segments();
         segments.iter().map(|one| one.bytes).sum::<u64>()
     };
-    assert!(sum(&third.group) < sum(&lead.group) + 64 * 1024);
+    assert!(sum(&third.group) < sum(&leader_node.group) + 64 * 1024);
 
-    // It tidies up, goes on, and comes back as any other.
+    // The replica then compacts, continues and restarts like any other.
     let upto = *bodies.keys().nth(30).unwrap();
-    let last = forget(lead, &mut bodies, upto).await;
+    let last = forget(leader_node, &mut bodies, upto).await;
     third.group.wait_applied(last).await.unwrap();
     third.group.snapshot_now().await.unwrap();
-    publish(lead, &mut bodies, 130..140).await;
+    publish(leader_node, &mut bodies, 130..140).await;
     let last = *bodies.keys().last().unwrap();
     third.group.wait_applied(last).await.unwrap();
-    all_there(&third.group, &third.machine, &bodies);
-    wires.part(NodeId(3));
+    assert_all_present(&third.group, &third.machine, &bodies);
+    wires.disconnect(NodeId(3));
     kill(third.group).await;
     let (group, machine) = run(&third.options).await;
-    wires.join(NodeId(3), &group);
+    wires.connect(NodeId(3), &group);
     group.wait_applied(last).await.unwrap();
-    all_there(&group, &machine, &bodies);
+    assert_all_present(&group, &machine, &bodies);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_that_breaks_off_at_any_frame_changes_nothing_and_the_next_one_succeeds() {
-    let wires = Wires::default();
+async fn interrupted_transfer_changes_nothing_and_the_next_one_succeeds() {
+    let wires = TestNetwork::default();
     let (nodes, bodies, last) = prepared(&wires).await;
     let dir = tempfile::tempdir().unwrap();
-    let options = small(&wires, &dir, 3);
+    let options = small_segment_options(&wires, &dir, 3);
     let (watched, seen) = (options.dir.clone(), Arc::new(Mutex::new(Vec::new())));
-    let told = Arc::clone(&seen);
-    // The first breaks off before its first frame, the next after it, and so on.
-    *wires.breaks.lock() = Some(Box::new(move |before| {
-        told.lock().push(staged(&OsDisk, &watched));
+    let recorded = Arc::clone(&seen);
+    // The first transfer is interrupted after 0 frames, the next after 1, and so on.
+    *wires.interrupt.lock() = Some(Box::new(move |before| {
+        recorded.lock().push(staged(&OsDisk, &watched));
         before
     }));
     let third = join(&wires, options, dir).await;
     third.group.wait_applied(last).await.unwrap();
     assert_eq!(third.machine.lock().restores, 1);
-    all_there(&third.group, &third.machine, &bodies);
+    assert_all_present(&third.group, &third.machine, &bodies);
     let seen = seen.lock();
     assert!(seen.len() >= 6, "{}", seen.len());
-    // Before each attempt there is nothing of the one before.
+    // No attempt finds staged files from the previous one.
     assert!(seen.iter().all(Vec::is_empty), "{seen:?}");
     drop(nodes);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_fails_at_any_moment_of_an_install_leaves_a_replica_that_comes_back_whole() {
-    let wires = Wires::default();
+async fn replica_recovers_from_a_disk_failure_at_any_point_of_an_install() {
+    let wires = TestNetwork::default();
     let (nodes, bodies, last) = prepared(&wires).await;
     let mut failed = 0;
     for syncs in (0..).step_by(3) {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(syncs);
-        let mut options = small(&wires, &dir, 3);
+        let mut options = small_segment_options(&wires, &dir, 3);
         options.dir = PathBuf::from("/set");
         options.disk = Arc::new(disk.clone());
         options.log.direct = false;
         options.on_fatal = Arc::new(|_, _| {});
         let (group, machine) = run(&options).await;
         disk.fail_syncs_after(syncs);
-        wires.join(NodeId(3), &group);
-        let whole = group.wait_applied(last).await.is_ok();
-        if whole {
-            all_there(&group, &machine, &bodies);
+        wires.connect(NodeId(3), &group);
+        let completed = group.wait_applied(last).await.is_ok();
+        if completed {
+            assert_all_present(&group, &machine, &bodies);
         }
-        wires.part(NodeId(3));
+        wires.disconnect(NodeId(3));
         let left = disk.crash();
-        // Its disk is off: it cannot end well.
+        // Its disk is off, so the shutdown may fail.
         drop(group.raft().shutdown().await);
         drop(group);
         let again = GroupOptions {
@@ -372,12 +376,12 @@ async fn a_disk_that_fails_at_any_moment_of_an_install_leaves_a_replica_that_com
         };
         let (group, machine) = run(&again).await;
         assert_eq!(staged(&left, &again.dir), Vec::<String>::new());
-        wires.join(NodeId(3), &group);
+        wires.connect(NodeId(3), &group);
         group.wait_applied(last).await.unwrap();
-        all_there(&group, &machine, &bodies);
-        wires.part(NodeId(3));
+        assert_all_present(&group, &machine, &bodies);
+        wires.disconnect(NodeId(3));
         kill(group).await;
-        if whole {
+        if completed {
             break;
         }
         failed += 1;
@@ -387,19 +391,19 @@ async fn a_disk_that_fails_at_any_moment_of_an_install_leaves_a_replica_that_com
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_a_snapshot_needs_goes_while_it_is_sent() {
-    let wires = Wires::default();
+async fn segments_are_kept_while_a_snapshot_is_sent() {
+    let wires = TestNetwork::default();
     let (nodes, mut bodies, _) = prepared(&wires).await;
-    let lead = leader(&nodes).await;
-    let pin = super::super::shipping::Pin::new(lead.group.shared(), 0);
-    let before = lead.group.log().segments();
+    let leader_node = leader(&nodes).await;
+    let pin = super::super::shipping::SnapshotPin::new(leader_node.group.shared(), 0);
+    let before = leader_node.group.log().segments();
     let upto = *bodies.keys().last().unwrap();
-    forget(lead, &mut bodies, upto).await;
-    lead.group.snapshot_now().await.unwrap();
+    forget(leader_node, &mut bodies, upto).await;
+    leader_node.group.snapshot_now().await.unwrap();
     let first = |group: &Group| group.log().segments()[0].first;
-    assert_eq!(first(&lead.group), before[0].first);
+    assert_eq!(first(&leader_node.group), before[0].first);
     drop(pin);
-    forget(lead, &mut bodies, upto).await;
-    lead.group.snapshot_now().await.unwrap();
-    assert!(first(&lead.group) > before[0].first);
+    forget(leader_node, &mut bodies, upto).await;
+    leader_node.group.snapshot_now().await.unwrap();
+    assert!(first(&leader_node.group) > before[0].first);
 }

@@ -9,17 +9,17 @@ use tempfile::TempDir;
 
 use super::super::applier::Applier;
 use super::super::store::LogStore;
-use super::super::types::Types;
+use super::super::types::RaftTypes;
 use super::super::{Machine, start};
-use super::{Toy, options};
+use super::{TestMachine, options};
 
 struct Builder;
 
-impl StoreBuilder<Types, LogStore, Applier, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, Applier), StorageError<Types>> {
+impl StoreBuilder<RaftTypes, LogStore, Applier, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, LogStore, Applier), StorageError<RaftTypes>> {
         let dir = tempfile::tempdir().unwrap();
-        let machine = Arc::new(Mutex::new(Toy::default()));
-        let shared = start::open(&options(dir.path()), machine, Toy::compact_payload)
+        let machine = Arc::new(Mutex::new(TestMachine::default()));
+        let shared = start::open(&options(dir.path()), machine, TestMachine::compact_payload)
             .await
             .unwrap()
             .0;
@@ -29,8 +29,8 @@ impl StoreBuilder<Types, LogStore, Applier, TempDir> for Builder {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_store_is_what_openraft_expects_of_one() {
-    Suite::<Types, LogStore, Applier, Builder, TempDir>::test_all(Builder)
+async fn store_passes_the_openraft_suite() {
+    Suite::<RaftTypes, LogStore, Applier, Builder, TempDir>::test_all(Builder)
         .await
         .unwrap();
 }

@@ -13,43 +13,43 @@ use tempfile::TempDir;
 use super::super::{
     BoxFuture, BoxStream, Group, GroupOptions, Lane, Peer, PeerFrame, Transport, TransportError,
 };
-use super::{ToyHandle, options, payload};
+use super::{TestMachineHandle, options, payload};
 use leveret_base::NodeId;
 
-/// Replicas by node; a node that is not here cannot be reached.
+/// An in-process transport. Only connected nodes are reachable.
 #[derive(Clone, Default)]
-pub(super) struct Wires {
+pub(super) struct TestNetwork {
     groups: Arc<Mutex<HashMap<NodeId, Group>>>,
-    asked: Arc<Mutex<HashSet<(NodeId, String)>>>,
-    /// Snapshots sent so far, and after how many frames each is to break off.
+    contacted: Arc<Mutex<HashSet<(NodeId, String)>>>,
+    /// The number of snapshots sent so far. `interrupt` decides after how many frames each one ends.
     pub(super) snapshots: Arc<AtomicUsize>,
-    pub(super) breaks: Arc<Mutex<Option<Break>>>,
-    /// Streams of entries that were opened before the last [`Self::stick`] of their end are not answered any more.
+    pub(super) interrupt: Arc<Mutex<Option<InterruptAfter>>>,
+    /// Append streams opened before the last [`Self::stall_streams`] for their target get no more responses.
     stuck: Arc<Mutex<HashMap<NodeId, usize>>>,
-    /// Streams of entries that were wanted to nodes that are away.
+    /// The number of attempts to open an append stream to an unreachable node.
     refused: Arc<AtomicUsize>,
 }
 
-/// Told how many snapshots were sent before; says after how many frames this one ends.
-pub(super) type Break = Box<dyn FnMut(usize) -> usize + Send>;
+/// Given the number of earlier snapshots, returns the number of frames after which this one is interrupted.
+pub(super) type InterruptAfter = Box<dyn FnMut(usize) -> usize + Send>;
 
-impl Wires {
+impl TestNetwork {
     fn peer(&self, to: &Peer) -> Result<Group, TransportError> {
-        self.asked.lock().insert((to.node, to.address.clone()));
+        self.contacted.lock().insert((to.node, to.address.clone()));
         let known = self.groups.lock().get(&to.node).cloned();
         known.ok_or_else(|| TransportError(format!("node {} is away", to.node)))
     }
 
-    pub(super) fn join(&self, node: NodeId, group: &Group) {
+    pub(super) fn connect(&self, node: NodeId, group: &Group) {
         self.groups.lock().insert(node, group.clone());
     }
 
-    pub(super) fn part(&self, node: NodeId) {
+    pub(super) fn disconnect(&self, node: NodeId) {
         self.groups.lock().remove(&node);
     }
 
-    /// Whatever is on its way to `node` as entries arrives, and is never answered; new streams are.
-    pub(super) fn stick(&self, node: NodeId) {
+    /// Stalls the existing append streams to `node`: entries arrive, but get no response. New streams work.
+    pub(super) fn stall_streams(&self, node: NodeId) {
         *self.stuck.lock().entry(node).or_default() += 1;
     }
 
@@ -57,17 +57,17 @@ impl Wires {
         self.stuck.lock().get(&node).copied().unwrap_or(0)
     }
 
-    /// Whether the member was asked something at this address.
-    pub(super) fn asked(&self, node: NodeId, address: &str) -> bool {
-        self.asked.lock().contains(&(node, address.to_owned()))
+    /// Whether the member was contacted at this address.
+    pub(super) fn contacted(&self, node: NodeId, address: &str) -> bool {
+        self.contacted.lock().contains(&(node, address.to_owned()))
     }
 
-    pub(super) fn forget_asked(&self) {
-        self.asked.lock().clear();
+    pub(super) fn clear_contacted(&self) {
+        self.contacted.lock().clear();
     }
 }
 
-fn joined(frame: &PeerFrame) -> Bytes {
+fn concat_frame(frame: &PeerFrame) -> Bytes {
     let mut all = BytesMut::new();
     for part in frame {
         all.extend_from_slice(part);
@@ -75,7 +75,7 @@ fn joined(frame: &PeerFrame) -> Bytes {
     all.freeze()
 }
 
-impl Transport for Wires {
+impl Transport for TestNetwork {
     fn request(
         &self,
         to: &Peer,
@@ -83,7 +83,7 @@ impl Transport for Wires {
         frame: PeerFrame,
     ) -> BoxFuture<Result<Bytes, TransportError>> {
         let peer = self.peer(to);
-        Box::pin(async move { Ok(peer?.answer(joined(&frame)).await) })
+        Box::pin(async move { Ok(peer?.handle_request(concat_frame(&frame)).await) })
     }
 
     fn appends(
@@ -92,17 +92,17 @@ impl Transport for Wires {
         lane: Lane,
         frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<BoxStream<Result<Bytes, TransportError>>, TransportError>> {
-        let (peer, wires, to) = (self.peer(to), self.clone(), to.clone());
+        let (peer, network, to) = (self.peer(to), self.clone(), to.clone());
         if peer.is_err() && lane == Lane::Appends {
             self.refused.fetch_add(1, Ordering::Relaxed);
         }
         let opened = self.stuck(to.node);
         Box::pin(async move {
-            let requests = frames.map(|frame| joined(&frame));
-            let answers = peer?.answer_appends(Box::pin(requests));
-            let there = answers.then(move |answer| {
-                let answer = wires.peer(&to).map(|_| answer);
-                let stuck = wires.stuck(to.node) != opened;
+            let requests = frames.map(|frame| concat_frame(&frame));
+            let answers = peer?.handle_appends(Box::pin(requests));
+            let delivered = answers.then(move |answer| {
+                let answer = network.peer(&to).map(|_| answer);
+                let stuck = network.stuck(to.node) != opened;
                 async move {
                     if stuck {
                         std::future::pending::<()>().await;
@@ -110,7 +110,7 @@ impl Transport for Wires {
                     answer
                 }
             });
-            let boxed: BoxStream<Result<Bytes, TransportError>> = Box::pin(there);
+            let boxed: BoxStream<Result<Bytes, TransportError>> = Box::pin(delivered);
             Ok(boxed)
         })
     }
@@ -124,31 +124,33 @@ impl Transport for Wires {
         let mut end = usize::MAX;
         if peer.is_ok() {
             let before = self.snapshots.fetch_add(1, Ordering::Relaxed);
-            let mut breaks = self.breaks.lock();
-            end = breaks.as_mut().map_or(usize::MAX, |says| says(before));
+            let mut interrupt = self.interrupt.lock();
+            end = interrupt
+                .as_mut()
+                .map_or(usize::MAX, |frames_allowed| frames_allowed(before));
         }
         Box::pin(async move {
-            let frames = frames.map(|frame| joined(&frame)).take(end);
-            Ok(peer?.answer_snapshot(Box::pin(frames)).await)
+            let frames = frames.map(|frame| concat_frame(&frame)).take(end);
+            Ok(peer?.handle_snapshot(Box::pin(frames)).await)
         })
     }
 }
 
 pub(super) struct Node {
     pub(super) group: Group,
-    pub(super) machine: ToyHandle,
+    pub(super) machine: TestMachineHandle,
     pub(super) options: GroupOptions,
     pub(super) dir: TempDir,
 }
 
-/// What node `id` of three is started with.
-pub(super) fn rule(wires: &Wires, dir: &TempDir, id: u64) -> GroupOptions {
+/// Returns the options for node `id` in a group of three.
+pub(super) fn node_options(network: &TestNetwork, dir: &TempDir, id: u64) -> GroupOptions {
     let mut options = options(dir.path());
     options.node = NodeId(id);
     options.voters = (1..=3)
         .map(|id| (NodeId(id), format!("node {id}")))
         .collect();
-    options.transport = Arc::new(wires.clone());
+    options.transport = Arc::new(network.clone());
     options.keep_log_bytes = 0;
     options.heartbeat = Duration::from_millis(50);
     options.election_timeout_min = Duration::from_millis(800);
@@ -156,22 +158,25 @@ pub(super) fn rule(wires: &Wires, dir: &TempDir, id: u64) -> GroupOptions {
     options
 }
 
-pub(super) async fn three(wires: &Wires) -> Vec<Node> {
-    three_with(wires, |_| {}).await
+pub(super) async fn start_three(network: &TestNetwork) -> Vec<Node> {
+    start_three_with(network, |_| {}).await
 }
 
-/// Three whose options are changed.
-pub(super) async fn three_with(wires: &Wires, change: impl Fn(&mut GroupOptions)) -> Vec<Node> {
+/// Starts three replicas with modified options.
+pub(super) async fn start_three_with(
+    network: &TestNetwork,
+    change: impl Fn(&mut GroupOptions),
+) -> Vec<Node> {
     let mut nodes = Vec::new();
     for id in 1..=3 {
         let dir = tempfile::tempdir().unwrap();
-        let mut options = rule(wires, &dir, id);
+        let mut options = node_options(network, &dir, id);
         change(&mut options);
-        let machine = ToyHandle::default();
+        let machine = TestMachineHandle::default();
         let group = Group::start(options.clone(), Arc::clone(&machine))
             .await
             .unwrap();
-        wires.join(NodeId(id), &group);
+        network.connect(NodeId(id), &group);
         nodes.push(Node {
             group,
             machine,
@@ -182,15 +187,15 @@ pub(super) async fn three_with(wires: &Wires, change: impl Fn(&mut GroupOptions)
     nodes
 }
 
-/// Waits until all of `nodes` are ready and agree who leads; says which of them does.
+/// Waits until all `nodes` are ready and agree on the leader, and returns the leader's position.
 pub(super) async fn leader(nodes: &[Node]) -> usize {
     loop {
         for node in nodes {
             node.group.ready().await.unwrap();
         }
         let named: Vec<_> = nodes.iter().map(|node| node.group.leader()).collect();
-        let leads = nodes.iter().position(|node| node.group.is_leader());
-        if let Some(at) = leads
+        let leader_at = nodes.iter().position(|node| node.group.is_leader());
+        if let Some(at) = leader_at
             && named.iter().all(|one| *one == named[at])
         {
             return at;
@@ -199,14 +204,14 @@ pub(super) async fn leader(nodes: &[Node]) -> usize {
     }
 }
 
-async fn applies(node: &Node, index: u64) {
+async fn wait_applied(node: &Node, index: u64) {
     node.group.wait_applied(index).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_replicas_agree_before_and_after_the_leader_is_lost() {
-    let wires = Wires::default();
-    let mut nodes = three(&wires).await;
+    let network = TestNetwork::default();
+    let mut nodes = start_three(&network).await;
     let first = leader(&nodes).await;
     let mut last = 0;
     for number in 0..50 {
@@ -214,7 +219,7 @@ async fn three_replicas_agree_before_and_after_the_leader_is_lost() {
         last = receipt.await.unwrap().index;
     }
     for node in &nodes {
-        applies(node, last).await;
+        wait_applied(node, last).await;
     }
     let digest = nodes[first].machine.lock().digest;
     assert!(
@@ -224,7 +229,7 @@ async fn three_replicas_agree_before_and_after_the_leader_is_lost() {
     );
 
     let lost = nodes.remove(first);
-    wires.part(lost.options.node);
+    network.disconnect(lost.options.node);
     lost.group.raft().shutdown().await.unwrap();
     drop(lost.group);
 
@@ -240,19 +245,19 @@ async fn three_replicas_agree_before_and_after_the_leader_is_lost() {
         last = receipt.await.unwrap().index;
     }
 
-    let machine = ToyHandle::default();
-    let back = Group::start(lost.options.clone(), Arc::clone(&machine))
+    let machine = TestMachineHandle::default();
+    let restarted = Group::start(lost.options.clone(), Arc::clone(&machine))
         .await
         .unwrap();
-    wires.join(lost.options.node, &back);
+    network.connect(lost.options.node, &restarted);
     nodes.push(Node {
-        group: back,
+        group: restarted,
         machine,
         options: lost.options,
         dir: lost.dir,
     });
     for node in &nodes {
-        applies(node, last).await;
+        wait_applied(node, last).await;
         assert_eq!(node.machine.lock().payloads, 60);
     }
     let digest = nodes[0].machine.lock().digest;
@@ -264,29 +269,29 @@ async fn three_replicas_agree_before_and_after_the_leader_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_planned_stop_hands_the_leadership_over() {
-    let wires = Wires::default();
-    let mut nodes = three(&wires).await;
+async fn planned_stop_transfers_the_leadership() {
+    let network = TestNetwork::default();
+    let mut nodes = start_three(&network).await;
     let first = leader(&nodes).await;
     let receipt = nodes[first].group.propose(payload(1)).unwrap();
     receipt.await.unwrap();
     let gone = nodes.remove(first);
     gone.group.shutdown().await.unwrap();
-    wires.part(gone.options.node);
+    network.disconnect(gone.options.node);
     let at = leader(&nodes).await;
     assert_ne!(nodes[at].group.leader(), Some(gone.options.node));
     nodes[at].group.propose(payload(2)).unwrap().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_behind_the_purged_log_is_brought_back_by_a_snapshot() {
-    let wires = Wires::default();
-    let mut nodes = three(&wires).await;
+async fn replica_behind_the_purged_log_catches_up_from_a_snapshot() {
+    let network = TestNetwork::default();
+    let mut nodes = start_three(&network).await;
     let first = leader(&nodes).await;
-    let away = nodes.remove(if first == 0 { 1 } else { 0 });
-    wires.part(away.options.node);
-    away.group.raft().shutdown().await.unwrap();
-    drop(away.group);
+    let stopped = nodes.remove(if first == 0 { 1 } else { 0 });
+    network.disconnect(stopped.options.node);
+    stopped.group.raft().shutdown().await.unwrap();
+    drop(stopped.group);
     let at = leader(&nodes).await;
     let mut last = 0;
     for number in 0..20 {
@@ -296,32 +301,32 @@ async fn a_replica_behind_the_purged_log_is_brought_back_by_a_snapshot() {
     nodes[at].group.snapshot_now().await.unwrap();
     assert_eq!(nodes[at].group.metrics().purged, Some(last));
 
-    let machine = ToyHandle::default();
-    let back = Group::start(away.options.clone(), Arc::clone(&machine))
+    let machine = TestMachineHandle::default();
+    let restarted = Group::start(stopped.options.clone(), Arc::clone(&machine))
         .await
         .unwrap();
-    wires.join(away.options.node, &back);
+    network.connect(stopped.options.node, &restarted);
     let node = Node {
-        group: back,
+        group: restarted,
         machine,
-        options: away.options,
-        dir: away.dir,
+        options: stopped.options,
+        dir: stopped.dir,
     };
-    applies(&node, last).await;
+    wait_applied(&node, last).await;
     assert_eq!(node.machine.lock().restores, 1);
     assert_eq!(node.machine.lock().digest, nodes[at].machine.lock().digest);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_is_away_is_tried_now_and_then_and_not_all_the_time() {
-    let wires = Wires::default();
-    let nodes = three(&wires).await;
-    let leads = leader(&nodes).await;
-    wires.part(nodes[(leads + 1) % 3].options.node);
-    let receipt = nodes[leads].group.propose(payload(0)).unwrap();
+async fn unreachable_member_is_retried_with_a_delay() {
+    let network = TestNetwork::default();
+    let nodes = start_three(&network).await;
+    let leader_at = leader(&nodes).await;
+    network.disconnect(nodes[(leader_at + 1) % 3].options.node);
+    let receipt = nodes[leader_at].group.propose(payload(0)).unwrap();
     receipt.await.unwrap();
     let tried = async |times: usize| {
-        while wires.refused.load(Ordering::Relaxed) < times {
+        while network.refused.load(Ordering::Relaxed) < times {
             tokio::task::yield_now().await;
         }
         Instant::now()

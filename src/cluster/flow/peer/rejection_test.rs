@@ -65,7 +65,7 @@ async fn peer_pipe_ends_when_raft_rejects_a_proposal() {
     let waiting = frame::body(stream::pending::<Result<PeerFrame, Status>>());
     let messages = Messages::new(waiting);
     let pipe = propose_batches(&group, &stamp, messages);
-    let rejection = async { group.refuse() };
+    let rejection = async { group.inject_rejection() };
     let both = async { tokio::join!(biased; pipe, rejection) };
     let (ended, ()) = timeout(TIMEOUT, both).await.unwrap();
     assert_eq!(ended.code(), Code::Unavailable);
@@ -103,7 +103,7 @@ async fn leader_retries_a_proposal_that_raft_rejected() {
         .await
         .unwrap()
         .unwrap();
-    group.refuse();
+    group.inject_rejection();
     let all = timeout(TIMEOUT, applied.wait_for(count(2)))
         .await
         .unwrap()

@@ -285,18 +285,18 @@ impl PeerService {
             super::REQUEST => {
                 let hosted = self.hosted(&head.headers)?;
                 let frame = require_message(messages.next().await?)?;
-                Ok(single_response(group(&hosted)?.answer(frame).await))
+                Ok(single_response(group(&hosted)?.handle_request(frame).await))
             }
             super::APPENDS => {
                 let hosted = self.hosted(&head.headers)?;
                 let frames: BoxStream<Bytes> = Box::pin(until_first_error(messages));
-                let responses = group(&hosted)?.answer_appends(frames);
+                let responses = group(&hosted)?.handle_appends(frames);
                 Ok(Box::pin(responses.map(|response| Ok(vec![response]))))
             }
             super::SNAPSHOT => {
                 let hosted = self.hosted(&head.headers)?;
                 let frames: BoxStream<Bytes> = Box::pin(until_first_error(messages));
-                let response = group(&hosted)?.answer_snapshot(frames);
+                let response = group(&hosted)?.handle_snapshot(frames);
                 Ok(single_response(response.await))
             }
             super::ENTRY => {
@@ -329,7 +329,7 @@ impl PeerService {
             super::BACKUP_STEPS => {
                 let hosted = self.hosted(&head.headers)?;
                 let responses =
-                    group(&hosted)?.answer_backup(Box::pin(until_first_error(messages)));
+                    group(&hosted)?.handle_backup(Box::pin(until_first_error(messages)));
                 Ok(Box::pin(
                     responses.map(|response| response.map_err(Status::data_loss)),
                 ))

@@ -128,7 +128,12 @@ impl Cluster {
 
     /// Whether a node has been unreachable for so long that its consumers have lost their leases.
     pub(super) fn is_presumed_lost(&self, node: NodeId) -> bool {
-        let silence = self.topology_group.heard().members.get(&node).copied();
+        let silence = self
+            .topology_group
+            .last_contact()
+            .members
+            .get(&node)
+            .copied();
         silence
             .flatten()
             .is_some_and(|silence| silence >= self.options.timeouts.leases)

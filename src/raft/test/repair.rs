@@ -1,4 +1,4 @@
-//! What a replica's disk lost comes back from its peers.
+//! Tests that corrupt entries are repaired from peers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::super::{Group, GroupOptions, RaftError};
-use super::ToyHandle;
-use super::three::{Node, Wires, leader, rule};
+use super::TestMachineHandle;
+use super::three::{Node, TestNetwork, leader, node_options};
 use leveret_base::NodeId;
 use leveret_log::LogError;
 
@@ -18,8 +18,8 @@ pub(super) fn body(number: u64) -> Bytes {
     Bytes::from(text.repeat(40))
 }
 
-/// Small segments, and nothing in memory that the disk has.
-fn on_disk(mut options: GroupOptions) -> GroupOptions {
+/// Uses small segments and no caches, so that reads go to disk.
+fn uncached(mut options: GroupOptions) -> GroupOptions {
     options.log.segment_size_bytes = 16 * 1024;
     options.log.cache_bytes = 0;
     options.log.read_cache_bytes = 0;
@@ -28,12 +28,16 @@ fn on_disk(mut options: GroupOptions) -> GroupOptions {
     options
 }
 
-pub(super) async fn started(wires: &Wires, options: GroupOptions, dir: tempfile::TempDir) -> Node {
-    let machine = ToyHandle::default();
+pub(super) async fn started(
+    wires: &TestNetwork,
+    options: GroupOptions,
+    dir: tempfile::TempDir,
+) -> Node {
+    let machine = TestMachineHandle::default();
     let group = Group::start(options.clone(), Arc::clone(&machine))
         .await
         .unwrap();
-    wires.join(options.node, &group);
+    wires.connect(options.node, &group);
     Node {
         group,
         machine,
@@ -42,12 +46,12 @@ pub(super) async fn started(wires: &Wires, options: GroupOptions, dir: tempfile:
     }
 }
 
-/// Three replicas that hold the same entries on disk; the index of the first body.
-pub(super) async fn filled(wires: &Wires, keep: u64) -> (Vec<Node>, u64) {
+/// Starts three replicas with the same entries on disk. Also returns the index of the first body.
+pub(super) async fn filled(wires: &TestNetwork, keep: u64) -> (Vec<Node>, u64) {
     let mut nodes = Vec::new();
     for id in 1..=3 {
         let dir = tempfile::tempdir().unwrap();
-        let mut options = on_disk(rule(wires, &dir, id));
+        let mut options = uncached(node_options(wires, &dir, id));
         options.keep_log_bytes = keep;
         nodes.push(started(wires, options, dir).await);
     }
@@ -76,7 +80,7 @@ pub(super) fn flip(path: &Path, text: &[u8]) -> bool {
     found.is_some()
 }
 
-/// Flips a bit of body `number`, wherever it stands below `dir`.
+/// Flips a bit of body `number` in whichever segment in `dir` holds it.
 fn damage(dir: &Path, number: u64) {
     let text = body(number);
     let mut found = 0;
@@ -89,8 +93,8 @@ fn damage(dir: &Path, number: u64) {
     assert_eq!(found, 1, "body {number}");
 }
 
-/// Ends a replica, of which peers may hold handles.
-pub(super) async fn end(group: Group) {
+/// Stops a replica even if peers still hold handles to it.
+pub(super) async fn stop_replica(group: Group) {
     group.raft().shutdown().await.unwrap();
     let log = group.log().clone();
     drop(group);
@@ -106,79 +110,81 @@ pub(super) fn check(group: &Group, first: u64, from: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_lost_entries_it_acknowledged_has_them_again_before_it_starts() {
-    let wires = Wires::default();
+async fn damaged_entries_are_repaired_before_the_replica_starts() {
+    let wires = TestNetwork::default();
     let (mut nodes, first) = filled(&wires, 1 << 40).await;
-    let lead = leader(&nodes).await;
-    let away = nodes.remove((lead + 1) % 3);
-    wires.part(away.options.node);
-    let index = away.group.log().sealed_segment(first + 20);
+    let leader_at = leader(&nodes).await;
+    let stopped = nodes.remove((leader_at + 1) % 3);
+    wires.disconnect(stopped.options.node);
+    let index = stopped.group.log().sealed_segment(first + 20);
     assert!(index.is_some(), "the segment is sealed");
     let Node {
         group,
         options,
         dir,
         ..
-    } = away;
-    end(group).await;
+    } = stopped;
+    stop_replica(group).await;
     damage(dir.path(), 20);
 
-    let mut alone = options.clone();
-    alone.peers.clear();
-    let refused = Group::start(alone, ToyHandle::default()).await.err();
+    let mut without_peers = options.clone();
+    without_peers.peers.clear();
+    let refused = Group::start(without_peers, TestMachineHandle::default())
+        .await
+        .err();
     assert!(matches!(refused, Some(RaftError::Log(text)) if text.contains("damaged")));
 
-    let back = started(&wires, options, dir).await;
-    back.group.ready().await.unwrap();
-    check(&back.group, first, 0);
-    let lead = leader(&nodes).await;
-    let last = nodes[lead].group.metrics().applied.unwrap();
-    back.group.wait_applied(last).await.unwrap();
+    let restarted = started(&wires, options, dir).await;
+    restarted.group.ready().await.unwrap();
+    check(&restarted.group, first, 0);
+    let leader_at = leader(&nodes).await;
+    let last = nodes[leader_at].group.metrics().applied.unwrap();
+    restarted.group.wait_applied(last).await.unwrap();
     assert_eq!(
-        back.machine.lock().digest,
-        nodes[lead].machine.lock().digest
+        restarted.machine.lock().digest,
+        nodes[leader_at].machine.lock().digest
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_found_damaged_is_repaired_on_disk_while_the_replica_runs() {
-    // The oldest segments are compacted: nothing in them lives for the toy.
-    const ODD: u64 = 130;
-    let wires = Wires::default();
+    // The oldest segments are compacted, because the test state machine needs nothing in them.
+    const DAMAGED_BODY: u64 = 130;
+    let wires = TestNetwork::default();
     let (nodes, first) = filled(&wires, 0).await;
     let at = leader(&nodes).await;
     let node = &nodes[(at + 1) % 3];
     node.group.snapshot_now().await.unwrap();
-    assert!(node.group.metrics().purged >= Some(first + ODD));
-    damage(node.dir.path(), ODD);
-    let read = node.group.log().get(first + ODD);
+    assert!(node.group.metrics().purged >= Some(first + DAMAGED_BODY));
+    damage(node.dir.path(), DAMAGED_BODY);
+    let read = node.group.log().get(first + DAMAGED_BODY);
     assert!(matches!(read, Err(LogError::Damaged { .. })), "{read:?}");
-    node.group.damaged(first + ODD);
-    while node.group.log().get(first + ODD).is_err() {
+    node.group.report_damage(first + DAMAGED_BODY);
+    while node.group.log().get(first + DAMAGED_BODY).is_err() {
         tokio::task::yield_now().await;
     }
-    check(&node.group, first, ODD - 10);
+    check(&node.group, first, DAMAGED_BODY - 10);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_disk_lost_what_a_follower_lacks_has_it_from_the_other() {
-    let wires = Wires::default();
+async fn leader_repairs_entries_that_one_follower_needs_from_the_other() {
+    let wires = TestNetwork::default();
     let (mut nodes, first) = filled(&wires, 1 << 40).await;
     let at = leader(&nodes).await;
-    let away = nodes.remove((at + 1) % 3);
-    let (node, mut options) = (away.options.node, away.options.clone());
-    wires.part(node);
-    end(away.group).await;
-    // The follower comes back with nothing, so that all must be read again.
-    drop(away.dir);
+    let stopped = nodes.remove((at + 1) % 3);
+    let (node, mut options) = (stopped.options.node, stopped.options.clone());
+    wires.disconnect(node);
+    stop_replica(stopped.group).await;
+    // The follower restarts empty, so that the leader must read its whole log.
+    drop(stopped.dir);
     let dir = tempfile::tempdir().unwrap();
     options.dir = dir.path().to_path_buf();
     options.voters = vec![(NodeId(99), String::new())];
     let at = leader(&nodes).await;
     damage(nodes[at].dir.path(), 20);
-    let back = started(&wires, options, dir).await;
+    let restarted = started(&wires, options, dir).await;
     let last = nodes[at].group.metrics().applied.unwrap();
-    back.group.wait_applied(last).await.unwrap();
-    check(&back.group, first, 0);
+    restarted.group.wait_applied(last).await.unwrap();
+    check(&restarted.group, first, 0);
     check(&nodes[at].group, first, 0);
 }

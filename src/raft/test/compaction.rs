@@ -1,4 +1,4 @@
-//! What a snapshot does to the files behind it.
+//! Tests the deletion and compaction of files after a snapshot.
 
 #![allow(
     clippy::single_range_in_vec_init,
@@ -23,14 +23,14 @@ const SLOT: usize = 1024;
 /// Slots of one entry.
 const SLOTS: u32 = 16;
 
-/// A machine that is told what lives, and notes when its pages are asked for.
+/// A state machine whose live entries are set by the test, and which records calls on its pages.
 #[derive(Default)]
-struct Keeper {
+struct LivenessMachine {
     live: BTreeMap<u64, Vec<Range<u32>>>,
     pages: Option<Pages>,
 }
 
-impl Machine for Keeper {
+impl Machine for LivenessMachine {
     fn apply(&mut self, _index: u64, _term: u64, _payload: &Bytes) {}
 
     fn snapshot(&mut self) -> Vec<u8> {
@@ -84,7 +84,7 @@ impl Machine for Keeper {
     }
 }
 
-/// Notes what was done with the pages, and how many snapshots were published at that time.
+/// Records each call on the pages, with the number of snapshot files at that time.
 #[derive(Clone)]
 struct Pages {
     dir: PathBuf,
@@ -119,7 +119,7 @@ fn files(dir: &Path, kind: &str) -> usize {
         .count()
 }
 
-/// Each slot says which it is.
+/// Returns a body in which each slot's bytes identify the slot.
 fn body(number: u64) -> Bytes {
     let mut out = Vec::new();
     for slot in 0..SLOTS {
@@ -132,18 +132,18 @@ fn slot_bytes(number: u64, slot: u32) -> Vec<u8> {
     vec![(number as u8).wrapping_mul(31) ^ slot as u8; SLOT]
 }
 
-fn rule(dir: &Path) -> GroupOptions {
-    let mut rule = options(dir);
-    rule.log.segment_size_bytes = 256 * 1024;
-    rule.log.cache_bytes = 0;
-    rule.log.read_cache_bytes = 0;
-    rule.keep_log_bytes = 0;
-    rule
+fn group_options(dir: &Path) -> GroupOptions {
+    let mut group_options = options(dir);
+    group_options.log.segment_size_bytes = 256 * 1024;
+    group_options.log.cache_bytes = 0;
+    group_options.log.read_cache_bytes = 0;
+    group_options.keep_log_bytes = 0;
+    group_options
 }
 
-async fn run(rule: &GroupOptions) -> (Group, Arc<Mutex<Keeper>>) {
-    let machine = Arc::new(Mutex::new(Keeper::default()));
-    let group = Group::start(rule.clone(), Arc::clone(&machine))
+async fn run(group_options: &GroupOptions) -> (Group, Arc<Mutex<LivenessMachine>>) {
+    let machine = Arc::new(Mutex::new(LivenessMachine::default()));
+    let group = Group::start(group_options.clone(), Arc::clone(&machine))
         .await
         .unwrap();
     group.ready().await.unwrap();
@@ -153,8 +153,8 @@ async fn run(rule: &GroupOptions) -> (Group, Arc<Mutex<Keeper>>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_frees_dead_segments_shrinks_nearly_dead_ones_and_leaves_live_ones_readable() {
     let dir = tempfile::tempdir().unwrap();
-    let rule = rule(dir.path());
-    let (group, machine) = run(&rule).await;
+    let group_options = group_options(dir.path());
+    let (group, machine) = run(&group_options).await;
     let mut bodies = BTreeMap::new();
     for number in 0..100 {
         let applied = group.propose(body(number)).unwrap().await.unwrap();
@@ -162,14 +162,14 @@ async fn a_snapshot_frees_dead_segments_shrinks_nearly_dead_ones_and_leaves_live
     }
     let before = group.log().segments();
     assert!(before.len() >= 6, "{before:?}");
-    // Not all hold as many entries as others.
+    // Segments hold different numbers of entries.
     let long = |one: &&SegmentInfo| one.sealed && one.last > one.first + 8;
-    let scarce = *before[3..].iter().find(long).unwrap();
-    let whole = before[1];
-    let survivor = scarce.first + 2;
+    let sparse = *before[3..].iter().find(long).unwrap();
+    let fully_live = before[1];
+    let survivor = sparse.first + 2;
     {
         let mut machine = machine.lock();
-        for index in whole.first..=whole.last {
+        for index in fully_live.first..=fully_live.last {
             machine.live.insert(index, vec![0..SLOTS]);
         }
         machine.live.insert(survivor, vec![3..4, 9..11]);
@@ -184,13 +184,13 @@ async fn a_snapshot_frees_dead_segments_shrinks_nearly_dead_ones_and_leaves_live
         let old = after.iter().filter(|one| one.last <= sealed);
         let firsts: Vec<_> = old.collect();
         assert_eq!(firsts.len(), 2, "{after:?}");
-        assert_eq!(*firsts[0], whole);
+        assert_eq!(*firsts[0], fully_live);
         assert_eq!(
             (firsts[1].first, firsts[1].last),
-            (scarce.first, scarce.last)
+            (sparse.first, sparse.last)
         );
-        assert!(firsts[1].bytes < scarce.bytes / 8, "{after:?}");
-        for index in whole.first..=whole.last {
+        assert!(firsts[1].bytes < sparse.bytes / 8, "{after:?}");
+        for index in fully_live.first..=fully_live.last {
             assert_eq!(
                 group.log().get(index).unwrap().payload,
                 body(bodies[&index])
@@ -208,15 +208,15 @@ async fn a_snapshot_frees_dead_segments_shrinks_nearly_dead_ones_and_leaves_live
     };
     check(&group);
     kill(group).await;
-    let (group, _machine) = run(&rule).await;
+    let (group, _machine) = run(&group_options).await;
     check(&group);
     kill(group).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_died_only_after_the_snapshot_was_cut_waits_for_the_next_one() {
+async fn entries_released_after_a_snapshot_are_deleted_by_the_next_one() {
     let dir = tempfile::tempdir().unwrap();
-    let (group, machine) = run(&rule(dir.path())).await;
+    let (group, machine) = run(&group_options(dir.path())).await;
     for number in 0..60 {
         group.propose(body(number)).unwrap().await.unwrap();
     }
@@ -240,9 +240,9 @@ async fn what_died_only_after_the_snapshot_was_cut_waits_for_the_next_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_are_synced_before_the_snapshot_is_published_and_told_after() {
+async fn pages_are_synced_before_the_snapshot_is_published_and_notified_after() {
     let dir = tempfile::tempdir().unwrap();
-    let (group, machine) = run(&rule(dir.path())).await;
+    let (group, machine) = run(&group_options(dir.path())).await;
     let done = Arc::default();
     machine.lock().pages = Some(Pages {
         dir: dir.path().to_owned(),
@@ -261,11 +261,12 @@ async fn pages_are_synced_before_the_snapshot_is_published_and_told_after() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_whose_pages_cannot_be_synced_is_not_published_and_stops_the_replica() {
     let dir = tempfile::tempdir().unwrap();
-    let told = Arc::new(Mutex::new(Vec::new()));
-    let mut rule = rule(dir.path());
-    let heard = Arc::clone(&told);
-    rule.on_fatal = Arc::new(move |_, reason| heard.lock().push(reason.to_owned()));
-    let (group, machine) = run(&rule).await;
+    let reasons = Arc::new(Mutex::new(Vec::new()));
+    let mut group_options = group_options(dir.path());
+    let callback_reasons = Arc::clone(&reasons);
+    group_options.on_fatal =
+        Arc::new(move |_, reason| callback_reasons.lock().push(reason.to_owned()));
+    let (group, machine) = run(&group_options).await;
     let done = Arc::default();
     machine.lock().pages = Some(Pages {
         dir: dir.path().to_owned(),
@@ -278,5 +279,5 @@ async fn a_snapshot_whose_pages_cannot_be_synced_is_not_published_and_stops_the_
     watch.wait_for(|state| state.stopped).await.unwrap();
     assert_eq!(*done.lock(), [("sync", 0)]);
     assert_eq!(files(dir.path(), "snap"), 0);
-    assert_eq!(told.lock().len(), 1);
+    assert_eq!(reasons.lock().len(), 1);
 }

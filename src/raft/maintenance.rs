@@ -1,14 +1,12 @@
-//! Snapshots, purging, and the end of old segments.
+//! Log maintenance: snapshots, purging, and the deletion, compaction and repair of old segments.
 //!
-//! Shape: one task per replica. When enough was applied, or time has passed and something was, it has openraft take
-//! a snapshot, purges the log behind it but for `keep_log_bytes`, then looks at each purged, sealed segment:
-//! nothing live in it, neither in the snapshot nor now, and it is deleted; nearly nothing, and it is compacted. Between
-//! rounds it has damaged segments repaired.
-//! Invariants: a segment loses only what the newest durable snapshot and the present both no longer need, so a restart
-//! and a peer that is sent the snapshot find every body they may read.
-//! Limits: [`COMPACTIONS_PER_ROUND`] segments are compacted per snapshot; the machine is locked for one question at a
-//! time.
-//! Not here: what is live, which the machine knows.
+//! Each replica has one task. When enough bytes were applied, or enough time has passed, it has openraft take a snapshot and purges the log
+//! up to it, except for `keep_log_bytes`. It then deletes each purged, sealed segment that has no live entries, and compacts those with
+//! few. Between rounds, it repairs corrupt segments.
+//!
+//! An entry is removed only if neither the newest durable snapshot nor the current state needs it, so a restart or a peer that receives the
+//! snapshot finds every body. At most [`COMPACTIONS_PER_ROUND`] segments are compacted per snapshot. The state machine reports which
+//! entries are live, and is locked for one query at a time.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,40 +23,40 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use super::RaftError;
 use super::applier::Applier;
 use super::machine::{LiveEntry, Machine};
-use super::mend::mend;
+use super::repair::repair_segment;
 use super::shared::GroupShared;
-use super::shipping::Scarcity;
+use super::shipping::UnneededEntries;
 use super::snapshot::blocking;
-use super::types::Types;
+use super::types::RaftTypes;
 use leveret_log::{CompactOutcome, CompactionDecision, LogError, SegmentInfo};
 
 /// Segments compacted per snapshot at most.
 const COMPACTIONS_PER_ROUND: usize = 4;
-/// A segment is compacted when less than this share of its bytes is live: one in so many.
-const LIVE_SHARE: u64 = 4;
-/// Times `keep_log_bytes` that are kept for members that are in reach and still behind: else a member that was sent a
-/// snapshot under load would need the next one when it has it.
-const CATCH_UP_SHARE: u64 = 16;
-/// Longest wait for what the core was asked for.
-const OUTCOME_MAX: Duration = Duration::from_secs(5);
-/// A member that answered so lately is in reach.
-const IN_REACH: Duration = Duration::from_secs(5);
-/// Time between two attempts to have damaged segments repaired, if one fails: each reads a segment.
-const MEND_AGAIN: Duration = Duration::from_secs(30);
-/// How often the clock is looked at.
+/// A segment is compacted when its live bytes are less than its size divided by this.
+const COMPACTION_RATIO: u64 = 4;
+/// The multiple of `keep_log_bytes` kept for reachable members that lag. Without it, a member that received a snapshot under load would
+/// immediately need another.
+const CATCH_UP_FACTOR: u64 = 16;
+/// Longest wait for the core to complete a snapshot or a purge.
+const CORE_WAIT_MAX: Duration = Duration::from_secs(5);
+/// A member that responded within this time counts as reachable.
+const REACHABLE_WITHIN: Duration = Duration::from_secs(5);
+/// Delay after a failed segment repair. Each attempt reads a whole segment.
+const REPAIR_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval between checks for due work.
 const TICK: Duration = Duration::from_secs(1);
 
-/// What was live in old segments when a snapshot was cut, by the segments' first index.
+/// The old segments that had little or no live data when a snapshot was taken, as index ranges.
 #[derive(Debug, Default)]
-pub(super) struct Liveness {
-    /// Nothing live.
+pub(super) struct SegmentLiveness {
+    /// Segments with no live entries.
     dead: Vec<Range<u64>>,
-    /// Little live, and this is it.
-    scarce: Vec<(Range<u64>, Vec<LiveEntry>)>,
+    /// Segments with few live entries, and those entries.
+    sparse: Vec<(Range<u64>, Vec<LiveEntry>)>,
 }
 
-impl Liveness {
-    /// Asks `machine` about each sealed segment that ends at or below `horizon`.
+impl SegmentLiveness {
+    /// Queries `machine` about each sealed segment that ends at or below `horizon`.
     pub(super) fn of(machine: &dyn Machine, segments: &[SegmentInfo], horizon: u64) -> Self {
         let mut live = Self::default();
         for segment in segments {
@@ -69,93 +67,94 @@ impl Liveness {
             let bytes = machine.live_bytes(segment.first, segment.last);
             if bytes == 0 {
                 live.dead.push(range);
-            } else if bytes < segment.bytes / LIVE_SHARE
-                && live.scarce.len() < COMPACTIONS_PER_ROUND
+            } else if bytes < segment.bytes / COMPACTION_RATIO
+                && live.sparse.len() < COMPACTIONS_PER_ROUND
             {
                 let entries = machine.live_entries(segment.first, segment.last);
-                live.scarce.push((range, entries));
+                live.sparse.push((range, entries));
             }
         }
         live
     }
 }
 
-impl Liveness {
-    /// What need not be sent with the snapshot.
-    pub(super) fn scarcity(&self) -> Scarcity {
-        let scarce = self.scarce.iter();
-        let scarce = scarce.map(|(range, then)| (range.clone(), union(then.clone(), Vec::new())));
-        Scarcity::new(self.dead.clone(), scarce)
+impl SegmentLiveness {
+    /// Returns the entries that need not be sent with the snapshot.
+    pub(super) fn unneeded_entries(&self) -> UnneededEntries {
+        let sparse = self.sparse.iter();
+        let sparse = sparse
+            .map(|(range, at_snapshot)| (range.clone(), union(at_snapshot.clone(), Vec::new())));
+        UnneededEntries::new(self.dead.clone(), sparse)
     }
 }
 
-/// A wish for a snapshot now.
-pub(super) struct SnapshotWish {
-    /// Told when it is durable and the log behind it tidied.
+/// A request for an immediate snapshot.
+pub(super) struct SnapshotRequest {
+    /// Notified when the snapshot is durable and the log is compacted.
     pub(super) done: oneshot::Sender<Result<(), RaftError>>,
-    /// The disk is short: nothing is kept for members that are away.
-    pub(super) thrifty: bool,
+    /// Disk space is low, so keep no entries for unreachable members.
+    pub(super) purge_all: bool,
 }
 
-/// When the upkeep acts.
-pub(super) struct UpkeepRule {
+/// The snapshot interval, and the amount of log to keep.
+pub(super) struct MaintenancePolicy {
     pub(super) every: Duration,
     pub(super) keep_log_bytes: u64,
 }
 
-/// The upkeep of one replica.
-pub(super) struct Upkeep {
+/// The maintenance task of one replica.
+pub(super) struct LogMaintenance {
     pub(super) shared: Arc<GroupShared>,
-    pub(super) raft: Raft<Types, Applier>,
-    pub(super) rule: UpkeepRule,
+    pub(super) raft: Raft<RaftTypes, Applier>,
+    pub(super) policy: MaintenancePolicy,
 }
 
-impl Upkeep {
-    /// Runs until `wishes` closes or the core stops.
-    pub(super) async fn run(self, mut wishes: mpsc::Receiver<SnapshotWish>) {
+impl LogMaintenance {
+    /// Runs until `requests` closes or the core stops.
+    pub(super) async fn run(self, mut requests: mpsc::Receiver<SnapshotRequest>) {
         let mut clock = interval(TICK);
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last = Instant::now();
-        let mut mend_from = last;
+        let mut next_repair = last;
         loop {
-            let mut wish = None;
+            let mut request = None;
             tokio::select! {
-                asked = wishes.recv() => match asked {
-                    Some(asked) => wish = Some(asked),
+                received = requests.recv() => match received {
+                    Some(received) => request = Some(received),
                     None => return,
                 },
                 () = self.shared.snapshot_due.notified() => {}
                 _ = clock.tick() => {
-                    if mend_from <= Instant::now() && !self.mend().await {
-                        mend_from = Instant::now() + MEND_AGAIN;
+                    if next_repair <= Instant::now() && !self.repair_next().await {
+                        next_repair = Instant::now() + REPAIR_RETRY_INTERVAL;
                     }
-                    if last.elapsed() < self.rule.every {
-                        self.tidy_rest().await;
+                    if last.elapsed() < self.policy.every {
+                        self.resume_cleanup().await;
                         continue;
                     }
                 }
             }
-            let thrifty = wish
+            let purge_all = request
                 .as_ref()
-                .is_some_and(|wish: &SnapshotWish| wish.thrifty);
-            let result = self.round(thrifty).await;
+                .is_some_and(|request: &SnapshotRequest| request.purge_all);
+            let result = self.snapshot_and_purge(purge_all).await;
             last = Instant::now();
             if let Err(error) = &result {
                 tracing::warn!(set = %self.shared.set, %error, "failed to take a snapshot");
             }
-            if let Some(wish) = wish {
-                // Whoever asked may have left.
-                drop(wish.done.send(result));
+            if let Some(request) = request {
+                // The requester may have stopped waiting.
+                drop(request.done.send(result));
             }
         }
     }
 
-    /// Has one damaged segment repaired; false if it cannot be had now, and is to be tried again.
-    async fn mend(&self) -> bool {
+    /// Repairs one corrupt segment, if there is any. Returns false if the repair failed and must be retried.
+    async fn repair_next(&self) -> bool {
         let Some(index) = self.shared.damaged.lock().pop() else {
             return true;
         };
-        match mend(&self.shared, index).await {
+        match repair_segment(&self.shared, index).await {
             Ok(()) => true,
             Err(error) => {
                 tracing::warn!(set = %self.shared.set, index, %error, "cannot repair a damaged segment yet");
@@ -165,83 +164,86 @@ impl Upkeep {
         }
     }
 
-    /// What had to wait for a snapshot that was sent.
-    async fn tidy_rest(&self) {
+    /// Finishes any cleanup that was postponed while a snapshot was being sent.
+    async fn resume_cleanup(&self) {
         if self.shared.live.lock().is_none() {
             return;
         }
         let shared = Arc::clone(&self.shared);
-        if let Err(error) = blocking(move || tidy(&shared)).await {
+        if let Err(error) = blocking(move || clean_up_segments(&shared)).await {
             tracing::warn!(set = %self.shared.set, %error, "failed to delete or compact old log segments");
         }
     }
 
-    async fn round(&self, thrifty: bool) -> Result<(), RaftError> {
+    async fn snapshot_and_purge(&self, purge_all: bool) -> Result<(), RaftError> {
         let Some(applied) = self.shared.applied_index() else {
             return Ok(());
         };
-        let held = self.shared.snapshot_index();
-        if held.is_none_or(|index| index < applied) {
+        let snapshot_index = self.shared.snapshot_index();
+        if snapshot_index.is_none_or(|index| index < applied) {
             self.raft.trigger().snapshot().await.map_err(stopped)?;
         }
-        let index = self.snapshot_reaches(applied).await?;
-        self.purge(index, thrifty).await?;
+        let index = self.wait_for_snapshot(applied).await?;
+        self.purge(index, purge_all).await?;
         let shared = Arc::clone(&self.shared);
-        let tidied = blocking(move || tidy(&shared)).await;
-        tidied.map_err(|error| RaftError::Log(error.to_string()))
+        let cleaned = blocking(move || clean_up_segments(&shared)).await;
+        cleaned.map_err(|error| RaftError::Log(error.to_string()))
     }
 
-    /// The last entry that every member in reach, and every snapshot that is being sent, has behind it.
-    fn needed(&self) -> Option<u64> {
+    /// Returns the lowest index that a reachable member has replicated, or at which a snapshot that is being sent ends.
+    fn slowest_position(&self) -> Option<u64> {
         let sent = self.shared.pins.lock().iter().min().copied();
         let metrics = self.raft.data_metrics();
-        let seen = metrics.borrow_watched();
-        let near = |id: &u64| {
-            let heard = seen.heartbeat.as_ref()?.get(id)?.as_ref()?;
-            (heard.elapsed() < IN_REACH).then_some(())
+        let current = metrics.borrow_watched();
+        let reachable = |id: &u64| {
+            let last_contact = current.heartbeat.as_ref()?.get(id)?.as_ref()?;
+            (last_contact.elapsed() < REACHABLE_WITHIN).then_some(())
         };
-        let members = seen.replication.iter().flatten();
+        let members = current.replication.iter().flatten();
         let matched = members.filter_map(|(id, matched)| {
-            near(id)?;
+            reachable(id)?;
             matched.as_ref().map(|id| id.index)
         });
         matched.chain(sent).min()
     }
 
-    /// Waits until openraft knows of a snapshot at or past `index`, and says where it ends.
-    async fn snapshot_reaches(&self, index: u64) -> Result<u64, RaftError> {
+    /// Waits until openraft has a snapshot at or after `index`, and returns its last index.
+    async fn wait_for_snapshot(&self, index: u64) -> Result<u64, RaftError> {
         let mut metrics = self.raft.metrics();
-        let mut asked = Instant::now();
+        let mut requested_at = Instant::now();
         loop {
             let (found, running) = {
-                let seen = metrics.borrow_watched();
-                (seen.snapshot.map(|id| id.index), seen.running_state.clone())
+                let current = metrics.borrow_watched();
+                (
+                    current.snapshot.map(|id| id.index),
+                    current.running_state.clone(),
+                )
             };
             running.map_err(stopped)?;
             if let Some(found) = found.filter(|found| *found >= index) {
                 return Ok(found);
             }
-            if asked.elapsed() > OUTCOME_MAX {
-                // The core may have been at another one, which ends before `index`.
+            if requested_at.elapsed() > CORE_WAIT_MAX {
+                // The core may have been busy with another snapshot, which ends before `index`.
                 self.raft.trigger().snapshot().await.map_err(stopped)?;
-                asked = Instant::now();
+                requested_at = Instant::now();
             }
-            if let Ok(Err(_)) = timeout(OUTCOME_MAX, metrics.changed()).await {
+            if let Ok(Err(_)) = timeout(CORE_WAIT_MAX, metrics.changed()).await {
                 return Err(RaftError::Stopped("while a snapshot was taken".into()));
             }
         }
     }
 
-    /// Purges up to the snapshot, but keeps the youngest `keep_log_bytes`, and more for members that are catching up. When the
-    /// disk is short only those count, and for no more than these bytes.
-    async fn purge(&self, snapshot: u64, thrifty: bool) -> Result<(), RaftError> {
+    /// Purges up to the snapshot, but keeps the newest `keep_log_bytes`, and more for members that are catching up. With `purge_all`, keeps
+    /// entries only for such members, and at most `keep_log_bytes`.
+    async fn purge(&self, snapshot: u64, purge_all: bool) -> Result<(), RaftError> {
         let segments = self.shared.log.segments();
-        let keep = self.rule.keep_log_bytes;
-        let keeps = match thrifty {
+        let keep = self.policy.keep_log_bytes;
+        let keeps = match purge_all {
             true => (0, keep),
-            false => (keep, keep.saturating_mul(CATCH_UP_SHARE)),
+            false => (keep, keep.saturating_mul(CATCH_UP_FACTOR)),
         };
-        let Some(upto) = purge_upto(&segments, snapshot, keeps, self.needed()) else {
+        let Some(upto) = purge_upto(&segments, snapshot, keeps, self.slowest_position()) else {
             return Ok(());
         };
         if self
@@ -257,26 +259,26 @@ impl Upkeep {
         let mut metrics = self.raft.metrics();
         loop {
             let running = {
-                let seen = metrics.borrow_watched();
-                if seen.purged.is_some_and(|id| id.index >= upto) {
+                let current = metrics.borrow_watched();
+                if current.purged.is_some_and(|id| id.index >= upto) {
                     return Ok(());
                 }
-                seen.running_state.clone()
+                current.running_state.clone()
             };
             running.map_err(stopped)?;
-            if begin.elapsed() > OUTCOME_MAX {
-                // A member that lags holds it up; the next round asks again.
+            if begin.elapsed() > CORE_WAIT_MAX {
+                // A lagging member is delaying the purge. The next round retries it.
                 return Ok(());
             }
-            if let Ok(Err(_)) = timeout(OUTCOME_MAX, metrics.changed()).await {
+            if let Ok(Err(_)) = timeout(CORE_WAIT_MAX, metrics.changed()).await {
                 return Err(RaftError::Stopped("while the log was purged".into()));
             }
         }
     }
 }
 
-/// Up to where to purge: the snapshot, but for the youngest `keep` bytes by whole segments, and for what follows
-/// `needed` as long as that is within the youngest `furthest` bytes.
+/// Returns the index to purge up to. That is the snapshot's, except that the newest `keep` bytes are kept, in whole segments, and so are
+/// the entries after `needed` within the newest `furthest` bytes.
 fn purge_upto(
     segments: &[SegmentInfo],
     snapshot: u64,
@@ -308,9 +310,8 @@ fn stopped(reason: impl std::fmt::Display) -> RaftError {
     RaftError::Stopped(reason.to_string())
 }
 
-/// Deletes dead segments and compacts nearly dead ones. While a snapshot that may need them is sent, what is left to do
-/// is kept for later.
-fn tidy(shared: &GroupShared) -> io::Result<()> {
+/// Deletes dead segments and compacts nearly dead ones. While a snapshot is being sent, the remaining work is postponed.
+fn clean_up_segments(shared: &GroupShared) -> io::Result<()> {
     let Some(mut live) = shared.live.lock().take() else {
         return Ok(());
     };
@@ -318,12 +319,12 @@ fn tidy(shared: &GroupShared) -> io::Result<()> {
         return Ok(());
     };
     live.dead.retain(|range| range.end <= purged + 1);
-    live.scarce.retain(|(range, _)| range.end <= purged + 1);
+    live.sparse.retain(|(range, _)| range.end <= purged + 1);
     let mut done = 0;
     for range in &live.dead {
         let now = shared.machine.lock().live_bytes(range.start, range.end - 1);
         if now == 0 {
-            let deleted = shared.unpinned(|| shared.log.delete_segment(range.start));
+            let deleted = shared.if_unpinned(|| shared.log.delete_segment(range.start));
             let Some(deleted) = deleted else { break };
             deleted.map_err(io::Error::other)?;
         }
@@ -331,46 +332,46 @@ fn tidy(shared: &GroupShared) -> io::Result<()> {
     }
     live.dead.drain(..done);
     while live.dead.is_empty()
-        && let Some((range, then)) = live.scarce.pop()
+        && let Some((range, at_snapshot)) = live.sparse.pop()
     {
-        let compacted = compact(shared, &range, &then);
+        let compacted = compact(shared, &range, &at_snapshot);
         if let Err(LogError::Damaged { first, .. }) = &compacted {
             shared.note_damage(*first);
         }
         if compacted.map_err(io::Error::other)?.is_none() {
-            live.scarce.push((range, then));
+            live.sparse.push((range, at_snapshot));
             break;
         }
     }
-    if !live.dead.is_empty() || !live.scarce.is_empty() {
+    if !live.dead.is_empty() || !live.sparse.is_empty() {
         *shared.live.lock() = Some(live);
     }
     Ok(())
 }
 
-/// Compacts one segment to what lived then or lives now; `None` if a snapshot is being sent.
+/// Compacts a segment to the entries that were live at the snapshot or are live now. Returns `None` if a snapshot is being sent.
 fn compact(
     shared: &GroupShared,
     range: &Range<u64>,
-    then: &[LiveEntry],
+    at_snapshot: &[LiveEntry],
 ) -> Result<Option<CompactOutcome>, LogError> {
     let now = shared
         .machine
         .lock()
         .live_entries(range.start, range.end - 1);
-    let survivors = union(then.to_vec(), now);
+    let survivors = union(at_snapshot.to_vec(), now);
     let compact = shared.compact;
-    let mut fate = |index: u64, payload: &Bytes| match survivors.get(&index) {
+    let mut decide = |index: u64, payload: &Bytes| match survivors.get(&index) {
         None => CompactionDecision::Drop,
         Some(slots) => compact(index, payload, slots)
             .map_or(CompactionDecision::Drop, CompactionDecision::Replace),
     };
     shared
-        .unpinned(|| shared.log.compact_segment(range.start, &mut fate))
+        .if_unpinned(|| shared.log.compact_segment(range.start, &mut decide))
         .transpose()
 }
 
-/// What either list needs, by index.
+/// Merges two lists of live entries into the live slots of each index.
 fn union(one: Vec<LiveEntry>, other: Vec<LiveEntry>) -> BTreeMap<u64, Vec<Range<u32>>> {
     let mut all: BTreeMap<u64, Vec<Range<u32>>> = BTreeMap::new();
     for entry in one.into_iter().chain(other) {
@@ -399,7 +400,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn the_log_is_purged_up_to_the_snapshot_but_for_its_youngest_part_and_what_members_need() {
+    fn purge_keeps_the_newest_entries_and_those_that_members_need() {
         let segments: Vec<_> = (0..100)
             .map(|at| SegmentInfo {
                 first: at * 10 + 1,
@@ -409,7 +410,7 @@ mod test {
             })
             .collect();
         let upto = |snapshot, keep: u64, needed| {
-            let furthest = keep.saturating_mul(CATCH_UP_SHARE);
+            let furthest = keep.saturating_mul(CATCH_UP_FACTOR);
             purge_upto(&segments, snapshot, (keep, furthest), needed)
         };
         assert_eq!(upto(1000, 0, None), Some(1000));
@@ -429,21 +430,21 @@ mod test {
         assert_eq!(upto(1000, 200, Some(100)), Some(680), "too far behind");
         assert_eq!(upto(1000, 1 << 60, None), Some(0), "all is kept");
         assert_eq!(upto(1000, 5000, Some(7)), Some(7));
-        let thrifty = |needed| purge_upto(&segments, 1000, (0, 200), needed);
-        assert_eq!(thrifty(None), Some(1000), "the disk is short");
-        assert_eq!(thrifty(Some(995)), Some(995));
-        assert_eq!(thrifty(Some(100)), Some(980));
+        let purge_all = |needed| purge_upto(&segments, 1000, (0, 200), needed);
+        assert_eq!(purge_all(None), Some(1000), "the disk is short");
+        assert_eq!(purge_all(Some(995)), Some(995));
+        assert_eq!(purge_all(Some(100)), Some(980));
     }
 
     #[test]
-    fn survivors_of_then_and_now_are_joined_and_merged() {
+    fn union_merges_live_slots() {
         let entry = |index, slots: &[Range<u32>]| LiveEntry {
             index,
             slots: slots.to_vec(),
         };
-        let then = vec![entry(3, &[0..2, 5..6]), entry(9, &[1..2])];
+        let at_snapshot = vec![entry(3, &[0..2, 5..6]), entry(9, &[1..2])];
         let now = vec![entry(3, &[1..4]), entry(4, &[7..8])];
-        let all: Vec<_> = union(then, now).into_iter().collect();
+        let all: Vec<_> = union(at_snapshot, now).into_iter().collect();
         assert_eq!(
             all,
             [(3, vec![0..4, 5..6]), (4, vec![7..8]), (9, vec![1..2])]

@@ -1,4 +1,4 @@
-//! A leader that is cut off, or whose disk stalls, leads no longer.
+//! Tests that a leader steps down when it loses its quorum or its disk stalls.
 
 use std::io;
 use std::path::Path;
@@ -9,12 +9,12 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::{Condvar, Mutex};
 
 use super::super::{Group, GroupOptions, ProposeError};
-use super::three::{Node, Wires, leader, rule, three, three_with};
-use super::{ToyHandle, payload};
+use super::three::{Node, TestNetwork, leader, node_options, start_three, start_three_with};
+use super::{TestMachineHandle, payload};
 use leveret_base::{NodeId, SetId};
 use leveret_log::{Disk, DiskFile, OpenMode, OsDisk};
 
-/// Holds writes and syncs of the log up while it is closed.
+/// Blocks the log's writes and syncs while it is closed.
 #[derive(Debug, Default)]
 struct Gate {
     closed: Mutex<bool>,
@@ -95,18 +95,18 @@ impl Disk for StallDisk {
     }
 }
 
-async fn with_gates(wires: &Wires, stall_millis: u64) -> (Vec<Node>, Vec<Arc<Gate>>) {
+async fn with_gates(wires: &TestNetwork, stall_millis: u64) -> (Vec<Node>, Vec<Arc<Gate>>) {
     let (mut nodes, mut gates) = (Vec::new(), Vec::new());
     for id in 1..=3 {
         let dir = tempfile::tempdir().unwrap();
         let gate = Arc::new(Gate::default());
-        let mut options = rule(wires, &dir, id);
+        let mut options = node_options(wires, &dir, id);
         options.disk = Arc::new(StallDisk(Arc::clone(&gate)));
         options.stall_limit = Duration::from_millis(stall_millis);
-        let machine = ToyHandle::default();
+        let machine = TestMachineHandle::default();
         let started = Group::start(options.clone(), Arc::clone(&machine)).await;
         let group = started.unwrap();
-        wires.join(NodeId(id), &group);
+        wires.connect(NodeId(id), &group);
         nodes.push(Node {
             group,
             machine,
@@ -119,8 +119,8 @@ async fn with_gates(wires: &Wires, stall_millis: u64) -> (Vec<Node>, Vec<Arc<Gat
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_disk_stalls_hands_the_lead_over_and_follows_when_the_disk_is_back() {
-    let wires = Wires::default();
+async fn leader_with_stalled_disk_transfers_leadership_and_then_follows() {
+    let wires = TestNetwork::default();
     let (nodes, gates) = with_gates(&wires, 200).await;
     let first = leader(&nodes).await;
     nodes[first]
@@ -130,7 +130,7 @@ async fn a_leader_whose_disk_stalls_hands_the_lead_over_and_follows_when_the_dis
         .await
         .unwrap();
     gates[first].set(true);
-    // The others' disks commit it; this one's writer is stuck with it.
+    // The followers' disks commit the entry, while the leader's writer is blocked on it.
     nodes[first]
         .group
         .propose(payload(2))
@@ -157,16 +157,21 @@ async fn a_leader_whose_disk_stalls_hands_the_lead_over_and_follows_when_the_dis
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_is_not_there_before_the_entries_it_stands_for_are_on_this_disk() {
-    let wires = Wires::default();
+async fn snapshot_waits_until_its_entries_are_durable_locally() {
+    let wires = TestNetwork::default();
     let (nodes, gates) = with_gates(&wires, 60_000).await;
     let first = leader(&nodes).await;
     let other = (first + 1) % 3;
-    let lead = &nodes[first].group;
-    lead.propose(payload(1)).unwrap().await.unwrap();
+    let leader_group = &nodes[first].group;
+    leader_group.propose(payload(1)).unwrap().await.unwrap();
     gates[other].set(true);
     // The two others commit it, and it is applied here.
-    let last = lead.propose(payload(2)).unwrap().await.unwrap().index;
+    let last = leader_group
+        .propose(payload(2))
+        .unwrap()
+        .await
+        .unwrap()
+        .index;
     let group = nodes[other].group.clone();
     group.wait_applied(last).await.unwrap();
     let mut snapshot = tokio::spawn(async move { group.snapshot_now().await });
@@ -178,13 +183,13 @@ async fn a_snapshot_is_not_there_before_the_entries_it_stands_for_are_on_this_di
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_disk_stalls_and_whom_nobody_hears_waits_for_a_voter() {
-    let wires = Wires::default();
+async fn isolated_leader_with_stalled_disk_waits_for_a_reachable_voter() {
+    let wires = TestNetwork::default();
     let (nodes, gates) = with_gates(&wires, 2_000).await;
     let first = leader(&nodes).await;
     let others: Vec<_> = (0..3).filter(|at| *at != first).collect();
     for at in &others {
-        wires.part(nodes[*at].options.node);
+        wires.disconnect(nodes[*at].options.node);
     }
     gates[first].set(true);
     drop(nodes[first].group.propose(payload(0)).unwrap());
@@ -194,21 +199,21 @@ async fn a_leader_whose_disk_stalls_and_whom_nobody_hears_waits_for_a_voter() {
     while nodes[first].group.log().busy_for() < long {
         tokio::task::yield_now().await;
     }
-    assert_eq!(*nodes[first].group.shared().handing_over.lock(), None);
+    assert_eq!(*nodes[first].group.shared().pending_transfer.lock(), None);
     for at in &others {
-        wires.join(nodes[*at].options.node, &nodes[*at].group);
+        wires.connect(nodes[*at].options.node, &nodes[*at].group);
     }
     gates[first].set(false);
-    taken(&nodes, 0, 1).await;
+    propose_until_accepted(&nodes, 0, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_no_majority_hears_leads_no_longer_and_again_when_one_hears_it() {
-    let wires = Wires::default();
-    let nodes = three(&wires).await;
+async fn leader_without_quorum_stops_serving_until_quorum_returns() {
+    let wires = TestNetwork::default();
+    let nodes = start_three(&wires).await;
     let at = leader(&nodes).await;
     for node in &nodes {
-        wires.part(node.options.node);
+        wires.disconnect(node.options.node);
     }
     let mut watch = nodes[at].group.leadership();
     let state = *watch.wait_for(|state| !state.leading).await.unwrap();
@@ -216,17 +221,17 @@ async fn a_leader_no_majority_hears_leads_no_longer_and_again_when_one_hears_it(
     assert!(!nodes[at].machine.lock().leading);
     let refused = nodes[at].group.propose(payload(1)).unwrap_err();
     assert!(matches!(refused, ProposeError::NotLeader { .. }));
-    // Its core believes in itself as long as nobody tells it otherwise.
+    // The core stays in the leader state until it sees a higher term.
     let core = nodes[at].group.raft().server_metrics();
     assert!(core.borrow_watched().state.is_leader());
     for node in &nodes {
-        wires.join(node.options.node, &node.group);
+        wires.connect(node.options.node, &node.group);
     }
-    taken(&nodes, 0, 1).await;
+    propose_until_accepted(&nodes, 0, 1).await;
 }
 
-/// A leader of a term after `term` takes a payload, whoever that is by then: on a busy machine one may follow another.
-async fn taken(nodes: &[Node], term: u64, number: u64) {
+/// Retries until a leader of a term after `term` commits a payload. On a busy machine, the leader may change several times.
+async fn propose_until_accepted(nodes: &[Node], term: u64, number: u64) {
     loop {
         let node = &nodes[leader(nodes).await];
         if node.group.leadership().borrow().term > term
@@ -240,19 +245,23 @@ async fn taken(nodes: &[Node], term: u64, number: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hand_over_nobody_takes_ends_with_a_leader_all_the_same() {
-    let wires = Wires::default();
-    let nodes = three(&wires).await;
+async fn unaccepted_transfer_still_ends_with_a_leader() {
+    let wires = TestNetwork::default();
+    let nodes = start_three(&wires).await;
     let at = leader(&nodes).await;
     let term = nodes[at].group.metrics().term;
-    nodes[at].group.hand_over(NodeId(99)).await.unwrap();
-    taken(&nodes, term, 1).await;
+    nodes[at]
+        .group
+        .transfer_leadership(NodeId(99))
+        .await
+        .unwrap();
+    propose_until_accepted(&nodes, term, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_proposals_come_to_nothing_is_replaced() {
-    let wires = Wires::default();
-    let nodes = three_with(&wires, |options| {
+async fn leader_without_progress_is_replaced() {
+    let wires = TestNetwork::default();
+    let nodes = start_three_with(&wires, |options| {
         options.stuck_limit = Duration::from_millis(700)
     })
     .await;
@@ -260,51 +269,51 @@ async fn a_leader_whose_proposals_come_to_nothing_is_replaced() {
     let term = nodes[at].group.metrics().term;
     nodes[at].group.propose(payload(1)).unwrap().await.unwrap();
     for node in &nodes {
-        wires.stick(node.options.node);
+        wires.stall_streams(node.options.node);
     }
-    // Heartbeats go on: the followers have no reason of their own.
+    // Heartbeats continue, so the followers have no reason to start an election.
     let lost = nodes[at].group.propose(payload(2)).unwrap();
-    taken(&nodes, term, 3).await;
-    // It may have been in the log of the one that was elected.
+    propose_until_accepted(&nodes, term, 3).await;
+    // The proposal may have been committed, if the new leader had it in its log.
     drop(lost.await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_hears_nobody_knows_no_leader_until_it_does() {
-    let wires = Wires::default();
-    let nodes = three_with(&wires, |options| {
+async fn isolated_follower_reports_no_leader_until_reconnected() {
+    let wires = TestNetwork::default();
+    let nodes = start_three_with(&wires, |options| {
         options.stuck_limit = Duration::from_millis(700)
     })
     .await;
     let at = leader(&nodes).await;
-    let deaf = &nodes[(at + 1) % 3];
-    let mut seen = deaf.group.leadership();
-    wires.part(deaf.options.node);
-    // It may ask for votes, but the others hear the leader and grant none.
+    let isolated = &nodes[(at + 1) % 3];
+    let mut seen = isolated.group.leadership();
+    wires.disconnect(isolated.options.node);
+    // It may request votes, but the others are in contact with the leader and grant none.
     let none = seen.wait_for(|now| now.leader.is_none()).await.unwrap();
     assert!(!none.ready);
     drop(none);
-    wires.join(deaf.options.node, &deaf.group);
+    wires.connect(isolated.options.node, &isolated.group);
     seen.wait_for(|now| now.leader.is_some() && now.ready)
         .await
         .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_whose_stream_is_not_answered_gets_another() {
-    let wires = Wires::default();
-    let nodes = three_with(&wires, |options| {
+async fn unanswered_append_stream_is_reopened() {
+    let wires = TestNetwork::default();
+    let nodes = start_three_with(&wires, |options| {
         options.append_limit = Duration::from_millis(700)
     })
     .await;
     let at = leader(&nodes).await;
     nodes[at].group.propose(payload(1)).unwrap().await.unwrap();
     let (term, behind) = (nodes[at].group.metrics().term, (at + 1) % 3);
-    wires.stick(nodes[behind].options.node);
+    wires.stall_streams(nodes[behind].options.node);
     let third = &nodes[(at + 2) % 3];
     let last = nodes[at].group.propose(payload(2)).unwrap().await.unwrap();
-    // Without an answer from the one there is no majority once the other is gone.
-    wires.part(third.options.node);
+    // With the third node disconnected, a quorum needs a response from the stuck follower.
+    wires.disconnect(third.options.node);
     let last = loop {
         match nodes[at].group.propose(payload(3)) {
             Ok(sent) => break sent.await.unwrap().index.max(last.index),
@@ -323,14 +332,14 @@ async fn a_follower_whose_stream_is_not_answered_gets_another() {
     assert_eq!(
         nodes[at].group.metrics().term,
         term,
-        "the lead was not the matter"
+        "the leadership did not change"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_belongs_to_a_term_is_proposed_in_no_other() {
-    let wires = Wires::default();
-    let nodes = three(&wires).await;
+async fn propose_in_rejects_other_terms() {
+    let wires = TestNetwork::default();
+    let nodes = start_three(&wires).await;
     let at = leader(&nodes).await;
     let term = nodes[at].group.metrics().term;
     let sent = nodes[at].group.propose_in(term, payload(1)).unwrap();

@@ -1,4 +1,4 @@
-//! One replica that is its own majority.
+//! Tests with a single replica, which is its own quorum.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ use super::{kill, options, payload, start};
 use leveret_base::NodeId;
 
 #[tokio::test]
-async fn a_fresh_replica_leads_at_once_and_knows_it() {
+async fn fresh_replica_becomes_leader_immediately() {
     let dir = tempfile::tempdir().unwrap();
     let (group, machine) = start(options(dir.path())).await;
     assert!(group.is_leader());
@@ -46,7 +46,7 @@ async fn a_thousand_pipelined_proposals_are_applied_in_the_order_of_the_calls() 
 }
 
 #[tokio::test]
-async fn past_its_bound_a_proposal_is_refused_and_not_appended() {
+async fn proposal_above_the_in_flight_limit_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = options(dir.path());
     options.proposals_in_flight_max = 2;
@@ -69,11 +69,11 @@ async fn a_restart_replays_to_the_same_digest() {
     for number in 0..100 {
         group.propose(payload(number)).unwrap().await.unwrap();
     }
-    let before = machine.lock().standing();
-    // Killed: no snapshot, nothing handed over.
+    let before = machine.lock().fingerprint();
+    // Kill it, without a snapshot or a leadership transfer.
     kill(group).await;
     let (group, machine) = start(options(dir.path())).await;
-    assert_eq!(machine.lock().standing(), before);
+    assert_eq!(machine.lock().fingerprint(), before);
     assert_eq!(machine.lock().restores, 0);
     assert_eq!(machine.lock().applied_here.len(), 100);
     assert_eq!(machine.lock().terms_led, [2]);
@@ -83,9 +83,9 @@ async fn a_restart_replays_to_the_same_digest() {
 #[tokio::test]
 async fn a_snapshot_shortens_the_replay_and_the_log() {
     let dir = tempfile::tempdir().unwrap();
-    let mut rule = options(dir.path());
-    rule.keep_log_bytes = 0;
-    let (group, machine) = start(rule.clone()).await;
+    let mut group_options = options(dir.path());
+    group_options.keep_log_bytes = 0;
+    let (group, machine) = start(group_options.clone()).await;
     for number in 0..50 {
         group.propose(payload(number)).unwrap().await.unwrap();
     }
@@ -98,7 +98,7 @@ async fn a_snapshot_shortens_the_replay_and_the_log() {
     }
     let before = machine.lock().digest;
     kill(group).await;
-    let (group, machine) = start(rule).await;
+    let (group, machine) = start(group_options).await;
     assert_eq!(machine.lock().digest, before);
     assert_eq!(machine.lock().payloads, 60);
     assert_eq!(machine.lock().restores, 1);
@@ -124,11 +124,11 @@ async fn a_clean_stop_leaves_nothing_to_replay() {
 }
 
 #[tokio::test]
-async fn enough_applied_bytes_bring_a_snapshot_by_themselves() {
+async fn applied_bytes_trigger_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let mut rule = options(dir.path());
-    rule.snapshot_every_bytes = 10_000;
-    let (group, _machine) = start(rule).await;
+    let mut group_options = options(dir.path());
+    group_options.snapshot_every_bytes = 10_000;
+    let (group, _machine) = start(group_options).await;
     assert_eq!(group.metrics().snapshot, None);
     let big = bytes::Bytes::from(vec![7; 4_000]);
     for _ in 0..3 {
@@ -142,7 +142,7 @@ async fn enough_applied_bytes_bring_a_snapshot_by_themselves() {
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_refuses_the_start() {
+async fn damaged_snapshot_fails_to_decode() {
     use super::super::snapshot::{decode, encode};
     let bytes = encode(&Default::default(), b"state");
     assert!(decode(&bytes).is_ok());
@@ -155,48 +155,52 @@ async fn a_damaged_snapshot_refuses_the_start() {
 }
 
 #[tokio::test]
-async fn a_failed_write_is_told_once() {
-    let told = Arc::new(AtomicBool::new(false));
+async fn fatal_error_is_reported_once() {
+    let reported = Arc::new(AtomicBool::new(false));
     let dir = tempfile::tempdir().unwrap();
-    let mut rule = options(dir.path());
-    let heard = Arc::clone(&told);
-    rule.on_fatal = Arc::new(move |_, _| assert!(!heard.swap(true, Ordering::AcqRel)));
-    let (group, _machine) = start(rule).await;
+    let mut group_options = options(dir.path());
+    let callback_flag = Arc::clone(&reported);
+    group_options.on_fatal =
+        Arc::new(move |_, _| assert!(!callback_flag.swap(true, Ordering::AcqRel)));
+    let (group, _machine) = start(group_options).await;
     group.shared().fail("one");
     group.shared().fail("two");
-    assert!(told.load(Ordering::Acquire));
+    assert!(reported.load(Ordering::Acquire));
     assert!(!group.is_leader());
     kill(group).await;
 }
 
 #[tokio::test]
-async fn a_proposal_that_was_taken_and_is_refused_after_all_interrupts_the_lead() {
+async fn rejected_proposal_starts_a_new_tenure() {
     let dir = tempfile::tempdir().unwrap();
     let (group, machine) = start(options(dir.path())).await;
     let mut watch = group.leadership();
     let before = *watch.borrow_and_update();
     let shared = group.shared();
     let proposal = |term| {
-        let place = InFlight::take(&shared.in_flight, 8).unwrap();
-        Proposal::new(place, Arc::clone(shared), term)
+        let slot = InFlight::take(&shared.in_flight, 8).unwrap();
+        Proposal::new(slot, Arc::clone(shared), term)
     };
-    let refusal = || Err(ClientWriteError::ForwardToLeader(ForwardToLeader::empty()));
+    let rejection = || Err(ClientWriteError::ForwardToLeader(ForwardToLeader::empty()));
     let (old, _) = proposal(before.term - 1);
-    old.on_complete(refusal());
+    old.on_complete(rejection());
     assert_eq!(
         *watch.borrow(),
         before,
-        "an earlier term's says nothing of this one"
+        "a rejection in an earlier term does not affect this one"
     );
     let (refused, receipt) = proposal(before.term);
-    refused.on_complete(refusal());
-    // The test's runtime has one thread: nobody looked yet.
-    let lapsed = *watch.borrow_and_update();
-    assert!(!lapsed.leading);
-    assert_ne!(lapsed.tenure(), before.tenure());
+    refused.on_complete(rejection());
+    // The test's runtime has one thread, so the leadership monitor has not run yet.
+    let interrupted = *watch.borrow_and_update();
+    assert!(!interrupted.leading);
+    assert_ne!(interrupted.tenure(), before.tenure());
     assert!(matches!(receipt.await, Err(ProposeError::NotLeader { .. })));
     let again = *watch.wait_for(|now| now.leading).await.unwrap();
-    assert_eq!((again.term, again.tenure()), (before.term, lapsed.tenure()));
+    assert_eq!(
+        (again.term, again.tenure()),
+        (before.term, interrupted.tenure())
+    );
     assert_eq!(machine.lock().terms_led, [1, 1]);
     group.propose(payload(1)).unwrap().await.unwrap();
     group.shutdown().await.unwrap();

@@ -1,0 +1,89 @@
+//! Handles Raft RPCs from other members.
+//!
+//! A request frame gets one response frame. Appends arrive as a pipelined stream and are answered in order. An undecodable frame changes
+//! nothing: a request gets a failure response, and an append ends its stream.
+//!
+//! The sending side is in [`super::network`], and snapshots are received in [`super::receiving`].
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use openraft::raft::StreamAppendError;
+
+use super::codec;
+use super::wire::{self, RaftRequest};
+use super::{BoxStream, Group};
+
+impl Group {
+    /// Handles a peer's request: see [`super::Transport::request`].
+    pub async fn handle_request(&self, frame: Bytes) -> Bytes {
+        match self.try_handle_request(frame).await {
+            Ok(bytes) => bytes,
+            Err(reason) => wire::put_failure(&reason),
+        }
+    }
+
+    async fn try_handle_request(&self, frame: Bytes) -> Result<Bytes, String> {
+        let raft = self.raft();
+        let request = wire::request(&frame).map_err(error_text)?;
+        let needs_vote = !matches!(request, RaftRequest::Records(..));
+        if needs_vote && self.shared().rebuilding.load(Ordering::Acquire) {
+            return Err("this replica is being rebuilt and cannot vote yet".into());
+        }
+        match request {
+            RaftRequest::Vote(request) => {
+                let response = raft.vote(request).await.map_err(error_text)?;
+                Ok(wire::put_vote_response(&response))
+            }
+            RaftRequest::PreVote(request) => {
+                let response = raft.pre_vote(request).await.map_err(error_text)?;
+                Ok(wire::put_vote_response(&response))
+            }
+            RaftRequest::Transfer(request) => {
+                let response = raft
+                    .handle_transfer_leader(request)
+                    .await
+                    .map_err(error_text)?;
+                Ok(wire::put_transfer_response(&response))
+            }
+            RaftRequest::Records(first, end) => {
+                let records = self.read_for_peer(first, end).await?;
+                Ok(wire::put_records_response(&records))
+            }
+        }
+    }
+
+    /// Handles a peer's stream of entries: see [`super::Transport::appends`].
+    #[must_use]
+    pub fn handle_appends(&self, frames: BoxStream<Bytes>) -> BoxStream<Bytes> {
+        let requests = frames
+            .map(|frame| wire::decode_append(&frame))
+            .take_while(readable)
+            .filter_map(|request| std::future::ready(request.ok()));
+        let responses = self.raft().stream_append(requests);
+        let shared = Arc::clone(self.shared());
+        Box::pin(responses.map(move |response| match response {
+            Ok(response) => {
+                // An append from an older term does not count as contact with a leader.
+                if !matches!(response, Err(StreamAppendError::HigherVote(_))) {
+                    shared.leader_contact.store(true, Ordering::Relaxed);
+                }
+                wire::put_append_response(&response)
+            }
+            Err(fatal) => wire::put_failure(&fatal.to_string()),
+        }))
+    }
+}
+
+fn readable<T>(request: &Result<T, codec::RaftCodecError>) -> std::future::Ready<bool> {
+    if let Err(error) = request {
+        tracing::warn!(%error, "cannot decode log entries from a peer");
+    }
+    std::future::ready(request.is_ok())
+}
+
+fn error_text(error: impl ToString) -> String {
+    error.to_string()
+}
