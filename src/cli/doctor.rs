@@ -4,9 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::{Value, json};
+use leveret_api_types::doctor::{DoctorReport, Finding, FindingKind, Severity};
+use serde_json::json;
 
-use super::ctl::client::{ControlClient, ControlError, ControlResponse};
+use super::ctl::client::{ControlClient, ControlError, ControlResponse, decode};
 
 /// The exit code when there are findings. It is 0 if there are none, and 1 if the node is unreachable.
 pub const EXIT_PROBLEMS_FOUND: u8 = 3;
@@ -46,20 +47,23 @@ pub fn doctor(data_dir: &Path, args: &DoctorArgs) -> Result<(String, bool), Stri
     let query = args.patience.map(|seconds| format!("?patience={seconds}"));
     let path = format!("/api/leveret/doctor{}", query.unwrap_or_default());
     let reply = get(data_dir, &path)?;
-    let report = match reply.value["error"].as_str() {
+    let body = match reply.value["error"].as_str() {
         None if reply.is_success() => reply.value,
-        Some(phase @ ("booting" | "stopped" | "stopping")) => not_serving_report(phase),
+        Some(phase @ ("booting" | "stopped" | "stopping")) => json!(not_serving_report(phase)),
         _ => return Err(reply.reason()),
     };
-    let text = match args.json {
-        true => format!("{report}\n"),
-        false => render(&report),
+    let report: DoctorReport = decode(&body)?;
+    // JSON is printed as it was received, with any fields that a newer node adds.
+    let text = if args.json {
+        format!("{body}\n")
+    } else {
+        render(&report)
     };
-    Ok((text, report["status"] == "ok"))
+    Ok((text, report.is_healthy()))
 }
 
 /// Builds a report for a node that is not serving, and so cannot produce one.
-fn not_serving_report(phase: &str) -> Value {
+fn not_serving_report(phase: &str) -> DoctorReport {
     let (what, next) = match phase {
         "booting" => (
             "it is starting and may be waiting for a quorum",
@@ -71,31 +75,33 @@ fn not_serving_report(phase: &str) -> Value {
         ),
         _ => ("it is shutting down", "Start it again after it has exited"),
     };
-    let finding = json!({
-        "severity": "critical", "kind": "node", "about": "this node", "what": what, "next": next,
-    });
-    json!({"status": "critical", "findings": [finding]})
+    let finding = Finding::new(
+        Severity::Critical,
+        FindingKind::Node,
+        "this node",
+        what.to_owned(),
+    );
+    DoctorReport::new(vec![finding.next(next)])
 }
 
-fn render(report: &Value) -> String {
-    let findings = report["findings"].as_array().into_iter().flatten();
-    let text = findings.map(|one| {
-        let field = |key: &str| one[key].as_str().unwrap_or_default();
-        let (severity, about) = (field("severity"), field("about"));
+fn render(report: &DoctorReport) -> String {
+    if report.findings.is_empty() {
+        return format!(
+            "No problems found. Reachable nodes: {}. Broker sets with a leader: {}.\n",
+            report.nodes.unwrap_or_default(),
+            report.sets.unwrap_or_default()
+        );
+    }
+    let lines = report.findings.iter().map(|finding| {
+        let Finding {
+            about, what, next, ..
+        } = finding;
         format!(
-            "{severity}: {about}: {}\n    next: {}\n",
-            field("what"),
-            field("next")
+            "{}: {about}: {what}\n    next: {next}\n",
+            finding.severity.name()
         )
     });
-    let text: String = text.collect();
-    match text.is_empty() {
-        true => format!(
-            "No problems found. Reachable nodes: {}. Broker sets with a leader: {}.\n",
-            report["nodes"], report["sets"]
-        ),
-        false => text,
-    }
+    lines.collect()
 }
 
 /// Checks that the node is ready to serve clients.
@@ -116,15 +122,16 @@ mod tests {
 
     #[test]
     fn renders_findings_with_next_steps_or_a_summary_line() {
-        let mut report = json!({"status": "critical", "nodes": 3, "sets": 4, "findings": [
+        let report = json!({"status": "critical", "nodes": 3, "sets": 4, "findings": [
             {"severity": "critical", "kind": "majority", "about": "set 1", "what": "no majority", "next": "Start b"},
             {"severity": "warning", "kind": "node", "about": "b", "what": "no answer", "next": "Look"},
         ]});
+        let mut report: DoctorReport = decode(&report).unwrap();
         assert_eq!(
             render(&report),
             "critical: set 1: no majority\n    next: Start b\nwarning: b: no answer\n    next: Look\n"
         );
-        report["findings"] = json!([]);
+        report.findings.clear();
         let healthy = "No problems found. Reachable nodes: 3. Broker sets with a leader: 4.\n";
         assert_eq!(render(&report), healthy);
         let booting = render(&not_serving_report("booting"));

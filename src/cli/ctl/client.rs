@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use leveret::base::text::percent_encode;
 use leveret::http::control;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 /// Maximum response size in bytes, large enough for a listing of every object.
@@ -221,6 +222,14 @@ fn parse_response(response: &[u8]) -> Option<ControlResponse> {
         false => serde_json::from_slice(body).ok()?,
     };
     Some(ControlResponse { status, value })
+}
+
+/// Reads a response body that has a fixed shape.
+///
+/// # Errors
+/// The body has another shape.
+pub fn decode<T: DeserializeOwned>(body: &Value) -> Result<T, String> {
+    T::deserialize(body).map_err(|error| format!("the node's response is malformed: {error}"))
 }
 
 /// Builds a path under `/api` from these segments, escaping each.

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -27,6 +28,7 @@ pub use self::findings::{FindingKind, Severity};
 pub use self::trends::Trends;
 use super::error::ApiError;
 use super::{Api, ApiResponse, Context, HandlerResult};
+use leveret_api_types::doctor::DoctorReport;
 use leveret_base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
 use leveret_cluster::peer::control::{PeerRequest, PeerResponse};
 use leveret_core::alarm;
@@ -117,13 +119,11 @@ pub async fn get_report(context: &Context) -> HandlerResult {
         }
     };
     let report = examine(&context.api, threshold).await;
-    let worst = report.findings.first();
-    Ok(ApiResponse::Json(json!({
-        "status": worst.map_or("ok", |worst| worst.severity.name()),
-        "node": context.api.names.node,
-        "nodes": report.nodes,
-        "sets": report.sets,
-        "findings": report.findings.iter().map(Finding::to_json).collect::<Value>(),
+    Ok(ApiResponse::Json(json!(DoctorReport {
+        node: Some(context.api.names.node.clone()),
+        nodes: Some(report.nodes),
+        sets: Some(report.sets),
+        ..DoctorReport::new(report.findings)
     })))
 }
 
@@ -183,7 +183,11 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     let node_findings = reports
         .values()
         .filter_map(|reports| reports["findings"].as_array());
-    found.extend(node_findings.flatten().filter_map(Finding::from_json));
+    found.extend(
+        node_findings
+            .flatten()
+            .filter_map(|one| Finding::deserialize(one).ok()),
+    );
     found.sort();
     Report {
         nodes: facts.nodes.len(),
@@ -236,7 +240,7 @@ pub async fn local_report(api: &Api, request: &Value) -> Value {
         "knows": supported_level.0,
         "leaders": leaders,
         "voters": voters,
-        "findings": findings.iter().map(Finding::to_json).collect::<Value>(),
+        "findings": findings,
     })
 }
 

@@ -1,5 +1,7 @@
 use std::collections::BTreeMap;
 
+use serde_json::{Value, from_value, json};
+
 use super::*;
 use leveret_base::{ClusterLevel, NodeId, SetId};
 
@@ -287,16 +289,16 @@ fn finding_from_a_newer_release_is_parsed() {
         "full".to_owned(),
     )
     .next("empty it");
-    assert_eq!(Finding::from_json(&own.to_json()), Some(own.clone()));
-    let mut newer = own.to_json();
+    assert_eq!(from_value(json!(own)).ok(), Some(own.clone()));
+    let mut newer = json!(own);
     newer["kind"] = json!("clock");
     newer["more"] = json!(1);
-    let read = Finding::from_json(&newer).unwrap();
+    let read: Finding = from_value(newer).unwrap();
     assert_eq!(
         (read.kind, read.what),
         (FindingKind::Other, "full".to_owned())
     );
-    assert_eq!(Finding::from_json(&Value::Null), None);
+    assert!(from_value::<Finding>(Value::Null).is_err());
 }
 
 #[test]

@@ -1,0 +1,211 @@
+//! The report of `GET /api/leveret/doctor`. Nodes also send findings to each other in this form.
+
+use serde::{Deserialize, Serialize};
+
+/// The diagnosis of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DoctorReport {
+    /// `ok`, or the name of the worst severity.
+    pub status: String,
+    /// The node that made the report. This field and the counts are absent if the node is not serving.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// The number of nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nodes: Option<usize>,
+    /// The number of broker sets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sets: Option<usize>,
+    /// The findings, worst first.
+    pub findings: Vec<Finding>,
+}
+
+impl DoctorReport {
+    const HEALTHY: &str = "ok";
+
+    /// Creates a report whose status follows from its findings.
+    #[must_use]
+    pub fn new(findings: Vec<Finding>) -> Self {
+        let worst = findings.iter().map(|finding| finding.severity).min();
+        Self {
+            status: worst.map_or(Self::HEALTHY, Severity::name).to_owned(),
+            findings,
+            ..Self::default()
+        }
+    }
+
+    /// Whether the node found no problems.
+    #[must_use]
+    pub fn is_healthy(&self) -> bool {
+        self.status == Self::HEALTHY
+    }
+}
+
+/// The severity of a finding. The worst sorts first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Severity {
+    /// Clients are blocked, or soon will be.
+    Critical,
+    /// Clients are not blocked yet. A severity that only a newer release knows is read as this one.
+    #[serde(other)]
+    Warning,
+}
+
+/// The category of a finding, used as a label.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FindingKind {
+    /// A broker set or the topology has no leader.
+    Majority,
+    /// A node is unreachable.
+    Node,
+    /// Disk space.
+    Disk,
+    /// Memory.
+    Memory,
+    /// A certificate has expired or expires soon.
+    Certificate,
+    /// A consumer does not acknowledge its messages.
+    Consumer,
+    /// A queue keeps growing.
+    Queue,
+    /// An operator has blocked connections.
+    Connection,
+    /// Releases or feature levels differ.
+    Release,
+    /// A broker set, or the topology, has fewer voters than it should.
+    Voters,
+    /// A shovel does not run.
+    Shovel,
+    /// A kind that only a newer release knows.
+    #[serde(other)]
+    Other,
+}
+
+impl Severity {
+    /// All severities.
+    pub const ALL: [Self; 2] = [Self::Critical, Self::Warning];
+
+    /// Its name.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Critical => "critical",
+            Self::Warning => "warning",
+        }
+    }
+}
+
+impl FindingKind {
+    /// All kinds.
+    pub const ALL: [Self; 12] = [
+        Self::Majority,
+        Self::Node,
+        Self::Disk,
+        Self::Memory,
+        Self::Certificate,
+        Self::Consumer,
+        Self::Queue,
+        Self::Connection,
+        Self::Release,
+        Self::Voters,
+        Self::Shovel,
+        Self::Other,
+    ];
+
+    /// Its name.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Majority => "majority",
+            Self::Node => "node",
+            Self::Disk => "disk",
+            Self::Memory => "memory",
+            Self::Certificate => "certificate",
+            Self::Consumer => "consumer",
+            Self::Queue => "queue",
+            Self::Connection => "connection",
+            Self::Release => "release",
+            Self::Voters => "voters",
+            Self::Shovel => "shovel",
+            Self::Other => "other",
+        }
+    }
+}
+
+/// A problem that was detected.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Finding {
+    /// Its severity.
+    pub severity: Severity,
+    /// Its category.
+    pub kind: FindingKind,
+    /// The affected node, broker set or queue.
+    pub about: String,
+    /// A description of the problem.
+    pub what: String,
+    /// The recommended next step.
+    pub next: String,
+}
+
+impl Finding {
+    /// Creates a finding without a next step.
+    pub fn new(
+        severity: Severity,
+        kind: FindingKind,
+        about: impl Into<String>,
+        what: String,
+    ) -> Self {
+        Self {
+            severity,
+            kind,
+            about: about.into(),
+            what,
+            next: String::new(),
+        }
+    }
+
+    /// Sets the recommended next step.
+    #[must_use]
+    pub fn next(mut self, next: impl Into<String>) -> Self {
+        self.next = next.into();
+        self
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn metric_labels_equal_the_json_names() {
+        for kind in FindingKind::ALL {
+            assert_eq!(json!(kind), kind.name());
+        }
+        for severity in Severity::ALL {
+            assert_eq!(json!(severity), severity.name());
+        }
+    }
+
+    #[test]
+    fn report_keeps_its_released_shape() {
+        let finding = Finding::new(Severity::Critical, FindingKind::Disk, "n1", "full".into());
+        let report = DoctorReport::new(vec![finding.next("empty it")]);
+        let finding = json!({"severity": "critical", "kind": "disk", "about": "n1", "what": "full", "next": "empty it"});
+        assert_eq!(
+            json!(report),
+            json!({"status": "critical", "findings": [finding]})
+        );
+        let healthy = json!({"status": "ok", "node": "n1", "nodes": 3, "sets": 4, "findings": []});
+        let report: DoctorReport = from_value(healthy.clone()).unwrap();
+        assert!(report.is_healthy());
+        assert_eq!(json!(report), healthy);
+    }
+
+    #[test]
+    fn unknown_severity_is_a_warning() {
+        assert_eq!(from_value(json!("notice")).ok(), Some(Severity::Warning));
+    }
+}

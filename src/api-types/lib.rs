@@ -1,0 +1,6 @@
+//! The fixed JSON shapes that the server and the command line share.
+//!
+//! Field names, types and nulls are a released interface. The command line and the node may be of different releases, so unknown fields
+//! are ignored, and a field that an older node omits gets its default.
+
+pub mod doctor;
