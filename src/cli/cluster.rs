@@ -6,8 +6,10 @@ use clap::Subcommand;
 use leveret::base::SetId;
 use leveret::cluster::peer::control::PeerRequest;
 use leveret::config::Config;
+use leveret_api_types::control::ClusterCommandOutput;
 
-use super::ctl::client::ControlClient;
+use super::ctl::client::{ControlClient, decode};
+use super::message::success_body;
 use super::operator;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,12 +28,8 @@ pub fn run_cluster_command(
     if node.is_none()
         && let Ok(reply) = client.request("POST", "/control/cluster", &request.encode())
     {
-        let text = reply.value["text"].as_str();
-        let text = text.filter(|_| reply.is_success());
-        return text.map_or_else(
-            || Err(reply.reason()),
-            |text| Ok(operator::render(text, &request, json)),
-        );
+        let output: ClusterCommandOutput = decode(&success_body(reply)?)?;
+        return Ok(operator::render(&output.text, &request, json));
     }
     operator::request_over_network(config, node, &request, json)
 }

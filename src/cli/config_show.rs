@@ -2,9 +2,11 @@
 
 use clap::Args;
 use leveret::config::Config;
+use leveret_api_types::configuration::ConfigurationRow;
 use serde_json::{Value, json};
 
-use super::message::{api_request, success_body};
+use super::ctl::client::decode;
+use super::message::api_call;
 
 /// Options of `leveret config show`.
 #[derive(Debug, Args)]
@@ -22,37 +24,32 @@ pub struct ConfigShowArgs {
 /// # Errors
 /// The node is not running.
 pub fn show(config: &Config, args: &ConfigShowArgs) -> Result<String, String> {
-    let rows = success_body(api_request(
-        config,
-        "GET",
-        "/api/leveret/configuration",
-        &Value::Null,
-    )?)?;
-    let rows = rows.as_array().cloned().unwrap_or_default();
-    let is_configured = |row: &Value| row["source"] != "default" || !row["after_restart"].is_null();
-    let rows: Vec<Value> = rows
-        .into_iter()
-        .filter(|row| args.all || is_configured(row))
-        .collect();
-    Ok(match args.json {
-        true => format!("{}\n", json!(rows)),
-        false => rows.iter().map(line).collect(),
+    let rows: Vec<Value> = api_call(config, "GET", "/api/leveret/configuration", &Value::Null)?;
+    // JSON is printed as it was received, with any fields that a newer node adds.
+    let (mut received, mut text) = (Vec::new(), String::new());
+    for value in rows {
+        let row: ConfigurationRow = decode(&value)?;
+        if args.all || row.is_configured() {
+            text += &line(&row);
+            received.push(value);
+        }
+    }
+    Ok(if args.json {
+        format!("{}\n", json!(received))
+    } else {
+        text
     })
 }
 
-fn line(row: &Value) -> String {
-    let text = |key: &str| row[key].as_str();
-    let source = text("place").or(text("source")).unwrap_or_default();
-    let mut remark = source.to_owned();
-    if let Some(next) = text("after_restart") {
+fn line(row: &ConfigurationRow) -> String {
+    let mut remark = row.place.as_ref().unwrap_or(&row.source).clone();
+    if let Some(next) = &row.after_restart {
         remark += &format!("; after a restart: {next}");
     }
-    if let Some(reason) = text("without_effect") {
+    if let Some(reason) = &row.without_effect {
         remark += &format!("; no effect: {reason}");
     }
-    let (key, value) = (text("key"), text("value"));
-    let (key, value) = (key.unwrap_or_default(), value.unwrap_or_default());
-    format!("{key} = {value}    # {remark}\n")
+    format!("{} = {}    # {remark}\n", row.key, row.value)
 }
 
 #[cfg(test)]
@@ -61,11 +58,12 @@ mod test {
 
     #[test]
     fn line_shows_the_source_and_the_pending_value() {
-        let mut row = json!({"key": "heartbeat", "value": "7", "source": "file", "place": "x.conf:3",
+        let row = json!({"key": "heartbeat", "value": "7", "source": "file", "place": "x.conf:3",
             "after_restart": null, "without_effect": null});
+        let mut row: ConfigurationRow = decode(&row).unwrap();
         assert_eq!(line(&row), "heartbeat = 7    # x.conf:3\n");
-        row["after_restart"] = json!("8");
-        row["place"] = Value::Null;
+        row.after_restart = Some("8".to_owned());
+        row.place = None;
         assert_eq!(line(&row), "heartbeat = 7    # file; after a restart: 8\n");
     }
 }

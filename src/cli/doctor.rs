@@ -4,10 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use leveret_api_types::control::Phase;
 use leveret_api_types::doctor::{DoctorReport, Finding, FindingKind, Severity};
 use serde_json::json;
 
 use super::ctl::client::{ControlClient, ControlError, ControlResponse, decode};
+use super::message::success_body;
 
 /// The exit code when there are findings. It is 0 if there are none, and 1 if the node is unreachable.
 pub const EXIT_PROBLEMS_FOUND: u8 = 3;
@@ -47,10 +49,9 @@ pub fn doctor(data_dir: &Path, args: &DoctorArgs) -> Result<(String, bool), Stri
     let query = args.patience.map(|seconds| format!("?patience={seconds}"));
     let path = format!("/api/leveret/doctor{}", query.unwrap_or_default());
     let reply = get(data_dir, &path)?;
-    let body = match reply.value["error"].as_str() {
-        None if reply.is_success() => reply.value,
-        Some(phase @ ("booting" | "stopped" | "stopping")) => json!(not_serving_report(phase)),
-        _ => return Err(reply.reason()),
+    let body = match reply.error().not_serving() {
+        Some(phase) => json!(not_serving_report(phase)),
+        None => success_body(reply)?,
     };
     let report: DoctorReport = decode(&body)?;
     // JSON is printed as it was received, with any fields that a newer node adds.
@@ -63,13 +64,13 @@ pub fn doctor(data_dir: &Path, args: &DoctorArgs) -> Result<(String, bool), Stri
 }
 
 /// Builds a report for a node that is not serving, and so cannot produce one.
-fn not_serving_report(phase: &str) -> DoctorReport {
+fn not_serving_report(phase: Phase) -> DoctorReport {
     let (what, next) = match phase {
-        "booting" => (
+        Phase::Booting => (
             "it is starting and may be waiting for a quorum",
             "Start the other nodes too. To see which ones it waits for: rabbitmq-diagnostics log_tail",
         ),
-        "stopped" => (
+        Phase::Stopped => (
             "it was stopped with rabbitmqctl stop_app",
             "To start it: rabbitmqctl start_app",
         ),
@@ -134,7 +135,7 @@ mod tests {
         report.findings.clear();
         let healthy = "No problems found. Reachable nodes: 3. Broker sets with a leader: 4.\n";
         assert_eq!(render(&report), healthy);
-        let booting = render(&not_serving_report("booting"));
+        let booting = render(&not_serving_report(Phase::Booting));
         assert!(
             booting.starts_with("critical: this node: it is starting"),
             "{booting}"

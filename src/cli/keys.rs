@@ -4,10 +4,11 @@ use std::io::{self, BufRead, Read};
 
 use clap::Subcommand;
 use leveret::config::Config;
+use leveret_api_types::keys::{AccessKeyRow, CreatedAccessKey};
 use serde_json::{Value, json};
 
 use super::ctl::client::api_path;
-use super::message::{api_request, success_body};
+use super::message::{api_call, api_request, success_body};
 
 const SECRET_BYTES_MAX: u64 = 4096;
 
@@ -59,29 +60,17 @@ pub enum KeysCommand {
 pub fn keys(config: &Config, command: Option<KeysCommand>) -> Result<String, String> {
     match command.unwrap_or(KeysCommand::List) {
         KeysCommand::List => {
-            let rows = success_body(api_request(
-                config,
-                "GET",
-                &api_path(&["leveret", "keys"]),
-                &Value::Null,
-            )?)?;
-            Ok(format_table(
-                rows.as_array().map(Vec::as_slice).unwrap_or_default(),
-            ))
+            let path = api_path(&["leveret", "keys"]);
+            let rows: Vec<AccessKeyRow> = api_call(config, "GET", &path, &Value::Null)?;
+            Ok(format_table(&rows))
         }
         KeysCommand::Create { user, note, vhost } => {
             let body = json!({"user": user, "note": note, "vhost": vhost});
-            let created = success_body(api_request(
-                config,
-                "POST",
-                &api_path(&["leveret", "keys"]),
-                &body,
-            )?)?;
-            let text = |key: &str| created[key].as_str().unwrap_or_default().to_owned();
+            let path = api_path(&["leveret", "keys"]);
+            let CreatedAccessKey { key, secret } = api_call(config, "POST", &path, &body)?;
             Ok(format!(
-                "id      {}\nsecret  {}\nThe secret is not shown again.\n",
-                text("id"),
-                text("secret")
+                "id      {}\nsecret  {secret}\nThe secret is not shown again.\n",
+                key.id
             ))
         }
         KeysCommand::Import {
@@ -121,27 +110,26 @@ fn read_secret() -> Result<String, String> {
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-fn format_table(rows: &[Value]) -> String {
+fn format_table(rows: &[AccessKeyRow]) -> String {
     if rows.is_empty() {
         return "there are no access keys\n".to_owned();
     }
-    let columns = ["id", "user", "vhost", "note"];
-    let text = |row: &Value, key: &str| row[key].as_str().unwrap_or_default().to_owned();
-    let width = |key: &str| {
-        let lengths = rows.iter().map(|row| text(row, key).chars().count());
-        lengths.chain([key.len()]).max().unwrap_or_default()
+    let mut table = vec![["id", "user", "vhost", "note"]];
+    table.extend(
+        rows.iter()
+            .map(|row| [&*row.id, &row.user, &row.vhost, &row.note]),
+    );
+    let width = |column: usize| {
+        let lengths = table.iter().map(|cells| cells[column].chars().count());
+        lengths.max().unwrap_or_default()
     };
-    let widths = columns.map(width);
-    let line = |cells: [String; 4]| {
-        let cells = cells.into_iter().zip(widths);
+    let widths: [usize; 4] = std::array::from_fn(width);
+    let line = |cells: &[&str; 4]| {
+        let cells = cells.iter().zip(widths);
         let cells: Vec<String> = cells
             .map(|(cell, width)| format!("{cell:width$}"))
             .collect();
         format!("{}\n", cells.join("  ").trim_end())
     };
-    let head = line(columns.map(str::to_owned));
-    let rows = rows
-        .iter()
-        .map(|row| line(columns.map(|key| text(row, key))));
-    head + &rows.collect::<String>()
+    table.iter().map(line).collect()
 }

@@ -6,9 +6,10 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use leveret::config::Config;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::ctl::client::{ControlClient, ControlResponse, api_path};
+use super::ctl::client::{ControlClient, ControlResponse, api_path, decode};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const BODY_BYTES_MAX: u64 = 16 << 20;
@@ -42,6 +43,19 @@ pub fn success_body(reply: ControlResponse) -> Result<Value, String> {
         true => Ok(reply.value),
         false => Err(reply.reason()),
     }
+}
+
+/// Sends an API request that must succeed, and reads a response that has a fixed shape.
+///
+/// # Errors
+/// The node is unreachable or refuses the request, or the response has another shape.
+pub fn api_call<T: DeserializeOwned>(
+    config: &Config,
+    method: &str,
+    path: &str,
+    body: &Value,
+) -> Result<T, String> {
+    decode(&success_body(api_request(config, method, path, body)?)?)
 }
 
 /// Returns whether a queue exists.

@@ -6,10 +6,11 @@ use clap::{Args, ValueEnum};
 use leveret::base::date_and_time;
 use leveret::base::text::percent_encode;
 use leveret::config::Config;
+use leveret_api_types::messages::{MessagePage, RewindCopy, RewindResult};
 use serde_json::{Value, json};
 
 use super::ctl::client::api_path;
-use super::message::{api_request, body_of, queue_exists, success_body};
+use super::message::{api_call, body_of, queue_exists};
 use super::redrive::{MessageFilterArgs, TransferArgs};
 
 /// The message states that `peek` can show.
@@ -97,8 +98,8 @@ pub struct RewindArgs {
     vhost: String,
 }
 
-fn time(ms: &Value) -> String {
-    date_and_time(ms.as_u64().unwrap_or_default() / 1000)
+fn time(ms: u64) -> String {
+    date_and_time(ms / 1000)
 }
 
 /// Formats a number of messages.
@@ -133,8 +134,8 @@ pub fn peek(config: &Config, args: &PeekArgs) -> Result<String, String> {
     let failed = |error: io::Error| format!("standard output: {error}");
     while remaining > 0 {
         let page = format!("{path}?{query}&skip={skip}&count={remaining}");
-        let page = success_body(api_request(config, "GET", &page, &Value::Null)?)?;
-        for message in page["items"].as_array().into_iter().flatten() {
+        let page: MessagePage = api_call(config, "GET", &page, &Value::Null)?;
+        for message in &page.items {
             remaining = remaining.saturating_sub(1);
             if args.json {
                 writeln!(out, "{message}").map_err(failed)?;
@@ -144,7 +145,7 @@ pub fn peek(config: &Config, args: &PeekArgs) -> Result<String, String> {
             out.write_all(&body_of(message)).map_err(failed)?;
             out.write_all(b"\n").map_err(failed)?;
         }
-        match page["next"].as_u64() {
+        match page.next {
             Some(next) => skip = next,
             None => break,
         }
@@ -157,7 +158,10 @@ pub fn peek(config: &Config, args: &PeekArgs) -> Result<String, String> {
 
 /// Formats a message's metadata as one line.
 fn summary(message: &Value) -> String {
-    let mut summary = format!("-- {}", time(&message["published_at"]));
+    let mut summary = format!(
+        "-- {}",
+        time(message["published_at"].as_u64().unwrap_or_default())
+    );
     let mut add = |name: &str, value: &Value| match value {
         Value::Null => {}
         Value::String(text) => summary.push_str(&format!("  {name} {text}")),
@@ -171,17 +175,17 @@ fn summary(message: &Value) -> String {
     add("dead-lettered", &message["reason"]);
     add("by", &message["consumer"]["consumer_tag"]);
     for until in ["leased_until", "visible_at", "expires_at"] {
-        if message[until].is_u64() {
-            add(&until.replace('_', " "), &json!(time(&message[until])));
+        if let Some(ms) = message[until].as_u64() {
+            add(&until.replace('_', " "), &json!(time(ms)));
         }
     }
     summary
 }
 
 /// Describes a copy of retained messages that has started, or that a dry run would start.
-fn describe_copy(config: &Config, args: &RewindArgs, response: &Value) -> Result<String, String> {
-    let kept = message_count(response["messages_kept"].as_u64().unwrap_or_default());
-    let since = time(&response["kept_since"]);
+fn describe_copy(config: &Config, args: &RewindArgs, copy: &RewindCopy) -> Result<String, String> {
+    let kept = message_count(copy.messages_kept);
+    let since = time(copy.kept_since);
     let queue = &args.queue;
     let to = match &args.to {
         Some(to) => format!("to '{to}'"),
@@ -200,7 +204,7 @@ fn describe_copy(config: &Config, args: &RewindArgs, response: &Value) -> Result
     if args.fits.conditions().next().is_none() {
         return Ok(format!("would copy {all} {to}\n"));
     }
-    let (count, bytes) = count_matching(config, args, &response["kept_since"])?;
+    let (count, bytes) = count_matching(config, args, copy.kept_since)?;
     let count = message_count(count);
     Ok(format!(
         "would copy {count} ({bytes} bytes) of the {all} {to}\n"
@@ -208,7 +212,7 @@ fn describe_copy(config: &Config, args: &RewindArgs, response: &Value) -> Result
 }
 
 /// Returns the number and total size of the retained messages that match the filter.
-fn count_matching(config: &Config, args: &RewindArgs, since: &Value) -> Result<(u64, u64), String> {
+fn count_matching(config: &Config, args: &RewindArgs, since: u64) -> Result<(u64, u64), String> {
     let path = api_path(&["leveret", "queues", &args.vhost, &args.queue, "messages"]);
     let mut query = format!("state=kept&since={since}&count=1000&truncate=0");
     for (name, value) in args.fits.conditions() {
@@ -217,12 +221,12 @@ fn count_matching(config: &Config, args: &RewindArgs, since: &Value) -> Result<(
     let (mut skip, mut count, mut bytes) = (Some(0), 0, 0);
     while let Some(from) = skip {
         let page = format!("{path}?{query}&skip={from}");
-        let page = success_body(api_request(config, "GET", &page, &Value::Null)?)?;
-        for message in page["items"].as_array().into_iter().flatten() {
+        let page: MessagePage = api_call(config, "GET", &page, &Value::Null)?;
+        for message in &page.items {
             count += 1;
             bytes += message["payload_bytes"].as_u64().unwrap_or_default();
         }
-        skip = page["next"].as_u64();
+        skip = page.next;
     }
     Ok((count, bytes))
 }
@@ -254,25 +258,23 @@ pub fn rewind(config: &Config, args: &RewindArgs) -> Result<String, String> {
         }
         _ => String::new(),
     };
-    let response = success_body(api_request(config, "POST", &path, &request)?)?;
-    if response["shovel"].is_string() {
-        return Ok(declared + &describe_copy(config, args, &response)?);
+    let response: RewindResult = api_call(config, "POST", &path, &request)?;
+    if let Some(copy) = &response.copy {
+        return Ok(declared + &describe_copy(config, args, copy)?);
     }
-    let messages = message_count(response["messages"].as_u64().unwrap_or_default());
-    let bytes = &response["message_bytes"];
+    let messages = message_count(response.messages);
+    let bytes = response.message_bytes;
     let outcome = match (args.undo, args.dry_run) {
         (false, false) => "visible again",
         (false, true) => "would be visible again",
         (true, false) => "no longer visible",
         (true, true) => "would no longer be visible",
     };
-    let span = match response["first_published_at"].is_u64() {
-        true => format!(
-            ", published from {} to {} UTC",
-            time(&response["first_published_at"]),
-            time(&response["last_published_at"])
-        ),
-        false => String::new(),
+    let span = match (response.first_published_at, response.last_published_at) {
+        (Some(first), Some(last)) => {
+            format!(", published from {} to {} UTC", time(first), time(last))
+        }
+        _ => String::new(),
     };
     Ok(format!("{outcome}: {messages}, {bytes} bytes{span}\n"))
 }

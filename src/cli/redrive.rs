@@ -6,10 +6,11 @@
 use clap::Args;
 use leveret::base::text::percent_encode;
 use leveret::config::Config;
+use leveret_api_types::shovels::{ShovelRow, ShovelRowState};
 use serde_json::{Map, Value, json};
 
 use super::ctl::client::api_path;
-use super::message::{api_request, require_queue, success_body};
+use super::message::{api_call, api_request, require_queue, success_body};
 
 /// Options that select messages.
 #[derive(Debug, Default, Args)]
@@ -119,10 +120,10 @@ pub fn redrive(config: &Config, args: &RedriveArgs) -> Result<String, String> {
     for queue in std::iter::once(queue).chain(&args.to) {
         require_queue(config, vhost, queue)?;
     }
-    let previous = row(config, vhost, &name)?;
+    let previous = state(config, vhost, &name)?;
     if previous
         .as_ref()
-        .is_some_and(|row| row["state"] != "terminated")
+        .is_some_and(|state| !matches!(state, ShovelRowState::Terminated { .. }))
     {
         return Err(format!(
             "a redrive of '{queue}' is already running; use --status to see its progress, or --stop to cancel it"
@@ -180,41 +181,29 @@ fn stop(config: &Config, vhost: &str, name: &str) -> Result<String, String> {
     }
 }
 
-/// Returns a shovel's status from the API, if the shovel exists.
-fn row(config: &Config, vhost: &str, name: &str) -> Result<Option<Value>, String> {
-    let rows = success_body(api_request(
-        config,
-        "GET",
-        &api_path(&["shovels", vhost]),
-        &Value::Null,
-    )?)?;
-    let mut rows = rows.as_array().into_iter().flatten();
-    if let Some(row) = rows.find(|row| row["name"] == name) {
-        return Ok(Some(row.clone()));
+/// Returns a shovel's state from the API, if the shovel exists.
+fn state(config: &Config, vhost: &str, name: &str) -> Result<Option<ShovelRowState>, String> {
+    let path = api_path(&["shovels", vhost]);
+    let rows: Vec<ShovelRow> = api_call(config, "GET", &path, &Value::Null)?;
+    if let Some(row) = rows.into_iter().find(|row| row.name == name) {
+        return Ok(Some(row.state));
     }
     // A shovel that is defined but has not started yet is not listed.
     let path = api_path(&["parameters", "shovel", vhost, name]);
     let defined = api_request(config, "GET", &path, &Value::Null)?;
-    Ok(defined.is_success().then(|| json!({"state": "starting"})))
+    Ok(defined.is_success().then_some(ShovelRowState::Starting))
 }
 
 /// Describes a shovel's progress.
 fn status(config: &Config, vhost: &str, name: &str) -> Result<String, String> {
-    let Some(row) = row(config, vhost, name)? else {
-        return Ok("not running: finished or stopped\n".to_owned());
-    };
-    let number = |key: &str| row[key].as_u64().unwrap_or_default();
-    Ok(match row["state"].as_str() {
-        Some("running") => {
-            let (sent, examined, remaining) = (
-                number("forwarded"),
-                number("looked_at"),
-                number("remaining"),
-            );
-            let all = examined + remaining;
+    Ok(match state(config, vhost, name)? {
+        None => "not running: finished or stopped\n".to_owned(),
+        Some(ShovelRowState::Starting) => "starting\n".to_owned(),
+        Some(ShovelRowState::Running(progress)) => {
+            let (sent, examined) = (progress.forwarded, progress.looked_at);
+            let all = examined + progress.remaining.count().unwrap_or_default();
             format!("running: {sent} sent, {examined} of {all} examined\n")
         }
-        Some("terminated") => format!("failed: {}\n", row["reason"].as_str().unwrap_or_default()),
-        state => format!("{}\n", state.unwrap_or_default()),
+        Some(ShovelRowState::Terminated { reason }) => format!("failed: {reason}\n"),
     })
 }

@@ -7,10 +7,11 @@ use clap::Args;
 use leveret::base::date_and_time;
 use leveret::base::text::percent_encode;
 use leveret::config::Config;
+use leveret_api_types::messages::TracePage;
 use serde_json::Value;
 
 use super::ctl::client::api_path;
-use super::message::{api_request, success_body};
+use super::message::api_call;
 
 pub const EXAMPLES: &str = "Examples:
   leveret trace --message-id order-4711          the history of a message, across queues and nodes
@@ -101,11 +102,8 @@ pub fn trace(config: &Config, args: TraceArgs) -> Result<String, String> {
         if let Some(since) = &since {
             page.push_str(&format!("&since={}", percent_encode(since)));
         }
-        let page = success_body(api_request(config, "GET", &page, &Value::Null)?)?;
-        let events = page["items"]
-            .as_array()
-            .map(Vec::as_slice)
-            .unwrap_or_default();
+        let page: TracePage = api_call(config, "GET", &page, &Value::Null)?;
+        let events = &page.items;
         found |= !events.is_empty();
         let timelines = by_message(events, per_message);
         remaining = remaining.saturating_sub(match (&args.uid, per_message) {
@@ -125,12 +123,12 @@ pub fn trace(config: &Config, args: TraceArgs) -> Result<String, String> {
                 .map_err(failed)?;
             }
         }
-        if page["incomplete"] == true {
+        if page.incomplete {
             eprintln!(
                 "the history is incomplete; query each message with --uid to see all of its events"
             );
         }
-        match page["next"].as_u64() {
+        match page.next {
             Some(next) => since = Some(next.to_string()),
             None => break,
         }

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use leveret_api_types::configuration::ConfigurationRow;
 use serde_json::{Value, json};
 
 use super::environment::{Env, VARIABLES};
@@ -73,7 +74,7 @@ pub fn is_secret(name: &str) -> bool {
     !harmless && (words.any(secret) || name.contains("privatekey"))
 }
 
-fn redact(key: &str, value: &str) -> Value {
+fn redact(key: &str, value: &str) -> String {
     let address = value.split_once("://").is_some_and(|(_, rest)| {
         let host = rest.split('/').next().unwrap_or_default();
         host.contains('@')
@@ -291,17 +292,17 @@ impl EffectiveConfig {
                 _ => None,
             });
             let pending = setting.pending.as_ref();
-            json!({
-                "key": key,
-                "value": redact(key, &setting.value),
-                "default": row.map_or("", |row| row.default),
-                "source": setting.source.name(),
-                "place": setting.source.place(),
-                "reloaded": setting.reloaded,
-                "needs_restart": !row.is_some_and(|row| row.live),
-                "after_restart": pending.map(|(value, _)| redact(key, value)),
-                "about": about,
-                "without_effect": ignored,
+            json!(ConfigurationRow {
+                key: key.clone(),
+                value: redact(key, &setting.value),
+                default: row.map_or("", |row| row.default).to_owned(),
+                source: setting.source.name().to_owned(),
+                place: setting.source.place(),
+                reloaded: setting.reloaded,
+                needs_restart: !row.is_some_and(|row| row.live),
+                after_restart: pending.map(|(value, _)| redact(key, value)),
+                about: about.to_owned(),
+                without_effect: ignored.map(str::to_owned),
             })
         });
         rows.collect()

@@ -21,7 +21,8 @@ use axum::extract::State;
 use axum::http::{Method, Request as HttpRequest, Response, StatusCode, header};
 use futures_util::{Stream, stream};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 use tokio::net::UnixListener;
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::Instant;
@@ -30,6 +31,10 @@ use super::api::{self, Api};
 use super::host::{ProcessBusy, ProcessHandle};
 pub use super::host::{ProcessCommand, ProcessInfo, ProcessRequest};
 use super::tail::{LINES_MAX, LogTail};
+pub use leveret_api_types::control::Phase;
+use leveret_api_types::control::{
+    AuthenticateRequest, ClusterCommandOutput, ErrorBody, ForgetRequest, NodeStatus,
+};
 use leveret_cluster::peer;
 use leveret_cluster::peer::control::{PeerRequest, PeerResponse};
 use leveret_http::http_runtime::spawn_on_http_runtime;
@@ -42,30 +47,6 @@ pub const SOCKET: &str = "control.sock";
 /// The maximum length of a Unix socket's path, leaving room for the terminating zero.
 const SOCKET_PATH_MAX: usize = 107;
 const BODY_BYTES_MAX: usize = 1 << 20;
-
-/// The node's lifecycle phase.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
-    /// The node is starting.
-    Booting,
-    /// The node is serving clients.
-    Running,
-    /// The operator has stopped the node, but the process is still running.
-    Stopped,
-    /// The process is about to exit.
-    Stopping,
-}
-
-impl Phase {
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Booting => "booting",
-            Self::Running => "running",
-            Self::Stopped => "stopped",
-            Self::Stopping => "stopping",
-        }
-    }
-}
 
 struct Shared {
     host: Arc<ProcessHandle>,
@@ -192,17 +173,18 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
     UnixListener::from_std(listener)
 }
 
-fn json_response(status: StatusCode, value: &Value) -> Response<Body> {
+fn json_response(status: StatusCode, body: &impl Serialize) -> Response<Body> {
     let builder = Response::builder()
         .status(status)
         .header(header::CONTENT_TYPE, "application/json");
     builder
-        .body(Body::from(value.to_string()))
+        .body(Body::from(json!(body).to_string()))
         .unwrap_or_default()
 }
 
 fn error_response(status: StatusCode, error: &str, reason: &str) -> Response<Body> {
-    json_response(status, &json!({"error": error, "reason": reason}))
+    let (error, reason) = (error.to_owned(), reason.into());
+    json_response(status, &ErrorBody { error, reason })
 }
 
 async fn handle(State(shared): State<Arc<Shared>>, request: HttpRequest<Body>) -> Response<Body> {
@@ -229,7 +211,7 @@ async fn control_response(
 ) -> Response<Body> {
     let path = request.uri().path().to_owned();
     if path == "/control/node" {
-        return json_response(StatusCode::OK, &shared.node_info());
+        return json_response(StatusCode::OK, &shared.node_status());
     }
     if path == "/control/log" {
         let query = request.uri().query().unwrap_or_default();
@@ -248,18 +230,16 @@ async fn control_response(
         Some(api) if path == "/control/authenticate" && request.method() == Method::POST => {
             let body = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await;
             let body = body.unwrap_or_default();
-            let fields: Value = serde_json::from_slice(&body).unwrap_or_default();
-            let text = |key: &str| fields[key].as_str().unwrap_or_default();
-            match api::authenticates(&api, text("user"), text("password")) {
+            let login: AuthenticateRequest = serde_json::from_slice(&body).unwrap_or_default();
+            match api::authenticates(&api, &login.user, &login.password) {
                 true => json_response(StatusCode::OK, &json!({"status": "ok"})),
                 false => error_response(StatusCode::UNAUTHORIZED, "refused", "wrong credentials"),
             }
         }
         Some(api) if path == "/control/members/forget" => {
             let body = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await;
-            let fields: Value =
+            let ForgetRequest { node } =
                 serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
-            let node = fields["node"].as_str().unwrap_or_default().to_owned();
             let audit_text = format!("forget node {}", Name(&node));
             let forgotten = into_result(
                 api::send_cluster_request(&api, PeerRequest::Forget { node }, disconnected).await,
@@ -280,7 +260,7 @@ async fn control_response(
                 api::send_cluster_request(&api, peer_request, disconnected).await;
             peer::control::audit(&encoded, &control_response.encode(), &"control socket");
             match into_result(control_response) {
-                Ok(text) => json_response(StatusCode::OK, &json!({"text": text})),
+                Ok(text) => json_response(StatusCode::OK, &ClusterCommandOutput { text }),
                 Err(reason) => error_response(StatusCode::CONFLICT, "refused", &reason),
             }
         }
@@ -347,23 +327,22 @@ fn result_response(result: Result<(), String>) -> Response<Body> {
 }
 
 impl Shared {
-    fn node_info(&self) -> Value {
-        let state = self.state.lock().0.name();
-        self.host.info(|about| {
-            json!({
-                "node": about.node,
-                "state": state,
-                "pid": std::process::id(),
-                "data_dir": about.data_dir,
-                "config_files": about.config_files,
-                "log_files": about.log_files,
-                "version": about.version,
-                "product": about.product,
-                "memory_high_watermark": about.memory_high_watermark,
-                "environment": about.environment,
-                "variables": about.variables,
-                "product_version": env!("CARGO_PKG_VERSION"),
-            })
+    fn node_status(&self) -> NodeStatus {
+        let state = self.state.lock().0;
+        let text = |path: &PathBuf| path.display().to_string();
+        self.host.info(|about| NodeStatus {
+            node: about.node.clone(),
+            state,
+            pid: std::process::id(),
+            data_dir: text(&about.data_dir),
+            config_files: about.config_files.iter().map(text).collect(),
+            log_files: about.log_files.clone(),
+            version: about.version.clone(),
+            product: about.product.clone(),
+            product_version: env!("CARGO_PKG_VERSION").to_owned(),
+            memory_high_watermark: about.memory_high_watermark.clone(),
+            environment: about.environment.clone(),
+            variables: about.variables.clone(),
         })
     }
 

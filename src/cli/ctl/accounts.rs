@@ -3,6 +3,7 @@
 use std::io::Read;
 
 use leveret::model::topology::hash_password as hash;
+use leveret_api_types::control::AuthenticateRequest;
 use serde_json::{Value, json};
 
 use super::call::{Invocation, api_failure, no_user, no_vhost};
@@ -245,7 +246,10 @@ fn authenticate_user(call: &Invocation) -> Result<CommandOutput, CommandFailure>
     let name = call.arg("username");
     let password = password(call)?;
     call.banner(format!("Authenticating user \"{name}\" ..."));
-    let body = json!({"user": name, "password": password});
+    let body = json!(AuthenticateRequest {
+        user: name.to_owned(),
+        password
+    });
     let reply = call.request("POST", "/control/authenticate", Some(&body))?;
     match reply.status {
         401 => Err(CommandFailure::error(

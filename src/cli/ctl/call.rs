@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use leveret::config::Config;
+use leveret_api_types::control::NodeStatus;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::client::{ControlClient, ControlError, ControlResponse};
+use super::client::{ControlClient, ControlError, ControlResponse, decode};
 use super::output::{CommandFailure, OutputFormat, OutputOptions, exit};
 use super::spec::Tool;
 
@@ -46,7 +48,7 @@ pub struct Invocation {
     /// This command's own arguments.
     pub matches: ArgMatches,
     /// The node's description, fetched on first use.
-    pub about: OnceCell<Value>,
+    pub about: OnceCell<NodeStatus>,
     /// Set once the target node is known to be a member of the cluster.
     pub member: OnceCell<()>,
 }
@@ -135,8 +137,7 @@ impl Invocation {
         self.check_member()?;
         let body = body.map(Value::to_string).unwrap_or_default();
         let reply = self.raw_request(method, path, body.as_bytes())?;
-        let phase = reply.value["error"].as_str().unwrap_or_default();
-        if reply.status == 503 && matches!(phase, "booting" | "stopped" | "stopping") {
+        if reply.status == 503 && reply.error().not_serving().is_some() {
             return Err(CommandFailure::new(
                 exit::USAGE,
                 "Error: this command requires the 'rabbit' app to be running on the target node. Start it with 'rabbitmqctl start_app'.",
@@ -202,12 +203,13 @@ impl Invocation {
     ///
     /// # Errors
     /// The node is unreachable.
-    pub fn about(&self) -> Result<&Value, CommandFailure> {
+    pub fn about(&self) -> Result<&NodeStatus, CommandFailure> {
         if let Some(about) = self.about.get() {
             return Ok(about);
         }
         let reply = self.raw_request("GET", "/control/node", b"")?;
-        Ok(self.about.get_or_init(|| reply.value))
+        let about = decode_body(&reply.value)?;
+        Ok(self.about.get_or_init(|| about))
     }
 
     /// Checks that the target node is the local node.
@@ -218,7 +220,7 @@ impl Invocation {
         let Some(wanted) = &self.global.node else {
             return Ok(());
         };
-        let own = self.about()?["node"].as_str().unwrap_or_default();
+        let own = &self.about()?.node;
         // A name without `@host` refers to this host.
         let short = own.split('@').next().unwrap_or_default();
         if wanted == own || wanted == short {
@@ -347,6 +349,14 @@ impl Invocation {
 /// Converts an error response to a failure in RabbitMQ's format.
 pub fn api_failure(reply: &ControlResponse) -> CommandFailure {
     CommandFailure::error(exit::UNAVAILABLE, reply.reason())
+}
+
+/// Reads a response body that has a fixed shape.
+///
+/// # Errors
+/// The body has another shape.
+pub fn decode_body<T: DeserializeOwned>(body: &Value) -> Result<T, CommandFailure> {
+    decode(body).map_err(|reason| CommandFailure::error(exit::SOFTWARE, reason))
 }
 
 /// No such vhost.

@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+use leveret_api_types::control::Phase;
 use serde_json::{Value, json};
 
 use super::call::Invocation;
@@ -195,10 +196,9 @@ fn ping(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     }
 }
 
-fn phase(call: &Invocation) -> Result<String, CommandFailure> {
+fn phase(call: &Invocation) -> Result<Phase, CommandFailure> {
     call.check_node()?;
-    let phase = call.about()?["state"].as_str().unwrap_or_default();
-    Ok(phase.to_owned())
+    Ok(call.about()?.state)
 }
 
 fn running_text(node: &str, running: bool) -> String {
@@ -215,7 +215,7 @@ fn check_running(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         "Checking if RabbitMQ is running on node {} ...",
         call.node()
     ));
-    let running = phase(call)? == "running";
+    let running = phase(call)? == Phase::Running;
     let text = running_text(call.node(), running);
     let value = match running {
         true => json!({"message": text}),
@@ -226,7 +226,7 @@ fn check_running(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 
 fn is_running(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Asking node {} for its status ...", call.node()));
-    let running = phase(call)? == "running";
+    let running = phase(call)? == Phase::Running;
     let text = running_text(call.node(), running);
     let value = json!({"result": running, "message": text});
     Ok(CommandOutput::TextAndJson(text, value))
@@ -235,7 +235,7 @@ fn is_running(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 fn is_booting(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
     call.banner(format!("Asking node {node} for its boot status ..."));
-    let booting = phase(call)? == "booting";
+    let booting = phase(call)? == Phase::Booting;
     let text = match booting {
         true => format!("RabbitMQ on node {node} is booting"),
         false => format!(
@@ -555,7 +555,7 @@ fn check_initial_sync(call: &Invocation) -> Result<CommandOutput, CommandFailure
 
 fn node_health_check(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner_with_timeout(format!("Checking health of node {} ...", call.node()));
-    let running = phase(call)? == "running";
+    let running = phase(call)? == Phase::Running;
     if !running {
         return check_result(
             false,

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use leveret::base::text::percent_encode;
 use leveret::http::control;
+use leveret_api_types::control::ErrorBody;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -54,10 +55,18 @@ impl ControlResponse {
         matches!(self.status, 200..=299)
     }
 
+    /// Reads the body as an error. The fields are empty if it is none.
+    pub fn error(&self) -> ErrorBody {
+        let object = Some(&self.value).filter(|value| value.is_object());
+        object
+            .and_then(|value| decode(value).ok())
+            .unwrap_or_default()
+    }
+
     /// Returns the reason in an error response, or else a description of the status.
     pub fn reason(&self) -> String {
-        match &self.value["reason"] {
-            Value::String(text) => text.clone(),
+        match self.error().reason {
+            Value::String(text) => text,
             Value::Null => format!("the node responded with HTTP status {}", self.status),
             other => other.to_string(),
         }

@@ -1,5 +1,6 @@
 //! Commands that inspect a node: listeners, alarms, memory, versions and environment.
 
+use leveret_api_types::control::{AuthenticateRequest, Phase};
 use serde_json::{Map, Value, json};
 
 use super::call::{Invocation, api_failure};
@@ -153,10 +154,7 @@ impl ListenerInfo {
 /// # Errors
 /// The node is unreachable.
 pub fn local_node_name(call: &Invocation) -> Result<String, CommandFailure> {
-    Ok(call.about()?["node"]
-        .as_str()
-        .unwrap_or_default()
-        .to_owned())
+    Ok(call.about()?.node.clone())
 }
 
 /// Returns the local node's listeners.
@@ -217,10 +215,7 @@ pub fn describe_alarm((node, resource): &(String, String)) -> String {
 fn version(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     // This is the tools' version, so no node is required. Prefer a running node's, which may be configured differently.
     let version = match call.client.is_listening() {
-        true => call.about()?["version"]
-            .as_str()
-            .unwrap_or_default()
-            .to_owned(),
+        true => call.about()?.version.clone(),
         false => call.config.advertised("version"),
     };
     Ok(CommandOutput::Text(version))
@@ -232,10 +227,9 @@ fn server_version(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         call.node()
     ));
     call.check_node()?;
-    let version = call.about()?["version"].clone();
-    let text = version.as_str().unwrap_or_default().to_owned();
+    let version = &call.about()?.version;
     Ok(CommandOutput::TextAndJson(
-        text,
+        version.clone(),
         json!({"result": "ok", "value": version}),
     ))
 }
@@ -370,7 +364,7 @@ fn environment(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         call.node()
     ));
     call.check_node()?;
-    let settings = call.about()?["environment"].clone();
+    let settings = call.about()?.environment.clone();
     let text = erlang::environment("rabbit", &settings);
     Ok(CommandOutput::TextAndJson(
         text,
@@ -384,7 +378,7 @@ fn os_env(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         call.node()
     ));
     call.check_node()?;
-    let variables = call.about()?["variables"].clone();
+    let variables = call.about()?.variables.clone();
     let rows = variables.as_object().cloned().unwrap_or_default();
     let rows: Vec<Value> = rows
         .into_iter()
@@ -436,10 +430,13 @@ fn eval(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
                 "false"
             })
         }
-        "rabbit:is_running()" => text_output(&(call.about()?["state"] == "running").to_string()),
+        "rabbit:is_running()" => text_output(&(call.about()?.state == Phase::Running).to_string()),
         _ => match parse_login_check(expression) {
             Some((user, password)) => {
-                let body = json!({"user": user, "password": password});
+                let body = json!(AuthenticateRequest {
+                    user: user.to_owned(),
+                    password: password.to_owned()
+                });
                 let reply = call.request("POST", "/control/authenticate", Some(&body))?;
                 match reply.status {
                     200 => text_output(&format!("{{ok,{{user,<<\"{user}\">>}}}}")),

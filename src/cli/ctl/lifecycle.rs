@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use leveret::config::value;
+use leveret_api_types::control::{ForgetRequest, NodeStatus, Phase};
 use serde_json::json;
 
 use super::call::{Invocation, api_failure};
 use super::checks::is_single_node;
+use super::client::{ControlError, decode};
 use super::output::{CommandFailure, CommandOutput, exit};
 use super::spec::{BOTH, CTL, CommandSpec, DIAG, UPGRADE, spec};
 
@@ -243,7 +245,7 @@ fn stop(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         call.banner(format!("Stopping and halting node {node} ..."));
     }
     call.check_node()?;
-    let pid = call.about()?["pid"].as_u64().unwrap_or_default();
+    let pid = u64::from(call.about()?.pid);
     if shutdown {
         call.banner(format!(
             "Shutting down RabbitMQ node {node} running at PID {pid}"
@@ -321,7 +323,9 @@ fn forget_cluster_node(call: &Invocation) -> Result<CommandOutput, CommandFailur
     call.change(
         "POST",
         "/control/members/forget",
-        Some(&json!({"node": member})),
+        Some(&json!(ForgetRequest {
+            node: member.to_owned()
+        })),
     )?;
     Ok(CommandOutput::Nothing)
 }
@@ -345,8 +349,11 @@ fn change_type(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 
 fn is_serving(call: &Invocation) -> Result<bool, CommandFailure> {
     match call.client.request("GET", "/control/node", b"") {
-        Ok(reply) => Ok(reply.value["state"] == "running"),
-        Err(super::client::ControlError::Forbidden) => call.about().map(|_| false),
+        Ok(reply) => {
+            Ok(decode::<NodeStatus>(&reply.value)
+                .is_ok_and(|status| status.state == Phase::Running))
+        }
+        Err(ControlError::Forbidden) => call.about().map(|_| false),
         // The node has not started yet.
         Err(_) => Ok(false),
     }

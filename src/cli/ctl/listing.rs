@@ -191,7 +191,7 @@ fn queues(call: &Invocation, wanted: &[&str]) -> Result<Vec<Value>, CommandFailu
         rows.retain(|row| !is_down(row));
     }
     if call.is_set("local") {
-        let local_node = call.about()?["node"].clone();
+        let local_node = call.about()?.node.as_str();
         rows.retain(|row| row["node"] == local_node);
     }
     Ok(rows)

@@ -2,11 +2,12 @@
 
 use std::io::Write;
 
+use leveret_api_types::control::MessageSizeBucket;
 use serde_json::{Value, json};
 
-use super::call::{Invocation, api_failure};
+use super::call::{Invocation, decode_body};
 use super::inspect::format_decimal;
-use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::output::{CommandFailure, CommandOutput, Rows};
 use super::spec::{CTL, CommandSpec, DIAG, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
@@ -58,10 +59,7 @@ const DEFAULT_TAIL_LINES: u32 = 50;
 fn log_location(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Log file location(s) on node {} ...", call.node()));
     call.check_node()?;
-    let files = call.about()?["log_files"].as_array().cloned();
-    let files = files.unwrap_or_default();
-    let shown = files.iter().filter_map(Value::as_str).collect::<Vec<_>>();
-    Ok(CommandOutput::Text(shown.join("\n")))
+    Ok(CommandOutput::Text(call.about()?.log_files.join("\n")))
 }
 
 fn number(call: &Invocation, option: &str) -> Result<Option<u32>, CommandFailure> {
@@ -119,24 +117,13 @@ fn message_size_stats(call: &Invocation) -> Result<CommandOutput, CommandFailure
         call.node()
     ));
     call.check_node()?;
-    let reply = call.request("GET", "/control/message_sizes", None)?;
-    let classes = match &reply.value {
-        Value::Array(classes) if reply.is_success() => classes,
-        _ if reply.is_success() => {
-            return Err(CommandFailure::error(
-                exit::SOFTWARE,
-                "the node's response is not a list",
-            ));
-        }
-        _ => return Err(api_failure(&reply)),
-    };
-    let count = |class: &Value| class["count"].as_u64().unwrap_or_default();
-    let total = classes.iter().map(count).sum::<u64>().max(1);
+    let classes: Vec<MessageSizeBucket> = decode_body(&call.get("/control/message_sizes")?)?;
+    let total = classes.iter().map(|class| class.count).sum::<u64>().max(1);
     let mut lower_bound = "0B".to_owned();
     let rows: Vec<Value> = classes
         .iter()
         .map(|class| {
-            let range = match class["up_to"].as_u64().map(format_size) {
+            let range = match class.up_to.map(format_size) {
                 Some(bound) => {
                     let range = format!("{lower_bound} to {bound}");
                     lower_bound = bound;
@@ -144,8 +131,8 @@ fn message_size_stats(call: &Invocation) -> Result<CommandOutput, CommandFailure
                 }
                 None => format!("above {lower_bound}"),
             };
-            let share = format_decimal(100.0 * count(class) as f64 / total as f64, 2);
-            json!({"Message Size": range, "Count": count(class), "Percentage": format!("{share}%")})
+            let share = format_decimal(100.0 * class.count as f64 / total as f64, 2);
+            json!({"Message Size": range, "Count": class.count, "Percentage": format!("{share}%")})
         })
         .collect();
     let columns = ["Message Size", "Count", "Percentage"];

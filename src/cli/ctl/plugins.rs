@@ -89,9 +89,7 @@ fn version(call: &Invocation) -> String {
     match call.client.is_listening() {
         true => call
             .about()
-            .ok()
-            .and_then(|about| about["version"].as_str().map(str::to_owned))
-            .unwrap_or_else(own),
+            .map_or_else(|_| own(), |about| about.version.clone()),
         false => own(),
     }
 }

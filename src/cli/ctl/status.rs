@@ -117,7 +117,7 @@ fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure
         .collect();
     let facts = json!({
         "os": "Linux",
-        "pid": about["pid"],
+        "pid": about.pid,
         "product_name": overview["product_name"],
         "product_version": overview["product_version"],
         "rabbitmq_version": overview["rabbitmq_version"],
@@ -130,7 +130,7 @@ fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure
         "run_queue": node["run_queue"],
         "net_ticktime": node["net_ticktime"],
         "vm_memory_calculation_strategy": "rss",
-        "vm_memory_high_watermark_setting": about["memory_high_watermark"],
+        "vm_memory_high_watermark_setting": about.memory_high_watermark,
         "vm_memory_high_watermark_limit": node["mem_limit"],
         "disk_free_limit": node["disk_free_limit"],
         "disk_free": node["disk_free"],
@@ -144,10 +144,10 @@ fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure
         "tags": tags(&overview["node_tags"]),
         "listeners": listeners_json,
         "memory": memory,
-        "data_directory": about["data_dir"],
-        "raft_data_directory": about["data_dir"],
-        "config_files": about["config_files"],
-        "log_files": about["log_files"],
+        "data_directory": about.data_dir,
+        "raft_data_directory": about.data_dir,
+        "config_files": about.config_files,
+        "log_files": about.log_files,
         "active_plugins": node["enabled_plugins"],
         "enabled_plugin_file": "/etc/rabbitmq/enabled_plugins",
         "totals": {

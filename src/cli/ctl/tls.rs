@@ -1,8 +1,9 @@
 //! Commands that list the supported TLS versions and cipher suites, and the node's certificates.
 
+use leveret_api_types::control::ListenerCertificates;
 use serde_json::{Value, json};
 
-use super::call::Invocation;
+use super::call::{Invocation, decode_body};
 use super::erlang;
 use super::output::{CommandFailure, CommandOutput};
 use super::spec::{CommandSpec, DIAG, spec};
@@ -115,7 +116,7 @@ fn certificates(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Certificates of node {node} ..."));
     call.check_node()?;
     let all = call.get("/control/certificates")?;
-    let rows = all.as_array().cloned().unwrap_or_default();
+    let rows: Vec<ListenerCertificates> = decode_body(&all)?;
     if rows.is_empty() {
         let text = format!("Node {node} has no TLS-enabled listeners");
         return Ok(CommandOutput::TextAndJson(
@@ -123,33 +124,31 @@ fn certificates(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
             json!({"result": "ok", "listeners": []}),
         ));
     }
-    let text = |row: &Value, key: &str| row[key].as_str().unwrap_or_default().to_owned();
     let mut out = String::new();
-    for row in &rows {
+    for row in rows {
         out += &format!(
             "Interface: {}, port: {}, protocol: {}\n",
-            text(row, "interface"),
-            row["port"],
-            text(row, "protocol")
+            row.interface, row.port, row.protocol
         );
-        for (file, entries) in [("certfile", "certificates"), ("cacertfile", "authorities")] {
-            let Some(entries) = row[entries].as_array() else {
+        let files = [
+            ("certfile", Some((row.certfile, row.certificates))),
+            ("cacertfile", row.cacertfile.zip(row.authorities)),
+        ];
+        for (label, file) in files {
+            let Some((path, entries)) = file else {
                 continue;
             };
-            out += &format!(" {file}: {}\n", text(row, file));
+            out += &format!(" {label}: {path}\n");
             for one in entries {
                 out += &format!(
                     "  subject: {}, issuer: {}, serial number: {}, validity: {}\n",
-                    text(one, "subject"),
-                    text(one, "issuer"),
-                    text(one, "serial"),
-                    text(one, "validity")
+                    one.subject, one.issuer, one.serial, one.validity
                 );
             }
         }
     }
     Ok(CommandOutput::TextAndJson(
         out,
-        json!({"result": "ok", "listeners": rows}),
+        json!({"result": "ok", "listeners": all}),
     ))
 }

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::health::{failed, ok};
-use super::{Api, Context, HandlerResult, Listener};
+use super::{Api, Context, HandlerResult};
+use leveret_api_types::control::{CertificateSummary, ListenerCertificates};
 use leveret_base::{Clock, WallClock, date_and_time};
 use leveret_net::tls::CertificateInfo;
 
@@ -54,48 +55,44 @@ fn expiring(api: &Api, until_s: i64) -> Vec<Value> {
         if own.is_empty() && ca_dates.is_empty() {
             return None;
         }
-        let mut row = listener_row(api, listener);
-        row["certfile"] = json!(certificates.own.0);
-        row["cacertfile"] = json!(authorities.map_or_else(|| "".into(), |(path, _)| path.clone()));
-        row["certfile_expires_on"] = json!(own);
-        row["cacertfile_expires_on"] = json!(ca_dates);
-        Some(row)
+        Some(json!({
+            "node": api.names.node,
+            "protocol": listener.protocol,
+            "interface": listener.address.ip().to_string(),
+            "port": listener.address.port(),
+            "certfile": certificates.own.0,
+            "cacertfile": authorities.map_or_else(|| "".into(), |(path, _)| path.clone()),
+            "certfile_expires_on": own,
+            "cacertfile_expires_on": ca_dates,
+        }))
     });
     rows.collect()
 }
 
-fn listener_row(api: &Api, listener: &Listener) -> Value {
-    json!({
-        "node": api.names.node,
-        "protocol": listener.protocol,
-        "interface": listener.address.ip().to_string(),
-        "port": listener.address.port(),
-    })
-}
-
 /// Returns every certificate of every listener, for the operator.
-pub fn all(api: &Api) -> Vec<Value> {
-    let certificate_rows = |infos: &[CertificateInfo]| -> Value {
-        let rows = infos.iter().map(|one| {
-            json!({
-                "subject": one.subject,
-                "issuer": one.issuer,
-                "serial": one.serial,
-                "validity": one.validity,
-            })
+pub fn all(api: &Api) -> Vec<ListenerCertificates> {
+    let summaries = |infos: &[CertificateInfo]| {
+        let rows = infos.iter().map(|one| CertificateSummary {
+            subject: one.subject.clone(),
+            issuer: one.issuer.clone(),
+            serial: one.serial.clone(),
+            validity: one.validity.clone(),
         });
         rows.collect()
     };
     let rows = api.listeners.iter().filter_map(|listener| {
         let certificates = listener.tls.as_ref()?.certificates();
-        let mut row = listener_row(api, listener);
-        row["certfile"] = json!(certificates.own.0);
-        row["certificates"] = certificate_rows(&certificates.own.1);
-        if let Some((path, infos)) = &certificates.authorities {
-            row["cacertfile"] = json!(path);
-            row["authorities"] = certificate_rows(infos);
-        }
-        Some(row)
+        let authorities = certificates.authorities.as_ref();
+        Some(ListenerCertificates {
+            node: api.names.node.clone(),
+            protocol: listener.protocol.to_owned(),
+            interface: listener.address.ip().to_string(),
+            port: listener.address.port(),
+            certfile: certificates.own.0.display().to_string(),
+            certificates: summaries(&certificates.own.1),
+            cacertfile: authorities.map(|(path, _)| path.display().to_string()),
+            authorities: authorities.map(|(_, infos)| summaries(infos)),
+        })
     });
     rows.collect()
 }

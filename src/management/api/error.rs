@@ -4,6 +4,7 @@ use axum::http::StatusCode;
 use serde_json::{Value, json};
 
 use leveret_amqp::{ProtocolError, ReplyCode};
+use leveret_api_types::control::ErrorBody;
 use leveret_core::PublishFailure;
 use leveret_core::deadline::RequestTimeout;
 
@@ -80,9 +81,8 @@ impl ApiError {
         if let Some(custom_body) = &self.custom_body {
             return custom_body.to_string().into_bytes();
         }
-        json!({"error": self.error, "reason": self.reason})
-            .to_string()
-            .into_bytes()
+        let (error, reason) = (self.error.clone(), self.reason.clone());
+        json!(ErrorBody { error, reason }).to_string().into_bytes()
     }
 }
 

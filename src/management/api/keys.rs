@@ -10,6 +10,7 @@ use super::error::ApiError;
 use super::request::JsonBody;
 use super::users::check_protected;
 use super::{ApiResponse, Context, HandlerResult, list, put_response};
+use leveret_api_types::keys::{AccessKeyRow, CreatedAccessKey};
 use leveret_topology::{AccessKey, KeyCommand, TopologyCommand};
 
 /// Tencent's servers require this ID prefix, and AWS clients accept it.
@@ -23,7 +24,7 @@ const SECRET_BYTES_MAX: usize = 256;
 const NOTE_BYTES_MAX: usize = 256;
 
 pub async fn get(context: &Context, id: &str) -> HandlerResult {
-    context.object_response(row(&find_key(context, id)?))
+    context.object_response(json!(row(&find_key(context, id)?)))
 }
 
 pub async fn delete(context: &Context, id: &str) -> HandlerResult {
@@ -36,14 +37,14 @@ pub async fn delete(context: &Context, id: &str) -> HandlerResult {
     Ok(ApiResponse::NoContent)
 }
 
-fn row(key: &AccessKey) -> Value {
-    json!({
-        "id": key.id,
-        "user": key.user,
-        "vhost": key.vhost,
-        "created_at": key.created.0,
-        "note": key.note,
-    })
+fn row(key: &AccessKey) -> AccessKeyRow {
+    AccessKeyRow {
+        id: key.id.clone(),
+        user: key.user.clone(),
+        vhost: key.vhost.clone(),
+        created_at: key.created.0,
+        note: key.note.clone(),
+    }
 }
 
 fn may_manage(context: &Context, user: &str) -> bool {
@@ -54,7 +55,7 @@ pub async fn list_all(context: &Context) -> HandlerResult {
     let topology = &context.node().cluster.topology;
     let rows: Vec<Value> = topology.read(|topology| {
         let keys = topology.keys().filter(|key| may_manage(context, &key.user));
-        keys.map(row).collect()
+        keys.map(|key| json!(row(key))).collect()
     });
     let name: fn(&Value) -> (&str, &str) = |row| {
         let text = |key: &str| row.get(key).and_then(Value::as_str).unwrap_or_default();
@@ -124,9 +125,8 @@ pub async fn create(context: &Context) -> HandlerResult {
     let owner = owner(context, &context.request.object()?)?;
     let (id, secret) = generate_credentials();
     store_key(context, &id, &secret, owner).await?;
-    let mut created = row(&find_key(context, &id)?);
-    created["secret"] = json!(secret);
-    Ok(ApiResponse::Json(created))
+    let key = row(&find_key(context, &id)?);
+    Ok(ApiResponse::Json(json!(CreatedAccessKey { key, secret })))
 }
 
 /// Generates a random key ID and secret.

@@ -3,24 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::Value;
-
 use super::{Api, certificates};
+use leveret_api_types::control::{ListenerCertificates, MessageSizeBucket};
 use leveret_cluster::peer::control::{PeerRequest, PeerResponse};
 
 /// Moving a queue has its own deadlines, which add up to less than this.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(28);
 
 /// Certificates of the node's listeners.
-pub(crate) fn list_certificates(api: &Api) -> Value {
-    certificates::all(api).into()
+pub(crate) fn list_certificates(api: &Api) -> Vec<ListenerCertificates> {
+    certificates::all(api)
 }
 
-/// Returns this node's histogram of published message sizes as `{"up_to": bytes or null, "count"}`, smallest bucket first.
-pub(crate) fn message_sizes(api: &Api) -> Value {
+/// Returns this node's histogram of published message sizes, smallest bucket first.
+pub(crate) fn message_sizes(api: &Api) -> Vec<MessageSizeBucket> {
     let sizes = api.node.stats.message_sizes();
     let rows = sizes.into_iter();
-    rows.map(|(up_to, count)| serde_json::json!({"up_to": up_to, "count": count}))
+    rows.map(|(up_to, count)| MessageSizeBucket { up_to, count })
         .collect()
 }
 

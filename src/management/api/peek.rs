@@ -11,6 +11,7 @@ use super::error::ApiError;
 use super::messages::{PayloadFormat, row};
 use super::{Api, ApiResponse, Context, HandlerResult, channels, peers, shovels, time_parser};
 use leveret_amqp::{ProtocolError, RawProperties, ReplyCode};
+use leveret_api_types::messages::{MessagePage, RewindCopy, RewindResult};
 use leveret_base::limits::TIME_MS_FROM;
 use leveret_base::{Clock, Millis, QueueId, SetId, WallClock};
 use leveret_core::{
@@ -132,11 +133,12 @@ pub async fn messages(context: &Context, vhost: &str, queue: &str) -> HandlerRes
         (skip, before) = (skip.saturating_sub(passed), before + passed);
     }
     resolve_holders(context, &record, &mut items).await;
-    let mut response = json!({"items": items, "next": next});
-    if unreadable > 0 {
-        response["unreadable"] = json!(unreadable);
-    }
-    Ok(ApiResponse::Json(response))
+    let unreadable = (unreadable > 0).then_some(unreadable);
+    Ok(ApiResponse::Json(json!(MessagePage {
+        items,
+        next,
+        unreadable
+    })))
 }
 
 async fn read_part(
@@ -316,25 +318,28 @@ pub async fn rewind(context: &Context, vhost: &str, queue: &str) -> HandlerResul
     let direct = context.direct(vhost);
     let rewound = direct.rewind(queue, to, dry_run || copies).await;
     let rewound = rewound.map_err(detailed_error)?;
-    let mut response = json!({
-        "messages": rewound.messages,
-        "message_bytes": rewound.bytes,
-        "first_published_at": rewound.first.map(|first| first.0),
-        "last_published_at": rewound.last.map(|last| last.0),
-        "dry_run": dry_run,
-    });
+    let mut response = RewindResult {
+        messages: rewound.messages,
+        message_bytes: rewound.bytes,
+        first_published_at: rewound.first.map(|first| first.0),
+        last_published_at: rewound.last.map(|last| last.0),
+        dry_run,
+        copy: None,
+    };
     if let (Rewind::Time(since), true) = (to, copies) {
         // Smaller numbers would be parsed as seconds, and no message is that old.
         let since = Millis(since.0.max(TIME_MS_FROM));
         let record = direct.find_readable_queue(queue).map_err(detailed_error)?;
         let retained = count_retained(context, &record, since).await?;
-        response["messages_kept"] = json!(retained);
-        response["kept_since"] = json!(since.0);
-        let name =
+        let shovel =
             shovels::start_copy(context, (vhost, queue), (since, retained), &body, dry_run).await?;
-        response["shovel"] = json!(name);
+        response.copy = Some(RewindCopy {
+            shovel,
+            messages_kept: retained,
+            kept_since: since.0,
+        });
     }
-    Ok(ApiResponse::Json(response))
+    Ok(ApiResponse::Json(json!(response)))
 }
 
 /// Returns the publish time of a queue's oldest ready message.

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use serde_json::{Value, from_value, json};
 
 use super::{Api, Context, HandlerResult, peers};
+use leveret_api_types::sets::{MemberStatus, ReplicaStatus, ReplicationProgress, SetStatus};
 use leveret_base::{NodeId, SetId};
 
 /// A broker set as recorded in the topology.
@@ -21,23 +22,26 @@ struct PlannedSet {
 /// This node's replicas.
 pub fn local_replicas(api: &Api) -> Value {
     let replicas = api.node.cluster.replicas();
+    let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
     let rows = replicas.map(|one| {
-        let progress = one.progress.iter().map(|member| {
-            let silent = member.silent.map(|silent| silent.as_millis());
-            let silent = silent.and_then(|silent| u64::try_from(silent).ok());
-            json!({"node": member.node.0, "behind": member.behind, "silent_ms": silent})
+        let progress = one.progress.iter().map(|member| ReplicationProgress {
+            node: member.node.0,
+            behind: member.behind,
+            silent_ms: member
+                .silent
+                .and_then(|silent| u64::try_from(silent.as_millis()).ok()),
         });
-        json!({
-            "set": one.set.0,
-            "leading": one.leading,
-            "leader": one.leader.map(|node| node.0),
-            "term": one.term,
-            "last": one.last,
-            "applied": one.applied,
-            "log_bytes": one.log_bytes,
-            "voters": one.voters.iter().map(|node| node.0).collect::<Value>(),
-            "learners": one.learners.iter().map(|node| node.0).collect::<Value>(),
-            "progress": progress.collect::<Value>(),
+        json!(ReplicaStatus {
+            set: one.set.0,
+            leading: one.leading,
+            leader: one.leader.map(|node| node.0),
+            term: one.term,
+            last: Some(one.last),
+            applied: Some(one.applied),
+            log_bytes: Some(one.log_bytes),
+            voters: ids(&one.voters),
+            learners: ids(&one.learners),
+            progress: progress.collect(),
         })
     });
     rows.collect()
@@ -63,85 +67,79 @@ pub async fn set_status(context: &Context) -> HandlerResult {
         });
         (names.collect::<BTreeMap<_, _>>(), sets.collect::<Vec<_>>())
     });
-    let responses: BTreeMap<NodeId, Value> = responses
-        .into_iter()
-        .map(|(node, _, set_status)| (node, set_status))
-        .collect();
+    let responses = responses.into_iter();
+    let responses =
+        responses.map(|(node, _, replicas)| (node, from_value(replicas).unwrap_or_default()));
+    let responses = responses.collect();
     let sets = std::iter::once(&topology).chain(&sets);
-    context.list_response(sets.map(|set| row(set, &names, &responses)).collect())
-}
-
-/// Finds a broker set's replica in a node's response.
-fn replica(response: &Value, set: SetId) -> Option<&Value> {
-    let mut rows = response.as_array()?.iter();
-    rows.find(|row| row["set"].as_u64() == Some(u64::from(set.0)))
+    context.list_response(
+        sets.map(|set| json!(row(set, &names, &responses)))
+            .collect(),
+    )
 }
 
 fn row(
     set: &PlannedSet,
     names: &BTreeMap<NodeId, String>,
-    responses: &BTreeMap<NodeId, Value>,
-) -> Value {
+    responses: &BTreeMap<NodeId, Vec<ReplicaStatus>>,
+) -> SetStatus {
     let name = |node: NodeId| names.get(&node).cloned();
-    let ids = |list: &Value| -> Vec<NodeId> {
-        let list = list.as_array().into_iter().flatten();
-        list.filter_map(Value::as_u64).map(NodeId).collect()
-    };
-    let replicas = responses
-        .iter()
-        .filter_map(|(node, response)| Some((*node, replica(response, set.id)?)));
-    let replicas: BTreeMap<NodeId, &Value> = replicas.collect();
-    let number = |value: &Value, key: &str| value[key].as_u64().unwrap_or_default();
+    let replicas = responses.iter().filter_map(|(node, replicas)| {
+        Some((*node, replicas.iter().find(|one| one.set == set.id.0)?))
+    });
+    let replicas: BTreeMap<NodeId, &ReplicaStatus> = replicas.collect();
     // A node on the minority side of a network partition may still consider itself the leader of an earlier term.
-    let newest = replicas
-        .values()
-        .max_by_key(|one| (number(one, "term"), one["leading"] == true));
-    let newest = newest.copied().unwrap_or(&Value::Null);
-    let leader = newest["leader"].as_u64().map(NodeId);
-    let learners = ids(&newest["learners"]);
+    let newest = replicas.values().max_by_key(|one| (one.term, one.leading));
+    let term = newest.map(|newest| newest.term);
+    let no_replica = ReplicaStatus::default();
+    let newest = newest.copied().unwrap_or(&no_replica);
+    let leader = newest.leader.map(NodeId);
     // Include the nodes that are joining or leaving the set.
     let mut members: Vec<NodeId> = set.members.clone();
-    members.extend(ids(&newest["voters"]).iter().chain(&learners));
+    members.extend(
+        newest
+            .voters
+            .iter()
+            .chain(&newest.learners)
+            .copied()
+            .map(NodeId),
+    );
     members.sort_unstable();
     members.dedup();
-    let progress = newest["progress"].as_array();
     let members = members.into_iter().map(|node| {
-        let member_replica = replicas.get(&node).copied().unwrap_or(&Value::Null);
-        let mut member_progress = progress.into_iter().flatten();
-        let member_progress = member_progress.find(|one| one["node"].as_u64() == Some(node.0));
-        let member_progress = member_progress.unwrap_or(&Value::Null);
-        let state = match (responses.contains_key(&node), member_replica.is_null()) {
-            (false, _) => "away",
-            (true, true) => "starting",
+        let replica = replicas.get(&node);
+        let progress = newest.progress.iter().find(|one| one.node == node.0);
+        let state = match replica {
+            None if responses.contains_key(&node) => "starting",
+            None => "away",
             _ if leader == Some(node) => "leader",
-            _ if learners.contains(&node) => "learner",
+            _ if newest.learners.contains(&node.0) => "learner",
             _ => "follower",
         };
-        json!({
-            "node": name(node),
-            "state": state,
-            "entries_behind": member_progress["behind"],
-            "silent_ms": member_progress["silent_ms"],
-            "last_entry": member_replica["last"],
-            "last_applied": member_replica["applied"],
-            "log_bytes": member_replica["log_bytes"],
-        })
+        MemberStatus {
+            node: name(node),
+            state: state.to_owned(),
+            entries_behind: progress.map(|progress| progress.behind),
+            silent_ms: progress.and_then(|progress| progress.silent_ms),
+            last_entry: replica.and_then(|replica| replica.last),
+            last_applied: replica.and_then(|replica| replica.applied),
+            log_bytes: replica.and_then(|replica| replica.log_bytes),
+        }
     });
-    let leader_replica = leader.and_then(|leader| replicas.get(&leader));
-    let title = match set.id {
-        SetId::TOPOLOGY => "topology".to_owned(),
-        id => format!("set {id}"),
-    };
-    json!({
-        "id": set.id.0,
-        "name": title,
-        "leader": leader.and_then(name),
-        "preferred_leader": set.leader.and_then(name),
-        "term": newest["term"],
-        "queues": set.queues,
-        "log_bytes": leader_replica.map_or(&newest["log_bytes"], |leader_replica| &leader_replica["log_bytes"]),
-        "members": members.collect::<Value>(),
-    })
+    let leader_replica = leader.and_then(|leader| replicas.get(&leader).copied());
+    SetStatus {
+        id: set.id.0,
+        name: match set.id {
+            SetId::TOPOLOGY => "topology".to_owned(),
+            id => format!("set {id}"),
+        },
+        leader: leader.and_then(name),
+        preferred_leader: set.leader.and_then(name),
+        term,
+        queues: set.queues,
+        log_bytes: leader_replica.unwrap_or(newest).log_bytes,
+        members: members.collect(),
+    }
 }
 
 #[cfg(test)]
@@ -169,9 +167,9 @@ mod test {
             "voters": [1, 2, 3], "learners": [4], "progress": [
                 {"node": 1, "behind": 11, "silent_ms": 7000}, {"node": 2, "behind": 0, "silent_ms": null},
                 {"node": 3, "behind": 2, "silent_ms": 40}]}]);
-        let responses =
-            BTreeMap::from([(NodeId(1), old), (NodeId(2), new), (NodeId(4), json!([]))]);
-        let row = row(&set(), &names(), &responses);
+        let responses = [(1, old), (2, new), (4, json!([]))];
+        let responses = responses.map(|(id, replicas)| (NodeId(id), from_value(replicas).unwrap()));
+        let row = json!(row(&set(), &names(), &responses.into()));
         let actual = (&row["leader"], &row["preferred_leader"], &row["term"]);
         assert_eq!(actual, (&json!("n2"), &json!("n1"), &json!(5)));
         assert_eq!((&row["log_bytes"], &row["queues"]), (&json!(30), &json!(7)));
@@ -189,7 +187,7 @@ mod test {
 
     #[test]
     fn set_without_responses_still_lists_its_members() {
-        let row = row(&set(), &names(), &BTreeMap::new());
+        let row = json!(row(&set(), &names(), &BTreeMap::new()));
         assert_eq!((&row["leader"], &row["term"]), (&Value::Null, &Value::Null));
         assert_eq!(row["members"][2]["state"], "away");
     }

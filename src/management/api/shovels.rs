@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 use super::error::ApiError;
 use super::request::{JsonBody, quote};
 use super::{Api, ApiResponse, Context, HandlerResult, peers, policies};
+use leveret_api_types::shovels::{RunningShovel, ShovelRow, ShovelRowState};
 use leveret_base::{Millis, date_and_time};
 use leveret_shovel::{COMPONENT, FinishedShovel, ShovelState, ShovelView};
 use leveret_topology::{SettingsCommand, TopologyCommand};
@@ -190,42 +191,45 @@ pub fn restart_local(api: &Api, request: &Value) -> Value {
 }
 
 fn row(api: &Api, view: &ShovelView) -> Value {
-    let mut row = json!({
-        "node": api.names.node,
-        "timestamp": date_and_time(view.since.0 / 1000),
-        "name": view.name,
-        "vhost": view.vhost,
-        "type": "dynamic",
-        "state": view.state.name(),
-    });
-    match &view.state {
-        ShovelState::Starting => {}
-        ShovelState::Terminated { reason } => row["reason"] = json!(reason),
+    let mut definition_fields = Vec::new();
+    let state = match &view.state {
+        ShovelState::Starting => ShovelRowState::Starting,
+        ShovelState::Terminated { reason } => ShovelRowState::Terminated {
+            reason: reason.clone(),
+        },
         ShovelState::Running {
             source,
             destination,
             definition,
             declared,
         } => {
-            let remaining = view.progress.remaining;
-            row["src_uri"] = json!(source);
-            row["dest_uri"] = json!(destination);
-            row["src_protocol"] = json!("amqp091");
-            row["dest_protocol"] = json!("amqp091");
-            for (key, value) in definition.fields() {
-                row[key.replace('-', "_")] = json!(value);
-            }
-            row["blocked_status"] = json!(if view.blocked { "blocked" } else { "running" });
-            row["remaining"] = remaining.map_or_else(|| json!("unlimited"), |count| json!(count));
-            row["src_queue_declared"] = json!(declared.source);
-            row["dest_queue_declared"] = json!(declared.destination);
-            if let Some(warning) = view.warning() {
-                row["warning"] = json!(warning);
-            }
-            row["pending"] = json!(view.progress.pending);
-            row["forwarded"] = json!(view.progress.forwarded);
-            row["looked_at"] = json!(view.progress.examined);
+            definition_fields = definition.fields();
+            ShovelRowState::Running(RunningShovel {
+                src_uri: source.clone(),
+                dest_uri: destination.clone(),
+                src_protocol: "amqp091".to_owned(),
+                dest_protocol: "amqp091".to_owned(),
+                src_queue_declared: declared.source,
+                dest_queue_declared: declared.destination,
+                blocked_status: if view.blocked { "blocked" } else { "running" }.to_owned(),
+                warning: view.warning(),
+                remaining: view.progress.remaining.into(),
+                pending: view.progress.pending,
+                forwarded: view.progress.forwarded,
+                looked_at: view.progress.examined,
+            })
         }
+    };
+    let mut row = json!(ShovelRow {
+        node: api.names.node.clone(),
+        timestamp: date_and_time(view.since.0 / 1000),
+        name: view.name.clone(),
+        vhost: view.vhost.clone(),
+        kind: "dynamic".to_owned(),
+        state,
+    });
+    for (key, value) in definition_fields {
+        row[key.replace('-', "_")] = json!(value);
     }
     row
 }

@@ -13,6 +13,7 @@ use super::error::ApiError;
 use super::json as values;
 use super::messages::properties_json;
 use super::{Api, ApiResponse, Context, HandlerResult, peers, time_parser, timeline};
+use leveret_api_types::messages::TracePage;
 use leveret_base::{Clock, Millis, WallClock};
 use leveret_trace::{Event, Field, TraceQuery, Uid, Value as FieldValue};
 
@@ -168,11 +169,11 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
         complete = found.next.is_none();
         events = timeline::timeline(found.events, complete.then(|| WallClock.now()));
     }
-    let mut trace_response = json!({"items": events, "next": published.next});
-    if !complete {
-        trace_response["incomplete"] = json!(true);
-    }
-    Ok(ApiResponse::Json(trace_response))
+    Ok(ApiResponse::Json(json!(TracePage {
+        items: events,
+        next: published.next,
+        incomplete: !complete
+    })))
 }
 
 struct EventPage {

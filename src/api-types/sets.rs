@@ -1,0 +1,83 @@
+//! The rows of `GET /api/leveret/sets`, and the replica reports from which a node builds them.
+
+use serde::{Deserialize, Serialize};
+
+/// A broker set, or the topology.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SetStatus {
+    /// The set's ID. The topology has 0.
+    pub id: u32,
+    /// Its display name.
+    pub name: String,
+    /// The name of its leader, if one is known.
+    pub leader: Option<String>,
+    /// The name of the node that should lead it.
+    pub preferred_leader: Option<String>,
+    /// The highest term that a replica reported.
+    pub term: Option<u64>,
+    /// The number of its queues.
+    pub queues: u64,
+    /// The size of its log, on the leader if that is reachable.
+    pub log_bytes: Option<u64>,
+    /// Its members, including those that are joining or leaving.
+    pub members: Vec<MemberStatus>,
+}
+
+/// A member of a broker set.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberStatus {
+    /// The node's name, unless the node has left the cluster.
+    pub node: Option<String>,
+    /// `leader`, `follower`, `learner`, `starting`, or `away` if the node did not respond.
+    pub state: String,
+    /// The number of log entries that it lacks.
+    pub entries_behind: Option<u64>,
+    /// The time since its last response to the leader.
+    pub silent_ms: Option<u64>,
+    /// The index of its last log entry.
+    pub last_entry: Option<u64>,
+    /// The last index that it has applied.
+    pub last_applied: Option<u64>,
+    /// The size of its log.
+    pub log_bytes: Option<u64>,
+}
+
+/// One replica, as its node reports it to another node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReplicaStatus {
+    /// The ID of its broker set.
+    pub set: u32,
+    /// Whether it is the leader.
+    pub leading: bool,
+    /// The leader's node ID, if the replica knows one.
+    pub leader: Option<u64>,
+    /// Its term.
+    pub term: u64,
+    /// The index of its last log entry.
+    pub last: Option<u64>,
+    /// The last index that it has applied.
+    pub applied: Option<u64>,
+    /// The size of its log.
+    pub log_bytes: Option<u64>,
+    /// The node IDs of the voting members.
+    pub voters: Vec<u64>,
+    /// The node IDs of the members that do not vote.
+    pub learners: Vec<u64>,
+    /// The progress of each member. Empty unless the replica is the leader.
+    pub progress: Vec<ReplicationProgress>,
+}
+
+/// The progress of one member, as the leader sees it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReplicationProgress {
+    /// The member's node ID.
+    pub node: u64,
+    /// The number of log entries that it lacks.
+    pub behind: u64,
+    /// The time since its last response. The leader itself has none.
+    pub silent_ms: Option<u64>,
+}

@@ -1,0 +1,105 @@
+//! The rows of `GET /api/shovels`, which also show the progress of a redrive or of a copy of retained messages.
+
+use serde::{Deserialize, Serialize};
+
+/// The status of a shovel. The row of a running shovel also names the queues, exchanges and routing keys of its definition.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ShovelRow {
+    /// The node that runs it.
+    pub node: String,
+    /// The time at which it entered its state.
+    pub timestamp: String,
+    /// Its name.
+    pub name: String,
+    /// Its virtual host.
+    pub vhost: String,
+    /// Always `dynamic`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// Its state, with the fields of that state.
+    #[serde(flatten)]
+    pub state: ShovelRowState,
+}
+
+/// The state of a shovel.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "state", rename_all = "snake_case")]
+pub enum ShovelRowState {
+    /// It forwards messages.
+    Running(RunningShovel),
+    /// It has failed.
+    Terminated {
+        /// The cause of the failure.
+        #[serde(default)]
+        reason: String,
+    },
+    /// It is connecting. A state that only a newer release knows is read as this one.
+    #[default]
+    #[serde(other)]
+    Starting,
+}
+
+/// The endpoints and progress of a running shovel.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RunningShovel {
+    /// The source's URI, without credentials.
+    pub src_uri: String,
+    /// The destination's URI, without credentials.
+    pub dest_uri: String,
+    /// The source's protocol.
+    pub src_protocol: String,
+    /// The destination's protocol.
+    pub dest_protocol: String,
+    /// Whether the shovel had to declare its source queue.
+    pub src_queue_declared: bool,
+    /// Whether it had to declare its destination queue.
+    pub dest_queue_declared: bool,
+    /// `blocked` if the destination blocks it, and otherwise `running`.
+    pub blocked_status: String,
+    /// A likely mistake in its definition.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+    /// The number of messages that it has yet to examine.
+    pub remaining: Remaining,
+    /// The number of messages in flight.
+    pub pending: u64,
+    /// The number of messages that it has forwarded.
+    pub forwarded: u64,
+    /// The number of messages that it has examined, including those that its filter skipped.
+    pub looked_at: u64,
+}
+
+/// The number of messages after which a shovel ends.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Remaining {
+    /// It ends after this many.
+    Count(u64),
+    /// It does not end. The text is `unlimited`.
+    Unlimited(String),
+}
+
+impl Remaining {
+    /// Returns the number, if there is a limit.
+    #[must_use]
+    pub const fn count(&self) -> Option<u64> {
+        match self {
+            Self::Count(count) => Some(*count),
+            Self::Unlimited(_) => None,
+        }
+    }
+}
+
+impl From<Option<u64>> for Remaining {
+    fn from(count: Option<u64>) -> Self {
+        count.map_or_else(|| Self::Unlimited("unlimited".to_owned()), Self::Count)
+    }
+}
+
+impl Default for Remaining {
+    fn default() -> Self {
+        None.into()
+    }
+}
