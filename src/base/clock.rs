@@ -4,8 +4,6 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use time::{Date, OffsetDateTime};
-
 use super::limits::TIME_MS_FROM;
 
 /// Milliseconds since the Unix epoch, or a span of milliseconds.
@@ -124,27 +122,6 @@ impl SlewedClock {
 /// Simulated time source. When set, it replaces both clocks.
 #[cfg(feature = "sim")]
 pub static SIMULATED: std::sync::OnceLock<fn() -> Millis> = std::sync::OnceLock::new();
-
-/// Formats a Unix timestamp in seconds as UTC, for example `2027-01-01 00:00:00`.
-#[must_use]
-pub fn date_and_time(seconds: u64) -> String {
-    let (year, month, day) = calendar_date(seconds / 86_400);
-    let (h, m, s) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-    format!("{year:04}-{month:02}-{day:02} {h:02}:{m:02}:{s:02}")
-}
-
-/// Converts days since 1970 to year, month and day. Dates after the year 9999 are clamped to its last day.
-#[must_use]
-pub fn calendar_date(days: u64) -> (u64, u64, u64) {
-    let day = i64::try_from(days).map_or(i64::MAX, |days| days.saturating_mul(86_400));
-    let day = OffsetDateTime::from_unix_timestamp(day).map_or(Date::MAX, OffsetDateTime::date);
-    let (year, month, day) = day.to_calendar_date();
-    (
-        u64::try_from(year).unwrap_or_default(),
-        u64::from(u8::from(month)),
-        u64::from(day),
-    )
-}
 
 #[cfg(test)]
 mod test {

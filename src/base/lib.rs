@@ -11,12 +11,14 @@ mod level;
 pub mod limits;
 pub mod network;
 pub mod text;
+mod timestamp;
 pub mod uuid;
 
 #[cfg(feature = "sim")]
 pub use clock::SIMULATED;
-pub use clock::{Clock, Millis, SystemClock, WallClock, calendar_date, date_and_time};
+pub use clock::{Clock, Millis, SystemClock, WallClock};
 pub use digest::Digest;
 pub use hash::{HashMap, HashSet};
 pub use id::{ChannelId, ConsumerId, NodeId, PipeId, Position, QueueId, SessionId, SetId};
 pub use level::ClusterLevel;
+pub use timestamp::{TimeFormat, UtcTime, date_and_time};

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::time::Duration;
 
 use clap::Args;
-use leveret::base::date_and_time;
 use leveret::base::text::percent_encode;
+use leveret::base::{TimeFormat, UtcTime};
 use leveret::config::Config;
 use leveret_api_types::messages::TracePage;
 use serde_json::Value;
@@ -173,7 +174,7 @@ fn title(uid: &str, events: &[&Value]) -> String {
 }
 
 fn time(ms: u64) -> String {
-    format!("{}.{:03}", date_and_time(ms / 1000), ms % 1000)
+    UtcTime(Duration::from_millis(ms), TimeFormat::PlainMillis).to_string()
 }
 
 /// Describes an event in one line.

@@ -19,7 +19,7 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 use crate::config::{Config, LogFormat, LogLevel};
-use leveret_base::calendar_date;
+use leveret_base::{TimeFormat, UtcTime};
 use leveret_management::LogTail;
 use sinks::LogSinks;
 
@@ -259,7 +259,7 @@ impl EventFields {
         let text = text.trim_end().replace('\n', "\\n");
         let plain = |c: &char| !c.is_control() || *c == '\t';
         let line: String = text.chars().filter(plain).collect();
-        let (stamp, level) = (Timestamp(time), level_name(level));
+        let (stamp, level) = (timestamp(time), level_name(level));
         writeln!(out, "{stamp} [{level}] <0.0.0> {line}")
     }
 
@@ -272,7 +272,7 @@ impl EventFields {
         write!(
             out,
             "{{\"time\":\"{}\",\"level\":\"{}\"",
-            Timestamp(time),
+            timestamp(time),
             level_name(event.0)
         )?;
         out.write_str(",\"msg\":")?;
@@ -338,20 +338,11 @@ where
     }
 }
 
-/// A time as RFC 3339 with a space, microseconds, UTC.
-struct Timestamp(SystemTime);
-
-impl fmt::Display for Timestamp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let since = self.0.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let (s, us) = (since.as_secs(), since.subsec_micros());
-        let (year, month, day) = calendar_date(s / 86_400);
-        let (h, m, s) = (s / 3600 % 24, s / 60 % 60, s % 60);
-        write!(
-            f,
-            "{year:04}-{month:02}-{day:02} {h:02}:{m:02}:{s:02}.{us:06}+00:00"
-        )
-    }
+fn timestamp(time: SystemTime) -> UtcTime {
+    UtcTime(
+        time.duration_since(UNIX_EPOCH).unwrap_or_default(),
+        TimeFormat::Log,
+    )
 }
 
 #[cfg(test)]
@@ -373,7 +364,7 @@ mod tests {
             (4_107_542_400, 0, "2100-03-01 00:00:00.000000+00:00"),
         ];
         for (s, us, want) in cases {
-            assert_eq!(Timestamp(at(s, us)).to_string(), want);
+            assert_eq!(timestamp(at(s, us)).to_string(), want);
         }
     }
 

@@ -4,7 +4,9 @@
 //! for user names.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
 
+use leveret_base::{TimeFormat, UtcTime};
 use rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
@@ -107,9 +109,7 @@ impl CertificateInfo {
 
 fn format_timestamp(seconds: i64) -> String {
     let seconds = u64::try_from(seconds).unwrap_or_default();
-    let (year, month, day) = leveret_base::calendar_date(seconds / 86_400);
-    let (h, m, s) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-    format!("{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}Z")
+    UtcTime(Duration::from_secs(seconds), TimeFormat::Rfc3339).to_string()
 }
 
 fn user(certificate: &X509Certificate<'_>, from: NameFrom) -> Option<String> {

@@ -3,6 +3,7 @@
 //! A message is identical on every attempt, except for the request ID. A body that is not UTF-8 is base64-encoded in JSON.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -16,7 +17,7 @@ use crate::topics::{DeliveryFormat, Subscription, Topics, header};
 use leveret_amqp::attributes::{Attribute, string_header};
 use leveret_base::text::percent_encode;
 use leveret_base::uuid::uuid;
-use leveret_base::{Millis, calendar_date};
+use leveret_base::{Millis, TimeFormat, UtcTime};
 use leveret_core::fifo::SEQUENCE;
 
 /// The `User-Agent` values that CMQ and SNS send.
@@ -39,11 +40,7 @@ pub struct MessageFormatter {
 
 /// Formats a time as in `2026-12-17T20:00:00.000Z`.
 fn iso_timestamp(moment: Millis) -> String {
-    let seconds = moment.0 / 1000;
-    let (year, month, day) = calendar_date(seconds / 86_400);
-    let (h, m, s) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-    let ms = moment.0 % 1000;
-    format!("{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}.{ms:03}Z")
+    UtcTime(Duration::from_millis(moment.0), TimeFormat::Rfc3339Millis).to_string()
 }
 
 fn text(body: &Bytes) -> String {
