@@ -528,7 +528,7 @@ fn start_collector() -> (u16, mpsc::Receiver<Value>) {
             }
             let mut body = vec![0; length];
             stream.read_exact(&mut body).unwrap();
-            let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
+            let response = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}";
             stream.get_mut().write_all(response).unwrap();
             let body: Value = serde_json::from_slice(&body).unwrap();
             let resource = &body["resourceSpans"][0];

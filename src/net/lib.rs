@@ -1,5 +1,6 @@
-//! Client sockets: binding, TLS and the PROXY protocol. Nothing here knows a messaging protocol or the broker.
+//! Sockets: binding, TLS, the PROXY protocol and the HTTP client. Nothing here knows a messaging protocol or the broker.
 
+pub mod http_client;
 #[cfg(feature = "sim")]
 pub mod pipe;
 pub mod proxy;

@@ -13,14 +13,16 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Uri};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
 use leveret_base::Millis;
+use leveret_net::http_client::HttpClient;
 use leveret_runtime::Supervisor;
 
 use super::Uid;
@@ -263,30 +265,35 @@ impl SpanExporter {
         json!({"resourceSpans": [resource]}).to_string()
     }
 
-    async fn post(&self, body: &str) -> io::Result<()> {
-        let mut stream = TcpStream::connect(self.endpoint.host.as_str()).await?;
+    async fn post(&self, client: &HttpClient, body: String) -> Result<(), String> {
         let CollectorEndpoint { host, path } = &self.endpoint;
-        let head = format!(
-            "POST {path} HTTP/1.1\r\nHost: {host}\r\nContent-Type: application/json\r\n\
-             Content-Length: {}\r\nConnection: close\r\n\r\n",
-            body.len()
-        );
-        stream.write_all(head.as_bytes()).await?;
-        stream.write_all(body.as_bytes()).await?;
-        // Only the start of the status line matters: `HTTP/1.1 200`.
-        let mut status = [0; 12];
-        stream.read_exact(&mut status).await?;
-        match status.starts_with(b"HTTP/1.") && status[9] == b'2' {
-            true => Ok(()),
-            false => Err(io::Error::other(
-                String::from_utf8_lossy(&status).into_owned(),
-            )),
+        let url = format!("http://{host}{path}");
+        let headers = vec![(CONTENT_TYPE, HeaderValue::from_static("application/json"))];
+        match client.post(&url, headers, body.into()).await {
+            Ok(status) if status.is_success() => Ok(()),
+            Ok(status) => Err(format!("HTTP status {status}")),
+            Err(error) => Err(error.to_string()),
         }
     }
 }
 
+async fn connect(to: Uri) -> io::Result<TcpStream> {
+    let stream =
+        TcpStream::connect(to.authority().map_or("", |authority| authority.as_str())).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
 /// Posts pending spans until the node stops.
 pub async fn export(spans: Arc<SpanExporter>, supervisor: Supervisor) {
+    // The connections have their own supervisor, because the last batch is posted after the node has begun to stop.
+    let connections = Supervisor::default();
+    let client = HttpClient::new(&connections, POST_TIMEOUT, connect);
+    post_batches(&spans, &client, &supervisor).await;
+    connections.stop(POST_TIMEOUT).await;
+}
+
+async fn post_batches(spans: &SpanExporter, client: &HttpClient, supervisor: &Supervisor) {
     let mut failing = false;
     loop {
         tokio::select! {
@@ -307,8 +314,7 @@ pub async fn export(spans: Arc<SpanExporter>, supervisor: Supervisor) {
             let body = spans.body(&batch);
             let count = batch.len() as u64;
             drop(batch);
-            let posted = tokio::time::timeout(POST_TIMEOUT, spans.post(&body)).await;
-            let posted = posted.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+            let posted = spans.post(client, body).await;
             let endpoint = &spans.endpoint.host;
             match posted {
                 Ok(()) => {
@@ -334,7 +340,61 @@ pub async fn export(spans: Arc<SpanExporter>, supervisor: Supervisor) {
 
 #[cfg(test)]
 mod test {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
     use super::*;
+
+    /// Reads one request, responds to it, and returns it.
+    async fn serve_request(socket: &mut TcpStream) -> String {
+        let mut request = Vec::new();
+        while !request.ends_with(b"]}]}]}") {
+            assert!(socket.read_buf(&mut request).await.unwrap() > 0);
+        }
+        let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
+        socket.write_all(response).await.unwrap();
+        String::from_utf8(request).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_pending_batch_is_posted_when_the_node_stops() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/otlp", listener.local_addr().unwrap());
+        let spans = Arc::new(SpanExporter::new(
+            CollectorEndpoint::parse(&url).unwrap(),
+            "n".into(),
+        ));
+        let uid = Uid::parse(b"m1").unwrap();
+        spans.submit(
+            Span::begin(
+                SpanKind::Producer,
+                &uid,
+                None,
+                Millis(5),
+                "q".into(),
+                Vec::new(),
+            )
+            .unwrap(),
+        );
+        let (supervisor, limit) = (Supervisor::default(), Duration::from_secs(60));
+        let mut exporter = Box::pin(export(Arc::clone(&spans), supervisor.clone()));
+        // The first poll takes the exporter into the delay before its batch.
+        std::future::poll_fn(|cx| std::task::Poll::Ready(exporter.as_mut().poll(cx).is_pending()))
+            .await;
+        supervisor.stop(limit).await;
+        let collector = async { serve_request(&mut listener.accept().await.unwrap().0).await };
+        let both = tokio::time::timeout(limit, async { tokio::join!(collector, exporter) });
+        let (request, ()) = both.await.unwrap();
+        assert!(
+            request.starts_with("POST /otlp/v1/traces HTTP/1.1\r\n"),
+            "{request}"
+        );
+        assert!(
+            request.contains("content-type: application/json"),
+            "{request}"
+        );
+        assert_eq!(spans.stats(), [1, 0]);
+    }
 
     #[test]
     fn endpoint_is_parsed_with_otlp_defaults() {

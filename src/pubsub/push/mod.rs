@@ -1,6 +1,6 @@
 //! Push delivery: moves messages from each subscription's queue to its endpoint.
 //!
-//! - `guard`: the addresses that may be pushed to; `client`: the HTTP client; `trust`: its trusted CAs; `mail`: e-mail.
+//! - `guard`: the addresses that may be pushed to; `client`: HTTP connections; `trust`: its trusted CAs; `mail`: e-mail.
 //! - `post`: one subscription's delivery; `drain`: the loop around it; `retry`: retry schedules; `order`: the order within message groups.
 //! - `filter`, `message`, `form`, `sign`: selecting, formatting and signing messages.
 //!
@@ -36,6 +36,7 @@ use crate::topics::{
 use leveret_amqp::AMQPValue;
 use leveret_base::SetId;
 use leveret_core::Broker;
+use leveret_net::http_client::HttpClient;
 use leveret_topology::format_account;
 
 pub use filter::FilterPolicy;
@@ -46,7 +47,7 @@ pub use sign::Signer;
 pub use subscription_worker::DeliveryPolicy;
 pub use trust::TrustedRoots;
 
-use client::PushClient;
+use client::push_client;
 use drain::drain;
 use mail::Mailer;
 use subscription_worker::{DeliveryPlan, SubscriptionWorker};
@@ -73,7 +74,7 @@ pub struct PushOptions {
 /// The state that all subscriptions on a node share.
 pub struct PushService {
     node: Arc<Broker>,
-    client: PushClient,
+    client: HttpClient,
     mailer: Option<Mailer>,
     /// Signs SNS notifications.
     pub signer: Signer,
@@ -96,7 +97,7 @@ impl PushService {
     #[must_use]
     pub fn new(node: Arc<Broker>, options: PushOptions, trust: TrustedRoots) -> Arc<Self> {
         Arc::new(Self {
-            client: PushClient::new(options.guard.clone(), trust, &node.supervisor),
+            client: push_client(options.guard.clone(), trust, &node.supervisor),
             mailer: Mailer::new(&options.mail),
             signer: Signer::new(Arc::clone(&node)),
             node,

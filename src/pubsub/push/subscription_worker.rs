@@ -348,7 +348,7 @@ impl SubscriptionWorker {
                     false => DeliveryResult::Failed(why),
                 }
             }
-            Err(why) => DeliveryResult::Failed(why),
+            Err(error) => DeliveryResult::Failed(error.to_string()),
         }
     }
 }

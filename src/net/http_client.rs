@@ -1,0 +1,220 @@
+//! The broker's HTTP client, for push deliveries and OpenTelemetry spans. It sends POST requests, and follows no redirects.
+//!
+//! The caller supplies the function that opens connections, and so decides which addresses are allowed and whether to use TLS. Connections
+//! are pooled. Up to [`RESPONSE_BYTES_MAX`] of a response body are read, so that the connection can be reused.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::rt::{Executor, Read, ReadBufCursor, Write};
+use hyper_util::client::legacy::Client as Pool;
+use hyper_util::client::legacy::connect::{Connected, Connection};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tower_service::Service;
+
+use leveret_runtime::Supervisor;
+
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const IDLE_PER_HOST: usize = 8;
+
+/// The reason why a request got no response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HttpClientError {
+    /// The URL cannot be parsed.
+    #[error("the URL is invalid")]
+    InvalidUrl,
+    /// The connection could not be opened, or it failed. The text includes all causes.
+    #[error("{0}")]
+    Connection(String),
+    /// The client's time limit has passed.
+    #[error("no answer within {} s", .0.as_secs())]
+    Timeout(Duration),
+}
+
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
+
+/// An open connection, plain or under TLS.
+struct PooledConnection(TokioIo<Box<dyn Socket>>);
+
+impl Connection for PooledConnection {
+    fn connected(&self) -> Connected {
+        Connected::new()
+    }
+}
+
+impl Read for PooledConnection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, into)
+    }
+}
+
+impl Write for PooledConnection {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}
+
+type Connecting = BoxFuture<'static, io::Result<PooledConnection>>;
+
+/// Opens connections for the pool.
+#[derive(Clone)]
+struct Connector(Arc<dyn Fn(Uri) -> Connecting + Send + Sync>);
+
+impl Service<Uri> for Connector {
+    type Response = PooledConnection;
+    type Error = io::Error;
+    type Future = Connecting;
+
+    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, to: Uri) -> Connecting {
+        (self.0)(to)
+    }
+}
+
+/// Runs hyper's connection tasks under a supervisor.
+#[derive(Clone)]
+struct SupervisedExecutor(Supervisor);
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for SupervisedExecutor {
+    fn execute(&self, task: F) {
+        self.0.spawn_cancellable("http client connection", task);
+    }
+}
+
+/// Formats an error together with its sources.
+fn error_chain(error: &dyn std::error::Error) -> String {
+    let mut all = error.to_string();
+    let mut next = error.source();
+    while let Some(source) = next {
+        let text = source.to_string();
+        if !all.contains(&text) {
+            all = format!("{all}: {text}");
+        }
+        next = source.source();
+    }
+    all
+}
+
+/// Removes the credentials from a URL, and returns them as an `Authorization` header value.
+fn split_credentials(url: &Uri) -> Result<(Uri, Option<HeaderValue>), HttpClientError> {
+    let authority = url.authority().map(|authority| authority.as_str());
+    let Some((login, host)) = authority.and_then(|authority| authority.rsplit_once('@')) else {
+        return Ok((url.clone(), None));
+    };
+    let mut parts = url.clone().into_parts();
+    parts.authority = Some(host.parse().map_err(|_| HttpClientError::InvalidUrl)?);
+    let plain = Uri::from_parts(parts).map_err(|_| HttpClientError::InvalidUrl)?;
+    let login = percent_encoding::percent_decode_str(login).collect::<Vec<u8>>();
+    let login = format!("Basic {}", STANDARD.encode(login));
+    Ok((plain, HeaderValue::from_str(&login).ok()))
+}
+
+/// An HTTP/1.1 client with a connection pool.
+pub struct HttpClient {
+    pool: Pool<Connector, Full<Bytes>>,
+    timeout: Duration,
+}
+
+impl HttpClient {
+    /// Creates a client that opens its connections with `connect`, and closes them when `supervisor` stops. `timeout` limits each request,
+    /// from name resolution to the end of the response.
+    pub fn new<F, S>(
+        supervisor: &Supervisor,
+        timeout: Duration,
+        connect: impl Fn(Uri) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = io::Result<S>> + Send + 'static,
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
+        let connector = Connector(Arc::new(move |to| {
+            let socket = connect(to);
+            Box::pin(async { Ok(PooledConnection(TokioIo::new(Box::new(socket.await?)))) })
+        }));
+        let pool = Pool::builder(SupervisedExecutor(supervisor.clone()))
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .pool_max_idle_per_host(IDLE_PER_HOST)
+            .build(connector);
+        Self { pool, timeout }
+    }
+
+    /// Sends one request and returns the response's status.
+    ///
+    /// # Errors
+    /// No response was received.
+    pub async fn post(
+        &self,
+        url: &str,
+        headers: Vec<(HeaderName, HeaderValue)>,
+        body: Bytes,
+    ) -> Result<StatusCode, HttpClientError> {
+        let url: Uri = url.parse().map_err(|_| HttpClientError::InvalidUrl)?;
+        let (url, login) = split_credentials(&url)?;
+        let mut request = Request::new(Full::new(body));
+        *request.method_mut() = Method::POST;
+        *request.uri_mut() = url;
+        request.headers_mut().extend(headers);
+        if let Some(login) = login {
+            request.headers_mut().insert(header::AUTHORIZATION, login);
+        }
+        let exchange = async {
+            let response = self
+                .pool
+                .request(request)
+                .await
+                .map_err(|error| HttpClientError::Connection(error_chain(&error)))?;
+            let (parts, body) = response.into_parts();
+            // The response body is ignored, even if it is too large.
+            drop(Limited::new(body, RESPONSE_BYTES_MAX).collect().await);
+            Ok(parts.status)
+        };
+        let result = tokio::time::timeout(self.timeout, exchange).await;
+        result.unwrap_or(Err(HttpClientError::Timeout(self.timeout)))
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn url_credentials_become_an_authorization_header() {
+        let url = "http://a:b%40c@127.0.0.1:8080/x?y".parse().unwrap();
+        let (plain, login) = split_credentials(&url).unwrap();
+        assert_eq!(plain, "http://127.0.0.1:8080/x?y");
+        assert_eq!(login.unwrap(), "Basic YTpiQGM=");
+    }
+}
