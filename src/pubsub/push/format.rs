@@ -12,7 +12,7 @@ use http::{HeaderName, HeaderValue};
 use serde_json::{Map, Value, json};
 
 use super::message::PushMessage;
-use super::sign::Signer;
+use super::sign::{Signer, SigningError};
 use crate::topics::{DeliveryFormat, Subscription, Topics, header};
 use leveret_amqp::attributes::{Attribute, string_header};
 use leveret_base::text::percent_encode;
@@ -97,7 +97,11 @@ impl MessageFormatter {
     ///
     /// # Errors
     /// Signing failed.
-    pub async fn body(&self, message: &PushMessage, signer: &Signer) -> Result<Bytes, String> {
+    pub async fn body(
+        &self,
+        message: &PushMessage,
+        signer: &Signer,
+    ) -> Result<Bytes, SigningError> {
         let content = message.body_for(self.subscription.sns_protocol());
         match self.subscription.format {
             _ if message.token.is_some() => self.notification(message, &content, signer).await,
@@ -154,7 +158,7 @@ impl MessageFormatter {
         message: &PushMessage,
         content: &Bytes,
         signer: &Signer,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Bytes, SigningError> {
         let mut fields = self.fields(message, &text(content));
         match self.subscription.is_fifo() {
             true => {
@@ -201,7 +205,11 @@ impl MessageFormatter {
         fields
     }
 
-    async fn sign(&self, fields: &mut Map<String, Value>, signer: &Signer) -> Result<(), String> {
+    async fn sign(
+        &self,
+        fields: &mut Map<String, Value>,
+        signer: &Signer,
+    ) -> Result<(), SigningError> {
         let version = self.signature_version;
         let signature = signer.sign(version, string_to_sign(fields)).await?;
         let certificate = signer.key().await?.certificate_file_name();

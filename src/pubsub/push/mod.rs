@@ -43,7 +43,7 @@ pub use filter::FilterPolicy;
 pub use guard::{AddressGuard, AllowedTarget};
 pub use mail::{MailOptions, is_email_address, is_sender, is_smtp_url};
 pub use retry::RetryPhases;
-pub use sign::Signer;
+pub use sign::{Signer, SigningError};
 pub use subscription_worker::DeliveryPolicy;
 pub use trust::TrustedRoots;
 

@@ -4,6 +4,8 @@
 //! global parameter. The key is encrypted in the same way as the secrets of access keys. A node whose cluster secret cannot decrypt it
 //! generates a new one. Signature version 1 uses SHA-1, and version 2 uses SHA-256.
 //!
+//! `ring` makes the SHA-256 signatures, because its RSA runs in constant time. It cannot sign with SHA-1 or generate keys, so `rsa` does.
+//!
 //! Up to [`CACHE_MAX`] signatures are cached, because all subscriptions of a topic get the same one.
 
 use std::sync::Arc;
@@ -13,10 +15,13 @@ use base64::engine::general_purpose::STANDARD;
 use data_encoding::HEXLOWER;
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_RSA_SHA256};
+use ring::rand::SystemRandom;
+use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
 use rsa::RsaPrivateKey;
 use rsa::pkcs1v15::SigningKey;
 use rsa::pkcs8::{DecodePrivateKey, EncodePrivateKey};
-use rsa::signature::{SignatureEncoding, Signer as _};
+use rsa::rand_core::OsRng;
+use rsa::signature::{RandomizedSigner, SignatureEncoding};
 use sha1::Sha1;
 use sha2::{Digest, Sha256};
 
@@ -29,12 +34,35 @@ const PARAMETER: &str = "topic_signing_key";
 const KEY_BITS: usize = 2048;
 const CACHE_MAX: usize = 4096;
 
+/// The reason why a notification cannot be signed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SigningError {
+    /// The stored key cannot be decrypted or parsed.
+    #[error("the signing key cannot be opened")]
+    Open,
+    /// A new key cannot be encrypted.
+    #[error("the signing key cannot be sealed")]
+    Seal,
+    /// The cluster did not store a new key.
+    #[error("{0}")]
+    Store(String),
+    /// Generating a key or a signature failed.
+    #[error("{0}")]
+    Crypto(String),
+}
+
+impl SigningError {
+    fn crypto(error: impl ToString) -> Self {
+        Self::Crypto(error.to_string())
+    }
+}
+
 /// A decrypted signing key and its certificate.
 pub struct TopicSigningKey {
     /// The parameter value that it was loaded from.
     value: AMQPValue,
     sha1: SigningKey<Sha1>,
-    sha256: SigningKey<Sha256>,
+    sha256: RsaKeyPair,
     /// The certificate, in PEM.
     pub certificate: String,
 }
@@ -55,12 +83,12 @@ fn string_field(value: &AMQPValue, name: &str) -> Option<String> {
 }
 
 impl TopicSigningKey {
-    fn new(value: AMQPValue, pkcs8: &[u8], certificate: String) -> Result<Self, String> {
-        let key = RsaPrivateKey::from_pkcs8_der(pkcs8).map_err(|error| error.to_string())?;
+    fn new(value: AMQPValue, pkcs8: &[u8], certificate: String) -> Result<Self, SigningError> {
+        let key = RsaPrivateKey::from_pkcs8_der(pkcs8).map_err(SigningError::crypto)?;
         Ok(Self {
             value,
-            sha1: SigningKey::new(key.clone()),
-            sha256: SigningKey::new(key),
+            sha1: SigningKey::new(key),
+            sha256: RsaKeyPair::from_pkcs8(pkcs8).map_err(SigningError::crypto)?,
             certificate,
         })
     }
@@ -74,19 +102,28 @@ impl TopicSigningKey {
     }
 
     /// Signs a text with signature version 1 or 2.
-    fn sign(&self, version: u8, text: &str) -> String {
-        STANDARD.encode(match version {
-            2 => self.sha256.sign(text.as_bytes()).to_vec(),
-            _ => self.sha1.sign(text.as_bytes()).to_vec(),
-        })
+    fn sign(&self, version: u8, text: &str) -> Result<String, SigningError> {
+        if version == 2 {
+            let mut signature = vec![0; self.sha256.public().modulus_len()];
+            let signed = self.sha256.sign(
+                &RSA_PKCS1_SHA256,
+                &SystemRandom::new(),
+                text.as_bytes(),
+                &mut signature,
+            );
+            signed.map_err(SigningError::crypto)?;
+            return Ok(STANDARD.encode(signature));
+        }
+        // The random numbers blind the private key operation. They do not change the signature.
+        let signature = self.sha1.try_sign_with_rng(&mut OsRng, text.as_bytes());
+        Ok(STANDARD.encode(signature.map_err(SigningError::crypto)?.to_vec()))
     }
 }
 
 /// Generates a key in PKCS #8 format, and a self-signed certificate for it.
-fn generate_key() -> Result<(Vec<u8>, String), String> {
-    let key = RsaPrivateKey::new(&mut rsa::rand_core::OsRng, KEY_BITS)
-        .map_err(|error| error.to_string())?;
-    let der = key.to_pkcs8_der().map_err(|error| error.to_string())?;
+fn generate_key() -> Result<(Vec<u8>, String), SigningError> {
+    let key = RsaPrivateKey::new(&mut OsRng, KEY_BITS).map_err(SigningError::crypto)?;
+    let der = key.to_pkcs8_der().map_err(SigningError::crypto)?;
     let der = der.as_bytes().to_vec();
     let pair = KeyPair::from_pkcs8_der_and_sign_algo(&der.clone().into(), &PKCS_RSA_SHA256);
     let signed = pair.and_then(|pair| {
@@ -96,7 +133,7 @@ fn generate_key() -> Result<(Vec<u8>, String), String> {
         params.distinguished_name.push(DnType::CommonName, name);
         params.self_signed(&pair)
     });
-    let certificate = signed.map_err(|error| error.to_string())?;
+    let certificate = signed.map_err(SigningError::crypto)?;
     Ok((der, certificate.pem()))
 }
 
@@ -127,7 +164,7 @@ impl Signer {
     ///
     /// # Errors
     /// The key could not be generated, stored or decrypted.
-    pub async fn key(&self) -> Result<Arc<TopicSigningKey>, String> {
+    pub async fn key(&self) -> Result<Arc<TopicSigningKey>, SigningError> {
         // Concurrent callers wait on this lock while a key is generated.
         let mut current = self.key.lock().await;
         let stored = self.stored();
@@ -143,7 +180,7 @@ impl Signer {
                 self.generate_and_store().await?;
                 // Read the key back, because another node may have stored its own at the same time.
                 let key = self.stored().and_then(|value| self.open(value));
-                key.ok_or_else(|| "the signing key cannot be opened".to_owned())?
+                key.ok_or(SigningError::Open)?
             }
         };
         let key = Arc::new(key);
@@ -152,14 +189,14 @@ impl Signer {
         Ok(key)
     }
 
-    async fn generate_and_store(&self) -> Result<(), String> {
+    async fn generate_and_store(&self) -> Result<(), SigningError> {
         let generated = tokio::task::spawn_blocking(generate_key).await;
-        let (key, certificate) = generated.map_err(|error| error.to_string())??;
+        let (key, certificate) = generated.map_err(SigningError::crypto)??;
         let sealed = self
             .node
             .cluster
             .seal_secret(PARAMETER, &STANDARD.encode(key));
-        let sealed = sealed.ok_or_else(|| "the signing key cannot be sealed".to_owned())?;
+        let sealed = sealed.ok_or(SigningError::Seal)?;
         let mut value = FieldTable::default();
         for (name, text) in [
             ("key", STANDARD.encode(sealed)),
@@ -174,15 +211,16 @@ impl Signer {
         // Global parameters belong to no vhost, so any vhost will do.
         let direct = DirectClient::operator(&self.node, "/");
         let done = direct.change_topology(TopologyCommand::Settings(put)).await;
+        done.map_err(|error| SigningError::Store(error.text))?;
         tracing::info!("generated a key for signing SNS notifications");
-        done.map(drop).map_err(|error| error.text)
+        Ok(())
     }
 
     /// Signs a text with signature version 1 or 2.
     ///
     /// # Errors
     /// No key is available.
-    pub async fn sign(&self, version: u8, text: String) -> Result<String, String> {
+    pub async fn sign(&self, version: u8, text: String) -> Result<String, SigningError> {
         let key = self.key().await?;
         let mut digest = Sha256::new_with_prefix([version]);
         digest.update(&text);
@@ -192,7 +230,7 @@ impl Signer {
         }
         // RSA signing takes milliseconds, so it must not block the async runtime.
         let signed = tokio::task::spawn_blocking(move || key.sign(version, &text)).await;
-        let signed = signed.map_err(|error| error.to_string())?;
+        let signed = signed.map_err(SigningError::crypto)??;
         let mut cache = self.cache.lock();
         if cache.len() >= CACHE_MAX {
             cache.clear();
@@ -224,7 +262,9 @@ mod test {
         let public =
             <rsa::RsaPublicKey as rsa::pkcs8::DecodePublicKey>::from_public_key_der(&spki).unwrap();
         let signature = |version| {
-            let bytes = STANDARD.decode(key.sign(version, "Message\nä\n")).unwrap();
+            let bytes = STANDARD
+                .decode(key.sign(version, "Message\nä\n").unwrap())
+                .unwrap();
             Signature::try_from(bytes.as_slice()).unwrap()
         };
         let (text, other) = ("Message\nä\n".as_bytes(), b"Message\nb\n");
@@ -233,6 +273,7 @@ mod test {
         assert!(sha1.verify(other, &signature(1)).is_err());
         let sha256 = VerifyingKey::<Sha256>::new(public);
         assert!(sha256.verify(text, &signature(2)).is_ok());
+        assert!(sha256.verify(other, &signature(2)).is_err());
         assert!(
             key.certificate_file_name()
                 .starts_with("SimpleNotificationService-")

@@ -249,7 +249,8 @@ impl SubscriptionWorker {
 
     /// Builds the publication that forwards a message to a queue.
     async fn publication(&self, message: &PushMessage, queue: &str) -> Result<Publication, String> {
-        let body = self.plan.form.body(message, &self.shared.signer).await?;
+        let body = self.plan.form.body(message, &self.shared.signer).await;
+        let body = body.map_err(|error| error.to_string())?;
         let properties = match self.subscription().format {
             DeliveryFormat::Plain => forwarded_properties(&message.properties),
             DeliveryFormat::Cmq | DeliveryFormat::Sns => Properties {
@@ -316,7 +317,7 @@ impl SubscriptionWorker {
         if self.subscription().format != DeliveryFormat::Plain {
             match self.plan.form.body(message, &self.shared.signer).await {
                 Ok(body) => text = String::from_utf8_lossy(&body).into_owned(),
-                Err(why) => return DeliveryResult::Failed(why),
+                Err(error) => return DeliveryResult::Failed(error.to_string()),
             }
         }
         let letter = Email {
@@ -331,7 +332,7 @@ impl SubscriptionWorker {
     async fn push(&self, message: &PushMessage) -> DeliveryResult {
         let body = match self.plan.form.body(message, &self.shared.signer).await {
             Ok(body) => body,
-            Err(why) => return DeliveryResult::Failed(why),
+            Err(error) => return DeliveryResult::Failed(error.to_string()),
         };
         let (url, headers) = (
             &self.subscription().endpoint,

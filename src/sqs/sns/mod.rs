@@ -120,7 +120,7 @@ async fn certificate(queues: &Arc<QueueApi>, path: &str) -> Response<Body> {
     // The first request creates the key, which needs a quorum.
     let pushes = Arc::clone(&queues.pushes);
     let key = queues.run_action("certificate", async move {
-        let key = pushes.signer.key().await;
+        let key = pushes.signer.key().await.map_err(|error| error.to_string());
         key.map(|key| (key.certificate_file_name(), key.certificate.clone()))
     });
     match key.await.unwrap_or_else(|timeout| Err(timeout.0)) {
