@@ -159,7 +159,8 @@ pub fn restore(loaded: &Loaded, file: &Path) -> Result<String, String> {
     let restored = cluster::restore(input, &sets, &founder, cluster).inspect_err(|_| {
         // A partial restore would keep the directory from being used.
         drop(directory::remove(&sets));
-    })?;
+    });
+    let restored = restored.map_err(|error| error.to_string())?;
     let mut out = String::new();
     for (set, last) in &restored.sets {
         let contents = match *set == SetId::TOPOLOGY {

@@ -28,11 +28,13 @@ pub use run::formation::{
     Candidate, FormationError, Membership, form_or_join, initial_formation, single_node_cluster,
 };
 pub use run::keys::DecryptedAccessKey;
-pub use run::level::UpgradeOptions;
+pub use run::level::{LevelError, UpgradeOptions};
 pub use run::planner::voters_needed;
-pub use run::rejoin::{JoinRequest, LeaveReason, MembershipStatus, leave, request_join};
+pub use run::rejoin::{
+    JoinRequest, LeaveReason, MembershipError, MembershipStatus, leave, request_join,
+};
 pub use run::report::{MemberProgress, ReplicaReport};
-pub use run::restore::{Restored, restore, restore_with};
+pub use run::restore::{RestoreError, Restored, restore, restore_with};
 pub use run::stale_data::{KnownToPeers, known_to_peers};
 pub use run::start::{Cluster, ClusterOptions, StartError};
 pub use run::stats::{NodeResponse, StatsService};

@@ -28,8 +28,8 @@ use tokio::sync::{broadcast, mpsc};
 use tokio::time::Instant;
 
 use super::api::{self, Api};
-use super::host::{ProcessBusy, ProcessHandle};
 pub use super::host::{ProcessCommand, ProcessInfo, ProcessRequest};
+use super::host::{ProcessError, ProcessHandle};
 use super::tail::{LINES_MAX, LogTail};
 pub use leveret_api_types::control::Phase;
 use leveret_api_types::control::{
@@ -412,14 +412,16 @@ impl Shared {
                 );
             }
         };
-        match self.host.execute(verb).await {
-            Ok(result) => match audit_text {
-                Some(audit_text) => audited_response(&audit_text, result),
-                None => result_response(result),
-            },
-            Err(ProcessBusy(reason)) => {
-                error_response(StatusCode::SERVICE_UNAVAILABLE, "busy", reason)
+        let result = match self.host.execute(verb).await {
+            Ok(()) => Ok(()),
+            Err(ProcessError::Refused(reason)) => Err(reason),
+            Err(error) => {
+                return error_response(StatusCode::SERVICE_UNAVAILABLE, "busy", &error.to_string());
             }
+        };
+        match audit_text {
+            Some(audit_text) => audited_response(&audit_text, result),
+            None => result_response(result),
         }
     }
 }

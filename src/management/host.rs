@@ -74,9 +74,19 @@ pub struct ProcessInfo {
     pub configuration: Value,
 }
 
-/// The reason why the process did not respond to a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ProcessBusy(pub &'static str);
+/// The reason why a command to the process failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProcessError {
+    /// Too many commands are pending.
+    #[error("the node is still working on an earlier command; retry later")]
+    Busy,
+    /// The process did not respond in time.
+    #[error("the node did not complete the command in time; see its log")]
+    Timeout,
+    /// The process refused the command, for this reason.
+    #[error("{0}")]
+    Refused(String),
+}
 
 /// A handle to the node's process: its information, log and command channel.
 pub struct ProcessHandle {
@@ -116,26 +126,19 @@ impl ProcessHandle {
     /// Sends a command to the process, and waits for its result.
     ///
     /// # Errors
-    /// Fails if too many commands are pending, or the process does not respond in time.
-    pub async fn execute(
-        &self,
-        command: ProcessCommand,
-    ) -> Result<Result<(), String>, ProcessBusy> {
+    /// Fails if too many commands are pending, or the process refuses the command or does not respond in time.
+    pub async fn execute(&self, command: ProcessCommand) -> Result<(), ProcessError> {
         let (reply, result) = oneshot::channel();
         if self
             .requests
             .try_send(ProcessRequest { command, reply })
             .is_err()
         {
-            return Err(ProcessBusy(
-                "the node is still working on an earlier command; retry later",
-            ));
+            return Err(ProcessError::Busy);
         }
         match tokio::time::timeout(COMMAND_TIMEOUT, result).await {
-            Ok(Ok(result)) => Ok(result),
-            _ => Err(ProcessBusy(
-                "the node did not complete the command in time; see its log",
-            )),
+            Ok(Ok(result)) => result.map_err(ProcessError::Refused),
+            _ => Err(ProcessError::Timeout),
         }
     }
 }

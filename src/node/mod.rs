@@ -405,7 +405,8 @@ fn rejoin(config: &mut Config, identity: &mut StoredIdentity) -> Result<(), Node
 pub async fn join(config: &Config, standing: &MembershipStatus, node: &str) -> Result<(), String> {
     let member = config.cluster.peer_address(node)?;
     let links = unaffiliated_links(config)?;
-    let join_request = cluster::request_join(&links, standing, &config.data_dir, member).await?;
+    let join_request = cluster::request_join(&links, standing, &config.data_dir, member).await;
+    let join_request = join_request.map_err(|error| error.to_string())?;
     tracing::info!(
         member = join_request.member,
         "the node will join another cluster at its next start"
@@ -422,7 +423,8 @@ pub async fn leave(
     standing: &MembershipStatus,
     limit: Duration,
 ) -> Result<(), String> {
-    cluster::leave(&unaffiliated_links(config)?, standing, limit).await
+    let left = cluster::leave(&unaffiliated_links(config)?, standing, limit).await;
+    left.map_err(|error| error.to_string())
 }
 
 fn unaffiliated_links(config: &Config) -> Result<PeerLinks, String> {
@@ -438,10 +440,10 @@ fn io_error(dir: &Path, error: io::Error) -> NodeError {
 
 /// Applies the defaults for new vhosts to the default vhost of a new cluster.
 async fn configure_default_vhost(api: &Arc<Api>, vhost: &str) {
-    if let Err(why) = api::apply_vhost_defaults(api, vhost).await {
+    if let Err(error) = api::apply_vhost_defaults(api, vhost).await {
         tracing::error!(
             vhost,
-            why,
+            why = error.reason_text(),
             "could not apply the configured defaults to the default vhost"
         );
     }
@@ -460,7 +462,7 @@ async fn import_definitions(api: &Arc<Api>, path: &Path) -> Result<(), NodeError
         let document =
             std::fs::read(file).map_err(|error| import_error(file, error.to_string()))?;
         let imported = api::import(api, &document).await;
-        imported.map_err(|why| import_error(file, why))?;
+        imported.map_err(|error| import_error(file, error.reason_text().to_owned()))?;
     }
     tracing::info!(files = files.len(), "definitions are imported");
     Ok(())

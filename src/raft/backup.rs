@@ -60,6 +60,23 @@ const DRAIN_POLL: Duration = Duration::from_millis(1);
 /// The frames of a set. They end with an error if the set cannot be read completely.
 pub type BackupFrames = BoxStream<Result<PeerFrame, String>>;
 
+/// The reason why a step in the backup of a set failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SetBackupError {
+    /// The leader did not respond in time.
+    #[error("the leader did not answer")]
+    NoResponse,
+    /// The step could not be sent.
+    #[error("the connection to the leader was lost")]
+    ConnectionLost,
+    /// The transport reported this error.
+    #[error("{0}")]
+    Transport(String),
+    /// The leader could not perform the step, for this reason.
+    #[error("{0}")]
+    Failed(String),
+}
+
 /// The backup of one set, on the node that takes it. Dropping it ends the pause and releases the leader's files.
 pub struct SetBackup {
     steps: mpsc::UnboundedSender<Bytes>,
@@ -71,7 +88,9 @@ impl SetBackup {
     ///
     /// # Errors
     /// The error of `connect`, or the replica does not lead its set.
-    pub async fn prepare<F>(connect: impl FnOnce(BoxStream<Bytes>) -> F) -> Result<Self, String>
+    pub async fn prepare<F>(
+        connect: impl FnOnce(BoxStream<Bytes>) -> F,
+    ) -> Result<Self, SetBackupError>
     where
         F: Future<Output = Result<BackupFrames, String>>,
     {
@@ -80,7 +99,8 @@ impl SetBackup {
             STEP_MAX,
             connect(Box::pin(UnboundedReceiverStream::new(sent))),
         );
-        let answers = connected.await.map_err(|_| no_answer())??;
+        let answers = connected.await.map_err(|_| SetBackupError::NoResponse)?;
+        let answers = answers.map_err(SetBackupError::Transport)?;
         let mut backup = Self { steps, answers };
         backup.step(PREPARE).await?;
         Ok(backup)
@@ -90,7 +110,7 @@ impl SetBackup {
     ///
     /// # Errors
     /// The leader does not answer, or cannot commit its log in time.
-    pub async fn capture(&mut self) -> Result<u64, String> {
+    pub async fn capture(&mut self) -> Result<u64, SetBackupError> {
         self.step(CAPTURE).await
     }
 
@@ -98,7 +118,7 @@ impl SetBackup {
     ///
     /// # Errors
     /// The set may have changed since the capture.
-    pub async fn resume(&mut self) -> Result<(), String> {
+    pub async fn resume(&mut self) -> Result<(), SetBackupError> {
         self.step(RESUME).await.map(drop)
     }
 
@@ -106,30 +126,32 @@ impl SetBackup {
     ///
     /// # Errors
     /// The connection to the leader is lost.
-    pub fn frames(self) -> Result<BackupFrames, String> {
+    pub fn frames(self) -> Result<BackupFrames, SetBackupError> {
         self.request(SEND)?;
         Ok(self.answers)
     }
 
-    fn request(&self, step: u8) -> Result<(), String> {
+    fn request(&self, step: u8) -> Result<(), SetBackupError> {
         let sent = self.steps.send(vec![step].into());
-        sent.map_err(|_| "the connection to the leader was lost".to_owned())
+        sent.map_err(|_| SetBackupError::ConnectionLost)
     }
 
-    async fn step(&mut self, step: u8) -> Result<u64, String> {
+    async fn step(&mut self, step: u8) -> Result<u64, SetBackupError> {
         self.request(step)?;
         let answer = timeout(STEP_MAX, self.answers.next()).await;
-        let answer = answer.ok().flatten().ok_or_else(no_answer)??.concat();
+        let answer = answer.ok().flatten().ok_or(SetBackupError::NoResponse)?;
+        let answer = answer.map_err(SetBackupError::Transport)?.concat();
         match answer.split_first() {
-            Some((&DONE, index)) => index.try_into().map(u64::from_le_bytes).map_err(error_text),
-            Some((_, reason)) => Err(String::from_utf8_lossy(reason).into_owned()),
-            None => Err(no_answer()),
+            Some((&DONE, index)) => {
+                let index = index.try_into().map(u64::from_le_bytes);
+                index.map_err(|error| SetBackupError::Transport(error_text(error)))
+            }
+            Some((_, reason)) => Err(SetBackupError::Failed(
+                String::from_utf8_lossy(reason).into_owned(),
+            )),
+            None => Err(SetBackupError::NoResponse),
         }
     }
-}
-
-fn no_answer() -> String {
-    "the leader did not answer".to_owned()
 }
 
 fn error_text(error: impl ToString) -> String {
@@ -315,11 +337,11 @@ impl Group {
     ///
     /// # Errors
     /// This replica does not lead the set, or cannot reach a quorum.
-    pub async fn backup(&self) -> Result<BackupFrames, String> {
+    pub async fn backup(&self) -> Result<BackupFrames, SetBackupError> {
         let mut backup = LeaderBackup::new(self.clone());
-        backup.prepare().await?;
-        backup.capture().await?;
-        backup.resume().await?;
+        backup.prepare().await.map_err(SetBackupError::Failed)?;
+        backup.capture().await.map_err(SetBackupError::Failed)?;
+        backup.resume().await.map_err(SetBackupError::Failed)?;
         Ok(backup.frames())
     }
 }

@@ -39,7 +39,7 @@ mod transport;
 mod types;
 mod wire;
 
-pub use backup::{BackupFrames, SetBackup, restore};
+pub use backup::{BackupFrames, SetBackup, SetBackupError, restore};
 pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupMetrics, Leadership, Tenure};
 pub use machine::{CompactPayload, LiveEntry, Machine, MachineError, PageStore, SnapshotPages};

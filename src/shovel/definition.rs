@@ -79,6 +79,11 @@ pub enum ShovelDestination {
     Address(String),
 }
 
+/// The problems in a shovel definition. The message has one line for each.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", .0.join("\n"))]
+pub struct InvalidDefinition(pub Vec<String>);
+
 /// A parsed shovel definition.
 #[derive(Clone, Debug)]
 pub struct ShovelDefinition {
@@ -125,9 +130,9 @@ impl ShovelDefinition {
     /// Parses the parameter value of the shovel called `name`.
     ///
     /// # Errors
-    /// One line per problem, using RabbitMQ's wording where that is plain English.
-    pub fn parse(name: &str, value: &AMQPValue) -> Result<Self, String> {
-        parse::read(name, value)
+    /// Lists every problem, using RabbitMQ's wording where that is plain English.
+    pub fn parse(name: &str, value: &AMQPValue) -> Result<Self, InvalidDefinition> {
+        parse::read(name, value).map_err(InvalidDefinition)
     }
 
     /// Returns the shovel's queues, exchanges and routing keys, each with its key in the definition.

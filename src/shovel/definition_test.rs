@@ -13,6 +13,10 @@ fn table(rows: &[(&str, AMQPValue)]) -> FieldTable {
     table
 }
 
+fn parse(value: &AMQPValue) -> Result<ShovelDefinition, String> {
+    ShovelDefinition::parse("s", value).map_err(|error| error.to_string())
+}
+
 /// Parses a definition with the required keys plus `rows`.
 fn read(rows: &[(&str, AMQPValue)]) -> Result<ShovelDefinition, String> {
     let needed = [
@@ -22,7 +26,7 @@ fn read(rows: &[(&str, AMQPValue)]) -> Result<ShovelDefinition, String> {
         ("dest-queue", text("b")),
     ];
     let rows: Vec<_> = needed.into_iter().chain(rows.to_vec()).collect();
-    ShovelDefinition::parse("s", &AMQPValue::FieldTable(table(&rows)))
+    parse(&AMQPValue::FieldTable(table(&rows)))
 }
 
 #[test]
@@ -162,11 +166,11 @@ fn errors_use_rabbitmq_wording() {
     }
     let nothing = AMQPValue::FieldTable(FieldTable::default());
     assert_eq!(
-        ShovelDefinition::parse("s", &nothing).unwrap_err(),
+        parse(&nothing).unwrap_err(),
         "Must specify 'src-exchange' or 'src-queue'\nKey \"dest-uri\" not found in s\nKey \"src-uri\" not found in s"
     );
     assert!(
-        ShovelDefinition::parse("s", &text("str"))
+        parse(&text("str"))
             .unwrap_err()
             .starts_with("s should be an object, actually was \"str\"")
     );
@@ -213,7 +217,7 @@ fn amqp10_endpoint_has_its_own_keys() {
         ("dest-uri", text("amqp://")),
         ("dest-queue", text("b")),
     ];
-    let definition = ShovelDefinition::parse("s", &AMQPValue::FieldTable(table(&rows))).unwrap();
+    let definition = parse(&AMQPValue::FieldTable(table(&rows))).unwrap();
     assert_eq!(
         definition.source,
         ShovelSource::Address("/queues/a".to_owned())
@@ -232,7 +236,7 @@ fn redrive_excludes_other_destinations_and_requires_confirms() {
             ("rate", AMQPValue::LongLongInt(50)),
         ];
         let rows: Vec<_> = rows.into_iter().chain(more.to_vec()).collect();
-        ShovelDefinition::parse("s", &AMQPValue::FieldTable(table(&rows)))
+        parse(&AMQPValue::FieldTable(table(&rows)))
     };
     let definition = redrive(&[]).unwrap();
     assert_eq!(definition.destination, ShovelDestination::OriginalQueue);
@@ -329,7 +333,7 @@ fn invalid_filter_or_rewind_is_refused_with_a_reason() {
         ("src-exchange", text("e")),
         ("src-rewind-to", AMQPValue::LongLongInt(60)),
     ];
-    let refused = ShovelDefinition::parse("s", &AMQPValue::FieldTable(table(&rows)));
+    let refused = parse(&AMQPValue::FieldTable(table(&rows)));
     assert_eq!(
         refused.unwrap_err(),
         "Cannot specify 'src-rewind-to' without 'src-queue'"

@@ -34,10 +34,10 @@ use tokio_util::sync::CancellationToken;
 use leveret_amqp::AMQPValue;
 use leveret_core::Broker;
 
-pub use definition::{ShovelDefinition, ShovelDestination, ShovelSource};
+pub use definition::{InvalidDefinition, ShovelDefinition, ShovelDestination, ShovelSource};
 pub use results::FinishedShovel;
 pub use status::{DeclaredQueues, ShovelProgress, ShovelState, ShovelView};
-pub use uri::ShovelUri;
+pub use uri::{InvalidUri, ShovelUri};
 
 use results::ShovelResults;
 use status::ShovelStatus;

@@ -102,7 +102,7 @@ struct DefinitionParser<'a> {
 ///
 /// # Errors
 /// One line per problem.
-pub(super) fn read(name: &str, value: &AMQPValue) -> Result<ShovelDefinition, String> {
+pub(super) fn read(name: &str, value: &AMQPValue) -> Result<ShovelDefinition, Vec<String>> {
     let empty = FieldTable::default();
     let (table, mut errors) = match value {
         AMQPValue::FieldTable(table) => (table, Vec::new()),
@@ -122,7 +122,7 @@ pub(super) fn read(name: &str, value: &AMQPValue) -> Result<ShovelDefinition, St
     errors.extend(parser.errors);
     match errors.is_empty() {
         true => Ok(read),
-        false => Err(errors.join("\n")),
+        false => Err(errors),
     }
 }
 
@@ -506,7 +506,7 @@ impl DefinitionParser<'_> {
             };
             match ShovelUri::parse(&String::from_utf8_lossy(text.as_bytes())) {
                 Ok(uri) => uris.push(uri),
-                Err(error) => self.errors.push(error),
+                Err(error) => self.errors.push(error.to_string()),
             }
         }
         uris

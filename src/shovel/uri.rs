@@ -49,15 +49,24 @@ fn number<T: std::str::FromStr>(key: &str, value: &str) -> Result<T, String> {
         .map_err(|_| format!("{key} is not a number in the allowed range: {value}"))
 }
 
+/// A text is not a shovel URI.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("\"{redacted}\" not a valid URI: {reason}")]
+pub struct InvalidUri {
+    /// The text, without credentials and query.
+    pub redacted: String,
+    /// The first problem in it.
+    pub reason: String,
+}
+
 impl ShovelUri {
     /// Parses a URI.
     ///
     /// # Errors
-    /// `"…" not a valid URI: …`.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// The URI is malformed, or has an unsupported scheme or option.
+    pub fn parse(text: &str) -> Result<Self, InvalidUri> {
         let redacted = redact(text);
-        read(text, redacted.clone())
-            .map_err(|reason| format!("\"{redacted}\" not a valid URI: {reason}"))
+        read(text, redacted.clone()).map_err(|reason| InvalidUri { redacted, reason })
     }
 }
 
@@ -248,7 +257,7 @@ mod test {
             "amqp://u:secret@[::1/v",
             "amqp://u:%ff@h",
         ] {
-            let error = ShovelUri::parse(text).unwrap_err();
+            let error = ShovelUri::parse(text).unwrap_err().to_string();
             assert!(error.contains("not a valid URI"), "{error}");
             assert!(!error.contains("secret"), "{error}");
         }

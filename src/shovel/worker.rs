@@ -61,7 +61,7 @@ impl ShovelWorker {
         let definition = match ShovelDefinition::parse(name, &self.value) {
             Ok(definition) => definition,
             // The parameter was stored without validation.
-            Err(reason) => return self.set_terminated(reason),
+            Err(error) => return self.set_terminated(error.to_string()),
         };
         if matches!(definition.source, ShovelSource::Address(_))
             || matches!(definition.destination, ShovelDestination::Address(_))

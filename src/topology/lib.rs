@@ -64,8 +64,8 @@ pub use exchange_record::{Exchange, ExchangeKind};
 pub use keys::{AccessKey, KeyCommand};
 pub use members::{Formation, MembersCommand, NodeRecord, NodeState, SetRecord};
 pub use password::{Hashing, hash_password};
-pub use pattern::Pattern;
-pub use policy::{ApplyTo, EffectivePolicy, Policy, PolicyScope, validate_policy};
+pub use pattern::{Pattern, PatternError};
+pub use policy::{ApplyTo, EffectivePolicy, Policy, PolicyError, PolicyScope, validate_policy};
 pub use policy_keys::max_age_s;
 pub use queue_settings::{QueueSettings, UpdateQueue};
 pub use record::{

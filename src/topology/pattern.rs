@@ -17,6 +17,17 @@ const STEPS_MAX: usize = 100_000;
 /// Variables that topic permissions may contain.
 const VARIABLES: [&str; 3] = ["{username}", "{vhost}", "{client_id}"];
 
+/// The reason why a text is refused as a pattern.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PatternError {
+    /// It is not a regular expression.
+    #[error("{0}")]
+    Invalid(String),
+    /// It cannot be searched in bounded time.
+    #[error("{0}")]
+    Unsupported(String),
+}
+
 /// A regular expression that is compiled on first use.
 #[derive(Clone, Debug, Default)]
 pub struct Pattern {
@@ -54,16 +65,18 @@ impl Pattern {
     ///
     /// # Errors
     /// The reason why it is refused.
-    pub fn check(source: &str) -> Result<(), String> {
+    pub fn check(source: &str) -> Result<(), PatternError> {
         Self::check_at(ClusterLevel::NEWEST, source)
     }
 
     /// Checks `source` by the rules of a feature level.
-    pub(super) fn check_at(level: ClusterLevel, source: &str) -> Result<(), String> {
+    pub(super) fn check_at(level: ClusterLevel, source: &str) -> Result<(), PatternError> {
         if level >= ClusterLevel::SIXTH {
             automaton(source)?;
         }
-        compile(source).map(drop).map_err(|error| error.to_string())
+        compile(source)
+            .map(drop)
+            .map_err(|error| PatternError::Invalid(error.to_string()))
     }
 
     /// Returns whether the pattern occurs in `name`. Not for replicated decisions, which depend on the feature level.
@@ -131,9 +144,10 @@ fn compile(source: &str) -> Result<Regex, Box<fancy_regex::Error>> {
     builder.backtrack_limit(STEPS_MAX).build().map_err(Box::new)
 }
 
-fn automaton(source: &str) -> Result<Automaton, String> {
-    let tree = Expr::parse_tree(source).map_err(|error| error.to_string())?;
-    Automaton::new(&tree.expr).map_err(|error| error.to_string())
+fn automaton(source: &str) -> Result<Automaton, PatternError> {
+    let tree =
+        Expr::parse_tree(source).map_err(|error| PatternError::Invalid(error.to_string()))?;
+    Automaton::new(&tree.expr).map_err(|error| PatternError::Unsupported(error.to_string()))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::pattern::Pattern;
+use super::pattern::PatternError;
 use super::policy_keys::{
     CLASSIC, MergeRule, QUORUM, STREAM, format_erlang_term, is_valid_value, key_row, required_level,
 };
@@ -57,8 +58,8 @@ impl ApplyTo {
     /// Parses an `apply-to` value.
     ///
     /// # Errors
-    /// Returns RabbitMQ's error text if the value is unknown.
-    pub fn from_name(name: &str) -> Result<Self, String> {
+    /// The value is unknown.
+    pub fn from_name(name: &str) -> Result<Self, PolicyError> {
         Ok(match name {
             "all" => Self::All,
             "queues" => Self::Queues,
@@ -66,14 +67,36 @@ impl ApplyTo {
             "quorum_queues" => Self::Kind(QueueKind::Quorum),
             "streams" => Self::Kind(QueueKind::Stream),
             "exchanges" => Self::Exchanges,
-            other => {
-                return Err(format!(
-                    "apply-to '{other}' unrecognised; should be one of: 'queues', 'classic_queues',  \
-                     'quorum_queues', 'streams', 'exchanges', or 'all'"
-                ));
-            }
+            other => return Err(PolicyError::ApplyTo(other.to_owned())),
         })
     }
+}
+
+/// The reason why a policy is invalid. The messages are RabbitMQ's.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PolicyError {
+    /// `apply-to` has this unknown value.
+    #[error(
+        "apply-to '{0}' unrecognised; should be one of: 'queues', 'classic_queues',  'quorum_queues', 'streams', 'exchanges', or 'all'"
+    )]
+    ApplyTo(String),
+    /// The pattern is refused.
+    #[error("pattern should be a regular expression but is invalid: {0}")]
+    Pattern(#[from] PatternError),
+    /// The definition has no keys.
+    #[error("no policy provided")]
+    Empty,
+    /// These keys are unknown. Each is an Erlang tuple with its value.
+    #[error("[{}] are not recognised policy settings", .0.join(","))]
+    UnknownKeys(Vec<String>),
+    /// A key has an invalid value.
+    #[error("{value} is not a valid {title}")]
+    Value {
+        /// The value, as an Erlang term.
+        value: String,
+        /// RabbitMQ's name for the setting.
+        title: &'static str,
+    },
 }
 
 /// A policy of either scope.
@@ -107,19 +130,15 @@ pub struct EffectivePolicy {
 /// Validates a policy's pattern and definition.
 ///
 /// # Errors
-/// Returns RabbitMQ's error text if the policy is invalid.
+/// The policy is invalid.
 pub fn validate_policy(
     scope: PolicyScope,
     policy: &Policy,
     level: ClusterLevel,
-) -> Result<(), String> {
-    if let Err(error) = Pattern::check_at(level, policy.pattern.source()) {
-        return Err(format!(
-            "pattern should be a regular expression but is invalid: {error}"
-        ));
-    }
+) -> Result<(), PolicyError> {
+    Pattern::check_at(level, policy.pattern.source())?;
     if policy.definition.inner().is_empty() {
-        return Err("no policy provided".to_owned());
+        return Err(PolicyError::Empty);
     }
     let known = |key: &str| {
         key_row(key).filter(|row| {
@@ -133,17 +152,16 @@ pub fn validate_policy(
         .map(|(key, value)| format!("{{<<\"{}\">>,{}}}", key.as_str(), format_erlang_term(value)))
         .collect();
     if !unknown.is_empty() {
-        let list = unknown.join(",");
-        return Err(format!("[{list}] are not recognised policy settings"));
+        return Err(PolicyError::UnknownKeys(unknown));
     }
     for (key, value) in &policy.definition {
         if let Some((_, _, rule, _, title)) = known(key.as_str())
             && !is_valid_value(*rule, value)
         {
-            return Err(format!(
-                "{} is not a valid {title}",
-                format_erlang_term(value)
-            ));
+            return Err(PolicyError::Value {
+                value: format_erlang_term(value),
+                title,
+            });
         }
     }
     Ok(())

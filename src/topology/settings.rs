@@ -263,7 +263,8 @@ impl Topology {
     fn put_policy(&mut self, scope: PolicyScope, policy: Policy) -> Result<(), ProtocolError> {
         let name = policy.vhost.clone();
         let vhost = self.vhosts.get_mut(&name).ok_or_else(|| no_vhost(&name))?;
-        validate_policy(scope, &policy, self.level).map_err(precondition)?;
+        validate_policy(scope, &policy, self.level)
+            .map_err(|error| precondition(error.to_string()))?;
         let policies = vhost.policies.in_scope_mut(scope);
         let changed = policy.name.clone();
         policies.insert(changed.clone(), policy.into());

@@ -25,5 +25,5 @@ pub use log::{Trace, TraceOptions, start};
 pub use read::{TracePage, TraceQuery};
 pub use record::{Event, Field, FieldWriter, Kind, Value, fields};
 pub use run::{EventBuffer, EventRun, MessageSequence};
-pub use spans::{CollectorEndpoint, Span, SpanExporter, SpanKind};
+pub use spans::{CollectorEndpoint, InvalidEndpoint, Span, SpanExporter, SpanKind};
 pub use uid::Uid;

@@ -160,6 +160,11 @@ fn attribute(key: &str, text: &str) -> Value {
     json!({"key": key, "value": {"stringValue": text}})
 }
 
+/// A text is not the address of a collector. The message describes the expected format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("an address such as http://collector:4318")]
+pub struct InvalidEndpoint;
+
 /// The address of an OpenTelemetry collector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CollectorEndpoint {
@@ -171,14 +176,13 @@ impl CollectorEndpoint {
     /// Parses a URL such as `http://collector:4318`, which may have a path.
     ///
     /// # Errors
-    /// A description of the expected format.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let expected = || "an address such as http://collector:4318".to_owned();
-        let rest = text.strip_prefix("http://").ok_or_else(expected)?;
+    /// The text is not such a URL.
+    pub fn parse(text: &str) -> Result<Self, InvalidEndpoint> {
+        let rest = text.strip_prefix("http://").ok_or(InvalidEndpoint)?;
         let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
         let plain = |c: char| c.is_ascii_graphic() && !"@?#".contains(c);
         if host.is_empty() || !host.chars().all(plain) || !path.chars().all(plain) {
-            return Err(expected());
+            return Err(InvalidEndpoint);
         }
         let port = host
             .rsplit_once(':')
@@ -187,7 +191,7 @@ impl CollectorEndpoint {
             Some((name, port)) if !name.is_empty() && port.parse::<u16>().is_ok() => {
                 host.to_owned()
             }
-            Some(_) => return Err(expected()),
+            Some(_) => return Err(InvalidEndpoint),
             None => format!("{host}:{DEFAULT_PORT}"),
         };
         let path = path.trim_end_matches('/');

@@ -81,8 +81,8 @@ impl Backup {
             options
         };
         let sets = Path::new(node::DATA_DIR).join("sets");
-        let membership =
-            cluster::restore_with(&self.bytes[..], &sets, &founder, CLUSTER, &options)?.membership;
+        let restored = cluster::restore_with(&self.bytes[..], &sets, &founder, CLUSTER, &options);
+        let membership = restored.map_err(|error| error.to_string())?.membership;
         world.with(|state| state.nodes[at].membership = Some(membership));
         Ok(())
     }

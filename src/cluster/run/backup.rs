@@ -44,7 +44,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::start::Cluster;
 use crate::flow::peer::{Messages, NO_SUCH_METHOD};
 use leveret_base::{NodeId, SetId};
-use leveret_raft::{BackupFrames, BoxStream, Group, SetBackup};
+use leveret_raft::{BackupFrames, BoxStream, Group, SetBackup, SetBackupError};
 
 pub(super) const MAGIC: &[u8; 8] = b"LVRTSAVE";
 pub(super) const VERSION: u32 = 1;
@@ -87,7 +87,7 @@ enum BackupError {
 /// A set, and its backup on the leader. There is none if the leader's release cannot pause.
 type Source = (SetId, Option<SetBackup>);
 
-fn with_set_context(set: SetId) -> impl Fn(String) -> String {
+fn with_set_context<E: std::fmt::Display>(set: SetId) -> impl Fn(E) -> String {
     move |why| format!("set {set}: {why}")
 }
 
@@ -264,7 +264,9 @@ impl Cluster {
             };
             match SetBackup::prepare(connect).await {
                 Ok(backup) => return Ok((set, Some(backup))),
-                Err(why) if why == NO_SUCH_METHOD => result = Ok((set, None)),
+                Err(SetBackupError::Transport(why)) if why == NO_SUCH_METHOD => {
+                    result = Ok((set, None))
+                }
                 Err(why) => result = result.map_err(|_| format!("set {set}: node {node}: {why}")),
             }
         }
@@ -291,9 +293,9 @@ impl Cluster {
 
     async fn send_sets(&self, sources: Vec<Source>, out: &BackupSender) -> Result<(), BackupError> {
         for (set, backup) in sources {
-            let failed = |why| BackupError::Set(with_set_context(set)(why));
+            let failed = |why: String| BackupError::Set(with_set_context(set)(why));
             let frames = match backup {
-                Some(backup) => backup.frames(),
+                Some(backup) => backup.frames().map_err(|error| error.to_string()),
                 None => self.unpaused_frames(set).await,
             };
             let mut frames = frames.map_err(failed)?;

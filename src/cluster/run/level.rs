@@ -66,6 +66,23 @@ fn log_level_raised(level: ClusterLevel) {
     tracing::info!(%level, "the cluster's feature level was increased; older releases can no longer join");
 }
 
+/// The reason why the feature level cannot be raised.
+#[derive(Debug, thiserror::Error)]
+pub enum LevelError {
+    /// The node with this name did not report its level.
+    #[error("node {0} is unreachable")]
+    Unreachable(String),
+    /// The node with this name does not support the level.
+    #[error("node {0} runs an older release: upgrade it first")]
+    OlderRelease(String),
+    /// The cluster is still forming.
+    #[error("the cluster has no members yet")]
+    NoMembers,
+    /// The topology did not accept the command.
+    #[error(transparent)]
+    Unavailable(#[from] SetUnavailable),
+}
+
 impl Cluster {
     /// Raises a new cluster to the highest level that all its members support. A node calls this before it serves clients.
     pub(super) async fn raise_new_cluster(&self) -> Result<(), SetUnavailable> {
@@ -123,20 +140,17 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if a member is unreachable or runs an older release, or if this node is stopping.
-    pub async fn raise_now(&self, level: ClusterLevel) -> Result<(), String> {
+    pub async fn raise_now(&self, level: ClusterLevel) -> Result<(), LevelError> {
         if self.topology.read(|topology| topology.level()) >= level {
             return Ok(());
         }
         let (supported, node) = self.lowest_supported_level(&self.members()).await?;
         if supported < level {
-            return Err(format!(
-                "node {node} runs an older release: upgrade it first"
-            ));
+            return Err(LevelError::OlderRelease(node));
         }
-        let raised = self.raise_to(level).await;
-        raised
-            .map(|()| log_level_raised(level))
-            .map_err(|error| error.to_string())
+        self.raise_to(level).await?;
+        log_level_raised(level);
+        Ok(())
     }
 
     async fn raise_to(&self, level: ClusterLevel) -> Result<(), SetUnavailable> {
@@ -152,20 +166,20 @@ impl Cluster {
     async fn lowest_supported_level(
         &self,
         members: &[NodeRecord],
-    ) -> Result<(ClusterLevel, String), String> {
+    ) -> Result<(ClusterLevel, String), LevelError> {
         let supported = members.iter().map(|node| async {
             let supported = match node.id == self.pipe.node {
                 true => Some(self.options.upgrades.supported),
                 false => self.level_at(&node.address).await,
             };
-            let unreachable = || format!("node {} is unreachable", node.name);
+            let unreachable = || LevelError::Unreachable(node.name.clone());
             supported
                 .map(|supported| (supported, node.name.clone()))
                 .ok_or_else(unreachable)
         });
         let supported = futures_util::future::try_join_all(supported).await?;
         let least = supported.into_iter().min();
-        least.ok_or_else(|| "the cluster has no members yet".to_owned())
+        least.ok_or(LevelError::NoMembers)
     }
 
     /// Returns the level that the node at `address` supports, or `None` if it does not respond. The first release rejects the request,

@@ -116,6 +116,32 @@ impl JoinRequest {
     }
 }
 
+/// The reason why a node cannot join another cluster, or has not left its own.
+#[derive(Debug, thiserror::Error)]
+pub enum MembershipError {
+    /// The node has other members.
+    #[error(
+        "the node is already in a cluster with other nodes; remove it from that cluster first with \
+         'rabbitmqctl stop_app' and 'rabbitmqctl reset'"
+    )]
+    AlreadyClustered,
+    /// The node has this many queues.
+    #[error("the node has {0} queues, which would be lost: delete them first")]
+    HasQueues(u64),
+    /// The member to join did not describe its cluster, for this reason.
+    #[error("{0}")]
+    NoCluster(String),
+    /// The member at this address belongs to the node's own cluster.
+    #[error("{0} is this node's own cluster")]
+    OwnCluster(String),
+    /// The join request cannot be written.
+    #[error("cannot save the join request in the data directory: {0}")]
+    Save(io::Error),
+    /// The other members still list the node, for this reason.
+    #[error("the other nodes have not removed this node from the cluster yet: {0}")]
+    NotRemoved(String),
+}
+
 /// Fetches the ID and members of the cluster that the node at `address` belongs to.
 async fn fetch_formation(links: &PeerLinks, address: &str) -> Result<Formation, String> {
     let request = links.control(address, PeerRequest::Hello.encode());
@@ -145,27 +171,22 @@ pub async fn request_join(
     status: &MembershipStatus,
     data_dir: &Path,
     member: String,
-) -> Result<JoinRequest, String> {
+) -> Result<JoinRequest, MembershipError> {
     if !status.others.is_empty() {
-        let reason = "the node is already in a cluster with other nodes; remove it from that cluster first with \
-                   'rabbitmqctl stop_app' and 'rabbitmqctl reset'";
-        return Err(reason.to_owned());
+        return Err(MembershipError::AlreadyClustered);
     }
-    let queues = status.queues;
-    if queues > 0 {
-        return Err(format!(
-            "the node has {queues} queues, which would be lost: delete them first"
-        ));
+    if status.queues > 0 {
+        return Err(MembershipError::HasQueues(status.queues));
     }
-    let theirs = fetch_formation(links, &member).await?;
+    let theirs = fetch_formation(links, &member).await;
+    let theirs = theirs.map_err(MembershipError::NoCluster)?;
     if status.token != 0 && has_member(&theirs, status.token) {
-        return Err(format!("{member} is this node's own cluster"));
+        return Err(MembershipError::OwnCluster(member));
     }
     let old_token = status.token;
     let request_join = JoinRequest { member, old_token };
     let saved = request_join.write(data_dir);
-    saved
-        .map_err(|error| format!("cannot save the join request in the data directory: {error}"))?;
+    saved.map_err(MembershipError::Save)?;
     Ok(request_join)
 }
 
@@ -178,7 +199,7 @@ pub async fn leave(
     links: &PeerLinks,
     status: &MembershipStatus,
     limit: Duration,
-) -> Result<(), String> {
+) -> Result<(), MembershipError> {
     let end = Instant::now() + limit;
     let mut accepted = false;
     loop {
@@ -214,9 +235,7 @@ pub async fn leave(
             }
         }
         if Instant::now() >= end {
-            return Err(format!(
-                "the other nodes have not removed this node from the cluster yet: {reason}"
-            ));
+            return Err(MembershipError::NotRemoved(reason));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -251,7 +270,7 @@ impl Cluster {
         .await;
         let join_request = match saved {
             Ok(join_request) => join_request,
-            Err(reason) => return PeerResponse::Refused(reason),
+            Err(error) => return PeerResponse::Refused(error.to_string()),
         };
         tracing::info!(
             member = join_request.member,

@@ -34,6 +34,31 @@ pub struct Restored {
     pub sets: Vec<(SetId, u64)>,
 }
 
+/// The reason why a backup cannot be restored.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RestoreError {
+    /// The input does not start like a backup.
+    #[error("the file is not a Leveret backup")]
+    NotABackup,
+    /// Its format version or feature level is unknown.
+    #[error("a newer release wrote this backup: restore it with that release")]
+    NewerRelease,
+    /// It is truncated or damaged.
+    #[error("the backup file is not whole; it was truncated or damaged: {0}")]
+    Incomplete(String),
+    /// One set cannot be restored.
+    #[error("set {set}: {reason}")]
+    Set {
+        /// The set.
+        set: SetId,
+        /// The cause.
+        reason: String,
+    },
+    /// The files of a set that the backup repeats cannot be removed.
+    #[error("{0}")]
+    Erase(String),
+}
+
 struct SectionHeader {
     kind: u8,
     set: SetId,
@@ -92,7 +117,7 @@ pub fn restore(
     sets: &Path,
     founder: &Candidate,
     cluster: u64,
-) -> Result<Restored, String> {
+) -> Result<Restored, RestoreError> {
     let options = |set, dir| GroupOptions::new(set, NodeId(0), dir, Arc::new(OsDisk));
     restore_with(input, sets, founder, cluster, &options)
 }
@@ -107,30 +132,29 @@ pub fn restore_with(
     founder: &Candidate,
     cluster: u64,
     options: &dyn Fn(SetId, PathBuf) -> GroupOptions,
-) -> Result<Restored, String> {
+) -> Result<Restored, RestoreError> {
     let options = |set: SetId| options(set, sets.join(set.to_string()));
     let erase = |set| {
         let options = options(set);
-        log::erase(&*options.disk, &options.dir, "").map_err(|error| error.to_string())
+        log::erase(&*options.disk, &options.dir, "")
+            .map_err(|error| RestoreError::Erase(error.to_string()))
     };
     let mut start = [0; 13];
     let read = input.read_exact(&mut start);
     if read.is_err() || !start.starts_with(MAGIC) {
-        return Err("the file is not a Leveret backup".to_owned());
+        return Err(RestoreError::NotABackup);
     }
     let [.., v0, v1, v2, v3, level] = start;
     let (version, level) = (u32::from_le_bytes([v0, v1, v2, v3]), ClusterLevel(level));
     if version > VERSION || level > ClusterLevel::NEWEST {
-        return Err("a newer release wrote this backup: restore it with that release".to_owned());
+        return Err(RestoreError::NewerRelease);
     }
     let mut parts = BackupReader {
         input,
         next: None,
         failure: None,
     };
-    let incomplete = |error: &dyn std::fmt::Display| {
-        format!("the backup file is not whole; it was truncated or damaged: {error}")
-    };
+    let incomplete = |error: &dyn std::fmt::Display| RestoreError::Incomplete(error.to_string());
     parts.advance().map_err(|error| incomplete(&error))?;
     let mut node = None;
     let mut done: Vec<(SetId, u64)> = Vec::new();
@@ -157,7 +181,7 @@ pub fn restore_with(
             Ok(last) => done.push((set, last)),
             // The set could not be sent completely, and follows again.
             Err(_) if is_resent(&parts, set) => erase(set)?,
-            Err(error) => return Err(format!("set {set}: {error}")),
+            Err(reason) => return Err(RestoreError::Set { set, reason }),
         }
     }
     let mut membership = single_node_cluster(founder, cluster);

@@ -179,7 +179,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "",
         "OpenTelemetry collector that receives spans of traced messages, such as `http://collector:4318`",
         |d, _, v| {
-            d.config.otlp = Some(CollectorEndpoint::parse(v)?);
+            d.config.otlp = Some(CollectorEndpoint::parse(v).map_err(|error| error.to_string())?);
             Ok(None)
         },
     ),

@@ -27,6 +27,12 @@ pub struct ApiError {
 }
 
 impl ApiError {
+    /// Returns the reason if it is a text, and otherwise an empty string.
+    #[must_use]
+    pub fn reason_text(&self) -> &str {
+        self.reason.as_str().unwrap_or_default()
+    }
+
     /// Creates an error with any status.
     pub fn new(status: StatusCode, error: &str, reason: impl Into<Value>) -> Self {
         Self {

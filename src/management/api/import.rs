@@ -103,11 +103,10 @@ pub fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
 ///
 /// # Errors
 /// Describes the first invalid row. Earlier rows remain imported.
-pub async fn import_at_startup(api: &Arc<Api>, document: &[u8]) -> Result<(), String> {
-    let reason_text = |error: ApiError| error.reason.as_str().unwrap_or_default().to_owned();
-    let document = JsonBody::read(document).map_err(reason_text)?;
+pub async fn import_at_startup(api: &Arc<Api>, document: &[u8]) -> Result<(), ApiError> {
+    let document = JsonBody::read(document)?;
     let context = context(api, Principal::default());
-    apply(&context, &document, None).await.map_err(reason_text)
+    apply(&context, &document, None).await
 }
 
 type Row = JsonBody;

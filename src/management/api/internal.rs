@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::auth::Principal;
+use super::error::ApiError;
 use super::history::SampleRanges;
 use super::queue_stats::{self, QueueLocation};
 use super::request::ApiRequest;
@@ -86,18 +87,16 @@ pub async fn start_shovel(
     vhost: &str,
     name: &str,
     value: &Value,
-) -> Result<(), String> {
+) -> Result<(), ApiError> {
     let context = context(api, Principal::operator());
     let topology = &context.node().cluster.topology;
     let defined = || topology.read(|topology| topology.parameter(COMPONENT, vhost, name).cloned());
     let before = defined();
-    let commands = policies::parameter_commands(COMPONENT, vhost, name, value);
-    let commands = commands.map_err(|error| error.reason.to_string())?;
+    let commands = policies::parameter_commands(COMPONENT, vhost, name, value)?;
     for command in commands {
-        let done = context
+        context
             .change_topology(TopologyCommand::Settings(command))
-            .await;
-        done.map_err(|error| error.reason.to_string())?;
+            .await?;
     }
     if before.is_some() && before == defined() {
         // Restart only an unchanged definition. A new or changed shovel starts by itself, and may already have consumed messages.

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::error::ApiError;
 use super::{Api, ApiResponse, Context, HandlerResult, peers};
-use crate::host::ProcessCommand;
+use crate::host::{ProcessCommand, ProcessError};
 use crate::recent::RecentCursor;
 use crate::tail::TailLine;
 use leveret_core::deadline::allow_wait;
@@ -163,9 +163,11 @@ pub async fn get_log(context: &Context) -> HandlerResult {
 pub async fn set_local_level(api: &Api, query: &Value) -> Value {
     let level = query["level"].as_str().unwrap_or_default().to_owned();
     match api.host.execute(ProcessCommand::LogLevel(level)).await {
-        Ok(Ok(())) => json!({"refused": null}),
-        Ok(Err(expected)) => json!({"refused": format!("level expects {expected}")}),
-        Err(busy) => json!({"refused": busy.0}),
+        Ok(()) => json!({"refused": null}),
+        Err(ProcessError::Refused(expected)) => {
+            json!({"refused": format!("level expects {expected}")})
+        }
+        Err(error) => json!({"refused": error.to_string()}),
     }
 }
 

@@ -80,7 +80,7 @@ pub use self::defaults::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefault
 use self::doctor::Doctor;
 pub(super) use self::doctor::certificates as certificates_served;
 use self::encoding::Encoding;
-use self::error::ApiError;
+pub use self::error::ApiError;
 use self::events::ClusterEvents;
 use self::frontend::CorsRequest;
 pub use self::frontend::FrontendOptions;
@@ -275,9 +275,8 @@ pub(super) fn authenticates(api: &Api, user: &str, password: &str) -> bool {
 ///
 /// # Errors
 /// The reason why the defaults could not be applied.
-pub async fn apply_vhost_defaults(api: &Api, vhost: &str) -> Result<(), String> {
-    let result = api.options.vhost_defaults.apply(&api.node, vhost).await;
-    result.map_err(|error| error.reason.as_str().unwrap_or_default().to_owned())
+pub async fn apply_vhost_defaults(api: &Api, vhost: &str) -> Result<(), ApiError> {
+    api.options.vhost_defaults.apply(&api.node, vhost).await
 }
 
 /// Checks that the client may read metrics. On failure, returns the error response, with the Prometheus realm in its challenge.

@@ -236,7 +236,7 @@ pub async fn enable_feature_flag(context: &Context, name: &str) -> HandlerResult
         return Err(ApiError::bad_request("unsupported"));
     }
     let result = context.node().cluster.raise_now(level).await;
-    result.map_err(ApiError::bad_request)?;
+    result.map_err(|error| ApiError::bad_request(error.to_string()))?;
     Ok(ApiResponse::NoContent)
 }
 

@@ -1,6 +1,7 @@
 //! Policies, operator policies, runtime parameters and global parameters.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use serde_json::{Value, json};
 
@@ -90,7 +91,7 @@ pub fn parse_policy(vhost: &str, name: &str, body: &JsonBody) -> Result<Policy, 
     })
 }
 
-fn invalid(reason: &str) -> ApiError {
+fn invalid(reason: &(impl Display + ?Sized)) -> ApiError {
     ApiError::bad_request(format!("Validation failed\n\n{reason}\n"))
 }
 

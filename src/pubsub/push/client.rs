@@ -13,7 +13,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
-use super::guard::AddressGuard;
+use super::guard::{AddressGuard, AddressRefused};
 use super::trust::{PushTlsConnector, TrustedRoots};
 use leveret_net::http_client::HttpClient;
 use leveret_runtime::Supervisor;
@@ -41,7 +41,7 @@ struct Connector {
     secure: PushTlsConnector,
 }
 
-fn permission_denied(reason: String) -> io::Error {
+fn permission_denied(reason: AddressRefused) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, reason)
 }
 

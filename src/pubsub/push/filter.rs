@@ -333,12 +333,21 @@ fn attributes_to_json(attributes: &Attributes) -> Map<Text, Value> {
     texts.collect()
 }
 
+/// A filter policy is invalid. The message is the one that SNS gives.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidFilterPolicy(Text);
+
 impl FilterPolicy {
     /// Parses a policy. `body_scope` is set if its scope is `MessageBody`.
     ///
     /// # Errors
     /// The policy is invalid.
-    pub fn read(text: &str, body_scope: bool) -> Result<Self, Text> {
+    pub fn read(text: &str, body_scope: bool) -> Result<Self, InvalidFilterPolicy> {
+        Self::parse(text, body_scope).map_err(InvalidFilterPolicy)
+    }
+
+    fn parse(text: &str, body_scope: bool) -> Result<Self, Text> {
         let Ok(Value::Object(policy)) = serde_json::from_str(text) else {
             return Err("FilterPolicy: failed to parse JSON.".to_owned());
         };
@@ -513,7 +522,8 @@ mod test {
         ] {
             let read = FilterPolicy::read(&policy.to_string(), false);
             assert!(
-                read.clone().is_err_and(|text| text.contains(reason)),
+                read.clone()
+                    .is_err_and(|error| error.to_string().contains(reason)),
                 "{policy}: {read:?}"
             );
         }

@@ -92,6 +92,24 @@ fn non_public_kind_v6(address: Ipv6Addr) -> Option<&'static str> {
     }
 }
 
+/// The reason why nothing is pushed to a host.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AddressRefused {
+    /// The address is not allowed.
+    #[error(
+        "{address} is {kind}: nothing is pushed there unless leveret.http.push.listed names it"
+    )]
+    Address {
+        /// The address.
+        address: IpAddr,
+        /// Its kind, such as `private`.
+        kind: &'static str,
+    },
+    /// Only listed hosts are allowed, and this one is not listed.
+    #[error("nothing is pushed to {0}: leveret.http.push.listed does not name it")]
+    Host(String),
+}
+
 impl AddressGuard {
     fn lists_host(&self, host: &str) -> bool {
         let named = |target: &AllowedTarget| matches!(target, AllowedTarget::Host(name) if host.eq_ignore_ascii_case(name));
@@ -107,7 +125,7 @@ impl AddressGuard {
     ///
     /// # Errors
     /// The reason why the address is refused.
-    pub fn check(&self, host: &str, address: IpAddr) -> Result<(), String> {
+    pub fn check(&self, host: &str, address: IpAddr) -> Result<(), AddressRefused> {
         if self.lists_host(host) || self.lists_address(address) {
             return Ok(());
         }
@@ -116,9 +134,10 @@ impl AddressGuard {
             None if self.only_listed => "not listed",
             None => return Ok(()),
         };
-        Err(format!(
-            "{address} is {reason}: nothing is pushed there unless leveret.http.push.listed names it"
-        ))
+        Err(AddressRefused::Address {
+            address,
+            kind: reason,
+        })
     }
 
     /// Checks a host before it is resolved. Refuses IP literals and `localhost` names that are not allowed, and with `only_listed` any name
@@ -126,7 +145,7 @@ impl AddressGuard {
     ///
     /// # Errors
     /// The reason why the host is refused.
-    pub fn check_name(&self, host: &str) -> Result<(), String> {
+    pub fn check_name(&self, host: &str) -> Result<(), AddressRefused> {
         let bare = host.trim_start_matches('[').trim_end_matches(']');
         if let Ok(address) = bare.parse() {
             return self.check(host, address);
@@ -138,9 +157,7 @@ impl AddressGuard {
         let networks = self.listed.iter();
         let networks = networks.filter(|target| matches!(target, AllowedTarget::Network(_)));
         match self.only_listed && !self.lists_host(host) && networks.count() == 0 {
-            true => Err(format!(
-                "nothing is pushed to {host}: leveret.http.push.listed does not name it"
-            )),
+            true => Err(AddressRefused::Host(host.to_owned())),
             false => Ok(()),
         }
     }
@@ -200,7 +217,7 @@ mod test {
         ] {
             let address: IpAddr = inner.parse().unwrap();
             let refused = AddressGuard::default().check("example.com", address);
-            assert!(refused.unwrap_err().contains(inner), "{inner}");
+            assert!(refused.unwrap_err().to_string().contains(inner), "{inner}");
         }
         for public in [
             "1.1.1.1",

@@ -39,12 +39,12 @@ use leveret_core::Broker;
 use leveret_net::http_client::HttpClient;
 use leveret_topology::format_account;
 
-pub use filter::FilterPolicy;
-pub use guard::{AddressGuard, AllowedTarget};
+pub use filter::{FilterPolicy, InvalidFilterPolicy};
+pub use guard::{AddressGuard, AddressRefused, AllowedTarget};
 pub use mail::{MailOptions, is_email_address, is_sender, is_smtp_url};
-pub use retry::RetryPhases;
+pub use retry::{RetryPhases, RetryPolicyError};
 pub use sign::{Signer, SigningError};
-pub use subscription_worker::DeliveryPolicy;
+pub use subscription_worker::{DeliveryPolicy, DeliveryPolicyError};
 pub use trust::TrustedRoots;
 
 use client::push_client;
@@ -150,7 +150,7 @@ impl PushService {
         self: &Arc<Self>,
         (vhost, key): &SubscriptionKey,
         records: &RecordValues,
-    ) -> Result<CancellationToken, String> {
+    ) -> Result<CancellationToken, Box<dyn std::error::Error + Send + Sync>> {
         let subscription = Subscription::read(key, &records.0)?;
         let topic = Topic::read(&subscription.topic, &records.1)?;
         let account = self.node.cluster.topology.read(|topology| {

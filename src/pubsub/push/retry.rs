@@ -70,6 +70,29 @@ fn interpolate_delay(min: u64, max: u64, (at, count): (u64, u64), geometric: boo
     })
 }
 
+/// The reason why a retry policy is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RetryPolicyError {
+    /// The field with this name is not a whole number.
+    #[error("{0} must be a whole number")]
+    NotANumber(String),
+    /// The backoff function is unknown.
+    #[error("backoffFunction must be linear, arithmetic, geometric or exponential")]
+    BackoffFunction,
+    /// The delays are out of range or out of order.
+    #[error("1 <= minDelayTarget <= maxDelayTarget <= {TOTAL_SECONDS_MAX} must hold")]
+    Delays,
+    /// There are too many retries.
+    #[error("numRetries must be at most {RETRIES_MAX}")]
+    TooManyRetries,
+    /// The phases have more retries than the whole policy.
+    #[error("numRetries must be at least the retries of its phases")]
+    PhasesExceedRetries,
+    /// The retries take too long.
+    #[error("all retries together must not take longer than {TOTAL_SECONDS_MAX} s")]
+    TooLong,
+}
+
 impl RetryPhases {
     /// The schedule for e-mail, which has no delivery policy in SNS. It lasts about six hours.
     pub const MAIL: Self = Self {
@@ -107,22 +130,19 @@ impl RetryPhases {
     ///
     /// # Errors
     /// The policy is invalid.
-    pub fn read(policy: &Map<String, Value>) -> Result<Self, String> {
+    pub fn read(policy: &Map<String, Value>) -> Result<Self, RetryPolicyError> {
         let default = Self::default();
         let number = |name: &str, default: u64| match policy.get(name) {
             None | Some(Value::Null) => Ok(default),
             Some(value) => value
                 .as_u64()
-                .ok_or_else(|| format!("{name} must be a whole number")),
+                .ok_or_else(|| RetryPolicyError::NotANumber(name.to_owned())),
         };
         let geometric = match policy.get("backoffFunction").map(Value::as_str) {
             None | Some(Some("linear" | "arithmetic")) => false,
             Some(Some("geometric" | "exponential")) => true,
             Some(_) => {
-                return Err(
-                    "backoffFunction must be linear, arithmetic, geometric or exponential"
-                        .to_owned(),
-                );
+                return Err(RetryPolicyError::BackoffFunction);
             }
         };
         let min_delay = number("minDelayTarget", default.min_delay)?;
@@ -138,14 +158,12 @@ impl RetryPhases {
         phases.check().map(|()| phases)
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), RetryPolicyError> {
         if !(1..=self.max_delay).contains(&self.min_delay) || self.max_delay > TOTAL_SECONDS_MAX {
-            return Err(format!(
-                "1 <= minDelayTarget <= maxDelayTarget <= {TOTAL_SECONDS_MAX} must hold"
-            ));
+            return Err(RetryPolicyError::Delays);
         }
         if self.retries > RETRIES_MAX {
-            return Err(format!("numRetries must be at most {RETRIES_MAX}"));
+            return Err(RetryPolicyError::TooManyRetries);
         }
         let phases = [
             self.no_delay_retries,
@@ -154,16 +172,14 @@ impl RetryPhases {
         ];
         let phases = phases.into_iter().try_fold(0_u64, u64::checked_add);
         if phases.is_none_or(|phases| phases > self.retries) {
-            return Err("numRetries must be at least the retries of its phases".to_owned());
+            return Err(RetryPolicyError::PhasesExceedRetries);
         }
         let total: Duration = (0..self.retries)
             .filter_map(|retry| self.delay(retry))
             .sum();
         match total.as_secs() <= TOTAL_SECONDS_MAX {
             true => Ok(()),
-            false => Err(format!(
-                "all retries together must not take longer than {TOTAL_SECONDS_MAX} s"
-            )),
+            false => Err(RetryPolicyError::TooLong),
         }
     }
 }
@@ -202,7 +218,7 @@ mod test {
         waits.map(|wait| wait.as_secs()).collect()
     }
 
-    fn read(policy: Value) -> Result<RetrySchedule, String> {
+    fn read(policy: Value) -> Result<RetrySchedule, RetryPolicyError> {
         RetryPhases::read(policy.as_object().unwrap()).map(RetrySchedule::RetryPhases)
     }
 

@@ -10,17 +10,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::StatusCode;
 use parking_lot::Mutex;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tokio::time::Instant;
 
 use super::PushService;
 use super::drain::{DeliveryResult, DrainLimits, PushItem, PushTarget};
-use super::filter::FilterPolicy;
+use super::filter::{FilterPolicy, InvalidFilterPolicy};
 use super::format::MessageFormatter;
 use super::mail::Email;
 use super::message::PushMessage;
 use super::order::forward_in_order;
-use super::retry::{RetryPhases, RetrySchedule};
+use super::retry::{RetryPhases, RetryPolicyError, RetrySchedule};
 use crate::topics::{DeliveryFormat, RetryStrategy, Subscription, SubscriptionProtocol, Topic};
 use leveret_amqp::{AMQPValue, PERSISTENT, Properties, RawProperties};
 use leveret_base::{Clock, Millis, WallClock};
@@ -57,27 +57,44 @@ pub struct DeliveryPolicy {
     pub disables_overrides: bool,
 }
 
+/// The reason why a delivery policy is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DeliveryPolicyError {
+    /// The text is not a JSON object.
+    #[error("DeliveryPolicy: not an object of JSON")]
+    NotJson,
+    /// The field with this name is not an object.
+    #[error("DeliveryPolicy: {0} must be an object")]
+    NotAnObject(String),
+    /// The rate is not a positive number.
+    #[error("DeliveryPolicy: maxReceivesPerSecond must be a whole number above 0")]
+    Rate,
+    /// The retry policy is invalid.
+    #[error("DeliveryPolicy: {0}")]
+    Retries(#[from] RetryPolicyError),
+}
+
 impl DeliveryPolicy {
     /// Parses the `DeliveryPolicy` attribute of a subscription or topic. A topic's fields are nested under `http`, and their names start
     /// with `default`.
     ///
     /// # Errors
     /// The policy is invalid.
-    pub fn read(text: &str, is_topic_policy: bool) -> Result<Self, String> {
+    pub fn read(text: &str, is_topic_policy: bool) -> Result<Self, DeliveryPolicyError> {
         let Ok(Value::Object(policy)) = serde_json::from_str(text) else {
-            return Err("DeliveryPolicy: not an object of JSON".to_owned());
+            return Err(DeliveryPolicyError::NotJson);
         };
         let members = match is_topic_policy {
             true => policy.get("http").and_then(Value::as_object).cloned(),
             false => Some(policy),
         };
         let members = members.unwrap_or_default();
-        let object = |name: &str, topic_name: &str| -> Result<Option<Map<String, Value>>, String> {
+        let object = |name: &str, topic_name: &str| {
             let name = if is_topic_policy { topic_name } else { name };
             match members.get(name) {
                 None | Some(Value::Null) => Ok(None),
                 Some(Value::Object(object)) => Ok(Some(object.clone())),
-                Some(_) => Err(format!("DeliveryPolicy: {name} must be an object")),
+                Some(_) => Err(DeliveryPolicyError::NotAnObject(name.to_owned())),
             }
         };
         let retries = object("healthyRetryPolicy", "defaultHealthyRetryPolicy")?;
@@ -88,16 +105,13 @@ impl DeliveryPolicy {
             Some(rate) => {
                 let rate = rate.as_u64().and_then(|rate| u32::try_from(rate).ok());
                 let rate = rate.filter(|rate| *rate > 0);
-                let invalid = || {
-                    "DeliveryPolicy: maxReceivesPerSecond must be a whole number above 0".to_owned()
-                };
-                Some(rate.ok_or_else(invalid)?)
+                Some(rate.ok_or(DeliveryPolicyError::Rate)?)
             }
         };
         let request = object("requestPolicy", "defaultRequestPolicy")?.unwrap_or_default();
         let content_type = request.get("headerContentType").and_then(Value::as_str);
         Ok(Self {
-            retries: retries.map_err(|why| format!("DeliveryPolicy: {why}"))?,
+            retries: retries?,
             rate,
             content_type: content_type.map(str::to_owned),
             disables_overrides: members.get("disableSubscriptionOverrides")
@@ -144,7 +158,7 @@ impl DeliveryPlan {
         subscription: Subscription,
         region: String,
         account: String,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, InvalidFilterPolicy> {
         let policy = DeliveryPolicy::effective(topic, &subscription);
         let to_queue = subscription.protocol == SubscriptionProtocol::Queue;
         let schedule = match subscription.retry {

@@ -30,8 +30,9 @@ use leveret_amqp::ProtocolError;
 use leveret_core::Broker;
 
 pub use record::{
-    DeliveryFormat, FIFO_SUFFIX, RetryStrategy, SUBSCRIPTIONS, Subscription, SubscriptionProtocol,
-    TOPICS, Topic, TopicRouting, is_subscription_queue, subscription_queue_name,
+    DeliveryFormat, FIFO_SUFFIX, RecordError, RetryStrategy, SUBSCRIPTIONS, Subscription,
+    SubscriptionProtocol, TOPICS, Topic, TopicRouting, is_subscription_queue,
+    subscription_queue_name,
 };
 pub use service::{TopicMessage, TopicService};
 pub use wiring::reconcile;

@@ -95,6 +95,23 @@ words!(
     Policy = "policy"
 );
 
+/// The reason why a parameter is not a valid topic or subscription.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RecordError {
+    /// The name is not a topic's.
+    #[error("a topic is not called '{0}'")]
+    TopicName(String),
+    /// The name is not a subscription's.
+    #[error("'{0}' is not called TOPIC/SUBSCRIPTION")]
+    SubscriptionName(String),
+    /// The value is not a table.
+    #[error("it is not a table")]
+    NotATable,
+    /// The field with this name has an invalid value.
+    #[error("'{0}' has an invalid value")]
+    Field(String),
+}
+
 /// A topic.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Topic {
@@ -270,11 +287,11 @@ impl Subscription {
     ///
     /// # Errors
     /// The name or value is malformed.
-    pub fn read(key: &str, value: &AMQPValue) -> Result<Self, String> {
+    pub fn read(key: &str, value: &AMQPValue) -> Result<Self, RecordError> {
         let (topic, name) = key
             .split_once('/')
             .filter(|(topic, name)| !topic.is_empty() && !name.is_empty())
-            .ok_or_else(|| format!("'{key}' is not called TOPIC/SUBSCRIPTION"))?;
+            .ok_or_else(|| RecordError::SubscriptionName(key.to_owned()))?;
         let table = TableReader::new(value)?;
         let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
         Ok(Self {
@@ -327,9 +344,9 @@ impl Topic {
     ///
     /// # Errors
     /// The name or value is malformed.
-    pub fn read(name: &str, value: &AMQPValue) -> Result<Self, String> {
+    pub fn read(name: &str, value: &AMQPValue) -> Result<Self, RecordError> {
         if name.is_empty() || name.contains('/') {
-            return Err(format!("a topic is not called '{name}'"));
+            return Err(RecordError::TopicName(name.to_owned()));
         }
         let table = TableReader::new(value)?;
         Ok(Self {
@@ -403,10 +420,10 @@ impl TableWriter {
 struct TableReader<'a>(&'a FieldTable);
 
 impl<'a> TableReader<'a> {
-    fn new(value: &'a AMQPValue) -> Result<Self, String> {
+    fn new(value: &'a AMQPValue) -> Result<Self, RecordError> {
         match value {
             AMQPValue::FieldTable(table) => Ok(Self(table)),
-            _ => Err("it is not a table".to_owned()),
+            _ => Err(RecordError::NotATable),
         }
     }
 
@@ -414,40 +431,40 @@ impl<'a> TableReader<'a> {
         &self,
         name: &str,
         read: impl FnOnce(&AMQPValue) -> Option<T>,
-    ) -> Result<T, String> {
+    ) -> Result<T, RecordError> {
         match self.0.inner().get(name) {
             None | Some(AMQPValue::Void) => Ok(T::default()),
-            Some(value) => read(value).ok_or_else(|| format!("'{name}' has an invalid value")),
+            Some(value) => read(value).ok_or_else(|| RecordError::Field(name.to_owned())),
         }
     }
 
-    fn text(&self, name: &str) -> Result<String, String> {
+    fn text(&self, name: &str) -> Result<String, RecordError> {
         self.read(name, text)
     }
 
-    fn word<T: Default>(&self, name: &str, read: fn(&str) -> Option<T>) -> Result<T, String> {
+    fn word<T: Default>(&self, name: &str, read: fn(&str) -> Option<T>) -> Result<T, RecordError> {
         self.read(name, |value| read(&text(value)?))
     }
 
-    fn number(&self, name: &str) -> Result<u64, String> {
+    fn number(&self, name: &str) -> Result<u64, RecordError> {
         self.read(name, |value| u64::try_from(as_int(value)?).ok())
     }
 
-    fn flag(&self, name: &str) -> Result<bool, String> {
+    fn flag(&self, name: &str) -> Result<bool, RecordError> {
         self.read(name, |value| match value {
             AMQPValue::Boolean(flag) => Some(*flag),
             _ => None,
         })
     }
 
-    fn list(&self, name: &str) -> Result<Vec<String>, String> {
+    fn list(&self, name: &str) -> Result<Vec<String>, RecordError> {
         self.read(name, |value| match value {
             AMQPValue::FieldArray(items) => items.as_slice().iter().map(text).collect(),
             _ => None,
         })
     }
 
-    fn map(&self, name: &str) -> Result<BTreeMap<String, String>, String> {
+    fn map(&self, name: &str) -> Result<BTreeMap<String, String>, RecordError> {
         let values = self.list(name)?;
         let pairs = values.chunks_exact(2);
         Ok(pairs

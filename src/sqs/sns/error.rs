@@ -26,8 +26,8 @@ impl SnsError {
     }
 
     /// An invalid parameter, with the reason.
-    pub fn invalid(reason: impl AsRef<str>) -> Self {
-        let text = format!("Invalid parameter: {}", reason.as_ref());
+    pub fn invalid(reason: impl std::fmt::Display) -> Self {
+        let text = format!("Invalid parameter: {reason}");
         Self::new("InvalidParameter", 400, text)
     }
 

@@ -141,7 +141,7 @@ impl SqsCall {
         all.truncate(TASKS_MAX);
         self.store_tasks(&queue, all).await?;
         let started = api::start_shovel(&self.queues.api, &queue.vhost, &name, &shovel).await;
-        started.map_err(|reason| SqsError::new(error::INTERNAL, reason))?;
+        started.map_err(|failure| SqsError::new(error::INTERNAL, failure.reason.to_string()))?;
         respond_with(json!({"TaskHandle": handle(&id, arn)}))
     }
 

@@ -321,7 +321,7 @@ impl PeerService {
             super::BACKUP => {
                 let hosted = self.hosted(&head.headers)?;
                 let frames = group(&hosted)?.backup().await;
-                let frames = frames.map_err(Status::unavailable)?;
+                let frames = frames.map_err(|error| Status::unavailable(error.to_string()))?;
                 Ok(Box::pin(
                     frames.map(|frame| frame.map_err(Status::data_loss)),
                 ))
