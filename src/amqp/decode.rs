@@ -136,6 +136,7 @@ impl FrameDecoder {
     ///
     /// # Errors
     /// 501 for any malformed frame. Later calls return the same error.
+    #[inline]
     pub fn decode(&mut self, input: &mut BytesMut) -> Result<Option<Frame>, ProtocolError> {
         if let Some((error, _)) = &self.failed {
             return Err(error.clone());
@@ -149,6 +150,7 @@ impl FrameDecoder {
     /// Returns the publish at the front of `input` if it is complete, valid and has one body frame. [`Self::decode`] handles all other
     /// cases.
     #[must_use]
+    #[inline]
     pub fn peek_publish(&self, mut input: &[u8]) -> Option<CompletePublish> {
         let (channel, method) = self.parse_frame(1, &mut input)?;
         let ([], method) = publish(method.strip_prefix(&[0, 60, 0, 40])?).ok()? else {

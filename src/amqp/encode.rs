@@ -58,6 +58,7 @@ pub fn heartbeat(out: &mut BytesMut) {
 }
 
 /// basic.deliver.
+#[inline]
 pub fn deliver(
     out: &mut BytesMut,
     channel: ChannelId,
@@ -97,6 +98,7 @@ pub fn get_ok(
 }
 
 /// basic.ack, as a confirm.
+#[inline]
 pub fn ack(out: &mut BytesMut, channel: ChannelId, tag: u64, multiple: bool) {
     let size_offset = begin_basic_method(out, channel, 80);
     out.extend_from_slice(&tag.to_be_bytes());
@@ -130,6 +132,7 @@ pub fn basic_return(
 }
 
 /// Content header of class 60 with `body_size` octets to follow. Empty `properties` are written as no flags.
+#[inline]
 pub fn content_header(out: &mut BytesMut, channel: ChannelId, body_size: u64, properties: &[u8]) {
     out.reserve(24 + properties.len());
     let size_offset = begin_frame(out, 2, channel);
@@ -144,6 +147,7 @@ pub fn content_header(out: &mut BytesMut, channel: ChannelId, body_size: u64, pr
 }
 
 /// One body frame with all of `part`, which must fit the peer's frame-max.
+#[inline]
 fn body_frame(out: &mut BytesMut, channel: ChannelId, part: &[u8]) {
     out.reserve(part.len() + 8);
     let size_offset = begin_frame(out, 3, channel);
@@ -153,6 +157,7 @@ fn body_frame(out: &mut BytesMut, channel: ChannelId, part: &[u8]) {
 
 /// Encodes a content header and body frames of at most `frame_max - 8` octets each. With `frame_max` 0, the body is one frame. An empty
 /// body has no frames.
+#[inline]
 pub fn content(
     out: &mut BytesMut,
     channel: ChannelId,

@@ -77,6 +77,7 @@ impl FrameDecoder {
 
 impl PlainPublishes {
     /// Iterates over the messages in order.
+    #[inline]
     pub fn contents(&self) -> impl Iterator<Item = PlainContent<'_>> {
         let mut rest = &self.frames[..];
         std::iter::from_fn(move || {

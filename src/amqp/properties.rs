@@ -163,18 +163,21 @@ impl RawProperties {
         value(&self.0, index)
     }
 
+    #[inline]
     fn text(&self, index: usize) -> Option<Bytes> {
         self.value(index).map(|text| self.0.slice_ref(text))
     }
 
     /// 2 = persistent.
     #[must_use]
+    #[inline]
     pub fn delivery_mode(&self) -> Option<u8> {
         self.value(3)?.first().copied()
     }
 
     /// Priority as sent, 0 to 255.
     #[must_use]
+    #[inline]
     pub fn priority(&self) -> Option<u8> {
         priority(&self.0)
     }
@@ -187,24 +190,28 @@ impl RawProperties {
 
     /// Reply-to.
     #[must_use]
+    #[inline]
     pub fn reply_to(&self) -> Option<Bytes> {
         self.text(REPLY_TO)
     }
 
     /// Expiration: decimal milliseconds by convention, not checked here.
     #[must_use]
+    #[inline]
     pub fn expiration(&self) -> Option<Bytes> {
         self.text(EXPIRATION)
     }
 
     /// Message id.
     #[must_use]
+    #[inline]
     pub fn message_id(&self) -> Option<Bytes> {
         self.text(MESSAGE_ID)
     }
 
     /// Like [`Self::message_id`], but borrows the bytes.
     #[must_use]
+    #[inline]
     pub fn message_id_slice(&self) -> Option<&[u8]> {
         self.value(MESSAGE_ID)
     }
@@ -218,12 +225,14 @@ impl RawProperties {
 
     /// User id.
     #[must_use]
+    #[inline]
     pub fn user_id(&self) -> Option<Bytes> {
         self.text(USER_ID)
     }
 
     /// Whether the headers property is present (an empty table counts).
     #[must_use]
+    #[inline]
     pub fn has_headers(&self) -> bool {
         split_flags(&self.0).is_some_and(|(flags, _, _)| has(flags, HEADERS))
     }
@@ -462,6 +471,7 @@ impl Properties {
 }
 
 impl AsRef<[u8]> for RawProperties {
+    #[inline]
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
@@ -470,6 +480,7 @@ impl AsRef<[u8]> for RawProperties {
 impl std::ops::Deref for RawProperties {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         &self.0
     }

@@ -22,12 +22,14 @@ impl Millis {
 
     /// Adds `span` to this time. Saturates, so that the maximum value still means "never".
     #[must_use]
+    #[inline]
     pub fn plus(self, span: Self) -> Self {
         Self(self.0.saturating_add(span.0))
     }
 
     /// Returns the time elapsed since `earlier`, or 0 if `earlier` is in the future.
     #[must_use]
+    #[inline]
     pub fn since(self, earlier: Self) -> Self {
         Self(self.0.saturating_sub(earlier.0))
     }

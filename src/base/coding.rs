@@ -33,6 +33,7 @@ macro_rules! fixed {
 impl<'a> Reader<'a> {
     /// A reader at the start of `bytes`.
     #[must_use]
+    #[inline]
     pub fn new(bytes: &'a [u8]) -> Self {
         Self {
             rest: bytes,
@@ -42,18 +43,21 @@ impl<'a> Reader<'a> {
 
     /// Bytes consumed so far.
     #[must_use]
+    #[inline]
     pub fn offset(&self) -> usize {
         self.start_len - self.rest.len()
     }
 
     /// Returns the unread bytes.
     #[must_use]
+    #[inline]
     pub fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
     /// Whether all input has been read.
     #[must_use]
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
@@ -88,6 +92,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`Truncated`] if the input is too short.
+    #[inline]
     pub fn bytes(&mut self, len: usize) -> Result<&'a [u8], Truncated> {
         let (head, rest) = self.rest.split_at_checked(len).ok_or(Truncated)?;
         self.rest = rest;
@@ -98,6 +103,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`Truncated`] if the input is too short.
+    #[inline]
     pub fn blob(&mut self) -> Result<&'a [u8], Truncated> {
         let len = usize::try_from(self.varint()?).map_err(|_| Truncated)?;
         self.bytes(len)
@@ -107,6 +113,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`Truncated`] if the input is too short or the blob is not UTF-8.
+    #[inline]
     pub fn text(&mut self) -> Result<String, Truncated> {
         std::str::from_utf8(self.blob()?)
             .map(str::to_owned)
@@ -117,6 +124,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`Truncated`] if the input is empty.
+    #[inline]
     pub fn flag(&mut self) -> Result<bool, Truncated> {
         Ok(self.u8()? != 0)
     }
@@ -135,12 +143,14 @@ pub trait Writer: BufMut {
     }
 
     /// Writes a varint length and the bytes.
+    #[inline]
     fn put_blob(&mut self, bytes: &[u8]) {
         self.put_varint(bytes.len() as u64);
         self.put_slice(bytes);
     }
 
     /// Writes a bool as a byte.
+    #[inline]
     fn put_flag(&mut self, flag: bool) {
         self.put_u8(u8::from(flag));
     }

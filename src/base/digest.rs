@@ -12,6 +12,7 @@ impl Default for Digest {
 
 impl Digest {
     /// Feeds one number.
+    #[inline]
     pub fn word(&mut self, word: u64) {
         self.0 = (self.0 ^ word)
             .wrapping_mul(0x0000_0100_0000_01b3)
@@ -19,6 +20,7 @@ impl Digest {
     }
 
     /// Feeds a byte string with its length.
+    #[inline]
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.word(bytes.len() as u64);
         for chunk in bytes.chunks(8) {
@@ -30,6 +32,7 @@ impl Digest {
 
     /// Returns the digest of all input so far.
     #[must_use]
+    #[inline]
     pub fn value(self) -> u64 {
         let mut word = self.0;
         word = (word ^ word >> 33).wrapping_mul(0xff51_afd7_ed55_8ccd);

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
@@ -40,7 +41,21 @@ pub struct AmqpListenerOptions {
 
 /// Accepts connections until the node stops. While the node is suspended the socket is closed, so that clients are refused and try another
 /// node.
-pub async fn accept(node: Arc<Broker>, mut listener: TcpListener, options: AmqpListenerOptions) {
+///
+/// The future is boxed, so that this crate compiles it with full optimisation. Otherwise the calling crate would compile it.
+pub fn accept(
+    node: Arc<Broker>,
+    listener: TcpListener,
+    options: AmqpListenerOptions,
+) -> BoxFuture<'static, ()> {
+    Box::pin(accept_connections(node, listener, options))
+}
+
+async fn accept_connections(
+    node: Arc<Broker>,
+    mut listener: TcpListener,
+    options: AmqpListenerOptions,
+) {
     let Ok(address) = listener.local_addr() else {
         return;
     };

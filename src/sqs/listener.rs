@@ -16,11 +16,17 @@ use leveret_http::web::{ClientAddress, WebListener, client_presence};
 
 impl QueueApi {
     /// Serves until the node stops. `scheme` is the URL scheme of this listener.
-    pub async fn serve(self: Arc<Self>, listener: WebListener, scheme: &'static str) {
-        let serve = |stream, ClientAddress(peer)| {
+    ///
+    /// The future is boxed, so that this crate compiles it with full optimisation. Otherwise the calling crate would compile it.
+    pub fn serve(
+        self: Arc<Self>,
+        listener: WebListener,
+        scheme: &'static str,
+    ) -> BoxFuture<'static, ()> {
+        let serve = move |stream, ClientAddress(peer)| {
             connection::serve(Arc::clone(&self), stream, scheme, peer)
         };
-        listener.run("queues over HTTP", serve).await;
+        Box::pin(listener.run("queues over HTTP", serve))
     }
 
     /// Runs the handler of an SQS, SNS or CMQ action within the request time limit.

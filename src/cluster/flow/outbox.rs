@@ -126,6 +126,7 @@ impl<R> Outbox<R> {
     }
 
     /// Appends a publish from a connection. The caller must wake the proposer with [`Self::kick`].
+    #[inline]
     pub fn publish(
         &self,
         from: &Arc<Mailbox>,
@@ -152,6 +153,7 @@ impl<R> Outbox<R> {
     }
 
     /// Appends a command that needs no reply, without waking the proposer.
+    #[inline]
     pub fn push(&self, command: &Command) -> Pushed {
         let mut inner = self.inner.lock();
         inner.builder.command(command);
@@ -251,6 +253,7 @@ impl<R> Outbox<R> {
     }
 
     /// Wakes the proposer to send all pending commands, including deferred ones.
+    #[inline]
     pub fn kick(&self) {
         self.inner.lock().deferred = 0;
         self.kick.notify_one();
@@ -258,6 +261,7 @@ impl<R> Outbox<R> {
 
     /// Whether a socket that feeds this pipe should be read.
     #[must_use]
+    #[inline]
     pub fn has_room(&self) -> bool {
         self.waiting_bytes.load(Ordering::Relaxed) < limits::OUTBOX_BYTES_MAX
     }

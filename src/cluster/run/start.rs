@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::BytesMut;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -167,9 +168,18 @@ impl Cluster {
 
     /// Starts the topology, the sets and the local set, and opens this incarnation's pipes.
     ///
+    /// The future is boxed, so that this crate compiles it with full optimisation. Otherwise the calling crate would compile it.
+    ///
     /// # Errors
     /// [`StartError`].
-    pub async fn start(
+    pub fn start(
+        options: ClusterOptions,
+        supervisor: &Supervisor,
+    ) -> BoxFuture<'_, Result<(Arc<Self>, mpsc::Receiver<SetEffect>), StartError>> {
+        Box::pin(Self::start_groups(options, supervisor))
+    }
+
+    async fn start_groups(
         options: ClusterOptions,
         supervisor: &Supervisor,
     ) -> Result<(Arc<Self>, mpsc::Receiver<SetEffect>), StartError> {

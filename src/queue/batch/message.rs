@@ -36,6 +36,7 @@ pub struct MessageParts<'a, Part = Bytes> {
 }
 
 impl<Part: AsRef<[u8]>> MessageParts<'_, Part> {
+    #[inline]
     pub(super) fn body_size(&self) -> usize {
         self.body.iter().map(|part| part.as_ref().len()).sum()
     }
@@ -152,6 +153,7 @@ fn put_short(out: &mut BytesMut, bytes: &[u8]) {
 
 /// Returns the leader's timestamp in an entry's payload.
 #[must_use]
+#[inline]
 pub fn stamp(payload: &[u8]) -> Option<Millis> {
     let stamp = payload.get(8..)?.first_chunk()?;
     Some(Millis(u64::from_le_bytes(*stamp)))
@@ -161,6 +163,7 @@ pub fn stamp(payload: &[u8]) -> Option<Millis> {
 ///
 /// # Errors
 /// [`MessageError::Missing`] if there is none, [`MessageError::Corrupt`] if its bytes changed.
+#[inline]
 pub fn message(payload: &Bytes, slot: u32) -> Result<Message, MessageError> {
     view(payload, slot).map(|view| view.to_message())
 }

@@ -94,6 +94,7 @@ pub struct PublishItem<'a> {
 impl PublishItem<'_> {
     /// Number of target queues, at least 1.
     #[must_use]
+    #[inline]
     pub fn queue_count(&self) -> u64 {
         self.queue_count
     }
@@ -196,6 +197,7 @@ impl<'a> ChunkItems<'_, 'a> {
     ///
     /// # Errors
     /// [`BatchError::Truncated`] or [`BatchError::Command`].
+    #[inline]
     pub fn next_item(&mut self) -> Result<Option<BatchItem<'a>>, BatchError> {
         if self.remaining == 0 {
             return Ok(None);

@@ -67,22 +67,26 @@ impl BatchBuilder {
 
     /// Number of commands appended so far.
     #[must_use]
+    #[inline]
     pub fn commands(&self) -> u32 {
         self.commands
     }
 
     /// Bytes the sealed payload will have.
     #[must_use]
+    #[inline]
     pub fn size(&self) -> usize {
         self.buffer.len() + self.directory.len() * 4
     }
 
+    #[inline]
     fn has_room(&self, bytes: usize) -> bool {
         self.size() + bytes + SLACK_BYTES <= self.buffer.capacity()
     }
 
     /// Whether the batch should be closed before this message is appended.
     #[must_use]
+    #[inline]
     pub fn should_close_before(&self, parts: &MessageParts<'_, impl AsRef<[u8]>>) -> bool {
         self.size() >= MOVED_MAX && !self.has_room(parts.properties.len() + parts.body_size())
     }
@@ -98,6 +102,7 @@ impl BatchBuilder {
     }
 
     /// Appends a publish to at least one queue; its one command has one sequence number.
+    #[inline]
     pub fn publish(
         &mut self,
         queues: &[QueueId],

@@ -19,6 +19,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt};
 use http::{HeaderMap, HeaderName};
 use parking_lot::Mutex;
@@ -106,17 +107,19 @@ impl LogThrottle {
 
 /// Serves peers on `listener` until the node stops.
 ///
+/// The future is boxed, so that this crate compiles it with full optimisation. Otherwise the calling crate would compile it.
+///
 /// # Errors
 /// TLS cannot be set up, or the listener failed.
-pub async fn serve(
+pub fn serve(
     listener: TcpListener,
     hub: Arc<PeerHub>,
     own: Arc<OwnIdentity>,
     security: PeerSecurity,
     supervisor: Supervisor,
-) -> io::Result<()> {
+) -> BoxFuture<'static, io::Result<()>> {
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-    serve_incoming(incoming, hub, own, security, supervisor).await
+    Box::pin(serve_incoming(incoming, hub, own, security, supervisor))
 }
 
 /// As [`serve`], for connections that are already accepted.
