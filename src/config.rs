@@ -31,6 +31,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use leveret_amqp::AMQPValue;
+use leveret_amqp_server::AmqpSettings;
 use leveret_cluster::FailureTimeouts;
 use leveret_core::alarm::total_memory_bytes;
 use leveret_core::{AccessConfig, ObjectLimits};
@@ -257,9 +258,22 @@ impl Config {
         }
     }
 
-    /// Returns the login settings: mechanisms, loopback users and the connection limit.
+    /// Returns the rules for clients: who may log in, and the limits on messages.
     #[must_use]
     pub fn access(&self) -> AccessConfig {
+        AccessConfig {
+            max_message_size: self.session.max_message_size,
+            interceptors: self.session.stamps,
+            mechanisms: self.auth_mechanisms.clone(),
+            loopback_users: self.loopback_users.clone(),
+            connections_max: self.max_connections,
+            anonymous: self.anonymous.clone(),
+            name_from: self.name_from,
+        }
+    }
+
+    /// Returns the settings of AMQP connections.
+    pub(crate) fn amqp_settings(&self) -> AmqpSettings {
         let offering = |mechanisms: Vec<&str>| {
             Arc::new(SessionConfig {
                 mechanisms: mechanisms.join(" "),
@@ -268,15 +282,11 @@ impl Config {
             })
         };
         let all = self.auth_mechanisms.iter().map(String::as_str);
-        // EXTERNAL needs a client certificate, so it is offered only with TLS.
+        // A client can present a certificate only over TLS.
         let plain = all.clone().filter(|name| *name != "EXTERNAL");
-        AccessConfig {
-            session: offering(plain.collect()),
-            session_tls: offering(all.collect()),
-            loopback_users: self.loopback_users.clone(),
-            connections_max: self.max_connections,
-            anonymous: self.anonymous.clone(),
-            name_from: self.name_from,
+        AmqpSettings {
+            plain: offering(plain.collect()),
+            tls: offering(all.collect()),
         }
     }
 }
@@ -360,3 +370,15 @@ impl Default for Config {
         }
     }
 }
+
+/// The name of [`ListenerOverride`] before 0.3.0.
+#[deprecated(since = "0.3.0", note = "renamed to `ListenerOverride`")]
+pub type Door = ListenerOverride;
+
+/// The name of [`ConfigLocation`] before 0.3.0.
+#[deprecated(since = "0.3.0", note = "renamed to `ConfigLocation`")]
+pub type Place = ConfigLocation;
+
+/// The name of [`ConfigErrors`] before 0.3.0.
+#[deprecated(since = "0.3.0", note = "renamed to `ConfigErrors`")]
+pub type Problems = ConfigErrors;

@@ -4,6 +4,8 @@
 //! `compat-tests` run that binary. Without this file, each would compile the broker again, with different dependency features.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod embedded;
+
 use std::process::Command;
 
 #[test]

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use leveret_base::{BrokerError, ErrorCode};
+
 /// AMQP reply codes, as RabbitMQ uses them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
@@ -98,6 +100,23 @@ impl ProtocolError {
             text.push_str("...");
         }
         text
+    }
+}
+
+impl From<BrokerError> for ProtocolError {
+    fn from(error: BrokerError) -> Self {
+        let code = match error.code {
+            ErrorCode::ConnectionForced => ReplyCode::ConnectionForced,
+            ErrorCode::AccessRefused => ReplyCode::AccessRefused,
+            ErrorCode::NotFound => ReplyCode::NotFound,
+            ErrorCode::ResourceLocked => ReplyCode::ResourceLocked,
+            ErrorCode::PreconditionFailed => ReplyCode::PreconditionFailed,
+            ErrorCode::ResourceError => ReplyCode::ResourceError,
+            ErrorCode::NotAllowed => ReplyCode::NotAllowed,
+            ErrorCode::NotImplemented => ReplyCode::NotImplemented,
+            ErrorCode::InternalError => ReplyCode::InternalError,
+        };
+        Self::new(code, error.text)
     }
 }
 

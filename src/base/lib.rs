@@ -5,6 +5,7 @@
 mod clock;
 pub mod coding;
 mod digest;
+mod error;
 mod hash;
 mod id;
 mod level;
@@ -18,6 +19,7 @@ pub mod uuid;
 pub use clock::SIMULATED;
 pub use clock::{Clock, Millis, SystemClock, WallClock};
 pub use digest::Digest;
+pub use error::{BrokerError, ErrorCode};
 pub use hash::{HashMap, HashSet};
 pub use id::{ChannelId, ConsumerId, NodeId, PipeId, Position, QueueId, SessionId, SetId};
 pub use level::ClusterLevel;

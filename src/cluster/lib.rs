@@ -41,10 +41,3 @@ pub use run::stats::{NodeResponse, StatsService};
 
 /// A replica's Raft group and its metrics, re-exported for the layers that report them.
 pub use leveret_raft::{Group, GroupMetrics};
-
-impl From<SetUnavailable> for leveret_amqp::ProtocolError {
-    fn from(_: SetUnavailable) -> Self {
-        let text = "broker forced connection closure with reason 'shutdown'";
-        Self::new(leveret_amqp::ReplyCode::ConnectionForced, text)
-    }
-}

@@ -339,3 +339,7 @@ impl ClusterDraft {
         Ok(config)
     }
 }
+
+/// The name of [`ClusterConfig`] before 0.3.0.
+#[deprecated(since = "0.3.0", note = "renamed to `ClusterConfig`")]
+pub type Cluster = ClusterConfig;

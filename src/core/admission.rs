@@ -1,24 +1,23 @@
-//! Decides whether the broker accepts a message from a publisher that has no AMQP connection.
+//! Decides whether the broker accepts a message.
 //!
-//! The management API, `leveret publish`, SQS, SNS, CMQ and topic subscriptions all publish through [`DirectClient::send`], which applies
-//! the checks below. The rules for a message are those of [`leveret_session::admission`], which AMQP sessions call as well. An AMQP
-//! connection stops reading its socket during an alarm or while an outbox is full. A request cannot be paused like that, so it is
-//! refused during an alarm and waits for outbox space until its deadline.
+//! [`admit`] applies the rules of [`leveret_client::admission`], which an AMQP session calls itself while it assembles a message. A
+//! connection stops reading during an alarm or while an outbox is full. An HTTP request cannot be paused like that, so it is refused
+//! during an alarm and waits for outbox space until its deadline.
 
+use std::borrow::Cow;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use leveret_amqp::{ProtocolError, RawProperties, ReplyCode};
+use leveret_amqp::RawProperties;
 use leveret_base::limits::OUTBOX_BYTES_MAX;
-use leveret_base::{HashMap, SetId};
-use leveret_session::SessionConfig;
-use leveret_session::admission::{self, Admitted};
-use leveret_topology::OPERATOR;
+use leveret_base::{BrokerError, Clock, ErrorCode, HashMap, SetId, WallClock};
+use leveret_client::admission::{self, Admitted};
 
 use super::direct::DirectClient;
+use super::queues::Caller;
 
 /// Bytes of messages that may wait for stalled broker sets on one node. Further publishers are refused.
 const STALLED_BYTES_MAX: usize = OUTBOX_BYTES_MAX;
@@ -73,9 +72,33 @@ impl BackPressure {
     }
 }
 
+/// Checks a message's size and properties. Returns the properties to store: without `BCC`, and with what the interceptors add.
+pub(super) fn admit<'a>(
+    caller: &Caller,
+    origin: MessageOrigin,
+    properties: &'a RawProperties,
+    body_bytes: usize,
+) -> Result<(Admitted, Cow<'a, RawProperties>), BrokerError> {
+    let (access, user) = (caller.node.access.load(), &caller.user);
+    let admitted = if origin == MessageOrigin::Client {
+        admission::check_size(body_bytes as u64, access.max_message_size)?;
+        admission::check_properties(properties, user.name(), || user.may_impersonate())?
+    } else {
+        admission::read_stored(properties)?
+    };
+    if !access.interceptors.rewrites_publishes() && properties.header(b"BCC").is_none() {
+        return Ok((admitted, Cow::Borrowed(properties)));
+    }
+    let (visible, node) = (properties.without_header(b"BCC"), &caller.node.options.name);
+    let stored = access
+        .interceptors
+        .on_publish(visible, node, WallClock.now());
+    Ok((admitted, Cow::Owned(stored)))
+}
+
 impl DirectClient {
     /// Refuses publishers while any node has a memory or disk alarm.
-    pub(super) fn check_alarms(&self, origin: MessageOrigin) -> Result<(), ProtocolError> {
+    pub(super) fn check_alarms(&self, origin: MessageOrigin) -> Result<(), BrokerError> {
         let alarm = self.0.node.alarm.borrow().reason();
         let Some(reason) = alarm.filter(|_| origin != MessageOrigin::Broker) else {
             return Ok(());
@@ -83,31 +106,7 @@ impl DirectClient {
         let text = format!(
             "The message was not published: a resource alarm blocks publishers ({reason}). Retry when the alarm has cleared."
         );
-        Err(ProtocolError::new(ReplyCode::ResourceError, text))
-    }
-
-    /// Checks a message's size and properties.
-    pub(super) fn check_message(
-        &self,
-        origin: MessageOrigin,
-        config: &SessionConfig,
-        properties: &RawProperties,
-        body_bytes: usize,
-    ) -> Result<Admitted, ProtocolError> {
-        if origin != MessageOrigin::Client {
-            return admission::read_stored(properties);
-        }
-        admission::check_size(body_bytes as u64, config.max_message_size)?;
-        admission::check_properties(properties, &self.0.user, || self.is_impersonator())
-    }
-
-    fn is_impersonator(&self) -> bool {
-        let (name, topology) = (&*self.0.user, &self.0.node.cluster.topology);
-        name == OPERATOR
-            || topology.read(|topology| {
-                let mut tags = topology.user(name).into_iter().flat_map(|user| &user.tags);
-                tags.any(|tag| tag == admission::IMPERSONATOR_TAG)
-            })
+        Err(BrokerError::new(ErrorCode::ResourceError, text))
     }
 
     /// Waits until the outbox of `set` has space for a request that holds `bytes` in memory.
@@ -120,7 +119,7 @@ impl DirectClient {
         set: SetId,
         bytes: usize,
         deadline: Instant,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         let (node, outbox) = (&self.0.node, self.0.set(set)?.outbox());
         let pressure = &node.back_pressure;
         while Instant::now() < deadline {
@@ -143,7 +142,7 @@ impl DirectClient {
             "The message was not published: broker set {set} has too many unconfirmed messages because {}. Retry later.",
             node.stall_cause()
         );
-        Err(ProtocolError::new(ReplyCode::ResourceError, text))
+        Err(BrokerError::new(ErrorCode::ResourceError, text))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Handles the results that a connection's own tasks post to it, and direct replies for its client.
 
+use leveret_client::ChannelAnswer;
 use leveret_queue::batch::{Message, MessageFlags};
-use leveret_session::ChannelAnswer;
 
 use super::connection::{Connection, Posted, Work};
 use super::consumer::HolderKind;
@@ -9,7 +9,7 @@ use super::consumer::HolderKind;
 impl Connection {
     pub(super) fn posted(&mut self, posted: Posted) {
         match posted {
-            Posted::Answer(channel, answer) => self.session.answer_channel(channel, answer),
+            Posted::Answer(channel, answer) => self.frontend.answer_channel(channel, answer),
             Posted::Got(channel, queue, mut answer) => {
                 let receipted = self.add_receipt(queue, &mut answer);
                 match &answer {
@@ -30,7 +30,7 @@ impl Connection {
                             let to = (channel, queue, lease.map(|lease| lease.consumer));
                             self.record_deliveries(to, *redelivered, &mut one);
                         }
-                        if self.firehose_enabled() {
+                        if self.context.firehose_enabled() {
                             let message = Message {
                                 flags: MessageFlags::default(),
                                 exchange: exchange.clone(),
@@ -39,20 +39,21 @@ impl Connection {
                                 properties: properties.0.clone(),
                                 body: body.clone(),
                             };
-                            self.firehose_delivery(channel, queue, *redelivered, &message);
+                            self.context
+                                .firehose_delivery(channel, queue, *redelivered, &message);
                         }
                         let found = Some((lease.is_none(), *redelivered));
-                        self.tally.record_get(channel, found);
+                        self.context.tally.record_get(channel, found);
                         if let Some(lease) = lease
                             && let Some(holder) = self.consumers.all.get_mut(&lease.consumer)
                         {
                             holder.next_no = lease.no + 1;
                         }
                     }
-                    ChannelAnswer::GetEmpty => self.tally.record_get(channel, None),
+                    ChannelAnswer::GetEmpty => self.context.tally.record_get(channel, None),
                     _ => {}
                 }
-                self.session.answer_channel(channel, answer);
+                self.frontend.answer_channel(channel, answer);
                 if let Some(lease) = receipted {
                     self.remember_receipt_tag(channel, lease);
                 }
@@ -63,7 +64,7 @@ impl Connection {
                 exclusive,
             } => {
                 self.exclusive.extend(exclusive);
-                self.session.answer_channel(channel, answer);
+                self.frontend.answer_channel(channel, answer);
             }
             Posted::Consuming {
                 channel,
@@ -72,10 +73,10 @@ impl Connection {
             } => {
                 // After a hard error, the broker set may or may not have the consumer. Closing the connection removes it either way.
                 let hard_error = match &answer {
-                    ChannelAnswer::Failed(error) => Some(error.code.is_hard()),
+                    ChannelAnswer::Failed(error) => Some(error.code.is_fatal()),
                     _ => None,
                 };
-                self.session.answer_channel(channel, answer);
+                self.frontend.answer_channel(channel, answer);
                 match hard_error {
                     None => self.open_consumer(consumer),
                     Some(false) => self.forget_consumer(consumer),
@@ -83,7 +84,7 @@ impl Connection {
                 }
             }
             Posted::Unsubscribed { channel, consumer } => {
-                self.session.answer_channel(channel, ChannelAnswer::Done);
+                self.frontend.answer_channel(channel, ChannelAnswer::Done);
                 let attached = self.part_consumers(consumer);
                 self.report_sent(|one, _| attached.contains(&one));
                 for one in attached {
@@ -92,8 +93,7 @@ impl Connection {
             }
             Posted::Committed(channel) => self.finish_commit(channel),
             Posted::ChannelClosed(channel) => self.channel_closed(channel),
-            Posted::AllClosed => self.session.answer(leveret_session::ConnectionAnswer::Done),
-            Posted::Connection(answer) => self.connection_answer(answer),
+            Posted::AllClosed => self.frontend.released(),
             Posted::Reply(reply) => self.direct_reply(&reply),
         }
     }

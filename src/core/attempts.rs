@@ -13,9 +13,8 @@ use std::time::{Duration, Instant};
 
 use super::direct::DirectClient;
 use super::receive::{ReceiveRequest, ReceivedMessage};
-use leveret_amqp::ProtocolError;
 use leveret_base::coding::{Reader, Truncated, Writer};
-use leveret_base::{ConsumerId, HashMap, Millis, Position, QueueId, SetId};
+use leveret_base::{BrokerError, ConsumerId, HashMap, Millis, Position, QueueId, SetId};
 use leveret_queue::set::{Command, Delivery, Outcome, ReceiptClaim, ReceivedRun, Reply};
 use leveret_topology::QueueRecord;
 use parking_lot::Mutex;
@@ -138,7 +137,7 @@ impl DirectClient {
         queue: &QueueRecord,
         options: &ReceiveRequest,
         broadcast: impl FnOnce(Vec<u8>),
-    ) -> Result<Vec<ReceivedMessage>, ProtocolError> {
+    ) -> Result<Vec<ReceivedMessage>, BrokerError> {
         let attempts = &self.0.node.attempts;
         let name = (queue.id, attempt.to_owned());
         if let Some(batch) = attempts.find(&name, Instant::now())
@@ -159,7 +158,7 @@ impl DirectClient {
         &self,
         batch: &ReceivedBatch,
         options: &ReceiveRequest,
-    ) -> Result<bool, ProtocolError> {
+    ) -> Result<bool, BrokerError> {
         let mut pending = Vec::new();
         for (set, at, run) in batch {
             let visibility = options.visibility.unwrap_or_default();

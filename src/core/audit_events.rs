@@ -5,18 +5,17 @@
 //! existing ones at every start, so neither is logged.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
-use leveret_amqp::ProtocolError;
+use leveret_base::BrokerError;
+use leveret_client::ChannelAnswer;
 use leveret_runtime::audit::{self, Name};
-use leveret_session::ChannelAnswer;
-use leveret_topology::{Resource, display_user_name};
+use leveret_topology::{Principal, Resource};
 
 use super::connection::Connection;
 
 /// An audit event for an operation that is about to run.
 pub(super) struct ClientAuditEvent {
-    user: Arc<str>,
+    user: Principal,
     peer: SocketAddr,
     action: String,
 }
@@ -31,24 +30,24 @@ impl Connection {
         let topology = &self.node.cluster.topology;
         let (kind, name, permanent) = topology.read(|topology| match resource {
             Resource::Queue(name) => {
-                let queue = topology.queue(&self.vhost, name);
+                let queue = topology.queue(&self.context.caller.vhost, name);
                 let permanent = queue.is_some_and(|queue| queue.durable && !queue.auto_delete);
                 ("queue", name, permanent)
             }
             Resource::Exchange(name) => {
-                let exchange = topology.exchange(&self.vhost, name);
+                let exchange = topology.exchange(&self.context.caller.vhost, name);
                 let permanent =
                     exchange.is_some_and(|exchange| exchange.durable && !exchange.auto_delete);
                 ("exchange", name, permanent)
             }
         });
         permanent.then(|| ClientAuditEvent {
-            user: Arc::clone(&self.user),
-            peer: self.peer,
+            user: self.context.caller.user.clone(),
+            peer: self.endpoints.peer,
             action: format!(
                 "{verb} {kind} {} in vhost {}",
                 Name(name),
-                Name(&self.vhost)
+                Name(&self.context.caller.vhost)
             ),
         })
     }
@@ -57,12 +56,12 @@ impl Connection {
 /// Runs the operation, and logs the audit event with its outcome.
 pub(super) async fn run_audited(
     event: Option<ClientAuditEvent>,
-    operation: impl Future<Output = Result<ChannelAnswer, ProtocolError>>,
-) -> Result<ChannelAnswer, ProtocolError> {
+    operation: impl Future<Output = Result<ChannelAnswer, BrokerError>>,
+) -> Result<ChannelAnswer, BrokerError> {
     let result = operation.await;
     if let Some(ClientAuditEvent { user, peer, action }) = event {
         let failure = result.as_ref().err().map(|error| &*error.text);
-        audit::record(display_user_name(&user), &peer, &action, failure);
+        audit::record(&user.to_string(), &peer, &action, failure);
     }
     result
 }

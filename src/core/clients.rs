@@ -12,10 +12,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use leveret_amqp::{FieldTable, ProtocolError, ReplyCode};
-use leveret_base::{ChannelId, Clock, ConsumerId, HashMap, Millis, QueueId, SessionId, WallClock};
-use leveret_session::ChannelState;
-use leveret_topology::{OPERATOR, Topology, display_user_name};
+use leveret_amqp::FieldTable;
+use leveret_base::{
+    BrokerError, ChannelId, Clock, ConsumerId, ErrorCode, HashMap, Millis, QueueId, SessionId,
+    WallClock,
+};
+use leveret_client::ChannelState;
+use leveret_topology::{Principal, Topology};
 
 use super::connection::Connection;
 use super::consumer::HolderKind;
@@ -82,6 +85,8 @@ pub struct Client {
     pub local: SocketAddr,
     /// Its TLS, if any.
     pub tls: Option<Arc<TlsView>>,
+    /// The protocol and its version.
+    pub protocol: &'static str,
     /// The SASL mechanism it logged in by.
     pub mechanism: String,
     /// The authenticated user, or `none` for the broker itself.
@@ -117,7 +122,7 @@ pub struct Client {
     /// The counters of its channels, in the order in which they were opened.
     meters: Mutex<Vec<Arc<ChannelMeter>>>,
     /// The creation versions of its user and vhost, which distinguish them from later ones with the same names.
-    created_versions: (u64, u64),
+    created_versions: (Option<u64>, u64),
     command: mpsc::UnboundedSender<ConnectionCommand>,
 }
 
@@ -167,8 +172,12 @@ impl Client {
         if vhost.is_none_or(|vhost| vhost.created_version != self.created_versions.1) {
             return Some(format!("vhost '{}' is deleted", self.vhost));
         }
-        let user = topology.user(&self.user);
-        if !self.internal && user.is_none_or(|user| user.created_version != self.created_versions.0)
+        // Only users of the topology can be deleted.
+        let user = topology.user(&self.user).map(|user| user.created_version);
+        if self
+            .created_versions
+            .0
+            .is_some_and(|created| user != Some(created))
         {
             return Some(format!("user '{}' is deleted", self.user));
         }
@@ -185,7 +194,60 @@ struct Table {
 
 /// The open connections of this node.
 #[derive(Debug, Default)]
-pub struct Clients(Mutex<Table>);
+pub struct Clients {
+    table: Mutex<Table>,
+    /// The number of connections, including those that have not opened a vhost yet.
+    accepted: AtomicU32,
+}
+
+/// A connection that counts towards the node's limit and metrics until this is dropped.
+pub struct AcceptedConnection(Arc<Broker>);
+
+impl AcceptedConnection {
+    #[inline]
+    pub(super) fn broker(&self) -> &Arc<Broker> {
+        &self.0
+    }
+}
+
+impl Broker {
+    /// Counts a new connection. A front end calls this before any handshake.
+    pub fn accept_connection(self: &Arc<Self>) -> AcceptedConnection {
+        self.stats.connections.inc();
+        self.stats.connections_opened.inc();
+        self.clients.accepted.fetch_add(1, Ordering::AcqRel);
+        AcceptedConnection(Arc::clone(self))
+    }
+}
+
+impl Drop for AcceptedConnection {
+    fn drop(&mut self) {
+        self.0.stats.connections.dec();
+        self.0.stats.connections_closed.inc();
+        self.0.clients.accepted.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// A front end's description of a connection, for listings and the log.
+#[derive(Debug, Default)]
+pub struct ConnectionInfo {
+    /// The protocol and its version, such as `AMQP 0-9-1`.
+    pub protocol: &'static str,
+    /// The name that the client gave its connection, or empty.
+    pub name: String,
+    /// Its TLS session, if any.
+    pub tls: Option<Arc<TlsView>>,
+    /// The mechanism that the client logged in with.
+    pub mechanism: String,
+    /// The client's description of itself.
+    pub properties: Arc<FieldTable>,
+    /// The negotiated maximum number of channels, or 0.
+    pub channel_max: u16,
+    /// The negotiated maximum frame size in bytes, or 0.
+    pub frame_max: u32,
+    /// The negotiated heartbeat in seconds, or 0.
+    pub heartbeat_s: u64,
+}
 
 fn count(counts: &HashMap<Arc<str>, u32>, name: &str) -> i64 {
     counts.get(name).map_or(0, |count| i64::from(*count))
@@ -206,12 +268,21 @@ fn reached_limit(limit: Option<i64>, count: i64) -> Option<i64> {
 }
 
 impl Clients {
+    pub(super) fn accepted(&self) -> u32 {
+        self.accepted.load(Ordering::Acquire)
+    }
+
     /// Adds a connection, unless it exceeds a limit or its user has no access to the vhost.
-    fn add(&self, client: &Arc<Client>, topology: &Topology) -> Result<(), String> {
+    fn add(
+        &self,
+        client: &Arc<Client>,
+        principal: &Principal,
+        topology: &Topology,
+    ) -> Result<(), String> {
         let (user, vhost) = (&client.user, &client.vhost);
         let of_vhost = topology.vhost_settings(vhost);
         let of_user = topology.user(user).filter(|_| !client.internal);
-        let mut table = self.0.lock();
+        let mut table = self.table.lock();
         let limit = of_vhost.and_then(|vhost| vhost.max_connections);
         if let Some(limit) = reached_limit(limit, count(&table.by_vhost, vhost)) {
             return Err(format!(
@@ -224,8 +295,7 @@ impl Clients {
                 "connection refused for user '{user}': user connection limit ({limit}) is reached"
             ));
         }
-        let access_user = if client.internal { OPERATOR } else { user };
-        if !topology.vhost_access(access_user, vhost) {
+        if !topology.vhost_access(principal, vhost) {
             return Err(format!(
                 "access to vhost '{vhost}' refused for user '{user}'"
             ));
@@ -239,7 +309,7 @@ impl Clients {
     }
 
     pub(super) fn remove(&self, client: &Client) {
-        let mut table = self.0.lock();
+        let mut table = self.table.lock();
         if table.open.remove(&client.session).is_some() {
             if !client.internal {
                 decrement(&mut table.by_user, &client.user);
@@ -251,7 +321,7 @@ impl Clients {
     /// Returns all connections, oldest first.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<Client>> {
-        let mut all: Vec<_> = self.0.lock().open.values().cloned().collect();
+        let mut all: Vec<_> = self.table.lock().open.values().cloned().collect();
         all.sort_unstable_by_key(|client| (client.connected_at, client.session));
         all
     }
@@ -259,50 +329,48 @@ impl Clients {
     /// Returns the connection of a session.
     #[must_use]
     pub fn get(&self, session: SessionId) -> Option<Arc<Client>> {
-        self.0.lock().open.get(&session).cloned()
+        self.table.lock().open.get(&session).cloned()
     }
 
     /// Returns the number of connections.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.0.lock().open.len()
+        self.table.lock().open.len()
     }
 
     /// Returns the number of connections that an operator has blocked.
     #[must_use]
     pub fn held_count(&self) -> usize {
-        let table = self.0.lock();
+        let table = self.table.lock();
         let held_count = table.open.values().filter(|client| client.held().is_some());
         held_count.count()
     }
 
     fn channels_of(&self, user: &str) -> i64 {
-        let table = self.0.lock();
+        let table = self.table.lock();
         let own = table.open.values().filter(|client| &*client.user == user);
         own.map(|client| i64::from(client.channels.load(Ordering::Relaxed)))
             .sum()
     }
 }
 
-/// Closes the connections of deleted users and vhosts, and keeps the cluster name up to date, until the node stops.
+/// Closes the connections of deleted users and vhosts, until the node stops.
 pub async fn watch_access(node: Arc<Broker>) {
     let topology = &node.cluster.topology;
     let mut changed = topology.changes();
     let mut seen = topology.access_version();
-    node.advertise_cluster_name();
     loop {
         tokio::select! {
             more = changed.changed() => if more.is_err() { return },
             () = node.supervisor.stopping() => return,
         }
-        node.advertise_cluster_name();
         let version = topology.access_version();
         if std::mem::replace(&mut seen, version) == version {
             continue;
         }
         for client in node.clients.all() {
             if let Some(text) = topology.read(|topology| client.revocation_reason(topology)) {
-                tracing::info!(connection = client.name(), text, "closing AMQP connection");
+                tracing::info!(connection = client.name(), text, "closing connection");
                 client.close(&text);
             }
         }
@@ -314,28 +382,33 @@ impl Connection {
     ///
     /// # Errors
     /// Returns RabbitMQ's error text for code 530 if the connection is not allowed.
-    pub(super) fn register(&mut self, user: &str, vhost: &str) -> Result<(), String> {
+    pub(super) fn register(
+        &mut self,
+        user: &Principal,
+        vhost: &str,
+        info: ConnectionInfo,
+    ) -> Result<(), String> {
         let topology = Arc::clone(&self.node.cluster.topology);
         let client = topology.read(|topology| {
             let Some(settings) = topology.vhost_settings(vhost) else {
                 return Err(format!("vhost {vhost} not found"));
             };
-            let user_version = topology.user(user).map_or(0, |user| user.created_version);
-            let internal = user == OPERATOR;
+            let user_version = topology.user(user.name()).map(|user| user.created_version);
             let client = Arc::new(Client {
-                session: self.id,
-                peer: self.peer,
-                local: self.local,
-                tls: self.tls.clone(),
-                mechanism: self.session.mechanism().to_owned(),
-                user: Arc::from(display_user_name(user)),
-                internal,
+                session: self.context.caller.session,
+                peer: self.endpoints.peer,
+                local: self.endpoints.local,
+                tls: info.tls,
+                mechanism: info.mechanism,
+                user: Arc::from(user.to_string()),
+                internal: user.is_operator(),
+                protocol: info.protocol,
                 vhost: Arc::from(vhost),
-                properties: Arc::clone(self.session.client_properties()),
+                properties: info.properties,
                 connected_at: WallClock.now(),
-                channel_max: self.session.channel_max(),
-                frame_max: self.session.frame_max(),
-                heartbeat_s: self.session.heartbeat().0 / 1000,
+                channel_max: info.channel_max,
+                frame_max: info.frame_max,
+                heartbeat_s: info.heartbeat_s,
                 channels: AtomicU32::new(0),
                 bytes_in: AtomicU64::new(0),
                 bytes_out: AtomicU64::new(0),
@@ -345,14 +418,14 @@ impl Connection {
                 held: Mutex::default(),
                 meters: Mutex::default(),
                 created_versions: (user_version, settings.created_version),
-                command: self.command_sender(),
+                command: self.command_sender.clone(),
             });
             // This runs under the topology's lock, so a later deletion of the user or vhost finds the connection in the table.
-            self.node.clients.add(&client, topology)?;
+            self.node.clients.add(&client, user, topology)?;
             Ok(client)
         })?;
         self.client = Some(client);
-        self.tally.set_vhost(self.node.meters.vhost(vhost));
+        self.context.tally.set_vhost(self.node.meters.vhost(vhost));
         Ok(())
     }
 
@@ -360,22 +433,27 @@ impl Connection {
     ///
     /// # Errors
     /// Fails with 530 if the user's or the node's limit is exceeded.
-    pub(super) fn register_channel(&mut self, channel: ChannelId) -> Result<(), ProtocolError> {
+    pub(super) fn register_channel(&mut self, channel: ChannelId) -> Result<(), BrokerError> {
         let Some(client) = &self.client else {
             return Ok(());
         };
         client.channels.fetch_add(1, Ordering::Relaxed);
-        let meter = self.tally.open(channel);
+        let meter = self.context.tally.open(channel);
         client.meters.lock().push(meter);
-        let refused = |text: String| Err(ProtocolError::new(ReplyCode::NotAllowed, text));
+        let refused = |text: String| Err(BrokerError::new(ErrorCode::NotAllowed, text));
         let topology = &self.node.cluster.topology;
-        let limit = topology.read(|topology| topology.user(&self.user)?.max_channels);
+        let limit =
+            topology.read(|topology| topology.user(self.context.caller.user.name())?.max_channels);
         if let Some(limit) = limit.filter(|limit| *limit >= 0)
-            && self.node.clients.channels_of(&self.user) > limit
+            && self
+                .node
+                .clients
+                .channels_of(self.context.caller.user.name())
+                > limit
         {
             return refused(format!(
                 "number of channels opened for user '{}' has reached the maximum allowed user limit of ({limit})",
-                self.user
+                self.context.caller.user
             ));
         }
         let limit = self.node.options.objects.channels;
@@ -391,7 +469,7 @@ impl Connection {
     }
 
     pub(super) fn forget_channel(&mut self, channel: ChannelId) {
-        self.tally.close(channel, &self.node.stats);
+        self.context.tally.close(channel, &self.node.stats);
         if let Some(client) = &self.client {
             client.channels.fetch_sub(1, Ordering::Relaxed);
             let mut meters = client.meters.lock();
@@ -402,25 +480,25 @@ impl Connection {
     /// Adds the activity since the last call to the shared counters.
     pub(super) fn flush_stats(&mut self) {
         if let Some(client) = &self.client {
-            let tally = &self.tally;
+            let tally = &self.context.tally;
             client.bytes_in.fetch_add(tally.bytes_in, Ordering::Relaxed);
             client
                 .bytes_out
                 .fetch_add(tally.bytes_out, Ordering::Relaxed);
             client.reads.fetch_add(tally.reads, Ordering::Relaxed);
             client.writes.fetch_add(tally.writes, Ordering::Relaxed);
-            let blocked = self.session.is_blocked();
+            let blocked = self.frontend.is_blocked();
             client.blocked.store(blocked, Ordering::Relaxed);
         }
-        let session = &mut self.session;
-        self.tally.flush(&self.node.stats, |channel| {
-            session.outstanding_counts(channel)
+        let frontend = &mut self.frontend;
+        self.context.tally.flush(&self.node.stats, |channel| {
+            frontend.outstanding_counts(channel)
         });
     }
 
     pub(super) fn handle_command(&mut self, command: ConnectionCommand) {
         match command {
-            ConnectionCommand::Close(text) => self.session.shutdown(&text),
+            ConnectionCommand::Close(text) => self.frontend.shut_down(&text),
             ConnectionCommand::Hold => self.update_blocked(),
             // The requester may have timed out.
             ConnectionCommand::Describe(sender) => drop(sender.send(self.details())),
@@ -431,11 +509,12 @@ impl Connection {
     pub(super) fn update_blocked(&mut self) {
         let held = self.client.as_ref().and_then(|client| client.held());
         let alarm = self.node.alarm.borrow().reason();
-        self.session.set_blocked(held.as_deref().or(alarm));
+        self.blocked = held.is_some() || alarm.is_some();
+        self.frontend.set_blocked(held.as_deref().or(alarm));
     }
 
     fn details(&self) -> ConnectionDetails {
-        let states = self.session.channel_states();
+        let states = self.frontend.channel_states();
         let view = |state: ChannelState| ChannelView {
             consumers: self.consumers_of(&state),
             state,

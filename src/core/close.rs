@@ -67,12 +67,11 @@ impl Connection {
 
     pub(super) fn close_channel(&mut self, channel: ChannelId) {
         self.return_unsent(Some(channel));
-        self.publisher.confirms.forget(channel);
-        self.publisher.tx_refused.remove(&channel);
-        self.publisher.tx_routes.remove(&channel);
+        self.context.publisher.confirms.forget(channel);
+        self.transactions.forget(channel);
         let ended = self.cancel_no_ack_consumers(|entry| entry.channel == channel);
         let close = Command::CloseSession {
-            session: self.id,
+            session: self.context.caller.session,
             channel: Some(channel.0),
         };
         let sets = self.sets_of(Some(channel)).into_iter();
@@ -115,8 +114,8 @@ impl Connection {
         self.node.stats.channels.dec();
         self.node.stats.channels_closed.inc();
         self.forget_channel(channel);
-        self.session
-            .answer_channel(channel, leveret_session::ChannelAnswer::Done);
+        self.frontend
+            .answer_channel(channel, leveret_client::ChannelAnswer::Done);
     }
 
     /// Releases all of the session's resources. Its close or close-ok is sent afterwards.
@@ -133,7 +132,7 @@ impl Connection {
         self.return_unsent(None);
         let ended = self.cancel_no_ack_consumers(|_| true);
         let close = Command::CloseSession {
-            session: self.id,
+            session: self.context.caller.session,
             channel: None,
         };
         let sets = self.sets_of(None).into_iter();
@@ -163,7 +162,7 @@ impl Connection {
     /// Lets the requests of a client that has left finish, or abandons those that cannot finish soon.
     async fn end_requests(&mut self) {
         let cluster = &self.node.cluster;
-        for (set, seqs) in self.publisher.confirms.unconfirmed() {
+        for (set, seqs) in self.context.publisher.confirms.unconfirmed() {
             // The client has no confirm for these, so it will publish them again elsewhere.
             if let Some(handle) = cluster.set(set) {
                 handle.outbox().abandon_if_fenced(seqs);
@@ -184,7 +183,7 @@ impl Connection {
     }
 
     /// Cleans up after the socket has closed: ends the requests in progress, then releases everything.
-    pub(super) async fn clean_up(mut self) {
+    pub(super) async fn clean_up(&mut self) {
         self.end_requests().await;
         while let Ok(posted) = self.try_recv_posted() {
             if let Posted::Declared {
@@ -195,14 +194,11 @@ impl Connection {
                 self.exclusive.insert(queue);
             }
         }
-        self.flush_commands();
-        self.flush_deferred();
+        self.context.flush_commands();
+        self.context.flush_deferred();
         self.release().await;
         self.unregister();
         self.cleaned_up = true;
-        let node = Arc::clone(&self.node);
-        drop(self);
-        node.connection_closed();
     }
 
     /// Removes the connection from the node's registries and statistics.
@@ -216,27 +212,24 @@ impl Connection {
         for consumer in consumers {
             self.forget_consumer(consumer);
         }
-        self.flush_trace();
+        self.context.flush_trace();
         self.flush_stats();
-        self.tally.end(&self.node.stats);
+        self.context.tally.end(&self.node.stats);
         if let Some(client) = self.client.take() {
             self.node.clients.remove(&client);
         }
     }
-}
 
-/// Cleans up after a connection's task has panicked. Otherwise its resources would be held until the node stops.
-impl Drop for Connection {
-    fn drop(&mut self) {
+    /// Cleans up after a connection's task has panicked. Otherwise its resources would be held until the node stops.
+    pub(super) fn release_after_failure(&mut self) {
         // A stopping node drops the connections that did not end in time.
         if self.cleaned_up || self.node.supervisor.is_stopping() {
             return;
         }
-        tracing::error!(peer = %self.peer, "a connection ended because of an internal error");
+        tracing::error!(peer = %self.endpoints.peer, "a connection ended because of an internal error");
         let release = self.release();
         self.node.supervisor.spawn("release", release);
         self.unregister();
-        self.node.connection_closed();
     }
 }
 

@@ -191,6 +191,32 @@ impl PendingConfirms {
         })
     }
 
+    /// Returns the numbers of the unconfirmed publishes. One that went to several sets may be listed more than once.
+    pub fn unconfirmed_numbers(&self) -> impl Iterator<Item = u64> {
+        let items = self.sets.iter().flat_map(|waiting| &waiting.items);
+        items.flat_map(|item| {
+            item.first_number..=item.first_number + (item.last_seq - item.first_seq)
+        })
+    }
+
+    /// Returns the number of the unconfirmed publish at `seq` in the pipe to `set`.
+    pub fn number_at(&self, set: SetId, seq: u64) -> Option<u64> {
+        let items = &self.sets.iter().find(|waiting| waiting.set == set)?.items;
+        let item = items.get(items.partition_point(|item| item.last_seq < seq))?;
+        Some(item.first_number + seq.checked_sub(item.first_seq)?)
+    }
+
+    /// Returns whether a publish to `set` is unconfirmed.
+    pub fn waits_for(&self, set: SetId) -> bool {
+        let mut sets = self.sets.iter();
+        sets.any(|waiting| waiting.set == set && !waiting.items.is_empty())
+    }
+
+    /// Returns whether every publish has its outcome.
+    pub fn is_empty(&self) -> bool {
+        self.sets.iter().all(|waiting| waiting.items.is_empty())
+    }
+
     /// Discards the pending confirms of a closed channel, so that a new channel with its number does not get them.
     pub fn forget(&mut self, channel: ChannelId) {
         for item in self.sets.iter_mut().flat_map(|waiting| &mut waiting.items) {

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use leveret_amqp::ReplyCode;
 use leveret_base::limits::WINDOW_MESSAGES;
-use leveret_base::{ChannelId, ClusterLevel, ConsumerId, QueueId, SetId};
+use leveret_base::{BrokerError, ChannelId, ClusterLevel, ConsumerId, ErrorCode, QueueId, SetId};
+use leveret_client::{ChannelAnswer, ConsumeRequest};
 use leveret_queue::set::{Command, ConsumerConfig, Credit, Reply};
-use leveret_session::{ChannelAnswer, ConsumeRequest};
 use leveret_topology::{ConsumerArguments, Permission, QueueKind, QueueRecord, TopologyCommand};
 
 use super::connection::{Connection, Posted};
@@ -15,7 +14,6 @@ use super::node::random_name;
 use super::parts::prefetch_per_part;
 use super::peek::consumer_features_unavailable;
 use super::queues::{channel_error, no_queue};
-use super::requests::shutdown_error;
 use super::stream::check_consume;
 
 impl Connection {
@@ -27,7 +25,11 @@ impl Connection {
         set: SetId,
         kind: HolderKind,
     ) -> ConsumerId {
-        let consumer = self.node.cluster.registry.register_consumer(&self.mailbox);
+        let consumer = self
+            .node
+            .cluster
+            .registry
+            .register_consumer(&self.context.mailbox);
         let parts = match kind {
             HolderKind::Opening => vec![(set, consumer)],
             _ => Vec::new(),
@@ -56,12 +58,15 @@ impl Connection {
             Ok(checked) => checked,
             Err(error) => {
                 return self
-                    .session
+                    .frontend
                     .answer_channel(channel, ChannelAnswer::Failed(error));
             }
         };
         let consumer = self.add_consumer(channel, &record, record.set(), HolderKind::Opening);
         self.node.stats.consumers.inc();
+        self.consumers
+            .credit
+            .extend(request.credit.map(|credit| (consumer, credit)));
         let window = request.no_ack || request.prefetch == 0;
         let reads = arguments.reads_retained(&record);
         let receipts = arguments.receipts && !request.no_ack && self.level() >= ClusterLevel::THIRD;
@@ -75,7 +80,7 @@ impl Connection {
             entry.filter = arguments.filter.map(Arc::new);
         }
         let config = ConsumerConfig {
-            session: self.id,
+            session: self.context.caller.session,
             channel: channel.0,
             no_ack: request.no_ack,
             // An in-memory set sends its entries with the deliveries, so it need not keep them until they are sent.
@@ -123,11 +128,11 @@ impl Connection {
                 },
                 Ok(Reply::ExclusiveUse) => {
                     let text = format!("{} in exclusive use", record.title());
-                    ChannelAnswer::Failed(channel_error(ReplyCode::AccessRefused, text))
+                    ChannelAnswer::Failed(channel_error(ErrorCode::AccessRefused, text))
                 }
                 Ok(Reply::Late) => ChannelAnswer::Failed(consumer_features_unavailable()),
                 Ok(_) => ChannelAnswer::Failed(no_queue(&record.name, &record.vhost)),
-                Err(_) => ChannelAnswer::Failed(shutdown_error()),
+                Err(_) => ChannelAnswer::Failed(BrokerError::shutdown()),
             };
             Some(Posted::Consuming {
                 channel,
@@ -138,7 +143,11 @@ impl Connection {
     }
 
     pub(super) fn consume_replies(&mut self, channel: ChannelId, tag: String) {
-        let consumer = self.node.cluster.registry.register_consumer(&self.mailbox);
+        let consumer = self
+            .node
+            .cluster
+            .registry
+            .register_consumer(&self.context.mailbox);
         let (set, queue) = (self.node.cluster.local(), QueueId(0));
         let entry = LocalConsumer {
             no_ack: true,
@@ -149,7 +158,7 @@ impl Connection {
         self.node.start_reply_relay();
         let token = self.node.replies.open(
             self.node.cluster.node(),
-            &self.vhost,
+            &self.context.caller.vhost,
             channel,
             consumer,
             self.post.clone(),
@@ -168,7 +177,7 @@ impl Connection {
             no_ack: true,
             token,
         };
-        self.session.answer_channel(channel, answer);
+        self.frontend.answer_channel(channel, answer);
     }
 
     pub(super) fn cancel(&mut self, channel: ChannelId, consumer: ConsumerId) {
@@ -181,7 +190,7 @@ impl Connection {
         let parts = known.map(|entry| entry.parts.clone());
         let Some(parts) = parts.filter(|parts| !parts.is_empty()) else {
             self.forget_consumer(consumer);
-            return self.session.answer_channel(channel, ChannelAnswer::Done);
+            return self.frontend.answer_channel(channel, ChannelAnswer::Done);
         };
         // The consumer may already have been detached from its first partition.
         for part in self.part_consumers(consumer) {

@@ -7,14 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use leveret_amqp::{FieldTable, ProtocolError, ReplyCode};
+use leveret_amqp::FieldTable;
 use leveret_base::limits::WINDOW_MESSAGES;
-use leveret_base::{ChannelId, ConsumerId, HashMap, QueueId, SetId};
+use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, HashMap, QueueId, SetId};
+use leveret_client::{ChannelAnswer, FailedOperation};
 use leveret_cluster::{PendingReply, SkippedEntries};
 use leveret_queue::set::{
     Command, ConsumerConfig, Credit, Delivery, HeldMessages, Outcome, TimedOut,
 };
-use leveret_session::ChannelAnswer;
 use leveret_topology::StreamFilter;
 
 use super::connection::{Connection, Posted, Work};
@@ -91,7 +91,7 @@ pub(super) struct LocalConsumer {
     pub attach_seq: u64,
     /// Whether its client is cancelling it.
     pub cancelling: bool,
-    /// Deliveries that arrived before consume-ok.
+    /// Deliveries that arrived before the subscription was answered, or that wait for link credit.
     pub early: Vec<(Delivery, Option<Bytes>)>,
     /// Messages leased beyond its prefetch.
     pub ahead: LeaseAhead,
@@ -183,6 +183,8 @@ pub(super) struct Consumers {
     pub all: BTreeMap<ConsumerId, LocalConsumer>,
     /// The holder of the `basic.get` leases for each channel, queue and partition.
     pub holders: HashMap<(ChannelId, QueueId, SetId), ConsumerId>,
+    /// The remaining link credit of the consumers that use it.
+    pub credit: HashMap<ConsumerId, u32>,
     /// The queues in which each channel has rejected messages recently.
     pub rejected: super::rejected::Rejections,
     /// The direct reply-to token of each reply consumer.
@@ -222,7 +224,7 @@ impl Connection {
             entry.sent_bytes = 0;
             let add = std::mem::take(&mut entry.sent);
             let set = entry.set;
-            self.push(set, &Command::Grant { consumer, add });
+            self.context.push(set, &Command::Grant { consumer, add });
         } else if self.consumers.report_sent_at.is_none() && entry.keeps_unsent() {
             self.consumers.report_sent_at = Some(Instant::now() + REPORT_SENT_WITHIN);
         }
@@ -261,7 +263,7 @@ impl Connection {
             }
         }
         for (set, consumer, add) in grants {
-            self.push(set, &Command::Grant { consumer, add });
+            self.context.push(set, &Command::Grant { consumer, add });
         }
     }
 
@@ -275,10 +277,10 @@ impl Connection {
             return;
         }
         let close = Command::CloseSession {
-            session: self.id,
+            session: self.context.caller.session,
             channel: None,
         };
-        self.push(set, &close);
+        self.context.push(set, &close);
         for consumer in gone {
             self.cancelled(consumer);
         }
@@ -309,7 +311,7 @@ impl Connection {
                 kind,
                 HolderKind::Opening | HolderKind::Open | HolderKind::Part
             );
-            match skipped.held(self.id, consumer) {
+            match skipped.held(self.context.caller.session, consumer) {
                 Some(held) if live && held.attached && !stream => {
                     let missed_deliveries = self.missed_deliveries(consumer, held);
                     let missed_deliveries =
@@ -338,7 +340,7 @@ impl Connection {
                 None => {}
             }
         }
-        for (consumer, held) in skipped.held_by_session(self.id) {
+        for (consumer, held) in skipped.held_by_session(self.context.caller.session) {
             if !self.consumers.all.contains_key(&consumer) {
                 for delivery in &held.deliveries {
                     self.requeue_delivery(set, delivery);
@@ -350,7 +352,7 @@ impl Connection {
     /// Handles a consumer of a stream or of retained messages, for which the delivered offsets are not recorded. It restarts at the
     /// requested offset if consume-ok has not been sent yet, and is cancelled otherwise.
     fn resubscribe_or_cancel(&mut self, set: SetId, consumer: ConsumerId, next_no: u64) {
-        self.push(set, &Command::Unsubscribe { consumer });
+        self.context.push(set, &Command::Unsubscribe { consumer });
         let settle = Command::Settle {
             consumer,
             first: 1,
@@ -358,7 +360,7 @@ impl Connection {
             last: next_no + u64::from(u16::MAX),
             outcome: Outcome::Requeue { failed: false },
         };
-        self.push(set, &settle);
+        self.context.push(set, &settle);
         let Some(entry) = self.consumers.all.get_mut(&consumer) else {
             return;
         };
@@ -372,7 +374,7 @@ impl Connection {
                 queue,
                 config,
             };
-            self.push(set, &subscribe);
+            self.context.push(set, &subscribe);
         } else {
             self.cancelled(consumer);
         }
@@ -430,7 +432,7 @@ impl Connection {
             }
             return;
         } else {
-            self.session.cancel_consumer(channel, main);
+            self.frontend.cancel_consumer(channel, main);
             self.forget_consumer(main);
         }
         self.forget_consumer(consumer);
@@ -443,7 +445,7 @@ impl Connection {
         };
         let (channel, main) = (entry.channel, entry.main);
         tracing::info!(%channel, timeout_ms = event.timeout.0, close = event.close, "consumer timed out");
-        if !event.close && self.session.supports_cancel_notify() {
+        if !event.close && self.frontend.supports_cancel_notify() {
             return self.stop_consumer(main);
         }
         let text = format!(
@@ -451,8 +453,9 @@ impl Connection {
              be configured, see consumers doc guide to learn more",
             event.timeout.0
         );
-        let error = ProtocolError::new(ReplyCode::PreconditionFailed, text);
-        self.session.fail_channel(channel, error, (0, 0));
+        let error = BrokerError::new(ErrorCode::PreconditionFailed, text);
+        self.frontend
+            .fail_channel(channel, error, FailedOperation::Settlement);
     }
 
     /// Cancels a consumer on the broker's initiative, in every partition of its queue. Its unsettled messages may still be settled.
@@ -466,9 +469,9 @@ impl Connection {
             return;
         };
         for (set, consumer) in entry.parts.clone() {
-            self.push(set, &Command::Unsubscribe { consumer });
+            self.context.push(set, &Command::Unsubscribe { consumer });
         }
-        self.session.cancel_consumer(channel, main);
+        self.frontend.cancel_consumer(channel, main);
         let attached = self.part_consumers(main);
         self.report_sent(|one, _| attached.contains(&one));
         for one in attached {
@@ -478,6 +481,7 @@ impl Connection {
 
     /// Removes all of the connection's state for a consumer.
     pub(super) fn forget_consumer(&mut self, consumer: ConsumerId) {
+        self.consumers.credit.remove(&consumer);
         self.record_released(consumer);
         self.node.cluster.registry.unregister(consumer);
         if let Some(entry) = self.consumers.all.remove(&consumer)

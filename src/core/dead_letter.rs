@@ -13,9 +13,9 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use leveret_amqp::{ProtocolError, RawProperties};
+use leveret_amqp::RawProperties;
 use leveret_base::limits::RETAINED_IN_FLIGHT_MAX;
-use leveret_base::{Clock, HashMap, QueueId, SetId, WallClock};
+use leveret_base::{BrokerError, Clock, HashMap, QueueId, SetId, WallClock};
 use leveret_cluster::{Event, Mailbox, ReadError, SetEffect};
 use leveret_queue::batch::{self, Message, MessageFlags, MessageParts, PublishOptions};
 use leveret_queue::set::{Command, DeadLetter, DeathReason};
@@ -496,7 +496,7 @@ impl Worker {
                 address: &routing_key,
                 routing_key: &routing_key,
                 properties: &death_headers.properties.0,
-                body: std::slice::from_ref(&message.body),
+                body: &[&message.body],
             };
             let (vhost, mailbox) = (&record.vhost, &self.mailbox);
             let (_, set) = self.node.send_reply(mailbox, vhost, &reply);
@@ -564,7 +564,7 @@ impl Worker {
         keys: &[Bytes],
         death_headers: &DeadLetterProperties,
         reason: DeathReason,
-    ) -> Result<(bool, Vec<(SetId, Vec<QueueId>)>, TraceMode, bool), ProtocolError> {
+    ) -> Result<(bool, Vec<(SetId, Vec<QueueId>)>, TraceMode, bool), BrokerError> {
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
         let mut targets: Vec<QueueTarget> = Vec::new();
         let (found, traces, groups) = self.node.cluster.topology.read(|topology| {
@@ -585,7 +585,7 @@ impl Worker {
             });
             let traces = topology.trace_mode(&record.vhost, exchange, &targets);
             let groups = topology.needs_group(&targets);
-            Ok::<_, ProtocolError>((found, traces, groups))
+            Ok::<_, BrokerError>((found, traces, groups))
         })?;
         Ok((found, group_by_set(&targets), traces, groups))
     }

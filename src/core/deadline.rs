@@ -16,8 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::node::Broker;
-use leveret_amqp::{ProtocolError, ReplyCode};
-use leveret_base::{NodeId, SetId};
+use leveret_base::{BrokerError, ErrorCode, NodeId, SetId};
 
 /// Time without progress that a request still gets after its client has disconnected. A client that sends a request and does not
 /// wait for the response is served by a healthy cluster.
@@ -149,7 +148,7 @@ impl Broker {
 
     /// Returns an error if too many members of a set are unreachable. A read-only request uses it to fail without waiting.
     #[must_use]
-    pub fn quorum_error(&self, set: SetId) -> Option<ProtocolError> {
+    pub fn quorum_error(&self, set: SetId) -> Option<BrokerError> {
         let (unreachable, topology) = (self.cluster.unreachable_nodes(), &self.cluster.topology);
         let members = topology.read(|topology| Some(topology.set(set)?.members.clone()))?;
         lacks_quorum(&members, &unreachable).then(|| {
@@ -157,7 +156,7 @@ impl Broker {
                 "The queue is unavailable: {}. Retry when the cluster has recovered.",
                 self.stall_cause()
             );
-            ProtocolError::new(ReplyCode::ResourceError, text)
+            BrokerError::new(ErrorCode::ResourceError, text)
         })
     }
 

@@ -9,10 +9,10 @@ use bytes::Bytes;
 
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::{Position, SetId};
+use leveret_client::{Lease, OutgoingMessage};
 use leveret_cluster::ReadError;
 use leveret_queue::batch::{self, Message, MessageView};
 use leveret_queue::set::Delivery;
-use leveret_session::Lease;
 
 use super::connection::{Connection, Loading, Work};
 use super::consumer::HolderKind;
@@ -25,7 +25,7 @@ use super::traced_deliveries::TracedDelivery;
 impl Connection {
     /// Processes the work queue until it is empty or has to wait.
     pub(super) fn process_work_queue(&mut self) {
-        while self.output_low() {
+        while self.frontend.has_room() {
             match self.work.pop_front() {
                 None => return,
                 Some(Work::Posted(posted)) => self.posted(posted),
@@ -53,7 +53,7 @@ impl Connection {
         body: Option<&Bytes>,
     ) -> Option<Delivery> {
         let (consumer, redelivered) = (delivery.consumer, delivery.redelivered);
-        let mut traced_deliveries = std::mem::take(&mut self.trace_events.delivered);
+        let mut traced_deliveries = std::mem::take(&mut self.context.trace_events.delivered);
         let rest = self.deliver_each(set, delivery, body, &mut traced_deliveries);
         if !traced_deliveries.is_empty()
             && let Some(entry) = self.consumers.all.get(&consumer)
@@ -61,7 +61,7 @@ impl Connection {
             let to = (entry.channel, entry.queue, Some(consumer));
             self.record_deliveries(to, redelivered, &mut traced_deliveries);
         }
-        self.trace_events.delivered = traced_deliveries;
+        self.context.trace_events.delivered = traced_deliveries;
         rest
     }
 
@@ -87,7 +87,8 @@ impl Connection {
         let queue = entry.queue;
         let (reads, receipts) = (entry.reads_retained, entry.receipts);
         let rewrites = reads || receipts || needs_count_headers(counts, &delivery);
-        let traced = self.firehose_enabled();
+        let traced = self.context.firehose_enabled();
+        let has_credit = self.consumers.credit.contains_key(&main);
         let mut skipped = 0;
         let inline_payload = body.cloned();
         let Some(payload) = inline_payload.or_else(|| self.cached_payload(set, delivery.first))
@@ -95,9 +96,14 @@ impl Connection {
             return Some(delivery);
         };
         while delivery.count > 0 {
-            if !self.output_low() {
+            if !self.frontend.has_room() {
                 self.settle_skipped(&delivery, skipped);
                 return Some(delivery);
+            }
+            if has_credit && self.consumers.credit.get(&main) == Some(&0) {
+                self.settle_skipped(&delivery, skipped);
+                self.hold_for_credit(delivery, body);
+                return None;
             }
             let message = self.message(set, &payload, delivery.first);
             let lost = message.is_none() && delivery.offset.is_some();
@@ -124,15 +130,17 @@ impl Connection {
                         false => properties,
                     }
                 });
-                let sent = self.session.deliver(
+                let sent = self.frontend.deliver(
                     channel,
                     main,
                     lease,
                     delivery.redelivered,
-                    message.exchange,
-                    message.routing_key,
-                    rewritten.as_deref().unwrap_or(message.properties),
-                    message.body,
+                    OutgoingMessage {
+                        exchange: message.exchange,
+                        routing_key: message.routing_key,
+                        properties: rewritten.as_deref().unwrap_or(message.properties),
+                        body: message.body,
+                    },
                 );
                 if !sent {
                     if !no_ack {
@@ -140,13 +148,17 @@ impl Connection {
                     }
                     return None;
                 }
+                if has_credit {
+                    self.use_credit(main);
+                }
                 if receipts {
                     self.remember_receipt_tag(channel, lease);
                 }
-                self.tally
+                self.context
+                    .tally
                     .delivered(channel, kind, no_ack, delivery.redelivered);
                 if traced {
-                    self.firehose_delivery(
+                    self.context.firehose_delivery(
                         channel,
                         queue,
                         delivery.redelivered,
@@ -236,7 +248,7 @@ impl Connection {
 
     pub(super) fn direct_reply(&mut self, direct_reply: &DirectReply) {
         self.release_reply_bytes(direct_reply.body.len());
-        let sent = self.session.deliver(
+        let sent = self.frontend.deliver(
             direct_reply.channel,
             direct_reply.consumer,
             Lease {
@@ -244,13 +256,16 @@ impl Connection {
                 no: 0,
             },
             false,
-            &direct_reply.exchange,
-            &direct_reply.routing_key,
-            &direct_reply.properties,
-            &direct_reply.body,
+            OutgoingMessage {
+                exchange: &direct_reply.exchange,
+                routing_key: &direct_reply.routing_key,
+                properties: &direct_reply.properties,
+                body: &direct_reply.body,
+            },
         );
         if sent {
-            self.tally
+            self.context
+                .tally
                 .delivered(direct_reply.channel, QueueType::Classic, true, false);
         }
     }

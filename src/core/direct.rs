@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use leveret_amqp::{FieldTable, ProtocolError, RawProperties};
-use leveret_base::{ClusterLevel, QueueId};
+use leveret_amqp::{FieldTable, RawProperties};
+use leveret_base::{BrokerError, ClusterLevel, QueueId};
+use leveret_client::{self as client, ChannelAnswer};
 use leveret_queue::set::{Command, Outcome, Reply};
-use leveret_session::{self as session, ChannelAnswer};
 use leveret_topology::{
-    Bind, DeclareExchange, DeclareQueue, Destination, OPERATOR, Permission, QueueRecord, Removed,
+    Bind, DeclareExchange, DeclareQueue, Destination, Permission, Principal, QueueRecord, Removed,
     TopologyCommand, TopologyReply,
 };
 
@@ -63,15 +63,15 @@ pub struct FetchedMessage {
 #[derive(Clone, Debug)]
 pub enum PublishFailure {
     /// The message or its destination is invalid, or the broker does not accept messages now (506).
-    Error(ProtocolError),
+    Error(BrokerError),
     /// A queue refused it.
     Nack,
     /// No confirm came in time. The text names the cause.
     Timeout(String),
 }
 
-impl From<ProtocolError> for PublishFailure {
-    fn from(error: ProtocolError) -> Self {
+impl From<BrokerError> for PublishFailure {
+    fn from(error: BrokerError) -> Self {
         Self::Error(error)
     }
 }
@@ -79,19 +79,14 @@ impl From<ProtocolError> for PublishFailure {
 impl DirectClient {
     /// Creates a client that acts as `user` in `vhost`.
     #[must_use]
-    pub fn new(node: &Arc<Broker>, user: &str, vhost: &str) -> Self {
-        Self(Caller {
-            node: Arc::clone(node),
-            session: node.cluster.registry.new_session_id(),
-            user: Arc::from(user),
-            vhost: Arc::from(vhost),
-        })
+    pub fn new(node: &Arc<Broker>, user: &Principal, vhost: &str) -> Self {
+        Self(Caller::new(node, user.clone(), vhost))
     }
 
     /// Creates a client that acts as the node's operator in `vhost`.
     #[must_use]
     pub fn operator(node: &Arc<Broker>, vhost: &str) -> Self {
-        Self::new(node, OPERATOR, vhost)
+        Self(Caller::new(node, Principal::operator(), vhost))
     }
 
     /// Performs `queue.declare`.
@@ -104,8 +99,8 @@ impl DirectClient {
         durable: bool,
         auto_delete: bool,
         arguments: FieldTable,
-    ) -> Result<(), ProtocolError> {
-        let request = session::QueueDeclaration {
+    ) -> Result<(), BrokerError> {
+        let request = client::QueueDeclaration {
             queue,
             passive: false,
             durable,
@@ -130,7 +125,7 @@ impl DirectClient {
         queue: &str,
         if_unused: bool,
         if_empty: bool,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         let deleted = self.0.delete_queue(queue, if_unused, if_empty).await;
         deleted.map(drop)
     }
@@ -139,7 +134,7 @@ impl DirectClient {
     ///
     /// # Errors
     /// The same as for an AMQP client.
-    pub async fn purge(&self, queue: &str) -> Result<(), ProtocolError> {
+    pub async fn purge(&self, queue: &str) -> Result<(), BrokerError> {
         self.0.purge(queue).await.map(drop)
     }
 
@@ -153,9 +148,9 @@ impl DirectClient {
         kind: String,
         flags: [bool; 3],
         arguments: FieldTable,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         let [durable, auto_delete, internal] = flags;
-        let request = session::ExchangeDeclaration {
+        let request = client::ExchangeDeclaration {
             exchange,
             kind,
             passive: false,
@@ -175,7 +170,7 @@ impl DirectClient {
         &self,
         exchange: String,
         if_unused: bool,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         let deleted = self.0.delete_exchange(exchange, if_unused).await;
         deleted.map(drop)
     }
@@ -191,7 +186,7 @@ impl DirectClient {
         routing_key: String,
         arguments: FieldTable,
         bind: bool,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         let command = Bind {
             vhost: self.0.vhost.to_string(),
             source,
@@ -215,7 +210,7 @@ impl DirectClient {
         durable: bool,
         auto_delete: bool,
         arguments: FieldTable,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         if QueueRecord::requests_groups(&arguments) && self.0.node.level() < ClusterLevel::FIFTH {
             allow_wait(UPGRADE_TIMEOUT);
         }
@@ -264,7 +259,7 @@ impl DirectClient {
         kind: String,
         flags: [bool; 3],
         arguments: FieldTable,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         let [durable, auto_delete, internal] = flags;
         let history = name.clone();
         let pipe = self.0.node.cluster.pipe;
@@ -294,7 +289,7 @@ impl DirectClient {
         destination: Destination,
         routing_key: String,
         arguments: FieldTable,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         let bind = TopologyCommand::Bind(Bind {
             vhost: self.0.vhost.to_string(),
             source,
@@ -310,10 +305,7 @@ impl DirectClient {
     ///
     /// # Errors
     /// The topology rejected the command.
-    pub async fn change_topology(
-        &self,
-        command: TopologyCommand,
-    ) -> Result<Removed, ProtocolError> {
+    pub async fn change_topology(&self, command: TopologyCommand) -> Result<Removed, BrokerError> {
         match self.0.change_topology(command).await? {
             TopologyReply::Removed(removed) => Ok(removed),
             _ => Ok(Removed::default()),
@@ -330,7 +322,7 @@ impl DirectClient {
         count: usize,
         settlement: GetSettlement,
         bytes_max: usize,
-    ) -> Result<Vec<FetchedMessage>, ProtocolError> {
+    ) -> Result<Vec<FetchedMessage>, BrokerError> {
         let record = self.0.find_queue(queue, Permission::Read)?;
         check_not_stream(&record, "basic.get")?;
         self.lease_and_settle(&record, (count, bytes_max), settlement)
@@ -345,7 +337,7 @@ impl DirectClient {
         &self,
         record: &QueueRecord,
         count: usize,
-    ) -> Result<Vec<FetchedMessage>, ProtocolError> {
+    ) -> Result<Vec<FetchedMessage>, BrokerError> {
         self.lease_and_settle(record, (count, usize::MAX), GetSettlement::Requeued)
             .await
     }
@@ -356,7 +348,7 @@ impl DirectClient {
         record: &QueueRecord,
         (count, bytes_max): (usize, usize),
         settlement: GetSettlement,
-    ) -> Result<Vec<FetchedMessage>, ProtocolError> {
+    ) -> Result<Vec<FetchedMessage>, BrokerError> {
         let no_ack = settlement == GetSettlement::Consumed;
         let (mut messages, mut bytes, mut holders) = (Vec::new(), 0, Vec::new());
         for set in record.sets() {
@@ -442,7 +434,7 @@ impl DirectClient {
     ///
     /// # Errors
     /// A broker set is unavailable.
-    pub async fn counts(&self, record: &QueueRecord) -> Result<[u64; 3], ProtocolError> {
+    pub async fn counts(&self, record: &QueueRecord) -> Result<[u64; 3], BrokerError> {
         let inspect = Command::Inspect {
             queue: record.id,
             touch: false,

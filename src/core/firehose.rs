@@ -16,12 +16,11 @@ use bytes::Bytes;
 use leveret_amqp::{AMQPValue, FieldArray, FieldTable, Properties, RawProperties};
 use leveret_base::{ChannelId, QueueId};
 use leveret_queue::batch::{Message, MessageFlags, MessageParts, PublishOptions};
-use leveret_session::PublishRequest;
-use leveret_topology::display_user_name;
 use leveret_topology::route::RouteInput;
 
-use super::connection::Connection;
+use super::context::{ClientContext, Endpoints};
 use super::death::{routing_keys, text};
+use super::publisher::MessageRef;
 use super::routes::{Route, extract_partitioned, group_by_set, select_partitions};
 
 const EXCHANGE: &str = "amq.rabbitmq.trace";
@@ -38,34 +37,34 @@ struct FirehoseMessage<'a> {
     exchange: &'a [u8],
     keys: Vec<Bytes>,
     properties: &'a RawProperties,
-    body: &'a [Bytes],
+    body: &'a [&'a [u8]],
 }
 
-impl Connection {
+impl ClientContext {
     pub(super) fn firehose_enabled(&mut self) -> bool {
-        let topology = &self.node.cluster.topology;
+        let topology = &self.caller.node.cluster.topology;
         let version = topology.version();
-        if self.traced.version != version {
+        if self.firehose.version != version {
             let enabled = topology.read(|topology| {
-                let settings = topology.vhost_settings(&self.vhost);
+                let settings = topology.vhost_settings(&self.caller.vhost);
                 settings.is_some_and(|settings| settings.tracing)
             });
-            self.traced = FirehoseState { version, enabled };
+            self.firehose = FirehoseState { version, enabled };
         }
-        self.traced.enabled
+        self.firehose.enabled
     }
 
     /// Publishes the firehose copy of a message that was published and routed to `route`.
     pub(super) fn firehose_publish(
         &mut self,
         channel: ChannelId,
-        publish: &PublishRequest,
+        publish: &MessageRef<'_, impl AsRef<[u8]>>,
         route: &Route,
     ) {
         let mut headers = self.origin_headers(channel);
         let unpartitioned = route.sets.iter().flat_map(|(_, queues)| queues);
         let parts = route.partitioned.iter().map(|(queue, _)| queue);
-        let names = self.node.cluster.topology.read(|topology| {
+        let names = self.caller.node.cluster.topology.read(|topology| {
             let records = unpartitioned
                 .chain(parts)
                 .filter_map(|id| topology.queue_by_id(*id));
@@ -78,12 +77,12 @@ impl Connection {
         let mut keys = vec![publish.routing_key.clone()];
         keys.extend(publish.extra_keys.iter().cloned());
         let original = FirehoseMessage {
-            exchange: &publish.exchange,
+            exchange: publish.exchange,
             keys,
-            properties: &publish.properties,
-            body: &publish.body.parts,
+            properties: publish.properties,
+            body: &publish.body_slices(),
         };
-        self.publish_firehose_copy("publish.", &publish.exchange, headers, &original);
+        self.publish_firehose_copy("publish.", publish.exchange, headers, &original);
     }
 
     /// Publishes the firehose copy of a message that is being delivered from `queue`.
@@ -94,7 +93,7 @@ impl Connection {
         redelivered: bool,
         message: &Message,
     ) {
-        let topology = &self.node.cluster.topology;
+        let topology = &self.caller.node.cluster.topology;
         let name = topology.read(|topology| Some(topology.queue_by_id(queue)?.name.clone()));
         let Some(name) = name else { return };
         let mut headers = self.origin_headers(channel);
@@ -105,7 +104,7 @@ impl Connection {
             exchange: &message.exchange,
             keys: routing_keys(message, properties.headers().as_ref()),
             properties: &properties,
-            body: std::slice::from_ref(&message.body),
+            body: &[&message.body],
         };
         self.publish_firehose_copy("deliver.", name.as_bytes(), headers, &original);
     }
@@ -113,11 +112,14 @@ impl Connection {
     /// Returns the headers that identify the vhost, connection, channel and user.
     fn origin_headers(&self, channel: ChannelId) -> FieldTable {
         let mut headers = FieldTable::default();
-        let connection = format!("{} -> {}", self.peer, self.local);
-        headers.insert("vhost".into(), text(self.vhost.as_bytes()));
+        let connection = match self.endpoints {
+            Some(Endpoints { peer, local }) => format!("{peer} -> {local}"),
+            None => "HTTP".to_owned(),
+        };
+        headers.insert("vhost".into(), text(self.caller.vhost.as_bytes()));
         headers.insert("connection".into(), text(connection.as_bytes()));
         headers.insert("channel".into(), AMQPValue::LongInt(channel.0.into()));
-        let user = display_user_name(&self.user);
+        let user = self.caller.user.to_string();
         headers.insert("user".into(), text(user.as_bytes()));
         headers
     }
@@ -137,7 +139,10 @@ impl Connection {
         headers.insert("routing_keys".into(), array(keys));
         let properties = AMQPValue::FieldTable(table(&original.properties.decode()));
         headers.insert("properties".into(), properties);
-        headers.insert("node".into(), text(self.node.options.name.as_bytes()));
+        headers.insert(
+            "node".into(),
+            text(self.caller.node.options.name.as_bytes()),
+        );
         let properties = Properties {
             headers: Some(headers),
             ..Properties::default()
@@ -146,10 +151,10 @@ impl Connection {
         let mut key = [prefix.as_bytes(), suffix].concat();
         key.truncate(255);
         let (mut targets, mut spread) = (Vec::new(), Vec::new());
-        let topology = &self.node.cluster.topology;
+        let topology = &self.caller.node.cluster.topology;
         topology.read(|topology| {
             let input = RouteInput {
-                vhost: &self.vhost,
+                vhost: &self.caller.vhost,
                 exchange: EXCHANGE.as_bytes(),
                 keys: &[&key],
                 properties: &properties,
@@ -161,7 +166,10 @@ impl Connection {
             }
             spread = extract_partitioned(topology, &mut targets);
         });
-        self.publisher.rotation += u64::from(!spread.is_empty());
+        self.publisher.rotation = self
+            .publisher
+            .rotation
+            .wrapping_add(u64::from(!spread.is_empty()));
         let parts = MessageParts {
             flags: MessageFlags::default(),
             exchange: EXCHANGE.as_bytes(),
@@ -174,7 +182,7 @@ impl Connection {
             select_partitions(&group_by_set(&targets), &spread, self.publisher.rotation)
                 .into_owned()
         {
-            let node = Arc::clone(&self.node);
+            let node = Arc::clone(&self.caller.node);
             if let Some(handle) = node.cluster.set(set) {
                 let options = PublishOptions::default();
                 handle.publish(&self.mailbox, &queues, options, &parts);

@@ -1,4 +1,4 @@
-//! Tracks the commands that a connection has appended to broker set pipes, and flushes them.
+//! Tracks the commands that a client has appended to broker set pipes, and flushes them.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use leveret_base::SetId;
 use leveret_queue::set::Command;
 
-use super::connection::Connection;
+use super::context::ClientContext;
 
 /// Settlements that nothing is waiting for are flushed with the next command, or after this delay.
 const DEFERRED_FLUSH_DELAY: Duration = Duration::from_millis(5);
@@ -34,11 +34,11 @@ impl UnflushedSets {
     }
 }
 
-impl Connection {
+impl ClientContext {
     /// Appends a command to a broker set's pipe, and returns its sequence number.
     pub(super) fn push(&mut self, set: SetId, command: &Command) -> u64 {
         self.mark_for_flush(set);
-        let handle = self.node.cluster.set(set);
+        let handle = self.caller.node.cluster.set(set);
         handle.map_or(0, |handle| handle.push(command).seq)
     }
 
@@ -50,7 +50,7 @@ impl Connection {
         self.pushed
             .deferred_deadline
             .get_or_insert_with(|| Instant::now() + DEFERRED_FLUSH_DELAY);
-        let handle = self.node.cluster.set(set);
+        let handle = self.caller.node.cluster.set(set);
         handle.map_or(0, |handle| handle.outbox().push_deferred(command).seq)
     }
 
@@ -63,7 +63,7 @@ impl Connection {
     pub(super) fn flush_commands(&mut self) {
         self.flush_trace();
         for set in self.pushed.immediate.drain(..) {
-            if let Some(handle) = self.node.cluster.set(set) {
+            if let Some(handle) = self.caller.node.cluster.set(set) {
                 handle.kick();
             }
         }
@@ -73,7 +73,7 @@ impl Connection {
     pub(super) fn flush_deferred(&mut self) {
         self.pushed.deferred_deadline = None;
         for set in self.pushed.deferred.drain(..) {
-            let handle = self.node.cluster.set(set);
+            let handle = self.caller.node.cluster.set(set);
             if let Some(handle) = handle.filter(|handle| handle.outbox().depth().0 > 0) {
                 handle.kick();
             }

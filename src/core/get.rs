@@ -4,19 +4,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use leveret_amqp::{ProtocolError, ReplyCode};
-use leveret_base::{ChannelId, ClusterLevel, ConsumerId, SetId};
+use leveret_base::{BrokerError, ChannelId, ClusterLevel, ConsumerId, ErrorCode, SetId};
+use leveret_client::{ChannelAnswer, Lease};
 use leveret_cluster::{PendingReply, SetHandle};
 use leveret_queue::batch;
 use leveret_queue::set::{Command, Reply};
-use leveret_session::{ChannelAnswer, Lease};
 use leveret_topology::{Permission, QueueKind, QueueRecord};
 
 use super::connection::{Connection, Posted};
 use super::consumer::HolderKind;
 use super::deliver::with_count_headers;
 use super::queues::{Caller, channel_error, no_queue, saturating_count};
-use super::requests::{answer_or_failure, shutdown_error};
+use super::requests::answer_or_failure;
 use super::stats::QueueType;
 use super::stream::check_not_stream;
 
@@ -81,7 +80,7 @@ impl Connection {
             Ok(record) => record,
             Err(error) => {
                 return self
-                    .session
+                    .frontend
                     .answer_channel(channel, ChannelAnswer::Failed(error));
             }
         };
@@ -90,16 +89,16 @@ impl Connection {
                 "cannot obtain access to locked {}. basic.get operations are not supported by quorum queues with single active consumer",
                 record.title()
             );
-            let error = channel_error(ReplyCode::ResourceLocked, text);
+            let error = channel_error(ErrorCode::ResourceLocked, text);
             return self
-                .session
+                .frontend
                 .answer_channel(channel, ChannelAnswer::Failed(error));
         }
         // Gets rotate over the partitions of a queue. A queue that is being moved is tried oldest partition first.
-        self.publisher.rotation += 1;
+        self.context.publisher.rotation += 1;
         let mut sets: Vec<SetId> = record.sets().collect();
         if !record.is_moving() {
-            let start = self.publisher.rotation as usize % sets.len().max(1);
+            let start = self.context.publisher.rotation as usize % sets.len().max(1);
             sets.rotate_left(start);
         }
         let mut requests = Vec::new();
@@ -108,7 +107,7 @@ impl Connection {
                 continue;
             };
             let holder = self.holder(channel, &record, set);
-            let (session, queue) = (self.id, record.id);
+            let (session, queue) = (self.context.caller.session, record.id);
             let get = Command::Get {
                 queue,
                 holder,
@@ -138,7 +137,7 @@ impl Connection {
                         .build_get_answer(reply, handle, &record, no_ack)
                         .await
                 }
-                None => Err(shutdown_error()),
+                None => Err(BrokerError::shutdown()),
             };
             Some(Posted::Got(channel, queue, answer_or_failure(result)))
         });
@@ -171,7 +170,7 @@ impl Caller {
         handle: &SetHandle,
         record: &QueueRecord,
         no_ack: bool,
-    ) -> Result<ChannelAnswer, ProtocolError> {
+    ) -> Result<ChannelAnswer, BrokerError> {
         let stats = &self.node.stats;
         let (delivery, ready) = match reply {
             Some(Reply::Got { delivery, ready }) => (delivery, ready),
@@ -184,14 +183,14 @@ impl Caller {
                 return Ok(ChannelAnswer::GetEmpty);
             }
             Some(_) => return Err(no_queue(&record.name, &record.vhost)),
-            None => return Err(shutdown_error()),
+            None => return Err(BrokerError::shutdown()),
         };
         let position = delivery.first;
         let unreadable = |error: &dyn std::fmt::Display| {
             tracing::error!(?position, %error, "a message cannot be read");
             stats.unreadable.inc();
             let text = format!("failed to read a message of {}", record.title());
-            channel_error(ReplyCode::InternalError, text)
+            channel_error(ErrorCode::InternalError, text)
         };
         let payload = handle
             .load(position)

@@ -8,7 +8,8 @@
 
 use std::sync::Arc;
 
-use leveret_amqp::{AMQPValue, FieldTable, LongString, ProtocolError};
+use leveret_amqp::{AMQPValue, FieldTable, LongString};
+use leveret_base::BrokerError;
 use leveret_cluster::Mailbox;
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 use leveret_topology::route::{QueueTarget, RouteInput};
@@ -23,7 +24,7 @@ use super::routes::group_by_set;
 
 impl Caller {
     /// Creates the history queue of a newly declared exchange, if the exchange keeps a history.
-    pub(super) async fn create_history_queue(&self, exchange: &str) -> Result<(), ProtocolError> {
+    pub(super) async fn create_history_queue(&self, exchange: &str) -> Result<(), BrokerError> {
         let cluster = &self.node.cluster;
         let found = cluster.topology.read(|topology| {
             let exchange = topology.exchange(&self.vhost, exchange)?;
@@ -68,10 +69,7 @@ impl Caller {
     }
 
     /// Deletes the history queues of removed exchanges.
-    pub(super) async fn delete_history_queues(
-        &self,
-        removed: &Removed,
-    ) -> Result<(), ProtocolError> {
+    pub(super) async fn delete_history_queues(&self, removed: &Removed) -> Result<(), BrokerError> {
         for exchange in &removed.exchanges {
             let name = history_queue(&exchange.name);
             let topology = &self.node.cluster.topology;
@@ -89,7 +87,7 @@ impl Caller {
         &self,
         binding: Bind,
         bind: bool,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         if !bind {
             return self
                 .change_topology(TopologyCommand::Unbind(binding))
@@ -112,7 +110,7 @@ impl Caller {
     }
 
     /// Publishes an exchange's history to a newly bound destination.
-    async fn replay(&self, source: &str, destination: &Destination) -> Result<(), ProtocolError> {
+    async fn replay(&self, source: &str, destination: &Destination) -> Result<(), BrokerError> {
         let topology = &self.node.cluster.topology;
         let found = topology.read(|topology| {
             let (name, length) = topology.exchange(&self.vhost, source)?.history()?;

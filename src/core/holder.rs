@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use leveret_amqp::ProtocolError;
-use leveret_base::{ConsumerId, SessionId, SetId};
+use leveret_base::{BrokerError, ConsumerId, SessionId, SetId};
 use leveret_cluster::SetHandle;
 use leveret_queue::set::{Command, Outcome};
 
@@ -23,7 +22,7 @@ pub(super) struct LeaseHolder {
 }
 
 impl LeaseHolder {
-    pub fn new(caller: &Caller, set: SetId) -> Result<Self, ProtocolError> {
+    pub fn new(caller: &Caller, set: SetId) -> Result<Self, BrokerError> {
         let handle = caller.set(set)?.clone();
         Ok(Self {
             id: caller

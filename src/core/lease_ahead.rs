@@ -175,6 +175,9 @@ impl Connection {
 
     /// Handles `count` settlements of a consumer: schedules its buffered messages and adjusts its allowance.
     pub(super) fn update_lease_ahead(&mut self, consumer: ConsumerId, count: u64) {
+        if self.consumers.credit.contains_key(&consumer) {
+            return;
+        }
         let Some(entry) = self.consumers.all.get_mut(&consumer) else {
             return;
         };
@@ -212,7 +215,8 @@ impl Connection {
             // The broker set would ignore the command below feature level 5.
             self.node.send_feature_level(handle);
         }
-        self.push(set, &Command::ReadAhead { consumer, count });
+        self.context
+            .push(set, &Command::ReadAhead { consumer, count });
     }
 
     /// Recalls the messages that were leased to a consumer but not sent. No more are leased ahead until the client proves fast again.
@@ -235,7 +239,7 @@ impl Connection {
             }
             _ => true,
         });
-        let recall_seq = self.push(set, &Command::Recall { consumer, first });
+        let recall_seq = self.context.push(set, &Command::Recall { consumer, first });
         if let Some(entry) = self.consumers.all.get_mut(&consumer) {
             entry.next_no = first;
             (entry.ahead.allowed, entry.ahead.recall_seq) = (0, Some(recall_seq));

@@ -1,26 +1,21 @@
-//! Connects sockets to sessions: one task per connection, routing, publishing, delivery, and the node's background workers.
+//! The protocol-neutral broker core, and the client API that every front end uses.
 //!
-//! - `Broker`: the state that all connections share.
-//! - `listener`: accepts connections; `proxy`, `tls`, `wire`: the transport below AMQP.
-//! - `clients`: the open connections, for limits and listings.
-//! - `connection`: the loop around one session; `socket`: its I/O; `requests`, `answers`: the session's requests and their results.
-//! - `publish`, `consume`, `consumer`, `deliver`, `settle`, `close`: a connection's operations and their state; `pushed`: its commands in
-//!   flight.
-//! - `ahead`: messages leased in advance for a fast consumer.
-//! - `firehose`: copies of published and delivered messages, for `rabbitmqctl trace_on`.
-//! - `receive`, `polls`, `attempts`: receiving without a connection, long polls, and retried receives.
-//! - `direct`, `send`, `look`, `pick`: operations for a user without a connection; `filter`: message selection.
-//! - `admission`: the checks and back-pressure for those publishes; `deadline`: the time limit of such a request; `holder`: its leases.
-//! - `descriptors`: the file descriptors that client connections may use; `log_limit`: rate-limited log lines.
-//! - `receipt`: settling or extending a lease by its receipt.
-//! - `story`, `held`: message trace events; `moved`: trace events for queue moves.
-//! - `dead_letter`: the leader's side of dead-lettering.
-//! - `inner`: the broker's AMQP connections to itself.
-//! - `alarm`: memory and disk alarms.
-//! - `stats`, `meters`, `tally`: counters for the node, for its channels, exchanges and vhosts, and for each connection until it reports
-//!   them.
+//! The core owns permissions, admission, routing, confirms, tracing, statistics and cleanup. A front end owns framing and error codes.
 //!
-//! This layer does not use openraft, the log or JSON.
+//! - [`Broker`] is the state that all clients of a node share. [`Broker::login`] turns credentials into a [`Principal`].
+//! - [`ClientHandle`] serves a protocol with connections, and calls back its [`Frontend`].
+//! - [`DirectClient`] serves a protocol with independent requests, such as HTTP. Its methods are `async` and return their result.
+//!
+//! Both publish through `publisher`, and change the topology through `queues` and `requests`.
+//!
+//! The other modules are:
+//!
+//! - A connection's operations: `open`, `publish`, `transactions`, `consume`, `credit`, `deliver`, `lease_ahead`, `get`, `settle`, `close`.
+//! - A request's operations: `send`, `receive` (with `polls` and `attempts`), `receipt`, `peek`, `pick`, and their time limit, [`deadline`].
+//! - Background workers: `dead_letter`, `reply_relay`, [`alarm`].
+//! - Observation: `stats`, `meters` and `tally` count; `message_trace` and `firehose` trace; `clients` lists connections.
+//!
+//! This crate does not depend on openraft, the log, JSON or any protocol's framing.
 
 mod admission;
 pub mod alarm;
@@ -33,6 +28,8 @@ mod confirms;
 mod connection;
 mod consume;
 mod consumer;
+mod context;
+mod credit;
 mod dead_letter;
 mod dead_letter_tracker;
 pub mod deadline;
@@ -44,26 +41,25 @@ mod filter;
 mod firehose;
 mod flush;
 mod get;
+mod handle;
 mod history;
 mod holder;
-mod internal_connection;
 mod lease_ahead;
-pub mod listener;
 mod log_limit;
 mod login;
 mod login_failures;
 mod message_trace;
 mod meters;
 mod node;
+mod open;
 mod parts;
 mod paused;
 mod peek;
 mod pick;
-#[cfg(feature = "sim")]
-pub mod pipe;
 mod polls;
 mod publish;
 mod publish_options;
+mod publisher;
 mod queue_move_trace;
 mod queue_settings;
 mod queues;
@@ -76,23 +72,31 @@ mod requests;
 mod routes;
 mod send;
 mod settle;
-mod socket;
 mod stats;
 mod stream;
 mod tally;
 mod traced_deliveries;
 mod traced_publishes;
+mod transactions;
 
 pub use admission::MessageOrigin;
 pub use attempts::ReceiveAttempts;
-pub use clients::{ChannelView, Client, ConnectionDetails, ConsumerView, watch_access};
+pub use clients::{
+    AcceptedConnection, ChannelView, Client, ConnectionDetails, ConnectionInfo, ConsumerView,
+    watch_access,
+};
+pub use context::Endpoints;
 pub use dead_letter::run as run_set_effects;
 pub use death::death_reason;
 pub use descriptors::{ConnectionSlot, ListenerKind, raise_descriptor_limit};
 pub use direct::{DirectClient, FetchedMessage, GetSettlement, PublishFailure};
 pub use filter::{FilterableMessage, MessageFilter};
-pub use internal_connection::connect as connect_inner;
-pub use login_failures::LoginFailures;
+pub use handle::ClientHandle;
+pub use leveret_client::Frontend;
+pub use leveret_topology::Principal;
+pub use login::{
+    Authenticator, ClaimedIdentity, InternalAuthenticator, LoginError, LoginRequest, LoginTransport,
+};
 pub use meters::{
     ChannelMeter, MESSAGE_COUNTERS, MessageCounter, MessageCounts, Meters, VhostMeter,
 };

@@ -1,205 +1,234 @@
-//! Handles login and `connection.open`. Passwords are checked outside the connection's task, and secrets are never logged.
-//!
-//! Once a source address has more than [`UNTHROTTLED_FAILURES`] recent failures, the reply to each further failed login is delayed, which
-//! slows down password guessing. Successful logins from that address are not delayed. The session separately delays clients that do not
-//! support `authentication_failure_close`.
+//! Authentication for every protocol: the chain of authenticators, the login throttle and the loopback rule. Secrets are never logged.
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leveret_amqp::{ProtocolError, ReplyCode};
+use futures_util::future::BoxFuture;
+
 use leveret_base::{Clock, SystemClock};
-use leveret_session::admission::IMPERSONATOR_TAG;
-use leveret_session::{ConnectionAnswer, Credentials};
-use leveret_topology::{OPERATOR, Permission, Resource, display_user_name};
-
-use super::connection::{Connection, Posted};
-use super::consumer::HolderKind;
-use super::node::{AccessConfig, Broker};
+use leveret_client::Credentials;
 use leveret_net::wire::TlsView;
+use leveret_topology::Principal;
 
-/// The number of recent failures per source address that are answered without delay.
-pub const UNTHROTTLED_FAILURES: u32 = 10;
+use super::node::Broker;
+
+/// Above this many recent failures from one address, a connection's failed login is answered only after [`THROTTLE_DELAY`].
+const UNTHROTTLED_FAILURES: u32 = 10;
 const THROTTLE_DELAY: Duration = Duration::from_secs(3);
+/// At this many recent failures from one address, its requests are refused before their password is checked.
+const FAILED_REQUESTS_MAX: u32 = 30;
+/// The length to which a client-supplied user name is cut in the log.
+const LOGGED_NAME_CHARS: usize = 64;
 
-/// A successful login, or the reason for its failure. The reason is logged and never sent to the client.
-type LoginResult = Result<ConnectionAnswer, &'static str>;
+/// How often a client logs in, which decides how password guessing is slowed down and which metrics count the login.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoginTransport {
+    /// Once for each connection.
+    Connection,
+    /// With every HTTP request.
+    Request,
+}
 
-impl Connection {
-    pub(super) fn login(&mut self, mechanism: String, credentials: Credentials) {
-        if self.trusted {
-            return self.session.answer(ConnectionAnswer::LoggedIn {
-                user: OPERATOR.to_owned(),
-                impersonator: true,
-            });
-        }
-        let node = Arc::clone(&self.node);
-        let (peer, tls) = (self.peer, self.tls.clone());
-        self.spawn_task(async move {
-            node.stats.auth_attempts.inc();
-            let access = node.access.load_full();
-            let claim = claimed_identity(credentials, &access, tls.as_deref());
-            let result = match &claim {
-                Ok(claim) => authenticate(&node, claim, access.loopback_users.contains(&claim.user), peer.ip()),
-                Err(reason) => Err(*reason),
+/// A client's attempt to log in.
+#[derive(Debug)]
+pub struct LoginRequest<'a> {
+    /// The kind of protocol.
+    pub transport: LoginTransport,
+    /// The name of the mechanism, for the log.
+    pub mechanism: &'a str,
+    /// The credentials that the client presented.
+    pub credentials: Credentials,
+    /// The client's address.
+    pub peer: SocketAddr,
+    /// The connection's TLS session, if any.
+    pub tls: Option<&'a TlsView>,
+}
+
+/// The reason that a login failed. It is meant for the log, because it could help an attacker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LoginError {
+    /// No authenticator accepted the credentials.
+    #[error("invalid credentials")]
+    InvalidCredentials,
+    /// The user is listed in `loopback_users`.
+    #[error("user can only connect via localhost")]
+    LoopbackOnly,
+    /// The address has failed too often.
+    #[error("too many failed login attempts")]
+    Throttled,
+    /// The mechanism needs a client certificate.
+    #[error("the client did not present a certificate")]
+    NoCertificate,
+    /// The client's certificate does not name a user.
+    #[error("the certificate has no name of the configured kind")]
+    NoCertificateName,
+    /// `anonymous_login_user` is not set.
+    #[error("there is no anonymous user")]
+    NoAnonymousUser,
+}
+
+/// The identity that a client claims.
+pub struct ClaimedIdentity {
+    /// The user name.
+    pub user: String,
+    /// `None` if a verified client certificate names the user.
+    pub password: Option<String>,
+}
+
+/// An authentication backend.
+pub trait Authenticator: Send + Sync {
+    /// Returns the user if this backend accepts the claim. With `None`, the next backend is asked.
+    fn authenticate<'a>(
+        &'a self,
+        broker: &'a Broker,
+        claim: &'a ClaimedIdentity,
+    ) -> BoxFuture<'a, Option<Principal>>;
+}
+
+/// Authenticates the users that are stored in the topology.
+pub struct InternalAuthenticator;
+
+impl Authenticator for InternalAuthenticator {
+    fn authenticate<'a>(
+        &'a self,
+        broker: &'a Broker,
+        claim: &'a ClaimedIdentity,
+    ) -> BoxFuture<'a, Option<Principal>> {
+        let principal = broker.cluster.topology.read(|topology| {
+            let user = match &claim.password {
+                Some(password) => topology.authenticate(&claim.user, password),
+                None => topology.user(&claim.user),
             };
-            let answer = match result {
-                Ok(answer) => {
-                    node.stats.auth_attempts_succeeded.inc();
-                    answer
-                }
-                Err(reason) => {
-                    node.stats.auth_attempts_failed.inc();
-                    let user = claim.map_or_else(|_| String::new(), |claim| claim.user);
-                    tracing::warn!(%peer, "{mechanism} login refused: user '{}' - {reason}", truncate_for_log(&user));
-                    let now = SystemClock.now();
-                    node.login_failures.record_failure(peer.ip(), now);
-                    if node.login_failures.count(peer.ip(), now) > UNTHROTTLED_FAILURES {
-                        tokio::select! {
-                            () = tokio::time::sleep(THROTTLE_DELAY) => {}
-                            () = node.supervisor.stopping() => {}
-                        }
-                    }
-                    ConnectionAnswer::LoginRefused
-                }
-            };
-            Some(Posted::Connection(answer))
+            user.map(|user| Principal::internal(&user.name, user.tags.clone()))
         });
+        Box::pin(std::future::ready(principal))
+    }
+}
+
+impl Broker {
+    /// Replaces the chain of authenticators for later logins. A new broker has only [`InternalAuthenticator`].
+    pub fn set_authenticators(&self, chain: Vec<Box<dyn Authenticator>>) {
+        self.authenticators.store(Arc::new(chain));
     }
 
-    /// Handles `connection.open`. Checks the node's connection limit first, and then vhost access and the vhost and user limits.
-    pub(super) fn open(&mut self, vhost: String) {
-        let user = self.session.user().unwrap_or_default().to_owned();
-        let refuse = |text: String| {
-            ConnectionAnswer::Failed(ProtocolError::new(ReplyCode::NotAllowed, text))
+    /// Asks each authenticator in turn, and returns the first user that one accepts. Unlike [`Self::login`], this applies no limits and
+    /// records nothing.
+    pub async fn authenticate(&self, claim: &ClaimedIdentity) -> Option<Principal> {
+        for authenticator in self.authenticators.load_full().iter() {
+            if let Some(principal) = authenticator.authenticate(self, claim).await {
+                return Some(principal);
+            }
+        }
+        None
+    }
+
+    /// Logs a client in. A failure is counted and logged. Successful logins on connections are never delayed.
+    ///
+    /// # Errors
+    /// [`LoginError`].
+    pub async fn login(&self, request: LoginRequest<'_>) -> Result<Principal, LoginError> {
+        let LoginRequest {
+            transport,
+            mechanism,
+            peer,
+            ..
+        } = request;
+        let failures = &self.login_failures[transport as usize];
+        let recent_failures = || failures.count(peer.ip(), SystemClock.now());
+        if transport == LoginTransport::Request && recent_failures() >= FAILED_REQUESTS_MAX {
+            return Err(LoginError::Throttled);
+        }
+        let claim = self.claimed_identity(request.credentials, request.tls);
+        let result = match &claim {
+            Ok(claim) => self.authenticate_from(claim, peer).await,
+            Err(error) => Err(*error),
         };
-        let limit = self.node.access.load().connections_max;
-        let answer = if limit.is_some_and(|limit| self.node.connection_count() > limit) {
-            let limit = limit.unwrap_or_default();
-            refuse(format!(
-                "connection refused: node connection limit ({limit}) is reached"
-            ))
-        } else {
-            match self.register(&user, &vhost) {
-                Ok(()) => ConnectionAnswer::Opened,
-                Err(text) => refuse(text),
+        self.count_login(transport, result.is_ok());
+        if let Err(reason) = &result {
+            let name = claim.iter().flat_map(|claim| claim.user.chars());
+            let user: String = name.take(LOGGED_NAME_CHARS).collect();
+            tracing::warn!(%peer, "{mechanism} login refused: user '{user}' - {reason}");
+            failures.record_failure(peer.ip(), SystemClock.now());
+            if transport == LoginTransport::Connection && recent_failures() > UNTHROTTLED_FAILURES {
+                drop(tokio::time::timeout(THROTTLE_DELAY, self.supervisor.stopping()).await);
+            }
+        }
+        result
+    }
+
+    /// Records the login of a request that is signed with an access key. Its front end checks the signature, whose format belongs to the
+    /// protocol. The request then acts as [`Self::access_key_user`].
+    pub fn record_signed_login(&self, peer: &dyn std::fmt::Display, succeeded: bool) {
+        self.count_login(LoginTransport::Request, succeeded);
+        if !succeeded {
+            tracing::warn!(%peer, "refused an SQS, SNS or CMQ request: unknown access key or invalid signature");
+        }
+    }
+
+    /// Returns the user that owns an access key. Only the topology's users can own keys.
+    #[must_use]
+    pub fn access_key_user(&self, name: &str) -> Principal {
+        let topology = &self.cluster.topology;
+        let tags = topology.read(|topology| Some(topology.user(name)?.tags.clone()));
+        Principal::internal(name, tags.unwrap_or_default())
+    }
+
+    async fn authenticate_from(
+        &self,
+        claim: &ClaimedIdentity,
+        peer: SocketAddr,
+    ) -> Result<Principal, LoginError> {
+        let principal = self
+            .authenticate(claim)
+            .await
+            .ok_or(LoginError::InvalidCredentials)?;
+        let is_remote = !peer.ip().to_canonical().is_loopback();
+        let loopback_users = &self.access.load().loopback_users;
+        if is_remote && loopback_users.iter().any(|user| user == principal.name()) {
+            return Err(LoginError::LoopbackOnly);
+        }
+        Ok(principal)
+    }
+
+    fn claimed_identity(
+        &self,
+        credentials: Credentials,
+        tls: Option<&TlsView>,
+    ) -> Result<ClaimedIdentity, LoginError> {
+        let (user, password) = match credentials {
+            Credentials::Password { user, password } => {
+                (user, Some(String::from_utf8_lossy(&password).into_owned()))
+            }
+            Credentials::Certificate => {
+                let certificate = tls.and_then(|tls| tls.peer.as_ref());
+                let user = certificate.ok_or(LoginError::NoCertificate)?.user.clone();
+                (user.ok_or(LoginError::NoCertificateName)?, None)
+            }
+            Credentials::Anonymous => {
+                let anonymous = self.access.load().anonymous.clone();
+                let (user, password) = anonymous.ok_or(LoginError::NoAnonymousUser)?;
+                (user, Some(password))
             }
         };
-        if matches!(answer, ConnectionAnswer::Opened) {
-            let user_shown = display_user_name(&user);
-            let (peer, local) = (self.peer, self.local);
-            if let Some(name) = self.session.name() {
-                tracing::info!("connection {peer} -> {local} has a client-provided name: {name}");
-            }
-            tracing::info!(
-                "connection {peer} -> {local}: user '{user_shown}' authenticated and granted access to vhost '{vhost}'"
-            );
-            self.user = Arc::from(user);
-            self.vhost = Arc::from(vhost);
-        }
-        self.session.answer(answer);
+        Ok(ClaimedIdentity { user, password })
     }
 
-    /// Handles `connection.update-secret`. Internal users keep their password. As in RabbitMQ 4.3, permissions are checked again: the
-    /// connection is closed if the user has lost access to the vhost, and consumers are cancelled on queues that the user may no longer
-    /// read.
-    pub(super) fn update_secret(&mut self) {
-        let topology = Arc::clone(&self.node.cluster.topology);
-        let revoked = topology.read(|topology| {
-            if !topology.vhost_access(&self.user, &self.vhost) {
-                return None;
-            }
-            let open = self
-                .consumers
-                .all
-                .iter()
-                .filter(|(_, c)| c.kind == HolderKind::Open);
-            let revoked = open.filter(|(_, consumer)| {
-                topology.queue_by_id(consumer.queue).is_some_and(|record| {
-                    let queue = Resource::Queue(&record.name);
-                    let read = Permission::Read;
-                    let permitted = topology.check_permission(&self.user, &self.vhost, queue, read);
-                    permitted.is_err()
-                })
-            });
-            Some(revoked.map(|(id, _)| *id).collect::<Vec<_>>())
-        });
-        let Some(revoked) = revoked else {
-            let (vhost, user) = (&self.vhost, &self.user);
-            let text = format!("access to vhost '{vhost}' refused for user '{user}'");
-            let error = ProtocolError::new(ReplyCode::NotAllowed, text);
-            return self.session.answer(ConnectionAnswer::Failed(error));
+    fn count_login(&self, transport: LoginTransport, succeeded: bool) {
+        let stats = &self.stats;
+        let [attempts, successes, failures] = match transport {
+            LoginTransport::Connection => [
+                &stats.auth_attempts,
+                &stats.auth_attempts_succeeded,
+                &stats.auth_attempts_failed,
+            ],
+            LoginTransport::Request => [
+                &stats.http_auth_attempts,
+                &stats.http_auth_attempts_succeeded,
+                &stats.http_auth_attempts_failed,
+            ],
         };
-        for consumer in revoked {
-            self.stop_consumer(consumer);
-        }
-        self.session.answer(ConnectionAnswer::Done);
+        attempts.inc();
+        if succeeded { successes } else { failures }.inc();
     }
-
-    pub(super) fn connection_answer(&mut self, answer: ConnectionAnswer) {
-        self.session.answer(answer);
-    }
-}
-
-/// The identity that a client claims, before it is verified.
-struct ClaimedIdentity {
-    user: String,
-    /// `None` if the client authenticates with its certificate.
-    password: Option<String>,
-}
-
-fn claimed_identity(
-    credentials: Credentials,
-    access: &AccessConfig,
-    tls: Option<&TlsView>,
-) -> Result<ClaimedIdentity, &'static str> {
-    match credentials {
-        Credentials::Password { user, password } => Ok(ClaimedIdentity {
-            user,
-            password: Some(String::from_utf8_lossy(&password).into_owned()),
-        }),
-        Credentials::Certificate => {
-            let peer = tls.and_then(|tls| tls.peer.as_ref());
-            let peer = peer.ok_or("the client has shown no certificate")?;
-            let user = peer.user.clone();
-            let user = user.ok_or("the certificate has no name of the configured kind")?;
-            let password = None;
-            Ok(ClaimedIdentity { user, password })
-        }
-        Credentials::Anonymous => {
-            let anonymous = access.anonymous.clone();
-            let (user, password) = anonymous.ok_or("there is no anonymous user")?;
-            let password = Some(password);
-            Ok(ClaimedIdentity { user, password })
-        }
-    }
-}
-
-fn authenticate(
-    node: &Broker,
-    claim: &ClaimedIdentity,
-    loopback_only: bool,
-    peer: IpAddr,
-) -> LoginResult {
-    let found = node.cluster.topology.read(|topology| {
-        let user = match &claim.password {
-            Some(password) => topology.authenticate(&claim.user, password),
-            None => topology.user(&claim.user),
-        };
-        user.map(|user| user.tags.iter().any(|tag| tag == IMPERSONATOR_TAG))
-    });
-    let impersonator = found.ok_or("invalid credentials")?;
-    if loopback_only && !peer.to_canonical().is_loopback() {
-        return Err("user can only connect via localhost");
-    }
-    Ok(ConnectionAnswer::LoggedIn {
-        user: claim.user.clone(),
-        impersonator,
-    })
-}
-
-/// Truncates a client-supplied user name for the log.
-fn truncate_for_log(user: &str) -> String {
-    user.chars().take(64).collect()
 }

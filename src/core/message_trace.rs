@@ -14,32 +14,31 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use leveret_amqp::{AMQPValue, RawProperties};
-use leveret_base::{ChannelId, Clock, ConsumerId, HashMap, Millis, QueueId, SetId, SystemClock};
+use leveret_base::{ChannelId, Clock, ConsumerId, HashMap, QueueId, SetId, SystemClock};
 use leveret_queue::batch::MessageFlags;
 use leveret_queue::set::{DeathReason, Rewind, Rewound};
-use leveret_session::PublishRequest;
 use leveret_topology::{QueueRecord, TraceMode, display_user_name};
-use leveret_trace::{
-    EventBuffer, EventRun, Field, Kind, MessageSequence, Span, SpanKind, Uid, fields,
-};
+use leveret_trace::{EventBuffer, Field, Kind, MessageSequence, Span, SpanKind, Uid, fields};
 
-use super::connection::Connection;
+use super::context::ClientContext;
 use super::death::death_reason;
 use super::direct::{DirectClient, GetSettlement};
 use super::node::Broker;
+use super::publisher::MessageRef;
 use super::routes::Route;
 use super::traced_deliveries::{TracedConsumer, TracedDelivery};
 use super::traced_publishes::{
     PublishOrigin, TraceIdWriter, TracedPublishes, add_trace_id, properties_to_record,
 };
 
-/// A connection's state for the message trace.
+/// The client name in the events of HTTP requests.
+const HTTP_CLIENT: &str = "management API";
+
+/// A client's state for the message trace.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionTrace {
     /// The encoded vhost, user and connection.
     client_fields: Option<Arc<[u8]>>,
-    /// When this connection last read its socket.
-    pub now: Millis,
     /// The last trace ID that this connection generated.
     last_id: Option<Uid>,
     /// Adds the trace ID header to properties.
@@ -234,45 +233,7 @@ impl Broker {
 
 impl DirectClient {
     fn client_fields(&self) -> Arc<[u8]> {
-        client_fields(&self.0.vhost, &self.0.user, None, "management API")
-    }
-
-    /// Records a publish without a connection if it is traced, and returns its trace ID.
-    pub(super) fn record_publish(
-        &self,
-        route: &Route,
-        (exchange, routing_key): (&Bytes, &Bytes),
-        properties: &RawProperties,
-        size: usize,
-    ) -> Option<Uid> {
-        let node = &self.0.node;
-        let uid =
-            trace_id_for(route.traces, properties, Uid::new).filter(|_| node.trace.is_enabled())?;
-        let published = TracedPublishes {
-            row: MessageSequence::new(uid, None),
-            at: SystemClock.now(),
-            exchange: exchange.clone(),
-            routing_key: routing_key.clone(),
-            properties: properties.clone(),
-            tails: Vec::new(),
-            size,
-            unroutable: route.unroutable.then_some(false),
-        };
-        let origin = PublishOrigin::new(
-            &self.client_fields(),
-            None,
-            exchange,
-            node.route_queue_fields(route),
-        );
-        let mut run = EventRun::default();
-        published.add_to(&mut run);
-        node.trace.record_run(
-            (Kind::Published, published.at),
-            &origin.encoded_fields,
-            &mut run,
-        );
-        node.export_publish_span(&published);
-        Some(uid)
+        client_fields(&self.0.vhost, self.0.user.name(), None, HTTP_CLIENT)
     }
 
     /// Records that a traced message was fetched without a connection, and any immediate requeue or rejection.
@@ -360,59 +321,63 @@ impl TracedDeath {
     }
 }
 
-impl Connection {
+impl ClientContext {
     pub(super) fn client_fields(&mut self) -> Arc<[u8]> {
-        let (peer, local) = (self.peer, self.local);
-        let name = self.session.name().unwrap_or_default();
-        let made = || client_fields(&self.vhost, &self.user, Some([peer, local]), name);
+        let (caller, name) = (
+            &self.caller,
+            self.endpoints.map_or(HTTP_CLIENT, |_| &self.name),
+        );
+        let addresses = self.endpoints.map(|ends| [ends.peer, ends.local]);
+        let made = || client_fields(&caller.vhost, caller.user.name(), addresses, name);
         Arc::clone(self.trace_events.client_fields.get_or_insert_with(made))
     }
 
     /// Records a publish if it is traced, and returns its trace ID.
-    pub(super) fn record_publish(
+    #[inline]
+    pub(super) fn record_publish<Part>(
         &mut self,
         channel: ChannelId,
-        publish: &PublishRequest,
+        publish: &MessageRef<'_, Part>,
         route: &Route,
         unroutable: bool,
     ) -> Option<Uid> {
         let last_seen = &mut self.trace_events.last_id;
-        let uid = trace_id_for(route.traces, &publish.properties, || {
+        let uid = trace_id_for(route.traces, publish.properties, || {
             *last_seen.insert(last_seen.map_or_else(Uid::new, Uid::next))
         })?;
-        if !self.node.trace.is_enabled() {
+        if !self.caller.node.trace.is_enabled() {
             return None;
         }
+        let (channel, now) = (self.endpoints.map(|_| channel), SystemClock.now());
         let unroutable = unroutable.then_some(publish.mandatory);
-        let to = self.node.route_queue_fields(route);
+        let to = self.caller.node.route_queue_fields(route);
         if !self
             .trace_events
             .origin
-            .matches(Some(channel), &publish.exchange, to)
+            .matches(channel, publish.exchange, to)
         {
             self.flush_traced_publishes();
             let client = self.client_fields();
-            self.trace_events.origin =
-                PublishOrigin::new(&client, Some(channel), &publish.exchange, to);
+            self.trace_events.origin = PublishOrigin::new(&client, channel, publish.exchange, to);
         } else if let Some(last_seen) = &mut self.trace_events.published
-            && last_seen.try_append(publish, unroutable, self.trace_events.now, &uid)
+            && last_seen.try_append(publish, unroutable, now, &uid)
         {
             return Some(uid);
         }
         self.flush_traced_publishes();
         let published = TracedPublishes {
             row: MessageSequence::new(uid, None),
-            at: self.trace_events.now,
+            at: now,
             exchange: publish.exchange.clone(),
             routing_key: publish.routing_key.clone(),
             properties: publish.properties.clone(),
             tails: Vec::new(),
-            size: publish.body.size,
+            size: publish.size,
             unroutable,
         };
-        self.node.export_publish_span(&published);
+        self.caller.node.export_publish_span(&published);
         self.trace_events.published = Some(published);
-        if self.node.trace.spans.is_some() {
+        if self.caller.node.trace.spans.is_some() {
             // A collector needs one span per publish, so publishes are not merged.
             self.flush_traced_publishes();
         }
@@ -424,7 +389,10 @@ impl Connection {
         let Some(published) = self.trace_events.published.take() else {
             return;
         };
-        let (trace, common) = (&self.node.trace, &self.trace_events.origin.encoded_fields);
+        let (trace, common) = (
+            &self.caller.node.trace,
+            &self.trace_events.origin.encoded_fields,
+        );
         let (buffered, at) = (&mut self.trace_events.buffered, published.at);
         published.add_to(buffered.run(trace, Kind::Published, at, common));
         if published.unroutable == Some(true) {
@@ -438,7 +406,7 @@ impl Connection {
     /// Writes the buffered events to the trace. Must run before their effects become visible outside the connection.
     pub(super) fn flush_trace(&mut self) {
         self.flush_traced_publishes();
-        self.trace_events.buffered.flush(&self.node.trace);
+        self.trace_events.buffered.flush(&self.caller.node.trace);
     }
 
     /// Remembers a traced publish that was sent to a broker set, which may still refuse it.
@@ -485,11 +453,14 @@ impl Connection {
         });
         if let Some(uid) = found {
             let client = self.client_fields();
-            self.node.trace.record(Kind::Refused, Some(&uid), |fields| {
-                fields
-                    .append_encoded(&client)
-                    .text(Field::Reason, "queue full");
-            });
+            self.caller
+                .node
+                .trace
+                .record(Kind::Refused, Some(&uid), |fields| {
+                    fields
+                        .append_encoded(&client)
+                        .text(Field::Reason, "queue full");
+                });
         }
     }
 }

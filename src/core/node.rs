@@ -1,7 +1,6 @@
 //! The state that all connections of a node share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -10,12 +9,11 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use leveret_amqp::{AMQPValue, LongString};
 use leveret_base::ClusterLevel;
+use leveret_client::MessageInterceptors;
 use leveret_cluster::{Cluster, SetHandle};
 use leveret_queue::set::Command;
 use leveret_runtime::Supervisor;
-use leveret_session::SessionConfig;
 use leveret_topology::QueueDefaults;
 use leveret_trace::Trace;
 
@@ -25,6 +23,7 @@ use super::attempts::ReceiveAttempts;
 use super::clients::Clients;
 use super::descriptors::DescriptorBudget;
 use super::log_limit::LogLimit;
+use super::login::{Authenticator, InternalAuthenticator};
 use super::login_failures::LoginFailures;
 use super::meters::Meters;
 use super::polls::LongPolls;
@@ -62,13 +61,15 @@ pub struct NodeOptions {
     pub queue_defaults: QueueDefaults,
 }
 
-/// Connection settings, which can be reloaded while the node runs. A connection keeps the session settings that it started with.
+/// The rules for clients, which can be reloaded while the node runs.
 #[derive(Clone, Debug)]
 pub struct AccessConfig {
-    /// Protocol limits and server properties.
-    pub session: Arc<SessionConfig>,
-    /// The same for TLS connections, where a client certificate may authenticate a user.
-    pub session_tls: Arc<SessionConfig>,
+    /// The largest message body, in bytes.
+    pub max_message_size: u64,
+    /// The headers that the broker adds to messages.
+    pub interceptors: MessageInterceptors,
+    /// The SASL mechanisms that clients may use.
+    pub mechanisms: Vec<String>,
     /// Users that may only log in over loopback.
     pub loopback_users: Vec<String>,
     /// The maximum number of connections to this node. `None` means no limit.
@@ -77,30 +78,6 @@ pub struct AccessConfig {
     pub anonymous: Option<(String, String)>,
     /// The certificate field that provides the user name for EXTERNAL logins.
     pub name_from: NameFrom,
-}
-
-/// The server property that holds the cluster name.
-const CLUSTER_NAME: &str = "cluster_name";
-
-impl AccessConfig {
-    fn advertises_cluster_name(&self, cluster_name: &str) -> bool {
-        let advertised = self.session.server_properties.inner().get(CLUSTER_NAME);
-        matches!(advertised, Some(AMQPValue::LongString(advertised)) if advertised.as_bytes() == cluster_name.as_bytes())
-    }
-
-    fn with_cluster_name(&self, cluster_name: &str) -> Self {
-        let named = |config: &SessionConfig| {
-            let mut config = config.clone();
-            let name = AMQPValue::LongString(LongString::from(cluster_name));
-            config.server_properties.insert(CLUSTER_NAME.into(), name);
-            Arc::new(config)
-        };
-        Self {
-            session: named(&self.session),
-            session_tls: named(&self.session_tls),
-            ..self.clone()
-        }
-    }
 }
 
 /// The broker on one node: the state shared by its connections, HTTP handlers and background workers.
@@ -117,8 +94,10 @@ pub struct Broker {
     pub meters: Meters,
     /// Open connections.
     pub clients: Clients,
-    /// Recent failed logins.
-    pub login_failures: LoginFailures,
+    /// The authentication backends, in the order in which they are asked.
+    pub(super) authenticators: ArcSwap<Vec<Box<dyn Authenticator>>>,
+    /// Recent failed logins, for each [`crate::LoginTransport`].
+    pub(super) login_failures: [LoginFailures; 2],
     /// Direct reply-to consumers of this node.
     pub replies: ReplyRegistry,
     /// Replies from other nodes.
@@ -135,7 +114,6 @@ pub struct Broker {
     pub trace: Arc<Trace>,
     /// Spawns and tracks the node's tasks.
     pub supervisor: Supervisor,
-    connections: AtomicU32,
     /// The file descriptors that client connections may use.
     pub(super) descriptors: DescriptorBudget,
     /// Publishers without a connection that wait for outbox space.
@@ -197,7 +175,8 @@ impl Broker {
             stats,
             meters: Meters::default(),
             clients: Clients::default(),
-            login_failures: LoginFailures::default(),
+            authenticators: ArcSwap::from_pointee(vec![Box::new(InternalAuthenticator)]),
+            login_failures: Default::default(),
             replies: ReplyRegistry::default(),
             relay: ReplyRelay::default(),
             polls: LongPolls::default(),
@@ -206,7 +185,6 @@ impl Broker {
             alarms,
             trace,
             supervisor,
-            connections: AtomicU32::new(0),
             descriptors: DescriptorBudget::default(),
             back_pressure: BackPressure::default(),
             timeouts_logged: LogLimit::default(),
@@ -227,7 +205,7 @@ impl Broker {
     }
 
     /// Waits until the node is suspended (`true`) or accepting clients (`false`).
-    pub(super) async fn suspended(&self, suspended: bool) {
+    pub async fn suspended(&self, suspended: bool) {
         let mut watch = self.suspended.subscribe();
         // The sender lives as long as the node.
         drop(watch.wait_for(|now| *now == suspended).await);
@@ -247,33 +225,6 @@ impl Broker {
     /// Replaces the reloadable connection settings.
     pub fn set_access(&self, access: AccessConfig) {
         self.access.store(Arc::new(access));
-        self.advertise_cluster_name();
-    }
-
-    /// Updates the cluster name in the server properties that new connections receive.
-    pub(super) fn advertise_cluster_name(&self) {
-        let name = self.cluster_name();
-        self.access
-            .rcu(|access| match access.advertises_cluster_name(&name) {
-                true => Arc::clone(access),
-                false => Arc::new(access.with_cluster_name(&name)),
-            });
-    }
-
-    pub(super) fn connection_opened(&self) {
-        self.stats.connections.inc();
-        self.stats.connections_opened.inc();
-        self.connections.fetch_add(1, Ordering::AcqRel);
-    }
-
-    pub(super) fn connection_count(&self) -> u32 {
-        self.connections.load(Ordering::Acquire)
-    }
-
-    pub(super) fn connection_closed(&self) {
-        self.stats.connections.dec();
-        self.stats.connections_closed.inc();
-        self.connections.fetch_sub(1, Ordering::AcqRel);
     }
 }
 

@@ -7,8 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leveret_amqp::ProtocolError;
-use leveret_base::{ConsumerId, QueueId, SetId};
+use leveret_base::{BrokerError, ConsumerId, QueueId, SetId};
 use leveret_cluster::{Cluster, Event};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{Part, PartState, QueueRecord};
@@ -53,7 +52,7 @@ impl Caller {
         &self,
         record: &QueueRecord,
         command: &Command,
-    ) -> Result<Vec<Reply>, ProtocolError> {
+    ) -> Result<Vec<Reply>, BrokerError> {
         let mut pending = Vec::new();
         for set in record.sets() {
             pending.push(self.set(set)?.send_request(command));
@@ -72,7 +71,7 @@ impl Caller {
         record: &QueueRecord,
         if_unused: bool,
         if_empty: bool,
-    ) -> Result<Reply, ProtocolError> {
+    ) -> Result<Reply, BrokerError> {
         let several = record.parts.len() > 1;
         if several && (if_unused || if_empty) {
             let inspect = Command::Inspect {
@@ -163,7 +162,7 @@ impl Connection {
                 queue: record.id,
                 config,
             };
-            let since = self.push(set, &subscribe);
+            let since = self.context.push(set, &subscribe);
             if let Some(entry) = self.consumers.all.get_mut(&part) {
                 entry.attach_seq = since;
             }
@@ -186,7 +185,7 @@ impl Connection {
         let touch = false;
         let inspection = handle.send_request(&Command::Inspect { queue, touch });
         let mut changed = cluster.topology.changes();
-        let mailbox = Arc::clone(&self.mailbox);
+        let mailbox = Arc::clone(&self.context.mailbox);
         let supervisor = self.node.supervisor.clone();
         self.node.supervisor.spawn("expect part", async move {
             let gone = tokio::select! {
@@ -212,6 +211,7 @@ impl Connection {
 
     /// Handles a consumer that the client cancelled. Its entry stays until its messages are settled.
     pub(super) fn detach_consumer(&mut self, consumer: ConsumerId) {
+        self.requeue_held(consumer);
         let Some(entry) = self.consumers.all.get_mut(&consumer) else {
             return;
         };

@@ -1,14 +1,14 @@
 //! Publishes that wait while their queue is switched to another broker set (see `leveret_cluster`).
 //!
-//! The connection keeps the request, and reads and handles nothing further until the topology changes. So its publishes stay in
-//! order, and at most one request waits.
+//! The connection keeps the request, and its front end reads nothing further until the topology changes, so publishes stay in order.
 
 use std::sync::Arc;
 
 use leveret_base::ChannelId;
-use leveret_session::{PublishRequest, Settlement};
+use leveret_client::{ChannelRequest, PublishRequest, Settlement};
 
 use super::connection::Connection;
+use super::node::Broker;
 
 /// A request that waits for the end of a switch.
 #[derive(Debug)]
@@ -19,6 +19,8 @@ pub(super) struct PausedRequest {
     settlements: Option<Vec<Settlement>>,
     /// A version of the topology in which the switch was in progress.
     pub version: u64,
+    /// Requests that the front end made before it noticed the pause.
+    later: Vec<(ChannelId, ChannelRequest)>,
 }
 
 impl Connection {
@@ -30,40 +32,49 @@ impl Connection {
         settlements: Option<Vec<Settlement>>,
         version: u64,
     ) {
-        self.publisher.paused = Some(Box::new(PausedRequest {
+        self.paused = Some(Box::new(PausedRequest {
             channel,
             publishes,
             settlements,
             version,
+            later: Vec::new(),
         }));
     }
 
-    /// Handles the paused request and then the session's requests, until one has to wait. Returns whether there was any request.
-    pub(super) fn handle_requests(&mut self) -> bool {
-        let mut next = None;
-        if self.publisher.paused.is_none() {
-            next = self.session.poll_request();
-            if next.is_none() {
-                return false;
-            }
+    /// Starts a request, or queues it behind the paused one. `node` is passed so that its lock can be held while `self` is borrowed.
+    #[inline]
+    pub(super) fn request(&mut self, node: &Broker, channel: ChannelId, request: ChannelRequest) {
+        if let Some(paused) = &mut self.paused {
+            return paused.later.push((channel, request));
         }
-        let node = Arc::clone(&self.node);
-        let topology = &node.cluster.topology;
-        let _publishing = topology.publishing();
+        let publishes = matches!(
+            request,
+            ChannelRequest::Publish(_)
+                | ChannelRequest::Publishes(_)
+                | ChannelRequest::Commit { .. }
+        );
+        let _publishing = publishes.then(|| node.cluster.topology.publishing());
+        self.handle_channel(channel, request);
+    }
+
+    /// Retries the paused request if the topology has changed, and then starts those that were queued behind it.
+    pub(super) fn resume(&mut self) {
+        let node = &self.node;
         let may_resume = |paused: &mut Box<PausedRequest>| {
-            paused.version != topology.version() || node.supervisor.is_stopping()
+            paused.version != node.cluster.topology.version() || node.supervisor.is_stopping()
         };
-        if let Some(paused) = self.publisher.paused.take_if(may_resume) {
-            match paused.settlements {
-                Some(settlements) => self.commit(paused.channel, paused.publishes, settlements),
-                None => self.publish_each(paused.channel, paused.publishes),
-            }
+        let Some(paused) = self.paused.take_if(may_resume) else {
+            return;
+        };
+        let node = Arc::clone(node);
+        let publishing = node.cluster.topology.publishing();
+        match paused.settlements {
+            Some(settlements) => self.commit(paused.channel, paused.publishes, settlements),
+            None => self.publish_each(paused.channel, paused.publishes),
         }
-        while self.publisher.paused.is_none()
-            && let Some(request) = next.take().or_else(|| self.session.poll_request())
-        {
-            self.handle_request(request);
+        drop(publishing);
+        for (channel, request) in paused.later {
+            self.request(&node, channel, request);
         }
-        true
     }
 }

@@ -5,8 +5,7 @@
 
 use std::sync::Arc;
 
-use leveret_amqp::{ProtocolError, ReplyCode};
-use leveret_base::{ClusterLevel, Millis, QueueId, SetId};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, QueueId, SetId};
 use leveret_cluster::{ReadError, SetHandle};
 use leveret_queue::batch::{self, Message};
 use leveret_queue::set::{BrowsedRun, Command, MessageState, Reply, Rewind, Rewound};
@@ -17,7 +16,6 @@ use super::direct::DirectClient;
 use super::filter::MessageFilter;
 use super::node::Broker;
 use super::queues::{Caller, channel_error};
-use super::requests::shutdown_error;
 use super::stream::check_not_stream;
 
 /// The maximum number of messages scanned for one page.
@@ -81,8 +79,8 @@ pub async fn peek_local(
     set: SetId,
     queue: QueueId,
     query: &PeekQuery,
-) -> Result<PeekPage, ProtocolError> {
-    let handle = node.cluster.set(set).ok_or_else(shutdown_error)?;
+) -> Result<PeekPage, BrokerError> {
+    let handle = node.cluster.set(set).ok_or_else(BrokerError::shutdown)?;
     // A read barrier: once the local replica has applied this command, it has every message that was confirmed earlier.
     let inspect = Command::Inspect {
         queue,
@@ -91,7 +89,7 @@ pub async fn peek_local(
     handle
         .request(&inspect)
         .await
-        .map_err(|_| shutdown_error())?;
+        .map_err(|_| BrokerError::shutdown())?;
     let mut reader = PageReader {
         handle,
         queue,
@@ -113,7 +111,7 @@ struct PageReader<'a> {
 }
 
 impl PageReader<'_> {
-    async fn page(&mut self) -> Result<PeekPage, ProtocolError> {
+    async fn page(&mut self) -> Result<PeekPage, BrokerError> {
         let (query, mut page) = (self.query, PeekPage::default());
         let by_time = query.skip == 0 && query.since > Millis(0) && query.in_order;
         let mut offset = match by_time {
@@ -157,7 +155,7 @@ impl PageReader<'_> {
     }
 
     /// Returns the number of messages before the first one published at or after `since`, using an exponential and then a binary search.
-    async fn find_start_offset(&mut self) -> Result<u64, ProtocolError> {
+    async fn find_start_offset(&mut self) -> Result<u64, BrokerError> {
         let (mut low, mut step) = (0, 1);
         while self.is_older(low + step - 1).await? {
             (low, step) = (low + step, step * 2);
@@ -173,7 +171,7 @@ impl PageReader<'_> {
         Ok(low)
     }
 
-    async fn is_older(&mut self, offset: u64) -> Result<bool, ProtocolError> {
+    async fn is_older(&mut self, offset: u64) -> Result<bool, BrokerError> {
         let Some(seen) = self.runs(offset, 1)?.0.pop() else {
             return Ok(false);
         };
@@ -188,18 +186,18 @@ impl PageReader<'_> {
             && self.query.filter.matches(&peeked.message)
     }
 
-    fn runs(&self, skip: u64, max: u64) -> Result<(Vec<BrowsedRun>, u64), ProtocolError> {
+    fn runs(&self, skip: u64, max: u64) -> Result<(Vec<BrowsedRun>, u64), BrokerError> {
         let (queue, state) = (self.queue, self.query.state);
         let list =
             |machine: &leveret_queue::set::SetMachine| machine.browse(queue, state, skip, max);
         let seen = self.handle.with(|replica| list(replica.machine()));
         Ok(seen
-            .ok_or_else(shutdown_error)?
+            .ok_or_else(BrokerError::shutdown)?
             .unwrap_or((Vec::new(), skip)))
     }
 
     /// Reads a message. Returns `None` if it is corrupt or was removed in the meantime.
-    async fn message(&mut self, seen: BrowsedRun) -> Result<Option<PeekedMessage>, ProtocolError> {
+    async fn message(&mut self, seen: BrowsedRun) -> Result<Option<PeekedMessage>, BrokerError> {
         let index = seen.first.index();
         let cached = self.entry.take().filter(|(entry, _)| *entry == index);
         let payload = match cached {
@@ -209,7 +207,7 @@ impl PageReader<'_> {
                     self.bytes_read += payload.len();
                     payload
                 }
-                Err(ReadError::Stopping) => return Err(shutdown_error()),
+                Err(ReadError::Stopping) => return Err(BrokerError::shutdown()),
                 Err(_) => return Ok(None),
             },
         };
@@ -225,14 +223,14 @@ impl PageReader<'_> {
 }
 
 /// Returns the error for consumer arguments that the cluster's feature level does not support yet.
-pub(super) fn consumer_features_unavailable() -> ProtocolError {
+pub(super) fn consumer_features_unavailable() -> BrokerError {
     let text = "x-rewind-to and x-lease-mode are unavailable until every node has been upgraded to a release that supports them";
-    channel_error(ReplyCode::PreconditionFailed, text.to_owned())
+    channel_error(ErrorCode::PreconditionFailed, text.to_owned())
 }
 
 impl Caller {
     /// Checks that the queue retains consumed messages, which a rewind requires.
-    pub(super) fn check_retains_messages(&self, record: &QueueRecord) -> Result<(), ProtocolError> {
+    pub(super) fn check_retains_messages(&self, record: &QueueRecord) -> Result<(), BrokerError> {
         if self.node.cluster.config_of(record).retain.is_some() {
             return Ok(());
         }
@@ -240,7 +238,7 @@ impl Caller {
             "{} does not retain consumed messages; set the x-rewind argument or the rewind policy key",
             record.title()
         );
-        Err(channel_error(ReplyCode::PreconditionFailed, text))
+        Err(channel_error(ErrorCode::PreconditionFailed, text))
     }
 }
 
@@ -250,7 +248,7 @@ impl Connection {
         &self,
         record: &QueueRecord,
         arguments: &ConsumerArguments,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         let reads = arguments.reads_retained(record);
         if (reads || arguments.keep_leases) && self.level() < ClusterLevel::THIRD {
             return Err(consumer_features_unavailable());
@@ -267,7 +265,7 @@ impl DirectClient {
     ///
     /// # Errors
     /// The same as for an AMQP client.
-    pub fn find_readable_queue(&self, queue: &str) -> Result<Arc<QueueRecord>, ProtocolError> {
+    pub fn find_readable_queue(&self, queue: &str) -> Result<Arc<QueueRecord>, BrokerError> {
         self.0.find_queue(queue, Permission::Read)
     }
 
@@ -280,7 +278,7 @@ impl DirectClient {
         queue: &str,
         to: Rewind,
         dry_run: bool,
-    ) -> Result<Rewound, ProtocolError> {
+    ) -> Result<Rewound, BrokerError> {
         let record = self.0.find_queue(queue, Permission::Configure)?;
         check_not_stream(&record, "rewind")?;
         self.0.check_retains_messages(&record)?;
@@ -299,7 +297,9 @@ impl DirectClient {
             }
         }
         if !dry_run {
-            self.0.node.record_rewind(&record, &self.0.user, to, &total);
+            self.0
+                .node
+                .record_rewind(&record, self.0.user.name(), to, &total);
         }
         Ok(total)
     }

@@ -6,8 +6,8 @@
 use bytes::Bytes;
 
 use leveret_amqp::value::as_int;
-use leveret_amqp::{AMQPValue, ProtocolError, RawProperties, ReplyCode};
-use leveret_base::{ClusterLevel, Position, SetId};
+use leveret_amqp::{AMQPValue, RawProperties};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Position, SetId};
 use leveret_cluster::SetHandle;
 use leveret_queue::batch::{self, Message};
 use leveret_queue::set::{Command, Delivery, Outcome, Reply};
@@ -70,25 +70,25 @@ impl DirectClient {
         queue: &str,
         locations: &[MessageLocation],
         action: &PickAction,
-    ) -> Result<Vec<PickOutcome>, ProtocolError> {
+    ) -> Result<Vec<PickOutcome>, BrokerError> {
         let record = self.0.find_queue(queue, Permission::Read)?;
         check_not_stream(&record, "actions on individual messages")?;
         let node = &self.0.node;
         if node.level() < ClusterLevel::FOURTH {
             let text = "actions on individual messages are not available until every node has been upgraded";
             return Err(channel_error(
-                ReplyCode::PreconditionFailed,
+                ErrorCode::PreconditionFailed,
                 text.to_owned(),
             ));
         }
         if matches!(action, PickAction::DeadLetter) && !node.cluster.config_of(&record).dead_letters
         {
             let text = format!("{} has no dead-letter exchange", record.title());
-            return Err(channel_error(ReplyCode::PreconditionFailed, text));
+            return Err(channel_error(ErrorCode::PreconditionFailed, text));
         }
         if let Some((set, _)) = locations.iter().find(|(set, _)| !record.has_part_in(*set)) {
             let text = format!("{} has no part in broker set {set}", record.title());
-            return Err(channel_error(ReplyCode::PreconditionFailed, text));
+            return Err(channel_error(ErrorCode::PreconditionFailed, text));
         }
         if matches!(action, PickAction::Publish { .. }) {
             // Checked before any message is leased, so that a refusal does not mark messages as redelivered.
@@ -102,7 +102,7 @@ impl DirectClient {
         record: &QueueRecord,
         locations: &[MessageLocation],
         action: &PickAction,
-    ) -> Result<Vec<PickOutcome>, ProtocolError> {
+    ) -> Result<Vec<PickOutcome>, BrokerError> {
         let mut outcomes = vec![PickOutcome::Missing; locations.len()];
         for set in record.sets() {
             let indices = (0..locations.len()).filter(|at| locations[*at].0 == set);
@@ -128,7 +128,7 @@ impl DirectClient {
         set: SetId,
         locations: Vec<Position>,
         action: &PickAction,
-    ) -> Result<Vec<(Position, PickOutcome)>, ProtocolError> {
+    ) -> Result<Vec<(Position, PickOutcome)>, BrokerError> {
         let holder = LeaseHolder::new(&self.0, set)?;
         let handle = holder.handle.clone();
         let take = !matches!(
@@ -157,7 +157,7 @@ impl DirectClient {
                     "too many messages have been removed from the middle of {}; consume or purge the messages ahead of them first",
                     record.title()
                 );
-                Err(channel_error(ReplyCode::PreconditionFailed, text))
+                Err(channel_error(ErrorCode::PreconditionFailed, text))
             }
             // A partition may have been retired since the queue was looked up.
             Ok(_) => Ok(Vec::new()),
@@ -175,7 +175,7 @@ impl DirectClient {
         handle: &SetHandle,
         picked: &[Delivery],
         action: &PickAction,
-    ) -> Result<Vec<(Position, PickOutcome)>, ProtocolError> {
+    ) -> Result<Vec<(Position, PickOutcome)>, BrokerError> {
         let (mut done, mut error) = (Vec::with_capacity(picked.len()), None);
         let published = match action {
             PickAction::Publish {
@@ -224,7 +224,7 @@ impl DirectClient {
         picked: &[Delivery],
         (exchange, routing_key): (&Bytes, &Bytes),
         count_moves: bool,
-    ) -> Vec<Result<PickOutcome, ProtocolError>> {
+    ) -> Vec<Result<PickOutcome, BrokerError>> {
         let (mut readable, mut publications) = (Vec::with_capacity(picked.len()), Vec::new());
         for delivery in picked {
             let message = read_message(handle, delivery.first).await;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use leveret_amqp::{FieldTable, ProtocolError};
+use leveret_amqp::FieldTable;
+use leveret_base::BrokerError;
 use leveret_topology::{
     Permission, QueueRecord, Resource, TopologyCommand, TopologyReply, UpdateQueue,
 };
 
 use super::direct::DirectClient;
-use super::requests::shutdown_error;
 
 impl DirectClient {
     /// Updates a queue's own settings and tags. A void setting or a `None` tag is removed, and anything not listed is unchanged.
@@ -21,17 +21,16 @@ impl DirectClient {
         queue: &str,
         settings: FieldTable,
         tags: BTreeMap<String, Option<String>>,
-    ) -> Result<QueueRecord, ProtocolError> {
+    ) -> Result<QueueRecord, BrokerError> {
         let caller = &self.0;
-        let (user, vhost) = (&*caller.user, &*caller.vhost);
+        let (user, vhost) = (&caller.user, &*caller.vhost);
         let dead_letter_queue = settings.inner().get("dead-letter-queue");
         let dead_letter_queue = dead_letter_queue.and_then(|name| name.as_long_string());
         let dead_letter_queue =
             dead_letter_queue.map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
         let id = caller.node.cluster.topology.read(|topology| {
-            let check = |queue: &str, permission| match user.is_empty() {
-                true => Ok(()),
-                false => topology.check_permission(user, vhost, Resource::Queue(queue), permission),
+            let check = |queue: &str, permission| {
+                topology.check_permission(user, vhost, Resource::Queue(queue), permission)
             };
             check(queue, Permission::Configure)?;
             if let Some(other) = &dead_letter_queue {
@@ -39,7 +38,7 @@ impl DirectClient {
                 check(other, Permission::Write)?;
             }
             let record = topology.check_queue_passive(vhost, queue, caller.session)?;
-            Ok::<_, ProtocolError>(record.id)
+            Ok::<_, BrokerError>(record.id)
         })?;
         let change = TopologyCommand::UpdateQueue(UpdateQueue {
             queue: id,
@@ -48,7 +47,7 @@ impl DirectClient {
         });
         match caller.change_topology(change).await? {
             TopologyReply::Queue { record, .. } => Ok(*record),
-            _ => Err(shutdown_error()),
+            _ => Err(BrokerError::shutdown()),
         }
     }
 }

@@ -6,21 +6,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leveret_amqp::{FieldTable, ProtocolError, ReplyCode};
-use leveret_base::{ChannelId, SessionId, SetId};
+use leveret_amqp::FieldTable;
+use leveret_base::{BrokerError, ChannelId, ErrorCode, SessionId, SetId};
+use leveret_client::{self as client, ChannelAnswer};
 use leveret_cluster::SetHandle;
 use leveret_queue::set::{Command, Reply};
-use leveret_session::{self as session, ChannelAnswer};
 use leveret_topology::{
-    DeclareQueue, Permission, QueueKind, QueueRecord, Resource, TopologyCommand, TopologyReply,
-    check_owner,
+    DeclareQueue, Permission, Principal, QueueKind, QueueRecord, Resource, TopologyCommand,
+    TopologyReply, check_owner,
 };
 use leveret_trace as trace;
 
 use super::connection::{Connection, Posted};
 use super::node::{Broker, random_name};
 use super::replies::ReplyRegistry;
-use super::requests::shutdown_error;
 use super::stream::check_not_stream;
 
 const REPLY_TO: &str = "amq.rabbitmq.reply-to";
@@ -30,17 +29,17 @@ const REPLY_TO: &str = "amq.rabbitmq.reply-to";
 pub(super) struct Caller {
     pub node: Arc<Broker>,
     pub session: SessionId,
-    pub user: Arc<str>,
+    pub user: Principal,
     pub vhost: Arc<str>,
 }
 
-pub(super) fn channel_error(code: ReplyCode, text: String) -> ProtocolError {
-    ProtocolError::new(code, text)
+pub(super) fn channel_error(code: ErrorCode, text: String) -> BrokerError {
+    BrokerError::new(code, text)
 }
 
-pub(super) fn no_queue(queue: &str, vhost: &str) -> ProtocolError {
+pub(super) fn no_queue(queue: &str, vhost: &str) -> BrokerError {
     channel_error(
-        ReplyCode::NotFound,
+        ErrorCode::NotFound,
         format!("no queue '{queue}' in vhost '{vhost}'"),
     )
 }
@@ -50,8 +49,18 @@ pub(super) fn saturating_count(value: u64) -> u32 {
 }
 
 impl Caller {
-    pub(super) fn set(&self, set: SetId) -> Result<&SetHandle, ProtocolError> {
-        self.node.cluster.set(set).ok_or_else(shutdown_error)
+    /// Creates a caller with a session of its own.
+    pub(super) fn new(node: &Arc<Broker>, user: Principal, vhost: &str) -> Self {
+        Self {
+            node: Arc::clone(node),
+            session: node.cluster.registry.new_session_id(),
+            user,
+            vhost: Arc::from(vhost),
+        }
+    }
+
+    pub(super) fn set(&self, set: SetId) -> Result<&SetHandle, BrokerError> {
+        self.node.cluster.set(set).ok_or_else(BrokerError::shutdown)
     }
 
     /// Returns the queue if the user has this permission on it and it is not exclusive to another connection.
@@ -59,7 +68,7 @@ impl Caller {
         &self,
         queue: &str,
         permission: Permission,
-    ) -> Result<Arc<QueueRecord>, ProtocolError> {
+    ) -> Result<Arc<QueueRecord>, BrokerError> {
         self.node.cluster.topology.read(|topology| {
             let resource = Resource::Queue(queue);
             topology.check_permission(&self.user, &self.vhost, resource, permission)?;
@@ -74,8 +83,8 @@ impl Caller {
     /// Handles `queue.declare`. Also returns the queue's ID if it is exclusive to this connection.
     async fn declare(
         &self,
-        request: session::QueueDeclaration,
-    ) -> Result<(ChannelAnswer, Option<leveret_base::QueueId>), ProtocolError> {
+        request: client::QueueDeclaration,
+    ) -> Result<(ChannelAnswer, Option<leveret_base::QueueId>), BrokerError> {
         if request.queue.starts_with(REPLY_TO) {
             return Ok((self.declare_reply_to(request.queue)?, None));
         }
@@ -106,10 +115,7 @@ impl Caller {
         ))
     }
 
-    pub(super) async fn create_queue_parts(
-        &self,
-        record: &QueueRecord,
-    ) -> Result<(), ProtocolError> {
+    pub(super) async fn create_queue_parts(&self, record: &QueueRecord) -> Result<(), BrokerError> {
         let (queue, defaults) = (record.id, &self.node.options.queue_defaults);
         let topology = &self.node.cluster.topology;
         let config = topology.read(|topology| record.config(defaults, topology.level()));
@@ -152,7 +158,7 @@ impl Caller {
         queue: &str,
         arguments: &FieldTable,
         upgrade_timeout: Duration,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         let topology = &self.node.cluster.topology;
         let exists = || topology.read(|topology| topology.queue(&self.vhost, queue).is_some());
         let needs_groups = QueueRecord::requests_groups(arguments) && !exists();
@@ -163,15 +169,15 @@ impl Caller {
                     "queue '{queue}' cannot have x-message-groups yet: every node must first be upgraded to a release that supports them; \
                      try again then"
                 );
-                Err(channel_error(ReplyCode::PreconditionFailed, text))
+                Err(channel_error(ErrorCode::PreconditionFailed, text))
             }
         }
     }
 
     pub(super) async fn declare_record(
         &self,
-        request: session::QueueDeclaration,
-    ) -> Result<(QueueRecord, bool), ProtocolError> {
+        request: client::QueueDeclaration,
+    ) -> Result<(QueueRecord, bool), BrokerError> {
         let server_named = request.queue.is_empty();
         let name = if server_named {
             format!("amq.gen-{}", random_name())
@@ -187,7 +193,7 @@ impl Caller {
                     let text = format!(
                         "cannot declare queue '{name}': queue limit in cluster ({limit}) is reached"
                     );
-                    Err(channel_error(ReplyCode::PreconditionFailed, text))
+                    Err(channel_error(ErrorCode::PreconditionFailed, text))
                 }
                 _ => Ok(()),
             }
@@ -202,7 +208,7 @@ impl Caller {
             let parts = QueueRecord::requested_parts(&request.arguments);
             cluster.place_new(&self.vhost, &name, parts).await
         };
-        let command = TopologyCommand::DeclareQueue(DeclareQueue {
+        let declare = DeclareQueue {
             vhost: self.vhost.to_string(),
             name,
             relaxed: self.node.options.objects.relaxed_redeclaration,
@@ -215,17 +221,27 @@ impl Caller {
             node: cluster.pipe.node,
             incarnation: cluster.pipe.incarnation,
             sets,
-            user: self.user.to_string(),
-        });
+            user: String::new(),
+        };
         self.node.stats.queues_declared.inc();
-        match self.change_topology(command).await? {
+        let existing = cluster.topology.read(|topology| {
+            let existing = topology.authorize_queue_declaration(&self.user, &declare);
+            existing.map(Option::<&QueueRecord>::cloned)
+        });
+        if let Some(record) = existing? {
+            return Ok((record, false));
+        }
+        match self
+            .change_topology(TopologyCommand::DeclareQueue(declare))
+            .await?
+        {
             TopologyReply::Queue { record, created } => Ok((*record, created)),
-            _ => Err(channel_error(ReplyCode::InternalError, String::new())),
+            _ => Err(channel_error(ErrorCode::InternalError, String::new())),
         }
     }
 
     /// Declaring the direct reply-to pseudo-queue only reports whether a requester is waiting.
-    fn declare_reply_to(&self, queue: String) -> Result<ChannelAnswer, ProtocolError> {
+    fn declare_reply_to(&self, queue: String) -> Result<ChannelAnswer, BrokerError> {
         // For a requester on another node, only the node's existence can be checked.
         let on_other_node =
             ReplyRegistry::node_of(queue.as_bytes()).is_some_and(|at| self.node.is_peer(at));
@@ -242,7 +258,7 @@ impl Caller {
         }
     }
 
-    async fn declare_ok(&self, record: &QueueRecord) -> Result<ChannelAnswer, ProtocolError> {
+    async fn declare_ok(&self, record: &QueueRecord) -> Result<ChannelAnswer, BrokerError> {
         let inspect = Command::Inspect {
             queue: record.id,
             touch: true,
@@ -277,7 +293,7 @@ impl Caller {
     }
 
     /// Handles `queue.purge`.
-    pub async fn purge(&self, queue: &str) -> Result<ChannelAnswer, ProtocolError> {
+    pub async fn purge(&self, queue: &str) -> Result<ChannelAnswer, BrokerError> {
         let record = self.find_queue(queue, Permission::Read)?;
         check_not_stream(&record, "queue.purge")?;
         let purge = Command::Purge { queue: record.id };
@@ -288,8 +304,12 @@ impl Caller {
         });
         match counts.reduce(|total, part| total + part) {
             Some(messages) => {
-                self.node
-                    .record_queue_event(trace::Kind::Purged, &record, &self.user, messages);
+                self.node.record_queue_event(
+                    trace::Kind::Purged,
+                    &record,
+                    self.user.name(),
+                    messages,
+                );
                 Ok(ChannelAnswer::Count(saturating_count(messages)))
             }
             None => Err(no_queue(queue, &self.vhost)),
@@ -302,10 +322,10 @@ impl Caller {
         queue: &str,
         if_unused: bool,
         if_empty: bool,
-    ) -> Result<ChannelAnswer, ProtocolError> {
+    ) -> Result<ChannelAnswer, BrokerError> {
         let record = match self.find_queue(queue, Permission::Configure) {
             Ok(record) => record,
-            Err(error) if error.code == ReplyCode::NotFound => return Ok(ChannelAnswer::Count(0)),
+            Err(error) if error.code == ErrorCode::NotFound => return Ok(ChannelAnswer::Count(0)),
             Err(error) => return Err(error),
         };
         if record.kind == QueueKind::Quorum && (if_unused || if_empty) {
@@ -314,7 +334,7 @@ impl Caller {
                 "cannot delete {}. queue.delete operations with {flag} flag set are not supported by quorum queues",
                 record.title()
             );
-            return Err(channel_error(ReplyCode::NotImplemented, text));
+            return Err(channel_error(ErrorCode::NotImplemented, text));
         }
         // A stream is deleted regardless of its messages and consumers.
         let has_conditions = record.kind != QueueKind::Stream;
@@ -323,11 +343,11 @@ impl Caller {
             Reply::Count(messages) => messages,
             Reply::InUse => {
                 let text = format!("{} in use", record.title());
-                return Err(channel_error(ReplyCode::PreconditionFailed, text));
+                return Err(channel_error(ErrorCode::PreconditionFailed, text));
             }
             Reply::NotEmpty => {
                 let text = format!("{} not empty", record.title());
-                return Err(channel_error(ReplyCode::PreconditionFailed, text));
+                return Err(channel_error(ErrorCode::PreconditionFailed, text));
             }
             _ => 0,
         };
@@ -345,7 +365,7 @@ impl Caller {
 }
 
 impl Connection {
-    pub(super) fn declare_queue(&mut self, channel: ChannelId, request: session::QueueDeclaration) {
+    pub(super) fn declare_queue(&mut self, channel: ChannelId, request: client::QueueDeclaration) {
         let caller = self.caller();
         self.spawn_task(async move {
             let (answer, exclusive) = match caller.declare(request).await {

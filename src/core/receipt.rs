@@ -14,14 +14,16 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 
 use leveret_amqp::value::as_int;
-use leveret_amqp::{AMQPValue, ProtocolError, RawProperties, ReplyCode};
+use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::limits::VISIBILITY_TIMEOUT_MS_MAX;
-use leveret_base::{ChannelId, ClusterLevel, ConsumerId, Millis, Position, QueueId, SetId};
+use leveret_base::{
+    BrokerError, ChannelId, ClusterLevel, ConsumerId, ErrorCode, Millis, Position, QueueId, SetId,
+};
+use leveret_client::{ChannelAnswer, Lease, PublishRequest};
 use leveret_cluster::Cluster;
 use leveret_queue::set::{Command, Outcome, ReceiptClaim};
-use leveret_session::{ChannelAnswer, Lease, PublishRequest};
-use leveret_topology::{Permission, Resource};
+use leveret_topology::{Permission, Principal, Resource};
 
 use super::connection::Connection;
 use super::direct::DirectClient;
@@ -156,15 +158,15 @@ pub fn parse_outcome(action: &str, visibility: Option<i64>) -> Result<Outcome, S
 /// If `expected_queue` is set, the caller has already checked read permission on it, and a receipt for any other queue is refused.
 pub(super) fn receipt_command(
     node: &Broker,
-    user: &str,
+    user: &Principal,
     receipt: &[u8],
     expected_queue: Option<QueueId>,
     outcome: Outcome,
-) -> Result<Option<(SetId, Command)>, ProtocolError> {
+) -> Result<Option<(SetId, Command)>, BrokerError> {
     let receipt = parse_receipt(node, receipt)?;
     if expected_queue.is_some_and(|queue| queue != receipt.queue) {
         let text = "this receipt handle is another queue's".to_owned();
-        return Err(channel_error(ReplyCode::PreconditionFailed, text));
+        return Err(channel_error(ErrorCode::PreconditionFailed, text));
     }
     let queue_exists = expected_queue.is_some()
         || node.cluster.topology.read(|topology| {
@@ -189,10 +191,10 @@ pub(super) fn receipt_command(
 ///
 /// # Errors
 /// The text is not a valid receipt of this cluster.
-fn parse_receipt(node: &Broker, receipt: &[u8]) -> Result<Receipt, ProtocolError> {
+fn parse_receipt(node: &Broker, receipt: &[u8]) -> Result<Receipt, BrokerError> {
     Receipt::decode(receipt, |bytes| node.cluster.seal(bytes)).ok_or_else(|| {
         let text = "this is no receipt handle of this cluster".to_owned();
-        channel_error(ReplyCode::PreconditionFailed, text)
+        channel_error(ErrorCode::PreconditionFailed, text)
     })
 }
 
@@ -201,7 +203,7 @@ impl DirectClient {
     ///
     /// # Errors
     /// The receipt is invalid.
-    pub fn lease_of(&self, receipt: &str) -> Result<(ConsumerId, u64), ProtocolError> {
+    pub fn lease_of(&self, receipt: &str) -> Result<(ConsumerId, u64), BrokerError> {
         let lease = parse_receipt(&self.0.node, receipt.as_bytes())?.lease;
         Ok((lease.consumer, lease.no))
     }
@@ -214,7 +216,7 @@ impl DirectClient {
         &self,
         receipt: &str,
         outcome: Outcome,
-    ) -> Result<bool, ProtocolError> {
+    ) -> Result<bool, BrokerError> {
         let receipts = [(receipt, outcome)];
         let results = self.settle_by_receipts(None, &receipts).await;
         let results = results.into_iter().next().transpose()?;
@@ -232,25 +234,26 @@ impl Connection {
         &mut self,
         channel: ChannelId,
         publish: &PublishRequest,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         match self.command_for_receipt_publish(publish)? {
             Some((set, command)) => {
-                self.publisher.active = true;
+                self.context.publisher.active = true;
                 let Some(handle) = self.node.cluster.set(set) else {
                     return Ok(());
                 };
-                let pushed = handle.outbox().push_from(&self.mailbox, &command);
+                let pushed = handle.outbox().push_from(&self.context.mailbox, &command);
                 if let Some(number) = publish.confirm {
                     let (shared, tx) = (false, false);
-                    self.publisher
+                    self.context
+                        .publisher
                         .confirms
                         .add(set, pushed, channel, number, shared, tx);
                 }
-                self.mark_for_flush(set);
+                self.context.mark_for_flush(set);
             }
             None => {
                 if let Some(number) = publish.confirm {
-                    self.session.nack_publish(channel, number);
+                    self.frontend.nack_publish(channel, number);
                 }
             }
         }
@@ -260,7 +263,7 @@ impl Connection {
     fn command_for_receipt_publish(
         &self,
         publish: &PublishRequest,
-    ) -> Result<Option<(SetId, Command)>, ProtocolError> {
+    ) -> Result<Option<(SetId, Command)>, BrokerError> {
         let receipt = match publish.properties.header(HEADER.as_bytes()) {
             Some(AMQPValue::LongString(text)) => text.as_bytes().to_vec(),
             _ => publish.body.parts.concat(),
@@ -268,8 +271,14 @@ impl Connection {
         let visibility = publish.properties.header(b"x-visibility-timeout");
         let action = String::from_utf8_lossy(&publish.routing_key);
         let outcome = parse_outcome(&action, visibility.as_ref().and_then(as_int));
-        let outcome = outcome.map_err(|text| channel_error(ReplyCode::PreconditionFailed, text))?;
-        receipt_command(&self.node, &self.user, &receipt, None, outcome)
+        let outcome = outcome.map_err(|text| channel_error(ErrorCode::PreconditionFailed, text))?;
+        receipt_command(
+            &self.node,
+            &self.context.caller.user,
+            &receipt,
+            None,
+            outcome,
+        )
     }
 
     /// Adds a receipt to the result of a `basic.get`, if the queue issues receipts.
@@ -292,7 +301,7 @@ impl Connection {
 
     /// Remembers the delivery tag of the message that was just sent with a receipt.
     pub(super) fn remember_receipt_tag(&mut self, channel: ChannelId, lease: Lease) {
-        let tag = self.session.last_tag(channel);
+        let tag = self.frontend.last_tag(channel);
         if let Some(entry) = self.consumers.all.get_mut(&lease.consumer) {
             entry.tags.insert(lease.no, tag);
         }
@@ -309,7 +318,7 @@ impl Connection {
             && let Some(tag) = entry.settled_by_receipt.pop_front()
         {
             let channel = entry.channel;
-            if self.session.forget_delivery(channel, tag) {
+            if self.frontend.forget_delivery(channel, tag) {
                 entry.unsettled = entry.unsettled.saturating_sub(1);
             }
         }

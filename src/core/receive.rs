@@ -11,15 +11,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use leveret_amqp::{ProtocolError, RawProperties, ReplyCode};
+use leveret_amqp::RawProperties;
 use leveret_base::uuid::uuid_from_bytes;
-use leveret_base::{ClusterLevel, Millis, Position, SetId};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, Position, SetId};
+use leveret_client::Lease;
 use leveret_cluster::{PendingReply, SetHandle, SetUnavailable};
 use leveret_queue::batch;
 use leveret_queue::set::{
     Command, Delivery, EndedLease, Outcome, ReceiptClaim, ReceiveOptions, ReceivedRun, Reply,
 };
-use leveret_session::Lease;
 use leveret_topology::{Permission, QueueKind, QueueRecord};
 
 use super::attempts::ReceivedBatch;
@@ -215,7 +215,7 @@ impl DirectClient {
         &self,
         queue: &str,
         request: &ReceiveRequest,
-    ) -> Result<Vec<ReceivedMessage>, ProtocolError> {
+    ) -> Result<Vec<ReceivedMessage>, BrokerError> {
         let received = self.receive_batch(queue, request).await;
         received.map(|(received, _)| received)
     }
@@ -225,7 +225,7 @@ impl DirectClient {
         &self,
         queue: &str,
         request: &ReceiveRequest,
-    ) -> Result<(Vec<ReceivedMessage>, ReceivedBatch), ProtocolError> {
+    ) -> Result<(Vec<ReceivedMessage>, ReceivedBatch), BrokerError> {
         let node = &self.0.node;
         let deadline = Instant::now() + request.wait;
         let mut poll: Option<LongPoll> = None;
@@ -267,13 +267,13 @@ impl DirectClient {
         }
     }
 
-    fn find_receivable_queue(&self, queue: &str) -> Result<Arc<QueueRecord>, ProtocolError> {
+    fn find_receivable_queue(&self, queue: &str) -> Result<Arc<QueueRecord>, BrokerError> {
         let record = self.0.find_queue(queue, Permission::Read)?;
         check_not_stream(&record, "receiving")?;
         if self.0.node.level() < ClusterLevel::FOURTH {
             let text = "receiving messages without a connection is unavailable until every node has been upgraded";
             return Err(channel_error(
-                ReplyCode::PreconditionFailed,
+                ErrorCode::PreconditionFailed,
                 text.to_owned(),
             ));
         }
@@ -282,7 +282,7 @@ impl DirectClient {
                 "{} has a single active consumer: nothing is received beside it",
                 record.title()
             );
-            return Err(channel_error(ReplyCode::ResourceLocked, text));
+            return Err(channel_error(ErrorCode::ResourceLocked, text));
         }
         Ok(record)
     }
@@ -293,7 +293,7 @@ impl DirectClient {
         record: Arc<QueueRecord>,
         request: &ReceiveRequest,
         poll: Option<&LongPoll>,
-    ) -> Result<ReceiveRound, ProtocolError> {
+    ) -> Result<ReceiveRound, BrokerError> {
         let node = &self.0.node;
         let mut round = ReceiveRound::default();
         let mut bytes = request.bytes_max;
@@ -359,7 +359,7 @@ impl DirectClient {
         &self,
         record: &QueueRecord,
         batch: &ReceivedBatch,
-    ) -> Result<Vec<ReceivedMessage>, ProtocolError> {
+    ) -> Result<Vec<ReceivedMessage>, BrokerError> {
         let mut received = Vec::new();
         for (set, at, run) in batch {
             let location = (*set, &self.0.set(*set)?.clone());
@@ -446,13 +446,13 @@ impl DirectClient {
         &self,
         queue: Option<&str>,
         receipts: &[(&str, Outcome)],
-    ) -> impl Future<Output = Vec<Result<ReceiptResult, ProtocolError>>> + use<> {
+    ) -> impl Future<Output = Vec<Result<ReceiptResult, BrokerError>>> + use<> {
         let expected_queue = queue.map(|queue| self.0.find_queue(queue, Permission::Read));
         let expected_queue = expected_queue
             .map(|found| found.map(|record| record.id))
             .transpose();
         let (caller, mut sets) = (&self.0, Vec::new());
-        let mut submit = |receipt: &str, outcome| -> Result<_, ProtocolError> {
+        let mut submit = |receipt: &str, outcome| -> Result<_, BrokerError> {
             let Some((set, command)) = receipt_command(
                 &caller.node,
                 &caller.user,

@@ -56,7 +56,7 @@ pub(super) struct ReplyMessage<'a> {
     /// The routing key that the reply was published with.
     pub routing_key: &'a Bytes,
     pub properties: &'a Bytes,
-    pub body: &'a [Bytes],
+    pub body: &'a [&'a [u8]],
 }
 
 /// A reply that is waiting to be delivered to its requester.
@@ -137,7 +137,7 @@ impl ReplyRegistry {
         let Some(requester) = self.0.read().get(token).cloned() else {
             return node_of(token).map_or(ReplyRouting::Handled, ReplyRouting::Remote);
         };
-        let size: usize = reply.body.iter().map(Bytes::len).sum();
+        let size: usize = reply.body.iter().map(|part| part.len()).sum();
         let pending = requester.pending_bytes.load(Ordering::Relaxed);
         if *requester.vhost != *vhost || pending > PENDING_BYTES_MAX {
             return ReplyRouting::Handled;

@@ -163,7 +163,7 @@ fn forward_replies(node: &Broker, entry: &Bytes, delivery: &Delivery) {
                     address: message.bcc_keys.first().unwrap_or(&message.routing_key),
                     routing_key: &message.routing_key,
                     properties: &message.properties,
-                    body: std::slice::from_ref(&message.body),
+                    body: &[&message.body],
                 };
                 // If the requester has gone in the meantime, the reply is dropped.
                 let _: ReplyRouting = node.replies.send(&vhost, &reply);

@@ -5,11 +5,10 @@
 
 use futures_util::StreamExt;
 
-use leveret_amqp::{ProtocolError, ReplyCode};
-use leveret_base::{ChannelId, QueueId};
+use leveret_base::{BrokerError, ChannelId, ErrorCode, QueueId};
+use leveret_client::{self as client, BindingRequest, ChannelAnswer, ChannelRequest};
 use leveret_cluster::SetUnavailable;
 use leveret_queue::set::Command;
-use leveret_session::{self as session, BindingRequest, ChannelAnswer, ChannelRequest, Request};
 use leveret_topology::{
     Bind, DeclareExchange, Destination, QueueRecord, Resource, TopologyCommand, TopologyReply,
 };
@@ -21,14 +20,8 @@ use super::queues::{Caller, channel_error};
 /// The maximum number of concurrent deletes when one change removes many queues.
 const CONCURRENT_DELETES_MAX: usize = 512;
 
-/// Returns the error for a request that was interrupted by node shutdown. It closes the connection.
-pub(super) fn shutdown_error() -> ProtocolError {
-    let text = "broker forced connection closure with reason 'shutdown'";
-    ProtocolError::new(ReplyCode::ConnectionForced, text)
-}
-
 /// Converts a result into a channel answer.
-pub(super) fn answer_or_failure(result: Result<ChannelAnswer, ProtocolError>) -> ChannelAnswer {
+pub(super) fn answer_or_failure(result: Result<ChannelAnswer, BrokerError>) -> ChannelAnswer {
     result.unwrap_or_else(ChannelAnswer::Failed)
 }
 
@@ -61,7 +54,7 @@ impl Connection {
     pub(super) fn answer_later(
         &mut self,
         channel: ChannelId,
-        work: impl Future<Output = Result<ChannelAnswer, ProtocolError>> + Send + 'static,
+        work: impl Future<Output = Result<ChannelAnswer, BrokerError>> + Send + 'static,
     ) {
         self.spawn_abandonable_task(async move {
             Some(Posted::Answer(channel, answer_or_failure(work.await)))
@@ -70,29 +63,11 @@ impl Connection {
 
     /// Returns the connection's identity, for work that runs outside its task.
     pub(super) fn caller(&self) -> Caller {
-        Caller {
-            node: std::sync::Arc::clone(&self.node),
-            session: self.id,
-            user: std::sync::Arc::clone(&self.user),
-            vhost: std::sync::Arc::clone(&self.vhost),
-        }
+        self.context.caller.clone()
     }
 
-    /// Dispatches a request from the session.
-    pub(super) fn handle_request(&mut self, request: Request) {
-        match request {
-            Request::Login {
-                mechanism,
-                credentials,
-            } => self.login(mechanism, credentials),
-            Request::Open { vhost } => self.open(vhost),
-            Request::UpdateSecret { .. } => self.update_secret(),
-            Request::CloseConnection => self.close_all(),
-            Request::Channel(channel, request) => self.handle_channel(channel, request),
-        }
-    }
-
-    fn handle_channel(&mut self, channel: ChannelId, request: ChannelRequest) {
+    /// Dispatches a request.
+    pub(super) fn handle_channel(&mut self, channel: ChannelId, request: ChannelRequest) {
         match request {
             ChannelRequest::Publish(publish) => self.publish_each(channel, [publish]),
             ChannelRequest::Publishes(run) => self.publish_run(channel, &run),
@@ -105,10 +80,10 @@ impl Connection {
                     Ok(()) => ChannelAnswer::Done,
                     Err(error) => ChannelAnswer::Failed(error),
                 };
-                self.session.answer_channel(channel, answer);
+                self.frontend.answer_channel(channel, answer);
             }
             ChannelRequest::Close => self.close_channel(channel),
-            ChannelRequest::Pass => self.session.answer_channel(channel, ChannelAnswer::Done),
+            ChannelRequest::Pass => self.frontend.answer_channel(channel, ChannelAnswer::Done),
             ChannelRequest::Commit {
                 publishes,
                 settlements,
@@ -175,7 +150,7 @@ impl Connection {
     /// Sets a channel-wide prefetch limit. It applies per broker set, so a channel that consumes from two may hold twice as many messages.
     fn limit_channel(&mut self, channel: ChannelId, prefetch: u16) {
         let limit = Command::LimitChannel {
-            session: self.id,
+            session: self.context.caller.session,
             channel: channel.0,
             limit: u32::from(prefetch),
         };
@@ -183,17 +158,17 @@ impl Connection {
         self.consumers.has_channel_limit = true;
         let sets: Vec<_> = self.node.cluster.sets().map(|(set, _)| set).collect();
         for set in sets {
-            self.push(set, &limit);
+            self.context.push(set, &limit);
         }
-        self.session.answer_channel(channel, ChannelAnswer::Done);
+        self.frontend.answer_channel(channel, ChannelAnswer::Done);
     }
 }
 
 impl Caller {
     pub(super) async fn declare_exchange(
         &self,
-        request: session::ExchangeDeclaration,
-    ) -> Result<ChannelAnswer, ProtocolError> {
+        request: client::ExchangeDeclaration,
+    ) -> Result<ChannelAnswer, BrokerError> {
         let topology = &self.node.cluster.topology;
         if request.passive {
             topology.read(|t| {
@@ -214,14 +189,14 @@ impl Caller {
                         "cannot declare exchange '{name}' in vhost '{}': exchange limit of {limit} is reached",
                         self.vhost
                     );
-                    Err(ProtocolError::new(ReplyCode::PreconditionFailed, text))
+                    Err(BrokerError::new(ErrorCode::PreconditionFailed, text))
                 }
                 _ => Ok(()),
             }
         })?;
         let pipe = self.node.cluster.pipe;
         let name = request.exchange.clone();
-        let command = TopologyCommand::DeclareExchange(DeclareExchange {
+        let declare = DeclareExchange {
             vhost: self.vhost.to_string(),
             name: request.exchange,
             kind: request.kind,
@@ -229,11 +204,15 @@ impl Caller {
             auto_delete: request.auto_delete,
             internal: request.internal,
             arguments: request.arguments,
-            user: self.user.to_string(),
+            user: String::new(),
             node: pipe.node,
             incarnation: pipe.incarnation,
-        });
-        self.change_topology(command).await?;
+        };
+        if topology.read(|t| t.authorize_exchange_declaration(&self.user, &declare))? {
+            return Ok(ChannelAnswer::Done);
+        }
+        self.change_topology(TopologyCommand::DeclareExchange(declare))
+            .await?;
         self.create_history_queue(&name).await?;
         Ok(ChannelAnswer::Done)
     }
@@ -242,7 +221,7 @@ impl Caller {
         &self,
         name: String,
         if_unused: bool,
-    ) -> Result<ChannelAnswer, ProtocolError> {
+    ) -> Result<ChannelAnswer, BrokerError> {
         self.node
             .cluster
             .topology
@@ -262,7 +241,7 @@ impl Caller {
         request: BindingRequest,
         queue: bool,
         bind: bool,
-    ) -> Result<ChannelAnswer, ProtocolError> {
+    ) -> Result<ChannelAnswer, BrokerError> {
         let destination = if queue {
             Destination::Queue(request.destination)
         } else {
@@ -286,12 +265,12 @@ impl Caller {
     pub(super) async fn change_topology(
         &self,
         command: TopologyCommand,
-    ) -> Result<TopologyReply, ProtocolError> {
+    ) -> Result<TopologyReply, BrokerError> {
         let cluster = &self.node.cluster;
         if command.required_level() > cluster.topology.read(|topology| topology.level()) {
             let text = "this operation is unavailable until every node has been upgraded to a release that supports it";
             return Err(channel_error(
-                ReplyCode::PreconditionFailed,
+                ErrorCode::PreconditionFailed,
                 text.to_owned(),
             ));
         }

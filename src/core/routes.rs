@@ -7,11 +7,11 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use leveret_amqp::{ProtocolError, RawProperties};
-use leveret_base::{HashMap, QueueId, SetId};
+use leveret_amqp::RawProperties;
+use leveret_base::{BrokerError, HashMap, QueueId, SetId};
 use leveret_cluster::SharedTopology;
 use leveret_topology::route::{QueueTarget, RouteInput};
-use leveret_topology::{ExchangeKind, Permission, Resource, Topology, TraceMode};
+use leveret_topology::{ExchangeKind, Permission, Principal, Resource, Topology, TraceMode};
 
 use super::meters::{ExchangeMeter, Meters};
 
@@ -114,7 +114,7 @@ pub(super) struct RouteCache {
 /// The parts of a publish that routing needs.
 pub(super) struct RouteRequest<'a> {
     pub vhost: &'a str,
-    pub user: &'a str,
+    pub user: &'a Principal,
     pub exchange: &'a Bytes,
     pub routing_key: &'a Bytes,
     pub more_keys: &'a [Bytes],
@@ -191,7 +191,7 @@ impl RouteCache {
         &mut self,
         topology: &SharedTopology,
         publish: &RouteRequest<'_>,
-    ) -> Result<Arc<Route>, ProtocolError> {
+    ) -> Result<Arc<Route>, BrokerError> {
         let version = topology.version();
         if version != self.version {
             self.version = version;
@@ -223,7 +223,7 @@ impl RouteCache {
         topology: &SharedTopology,
         publish: &RouteRequest<'_>,
         cacheable: bool,
-    ) -> Result<Arc<Route>, ProtocolError> {
+    ) -> Result<Arc<Route>, BrokerError> {
         let name = String::from_utf8_lossy(publish.exchange);
         let mut keys: Vec<&[u8]> = vec![publish.routing_key];
         keys.extend(publish.more_keys.iter().map(|key| &key[..]));

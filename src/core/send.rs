@@ -1,29 +1,26 @@
-//! Publishes for a user who has no AMQP connection, and reports for each message whether it was confirmed.
+//! Publishes for a user who has no connection, and reports for each message whether it was confirmed.
 //!
 //! The messages of one call pass [admission](super::admission), are routed like any other, and are appended to their outboxes
 //! together. Those that go to one broker set therefore share a log entry, and the caller waits once for all confirms.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
-use leveret_amqp::{ProtocolError, RawProperties, ReplyCode};
-use leveret_base::{Clock, Millis, SetId, WallClock};
-use leveret_cluster::{Event, Mailbox};
-use leveret_queue::batch::{MessageFlags, MessageParts};
+use leveret_amqp::RawProperties;
+use leveret_base::{BrokerError, ChannelId, ErrorCode, SetId};
+use leveret_cluster::Event;
 use leveret_queue::set::OriginalPublish;
-use leveret_session::SessionConfig;
-use leveret_session::admission::Admitted;
 
-use super::admission::MessageOrigin;
+use super::admission::{MessageOrigin, admit};
+use super::context::ClientContext;
 use super::direct::{DirectClient, PublishFailure};
-use super::meters::{MessageCounter, MessageCounts};
 use super::node::Broker;
-use super::publish_options::publish_options;
-use super::routes::{Route, RouteCache, RouteRequest, select_partitions};
-use super::traced_publishes::add_trace_id;
+use super::publisher::{ConfirmTicket, MessageRef};
+
+/// The one channel of a request. Its publishes are numbered by their index.
+const CHANNEL: ChannelId = ChannelId(0);
 
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The confirm timeout for clients whose requests may take a minute. It allows time for a leader election.
@@ -40,13 +37,6 @@ pub struct Publication<Body = Bytes> {
     pub properties: RawProperties,
     /// The message body.
     pub body: Body,
-}
-
-/// A publish command in flight: its publication's index, its broker set and its sequence number in the pipe.
-struct SentCommand {
-    publication_index: usize,
-    set: SetId,
-    seq: u64,
 }
 
 /// The result of an attempt to append a message.
@@ -69,10 +59,8 @@ enum BlockReason {
 /// Publications that are waiting for their confirms. Dropping this withdraws those that are still unconfirmed.
 #[must_use]
 pub struct PendingPublishes {
-    node: Arc<Broker>,
+    context: ClientContext,
     deadline: Instant,
-    mailbox: Arc<Mailbox>,
-    sent: Vec<SentCommand>,
     results: Vec<Result<bool, PublishFailure>>,
 }
 
@@ -83,32 +71,124 @@ impl PendingPublishes {
         mut self,
         mut on_duplicate: impl FnMut(usize, OriginalPublish) + Send,
     ) -> Vec<Result<bool, PublishFailure>> {
-        let confirmed = confirmed(
-            &self.mailbox,
-            &mut self.sent,
-            &mut self.results,
-            &mut on_duplicate,
-        );
-        if timeout_at(self.deadline, confirmed).await.is_err() {
+        if timeout_at(self.deadline, self.wait_for_outcomes(&mut on_duplicate))
+            .await
+            .is_err()
+        {
             let text = format!(
                 "The message was not confirmed in time: {}. It may or may not have been published.",
-                self.node.stall_cause()
+                self.context.caller.node.stall_cause()
             );
-            for sent in &self.sent {
-                self.results[sent.publication_index] = Err(PublishFailure::Timeout(text.clone()));
+            for number in self.context.publisher.confirms.unconfirmed_numbers() {
+                self.results[number as usize] = Err(PublishFailure::Timeout(text.clone()));
             }
         }
         std::mem::take(&mut self.results)
+    }
+
+    /// Waits until every broker set has applied its commands, and marks refused publications as nacked.
+    async fn wait_for_outcomes(
+        &mut self,
+        on_duplicate: &mut (impl FnMut(usize, OriginalPublish) + Send),
+    ) {
+        let (context, mut events) = (&mut self.context, Vec::new());
+        while !context.publisher.confirms.is_empty() {
+            context.mailbox.ready().await;
+            context.mailbox.take(&mut events);
+            for event in events.drain(..) {
+                let confirms = &mut context.publisher.confirms;
+                match event {
+                    Event::Refused(set, seq) => context.on_refused(set, seq),
+                    Event::OutcomeUnknown(set, seq) => confirms.fail_up_to(set, seq),
+                    Event::Duplicate(set, seq, original) => {
+                        if let Some(number) = confirms.number_at(set, seq) {
+                            on_duplicate(number as usize, original);
+                        }
+                    }
+                    Event::Applied(set, seq) => context.on_applied(set, seq, |_, outcome| {
+                        for number in outcome.numbers.filter(|_| !outcome.accepted) {
+                            self.results[number as usize] = Err(PublishFailure::Nack);
+                        }
+                    }),
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    /// Appends the messages that have no result yet. Stops at the first that has to wait, and returns the reason.
+    fn append_all(
+        &mut self,
+        node: &Broker,
+        origin: MessageOrigin,
+        publications: &[Publication<impl AsRef<[u8]>>],
+    ) -> Option<BlockReason> {
+        let mut blocked = None;
+        let _publishing = node.cluster.topology.publishing();
+        for publication in &publications[self.results.len()..] {
+            match self.append(origin, publication) {
+                Ok(Appended::Done { routed }) => self.results.push(Ok(routed)),
+                Ok(Appended::Blocked(reason)) => {
+                    blocked = Some(reason);
+                    break;
+                }
+                Err(error) => self.results.push(Err(error.into())),
+            }
+        }
+        if let Some(BlockReason::Full(set)) = blocked {
+            self.context.mark_for_flush(set);
+        }
+        self.context.flush_commands();
+        self.context.tally.flush(&node.stats, |_| None);
+        blocked
+    }
+
+    /// Checks and routes one message, and appends it to the outboxes of all its broker sets or of none.
+    fn append(
+        &mut self,
+        origin: MessageOrigin,
+        publication: &Publication<impl AsRef<[u8]>>,
+    ) -> Result<Appended, BrokerError> {
+        let (context, size) = (&mut self.context, publication.body.as_ref().len());
+        let (admitted, properties) = admit(&context.caller, origin, &publication.properties, size)?;
+        let message = MessageRef {
+            exchange: &publication.exchange,
+            routing_key: &publication.routing_key,
+            extra_keys: &admitted.extra_keys,
+            bcc_count: admitted.bcc_count,
+            mandatory: false,
+            properties: &properties,
+            body: std::slice::from_ref(&publication.body),
+            size,
+            ttl_ms: admitted.ttl_ms,
+        };
+        let route = context.route(&message)?;
+        if let Some(version) = route.switching {
+            return Ok(Appended::Blocked(BlockReason::Switching(version)));
+        }
+        let plan = context.plan(&message, &route);
+        for (set, _) in &*plan.targets {
+            // Once part of a batch is in an outbox, the rest is appended even if the outbox is full.
+            let has_room = context.caller.set(*set)?.outbox().has_room();
+            if !has_room && !context.publisher.confirms.waits_for(*set) {
+                return Ok(Appended::Blocked(BlockReason::Full(*set)));
+            }
+        }
+        let ticket = ConfirmTicket {
+            number: self.results.len() as u64,
+            tx: false,
+        };
+        context.tally.received(CHANNEL, size, false);
+        let routed = context.append(CHANNEL, &message, &plan, Some(ticket));
+        Ok(Appended::Done { routed })
     }
 }
 
 impl Drop for PendingPublishes {
     fn drop(&mut self) {
-        for set_commands in self.sent.chunk_by(|one, next| one.set == next.set) {
-            if let Some(handle) = self.node.cluster.set(set_commands[0].set) {
-                handle
-                    .outbox()
-                    .abandon(set_commands.iter().map(|sent| sent.seq));
+        for (set, seqs) in self.context.publisher.confirms.unconfirmed() {
+            if let Some(handle) = self.context.caller.node.cluster.set(set) {
+                handle.outbox().abandon(seqs);
             }
         }
     }
@@ -118,7 +198,7 @@ impl DirectClient {
     /// Publishes a message and waits for its confirm. Returns whether it was routed.
     ///
     /// # Errors
-    /// [`Refused`].
+    /// [`PublishFailure`].
     pub async fn publish(
         &self,
         exchange: &Bytes,
@@ -139,7 +219,7 @@ impl DirectClient {
     /// Publishes one message and waits at most `wait` for its confirm. Returns whether it was routed.
     ///
     /// # Errors
-    /// [`Refused`].
+    /// [`PublishFailure`].
     pub async fn publish_one(
         &self,
         origin: MessageOrigin,
@@ -174,17 +254,19 @@ impl DirectClient {
         origin: MessageOrigin,
         publications: &[Publication<impl AsRef<[u8]>>],
         wait: Duration,
-    ) -> Result<PendingPublishes, ProtocolError> {
+    ) -> Result<PendingPublishes, BrokerError> {
         self.check_alarms(origin)?;
+        let node = &self.0.node;
+        let mut context = ClientContext::new(self.0.clone(), None);
+        context.tally.set_vhost(node.meters.vhost(&self.0.vhost));
+        // Each request starts at a random partition.
+        context.publisher.rotation = rand::random();
         let mut pending = PendingPublishes {
-            node: Arc::clone(&self.0.node),
+            context,
             deadline: Instant::now() + wait,
-            mailbox: Arc::default(),
-            sent: Vec::with_capacity(publications.len()),
             results: Vec::with_capacity(publications.len()),
         };
-        let mut routes = RouteCache::default();
-        while let Some(reason) = self.append_all(origin, publications, &mut routes, &mut pending) {
+        while let Some(reason) = pending.append_all(node, origin, publications) {
             let waited = match reason {
                 BlockReason::Full(set) => {
                     let sizes = publications
@@ -200,219 +282,21 @@ impl DirectClient {
             };
             match waited {
                 Ok(()) => {}
-                Err(error) if pending.sent.is_empty() => return Err(error),
+                Err(error) if pending.context.publisher.confirms.is_empty() => return Err(error),
                 // All later messages are refused too, so that none overtakes this one.
                 Err(error) => pending
                     .results
                     .resize(publications.len(), Err(error.into())),
             }
         }
-        let accepted = publications
-            .iter()
-            .zip(&pending.results)
-            .filter(|(_, answer)| answer.is_ok());
-        self.count_received(accepted.map(|(publication, _)| publication.body.as_ref().len()));
         Ok(pending)
     }
 
-    async fn wait_for_switch(&self, version: u64, deadline: Instant) -> Result<(), ProtocolError> {
+    async fn wait_for_switch(&self, version: u64, deadline: Instant) -> Result<(), BrokerError> {
         let switched = self.0.node.cluster.topology.changed_since(version);
         timeout_at(deadline, switched).await.map_err(|_| {
             let text = "The message was not published, because its queue is being moved to another broker set. Try again.";
-            ProtocolError::new(ReplyCode::ResourceError, text)
+            BrokerError::new(ErrorCode::ResourceError, text)
         })
-    }
-
-    /// Appends the messages that have no result yet. Stops at the first that has to wait, and returns the reason.
-    fn append_all(
-        &self,
-        origin: MessageOrigin,
-        publications: &[Publication<impl AsRef<[u8]>>],
-        routes: &mut RouteCache,
-        pending: &mut PendingPublishes,
-    ) -> Option<BlockReason> {
-        let (access, mut blocked) = (self.0.node.access.load(), None);
-        let _publishing = self.0.node.cluster.topology.publishing();
-        for publication in &publications[pending.results.len()..] {
-            match self.append(origin, &access.session, routes, publication, pending) {
-                Ok(Appended::Done { routed }) => pending.results.push(Ok(routed)),
-                Ok(Appended::Blocked(reason)) => {
-                    blocked = Some(reason);
-                    break;
-                }
-                Err(error) => pending.results.push(Err(error.into())),
-            }
-        }
-        let mut sets: Vec<SetId> = pending.sent.iter().map(|sent| sent.set).collect();
-        sets.sort_unstable();
-        sets.dedup();
-        if let Some(BlockReason::Full(set)) = blocked {
-            sets.push(set);
-        }
-        for set in sets {
-            if let Ok(handle) = self.0.set(set) {
-                handle.kick();
-            }
-        }
-        blocked
-    }
-
-    /// Checks and routes one message, and appends it to the outboxes of all its broker sets or of none.
-    fn append(
-        &self,
-        origin: MessageOrigin,
-        session: &SessionConfig,
-        routes: &mut RouteCache,
-        publication: &Publication<impl AsRef<[u8]>>,
-        pending: &mut PendingPublishes,
-    ) -> Result<Appended, ProtocolError> {
-        let Publication {
-            exchange,
-            routing_key,
-            properties,
-            body,
-        } = publication;
-        let size = body.as_ref().len();
-        let Admitted {
-            ttl_ms,
-            extra_keys: more_keys,
-            bcc_count: blind,
-        } = self.check_message(origin, session, properties, size)?;
-        let blind_keys = &more_keys[more_keys.len() - blind..];
-        let (stamps, node) = (session.stamps, &session.node_name);
-        let rewritten = stamps.rewrites_publishes() || properties.header(b"BCC").is_some();
-        let rewritten = rewritten
-            .then(|| stamps.on_publish(properties.without_header(b"BCC"), node, WallClock.now()));
-        let properties = rewritten.as_ref().unwrap_or(properties);
-        let routed = RouteRequest {
-            vhost: &self.0.vhost,
-            user: &self.0.user,
-            exchange,
-            routing_key,
-            more_keys: &more_keys,
-            properties,
-            meters: &self.0.node.meters,
-        };
-        let route = routes.find(&self.0.node.cluster.topology, &routed)?;
-        if let Some(version) = route.switching {
-            return Ok(Appended::Blocked(BlockReason::Switching(version)));
-        }
-        let (options, stored) =
-            publish_options(properties, ttl_ms.map(Millis), &route, || WallClock.now());
-        let rotation = match options.key {
-            Some(key) => key.name as u64,
-            None if route.partitioned.is_empty() => 0,
-            None => rand::random(),
-        };
-        let targets = select_partitions(&route.sets, &route.partitioned, rotation);
-        for (set, _) in &*targets {
-            // Once part of a batch is in an outbox, the rest is appended even if the outbox is full.
-            let already_started = || pending.sent.iter().any(|sent| sent.set == *set);
-            if !self.0.set(*set)?.outbox().has_room() && !already_started() {
-                return Ok(Appended::Blocked(BlockReason::Full(*set)));
-            }
-        }
-        self.count_routed(&route);
-        let uid = self.record_publish(&route, (exchange, routing_key), properties, size);
-        if route.sets.is_empty() && route.partitioned.is_empty() {
-            return Ok(Appended::Done { routed: false });
-        }
-        let mut buffer = Vec::new();
-        let properties = match &uid {
-            Some(uid) => add_trace_id(&stored, uid, &mut buffer),
-            None => &stored.0,
-        };
-        let parts = MessageParts {
-            flags: MessageFlags {
-                traced: uid.is_some(),
-                ..MessageFlags::default()
-            },
-            exchange,
-            routing_key,
-            bcc_keys: blind_keys,
-            properties,
-            body: std::slice::from_ref(body),
-        };
-        for (set, queues) in &*targets {
-            let pushed = self
-                .0
-                .set(*set)?
-                .publish(&pending.mailbox, queues, options, &parts);
-            pending.sent.push(SentCommand {
-                publication_index: pending.results.len(),
-                set: *set,
-                seq: pushed.seq,
-            });
-        }
-        Ok(Appended::Done {
-            routed: !route.unroutable,
-        })
-    }
-
-    fn count_received(&self, sizes: impl Iterator<Item = usize>) {
-        let (node, mut counts) = (&self.0.node, MessageCounts::default());
-        // A local histogram, which is added to the node's when it is dropped.
-        let observed = node.stats.message_size.local();
-        for size in sizes {
-            observed.observe(size as f64);
-            counts.add(MessageCounter::Publish, 1);
-        }
-        if !counts.is_zero() {
-            node.stats
-                .received
-                .inc_by(counts.get(MessageCounter::Publish));
-            node.meters.vhost(&self.0.vhost).counts.add(&counts);
-        }
-    }
-
-    fn count_routed(&self, route: &Route) {
-        let stats = &self.0.node.stats;
-        route.meter.add([1, route.queues, 0, 0]);
-        if route.queues > 0 {
-            stats.routed.inc();
-            stats.enqueued.inc_by(route.queues);
-        }
-    }
-}
-
-/// Waits until every broker set has applied its commands, and marks refused publications as nacked.
-async fn confirmed(
-    mailbox: &Mailbox,
-    sent: &mut Vec<SentCommand>,
-    results: &mut [Result<bool, PublishFailure>],
-    on_duplicate: &mut (impl FnMut(usize, OriginalPublish) + Send),
-) {
-    let mut events = Vec::new();
-    while !sent.is_empty() {
-        mailbox.ready().await;
-        mailbox.take(&mut events);
-        for event in events.drain(..) {
-            match event {
-                Event::Refused(set, seq) => {
-                    let commands = sent
-                        .iter()
-                        .filter(|sent| sent.set == set && sent.seq == seq);
-                    commands.for_each(|sent| {
-                        results[sent.publication_index] = Err(PublishFailure::Nack)
-                    });
-                }
-                Event::Duplicate(set, seq, first) => {
-                    let commands = sent
-                        .iter()
-                        .filter(|sent| sent.set == set && sent.seq == seq);
-                    commands.for_each(|sent| on_duplicate(sent.publication_index, first));
-                }
-                Event::OutcomeUnknown(set, seq) => {
-                    let commands = sent
-                        .iter()
-                        .filter(|sent| sent.set == set && sent.seq <= seq);
-                    commands.for_each(|sent| {
-                        results[sent.publication_index] = Err(PublishFailure::Nack)
-                    });
-                }
-                Event::Applied(set, seq) => sent.retain(|sent| sent.set != set || sent.seq > seq),
-                _ => {}
-            }
-        }
     }
 }

@@ -1,8 +1,8 @@
 //! Handles a client's acknowledgements, rejections and requeues.
 
 use leveret_base::SetId;
+use leveret_client::{SettleOutcome, Settlement};
 use leveret_queue::set::{Command, Delivery, Outcome};
-use leveret_session::{SettleOutcome, Settlement};
 
 use super::connection::Connection;
 use super::consumer::HolderKind;
@@ -38,11 +38,11 @@ impl Connection {
             }
             let urgent = self.consumers.has_channel_limit || requeues || entry.needs_flush(count);
             let (channel, kind) = (entry.channel, entry.queue_type());
-            self.tally.touch(channel);
+            self.context.tally.touch(channel);
             let done = entry.kind == HolderKind::Cancelled && entry.unsettled == 0;
             let outcome = match outcome {
                 SettleOutcome::Ack => {
-                    self.tally.acked(channel, kind, count);
+                    self.context.tally.acked(channel, kind, count);
                     Outcome::Ack
                 }
                 SettleOutcome::Requeue => Outcome::Requeue { failed: false },
@@ -57,8 +57,8 @@ impl Connection {
                 outcome,
             };
             match urgent {
-                true => self.push(set, &settle),
-                false => self.push_deferred(set, &settle),
+                true => self.context.push(set, &settle),
+                false => self.context.push_deferred(set, &settle),
             };
             if done {
                 self.forget_consumer(consumer);
@@ -73,7 +73,7 @@ impl Connection {
         let last = delivery.first_no + u64::from(delivery.count) - 1;
         let outcome = Outcome::Requeue { failed: false };
         let (consumer, first) = (delivery.consumer, delivery.first_no);
-        self.push(
+        self.context.push(
             set,
             &Command::Settle {
                 consumer,

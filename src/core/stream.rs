@@ -3,44 +3,45 @@
 //! Filters are applied per message, whereas RabbitMQ applies them per chunk. A message that does not match is settled without being sent,
 //! which returns its credit. The broker set's state machine handles offsets and retention.
 
-use leveret_amqp::{AMQPValue, ProtocolError, RawProperties, ReplyCode};
+use leveret_amqp::{AMQPValue, RawProperties};
+use leveret_base::{BrokerError, ErrorCode};
+use leveret_client::ConsumeRequest;
 use leveret_queue::batch::Message;
 use leveret_queue::set::{Command, Delivery, Outcome};
-use leveret_session::ConsumeRequest;
 use leveret_topology::{QueueKind, QueueRecord, StreamFilter};
 
 use super::connection::Connection;
 use super::queues::channel_error;
 
 /// Fails if the queue is a stream, which does not support `method`.
-pub(super) fn check_not_stream(record: &QueueRecord, method: &str) -> Result<(), ProtocolError> {
+pub(super) fn check_not_stream(record: &QueueRecord, method: &str) -> Result<(), BrokerError> {
     if record.kind != QueueKind::Stream {
         return Ok(());
     }
     let text = format!("{method} not supported by stream queues {}", record.title());
-    Err(channel_error(ReplyCode::NotImplemented, text))
+    Err(channel_error(ErrorCode::NotImplemented, text))
 }
 
 /// Checks the requirements of `basic.consume` for this queue type, in RabbitMQ's order.
 pub(super) fn check_consume(
     record: &QueueRecord,
     request: &ConsumeRequest,
-) -> Result<(), ProtocolError> {
+) -> Result<(), BrokerError> {
     let title = record.title();
     let refuse = |code, text| Err(channel_error(code, text));
     if record.kind == QueueKind::Stream {
         if request.prefetch == 0 {
             let text = format!("consumer prefetch count is not set for stream {title}");
-            return refuse(ReplyCode::PreconditionFailed, text);
+            return refuse(ErrorCode::PreconditionFailed, text);
         }
         if request.no_ack {
             let text = format!("automatic acknowledgement not supported by stream {title}");
-            return refuse(ReplyCode::NotImplemented, text);
+            return refuse(ErrorCode::NotImplemented, text);
         }
     }
     if record.kind != QueueKind::Classic && request.channel_limited {
         let text = format!("{title} does not support global qos");
-        return refuse(ReplyCode::NotImplemented, text);
+        return refuse(ErrorCode::NotImplemented, text);
     }
     Ok(())
 }
@@ -83,6 +84,6 @@ impl Connection {
             last: delivery.first_no - 1,
             outcome: Outcome::Ack,
         };
-        self.push(entry.set, &settle);
+        self.context.push(entry.set, &settle);
     }
 }

@@ -117,8 +117,8 @@ impl Connection {
             consumer_visibility.unwrap_or_else(|| self.node.cluster.config_of(&record).visibility);
         let reads = entry.is_some_and(|entry| entry.reads_retained && !entry.stream);
         let leases = entry.is_some_and(|entry| !entry.stream && !entry.no_ack) && !reads;
-        let tag = entry.and_then(|entry| self.session.consumer_tag(channel, entry.main));
-        let client_fields = self.client_fields();
+        let tag = entry.and_then(|entry| self.frontend.consumer_tag(channel, entry.main));
+        let client_fields = self.context.client_fields();
         Some(TracedConsumer {
             delivery_fields: fields(|fields| {
                 fields
@@ -193,12 +193,12 @@ impl Connection {
         deliveries: &mut Vec<TracedDelivery>,
     ) {
         let known =
-            to.2.and_then(|consumer| self.trace_events.holders.remove(&consumer));
+            to.2.and_then(|consumer| self.context.trace_events.holders.remove(&consumer));
         let Some(mut holder) = known.or_else(|| self.traced_consumer(to)) else {
             return deliveries.clear();
         };
         let (trace, now) = (&self.node.trace, SystemClock.now());
-        let gathered = &mut self.trace_events.buffered;
+        let gathered = &mut self.context.trace_events.buffered;
         let kind = if holder.reads {
             Kind::Read
         } else {
@@ -223,7 +223,7 @@ impl Connection {
             }
         }
         if let Some(consumer) = to.2 {
-            self.trace_events.holders.insert(consumer, holder);
+            self.context.trace_events.holders.insert(consumer, holder);
         }
     }
 
@@ -247,6 +247,7 @@ impl Connection {
 
     fn record_extended(&mut self, consumer: ConsumerId, range: (u64, u64), by: Millis) {
         let Some(holder) = self
+            .context
             .trace_events
             .holders
             .get(&consumer)
@@ -255,7 +256,7 @@ impl Connection {
             return;
         };
         let (trace, now) = (&self.node.trace, SystemClock.now());
-        let gathered = &mut self.trace_events.buffered;
+        let gathered = &mut self.context.trace_events.buffered;
         for row in holder.held.range(range) {
             let run = gathered.run(trace, Kind::Extended, now, &holder.settlement_fields);
             run.add(&row, |fields| {
@@ -275,11 +276,11 @@ impl Connection {
         if config.is_none_or(|config| !config.keep_leases) {
             self.record_leases_ended(consumer, (0, u64::MAX), Kind::Released);
         }
-        self.trace_events.holders.remove(&consumer);
+        self.context.trace_events.holders.remove(&consumer);
     }
 
     fn record_leases_ended(&mut self, consumer: ConsumerId, range: (u64, u64), kind: Kind) {
-        if self.trace_events.holders.is_empty() {
+        if self.context.trace_events.holders.is_empty() {
             return;
         }
         let Some(TracedConsumer {
@@ -287,12 +288,12 @@ impl Connection {
             held,
             reads,
             ..
-        }) = self.trace_events.holders.get_mut(&consumer)
+        }) = self.context.trace_events.holders.get_mut(&consumer)
         else {
             return;
         };
         let (trace, now) = (&self.node.trace, SystemClock.now());
-        let gathered = &mut self.trace_events.buffered;
+        let gathered = &mut self.context.trace_events.buffered;
         held.take(range, |row, span| {
             if !*reads {
                 gathered

@@ -11,8 +11,9 @@ use bytes::Bytes;
 use leveret_amqp::{Properties, RawProperties};
 use leveret_base::coding::Writer as _;
 use leveret_base::{ChannelId, Millis};
-use leveret_session::PublishRequest;
 use leveret_trace::{EventRun, Field, MessageSequence, Uid, fields};
+
+use super::publisher::MessageRef;
 
 /// Properties up to this size are recorded in full. Larger ones are recorded without their headers.
 const PROPERTIES_BYTES_MAX: usize = 4096;
@@ -86,16 +87,16 @@ pub(super) struct TracedPublishes {
 
 impl TracedPublishes {
     /// Merges in another publish with the same [`PublishOrigin`] if it is similar enough. Returns whether it did.
-    pub fn try_append(
+    pub fn try_append<Part>(
         &mut self,
-        publish: &PublishRequest,
+        publish: &MessageRef<'_, Part>,
         unroutable: Option<bool>,
         now: Millis,
         uid: &Uid,
     ) -> bool {
-        let properties = &publish.properties;
-        if (self.size, self.unroutable, self.at) != (publish.body.size, unroutable, now)
-            || self.routing_key != publish.routing_key
+        let properties = publish.properties;
+        if (self.size, self.unroutable, self.at) != (publish.size, unroutable, now)
+            || self.routing_key != *publish.routing_key
         {
             return false;
         }
@@ -225,8 +226,8 @@ mod test {
 
     use super::*;
     use leveret_amqp::{AMQPValue, FieldTable};
+    use leveret_client::{Body, PublishRequest};
     use leveret_log::OsDisk;
-    use leveret_session::Body;
     use leveret_trace::{Kind, Trace, TraceOptions, TraceQuery};
 
     fn publish(properties: &Properties) -> PublishRequest {
@@ -275,7 +276,7 @@ mod test {
             uid = uid.next();
             if last
                 .as_mut()
-                .is_some_and(|last| last.try_append(&publish, None, now, &uid))
+                .is_some_and(|last| last.try_append(&MessageRef::from(&publish), None, now, &uid))
             {
                 continue;
             }

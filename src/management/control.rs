@@ -231,7 +231,7 @@ async fn control_response(
             let body = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await;
             let body = body.unwrap_or_default();
             let login: AuthenticateRequest = serde_json::from_slice(&body).unwrap_or_default();
-            match api::authenticates(&api, &login.user, &login.password) {
+            match api::authenticates(&api, &login.user, &login.password).await {
                 true => json_response(StatusCode::OK, &json!({"status": "ok"})),
                 false => error_response(StatusCode::UNAUTHORIZED, "refused", "wrong credentials"),
             }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 
 use crate::config::Config;
-use leveret_core::listener::AmqpListenerOptions;
-use leveret_core::{Broker, ListenerKind, listener::accept, raise_descriptor_limit};
+use leveret_amqp_server::{AmqpListenerOptions, AmqpServer, accept};
+use leveret_core::{Broker, ListenerKind, raise_descriptor_limit};
 use leveret_http::WebListener;
 use leveret_management::api::{self, Api, Listener};
 use leveret_management::{MetricsState, serve};
@@ -227,7 +227,13 @@ impl BoundListeners {
     }
 
     /// Starts accepting clients on all listeners.
-    pub fn serve(self, node: &Arc<Broker>, served: HttpServices, front: &Supervisor) {
+    pub fn serve(
+        self,
+        node: &Arc<Broker>,
+        amqp: &Arc<AmqpServer>,
+        served: HttpServices,
+        front: &Supervisor,
+    ) {
         let HttpServices {
             api,
             metrics,
@@ -264,7 +270,7 @@ impl BoundListeners {
         for (address, socket) in self.plain {
             tracing::info!("started TCP listener on {address}");
             let entry = self.entry.clone();
-            front.spawn("listener", accept(Arc::clone(node), socket, entry));
+            front.spawn("listener", accept(Arc::clone(amqp), socket, entry));
         }
         for (address, socket) in self.with_tls {
             tracing::info!("started TLS (SSL) listener on {address}");
@@ -273,7 +279,7 @@ impl BoundListeners {
                 tls,
                 ..self.entry.clone()
             };
-            front.spawn("listener", accept(Arc::clone(node), socket, entry));
+            front.spawn("listener", accept(Arc::clone(amqp), socket, entry));
         }
         if let Some(command) = first_access_key_hint(node) {
             tracing::info!(

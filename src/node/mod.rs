@@ -5,6 +5,8 @@
 
 mod about;
 #[cfg(test)]
+mod client_api_test;
+#[cfg(test)]
 mod deadline_test;
 pub mod identity;
 #[cfg(test)]
@@ -25,6 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::{self, Config};
+use leveret_amqp_server::AmqpServer;
 use leveret_base::Millis;
 use leveret_cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, PeerTls};
 use leveret_cluster::{
@@ -109,6 +112,7 @@ pub struct Running {
     peers: Supervisor,
     cluster: Arc<Cluster>,
     node: Arc<Broker>,
+    amqp: Arc<AmqpServer>,
     limits: alarm::AlarmLimits,
     tls: Arc<TlsServers>,
     security: PeerSecurity,
@@ -160,6 +164,7 @@ impl Running {
         let reclaim_space =
             alarm::reclaim_disk_space(Arc::clone(&cluster), Arc::clone(&alarms), core.clone());
         core.spawn("reclaim disk space", reclaim_space);
+        let amqp_settings = config.amqp_settings();
         let node = Broker::new(
             Arc::clone(&cluster),
             NodeOptions {
@@ -226,7 +231,8 @@ impl Running {
         };
         #[cfg(test)]
         let listeners = bound_listeners.descriptions(None);
-        bound_listeners.serve(&node, web, &front);
+        let amqp = AmqpServer::new(Arc::clone(&node), amqp_settings);
+        bound_listeners.serve(&node, &amqp, web, &front);
         control.set_running(served);
         Ok(Self {
             front,
@@ -234,6 +240,7 @@ impl Running {
             peers,
             cluster,
             node,
+            amqp,
             limits,
             tls,
             security,
@@ -263,6 +270,7 @@ impl Running {
             }
         }
         self.node.set_access(config.access());
+        self.amqp.reload(config.amqp_settings());
         self.limit(config.watermarks());
     }
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::node::test_node::TestNode;
-use leveret_amqp::{FieldTable, Properties, ProtocolError, ReplyCode};
+use leveret_amqp::{FieldTable, Properties};
+use leveret_base::{BrokerError, ErrorCode};
 use leveret_core::{DirectClient, ReceiptResult, ReceiveRequest, ReceivedMessage};
 use leveret_queue::set::Outcome;
 
@@ -85,7 +86,7 @@ async fn receipts_settle_messages_in_durable_and_transient_queues() {
             ReceiptResult::Expired,
             ReceiptResult::MessageGone,
         ];
-        let rest: Vec<Result<ReceiptResult, ProtocolError>> = rest.map(Ok).into();
+        let rest: Vec<Result<ReceiptResult, BrokerError>> = rest.map(Ok).into();
         assert_eq!(results[2..], rest);
         let again = direct.receive(queue, &request(9, LONG)).await.unwrap();
         assert_eq!(bodies(&again), ["b", "c"]);
@@ -145,7 +146,7 @@ async fn deleting_a_queue_fails_all_waiting_polls() {
     direct.delete_queue("q", false, false).await.unwrap();
     for poll in polls {
         let error = poll.await.unwrap().unwrap_err();
-        assert_eq!(error.code, ReplyCode::NotFound);
+        assert_eq!(error.code, ErrorCode::NotFound);
     }
     node.stop().await;
 }

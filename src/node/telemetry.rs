@@ -139,7 +139,7 @@ fn filter_level_name(level: LogLevel) -> &'static str {
 const CATEGORIES: [(&str, &str); 5] = [
     (
         "connection",
-        "leveret_core::connection leveret_core::login leveret_core::listener leveret_core::clients leveret_net::tls",
+        "leveret_amqp_server leveret_core::open leveret_core::login leveret_core::clients leveret_net::tls",
     ),
     ("channel", "leveret_session leveret_core::consumer"),
     (

@@ -41,7 +41,7 @@ impl Channel {
             }
             (Continuation::Close(error, ids), _) => self.send_close(core, &error, ids),
             (Continuation::Run(method), _) => self.run_method(core, *method)?,
-            (_, ChannelAnswer::Failed(error)) => return Err((error, ids)),
+            (_, ChannelAnswer::Failed(error)) => return Err((error.into(), ids)),
             (continuation, answer) => self
                 .complete_request(core, continuation, answer)
                 .map_err(|e| (e, ids))?,

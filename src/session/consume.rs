@@ -134,6 +134,7 @@ impl Channel {
             arguments: consume.arguments,
             prefetch: self.prefetch,
             channel_limited: self.global_prefetch != 0,
+            credit: None,
         };
         self.send_request(
             core,

@@ -16,7 +16,6 @@
 //! Deliberate differences from RabbitMQ: frame-max may be as low as 4096, methods after a pending tx.commit wait instead of failing, and
 //! unknown methods get 503.
 
-pub mod admission;
 mod answer;
 mod channel;
 mod channels;
@@ -29,8 +28,8 @@ mod content;
 mod core;
 mod deliver;
 mod describe;
+mod frontend;
 mod handshake;
-mod interceptors;
 mod publish;
 mod request;
 mod sasl;
@@ -40,16 +39,10 @@ mod topology;
 mod tx;
 mod unacked;
 
-pub use admission::cc_and_bcc_keys;
 pub use config::SessionConfig;
 pub use connection::Session;
-pub use describe::ChannelState;
-pub use interceptors::MessageInterceptors;
-pub use request::{
-    BindingRequest, Body, ChannelAnswer, ChannelRequest, ConnectionAnswer, ConsumeRequest,
-    Credentials, ExchangeDeclaration, Lease, PublishRequest, PublishRun, QueueDeclaration, Request,
-    SettleOutcome, Settlement,
-};
+pub use leveret_client::*;
+pub use request::{ConnectionAnswer, Request};
 
 #[cfg(test)]
 mod test;

@@ -3,7 +3,7 @@
 //! A message with several errors is refused for the one that RabbitMQ would find first: `immediate` and the size, then the broker's checks
 //! (write permission, existence of the exchange), then invalid properties.
 
-use super::admission::{self, check_size, precondition};
+use super::admission::{self, check_size};
 use super::content::IncomingPublish;
 use super::{PublishRequest, core::Core};
 use leveret_amqp::{ProtocolError, ReplyCode};
@@ -37,7 +37,7 @@ pub(super) fn check(
         return Err(PublishCheckError::Immediate(error));
     }
     check_size(incoming.size, core.config.max_message_size)
-        .map_err(PublishCheckError::Immediate)?;
+        .map_err(|error| PublishCheckError::Immediate(error.into()))?;
     let mut request = PublishRequest {
         exchange: incoming.publish.exchange,
         routing_key: incoming.publish.routing_key,
@@ -71,8 +71,12 @@ fn check_properties(
 ) -> Result<(), ProtocolError> {
     let properties = &request.properties;
     let rewritten = if properties.reply_to().as_deref() == Some(REPLY_TO.as_bytes()) {
-        let token =
-            reply_token.ok_or_else(|| precondition("fast reply consumer does not exist"))?;
+        let token = reply_token.ok_or_else(|| {
+            ProtocolError::new(
+                ReplyCode::PreconditionFailed,
+                "fast reply consumer does not exist",
+            )
+        })?;
         Some(properties.with_reply_to(format!("{REPLY_TO}.{token}").as_bytes()))
     } else {
         None

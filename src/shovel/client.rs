@@ -20,7 +20,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::uri::ShovelUri;
-use leveret_core::{Broker, connect_inner};
+use leveret_amqp_server::connect_inner;
+use leveret_core::Broker;
 use leveret_net::tls::{TlsClientOptions, TlsError, build_client};
 use leveret_runtime::socket_pair;
 

@@ -28,7 +28,7 @@ impl QueueApi {
             return Err(SignatureError::Missing);
         }
         let signer = signed.and_then(|signed| self.verified(request, &signed));
-        self.count_login(request, signer.is_ok());
+        self.node.record_signed_login(&request.peer, signer.is_ok());
         signer
     }
 
@@ -53,6 +53,7 @@ impl QueueApi {
         let verified = signed.check(request, &key, now);
         let DecryptedAccessKey { user, vhost, .. } = open.ok_or(SignatureError::UnknownKey)?;
         verified?;
+        let user = self.node.access_key_user(&user);
         let holder = KeyHolder { user, vhost, key };
         self.signers
             .insert(signed.credential, version, holder.clone());
@@ -62,18 +63,6 @@ impl QueueApi {
     /// Looks up an access key by ID.
     pub(super) fn access_key(&self, id: &str) -> Option<DecryptedAccessKey> {
         self.node.cluster.access_key(id)
-    }
-
-    /// Counts an authentication attempt, and logs a warning if it failed.
-    pub(super) fn count_login(&self, request: &QueueRequest, succeeded: bool) {
-        let stats = &self.node.stats;
-        stats.http_auth_attempts.inc();
-        if succeeded {
-            stats.http_auth_attempts_succeeded.inc();
-        } else {
-            stats.http_auth_attempts_failed.inc();
-            tracing::warn!(peer = %request.peer, "refused an SQS, SNS or CMQ request: unknown access key or invalid signature");
-        }
     }
 
     /// Returns a virtual host's account ID.

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::QueueApi;
 use leveret_amqp::value::as_int;
-use leveret_amqp::{AMQPValue, FieldTable, LongString, ProtocolError, ShortString};
+use leveret_amqp::{AMQPValue, FieldTable, LongString, ShortString};
+use leveret_base::BrokerError;
 use leveret_core::DirectClient;
 use leveret_topology::QueueRecord;
 
@@ -53,7 +54,7 @@ impl QueueApi {
         arguments: FieldTable,
         settings: FieldTable,
         tags: BTreeMap<String, Option<String>>,
-    ) -> Result<QueueRecord, ProtocolError> {
+    ) -> Result<QueueRecord, BrokerError> {
         direct
             .declare_queue(name.to_owned(), true, false, arguments)
             .await?;

@@ -3,6 +3,7 @@
 //! An entry is valid for one topology version, so deleting or changing a key takes effect at once. Only a valid signature creates an entry.
 //! The cache holds [`ENTRIES_MAX`] credentials of up to [`CREDENTIAL_BYTES_MAX`] bytes, and is cleared when full.
 
+use leveret_core::Principal;
 use std::collections::HashMap;
 
 use parking_lot::RwLock;
@@ -14,7 +15,7 @@ const CREDENTIAL_BYTES_MAX: usize = 256;
 /// A credential's user, virtual host and derived signing key.
 #[derive(Clone)]
 pub struct KeyHolder {
-    pub user: String,
+    pub user: Principal,
     pub vhost: String,
     pub key: Key,
 }
@@ -55,12 +56,12 @@ mod test {
                 &name,
                 7,
                 KeyHolder {
-                    user: name.clone(),
+                    user: Principal::internal(&name, Vec::new()),
                     vhost: String::new(),
                     key,
                 },
             );
-            assert_eq!(signers.get(&name, 7).unwrap().user, name);
+            assert_eq!(signers.get(&name, 7).unwrap().user.name(), name);
             assert!(signers.get(&name, 8).is_none());
             assert!(signers.0.read().len() <= ENTRIES_MAX);
         }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::QueueApi;
-use leveret_amqp::ProtocolError;
+use leveret_base::BrokerError;
 use leveret_pubsub::topics::is_subscription_queue;
-use leveret_topology::{QueueRecord, Resource, Topology};
+use leveret_topology::{Principal, QueueRecord, Resource, Topology};
 
 /// Whether the APIs expose a queue. Exclusive queues and the broker's internal queues are hidden.
 fn is_exposed(queue: &QueueRecord) -> bool {
@@ -13,7 +13,7 @@ fn is_exposed(queue: &QueueRecord) -> bool {
 }
 
 /// Whether a queue appears in `user`'s queue lists.
-pub fn may_see(topology: &Topology, user: &str, queue: &QueueRecord) -> bool {
+pub fn may_see(topology: &Topology, user: &Principal, queue: &QueueRecord) -> bool {
     let resource = Resource::Queue(&queue.name);
     is_exposed(queue)
         && topology
@@ -28,10 +28,10 @@ impl QueueApi {
     /// Fails if the user has no permission on that name, whether or not the queue exists.
     pub(super) fn find_queue(
         &self,
-        user: &str,
+        user: &Principal,
         vhost: &str,
         name: &str,
-    ) -> Result<Option<Arc<QueueRecord>>, ProtocolError> {
+    ) -> Result<Option<Arc<QueueRecord>>, BrokerError> {
         self.node.cluster.topology.read(|topology| {
             topology.check_any_permission(user, vhost, Resource::Queue(name))?;
             let queue = topology

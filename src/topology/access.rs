@@ -12,8 +12,9 @@ use super::Topology;
 use super::exchange_record::{Exchange, ExchangeKind};
 use super::password::Hashing;
 use super::pattern::Pattern;
+use super::principal::{Principal, TopicKey};
 use super::record::{exchange_title, queue_title};
-use leveret_amqp::{ProtocolError, ReplyCode};
+use leveret_base::{BrokerError, ErrorCode};
 
 /// The internal user for the operator's commands and the broker's own actions. It has all permissions in every vhost. No real user can have
 /// this name.
@@ -90,7 +91,7 @@ impl Permissions {
         self.get(permission).source()
     }
 
-    fn get(&self, permission: Permission) -> &Pattern {
+    pub(super) fn get(&self, permission: Permission) -> &Pattern {
         match permission {
             Permission::Configure => &self.configure,
             Permission::Write => &self.write,
@@ -147,10 +148,8 @@ impl Topology {
 
     /// Whether the user has any permissions in the vhost, which must exist.
     #[must_use]
-    pub fn vhost_access(&self, user: &str, vhost: &str) -> bool {
-        let record = self.users.get(user);
-        let granted = record.is_some_and(|record| record.permissions.contains_key(vhost));
-        self.has_vhost(vhost) && (granted || user == OPERATOR)
+    pub fn vhost_access(&self, user: &Principal, vhost: &str) -> bool {
+        self.has_vhost(vhost) && user.authorizer().allows_vhost(self, user.name(), vhost)
     }
 
     /// Checks a user's permission on a resource, whether or not the resource exists.
@@ -159,34 +158,28 @@ impl Topology {
     /// 403 if access is refused.
     pub fn check_permission(
         &self,
-        user: &str,
+        user: &Principal,
         vhost: &str,
         resource: Resource<'_>,
         permission: Permission,
-    ) -> Result<(), ProtocolError> {
-        let name = match resource {
-            Resource::Exchange("") => "amq.default",
-            Resource::Exchange(name) | Resource::Queue(name) => name,
+    ) -> Result<(), BrokerError> {
+        let resource = match resource {
+            Resource::Exchange("") => Resource::Exchange("amq.default"),
+            named => named,
         };
-        let permissions = self
-            .users
-            .get(user)
-            .and_then(|user| user.permissions.get(vhost));
-        if user == OPERATOR
-            || permissions
-                .is_some_and(|permissions| permissions.get(permission).matches(self.level, name))
-        {
+        let authorizer = user.authorizer();
+        if authorizer.allows_resource(self, user.name(), vhost, resource, permission) {
             return Ok(());
         }
         let title = match resource {
-            Resource::Exchange(_) => exchange_title(vhost, name),
-            Resource::Queue(_) => queue_title(vhost, name),
+            Resource::Exchange(name) => exchange_title(vhost, name),
+            Resource::Queue(name) => queue_title(vhost, name),
         };
         let text = format!(
             "{} access to {title} refused for user '{user}'",
             permission.name()
         );
-        Err(ProtocolError::new(ReplyCode::AccessRefused, text))
+        Err(BrokerError::new(ErrorCode::AccessRefused, text))
     }
 
     /// Checks a passive declaration, for which any of the three permissions is enough. The error names `configure`.
@@ -195,54 +188,45 @@ impl Topology {
     /// 403 if the user has none of them.
     pub fn check_any_permission(
         &self,
-        user: &str,
+        user: &Principal,
         vhost: &str,
         resource: Resource<'_>,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         self.check_permission(user, vhost, resource, Permission::Write)
             .or_else(|_| self.check_permission(user, vhost, resource, Permission::Read))
             .or_else(|_| self.check_permission(user, vhost, resource, Permission::Configure))
     }
-    /// Checks that the user may publish (`Write`) or bind (`Read`) with these keys. This applies only to topic exchanges for which the user
-    /// has topic permissions.
+
+    /// Checks that the user may publish (`Write`) or bind (`Read`) with these keys. This applies only to topic exchanges.
     ///
     /// # Errors
     /// 403 if access is refused.
     pub fn check_topic<'k>(
         &self,
-        user: &str,
+        user: &Principal,
         vhost: &str,
         exchange: &str,
         permission: Permission,
         keys: impl IntoIterator<Item = &'k [u8]>,
-    ) -> Result<(), ProtocolError> {
-        let Some(record) = self.users.get(user) else {
-            return Ok(());
-        };
-        if record.topic_permissions.is_empty() {
-            return Ok(());
-        }
-        let name = (vhost.to_owned(), exchange.to_owned());
-        let Some(permissions) = record.topic_permissions.get(&name) else {
-            return Ok(());
-        };
+    ) -> Result<(), BrokerError> {
         let kind = self.exchange(vhost, exchange).map(Exchange::routes_as);
         if kind != Some(ExchangeKind::Topic) {
             return Ok(());
         }
-        let pattern = match permission {
-            Permission::Read => &permissions.read,
-            _ => &permissions.write,
-        };
+        let authorizer = user.authorizer();
         for key in keys {
             let key = String::from_utf8_lossy(key);
-            if !pattern.matches_with(self.level, [user, vhost, ""], &key) {
+            let topic = TopicKey {
+                exchange,
+                key: &key,
+            };
+            if !authorizer.allows_topic(self, user.name(), vhost, topic, permission) {
                 let text = format!(
                     "{} access to topic '{key}' in {} refused for user '{user}'",
                     permission.name(),
                     exchange_title(vhost, exchange)
                 );
-                return Err(ProtocolError::new(ReplyCode::AccessRefused, text));
+                return Err(BrokerError::new(ErrorCode::AccessRefused, text));
             }
         }
         Ok(())

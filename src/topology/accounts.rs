@@ -5,8 +5,7 @@
 
 use super::command::TopologyReply;
 use super::{Topology, no_vhost, precondition};
-use leveret_amqp::ProtocolError;
-use leveret_base::{ClusterLevel, Digest};
+use leveret_base::{BrokerError, ClusterLevel, Digest};
 
 /// Number of digits in an account number.
 pub const ACCOUNT_DIGITS: usize = 12;
@@ -26,7 +25,7 @@ impl Topology {
         &mut self,
         vhost: String,
         account: u64,
-    ) -> Result<TopologyReply, ProtocolError> {
+    ) -> Result<TopologyReply, BrokerError> {
         if !self.vhosts.contains_key(&vhost) {
             return Err(no_vhost(&vhost));
         }

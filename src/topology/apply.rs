@@ -8,8 +8,7 @@ use super::members::{NodeRecord, NodeState};
 use super::password::Hashing;
 use super::settings::VhostSettings;
 use super::{Topology, Vhost, no_vhost};
-use leveret_amqp::{ProtocolError, ReplyCode};
-use leveret_base::{ClusterLevel, Millis, NodeId, QueueId};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, NodeId, QueueId};
 use leveret_queue::Meta;
 
 impl Topology {
@@ -23,7 +22,7 @@ impl Topology {
         &mut self,
         now: Millis,
         command: TopologyCommand,
-    ) -> Result<TopologyReply, ProtocolError> {
+    ) -> Result<TopologyReply, BrokerError> {
         match command {
             TopologyCommand::OpenNode {
                 node,
@@ -157,7 +156,7 @@ impl Topology {
         self.bump_version();
     }
 
-    fn delete_vhost(&mut self, name: &str) -> Result<TopologyReply, ProtocolError> {
+    fn delete_vhost(&mut self, name: &str) -> Result<TopologyReply, BrokerError> {
         let vhost = self.vhosts.get(name).ok_or_else(|| no_vhost(name))?;
         let vhost_name = vhost.name.clone();
         let mut removed = Removed::default();
@@ -213,13 +212,13 @@ impl Topology {
         user: &str,
         vhost: String,
         permissions: Permissions,
-    ) -> Result<TopologyReply, ProtocolError> {
+    ) -> Result<TopologyReply, BrokerError> {
         if !self.vhosts.contains_key(&vhost) {
             return Err(no_vhost(&vhost));
         }
         let Some(user) = self.users.get_mut(user) else {
             let text = format!("no such user: '{user}'");
-            return Err(ProtocolError::new(ReplyCode::NotFound, text));
+            return Err(BrokerError::new(ErrorCode::NotFound, text));
         };
         user.permissions.insert(vhost, permissions);
         self.bump_version();

@@ -11,12 +11,12 @@ use super::precondition;
 use super::record::{QueueKind, QueueRecord, queue_title};
 use super::table::{format_value, integer, lookup, text, view};
 use leveret_amqp::value::type_name;
-use leveret_amqp::{AMQPValue, FieldTable, ProtocolError};
+use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::{
     RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN, TTL_MS_MAX, VISIBILITY_TIMEOUT_MS_MAX,
     VISIBILITY_TIMEOUT_MS_MIN,
 };
-use leveret_base::{ClusterLevel, Millis};
+use leveret_base::{BrokerError, ClusterLevel, Millis};
 
 #[derive(Clone, Copy)]
 enum ArgumentRule {
@@ -208,7 +208,7 @@ fn bit(kind: QueueKind) -> u8 {
     }
 }
 
-pub(super) fn invalid(key: &str, title: &str, reason: &str) -> ProtocolError {
+pub(super) fn invalid(key: &str, title: &str, reason: &str) -> BrokerError {
     precondition(format!("invalid arg '{key}' for {title}: {reason}"))
 }
 
@@ -219,7 +219,7 @@ pub(super) fn validate(
     kind: QueueKind,
     arguments: &FieldTable,
     level: ClusterLevel,
-) -> Result<(), ProtocolError> {
+) -> Result<(), BrokerError> {
     let title = queue_title(vhost, name);
     if let Some(value) = lookup(arguments, TYPE) {
         expect_text(value).map_err(|reason| invalid(TYPE, &title, &reason))?;
@@ -248,7 +248,7 @@ pub(super) fn unsupported_type(
     name: &str,
     arguments: &FieldTable,
     type_name: &str,
-) -> ProtocolError {
+) -> BrokerError {
     let declared_type = lookup(arguments, TYPE).filter(|value| text(value).is_none());
     let reason = declared_type.map_or_else(
         || format!("\"unsupported queue type '{type_name}'\""),
@@ -358,7 +358,7 @@ pub(super) fn max_age(value: &AMQPValue) -> Result<Millis, String> {
 }
 
 /// The final checks that RabbitMQ makes when a stream is declared.
-pub(super) fn check_stream(arguments: &FieldTable) -> Result<(), ProtocolError> {
+pub(super) fn check_stream(arguments: &FieldTable) -> Result<(), BrokerError> {
     let value = |key| lookup(arguments, key).and_then(integer);
     let key = "x-stream-max-segment-size-bytes";
     if value(key).is_some_and(|bytes| bytes > SEGMENT_BYTES_MAX) {
@@ -376,7 +376,7 @@ pub(super) fn check_equivalent(
     queue: &QueueRecord,
     arguments: &FieldTable,
     level: ClusterLevel,
-) -> Result<(), ProtocolError> {
+) -> Result<(), BrokerError> {
     let first = match queue.kind {
         QueueKind::Quorum => QUORUM_COMPARED_FIRST,
         QueueKind::Classic | QueueKind::Stream => &[],
@@ -408,7 +408,7 @@ const RELAXED_COMPARED: &[&str] = &[
 pub(super) fn check_relaxed_equivalent(
     queue: &QueueRecord,
     arguments: &FieldTable,
-) -> Result<(), ProtocolError> {
+) -> Result<(), BrokerError> {
     for key in RELAXED_COMPARED {
         let current = lookup(&queue.arguments, key);
         equivalent_value(key, &queue.title(), lookup(arguments, key), current)?;
@@ -422,7 +422,7 @@ pub(super) fn equivalent_value(
     title: &str,
     received: Option<&AMQPValue>,
     current: Option<&AMQPValue>,
-) -> Result<(), ProtocolError> {
+) -> Result<(), BrokerError> {
     if received.map(view) == current.map(view) {
         return Ok(());
     }
@@ -455,7 +455,7 @@ fn described(value: Option<&AMQPValue>) -> String {
 }
 
 /// The error for an inequivalent redeclaration.
-pub(super) fn inequivalent(key: &str, title: &str, received: &str, current: &str) -> ProtocolError {
+pub(super) fn inequivalent(key: &str, title: &str, received: &str, current: &str) -> BrokerError {
     precondition(format!(
         "inequivalent arg '{key}' for {title}: received {received} but current is {current}"
     ))

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::command::{Bind, Destination, Removed, TopologyReply};
 use super::exchange_record::ExchangeKind;
+use super::principal::Principal;
 use super::record::ExchangeName;
 use super::table::put_table;
 use super::{
@@ -16,7 +17,8 @@ use super::{
     no_exchange, no_queue, no_vhost, precondition, refused,
 };
 use crate::route::{check_headers_binding, consistent_hash_weight};
-use leveret_amqp::{FieldTable, ProtocolError};
+use leveret_amqp::FieldTable;
+use leveret_base::BrokerError;
 
 /// The pseudo-queue of direct reply-to, which is also the prefix of its consumers' addresses.
 const REPLY_TO: &str = "amq.rabbitmq.reply-to";
@@ -28,7 +30,7 @@ impl Topology {
     ///
     /// # Errors
     /// 403 for the direct reply-to pseudo-queue, for a missing permission, or if either end is the default exchange.
-    pub fn check_bind(&self, user: &str, bind: &Bind) -> Result<(), ProtocolError> {
+    pub fn check_bind(&self, user: &Principal, bind: &Bind) -> Result<(), BrokerError> {
         let target = match &bind.destination {
             Destination::Queue(name) if name.starts_with(REPLY_TO) => {
                 let text = "cannot bind or unbind to a volatile (direct reply-to) queue";
@@ -71,7 +73,7 @@ impl Topology {
         }
     }
 
-    pub(super) fn bind(&mut self, bind: Bind) -> Result<TopologyReply, ProtocolError> {
+    pub(super) fn bind(&mut self, bind: Bind) -> Result<TopologyReply, BrokerError> {
         let vhost = self
             .vhosts
             .get(&bind.vhost)
@@ -95,7 +97,7 @@ impl Topology {
         Ok(TopologyReply::Done)
     }
 
-    fn check_target_owner(&self, target: &Target, bind: &Bind) -> Result<(), ProtocolError> {
+    fn check_target_owner(&self, target: &Target, bind: &Bind) -> Result<(), BrokerError> {
         match target {
             Target::Queue(id) => {
                 let queue = self.queues.get(id);
@@ -105,7 +107,7 @@ impl Topology {
         }
     }
 
-    pub(super) fn unbind(&mut self, bind: &Bind) -> Result<TopologyReply, ProtocolError> {
+    pub(super) fn unbind(&mut self, bind: &Bind) -> Result<TopologyReply, BrokerError> {
         let vhost = self
             .vhosts
             .get(&bind.vhost)
@@ -128,7 +130,7 @@ impl Topology {
     }
 }
 
-fn check_no_default(bind: &Bind) -> Result<(), ProtocolError> {
+fn check_no_default(bind: &Bind) -> Result<(), BrokerError> {
     let to_default = matches!(&bind.destination, Destination::Exchange(name) if name.is_empty());
     if bind.source.is_empty() || to_default {
         return Err(default_refused());
@@ -136,7 +138,7 @@ fn check_no_default(bind: &Bind) -> Result<(), ProtocolError> {
     Ok(())
 }
 
-fn check_binding(kind: ExchangeKind, bind: &Bind) -> Result<(), ProtocolError> {
+fn check_binding(kind: ExchangeKind, bind: &Bind) -> Result<(), BrokerError> {
     match kind {
         ExchangeKind::Headers => check_headers_binding(&bind.arguments),
         ExchangeKind::Topic => {

@@ -12,9 +12,9 @@ use super::queue_settings::UpdateQueue;
 use super::record::{ExchangeName, QueueRecord};
 use super::settings::SettingsCommand;
 use super::table::{get_table, put_table};
-use leveret_amqp::{FieldTable, ProtocolError};
+use leveret_amqp::FieldTable;
 use leveret_base::coding::{Reader, Truncated, Writer};
-use leveret_base::{ClusterLevel, NodeId, QueueId, SessionId, SetId};
+use leveret_base::{BrokerError, ClusterLevel, NodeId, QueueId, SessionId, SetId};
 
 /// First byte of every encoded command.
 const VERSION: u8 = 1;
@@ -230,7 +230,7 @@ pub enum TopologyReply {
     /// The broker set's ID.
     Set(SetId),
     /// The command was refused, with this error for the client.
-    Failed(ProtocolError),
+    Failed(BrokerError),
 }
 
 fn put_text(out: &mut impl BufMut, text: &str) {

@@ -7,9 +7,9 @@ use super::precondition;
 use super::record::{QueueKind, QueueRecord};
 use super::table::{Value, erlang_binary, format_value, integer, lookup, text, view};
 use leveret_amqp::value::type_name;
-use leveret_amqp::{AMQPValue, FieldTable, ProtocolError};
-use leveret_base::Millis;
+use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::TIME_SECONDS_FROM;
+use leveret_base::{BrokerError, Millis};
 use leveret_queue::set::{StreamStart, TimeoutAction};
 
 /// Arguments of streams only.
@@ -73,7 +73,7 @@ impl ConsumerArguments {
     ///
     /// # Errors
     /// 406 if a value has the wrong type or is out of range, or the argument belongs to another queue type.
-    pub fn parse(queue: &QueueRecord, arguments: &FieldTable) -> Result<Self, ProtocolError> {
+    pub fn parse(queue: &QueueRecord, arguments: &FieldTable) -> Result<Self, BrokerError> {
         let title = queue.title();
         let mut parsed = Self::default();
         let unsupported = match queue.kind {
@@ -144,7 +144,7 @@ impl ConsumerArguments {
         &mut self,
         queue: &QueueRecord,
         arguments: &FieldTable,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         let bad = |key: &str, value| invalid(key, &queue.title(), &unacceptable(value));
         if let Some(value) = lookup(arguments, "x-rewind-to") {
             self.start = parse_rewind_target(value).ok_or_else(|| bad("x-rewind-to", value))?;

@@ -11,6 +11,7 @@ use super::arguments::{
 };
 use super::command::{DeclareQueue, Removed, TopologyReply};
 use super::policy::PolicySubject;
+use super::principal::Principal;
 use super::queue_settings::QueueSettings;
 use super::record::{Part, PartState, QueueKind, QueueRecord, queue_title};
 use super::table::{format_value, lookup, text};
@@ -19,15 +20,29 @@ use super::{
     refused,
 };
 use leveret_amqp::value::type_name;
-use leveret_amqp::{AMQPValue, FieldTable, LongString, ProtocolError, ReplyCode, ShortString};
-use leveret_base::{ClusterLevel, Millis, QueueId, SetId};
+use leveret_amqp::{AMQPValue, FieldTable, LongString, ShortString};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, QueueId, SetId};
+
+const DEAD_LETTER_EXCHANGE: &str = "x-dead-letter-exchange";
+
+fn check_dead_letter_type(declare: &DeclareQueue) -> Result<(), BrokerError> {
+    match lookup(&declare.arguments, DEAD_LETTER_EXCHANGE) {
+        Some(value) if text(value).is_none() => {
+            let (title, kind) = (queue_title(&declare.vhost, &declare.name), type_name(value));
+            Err(precondition(format!(
+                "invalid type '{kind}' for arg '{DEAD_LETTER_EXCHANGE}' in {title}"
+            )))
+        }
+        _ => Ok(()),
+    }
+}
 
 impl Topology {
     pub(super) fn declare_queue(
         &mut self,
         now: Millis,
         declare: DeclareQueue,
-    ) -> Result<TopologyReply, ProtocolError> {
+    ) -> Result<TopologyReply, BrokerError> {
         let vhost = self
             .vhosts
             .get(&declare.vhost)
@@ -35,38 +50,23 @@ impl Topology {
         let vhost_name = vhost.name.clone();
         let type_name = effective_type(&declare, &vhost.settings.default_queue_type);
         let kind = QueueKind::from_name(type_name.as_bytes());
-        if let Some(kind) = kind.filter(|kind| declare.server_named && *kind != QueueKind::Classic)
-        {
-            let module = kind.module();
-            let text = format!("Cannot declare a server-named queue for type {module}");
-            return Err(precondition(text));
-        }
-        if !declare.server_named && declare.name.starts_with("amq.") {
-            let name = &declare.name;
-            let text = format!("queue name '{name}' contains reserved prefix 'amq.*'");
-            return Err(refused(text));
-        }
-        let arguments = with_type(&declare.arguments, &type_name);
-        if let Some(queue) = self.queue(&declare.vhost, &declare.name) {
-            if declare.relaxed
-                && queue.kind == QueueKind::Quorum
-                && kind == Some(QueueKind::Classic)
-            {
-                check_relaxed_equivalent(queue, &declare.arguments)?;
-            } else {
-                check_same(queue, &declare, &arguments, self.level)?;
-            }
+        if let Some(queue) = self.equivalent_queue(&declare)? {
             return Ok(TopologyReply::Queue {
                 record: Box::new(queue.clone()),
                 created: false,
             });
         }
+        let arguments = with_type(&declare.arguments, &type_name);
         let effective = kind.and_then(|kind| {
             vhost
                 .policies
                 .effective(self.level, PolicySubject::Queue(kind), &declare.name)
         });
-        self.check_dead_letter(&declare)?;
+        check_dead_letter_type(&declare)?;
+        // Only entries of releases before 0.3.0 name a user. Later ones are authorized before they are proposed.
+        if !declare.user.is_empty() {
+            self.check_dead_letter_permissions(&Principal::of_old_entry(&declare.user), &declare)?;
+        }
         let title = queue_title(&declare.vhost, &declare.name);
         let Some(kind) = kind else {
             let (vhost, name) = (&declare.vhost, &declare.name);
@@ -82,7 +82,7 @@ impl Topology {
             .map_or(0, |node| node.incarnation);
         if local && declare.incarnation < known {
             let text = "the declaring node has been restarted";
-            return Err(ProtocolError::new(ReplyCode::InternalError, text));
+            return Err(BrokerError::new(ErrorCode::InternalError, text));
         }
         let parts = parts_of(&declare);
         let mut record = QueueRecord {
@@ -114,27 +114,76 @@ impl Topology {
         })
     }
 
-    fn check_dead_letter(&self, declare: &DeclareQueue) -> Result<(), ProtocolError> {
-        const KEY: &str = "x-dead-letter-exchange";
-        let Some(value) = lookup(&declare.arguments, KEY) else {
+    /// Returns the queue if it exists with an equivalent definition, or `None` if it may be created.
+    fn equivalent_queue(
+        &self,
+        declare: &DeclareQueue,
+    ) -> Result<Option<&QueueRecord>, BrokerError> {
+        let vhost = self.vhosts.get(&declare.vhost);
+        let vhost = vhost.ok_or_else(|| no_vhost(&declare.vhost))?;
+        let type_name = effective_type(declare, &vhost.settings.default_queue_type);
+        let kind = QueueKind::from_name(type_name.as_bytes());
+        if let Some(kind) = kind.filter(|kind| declare.server_named && *kind != QueueKind::Classic)
+        {
+            let module = kind.module();
+            let text = format!("Cannot declare a server-named queue for type {module}");
+            return Err(precondition(text));
+        }
+        if !declare.server_named && declare.name.starts_with("amq.") {
+            let name = &declare.name;
+            let text = format!("queue name '{name}' contains reserved prefix 'amq.*'");
+            return Err(refused(text));
+        }
+        let Some(queue) = self.queue(&declare.vhost, &declare.name) else {
+            return Ok(None);
+        };
+        if declare.relaxed && queue.kind == QueueKind::Quorum && kind == Some(QueueKind::Classic) {
+            check_relaxed_equivalent(queue, &declare.arguments)?;
+        } else {
+            let arguments = with_type(&declare.arguments, &type_name);
+            check_same(queue, declare, &arguments, self.level)?;
+        }
+        Ok(Some(queue))
+    }
+
+    /// Checks the permissions that a dead-letter exchange needs. As in RabbitMQ, only creating the queue needs them. For a user who lacks
+    /// them, this returns the queue if an equivalent one exists. The declaration must then not be proposed, because the queue could be
+    /// deleted before it is applied.
+    ///
+    /// # Errors
+    /// 403 if a permission is missing, or the error that the declaration would fail with before that.
+    pub fn authorize_queue_declaration(
+        &self,
+        user: &Principal,
+        declare: &DeclareQueue,
+    ) -> Result<Option<&QueueRecord>, BrokerError> {
+        match self.check_dead_letter_permissions(user, declare) {
+            Ok(()) => Ok(None),
+            Err(denied) => self.equivalent_queue(declare)?.ok_or(denied).map(Some),
+        }
+    }
+
+    fn check_dead_letter_permissions(
+        &self,
+        user: &Principal,
+        declare: &DeclareQueue,
+    ) -> Result<(), BrokerError> {
+        let Some(exchange) = lookup(&declare.arguments, DEAD_LETTER_EXCHANGE).and_then(text) else {
             return Ok(());
         };
-        let title = queue_title(&declare.vhost, &declare.name);
-        let Some(exchange) = text(value) else {
-            let kind = type_name(value);
-            return Err(precondition(format!(
-                "invalid type '{kind}' for arg '{KEY}' in {title}"
-            )));
-        };
-        let exchange = String::from_utf8_lossy(exchange).into_owned();
-        if !declare.user.is_empty() {
-            let (user, vhost) = (&declare.user, &declare.vhost);
-            let queue = Resource::Queue(&declare.name);
-            self.check_permission(user, vhost, queue, Permission::Read)?;
-            let target = Resource::Exchange(&exchange);
-            self.check_permission(user, vhost, target, Permission::Write)?;
-        }
-        Ok(())
+        let (vhost, exchange) = (&declare.vhost, String::from_utf8_lossy(exchange));
+        self.check_permission(
+            user,
+            vhost,
+            Resource::Queue(&declare.name),
+            Permission::Read,
+        )?;
+        self.check_permission(
+            user,
+            vhost,
+            Resource::Exchange(&exchange),
+            Permission::Write,
+        )
     }
 
     pub(super) fn insert_queue(&mut self, mut record: QueueRecord) {
@@ -210,7 +259,7 @@ impl Topology {
     }
 }
 
-fn check_queue_limit(vhost: &Vhost, name: &str) -> Result<(), ProtocolError> {
+fn check_queue_limit(vhost: &Vhost, name: &str) -> Result<(), BrokerError> {
     let limit = vhost.settings.max_queues.filter(|limit| *limit >= 0);
     let count = i64::try_from(vhost.names.len()).unwrap_or(i64::MAX);
     match limit.filter(|limit| count >= *limit) {
@@ -252,7 +301,7 @@ fn check_same(
     declare: &DeclareQueue,
     arguments: &FieldTable,
     level: ClusterLevel,
-) -> Result<(), ProtocolError> {
+) -> Result<(), BrokerError> {
     let owner = declare.exclusive.then_some(declare.session);
     if queue.exclusive != owner {
         return Err(locked(queue));
@@ -275,7 +324,7 @@ fn check_properties(
     declare: &DeclareQueue,
     kind: QueueKind,
     title: &str,
-) -> Result<(), ProtocolError> {
+) -> Result<(), BrokerError> {
     if kind == QueueKind::Classic {
         return Ok(());
     }

@@ -10,6 +10,7 @@ use super::arguments::{equivalent_value, inequivalent};
 use super::command::{DeclareExchange, Removed, TopologyReply};
 use super::exchange_record::{Exchange, ExchangeKind, HISTORY_LENGTH, delayed_kind};
 use super::policy::{Policies, PolicySubject};
+use super::principal::Principal;
 use super::record::{ExchangeName, exchange_title};
 use super::settings::VhostSettings;
 use super::table::{integer, lookup, text};
@@ -18,9 +19,9 @@ use super::{
     no_vhost, precondition, refused,
 };
 use crate::route::ConsistentHashOf;
+use leveret_amqp::FieldTable;
 use leveret_amqp::value::type_name;
-use leveret_amqp::{FieldTable, ProtocolError};
-use leveret_base::NodeId;
+use leveret_base::{BrokerError, NodeId};
 
 const ALTERNATE: &str = "alternate-exchange";
 
@@ -104,13 +105,13 @@ impl Vhost {
     }
 }
 
-fn known_kind(kind: &str) -> Result<ExchangeKind, ProtocolError> {
+fn known_kind(kind: &str) -> Result<ExchangeKind, BrokerError> {
     ExchangeKind::from_name(kind)
         .ok_or_else(|| precondition(format!("unknown exchange type '{kind}'")))
 }
 
 /// Checks the arguments that an exchange type requires.
-fn check_kind(kind: ExchangeKind, arguments: &FieldTable) -> Result<(), ProtocolError> {
+fn check_kind(kind: ExchangeKind, arguments: &FieldTable) -> Result<(), BrokerError> {
     match kind {
         ExchangeKind::ConsistentHash => ConsistentHashOf::from_arguments(arguments).map(|_| ()),
         ExchangeKind::RecentHistory => {
@@ -133,7 +134,7 @@ fn check_kind(kind: ExchangeKind, arguments: &FieldTable) -> Result<(), Protocol
     }
 }
 
-fn check_deletable(vhost: &str, name: &str) -> Result<(), ProtocolError> {
+fn check_deletable(vhost: &str, name: &str) -> Result<(), BrokerError> {
     if name.is_empty() {
         return Err(default_refused());
     }
@@ -151,11 +152,11 @@ impl Topology {
     /// In this order: 406 for an unknown type, and 403 for the default exchange or a missing permission.
     pub fn check_declare_exchange(
         &self,
-        user: &str,
+        user: &Principal,
         vhost: &str,
         kind: &str,
         name: &str,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         known_kind(kind)?;
         if name.is_empty() {
             return Err(default_refused());
@@ -169,10 +170,10 @@ impl Topology {
     /// 403, first for a predeclared exchange and then for a missing permission.
     pub fn check_delete_exchange(
         &self,
-        user: &str,
+        user: &Principal,
         vhost: &str,
         name: &str,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         check_deletable(vhost, name)?;
         self.check_permission(user, vhost, Resource::Exchange(name), Permission::Configure)
     }
@@ -180,25 +181,20 @@ impl Topology {
     pub(super) fn declare_exchange(
         &mut self,
         declare: DeclareExchange,
-    ) -> Result<TopologyReply, ProtocolError> {
+    ) -> Result<TopologyReply, BrokerError> {
+        if self.has_equivalent_exchange(&declare)? {
+            return Ok(TopologyReply::Done);
+        }
         let vhost = self
             .vhosts
             .get(&declare.vhost)
             .ok_or_else(|| no_vhost(&declare.vhost))?;
         let kind = known_kind(&declare.kind)?;
-        if declare.name.is_empty() {
-            return Err(default_refused());
+        check_alternate_type(&declare)?;
+        // Only entries of releases before 0.3.0 name a user. Later ones are authorized before they are proposed.
+        if !declare.user.is_empty() {
+            self.check_alternate_permissions(&Principal::of_old_entry(&declare.user), &declare)?;
         }
-        if let Some(state) = vhost.exchanges.get(&declare.name) {
-            check_same(&state.exchange, &declare)?;
-            return Ok(TopologyReply::Done);
-        }
-        if declare.name.starts_with("amq.") {
-            let name = &declare.name;
-            let text = format!("exchange name '{name}' contains reserved prefix 'amq.*'");
-            return Err(refused(text));
-        }
-        self.check_alternate(&declare)?;
         check_kind(kind, &declare.arguments)?;
         let effective =
             vhost
@@ -229,24 +225,67 @@ impl Topology {
         Ok(TopologyReply::Done)
     }
 
-    fn check_alternate(&self, declare: &DeclareExchange) -> Result<(), ProtocolError> {
-        let Some(value) = lookup(&declare.arguments, ALTERNATE) else {
+    /// Returns whether the exchange exists with the same definition, or `false` if it may be created.
+    fn has_equivalent_exchange(&self, declare: &DeclareExchange) -> Result<bool, BrokerError> {
+        let vhost = self
+            .vhosts
+            .get(&declare.vhost)
+            .ok_or_else(|| no_vhost(&declare.vhost))?;
+        known_kind(&declare.kind)?;
+        if declare.name.is_empty() {
+            return Err(default_refused());
+        }
+        if let Some(state) = vhost.exchanges.get(&declare.name) {
+            check_same(&state.exchange, declare)?;
+            return Ok(true);
+        }
+        if declare.name.starts_with("amq.") {
+            let name = &declare.name;
+            let text = format!("exchange name '{name}' contains reserved prefix 'amq.*'");
+            return Err(refused(text));
+        }
+        Ok(false)
+    }
+
+    /// Checks the permissions that an alternate exchange needs. As in RabbitMQ, only creating the exchange needs them. For a user who lacks
+    /// them, this returns `true` if an equivalent exchange exists. The declaration must then not be proposed, because the exchange could be
+    /// deleted before it is applied.
+    ///
+    /// # Errors
+    /// 403 if a permission is missing, or the error that the declaration would fail with before that.
+    pub fn authorize_exchange_declaration(
+        &self,
+        user: &Principal,
+        declare: &DeclareExchange,
+    ) -> Result<bool, BrokerError> {
+        match self.check_alternate_permissions(user, declare) {
+            Ok(()) => Ok(false),
+            Err(_) if self.has_equivalent_exchange(declare)? => Ok(true),
+            Err(denied) => Err(denied),
+        }
+    }
+
+    fn check_alternate_permissions(
+        &self,
+        user: &Principal,
+        declare: &DeclareExchange,
+    ) -> Result<(), BrokerError> {
+        let Some(alternate) = lookup(&declare.arguments, ALTERNATE).and_then(text) else {
             return Ok(());
         };
-        let Some(name) = text(value) else {
-            let title = exchange_title(&declare.vhost, &declare.name);
-            let kind = type_name(value);
-            let text = format!("invalid type '{kind}' for arg '{ALTERNATE}' in {title}");
-            return Err(precondition(text));
-        };
-        let name = String::from_utf8_lossy(name).into_owned();
-        if !declare.user.is_empty() {
-            let (user, vhost) = (&declare.user, &declare.vhost);
-            let exchange = Resource::Exchange(&declare.name);
-            self.check_permission(user, vhost, exchange, Permission::Read)?;
-            self.check_permission(user, vhost, Resource::Exchange(&name), Permission::Write)?;
-        }
-        Ok(())
+        let (vhost, alternate) = (&declare.vhost, String::from_utf8_lossy(alternate));
+        self.check_permission(
+            user,
+            vhost,
+            Resource::Exchange(&declare.name),
+            Permission::Read,
+        )?;
+        self.check_permission(
+            user,
+            vhost,
+            Resource::Exchange(&alternate),
+            Permission::Write,
+        )
     }
 
     pub(super) fn delete_exchange(
@@ -254,7 +293,7 @@ impl Topology {
         vhost_name: &str,
         name: &str,
         if_unused: bool,
-    ) -> Result<TopologyReply, ProtocolError> {
+    ) -> Result<TopologyReply, BrokerError> {
         let vhost = self
             .vhosts
             .get_mut(vhost_name)
@@ -273,7 +312,7 @@ impl Topology {
     }
 }
 
-fn check_same(exchange: &Exchange, declare: &DeclareExchange) -> Result<(), ProtocolError> {
+fn check_same(exchange: &Exchange, declare: &DeclareExchange) -> Result<(), BrokerError> {
     let title = exchange_title(&exchange.vhost, &exchange.name);
     let current = exchange.kind.name();
     if declare.kind != current {
@@ -298,4 +337,19 @@ fn check_same(exchange: &Exchange, declare: &DeclareExchange) -> Result<(), Prot
         received,
         lookup(&exchange.arguments, ALTERNATE),
     )
+}
+
+fn check_alternate_type(declare: &DeclareExchange) -> Result<(), BrokerError> {
+    match lookup(&declare.arguments, ALTERNATE) {
+        Some(value) if text(value).is_none() => {
+            let (title, kind) = (
+                exchange_title(&declare.vhost, &declare.name),
+                type_name(value),
+            );
+            Err(precondition(format!(
+                "invalid type '{kind}' for arg '{ALTERNATE}' in {title}"
+            )))
+        }
+        _ => Ok(()),
+    }
 }

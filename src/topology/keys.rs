@@ -11,10 +11,9 @@ use bytes::BufMut;
 
 use super::command::{CodecError, TopologyReply};
 use super::{Topology, no_vhost, precondition};
-use leveret_amqp::{ProtocolError, ReplyCode};
-use leveret_base::Millis;
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::limits::KEYS_PER_USER_MAX;
+use leveret_base::{BrokerError, ErrorCode, Millis};
 
 /// An access key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +59,7 @@ impl Topology {
         &mut self,
         now: Millis,
         command: KeyCommand,
-    ) -> Result<TopologyReply, ProtocolError> {
+    ) -> Result<TopologyReply, BrokerError> {
         match command {
             KeyCommand::Put {
                 id,
@@ -91,10 +90,10 @@ impl Topology {
         Ok(TopologyReply::Done)
     }
 
-    fn check_key(&self, id: &str, user: &str, vhost: &str) -> Result<(), ProtocolError> {
+    fn check_key(&self, id: &str, user: &str, vhost: &str) -> Result<(), BrokerError> {
         if !self.users.contains_key(user) {
             let text = format!("no such user: '{user}'");
-            return Err(ProtocolError::new(ReplyCode::NotFound, text));
+            return Err(BrokerError::new(ErrorCode::NotFound, text));
         }
         if !self.vhosts.contains_key(vhost) {
             return Err(no_vhost(vhost));

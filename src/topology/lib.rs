@@ -30,6 +30,7 @@ mod password;
 mod pattern;
 mod policy;
 mod policy_keys;
+mod principal;
 mod queue_settings;
 #[cfg(test)]
 mod queue_settings_test;
@@ -67,6 +68,7 @@ pub use password::{Hashing, hash_password};
 pub use pattern::{Pattern, PatternError};
 pub use policy::{ApplyTo, EffectivePolicy, Policy, PolicyError, PolicyScope, validate_policy};
 pub use policy_keys::max_age_s;
+pub use principal::{Authorizer, Principal, TopicKey};
 pub use queue_settings::{QueueSettings, UpdateQueue};
 pub use record::{
     BindingRef, DeadLetterTarget, ExchangeName, Part, PartState, QueueDefaults, QueueKind,
@@ -77,8 +79,10 @@ pub use settings::{LimitKind, Parameter, SettingsCommand, VhostSettings};
 pub use traces::TraceMode;
 
 use crate::route::{BindingIndex, QueueTarget, Target};
-use leveret_amqp::{AMQPValue, FieldTable, ProtocolError, ReplyCode};
-use leveret_base::{ClusterLevel, HashMap, HashSet, NodeId, QueueId, SessionId, SetId};
+use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_base::{
+    BrokerError, ClusterLevel, ErrorCode, HashMap, HashSet, NodeId, QueueId, SessionId, SetId,
+};
 use record::{exchange_title, queue_title};
 
 /// All definitions and members of the cluster.
@@ -377,7 +381,7 @@ impl Topology {
         vhost: &str,
         name: &str,
         session: SessionId,
-    ) -> Result<&QueueRecord, ProtocolError> {
+    ) -> Result<&QueueRecord, BrokerError> {
         let queue = self
             .queue(vhost, name)
             .ok_or_else(|| no_queue(vhost, name))?;
@@ -393,7 +397,7 @@ impl Topology {
         &self,
         vhost: &str,
         name: &str,
-    ) -> Result<&Exchange, ProtocolError> {
+    ) -> Result<&Exchange, BrokerError> {
         if name.is_empty() {
             return Err(default_refused());
         }
@@ -405,7 +409,7 @@ impl Topology {
     ///
     /// # Errors
     /// 404 if there is none, 403 if it is internal.
-    pub fn check_publish(&self, vhost: &str, exchange: &[u8]) -> Result<(), ProtocolError> {
+    pub fn check_publish(&self, vhost: &str, exchange: &[u8]) -> Result<(), BrokerError> {
         if exchange.is_empty() {
             return Ok(());
         }
@@ -415,7 +419,7 @@ impl Topology {
             Some(exchange) if exchange.internal => {
                 let title = exchange_title(vhost, &name);
                 let text = format!("cannot publish to internal {title}");
-                Err(ProtocolError::new(ReplyCode::AccessRefused, text))
+                Err(BrokerError::new(ErrorCode::AccessRefused, text))
             }
             Some(_) => Ok(()),
         }
@@ -451,45 +455,45 @@ impl Vhost {
 ///
 /// # Errors
 /// 405 if another connection owns it.
-pub fn check_owner(queue: &QueueRecord, session: SessionId) -> Result<(), ProtocolError> {
+pub fn check_owner(queue: &QueueRecord, session: SessionId) -> Result<(), BrokerError> {
     if queue.exclusive.is_none_or(|owner| owner == session) {
         return Ok(());
     }
     Err(locked(queue))
 }
 
-fn locked(queue: &QueueRecord) -> ProtocolError {
+fn locked(queue: &QueueRecord) -> BrokerError {
     let text = format!(
         "cannot obtain exclusive access to locked {}. It could be originally declared on another \
          connection or the exclusive property value does not match that of the original declaration.",
         queue.title()
     );
-    ProtocolError::new(ReplyCode::ResourceLocked, text)
+    BrokerError::new(ErrorCode::ResourceLocked, text)
 }
 
-pub(crate) fn no_queue(vhost: &str, name: &str) -> ProtocolError {
+pub(crate) fn no_queue(vhost: &str, name: &str) -> BrokerError {
     let text = format!("no {}", queue_title(vhost, name));
-    ProtocolError::new(ReplyCode::NotFound, text)
+    BrokerError::new(ErrorCode::NotFound, text)
 }
 
-pub(crate) fn no_exchange(vhost: &str, name: &str) -> ProtocolError {
+pub(crate) fn no_exchange(vhost: &str, name: &str) -> BrokerError {
     let text = format!("no {}", exchange_title(vhost, name));
-    ProtocolError::new(ReplyCode::NotFound, text)
+    BrokerError::new(ErrorCode::NotFound, text)
 }
 
-fn no_vhost(vhost: &str) -> ProtocolError {
-    ProtocolError::new(ReplyCode::NotAllowed, format!("vhost {vhost} not found"))
+fn no_vhost(vhost: &str) -> BrokerError {
+    BrokerError::new(ErrorCode::NotAllowed, format!("vhost {vhost} not found"))
 }
 
-fn default_refused() -> ProtocolError {
+fn default_refused() -> BrokerError {
     let text = "operation not permitted on the default exchange";
-    ProtocolError::new(ReplyCode::AccessRefused, text)
+    BrokerError::new(ErrorCode::AccessRefused, text)
 }
 
-fn refused(text: String) -> ProtocolError {
-    ProtocolError::new(ReplyCode::AccessRefused, text)
+fn refused(text: String) -> BrokerError {
+    BrokerError::new(ErrorCode::AccessRefused, text)
 }
 
-fn precondition(text: String) -> ProtocolError {
-    ProtocolError::new(ReplyCode::PreconditionFailed, text)
+fn precondition(text: String) -> BrokerError {
+    BrokerError::new(ErrorCode::PreconditionFailed, text)
 }

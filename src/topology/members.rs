@@ -12,9 +12,8 @@ use super::command::{CodecError, Removed, TopologyReply};
 use super::parts::{get_parts, put_parts};
 use super::record::Part;
 use super::{Topology, precondition};
-use leveret_amqp::ProtocolError;
 use leveret_base::coding::{Reader, Writer};
-use leveret_base::{ClusterLevel, NodeId, QueueId, SetId};
+use leveret_base::{BrokerError, ClusterLevel, NodeId, QueueId, SetId};
 
 /// The intended role of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,7 +145,7 @@ impl Topology {
         name: String,
         address: String,
         token: u64,
-    ) -> Result<TopologyReply, ProtocolError> {
+    ) -> Result<TopologyReply, BrokerError> {
         if let Some(node) = self.nodes.values_mut().find(|node| node.token == token) {
             let id = node.id;
             if node.address != address {
@@ -188,7 +187,7 @@ impl Topology {
         name: &str,
         address: &str,
         token: u64,
-    ) -> Result<NodeId, ProtocolError> {
+    ) -> Result<NodeId, BrokerError> {
         let others: Vec<NodeId> = self.nodes.keys().copied().collect();
         self.add_node(name.to_owned(), address.to_owned(), token)?;
         let founder = self.last_node;
@@ -204,7 +203,7 @@ impl Topology {
         Ok(founder)
     }
 
-    fn remove_node(&mut self, node: NodeId) -> Result<TopologyReply, ProtocolError> {
+    fn remove_node(&mut self, node: NodeId) -> Result<TopologyReply, BrokerError> {
         let holds = self.sets.values().find(|set| set.members.contains(&node));
         if let Some(set) = holds {
             let text = format!("node {node} still holds a replica of set {}", set.id);
@@ -221,7 +220,7 @@ impl Topology {
         &mut self,
         node: NodeId,
         state: NodeState,
-    ) -> Result<TopologyReply, ProtocolError> {
+    ) -> Result<TopologyReply, BrokerError> {
         let record = self.nodes.get_mut(&node);
         let record = record.ok_or_else(|| precondition(format!("no node {node}")))?;
         record.state = state;
@@ -230,7 +229,7 @@ impl Topology {
     }
 
     /// Stores a broker set's record. ID 0 creates a new set.
-    fn put_set(&mut self, mut set: SetRecord) -> Result<TopologyReply, ProtocolError> {
+    fn put_set(&mut self, mut set: SetRecord) -> Result<TopologyReply, BrokerError> {
         set.members.sort_unstable();
         set.members.dedup();
         let known = set.members.iter().all(|node| self.nodes.contains_key(node));
@@ -517,7 +516,7 @@ impl Topology {
     pub(super) fn change_members(
         &mut self,
         command: MembersCommand,
-    ) -> Result<TopologyReply, ProtocolError> {
+    ) -> Result<TopologyReply, BrokerError> {
         match command {
             MembersCommand::Form(formation) => {
                 self.form(&formation);

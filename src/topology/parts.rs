@@ -5,9 +5,8 @@ use bytes::BufMut;
 use super::command::{CodecError, TopologyReply};
 use super::record::{Part, PartState};
 use super::{Topology, precondition};
-use leveret_amqp::ProtocolError;
 use leveret_base::coding::{Reader, Writer};
-use leveret_base::{QueueId, SetId};
+use leveret_base::{BrokerError, QueueId, SetId};
 
 impl Topology {
     /// Replaces a queue's partitions, if it has the `expected` ones. Repeating the command succeeds.
@@ -16,7 +15,7 @@ impl Topology {
         queue: QueueId,
         expected: Option<&[Part]>,
         parts: Vec<Part>,
-    ) -> Result<TopologyReply, ProtocolError> {
+    ) -> Result<TopologyReply, BrokerError> {
         let known = parts.iter().all(|part| self.sets.contains_key(&part.set));
         let active = parts.iter().any(|part| part.state == PartState::Active);
         let record = self.queue_by_id(queue).filter(|record| !record.is_local());

@@ -16,13 +16,13 @@ use super::command::{CodecError, TopologyReply};
 use super::record::{DeadLetterTarget, QueueKind, QueueRecord};
 use super::table::{format_value, get_table, integer, lookup, put_table, text};
 use super::{Topology, precondition};
-use leveret_amqp::{AMQPValue, FieldTable, ProtocolError, ReplyCode};
+use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::limits::{
     BODY_SIZE_CEILING_BYTES, DELAY_MS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN,
     VISIBILITY_TIMEOUT_MS_MAX,
 };
-use leveret_base::{Millis, QueueId};
+use leveret_base::{BrokerError, ErrorCode, Millis, QueueId};
 use leveret_queue::set::DeathReason;
 
 /// Maximum number of tags on a queue. The name and value limits are in bytes, where Amazon counts characters.
@@ -262,9 +262,9 @@ impl Topology {
         &mut self,
         now: Millis,
         change: UpdateQueue,
-    ) -> Result<TopologyReply, ProtocolError> {
+    ) -> Result<TopologyReply, BrokerError> {
         let id = change.queue;
-        let deleted = || ProtocolError::new(ReplyCode::NotFound, "the queue has been deleted");
+        let deleted = || BrokerError::new(ErrorCode::NotFound, "the queue has been deleted");
         let record = self.queues.get(&id).ok_or_else(deleted)?;
         if record.kind == QueueKind::Stream && !change.values.inner().is_empty() {
             return Err(precondition("a stream has no settings".to_owned()));

@@ -14,7 +14,8 @@ use super::pattern::Pattern;
 use super::policy::{Policy, PolicyMatcher, PolicyScope, PolicySubject, validate_policy};
 use super::table::text;
 use super::{no_vhost, precondition};
-use leveret_amqp::{AMQPValue, ProtocolError, ReplyCode};
+use leveret_amqp::AMQPValue;
+use leveret_base::{BrokerError, ErrorCode};
 
 /// The settings of a vhost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -129,7 +130,7 @@ impl Topology {
     pub(super) fn change_settings(
         &mut self,
         command: SettingsCommand,
-    ) -> Result<TopologyReply, ProtocolError> {
+    ) -> Result<TopologyReply, BrokerError> {
         match command {
             SettingsCommand::PutUser {
                 name,
@@ -224,11 +225,11 @@ impl Topology {
         Ok(TopologyReply::Done)
     }
 
-    fn user_mut(&mut self, name: &str) -> Result<&mut super::User, ProtocolError> {
+    fn user_mut(&mut self, name: &str) -> Result<&mut super::User, BrokerError> {
         let user = self.users.get_mut(name);
         user.ok_or_else(|| {
             let text = format!("no such user: '{name}'");
-            ProtocolError::new(ReplyCode::NotFound, text)
+            BrokerError::new(ErrorCode::NotFound, text)
         })
     }
 
@@ -260,7 +261,7 @@ impl Topology {
         settings.protected = protected.unwrap_or(settings.protected);
     }
 
-    fn put_policy(&mut self, scope: PolicyScope, policy: Policy) -> Result<(), ProtocolError> {
+    fn put_policy(&mut self, scope: PolicyScope, policy: Policy) -> Result<(), BrokerError> {
         let name = policy.vhost.clone();
         let vhost = self.vhosts.get_mut(&name).ok_or_else(|| no_vhost(&name))?;
         validate_policy(scope, &policy, self.level)
@@ -405,6 +406,6 @@ impl Topology {
     }
 }
 
-fn unknown_limit_error() -> ProtocolError {
+fn unknown_limit_error() -> BrokerError {
     precondition("no such limit".to_owned())
 }

@@ -510,7 +510,13 @@ fn topic_permissions_apply_only_to_their_exchange() {
     set(&mut topology, permissions).unwrap();
     let check = |exchange, permission, key: &str| {
         let keys = [key.as_bytes()];
-        let checked = topology.check_topic("guest", "/", exchange, permission, keys);
+        let checked = topology.check_topic(
+            &Principal::internal("guest", Vec::new()),
+            "/",
+            exchange,
+            permission,
+            keys,
+        );
         checked.map_err(|error| error.text.to_string())
     };
     assert_eq!(check("amq.topic", Permission::Write, "guest.a"), Ok(()));

@@ -104,7 +104,7 @@ fn to_exchange(name: &str) -> Destination {
 pub(super) fn declare(topology: &mut Topology, declare: DeclareQueue) -> Result<QueueId, String> {
     match topology.apply(META, TopologyCommand::DeclareQueue(declare)) {
         TopologyReply::Queue { record, .. } => Ok(record.id),
-        TopologyReply::Failed(error) => Err(format!("{} {}", error.code.code(), error.text)),
+        TopologyReply::Failed(error) => Err(format!("{} {}", error.code.number(), error.text)),
         other => panic!("{other:?}"),
     }
 }
@@ -112,7 +112,7 @@ pub(super) fn declare(topology: &mut Topology, declare: DeclareQueue) -> Result<
 pub(super) fn run(topology: &mut Topology, command: TopologyCommand) -> Result<Removed, String> {
     match topology.apply(META, command) {
         TopologyReply::Removed(removed) => Ok(removed),
-        TopologyReply::Failed(error) => Err(format!("{} {}", error.code.code(), error.text)),
+        TopologyReply::Failed(error) => Err(format!("{} {}", error.code.number(), error.text)),
         _ => Ok(Removed::default()),
     }
 }
@@ -146,6 +146,10 @@ pub(super) fn routed(
 
 pub(super) fn none() -> FieldTable {
     FieldTable::default()
+}
+
+fn user(name: &str) -> Principal {
+    Principal::internal(name, Vec::new())
 }
 
 #[test]
@@ -313,10 +317,11 @@ fn permission_patterns_and_passwords_are_checked() {
         )
         .unwrap();
         let check =
-            topology.check_permission("guest", "/", Resource::Queue(name), Permission::Read);
+            topology.check_permission(&user("guest"), "/", Resource::Queue(name), Permission::Read);
         assert_eq!(check.is_ok(), allowed, "{pattern:?} on {name:?}");
     }
-    let denied = topology.check_permission("u", "/", Resource::Exchange(""), Permission::Write);
+    let denied =
+        topology.check_permission(&user("u"), "/", Resource::Exchange(""), Permission::Write);
     let text = "write access to exchange 'amq.default' in vhost '/' refused for user 'u'";
     assert_eq!(denied.unwrap_err().text, text);
     assert!(topology.authenticate("guest", "secret").is_some());
@@ -338,8 +343,8 @@ fn permission_patterns_and_passwords_are_checked() {
 fn forbidden_exchange_operations_are_reported_before_missing_permissions() {
     let topology = open();
     let default = "operation not permitted on the default exchange";
-    let declare = |kind, name| topology.check_declare_exchange("nobody", "/", kind, name);
-    let delete = |name| topology.check_delete_exchange("nobody", "/", name);
+    let declare = |kind, name| topology.check_declare_exchange(&user("nobody"), "/", kind, name);
+    let delete = |name| topology.check_delete_exchange(&user("nobody"), "/", name);
     let unpermitted = "configure access to exchange 'x' in vhost '/' refused for user 'nobody'";
     let system = "deletion of system exchange 'amq.topic' in vhost '/' not allowed";
     for (checked, text) in [
@@ -352,7 +357,7 @@ fn forbidden_exchange_operations_are_reported_before_missing_permissions() {
     ] {
         assert_eq!(checked.unwrap_err().text, text);
     }
-    let bind = |user, source: &str| {
+    let bind = |name: &str, source: &str| {
         let bind = Bind {
             vhost: "/".into(),
             source: source.into(),
@@ -361,7 +366,7 @@ fn forbidden_exchange_operations_are_reported_before_missing_permissions() {
             arguments: none(),
             session: SessionId(7),
         };
-        topology.check_bind(user, &bind)
+        topology.check_bind(&user(name), &bind)
     };
     let write = "write access to queue 'q' in vhost '/' refused for user 'nobody'";
     assert_eq!(bind("nobody", "").unwrap_err().text, write);

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use leveret::base::{Clock, Millis, NodeId, PipeId, SetId, WallClock};
 use leveret::broker::alarm::Alarms;
 use leveret::broker::tls::NameFrom;
-use leveret::broker::{self, AccessConfig, DirectClient, Broker, NodeOptions, ObjectLimits, Stats, pipe};
+use leveret::broker::{AmqpServer, AmqpSettings, self, AccessConfig, DirectClient, Broker, NodeOptions, ObjectLimits, Stats, pipe};
 use leveret::cluster::peer::{self, PeerHub, PeerLinks, OwnIdentity, PeerSecurity};
 use leveret::cluster::{self, Candidate, Cluster, ClusterOptions, Membership, FailureTimeouts, UpgradeOptions};
 use leveret::http::QueueApi;
@@ -18,7 +18,7 @@ use leveret::log::faulty_disk::FaultyDisk;
 use leveret::model::topology::{Formation, NodeRecord, NodeState, QueueDefaults, InitialDefinitions};
 use leveret::raft::GroupOptions;
 use leveret::rt::Supervisor;
-use leveret::session::SessionConfig;
+use leveret::session::{MessageInterceptors, SessionConfig};
 use tokio::sync::mpsc;
 
 use crate::plan::DISCONNECTED_TIMEOUT;
@@ -128,6 +128,7 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
         }
     };
     let node = broker(at, &cluster, &supervisor);
+    let amqp = AmqpServer::new(Arc::clone(&node), AmqpSettings::default());
     let dead_letters = broker::run_set_effects(Arc::clone(&node), effects);
     supervisor.spawn_cancellable("dead letters", dead_letters);
     let services = Services {
@@ -155,7 +156,7 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
         match request {
             Some(NodeRequest::Serve(end)) => {
                 clients += 1;
-                pipe::serve(&node, end, clients);
+                pipe::serve(&amqp, end, clients);
             }
             Some(NodeRequest::Run(handle)) => {
                 supervisor.spawn("simulated request", handle(services.clone()));
@@ -172,10 +173,10 @@ fn broker(at: usize, cluster: &Arc<Cluster>, supervisor: &Supervisor) -> Arc<Bro
         objects: ObjectLimits::default(),
         queue_defaults: QueueDefaults::default(),
     };
-    let session = Arc::new(SessionConfig::default());
     let access = AccessConfig {
-        session_tls: Arc::clone(&session),
-        session,
+        max_message_size: SessionConfig::default().max_message_size,
+        interceptors: MessageInterceptors::default(),
+        mechanisms: Vec::new(),
         loopback_users: Vec::new(),
         connections_max: None,
         anonymous: None,

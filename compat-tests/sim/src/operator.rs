@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leveret::amqp::{AMQPValue, FieldTable, ProtocolError};
-use leveret::base::{Clock, ClusterLevel, Millis, SetId, SystemClock};
+use leveret::amqp::{AMQPValue, FieldTable};
+use leveret::base::{BrokerError, Clock, ClusterLevel, Millis, SetId, SystemClock};
 use leveret::broker::DirectClient;
 use leveret::cluster::Cluster;
 use leveret::cluster::peer::control::{PeerRequest, PeerResponse};
@@ -256,7 +256,7 @@ async fn read_topology(cluster: Arc<Cluster>) {
 }
 
 /// Turns on rewind and deduplication for every queue. The cluster refuses the policy at the first feature level.
-async fn put_rewind_policy(direct: &DirectClient) -> Result<(), ProtocolError> {
+async fn put_rewind_policy(direct: &DirectClient) -> Result<(), BrokerError> {
     let mut definition = FieldTable::default();
     for key in ["rewind", "deduplication"] {
         definition.insert(key.into(), AMQPValue::LongUInt(REWIND_MS));

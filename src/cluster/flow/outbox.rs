@@ -43,6 +43,12 @@ pub struct Pushed {
 #[error("broker set is unreachable or the node is shutting down")]
 pub struct SetUnavailable;
 
+impl From<SetUnavailable> for leveret_base::BrokerError {
+    fn from(_: SetUnavailable) -> Self {
+        Self::shutdown()
+    }
+}
+
 /// The commands of this node's pipe to one broker set that are not yet applied. `R` is the state machine's reply type.
 #[derive(Debug)]
 pub struct Outbox<R> {

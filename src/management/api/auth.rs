@@ -1,38 +1,36 @@
-//! Authentication for the management API: HTTP Basic against the topology's users, user tags, and a login throttle.
-//!
-//! A source address with too many failed logins is refused before its password is checked. Passwords and headers are never logged.
+//! Authentication for the management API: HTTP Basic credentials, and the meaning of user tags. Passwords and headers are never logged.
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 
 use axum::http::{HeaderMap, StatusCode, header};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use super::error::ApiError;
-use leveret_base::{Clock, SystemClock};
-use leveret_core::{Broker, LoginFailures};
-
-/// The number of recent failed logins at which a source address is refused.
-const FAILED_LOGINS_MAX: u32 = 30;
+use leveret_client::Credentials;
+use leveret_core::{Broker, LoginError, LoginRequest, LoginTransport, Principal};
 
 /// The authenticated user or operator behind a request.
 #[derive(Clone, Debug, Default)]
-pub struct Principal {
+pub struct ApiUser {
     /// User name.
     pub name: String,
     /// Tags.
     pub tags: Vec<String>,
     /// Whether this is the node's operator on the control socket, who is not a user and bypasses all permissions.
     pub operator: bool,
+    /// The identity for permission checks.
+    pub principal: Principal,
 }
 
-impl Principal {
+impl ApiUser {
     /// Returns the node's operator, under the name that RabbitMQ's command-line tools use.
     pub fn operator() -> Self {
         Self {
             name: "rmq-cli".to_owned(),
             tags: vec!["administrator".to_owned()],
             operator: true,
+            principal: Principal::operator(),
         }
     }
 
@@ -88,57 +86,53 @@ fn credentials(headers: &HeaderMap) -> Result<(String, String), ApiError> {
 ///
 /// # Errors
 /// 401 if authentication fails, 400 for malformed credentials, and 429 for a throttled source address.
-pub fn principal(
+pub async fn authenticate(
     node: &Broker,
-    throttle: &LoginFailures,
     headers: &HeaderMap,
-    peer: IpAddr,
-) -> Result<Principal, ApiError> {
+    peer: SocketAddr,
+) -> Result<ApiUser, ApiError> {
     let (user, password) = credentials(headers)?;
-    login(node, throttle, (user, &password), peer)
+    login(node, user, password, peer).await
 }
 
 /// Authenticates a user name and password. The user must have one of the management tags.
 ///
 /// # Errors
-/// The same as [`principal`].
-pub fn login(
+/// The same as [`authenticate`].
+pub async fn login(
     node: &Broker,
-    throttle: &LoginFailures,
-    (user, password): (String, &str),
-    peer: IpAddr,
-) -> Result<Principal, ApiError> {
-    let now = SystemClock.now();
-    if throttle.count(peer, now) >= FAILED_LOGINS_MAX {
-        let reason = "too many failed login attempts";
-        let status = StatusCode::TOO_MANY_REQUESTS;
-        return Err(ApiError::new(status, "too_many_requests", reason));
-    }
-    node.stats.http_auth_attempts.inc();
-    let tags = node.cluster.topology.read(|topology| {
-        let user = topology.authenticate(&user, password)?;
-        Some(user.tags.clone())
-    });
-    let Some(tags) = tags else {
-        throttle.record_failure(peer, now);
-        node.stats.http_auth_attempts_failed.inc();
-        tracing::warn!(%peer, user, "HTTP login refused");
-        let status = StatusCode::UNAUTHORIZED;
-        return Err(ApiError::new(status, "not_authorized", "Not_Authorized"));
+    user: String,
+    password: String,
+    peer: SocketAddr,
+) -> Result<ApiUser, ApiError> {
+    let request = LoginRequest {
+        transport: LoginTransport::Request,
+        mechanism: "HTTP",
+        credentials: Credentials::Password {
+            user,
+            password: password.into(),
+        },
+        peer,
+        tls: None,
     };
-    node.stats.http_auth_attempts_succeeded.inc();
-    if !peer.to_canonical().is_loopback() && node.access.load().loopback_users.contains(&user) {
-        return Err(ApiError::not_authorised(
-            "User can only log in via localhost",
-        ));
-    }
-    let principal = Principal {
-        name: user,
-        tags,
+    let principal = node.login(request).await.map_err(|error| match error {
+        LoginError::Throttled => ApiError::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            "too_many_requests",
+            error.to_string(),
+        ),
+        LoginError::LoopbackOnly => ApiError::not_authorised("User can only log in via localhost"),
+        _ => ApiError::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized"),
+    })?;
+    let user = ApiUser {
+        name: principal.name().to_owned(),
+        tags: principal.tags().to_vec(),
         operator: false,
+        principal,
     };
-    match principal.is_management() {
-        true => Ok(principal),
-        false => Err(ApiError::not_authorised("Not management user")),
+    if user.is_management() {
+        Ok(user)
+    } else {
+        Err(ApiError::not_authorised("Not management user"))
     }
 }

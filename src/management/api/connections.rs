@@ -267,7 +267,7 @@ fn row(api: &Api, client: &Client, ranges: SampleRanges) -> Value {
         "user": &*client.user,
         "user_who_performed_action": &*client.user,
         "node": api.names.node,
-        "protocol": if client.internal { "Direct 0-9-1" } else { "AMQP 0-9-1" },
+        "protocol": if client.internal { "Direct 0-9-1" } else { client.protocol },
         "type": if client.internal { "direct" } else { "network" },
         "state": if blocked { "blocked" } else { "running" },
         "held": client.held(),

@@ -112,7 +112,7 @@ impl VhostDefaults {
         if commands.is_empty() {
             return Ok(());
         }
-        let direct = DirectClient::new(node, "", "");
+        let direct = DirectClient::operator(node, "");
         for command in commands {
             let result = direct.change_topology(command).await;
             result.map_err(|error| as_validation_error(error.into()))?;

@@ -3,8 +3,8 @@
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
-use leveret_amqp::{ProtocolError, ReplyCode};
 use leveret_api_types::control::ErrorBody;
+use leveret_base::{BrokerError, ErrorCode};
 use leveret_core::PublishFailure;
 use leveret_core::deadline::RequestTimeout;
 
@@ -92,18 +92,18 @@ impl ApiError {
     }
 }
 
-impl From<ProtocolError> for ApiError {
-    fn from(error: ProtocolError) -> Self {
+impl From<BrokerError> for ApiError {
+    fn from(error: BrokerError) -> Self {
         match error.code {
-            ReplyCode::NotFound => Self::not_found(),
-            ReplyCode::AccessRefused if error.text.contains("refused for user") => {
+            ErrorCode::NotFound => Self::not_found(),
+            ErrorCode::AccessRefused if error.text.contains("refused for user") => {
                 Self::not_authorised("Access refused.")
             }
-            ReplyCode::AccessRefused => Self::not_authorised(&error.text),
-            ReplyCode::ConnectionForced => Self::unavailable(
+            ErrorCode::AccessRefused => Self::not_authorised(&error.text),
+            ErrorCode::ConnectionForced => Self::unavailable(
                 "The request was interrupted because the node is stopping or lost contact with the broker set.",
             ),
-            ReplyCode::ResourceError => Self::unavailable(&error.text),
+            ErrorCode::ResourceError => Self::unavailable(&error.text),
             _ => Self::bad_request(error.text.to_string()),
         }
     }

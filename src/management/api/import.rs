@@ -17,7 +17,7 @@ use multer::Multipart;
 use serde_json::{Map, Value, json};
 use tokio::sync::OnceCell;
 
-use super::auth::Principal;
+use super::auth::ApiUser;
 use super::definitions::invalid_definition;
 use super::error::ApiError;
 use super::internal::context;
@@ -105,7 +105,7 @@ pub fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
 /// Describes the first invalid row. Earlier rows remain imported.
 pub async fn import_at_startup(api: &Arc<Api>, document: &[u8]) -> Result<(), ApiError> {
     let document = JsonBody::read(document)?;
-    let context = context(api, Principal::default());
+    let context = context(api, ApiUser::default());
     apply(&context, &document, None).await
 }
 
@@ -358,9 +358,8 @@ impl Import<'_> {
 
     /// Acts as the broker itself, without permission checks, because the exporting broker already authorised these definitions.
     fn direct(&self, row: &Row) -> Result<DirectClient, ApiError> {
-        Ok(DirectClient::new(
+        Ok(DirectClient::operator(
             self.context.node(),
-            "",
             &self.vhost_of(row)?,
         ))
     }

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use super::auth::Principal;
+use super::auth::ApiUser;
 use super::error::ApiError;
 use super::history::SampleRanges;
 use super::queue_stats::{self, QueueLocation};
@@ -18,7 +18,7 @@ use leveret_shovel::COMPONENT;
 use leveret_topology::{QueueRecord, SettingsCommand, TopologyCommand};
 
 /// Creates a context for an operation that has no HTTP request.
-pub(super) fn context(api: &Arc<Api>, caller: Principal) -> Context {
+pub(super) fn context(api: &Arc<Api>, caller: ApiUser) -> Context {
     Context {
         api: Arc::clone(api),
         request: ApiRequest {
@@ -39,13 +39,13 @@ pub(super) fn context(api: &Arc<Api>, caller: Principal) -> Context {
 /// Returns the current statistics of these queues, in the same order, from any node. An unreachable partition counts as empty.
 pub async fn stats_of_queues(api: &Arc<Api>, queues: &[QueueRecord]) -> Vec<QueueStats> {
     let locations: Vec<QueueLocation> = queues.iter().map(QueueLocation::from_record).collect();
-    let summary = queue_stats::collect(&context(api, Principal::operator()), &locations).await;
+    let summary = queue_stats::collect(&context(api, ApiUser::operator()), &locations).await;
     summary.into_iter().map(|summary| summary.stats).collect()
 }
 
 /// Returns the publish time of a queue's oldest ready message. `None` if there is none, or if a partition is unreachable.
 pub async fn oldest_ready_time(api: &Arc<Api>, queue: &QueueRecord) -> Option<Millis> {
-    peek::oldest(&context(api, Principal::operator()), queue).await
+    peek::oldest(&context(api, ApiUser::operator()), queue).await
 }
 
 /// Sends the result of a receive attempt to the other nodes in the background, so that a client can retry the attempt on any of them.
@@ -88,7 +88,7 @@ pub async fn start_shovel(
     name: &str,
     value: &Value,
 ) -> Result<(), ApiError> {
-    let context = context(api, Principal::operator());
+    let context = context(api, ApiUser::operator());
     let topology = &context.node().cluster.topology;
     let defined = || topology.read(|topology| topology.parameter(COMPONENT, vhost, name).cloned());
     let before = defined();
@@ -108,7 +108,7 @@ pub async fn start_shovel(
 
 /// Returns a shovel's status, or `None` if it is not defined.
 pub async fn shovel_status(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Value> {
-    let context = context(api, Principal::operator());
+    let context = context(api, ApiUser::operator());
     let topology = &context.node().cluster.topology;
     topology.read(|topology| topology.parameter(COMPONENT, vhost, name).map(drop))?;
     let responses = peers::query_all(&context, &json!({"what": "shovels"})).await;
@@ -130,7 +130,7 @@ pub async fn stop_shovel(api: &Arc<Api>, vhost: &str, name: &str) {
         vhost: vhost.to_owned(),
         name: name.to_owned(),
     };
-    let deleted = context(api, Principal::operator())
+    let deleted = context(api, ApiUser::operator())
         .change_topology(TopologyCommand::Settings(delete))
         .await;
     if deleted.is_err() {

@@ -75,7 +75,7 @@ use axum::http::{
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use self::auth::Principal;
+use self::auth::ApiUser;
 pub use self::defaults::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefaults};
 use self::doctor::Doctor;
 pub(super) use self::doctor::certificates as certificates_served;
@@ -102,7 +102,7 @@ use self::routes::RequiredAccess;
 use self::samples::Samples;
 use super::NodeDescription;
 use super::host::ProcessHandle;
-use leveret_core::{Broker, DirectClient, LoginFailures, alarm};
+use leveret_core::{Broker, ClaimedIdentity, DirectClient, alarm};
 use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_http::time_limits::{BodyError, TimeLimits, read_body};
 use leveret_http::web::{ClientAddress, WebListener, client_presence};
@@ -163,7 +163,6 @@ pub struct Api {
     listeners: Vec<Listener>,
     options: ApiOptions,
     started: Instant,
-    login_throttle: LoginFailures,
     samples: Samples,
     pub(super) doctor: Doctor,
     shovels: Arc<Shovels>,
@@ -177,7 +176,7 @@ struct Context {
     request: ApiRequest,
     /// The virtual host in the path, if any.
     vhost: Option<String>,
-    caller: Principal,
+    caller: ApiUser,
     /// The client's IP address.
     peer: IpAddr,
     /// The requested sample windows.
@@ -205,7 +204,6 @@ impl Api {
             listeners,
             options,
             started: Instant::now(),
-            login_throttle: LoginFailures::default(),
             samples: Samples::default(),
             doctor: Doctor::default(),
             shovels,
@@ -266,9 +264,12 @@ pub(super) async fn handle_operator_request(
 }
 
 /// Whether the user name and password are valid.
-pub(super) fn authenticates(api: &Api, user: &str, password: &str) -> bool {
-    let topology = &api.node.cluster.topology;
-    topology.read(|topology| topology.authenticate(user, password).is_some())
+pub(super) async fn authenticates(api: &Api, user: &str, password: &str) -> bool {
+    let claim = ClaimedIdentity {
+        user: user.to_owned(),
+        password: Some(password.to_owned()),
+    };
+    api.node.authenticate(&claim).await.is_some()
 }
 
 /// Applies the configured defaults for new virtual hosts to the one created on first boot.
@@ -280,18 +281,16 @@ pub async fn apply_vhost_defaults(api: &Api, vhost: &str) -> Result<(), ApiError
 }
 
 /// Checks that the client may read metrics. On failure, returns the error response, with the Prometheus realm in its challenge.
-pub(super) fn authorize_metrics(
+pub(super) async fn authorize_metrics(
     node: &Broker,
-    login_throttle: &LoginFailures,
     headers: &HeaderMap,
-    peer: IpAddr,
+    peer: SocketAddr,
 ) -> Result<(), Box<Response<Body>>> {
-    let result =
-        auth::principal(node, login_throttle, headers, peer).and_then(|result| {
-            match result.is_monitor() {
-                true => Ok(()),
-                false => Err(ApiError::not_authorised("Not monitor user")),
-            }
+    let result = auth::authenticate(node, headers, peer)
+        .await
+        .and_then(|result| match result.is_monitor() {
+            true => Ok(()),
+            false => Err(ApiError::not_authorised("Not monitor user")),
         });
     result.map_err(|error| {
         let mut response = error_response(&error);
@@ -427,13 +426,13 @@ async fn dispatch(
     };
     let is_public = endpoint.tag == RequiredAccess::Public;
     let caller = match peer {
-        None => Principal::operator(),
-        Some(_) if is_public => Principal::default(),
+        None => ApiUser::operator(),
+        Some(_) if is_public => ApiUser::default(),
         Some(_) if front.without_basic => {
             let status = StatusCode::UNAUTHORIZED;
             return Err(ApiError::new(status, "not_authorized", "Not_Authorized"));
         }
-        Some(peer) => auth::principal(&api.node, &api.login_throttle, &request.headers, peer.ip())?,
+        Some(peer) => auth::authenticate(&api.node, &request.headers, peer).await?,
     };
     let ranges = SampleRanges::from_request(&request)?;
     let context = Arc::new(Context {
@@ -476,17 +475,12 @@ impl Context {
     }
 
     /// Authenticates credentials from the request's body.
-    fn login(&self, user: &str, password: &str) -> Result<Principal, ApiError> {
+    async fn login(&self, user: &str, password: &str) -> Result<ApiUser, ApiError> {
         if self.api.options.front.without_basic {
             return Err(ApiError::not_authorised("Not_Authorized"));
         }
-        let credentials = (user.to_owned(), password);
-        auth::login(
-            self.node(),
-            &self.api.login_throttle,
-            credentials,
-            self.peer,
-        )
+        let peer = SocketAddr::new(self.peer, 0);
+        auth::login(self.node(), user.to_owned(), password.to_owned(), peer).await
     }
 
     fn path(&self) -> Vec<&str> {
@@ -499,15 +493,12 @@ impl Context {
 
     /// Returns a handle that acts as the caller in a virtual host.
     fn direct(&self, vhost: &str) -> DirectClient {
-        match self.caller.operator {
-            true => DirectClient::operator(self.node(), vhost),
-            false => DirectClient::new(self.node(), &self.caller.name, vhost),
-        }
+        DirectClient::new(self.node(), &self.caller.principal, vhost)
     }
 
     /// Applies a topology command. The caller must already have been authorised.
     async fn change_topology(&self, command: TopologyCommand) -> Result<(), ApiError> {
-        let direct = DirectClient::new(self.node(), "", "");
+        let direct = DirectClient::operator(self.node(), "");
         direct.change_topology(command).await?;
         Ok(())
     }
@@ -523,11 +514,8 @@ impl Context {
     }
 
     fn has_vhost_access(&self, vhost: &str) -> bool {
-        if self.caller.operator {
-            return self.has_vhost(vhost);
-        }
         let topology = &self.node().cluster.topology;
-        topology.read(|topology| topology.vhost_access(&self.caller.name, vhost))
+        topology.read(|topology| topology.vhost_access(&self.caller.principal, vhost))
     }
 
     fn has_vhost(&self, vhost: &str) -> bool {

@@ -238,8 +238,8 @@ fn static_fields(api: &Api) -> Value {
     let (config_files, log_files) = api
         .host
         .info(|about| (about.config_files.clone(), about.log_files.clone()));
-    let mechanisms = api.node.access.load().session_tls.mechanisms.clone();
-    let mechanisms = mechanisms.split(' ');
+    let mechanisms = api.node.access.load().mechanisms.clone();
+    let mechanisms = mechanisms.iter();
     let mechanisms: Vec<Value> = mechanisms
         .map(|name| json!({"name": name, "description": format!("SASL {name}"), "enabled": true}))
         .collect();

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use prometheus::IntCounter;
 use serde_json::{Value, json};
 
-use super::auth::Principal;
+use super::auth::ApiUser;
 use super::error::ApiError;
 use super::history::{self, SampleRanges};
 use super::{Api, ApiResponse, Context, HandlerResult, Listener, peers};
@@ -208,7 +208,7 @@ pub async fn login(context: &Context) -> HandlerResult {
     let form = super::request::parameters(&String::from_utf8_lossy(&context.request.body));
     let text = |key: &str| form.get(key).cloned().unwrap_or_default();
     let (user, password) = (text("username"), text("password"));
-    let user_info = context.login(&user, &password)?;
+    let user_info = context.login(&user, &password).await?;
     let value = STANDARD.encode(format!("{user}:{password}"));
     Ok(ApiResponse::Json(json!({
         "token": {"type": "basic", "value": value},
@@ -216,7 +216,7 @@ pub async fn login(context: &Context) -> HandlerResult {
     })))
 }
 
-fn user_row(context: &Context, user_info: &Principal) -> Value {
+fn user_row(context: &Context, user_info: &ApiUser) -> Value {
     let mut row = json!({"name": user_info.name, "tags": user_info.tags, "is_internal_user": true});
     if let Some(minutes) = context.api.options.front.session_minutes {
         row["login_session_timeout"] = json!(minutes);

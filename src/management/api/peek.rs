@@ -10,10 +10,10 @@ use serde_json::{Map, Value, json};
 use super::error::ApiError;
 use super::messages::{PayloadFormat, row};
 use super::{Api, ApiResponse, Context, HandlerResult, channels, peers, shovels, time_parser};
-use leveret_amqp::{ProtocolError, RawProperties, ReplyCode};
+use leveret_amqp::RawProperties;
 use leveret_api_types::messages::{MessagePage, RewindCopy, RewindResult};
 use leveret_base::limits::TIME_MS_FROM;
-use leveret_base::{Clock, Millis, QueueId, SetId, WallClock};
+use leveret_base::{BrokerError, Clock, ErrorCode, Millis, QueueId, SetId, WallClock};
 use leveret_core::{
     FetchedMessage, MessageFilter, PeekQuery, PeekedMessage, death_reason, peek_local,
 };
@@ -96,9 +96,9 @@ fn parse_query(query: &PeekParameters, in_order: bool) -> Result<PeekQuery, ApiE
 }
 
 /// Converts an error so that a 404 names the missing object. These endpoints are Leveret's own and are mostly used interactively.
-pub(super) fn detailed_error(error: ProtocolError) -> ApiError {
+pub(super) fn detailed_error(error: BrokerError) -> ApiError {
     match error.code {
-        ReplyCode::NotFound => ApiError::missing(&error.text),
+        ErrorCode::NotFound => ApiError::missing(&error.text),
         _ => error.into(),
     }
 }

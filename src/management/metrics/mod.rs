@@ -31,7 +31,7 @@ use tokio::sync::Semaphore;
 use self::objects::DescribedClients;
 use self::text::MetricsWriter;
 use super::api::Api;
-use leveret_core::{Broker, LoginFailures, alarm};
+use leveret_core::{Broker, alarm};
 use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_http::web::{ClientAddress, WebListener};
 use leveret_shovel::Shovels;
@@ -55,7 +55,6 @@ pub struct MetricsState {
     started: Instant,
     scrapes: Semaphore,
     options: MetricsOptions,
-    login_throttle: LoginFailures,
 }
 
 /// Configuration of the metrics endpoints.
@@ -118,7 +117,6 @@ impl MetricsState {
             started: Instant::now(),
             scrapes: Semaphore::new(SCRAPES_MAX),
             options,
-            login_throttle: LoginFailures::default(),
         })
     }
 }
@@ -166,12 +164,7 @@ async fn require_monitor(
     request: Request,
     next: Next,
 ) -> Response {
-    let authorization = super::api::authorize_metrics(
-        &state.node,
-        &state.login_throttle,
-        request.headers(),
-        peer.ip(),
-    );
+    let authorization = super::api::authorize_metrics(&state.node, request.headers(), peer).await;
     match authorization {
         Ok(()) => next.run(request).await,
         Err(authorization) => *authorization,

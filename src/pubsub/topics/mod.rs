@@ -26,8 +26,8 @@ use std::sync::Arc;
 use thiserror::Error;
 use tokio::sync::{Mutex, MutexGuard};
 
-use leveret_amqp::ProtocolError;
-use leveret_core::Broker;
+use leveret_base::BrokerError;
+use leveret_core::{Broker, Principal};
 
 pub use record::{
     DeliveryFormat, FIFO_SUFFIX, RecordError, RetryStrategy, SUBSCRIPTIONS, Subscription,
@@ -85,7 +85,7 @@ pub enum TopicError {
     NoQueue(String),
     /// An error from the broker, such as a missing permission.
     #[error("{0}")]
-    Refused(#[from] ProtocolError),
+    Refused(#[from] BrokerError),
 }
 
 /// A node's topic state, shared by every [`TopicService`].
@@ -104,10 +104,10 @@ impl Topics {
 
     /// Returns a service that acts as `user` in `vhost`.
     #[must_use]
-    pub fn service(self: &Arc<Self>, user: &str, vhost: &str) -> TopicService {
+    pub fn service(self: &Arc<Self>, user: &Principal, vhost: &str) -> TopicService {
         TopicService {
             topics: Arc::clone(self),
-            user: user.to_owned(),
+            user: user.clone(),
             vhost: vhost.to_owned(),
         }
     }

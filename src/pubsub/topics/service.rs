@@ -8,10 +8,11 @@ use bytes::Bytes;
 
 use super::record::{SUBSCRIPTIONS, TOPICS, Topic, TopicRouting};
 use super::{TopicError, Topics, wiring};
-use leveret_amqp::{AMQPValue, FieldTable, PERSISTENT, Properties, ProtocolError};
-use leveret_base::{Clock, WallClock};
+use leveret_amqp::{AMQPValue, FieldTable, PERSISTENT, Properties};
+use leveret_base::{BrokerError, Clock, WallClock};
 use leveret_core::{
-    Broker, DirectClient, LONG_CONFIRM_TIMEOUT, MessageOrigin, Publication, PublishFailure,
+    Broker, DirectClient, LONG_CONFIRM_TIMEOUT, MessageOrigin, Principal, Publication,
+    PublishFailure,
 };
 use leveret_queue::set::OriginalPublish;
 use leveret_topology::{Permission, Resource, SettingsCommand, Topology, TopologyCommand};
@@ -32,7 +33,7 @@ pub struct TopicMessage {
 /// Operations on topics and subscriptions, for one user in one vhost.
 pub struct TopicService {
     pub(super) topics: Arc<Topics>,
-    pub(super) user: String,
+    pub(super) user: Principal,
     pub(super) vhost: String,
 }
 
@@ -59,7 +60,7 @@ impl TopicService {
         &self,
         topic: &str,
         permission: Permission,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         let exchange = Resource::Exchange(topic);
         self.read(|topology| {
             topology.check_permission(&self.user, &self.vhost, exchange, permission)
@@ -71,7 +72,7 @@ impl TopicService {
         component: &str,
         name: String,
         value: AMQPValue,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         let put_parameter = SettingsCommand::PutParameter {
             component: component.to_owned(),
             vhost: self.vhost.clone(),
@@ -89,7 +90,7 @@ impl TopicService {
         &self,
         component: &str,
         name: String,
-    ) -> Result<(), ProtocolError> {
+    ) -> Result<(), BrokerError> {
         let delete = SettingsCommand::DeleteParameter {
             component: component.to_owned(),
             vhost: self.vhost.clone(),
@@ -114,7 +115,7 @@ impl TopicService {
             Err(TopicError::NoTopic) => {}
             Err(error) => return Err(error),
         }
-        topic.owner.clone_from(&self.user);
+        self.user.name().clone_into(&mut topic.owner);
         topic.created = WallClock.now();
         topic.modified = topic.created;
         wiring::declare_exchange(&self.direct(), &topic).await?;
@@ -132,7 +133,7 @@ impl TopicService {
         let found = self.read(|topology| {
             topology.check_any_permission(&self.user, &self.vhost, exchange)?;
             let value = topology.parameter(TOPICS, &self.vhost, name);
-            Ok::<_, ProtocolError>(value.and_then(|value| Topic::read(name, value).ok()))
+            Ok::<_, BrokerError>(value.and_then(|value| Topic::read(name, value).ok()))
         })?;
         found.ok_or(TopicError::NoTopic)
     }

@@ -6,8 +6,7 @@
 use super::record::{SUBSCRIPTIONS, Subscription, SubscriptionProtocol};
 use super::service::TopicService;
 use super::{TopicError, wiring};
-use leveret_amqp::ProtocolError;
-use leveret_base::{Clock, WallClock};
+use leveret_base::{BrokerError, Clock, WallClock};
 use leveret_core::DirectClient;
 use leveret_topology::{Permission, Resource};
 
@@ -24,7 +23,7 @@ impl TopicService {
                 let resource = Resource::Queue(queue);
                 topology.check_permission(&self.user, &self.vhost, resource, Permission::Write)?;
                 let record = topology.queue(&self.vhost, queue);
-                Ok::<_, ProtocolError>(record.is_some_and(|record| record.exclusive.is_none()))
+                Ok::<_, BrokerError>(record.is_some_and(|record| record.exclusive.is_none()))
             })?;
             // A subscription with its own queue may name an endpoint queue that does not exist yet.
             let may_be_missing = subscription.has_queue && endpoint == Some(queue);
@@ -55,7 +54,7 @@ impl TopicService {
         }
         self.check_endpoints(&subscription)?;
         self.evict_unsubscribed(&subscription).await?;
-        subscription.owner.clone_from(&self.user);
+        self.user.name().clone_into(&mut subscription.owner);
         subscription.created = WallClock.now();
         subscription.modified = subscription.created;
         subscription.has_queue |= subscription.needs_queue();

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use super::record::{
     SUBSCRIPTIONS, Subscription, TOPICS, Topic, TopicRouting, is_subscription_queue,
 };
-use leveret_amqp::{AMQPValue, FieldTable, LongString, ProtocolError};
-use leveret_base::{Clock, Millis, SessionId, WallClock};
+use leveret_amqp::{AMQPValue, FieldTable, LongString};
+use leveret_base::{BrokerError, Clock, Millis, SessionId, WallClock};
 use leveret_core::{Broker, DirectClient};
 use leveret_topology::{
     Bind, Destination, ExchangeKind, SettingsCommand, Topology, TopologyCommand,
@@ -38,7 +38,7 @@ fn kind(topic: &Topic) -> ExchangeKind {
 pub(super) async fn declare_exchange(
     direct: &DirectClient,
     topic: &Topic,
-) -> Result<(), ProtocolError> {
+) -> Result<(), BrokerError> {
     let kind = kind(topic).name().to_owned();
     let flags = [true, false, false];
     direct
@@ -80,7 +80,7 @@ async fn bind(
     subscription: &Subscription,
     (queue, key): QueueBinding,
     bind: bool,
-) -> Result<(), ProtocolError> {
+) -> Result<(), BrokerError> {
     let (source, arguments) = (subscription.topic.clone(), binding_arguments(subscription));
     let queue = Destination::Queue(queue);
     direct.bind(source, queue, key, arguments, bind).await
@@ -89,7 +89,7 @@ async fn bind(
 async fn declare_subscription_queue(
     direct: &DirectClient,
     subscription: &Subscription,
-) -> Result<(), ProtocolError> {
+) -> Result<(), BrokerError> {
     let mut arguments = FieldTable::default();
     // Override the vhost's default queue type.
     arguments.insert("x-queue-type".into(), long_string("classic"));
@@ -109,7 +109,7 @@ pub(super) async fn create_resources(
     vhost: &str,
     topic: &Topic,
     subscription: &Subscription,
-) -> Result<(), ProtocolError> {
+) -> Result<(), BrokerError> {
     let direct = DirectClient::operator(node, vhost);
     if subscription.has_queue {
         declare_subscription_queue(&direct, subscription).await?;
@@ -126,7 +126,7 @@ pub(super) async fn remove_stale_bindings(
     vhost: &str,
     topic: &Topic,
     (before, after): (&Subscription, &Subscription),
-) -> Result<(), ProtocolError> {
+) -> Result<(), BrokerError> {
     let direct = DirectClient::operator(node, vhost);
     let retained = bindings(topic, after);
     for binding in bindings(topic, before) {
@@ -142,7 +142,7 @@ pub(super) async fn delete_resources(
     node: &Arc<Broker>,
     vhost: &str,
     subscription: &Subscription,
-) -> Result<(), ProtocolError> {
+) -> Result<(), BrokerError> {
     let direct = DirectClient::operator(node, vhost);
     if subscription.has_queue {
         return direct

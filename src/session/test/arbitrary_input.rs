@@ -209,7 +209,7 @@ proptest! {
                 serve(&mut peer, &mut log);
             }
             if at == late {
-                peer.session.fail_channel(ChannelId(1), not_found(), (60, 40));
+                peer.session.fail_channel(ChannelId(1), not_found().into(), (60, 40));
             }
         }
         serve(&mut peer, &mut log);

@@ -132,7 +132,7 @@ fn after_our_close_everything_is_discarded_until_close_ok() {
     let mut peer = Peer::with_channel();
     peer.bytes(&publish_frame(1, "x", "k", false));
     peer.session
-        .fail_channel(ChannelId(1), not_found(), (60, 40));
+        .fail_channel(ChannelId(1), not_found().into(), (60, 40));
     peer.expect(&["1 Close"], &[]);
     peer.answer(1, ChannelAnswer::Done);
     peer.expect(
@@ -157,7 +157,7 @@ fn after_our_close_everything_is_discarded_until_close_ok() {
 fn frames_just_after_the_clients_close_ok_are_ignored() {
     let mut peer = Peer::with_channel();
     peer.session
-        .fail_channel(ChannelId(1), not_found(), (60, 40));
+        .fail_channel(ChannelId(1), not_found().into(), (60, 40));
     peer.expect(&["1 Close"], &[]);
     peer.answer(1, ChannelAnswer::Done);
     peer.expect(&[], &["1 Close { reply_code: 404"]);
@@ -183,7 +183,7 @@ fn channel_error_is_sent_before_close_ok() {
             peer.send(1, channel_close());
         }
         peer.session
-            .fail_channel(ChannelId(1), not_found(), (60, 40));
+            .fail_channel(ChannelId(1), not_found().into(), (60, 40));
         if late {
             peer.send(1, channel_close());
         }
@@ -209,7 +209,7 @@ fn local_responses_wait_for_earlier_publishes() {
     peer.bytes(&publish(1, "q", "x"));
     peer.send(1, flow());
     peer.session
-        .fail_channel(ChannelId(1), not_found(), (60, 40));
+        .fail_channel(ChannelId(1), not_found().into(), (60, 40));
     peer.expect(&["1 Close"], &[]);
     peer.answer(1, ChannelAnswer::Done);
     peer.expect(&[], &["1 Close { reply_code: 404"]);
@@ -221,7 +221,7 @@ fn late_error_drops_unpolled_publishes_and_the_pending_answer() {
     peer.send(1, declare("a", false));
     peer.expect(&["1 DeclareQueue"], &[]);
     peer.session
-        .fail_channel(ChannelId(1), not_found(), (60, 40));
+        .fail_channel(ChannelId(1), not_found().into(), (60, 40));
     peer.expect(&["1 Close"], &[]);
     peer.answer(1, declared("a"));
     peer.expect(&[], &[]);
@@ -232,7 +232,7 @@ fn late_error_drops_unpolled_publishes_and_the_pending_answer() {
     peer.bytes(&publish(1, "q", "x"));
     peer.send(1, declare("a", false));
     peer.session
-        .fail_channel(ChannelId(1), not_found(), (60, 40));
+        .fail_channel(ChannelId(1), not_found().into(), (60, 40));
     peer.expect(&["1 Close"], &[]);
     peer.answer(1, ChannelAnswer::Done);
     peer.expect(&[], &["1 Close { reply_code: 404"]);

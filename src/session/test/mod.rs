@@ -16,7 +16,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::core::IntoClass;
 use super::*;
 use leveret_amqp::{AMQPClass, AMQPValue, FieldTable, LongString, ProtocolError, ReplyCode};
-use leveret_base::{ChannelId, ConsumerId, Millis};
+use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, Millis};
 
 const HEADER: &[u8] = b"AMQP\0\0\x09\x01";
 
@@ -372,8 +372,8 @@ fn consuming(consumer: u64, tag: &str, no_ack: bool) -> ChannelAnswer {
     }
 }
 
-fn not_found() -> ProtocolError {
-    ProtocolError::new(ReplyCode::NotFound, "no queue 'q' in vhost '/'")
+fn not_found() -> BrokerError {
+    BrokerError::new(ErrorCode::NotFound, "no queue 'q' in vhost '/'")
 }
 
 /// Lets tests pass a method that is already wrapped.

@@ -84,7 +84,7 @@ fn missing_exchange_is_reported_before_invalid_properties() {
     let sent = AMQPProperties::default().with_expiration("10ms".into());
     peer.bytes(&publish_with(1, "q", &properties(&sent), "x"));
     peer.expect(&["1 CheckPublish"], &[]);
-    let missing = ProtocolError::new(ReplyCode::NotFound, "no exchange 'e' in vhost '/'");
+    let missing = BrokerError::new(ErrorCode::NotFound, "no exchange 'e' in vhost '/'");
     peer.answer(1, ChannelAnswer::Failed(missing));
     peer.expect(&["1 Close"], &[]);
     peer.answer(1, ChannelAnswer::Done);

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use leveret_amqp::{ProtocolError, ReplyCode};
+use leveret_base::{BrokerError, ErrorCode};
 use leveret_core::PublishFailure;
 use leveret_pubsub::topics::TopicError;
 
@@ -115,16 +115,16 @@ impl CmqError {
     }
 }
 
-impl From<ProtocolError> for CmqError {
-    fn from(error: ProtocolError) -> Self {
+impl From<BrokerError> for CmqError {
+    fn from(error: BrokerError) -> Self {
         let kind = match error.code {
-            ReplyCode::NotFound => return Self::no_queue(),
-            ReplyCode::AccessRefused | ReplyCode::NotAllowed => DENIED,
-            ReplyCode::PreconditionFailed
-            | ReplyCode::ResourceLocked
-            | ReplyCode::NotImplemented => INVALID,
+            ErrorCode::NotFound => return Self::no_queue(),
+            ErrorCode::AccessRefused | ErrorCode::NotAllowed => DENIED,
+            ErrorCode::PreconditionFailed
+            | ErrorCode::ResourceLocked
+            | ErrorCode::NotImplemented => INVALID,
             // On this code, clients back off and retry.
-            ReplyCode::ResourceError => THROTTLED,
+            ErrorCode::ResourceError => THROTTLED,
             _ => INTERNAL,
         };
         Self::new(kind, error.text)

@@ -19,11 +19,9 @@ use super::{ActionResult, CmqCall, empty_response, respond_with};
 use crate::error::uuid;
 use crate::messages::{DEFAULT_VISIBILITY_S, RECEIVED_BYTES_MAX, SENDER};
 use crate::settings::number_setting;
-use leveret_amqp::{
-    AMQPValue, FieldTable, LongString, PERSISTENT, Properties, ProtocolError, ReplyCode,
-};
-use leveret_base::Millis;
+use leveret_amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties};
 use leveret_base::limits::DELAY_MS_MAX;
+use leveret_base::{BrokerError, ErrorCode, Millis};
 use leveret_core::deadline::allow_wait;
 use leveret_core::{
     LONG_CONFIRM_TIMEOUT, MessageOrigin, Publication, ReceiptResult, ReceiveRequest,
@@ -36,7 +34,7 @@ use leveret_topology::QueueRecord;
 pub const BATCH_MAX: usize = 16;
 
 /// Converts the result of a settlement by receipt to CMQ's result for a delete.
-fn delete_result(settled: Result<ReceiptResult, ProtocolError>) -> Result<(), CmqError> {
+fn delete_result(settled: Result<ReceiptResult, BrokerError>) -> Result<(), CmqError> {
     match settled {
         Ok(ReceiptResult::Done) => Ok(()),
         Ok(ReceiptResult::Expired | ReceiptResult::Redelivered | ReceiptResult::MessageGone) => {
@@ -45,7 +43,7 @@ fn delete_result(settled: Result<ReceiptResult, ProtocolError>) -> Result<(), Cm
                 "receipt handle is invalid",
             ))
         }
-        Err(error) if error.code == ReplyCode::PreconditionFailed => {
+        Err(error) if error.code == ErrorCode::PreconditionFailed => {
             Err(CmqError::new(error::HANDLE, "receiptHandle error"))
         }
         Err(error) => Err(error.into()),
@@ -75,7 +73,7 @@ impl CmqCall {
         if body.is_empty() {
             return Err(CmqError::new(error::EMPTY, "message body can't be empty"));
         }
-        let size_max = size_max.min(self.queues.node.access.load().session.max_message_size);
+        let size_max = size_max.min(self.queues.node.access.load().max_message_size);
         if body.len() as u64 > size_max {
             let text = format!("exceed maximum message size, {size_max} bytes");
             return Err(CmqError::new(error::TOO_LONG, text));
@@ -86,7 +84,7 @@ impl CmqCall {
     /// Returns the headers that are added to every message.
     pub fn headers(&self) -> FieldTable {
         let mut headers = FieldTable::default();
-        let sender = LongString::from(self.user.as_str());
+        let sender = LongString::from(self.user.name());
         headers.insert(SENDER.into(), AMQPValue::LongString(sender));
         headers
     }

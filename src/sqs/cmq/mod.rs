@@ -26,7 +26,7 @@ use self::error::CmqError;
 use self::parameters::Parameters;
 use super::error::uuid;
 use super::{QueueApi, QueueRequest};
-use leveret_core::DirectClient;
+use leveret_core::{DirectClient, Principal};
 
 /// An action's response fields, apart from those common to all responses.
 type ActionResult = Result<Map<String, Value>, CmqError>;
@@ -66,7 +66,7 @@ struct CmqCall {
     queues: Arc<QueueApi>,
     action: &'static str,
     parameters: Parameters,
-    user: String,
+    user: Principal,
     vhost: String,
 }
 
@@ -128,7 +128,7 @@ impl CmqCall {
             queues: Arc::clone(queues),
             action,
             parameters,
-            user: key.user,
+            user: queues.node.access_key_user(&key.user),
             vhost: key.vhost,
         })
     }

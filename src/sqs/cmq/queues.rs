@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use super::error::{self, CmqError};
 use super::{ActionResult, CmqCall, empty_response, respond_with};
 use crate::visibility::may_see;
-use leveret_amqp::{FieldTable, ProtocolError, ReplyCode};
-use leveret_base::{Clock, Millis, WallClock};
+use leveret_amqp::FieldTable;
+use leveret_base::{BrokerError, Clock, ErrorCode, Millis, WallClock};
 use leveret_queue::set::Rewind;
 use leveret_topology::QueueRecord;
 
@@ -29,9 +29,9 @@ fn id(queue: &QueueRecord) -> String {
 }
 
 /// Converts an error from creating a queue.
-fn creation_error(error: ProtocolError) -> CmqError {
+fn creation_error(error: BrokerError) -> CmqError {
     match error.code {
-        ReplyCode::PreconditionFailed if error.text.contains("queue limit") => {
+        ErrorCode::PreconditionFailed if error.text.contains("queue limit") => {
             CmqError::new(error::QUEUES_MAX, "number of queues has reached the limit")
         }
         _ => error.into(),

@@ -203,7 +203,7 @@ impl QueueApi {
             )),
             Some(key) => Ok(key),
         };
-        self.count_login(request, signer.is_ok());
+        self.node.record_signed_login(&request.peer, signer.is_ok());
         signer
     }
 }

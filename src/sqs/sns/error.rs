@@ -2,7 +2,7 @@
 
 use crate::sigv4::SignatureError;
 use crate::sqs;
-use leveret_amqp::{ProtocolError, ReplyCode};
+use leveret_base::{BrokerError, ErrorCode};
 use leveret_core::PublishFailure;
 use leveret_pubsub::topics::TopicError;
 
@@ -56,13 +56,13 @@ impl From<SignatureError> for SnsError {
     }
 }
 
-impl From<ProtocolError> for SnsError {
-    fn from(error: ProtocolError) -> Self {
+impl From<BrokerError> for SnsError {
+    fn from(error: BrokerError) -> Self {
         match error.code {
-            ReplyCode::NotFound => Self::not_found("Topic"),
-            ReplyCode::AccessRefused | ReplyCode::NotAllowed => Self::denied(error.text),
-            ReplyCode::ConnectionForced | ReplyCode::ResourceError => Self::unavailable(error.text),
-            ReplyCode::PreconditionFailed | ReplyCode::ResourceLocked => Self::invalid(error.text),
+            ErrorCode::NotFound => Self::not_found("Topic"),
+            ErrorCode::AccessRefused | ErrorCode::NotAllowed => Self::denied(error.text),
+            ErrorCode::ConnectionForced | ErrorCode::ResourceError => Self::unavailable(error.text),
+            ErrorCode::PreconditionFailed | ErrorCode::ResourceLocked => Self::invalid(error.text),
             _ => Self::new("InternalError", 500, error.text),
         }
     }

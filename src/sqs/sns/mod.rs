@@ -26,8 +26,8 @@ use serde_json::{Map, Value};
 use self::error::SnsError;
 use super::error::uuid;
 use super::{QueueApi, QueueRequest};
+use leveret_core::Principal;
 use leveret_pubsub::topics::TopicService;
-use leveret_topology::OPERATOR;
 
 /// An action's result fields, or its error.
 type ActionResult = Result<Map<String, Value>, SnsError>;
@@ -64,7 +64,7 @@ struct SnsCall {
     members: Map<String, Value>,
     /// The base URL of the links in messages.
     base_url: String,
-    user: String,
+    user: Principal,
     /// The access key's virtual host. An ARN may name another one by its account ID.
     vhost: String,
     /// The request came from a confirm or unsubscribe link, and has no signature.
@@ -150,7 +150,7 @@ async fn perform(
     };
     let via_link = request.is_unsigned() && [CONFIRM, UNSUBSCRIBE].contains(&action);
     let (user, vhost) = match via_link {
-        true => (OPERATOR.to_owned(), "/".to_owned()),
+        true => (Principal::operator(), "/".to_owned()),
         false => queues.signer(request).map(|key| (key.user, key.vhost))?,
     };
     if request.malformed {

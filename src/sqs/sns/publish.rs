@@ -102,7 +102,7 @@ impl SnsCall {
         if (message.len() + size) as u64 > size_max {
             return Err(SnsError::invalid("Message too long"));
         }
-        headers.insert(SENDER.into(), text(&self.user));
+        headers.insert(SENDER.into(), text(self.user.name()));
         attributes::add_to_headers(&mut headers, &supplied);
         if let Some(subject) = member("Subject") {
             check_subject(subject)?;

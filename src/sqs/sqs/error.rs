@@ -1,7 +1,7 @@
 //! SQS errors: each one's name, the code that the query protocol and the SDKs use, and its status.
 
 use crate::sigv4::SignatureError;
-use leveret_amqp::{ProtocolError, ReplyCode};
+use leveret_base::{BrokerError, ErrorCode};
 use leveret_core::PublishFailure;
 
 /// A kind of error.
@@ -102,14 +102,14 @@ impl From<SignatureError> for SqsError {
     }
 }
 
-impl From<ProtocolError> for SqsError {
-    fn from(error: ProtocolError) -> Self {
+impl From<BrokerError> for SqsError {
+    fn from(error: BrokerError) -> Self {
         let kind = match error.code {
-            ReplyCode::NotFound => return Self::no_queue(),
-            ReplyCode::AccessRefused | ReplyCode::NotAllowed => DENIED,
-            ReplyCode::PreconditionFailed => VALUE,
-            ReplyCode::ResourceLocked | ReplyCode::NotImplemented => UNSUPPORTED,
-            ReplyCode::ConnectionForced | ReplyCode::ResourceError => UNAVAILABLE,
+            ErrorCode::NotFound => return Self::no_queue(),
+            ErrorCode::AccessRefused | ErrorCode::NotAllowed => DENIED,
+            ErrorCode::PreconditionFailed => VALUE,
+            ErrorCode::ResourceLocked | ErrorCode::NotImplemented => UNSUPPORTED,
+            ErrorCode::ConnectionForced | ErrorCode::ResourceError => UNAVAILABLE,
             _ => INTERNAL,
         };
         Self::new(kind, error.text)

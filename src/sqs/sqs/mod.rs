@@ -38,7 +38,7 @@ use super::error::uuid;
 pub use super::messages::SENDER;
 use super::wire::WireProtocol;
 use super::{QueueApi, QueueRequest};
-use leveret_core::DirectClient;
+use leveret_core::{DirectClient, Principal};
 
 /// Parses a message attribute. SNS uses the same format.
 ///
@@ -92,7 +92,7 @@ struct SqsCall {
     members: Option<ParsedRequest>,
     /// The base of the URLs in the response.
     base_url: String,
-    user: String,
+    user: Principal,
     /// The access key's virtual host. A request may name another one by its account ID.
     vhost: String,
 }

@@ -111,7 +111,7 @@ impl SqsCall {
         Destination {
             queue,
             routing_key: queue.name.clone().into(),
-            size_max: size_max.min(self.queues.node.access.load().session.max_message_size),
+            size_max: size_max.min(self.queues.node.access.load().max_message_size),
             delay: number_setting(queue, "delay"),
             fifo: is_fifo(queue),
             plain: self.properties(FieldTable::default()),
@@ -119,7 +119,7 @@ impl SqsCall {
     }
 
     fn properties(&self, mut headers: FieldTable) -> RawProperties {
-        headers.insert(SENDER.into(), text(&self.user));
+        headers.insert(SENDER.into(), text(self.user.name()));
         let properties = Properties {
             headers: Some(headers),
             delivery_mode: Some(PERSISTENT),

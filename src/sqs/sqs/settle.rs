@@ -9,8 +9,7 @@ use super::error::{self, SqsError};
 use super::fields::Fields;
 use super::settings::is_fifo;
 use super::{ActionResult, BatchIds, ResponseWriter, SqsCall};
-use leveret_amqp::{ProtocolError, ReplyCode};
-use leveret_base::Millis;
+use leveret_base::{BrokerError, ErrorCode, Millis};
 use leveret_core::ReceiptResult;
 use leveret_queue::set::Outcome;
 use leveret_topology::QueueRecord;
@@ -38,9 +37,9 @@ fn parse_visibility_change(fields: Fields<'_>) -> SettleRequest<'_> {
     Ok((handle, outcome))
 }
 
-fn receipt_error(handle: &str, error: ProtocolError) -> SqsError {
+fn receipt_error(handle: &str, error: BrokerError) -> SqsError {
     match error.code {
-        ReplyCode::PreconditionFailed => {
+        ErrorCode::PreconditionFailed => {
             let truncated: String = handle.chars().take(100).collect();
             let text =
                 format!("The input receipt handle \"{truncated}\" is not a valid receipt handle.");

@@ -7,7 +7,8 @@
 use super::Target;
 use crate::table::{Value, erlang_term, lookup, text, view};
 use leveret_amqp::value::{table_from_body, type_name};
-use leveret_amqp::{AMQPValue, FieldTable, ProtocolError, RawProperties, ReplyCode};
+use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
+use leveret_base::{BrokerError, ErrorCode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct MatchMode {
@@ -32,7 +33,7 @@ impl MatchMode {
 }
 
 /// Validates the `x-match` argument of a binding to a headers exchange.
-pub(crate) fn check_headers_binding(arguments: &FieldTable) -> Result<(), ProtocolError> {
+pub(crate) fn check_headers_binding(arguments: &FieldTable) -> Result<(), BrokerError> {
     if MatchMode::parse(arguments).is_some() {
         return Ok(());
     }
@@ -46,7 +47,7 @@ pub(crate) fn check_headers_binding(arguments: &FieldTable) -> Result<(), Protoc
         let kind = type_name(x_match);
         format!("Invalid x-match field type {kind} (value {shown}); expected longstr")
     };
-    Err(ProtocolError::new(ReplyCode::PreconditionFailed, text))
+    Err(BrokerError::new(ErrorCode::PreconditionFailed, text))
 }
 
 /// A headers exchange's bindings.

@@ -16,8 +16,8 @@ use self::headers::HeaderBindings;
 use self::spread::{HashSource, WeightedTargets, hash};
 use self::topic::Trie;
 use crate::{Exchange, ExchangeKind, Topology, history_queue, no_exchange};
-use leveret_amqp::{AMQPValue, FieldTable, ProtocolError, RawProperties};
-use leveret_base::{HashMap, QueueId, SetId};
+use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
+use leveret_base::{BrokerError, HashMap, QueueId, SetId};
 
 pub use topic::KeyPattern;
 
@@ -202,7 +202,7 @@ impl Topology {
         &self,
         input: &RouteInput<'_>,
         out: &mut Vec<QueueTarget>,
-    ) -> Result<RouteResult, ProtocolError> {
+    ) -> Result<RouteResult, BrokerError> {
         out.clear();
         let missing = || no_exchange(input.vhost, &String::from_utf8_lossy(input.exchange));
         let vhost = self.vhost(input.vhost).ok_or_else(missing)?;

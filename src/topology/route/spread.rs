@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 use super::{Target, Targets};
 use crate::table::erlang_binary;
-use leveret_amqp::{AMQPValue, FieldTable, ProtocolError, RawProperties, ReplyCode};
-use leveret_base::Digest;
+use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
+use leveret_base::{BrokerError, Digest, ErrorCode};
 
 /// The part of a message that an `x-consistent-hash` exchange hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,8 +23,8 @@ pub(crate) enum HashSource {
     Timestamp,
 }
 
-fn precondition(text: String) -> ProtocolError {
-    ProtocolError::new(ReplyCode::PreconditionFailed, text)
+fn precondition(text: String) -> BrokerError {
+    BrokerError::new(ErrorCode::PreconditionFailed, text)
 }
 
 fn string_argument(arguments: &FieldTable, name: &str) -> Option<String> {
@@ -41,7 +41,7 @@ impl HashSource {
     ///
     /// # Errors
     /// 406 if both are set, or if the property cannot be hashed.
-    pub fn from_arguments(arguments: &FieldTable) -> Result<Self, ProtocolError> {
+    pub fn from_arguments(arguments: &FieldTable) -> Result<Self, BrokerError> {
         let property = string_argument(arguments, "hash-property");
         match (
             string_argument(arguments, "hash-header"),
@@ -84,7 +84,7 @@ const WEIGHT_MAX: i64 = 10_000;
 ///
 /// # Errors
 /// 406 unless it is an integer from 1 to [`WEIGHT_MAX`].
-pub(crate) fn weight(key: &str) -> Result<u32, ProtocolError> {
+pub(crate) fn weight(key: &str) -> Result<u32, BrokerError> {
     let number: i64 = key.parse().map_err(|_| {
         precondition(format!(
             "The binding key must be an integer: {}",

@@ -3,20 +3,25 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use leveret_core::{Endpoints, Principal};
 pub use leveret_net::pipe::{PipeEnd, pair};
 use leveret_net::wire::Wire;
 
-use super::connection::{self, Endpoints};
-use super::node::Broker;
+use crate::{AmqpServer, connection};
 
 /// Serves a trusted client that has all permissions. `number` distinguishes it from the node's other clients.
-pub fn serve(node: &Arc<Broker>, end: PipeEnd, number: u16) {
+pub fn serve(server: &Arc<AmqpServer>, end: PipeEnd, number: u16) {
     let ends = Endpoints {
         peer: SocketAddr::from((Ipv4Addr::LOCALHOST, number)),
         local: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
-        trusted: true,
     };
-    node.connection_opened();
-    let served = connection::run(Arc::clone(node), Wire::plain(end), ends);
-    node.supervisor.spawn("simulated connection", served);
+    let (accepted, user) = (
+        server.broker.accept_connection(),
+        Some(Principal::operator()),
+    );
+    let served = connection::run(Arc::clone(server), accepted, Wire::plain(end), ends, user);
+    server
+        .broker
+        .supervisor
+        .spawn("simulated connection", served);
 }

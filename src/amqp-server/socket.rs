@@ -6,11 +6,13 @@ use bytes::BytesMut;
 
 use leveret_base::{Clock, Millis, SystemClock};
 
-use super::connection::Connection;
 use leveret_net::wire::Wire;
+use leveret_session::Frontend as _;
+
+use crate::connection::AmqpConnection;
 
 /// The bounds of the read size. It grows while reads fill the buffer.
-pub(super) const READ_BYTES_MIN: usize = 8 * 1024;
+pub(crate) const READ_BYTES_MIN: usize = 8 * 1024;
 const READ_BYTES_MAX: usize = 256 * 1024;
 /// A publisher counts as sending small writes if a read returns fewer bytes than this while it has more than this many unapplied publishes.
 const SMALL_READ_BYTES: usize = 8 * 1024;
@@ -18,8 +20,8 @@ const SMALL_READ_PUBLISHES: u64 = 16;
 /// An idle connection frees buffers larger than this.
 const IDLE_BUFFER_MAX: usize = 16 * 1024;
 
-impl Connection {
-    pub(super) fn read(&mut self, wire: &mut Wire) -> io::Result<bool> {
+impl AmqpConnection {
+    pub(crate) fn read(&mut self, wire: &mut Wire) -> io::Result<bool> {
         match wire.read(&mut self.input, self.read_bytes) {
             Ok(0) => Ok(false),
             Ok(read) => {
@@ -31,13 +33,12 @@ impl Connection {
                 let now = SystemClock.now();
                 self.unread = 0;
                 self.read_since_yield += read;
-                self.tally.bytes_in += read as u64;
-                self.tally.reads += 1;
-                self.session.note_received(now);
-                let sent = self.publisher.sent;
+                self.client.count_read(read);
+                self.session().note_received(now);
+                let sent = self.client.recent_publishes();
                 self.process_input(now);
-                self.publisher.sends_small_writes =
-                    read < SMALL_READ_BYTES && self.publisher.sent > sent.max(SMALL_READ_PUBLISHES);
+                self.sends_small_writes = read < SMALL_READ_BYTES
+                    && self.client.recent_publishes() > sent.max(SMALL_READ_PUBLISHES);
                 Ok(true)
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(true),
@@ -46,13 +47,12 @@ impl Connection {
     }
 
     /// Feeds input to the session until it has consumed it all or accepts no more.
-    pub(super) fn process_input(&mut self, now: Millis) {
-        self.trace_events.now = now;
+    pub(crate) fn process_input(&mut self, now: Millis) {
         loop {
             let before = self.input.len();
-            self.session.handle_input(&mut self.input, now);
+            self.client.frontend().handle_input(&mut self.input, now);
             let had_requests = self.handle_requests();
-            self.input_refused = !self.session.wants_input() || self.publisher.paused.is_some();
+            self.input_refused = !self.session().wants_input() || self.client.is_paused();
             if self.input.is_empty()
                 || self.input_refused
                 || (!had_requests && self.input.len() == before)
@@ -62,60 +62,53 @@ impl Connection {
         }
     }
 
-    pub(super) fn wants_input(&self) -> bool {
-        self.session.wants_input()
-            && self.full_outbox().is_none()
-            && self.publisher.paused.is_none()
+    pub(crate) fn wants_input(&mut self) -> bool {
+        self.session().wants_input() && !self.client.is_backpressured()
     }
 
     /// Returns whether work that was waiting for output space can continue.
-    pub(super) fn can_resume(&mut self) -> bool {
-        self.output_low()
-            && ((!self.work.is_empty() && self.loading.is_none())
-                || (self.input_refused && self.wants_input()))
+    pub(crate) fn can_resume(&mut self) -> bool {
+        self.session().has_room()
+            && (self.client.has_pending_output() || (self.input_refused && self.wants_input()))
     }
 
     /// Frees the buffers of a low-traffic connection between frames, so that thousands of them use little memory.
-    pub(super) fn release_small_buffers(&mut self) {
+    pub(crate) fn release_small_buffers(&mut self) {
         if self.read_bytes == READ_BYTES_MIN && self.input.is_empty() {
             self.input = BytesMut::new();
-            self.session.shrink_buffers();
-            while self.tasks.try_join_next().is_some() {}
-            if self.work.is_empty() {
-                self.work.shrink_to_fit();
-            }
+            self.session().shrink_buffers();
+            self.client.shrink_buffers();
         }
-        let output = self.session.output();
+        let output = self.session().output();
         if output.is_empty() && output.capacity() <= IDLE_BUFFER_MAX {
             *output = BytesMut::new();
         }
     }
 
     /// Frees the large buffers of an idle connection.
-    pub(super) fn release_large_buffers(&mut self) {
+    pub(crate) fn release_large_buffers(&mut self) {
         if self.input.is_empty() && self.input.capacity() > IDLE_BUFFER_MAX {
             self.input = BytesMut::new();
             self.read_bytes = READ_BYTES_MIN;
         }
-        let output = self.session.output();
+        let output = self.session().output();
         if output.is_empty() && output.capacity() > IDLE_BUFFER_MAX {
             *output = BytesMut::new();
         }
     }
 
     /// Writes as much output as the socket accepts. Returns whether it wrote anything.
-    pub(super) fn write(&mut self, wire: &mut Wire) -> io::Result<bool> {
+    pub(crate) fn write(&mut self, wire: &mut Wire) -> io::Result<bool> {
         let mut wrote = false;
         wire.flush()?;
-        while !self.session.output().is_empty() {
-            match wire.write(self.session.output()) {
+        while !self.session().output().is_empty() {
+            match wire.write(self.session().output()) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => {
-                    self.tally.bytes_out += written as u64;
-                    self.tally.writes += 1;
-                    let output = self.session.output();
+                    self.client.count_write(written);
+                    let output = self.session().output();
                     bytes::Buf::advance(output, written);
-                    self.session.note_sent(SystemClock.now());
+                    self.session().note_sent(SystemClock.now());
                     wrote = true;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,

@@ -13,13 +13,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::connection::{self, Endpoints};
-use super::descriptors::{ConnectionSlot, ListenerKind};
-use super::node::Broker;
+use leveret_core::{AcceptedConnection, Broker, ConnectionSlot, Endpoints, ListenerKind};
 use leveret_net::proxy;
 use leveret_net::socket::{SocketOptions, bind, canonical};
 use leveret_net::tls::TlsServer;
 use leveret_net::wire::Wire;
+
+use crate::{AmqpServer, connection};
 
 /// The pause after `accept` fails for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -44,18 +44,19 @@ pub struct AmqpListenerOptions {
 ///
 /// The future is boxed, so that this crate compiles it with full optimisation. Otherwise the calling crate would compile it.
 pub fn accept(
-    node: Arc<Broker>,
+    server: Arc<AmqpServer>,
     listener: TcpListener,
     options: AmqpListenerOptions,
 ) -> BoxFuture<'static, ()> {
-    Box::pin(accept_connections(node, listener, options))
+    Box::pin(accept_connections(server, listener, options))
 }
 
 async fn accept_connections(
-    node: Arc<Broker>,
+    server: Arc<AmqpServer>,
     mut listener: TcpListener,
     options: AmqpListenerOptions,
 ) {
+    let node = &server.broker;
     let Ok(address) = listener.local_addr() else {
         return;
     };
@@ -65,7 +66,7 @@ async fn accept_connections(
             accepted = listener.accept() => accepted,
             () = node.suspended(true) => {
                 drop(listener);
-                let Some(reopened) = rebind_when_resumed(&node, address, &options.socket).await else {
+                let Some(reopened) = rebind_when_resumed(node, address, &options.socket).await else {
                     return;
                 };
                 listener = reopened;
@@ -82,8 +83,15 @@ async fn accept_connections(
                     tracing::debug!(%peer, %error, "client disconnected while its connection was being accepted");
                     continue;
                 }
-                node.connection_opened();
-                let serve = serve(Arc::clone(&node), stream, peer, Arc::clone(&options), slot);
+                let accepted = node.accept_connection();
+                let serve = serve(
+                    Arc::clone(&server),
+                    accepted,
+                    stream,
+                    peer,
+                    Arc::clone(&options),
+                    slot,
+                );
                 node.supervisor.spawn("connection", serve);
             }
             Err(error) => {
@@ -119,7 +127,8 @@ async fn rebind_when_resumed(
 }
 
 async fn serve(
-    node: Arc<Broker>,
+    server: Arc<AmqpServer>,
+    accepted: AcceptedConnection,
     stream: TcpStream,
     peer: SocketAddr,
     options: Arc<AmqpListenerOptions>,
@@ -129,18 +138,17 @@ async fn serve(
     let mut ends = Endpoints {
         peer: canonical(peer),
         local: canonical(local),
-        trusted: false,
     };
     let transport = tokio::select! {
         // Boxed, because the TLS handshake's future is larger than all the rest of a connection.
         transport = Box::pin(accept_transport(stream, &options, &mut ends)) => transport,
-        () = node.supervisor.stopping() => Err(io::ErrorKind::ConnectionAborted.into()),
+        () = server.broker.supervisor.stopping() => Err(io::ErrorKind::ConnectionAborted.into()),
     };
     let (peer, local) = (ends.peer, ends.local);
     match transport {
         Ok(wire) => {
             tracing::debug!("accepting AMQP connection {peer} -> {local}");
-            connection::run(node, wire, ends).await;
+            connection::run(server, accepted, wire, ends, None).await;
         }
         Err(error) => {
             use io::ErrorKind::{ConnectionAborted, ConnectionReset, UnexpectedEof};
@@ -153,7 +161,6 @@ async fn serve(
                     tracing::warn!(%peer, %error, "closing a connection that failed before the AMQP handshake")
                 }
             }
-            node.connection_closed();
         }
     }
 }

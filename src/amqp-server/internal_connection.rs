@@ -7,18 +7,17 @@ use std::sync::Arc;
 
 use tokio::net::TcpStream;
 
-use super::connection::{self, Endpoints};
-use super::node::Broker;
+use crate::{AmqpServer, AmqpSettings, connection};
+use leveret_core::{Broker, Endpoints, Principal};
 use leveret_net::wire::Wire;
 use leveret_runtime::socket_pair;
+use leveret_session::SessionConfig;
 
-/// Opens an internal connection and returns the client's end. If `trusted` is set, any login succeeds as [`OPERATOR`]. Otherwise the login
+/// Opens an internal connection and returns the client's end. If `trusted` is set, any login succeeds as the operator. Otherwise the login
 /// is checked as usual.
 ///
 /// # Errors
 /// An error from the operating system, or `ConnectionAborted` if the node is stopping.
-///
-/// [`OPERATOR`]: leveret_topology::OPERATOR
 pub async fn connect(node: &Arc<Broker>, trusted: bool) -> io::Result<TcpStream> {
     if node.supervisor.is_stopping() {
         return Err(io::ErrorKind::ConnectionAborted.into());
@@ -27,10 +26,20 @@ pub async fn connect(node: &Arc<Broker>, trusted: bool) -> io::Result<TcpStream>
     let ends = Endpoints {
         peer: client.local_addr()?,
         local: server.local_addr()?,
-        trusted,
     };
-    node.connection_opened();
-    let serve = connection::run(Arc::clone(node), Wire::plain(server), ends);
+    let plain = Arc::new(SessionConfig {
+        max_message_size: node.access.load().max_message_size,
+        ..SessionConfig::default()
+    });
+    let amqp = AmqpServer::new(
+        Arc::clone(node),
+        AmqpSettings {
+            plain,
+            ..AmqpSettings::default()
+        },
+    );
+    let (accepted, user) = (node.accept_connection(), trusted.then(Principal::operator));
+    let serve = connection::run(amqp, accepted, Wire::plain(server), ends, user);
     node.supervisor.spawn("inner connection", serve);
     Ok(client)
 }

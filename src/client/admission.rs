@@ -5,14 +5,12 @@
 use bytes::Bytes;
 
 use leveret_amqp::value::type_name;
-use leveret_amqp::{AMQPValue, ProtocolError, RawProperties, ReplyCode};
+use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::limits::{BODY_SIZE_CEILING_BYTES, TTL_MS_MAX};
+use leveret_base::{BrokerError, ErrorCode};
 
-/// The user tag that allows any `user_id` property.
-pub const IMPERSONATOR_TAG: &str = "impersonator";
-
-pub(super) fn precondition(text: impl Into<String>) -> ProtocolError {
-    ProtocolError::new(ReplyCode::PreconditionFailed, text)
+fn precondition(text: impl Into<String>) -> BrokerError {
+    BrokerError::new(ErrorCode::PreconditionFailed, text)
 }
 
 /// The values that routing and expiry need from a message's properties.
@@ -31,7 +29,7 @@ pub struct Admitted {
 /// # Errors
 /// 406 if it is larger.
 #[inline]
-pub fn check_size(size: u64, max: u64) -> Result<(), ProtocolError> {
+pub fn check_size(size: u64, max: u64) -> Result<(), BrokerError> {
     match size > max {
         true => Err(too_large(size, max)),
         false => Ok(()),
@@ -39,7 +37,7 @@ pub fn check_size(size: u64, max: u64) -> Result<(), ProtocolError> {
 }
 
 #[cold]
-fn too_large(size: u64, max: u64) -> ProtocolError {
+fn too_large(size: u64, max: u64) -> BrokerError {
     let qualifier = match max >= BODY_SIZE_CEILING_BYTES {
         true => "",
         false => "configured ",
@@ -58,7 +56,7 @@ pub fn check_properties(
     properties: &RawProperties,
     user: &str,
     is_impersonator: impl FnOnce() -> bool,
-) -> Result<Admitted, ProtocolError> {
+) -> Result<Admitted, BrokerError> {
     let ttl_ms = match properties.expiration() {
         Some(text) => Some(parse_expiration(&text)?),
         None => None,
@@ -88,7 +86,7 @@ pub fn check_properties(
 ///
 /// # Errors
 /// 406 for an invalid `CC` or `BCC`.
-pub fn read_stored(properties: &RawProperties) -> Result<Admitted, ProtocolError> {
+pub fn read_stored(properties: &RawProperties) -> Result<Admitted, BrokerError> {
     let (extra_keys, bcc_count) = cc_and_bcc_keys(properties)?;
     let text = properties.expiration();
     Ok(Admitted {
@@ -102,7 +100,7 @@ pub fn read_stored(properties: &RawProperties) -> Result<Admitted, ProtocolError
 ///
 /// # Errors
 /// 406 if either header is not an array.
-pub fn cc_and_bcc_keys(properties: &RawProperties) -> Result<(Vec<Bytes>, usize), ProtocolError> {
+pub fn cc_and_bcc_keys(properties: &RawProperties) -> Result<(Vec<Bytes>, usize), BrokerError> {
     let mut all = header_keys(properties, "CC")?;
     let bcc_keys = header_keys(properties, "BCC")?;
     let count = bcc_keys.len();
@@ -111,7 +109,7 @@ pub fn cc_and_bcc_keys(properties: &RawProperties) -> Result<(Vec<Bytes>, usize)
 }
 
 /// Returns the routing keys of a `CC` or `BCC` header. As in RabbitMQ, elements that are not long strings are skipped.
-fn header_keys(properties: &RawProperties, name: &str) -> Result<Vec<Bytes>, ProtocolError> {
+fn header_keys(properties: &RawProperties, name: &str) -> Result<Vec<Bytes>, BrokerError> {
     match properties.header(name.as_bytes()) {
         None => Ok(Vec::new()),
         Some(AMQPValue::FieldArray(header_keys)) => Ok(header_keys
@@ -130,7 +128,7 @@ fn header_keys(properties: &RawProperties, name: &str) -> Result<Vec<Bytes>, Pro
 }
 
 /// Reads `expiration`: an optional sign and decimal digits, 0 to ten years in milliseconds.
-fn parse_expiration(text: &[u8]) -> Result<u64, ProtocolError> {
+fn parse_expiration(text: &[u8]) -> Result<u64, BrokerError> {
     let shown = String::from_utf8_lossy(text);
     let invalid = |reason: String| precondition(format!("invalid expiration '{shown}': {reason}"));
     let (negative, unsigned) = match shown.as_bytes() {

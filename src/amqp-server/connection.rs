@@ -1,0 +1,271 @@
+//! The event loop of one AMQP connection. It moves bytes between the socket and the session, and requests from the session to the core.
+//! All events are handled by the one `select!` in [`AmqpConnection::drive`].
+//!
+//! The read buffer is bounded, and reading stops at [`OUTPUT_HIGH`] bytes of output or when the core applies back-pressure.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use tokio::io::Interest;
+
+use leveret_base::{Clock, SystemClock};
+use leveret_core::{AcceptedConnection, ClientHandle, Endpoints, Principal};
+use leveret_net::wire::{TlsView, UNREAD_COUNT_MAX, Wire};
+use leveret_session::{Request, Session};
+
+use crate::AmqpServer;
+use crate::login::{PendingLogin, pending_login};
+use crate::socket::READ_BYTES_MIN;
+
+/// Reading stops above this much unsent output.
+const OUTPUT_HIGH: usize = 1024 * 1024;
+
+/// A publisher that sends many small writes is read again at the connection's next event, or after this delay.
+const READ_COALESCE_DELAY: Duration = Duration::from_millis(1);
+
+/// A connection yields after reading this many bytes. The proposer that it woke runs on the same thread, so the disk would otherwise be
+/// idle until the publisher's whole window has been read.
+const YIELD_AFTER_BYTES: usize = 256 * 1024;
+
+/// One AMQP 0-9-1 connection.
+pub(crate) struct AmqpConnection {
+    pub client: ClientHandle<Session>,
+    pub tls: Option<Arc<TlsView>>,
+    /// The login that is being checked.
+    pub login: Option<PendingLogin>,
+    /// The user, between login and `connection.open`. It is set from the start if the client is the broker itself.
+    pub user: Option<Principal>,
+    pub input: BytesMut,
+    /// The session did not want all of the input when it was last offered.
+    pub input_refused: bool,
+    pub read_bytes: usize,
+    /// Bytes read since it last yielded. See [`YIELD_AFTER_BYTES`].
+    pub read_since_yield: usize,
+    /// The number of unread bytes in the socket at the last check.
+    pub unread: usize,
+    /// Whether the client sends many publishes in small writes. They would wait behind those in flight anyway, so they are left in the
+    /// socket briefly and then taken in one read.
+    pub sends_small_writes: bool,
+}
+
+/// Runs a connection to its end. If `user` is given, the client's credentials are not checked.
+pub(crate) async fn run(
+    server: Arc<AmqpServer>,
+    accepted: AcceptedConnection,
+    mut wire: Wire,
+    endpoints: Endpoints,
+    user: Option<Principal>,
+) {
+    let tls = wire.view(server.broker.access.load().name_from);
+    let session = Session::new(server.session_config(tls.is_some()), SystemClock.now());
+    let mut connection = AmqpConnection {
+        client: ClientHandle::new(accepted, endpoints, session),
+        tls,
+        login: None,
+        user,
+        input: BytesMut::new(),
+        input_refused: false,
+        read_bytes: READ_BYTES_MIN,
+        read_since_yield: 0,
+        unread: 0,
+        sends_small_writes: false,
+    };
+    let ended = connection.drive(&mut wire).await;
+    // Boxed, so that an open connection does not reserve space for this future.
+    Box::pin(finish(connection, wire, ended)).await;
+}
+
+async fn finish(mut connection: AmqpConnection, wire: Wire, ended: CloseCause) {
+    connection.log_close(&ended);
+    match (ended, connection.session().linger()) {
+        (CloseCause::Closed, Some(limit)) => {
+            let stopped = connection.client.broker().supervisor.stopped();
+            let linger = async {
+                tokio::select! {
+                    () = wire.linger() => {}
+                    () = tokio::time::sleep(Duration::from_millis(limit.0)) => {}
+                    () = stopped => {}
+                }
+            };
+            tokio::join!(connection.client.close(), linger);
+            return;
+        }
+        (CloseCause::Unresponsive, _) => wire.reset(),
+        _ => wire.close(),
+    }
+    connection.client.close().await;
+}
+
+/// The reason that the connection's loop ended.
+#[derive(Debug)]
+enum CloseCause {
+    /// Both sides completed the close handshake.
+    Closed,
+    /// The client closed the socket, or it broke.
+    Lost(Option<io::Error>),
+    /// The client neither reads nor sends anything.
+    Unresponsive,
+}
+
+impl AmqpConnection {
+    #[inline]
+    pub(crate) fn session(&mut self) -> &mut Session {
+        self.client.frontend()
+    }
+
+    async fn drive(&mut self, wire: &mut Wire) -> CloseCause {
+        let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+        let mut armed = None;
+        let supervisor = self.client.broker().supervisor.clone();
+        let mut stop_requested = false;
+        loop {
+            if self.session().is_abandoned() {
+                return CloseCause::Unresponsive;
+            }
+            self.step();
+            match self.write(wire) {
+                // The output has room again, so the work that waited for it goes first.
+                Ok(true) if self.can_resume() => continue,
+                Ok(_) => {}
+                Err(error) => return CloseCause::Lost(Some(error)),
+            }
+            if self.read_since_yield >= YIELD_AFTER_BYTES {
+                self.read_since_yield = 0;
+                tokio::task::yield_now().await;
+            }
+            let output_empty = self.session().output().is_empty() && !wire.has_pending_output();
+            if self.session().is_closed() && output_empty {
+                return CloseCause::Closed;
+            }
+            self.session()
+                .note_unsent(!output_empty, || SystemClock.now());
+            let due = self.session().poll_timeout();
+            if due != armed {
+                armed = due;
+                let wait = due.map_or(3_600_000, |due| due.since(SystemClock.now()).0);
+                timer
+                    .as_mut()
+                    .reset(tokio::time::Instant::now() + Duration::from_millis(wait));
+            }
+            let may_read = !self.client.is_backpressured()
+                && self.session().wants_input()
+                && !self.session().is_closed()
+                && self.session().output().len() < OUTPUT_HIGH;
+            self.release_small_buffers();
+            let coalesce_reads =
+                std::mem::take(&mut self.sends_small_writes) && self.client.recent_publishes() > 0;
+            let interest = match (may_read && !coalesce_reads, output_empty) {
+                (true, true) => Some(Interest::READABLE),
+                (true, false) => Some(Interest::READABLE | Interest::WRITABLE),
+                (false, false) => Some(Interest::WRITABLE),
+                (false, true) => None,
+            };
+            let is_blocked = self.session().is_blocked();
+            tokio::select! {
+                ready = wire.ready(interest) => match ready {
+                    Ok(ready) if ready.is_readable() && may_read => match self.read(wire) {
+                        Ok(true) => {}
+                        Ok(false) => return CloseCause::Lost(None),
+                        Err(error) => return CloseCause::Lost(Some(error)),
+                    },
+                    Ok(_) => {}
+                    Err(error) => return CloseCause::Lost(Some(error)),
+                },
+                () = self.client.ready() => {}
+                result = pending_login(&mut self.login) => self.finish_login(result),
+                () = coalescing_delay(coalesce_reads) => {}
+                () = wire.peer_closed(), if is_blocked => return CloseCause::Lost(None),
+                () = &mut timer => {
+                    armed = None;
+                    let now = SystemClock.now();
+                    // While the socket is not read, newly arrived bytes still show that the client is alive.
+                    if !may_read {
+                        let before = std::mem::replace(&mut self.unread, wire.unread());
+                        if self.unread > before || self.unread == UNREAD_COUNT_MAX {
+                            self.session().note_received(now);
+                        }
+                    }
+                    self.session().handle_timeout(now);
+                    self.release_large_buffers();
+                    timer.as_mut().reset(tokio::time::Instant::now() + Duration::from_secs(3_600));
+                }
+                () = supervisor.stopping(), if !stop_requested => {
+                    stop_requested = true;
+                    self.session().stop();
+                }
+            }
+        }
+    }
+
+    /// Does all that can be done without waiting.
+    fn step(&mut self) {
+        self.session().note_time(SystemClock.now());
+        self.client.drain();
+        self.handle_requests();
+        if self.input_refused && self.wants_input() {
+            self.process_input(SystemClock.now());
+        }
+        self.session().flush_confirms();
+        self.client.flush();
+        self.session().flush_confirms();
+        self.client.report_statistics();
+    }
+
+    /// Passes the session's requests to the core, until one has to wait. Returns whether there was any.
+    pub(crate) fn handle_requests(&mut self) -> bool {
+        let mut handled = false;
+        while !self.client.is_paused()
+            && let Some(request) = self.session().poll_request()
+        {
+            handled = true;
+            match request {
+                Request::Channel(channel, request) => self.client.request(channel, request),
+                Request::Login {
+                    mechanism,
+                    credentials,
+                } => self.start_login(mechanism, credentials),
+                Request::Open { vhost } => self.open(&vhost),
+                Request::UpdateSecret { .. } => self.update_secret(),
+                Request::CloseConnection => self.client.release(),
+            }
+        }
+        handled
+    }
+
+    fn log_close(&mut self, end: &CloseCause) {
+        let Endpoints { peer, local } = self.client.endpoints();
+        let (user, vhost) = (self.client.user().to_string(), self.client.vhost());
+        let endpoints = format!("{peer} -> {local}, vhost: '{vhost}', user: '{user}'");
+        let session = self.session();
+        let name = session.name();
+        match end {
+            CloseCause::Closed => tracing::info!(name, "closing AMQP connection ({endpoints})"),
+            CloseCause::Lost(_) if user.is_empty() => {
+                tracing::debug!(%peer, "client left before it logged in")
+            }
+            CloseCause::Lost(None) => {
+                tracing::warn!(
+                    name,
+                    "closing AMQP connection ({endpoints}): client unexpectedly closed TCP connection"
+                );
+            }
+            CloseCause::Unresponsive => {
+                let reason = session.close_reason().unwrap_or_default();
+                tracing::warn!(name, "closing AMQP connection ({endpoints}): {reason}");
+            }
+            CloseCause::Lost(Some(error)) => {
+                tracing::warn!(name, %error, "closing AMQP connection ({endpoints})");
+            }
+        }
+    }
+}
+
+async fn coalescing_delay(coalesce_reads: bool) {
+    if coalesce_reads {
+        tokio::time::sleep(READ_COALESCE_DELAY).await;
+    } else {
+        std::future::pending::<()>().await;
+    }
+}

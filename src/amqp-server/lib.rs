@@ -1,0 +1,71 @@
+//! The AMQP 0-9-1 front end: listeners, and one task for each connection.
+//!
+//! `leveret-session` does the framing, the handshake and the error codes. This crate gives it a socket, and passes its requests to the
+//! client API of `leveret-core`.
+
+mod connection;
+mod internal_connection;
+mod listener;
+mod login;
+#[cfg(feature = "sim")]
+pub mod pipe;
+mod socket;
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use leveret_amqp::{AMQPValue, LongString};
+use leveret_core::Broker;
+use leveret_session::SessionConfig;
+
+pub use internal_connection::connect as connect_inner;
+pub use listener::{AmqpListenerOptions, accept};
+
+/// The server property that holds the cluster name.
+const CLUSTER_NAME: &str = "cluster_name";
+
+/// The protocol limits and server properties of new connections. A connection keeps those that it started with.
+#[derive(Clone, Debug, Default)]
+pub struct AmqpSettings {
+    /// The settings without TLS.
+    pub plain: Arc<SessionConfig>,
+    /// The settings with TLS, where a client certificate may authenticate a user.
+    pub tls: Arc<SessionConfig>,
+}
+
+/// The state that the AMQP connections of a node share.
+pub struct AmqpServer {
+    broker: Arc<Broker>,
+    settings: Mutex<AmqpSettings>,
+}
+
+impl AmqpServer {
+    /// Creates the front end of a broker.
+    #[must_use]
+    pub fn new(broker: Arc<Broker>, settings: AmqpSettings) -> Arc<Self> {
+        let settings = Mutex::new(settings);
+        Arc::new(Self { broker, settings })
+    }
+
+    /// Replaces the settings for new connections.
+    pub fn reload(&self, settings: AmqpSettings) {
+        *self.settings.lock() = settings;
+    }
+
+    /// Returns the settings for a new connection, with the current cluster name among the server properties.
+    fn session_config(&self, with_tls: bool) -> Arc<SessionConfig> {
+        let name = AMQPValue::LongString(LongString::from(self.broker.cluster_name()));
+        let mut settings = self.settings.lock();
+        let config = if with_tls {
+            &mut settings.tls
+        } else {
+            &mut settings.plain
+        };
+        if config.server_properties.inner().get(CLUSTER_NAME) != Some(&name) {
+            let properties = &mut Arc::make_mut(config).server_properties;
+            properties.insert(CLUSTER_NAME.into(), name);
+        }
+        Arc::clone(config)
+    }
+}

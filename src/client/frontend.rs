@@ -1,0 +1,103 @@
+//! The interface through which the broker sends events to a protocol's connection.
+
+use std::ops::RangeInclusive;
+
+use leveret_base::{BrokerError, ChannelId, ConsumerId};
+
+use crate::{ChannelAnswer, ChannelState, Lease};
+
+/// A message on its way to a client. It borrows from the log entry, so the front end copies it only into its output buffer.
+#[derive(Clone, Copy, Debug)]
+pub struct OutgoingMessage<'a> {
+    /// The exchange that it was published to.
+    pub exchange: &'a [u8],
+    /// Its routing key.
+    pub routing_key: &'a [u8],
+    /// Its encoded properties.
+    pub properties: &'a [u8],
+    /// Its body.
+    pub body: &'a [u8],
+}
+
+/// The operation that made a channel fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailedOperation {
+    /// A publish was refused.
+    Publish,
+    /// A delivery was not settled in time.
+    Settlement,
+}
+
+/// One connection's protocol state. The core calls it from the connection's own task, and no method may block.
+///
+/// A channel is a scope for confirms, transactions and a shared prefetch limit. A protocol without channels uses a single one. Calls for a
+/// channel that the front end has closed must be ignored.
+pub trait Frontend: Send {
+    /// Returns whether the output buffer can take another delivery. While it cannot, deliveries and answers wait in the core, in order.
+    fn has_room(&mut self) -> bool;
+
+    /// Receives the answer to a channel's request.
+    fn answer_channel(&mut self, channel: ChannelId, answer: ChannelAnswer);
+
+    /// Sends a message to a consumer. The front end later passes `lease` back to settle it, unless the consumer is a no-ack one. Returns
+    /// `false` if the consumer is gone, and the core then requeues the message.
+    fn deliver(
+        &mut self,
+        channel: ChannelId,
+        consumer: ConsumerId,
+        lease: Lease,
+        redelivered: bool,
+        message: OutgoingMessage<'_>,
+    ) -> bool;
+
+    /// Returns an unroutable mandatory message to its publisher. This precedes the message's confirm.
+    fn return_message(&mut self, channel: ChannelId, message: OutgoingMessage<'_>);
+
+    /// Reports that the publishes with these numbers are stored. Confirms for different queues may arrive out of order.
+    fn confirm(&mut self, channel: ChannelId, numbers: RangeInclusive<u64>);
+
+    /// Reports that a publish was refused, or that its outcome is unknown.
+    fn nack_publish(&mut self, channel: ChannelId, number: u64);
+
+    /// Reports that the broker has cancelled a consumer, for example because its queue was deleted.
+    fn cancel_consumer(&mut self, channel: ChannelId, consumer: ConsumerId);
+
+    /// Reports an error that is not the answer to a request. The front end must close the channel.
+    fn fail_channel(&mut self, channel: ChannelId, error: BrokerError, operation: FailedOperation);
+
+    /// Reports that an alarm or an operator blocks publishers, or with `None` that they may continue.
+    fn set_blocked(&mut self, reason: Option<&str>);
+
+    /// Asks the front end to close the connection, for example because its user was deleted.
+    fn shut_down(&mut self, reason: &str);
+
+    /// Reports that the connection's consumers, leases and exclusive queues have been released, as the front end requested.
+    fn released(&mut self) {}
+
+    /// Returns whether the client is told when a consumer is cancelled. If it is not, a consumer timeout fails the channel instead.
+    fn supports_cancel_notify(&self) -> bool {
+        true
+    }
+
+    /// Returns whether the front end has stopped reading because publishers are blocked.
+    fn is_blocked(&self) -> bool;
+
+    /// Describes the open channels for the management API.
+    fn channel_states(&self) -> Vec<ChannelState>;
+
+    /// Returns a channel's numbers of unsettled deliveries and unconfirmed publishes, for metrics.
+    fn outstanding_counts(&mut self, channel: ChannelId) -> Option<[u64; 2]>;
+
+    /// Returns the name under which the client knows a consumer, for the message trace.
+    fn consumer_tag(&self, channel: ChannelId, consumer: ConsumerId) -> Option<String>;
+
+    /// Returns the front end's own number for the channel's latest delivery. Only a front end that allows `x-receipts` needs it.
+    fn last_tag(&mut self, _channel: ChannelId) -> u64 {
+        0
+    }
+
+    /// Forgets a delivery that was settled by its receipt, and returns whether it was still unsettled. `tag` is from [`Self::last_tag`].
+    fn forget_delivery(&mut self, _channel: ChannelId, _tag: u64) -> bool {
+        false
+    }
+}

@@ -1,0 +1,19 @@
+//! The vocabulary of the broker's client API: requests, answers, the [`Frontend`] trait, and the rules for a new message.
+//!
+//! Nothing here does I/O, so a protocol's sans-I/O state machine can use these types without depending on `leveret-core`. Message
+//! properties and arguments have the AMQP 0-9-1 encoding in every protocol, because that is their stored form.
+
+pub mod admission;
+mod channel_state;
+mod frontend;
+mod interceptors;
+mod request;
+
+pub use channel_state::ChannelState;
+pub use frontend::{FailedOperation, Frontend, OutgoingMessage};
+pub use interceptors::MessageInterceptors;
+pub use request::{
+    BindingRequest, Body, ChannelAnswer, ChannelRequest, ConsumeRequest, Credentials,
+    ExchangeDeclaration, Lease, PublishRequest, PublishRun, QueueDeclaration, SettleOutcome,
+    Settlement,
+};

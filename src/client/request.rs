@@ -1,0 +1,293 @@
+//! The requests that a client makes on a channel, and the broker's answers.
+//!
+//! A front end sends the next request on a channel only when the previous one has been answered. Publishes and settlements have no answer.
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use leveret_amqp::{FieldTable, PlainPublishes, RawProperties};
+use leveret_base::{BrokerError, ConsumerId};
+
+/// The credentials that a client presents.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Credentials {
+    /// PLAIN or AMQPLAIN.
+    Password {
+        /// User name.
+        user: String,
+        /// Password, never logged.
+        password: Bytes,
+    },
+    /// EXTERNAL: the client's TLS certificate. The SASL response is ignored.
+    Certificate,
+    /// ANONYMOUS: no credentials.
+    Anonymous,
+}
+
+impl std::fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Password { user, .. } => f
+                .debug_struct("Password")
+                .field("user", user)
+                .finish_non_exhaustive(),
+            Self::Certificate => f.write_str("Certificate"),
+            Self::Anonymous => f.write_str("Anonymous"),
+        }
+    }
+}
+
+/// A request from a channel. Names are as the client sent them, unless noted.
+#[derive(Clone, Debug)]
+pub enum ChannelRequest {
+    /// channel.open. Answer: `Done` or `Failed` (limits).
+    Open,
+    /// No answer. In confirm mode, the broker later calls `Session::confirm` or `Session::nack_publish` with the request's `confirm`
+    /// number.
+    Publish(PublishRequest),
+    /// Equivalent to one `Publish` per message. If one fails the channel, the rest are dropped.
+    Publishes(PublishRun),
+    /// Checks only that the exchange exists and the user may publish to it, for a publish that is invalid or part of a transaction. Answer:
+    /// `Done` or `Failed` (403, 404).
+    CheckPublish(Box<PublishRequest>),
+    /// tx.commit: publish all in order, then settle all, wait until every queue has confirmed.
+    /// Answer: `Done`, or `Failed` (406 `partial tx completion`).
+    Commit {
+        publishes: Vec<PublishRequest>,
+        settlements: Vec<Settlement>,
+    },
+    /// No answer. The session has already removed the leases from the channel's unacknowledged deliveries.
+    Settle(Vec<Settlement>),
+    /// Answer: `Done` or `Failed`. The session handles `no_wait` for all methods, so the broker always answers.
+    DeclareExchange(ExchangeDeclaration),
+    /// Answer: `Done` or `Failed`. CR and LF are already stripped from names here and below.
+    DeleteExchange { exchange: String, if_unused: bool },
+    /// exchange.bind. Answer: `Done` or `Failed`.
+    BindExchange(BindingRequest),
+    /// exchange.unbind. Answer: `Done` or `Failed`.
+    UnbindExchange(BindingRequest),
+    /// Answer: `QueueDeclared` (its name becomes the channel's last queue) or `Failed`.
+    DeclareQueue(QueueDeclaration),
+    /// queue.bind. Answer: `Done` or `Failed`. The empty-name shortcut is already resolved here and below.
+    BindQueue(BindingRequest),
+    /// queue.unbind. Answer: `Done` or `Failed`.
+    UnbindQueue(BindingRequest),
+    /// Answer: `Count` or `Failed`.
+    PurgeQueue { queue: String },
+    /// Answer: `Count` or `Failed`.
+    DeleteQueue {
+        queue: String,
+        if_unused: bool,
+        if_empty: bool,
+    },
+    /// basic.qos global=true. Answer: `Done`. The session handles global=false itself, through `ConsumeRequest::prefetch`, and then sends
+    /// this with 0 if a limit was set.
+    LimitChannel { prefetch: u16 },
+    /// Answer: `Consuming` or `Failed`. Deliveries follow only after the answer.
+    Consume(ConsumeRequest),
+    /// basic.consume on `amq.rabbitmq.reply-to`. Answer: `Consuming`; the broker then routes replies for `token`.
+    /// The session substitutes reply-to = `amq.rabbitmq.reply-to.<token>` in publishes, `token` from the answer.
+    ConsumeReplies { tag: String },
+    /// basic.cancel of a live consumer (unknown tags are answered by the session). Answer: `Done`.
+    Cancel { consumer: ConsumerId },
+    /// basic.get. Answer: `GetOk`, `GetEmpty` or `Failed`.
+    Get { queue: String, no_ack: bool },
+    /// Does nothing. The session uses it to hold back a method until the publishes before it have been admitted or refused. Answer: `Done`,
+    /// immediately.
+    Pass,
+    /// The channel was closed by the client or by an error: drop its consumers and release its leases. Answer: `Done`, after which close-ok
+    /// or channel.close is sent.
+    Close,
+}
+
+/// Answer to a channel's request.
+#[derive(Clone, Debug)]
+pub enum ChannelAnswer {
+    /// Success. The session sends the method's ok response, if it has one and no-wait was not set.
+    Done,
+    /// queue.declare-ok.
+    QueueDeclared {
+        queue: String,
+        messages: u32,
+        consumers: u32,
+    },
+    /// purge-ok, delete-ok.
+    Count(u32),
+    /// consume-ok. `tag` is the client's, or generated. `token`: reply consumers only.
+    Consuming {
+        consumer: ConsumerId,
+        tag: String,
+        no_ack: bool,
+        token: Option<String>,
+    },
+    /// get-ok.
+    GetOk {
+        lease: Option<Lease>,
+        redelivered: bool,
+        exchange: Bytes,
+        routing_key: Bytes,
+        properties: RawProperties,
+        body: Bytes,
+        messages: u32,
+        /// Whether the message is traced. The session ignores this.
+        traced: bool,
+    },
+    /// get-empty.
+    GetEmpty,
+    /// A channel or connection error, depending on its code. It is reported with the IDs of the requesting method.
+    Failed(BrokerError),
+}
+
+/// basic.publish with all its content.
+#[derive(Clone, Debug)]
+pub struct PublishRequest {
+    /// Exchange, bytes as sent.
+    pub exchange: Bytes,
+    /// Routing key, bytes as sent.
+    pub routing_key: Bytes,
+    /// CC and BCC keys, in order.
+    pub extra_keys: Vec<Bytes>,
+    /// The number of trailing `extra_keys` that come from BCC.
+    pub bcc_count: usize,
+    /// Return it if unroutable.
+    pub mandatory: bool,
+    /// The properties to store: the client's bytes, with BCC removed and reply-to substituted.
+    pub properties: RawProperties,
+    /// The body.
+    pub body: Body,
+    /// The validated `expiration` property, in milliseconds.
+    pub ttl_ms: Option<u64>,
+    /// Sequence number on the channel from 1, in confirm mode. In tx mode the index in the commit.
+    pub confirm: Option<u64>,
+}
+
+/// Consecutive publishes whose properties need no validation or rewriting.
+#[derive(Clone, Debug)]
+pub struct PublishRun {
+    /// The messages.
+    pub plain: PlainPublishes,
+    /// The first one's sequence number on the channel, in confirm mode.
+    pub confirm: Option<u64>,
+}
+
+impl PublishRun {
+    /// Returns the publishes as individual requests.
+    pub fn requests(&self) -> impl Iterator<Item = PublishRequest> {
+        let PlainPublishes { method, frames, .. } = &self.plain;
+        self.plain
+            .contents()
+            .zip(0..)
+            .map(|(content, at)| PublishRequest {
+                exchange: method.exchange.clone(),
+                routing_key: method.routing_key.clone(),
+                extra_keys: Vec::new(),
+                bcc_count: 0,
+                mandatory: method.mandatory,
+                properties: RawProperties(frames.slice_ref(content.properties)),
+                body: Body {
+                    parts: [frames.slice_ref(content.body)].into(),
+                    size: content.body.len(),
+                },
+                ttl_ms: None,
+                confirm: self.confirm.map(|first| first + at),
+            })
+    }
+}
+
+/// A body as it arrived: one slice per body frame; empty for a 0-byte body.
+#[derive(Clone, Debug, Default)]
+pub struct Body {
+    /// The slices, in order.
+    pub parts: SmallVec<[Bytes; 1]>,
+    /// Their total length, bytes.
+    pub size: usize,
+}
+
+/// exchange.declare.
+#[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "AMQP's own names")]
+pub struct ExchangeDeclaration {
+    pub exchange: String,
+    pub kind: String,
+    pub passive: bool,
+    pub durable: bool,
+    pub auto_delete: bool,
+    pub internal: bool,
+    pub arguments: FieldTable,
+}
+
+/// queue.declare. An empty name asks for a generated one.
+#[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "AMQP's own names")]
+pub struct QueueDeclaration {
+    pub queue: String,
+    pub passive: bool,
+    pub durable: bool,
+    pub exclusive: bool,
+    pub auto_delete: bool,
+    pub arguments: FieldTable,
+}
+
+/// queue.bind, exchange.bind and their opposites: `destination` is a queue or an exchange by the request's variant.
+#[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "AMQP's own names")]
+pub struct BindingRequest {
+    pub source: String,
+    pub destination: String,
+    pub routing_key: String,
+    pub arguments: FieldTable,
+}
+
+/// basic.consume.
+#[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "AMQP's own names")]
+pub struct ConsumeRequest {
+    pub queue: String,
+    /// Empty: the broker generates `amq.ctag-…`. Uniqueness on the channel is already checked.
+    pub tag: String,
+    pub no_ack: bool,
+    pub exclusive: bool,
+    pub arguments: FieldTable,
+    /// 0 = unlimited.
+    pub prefetch: u16,
+    /// A channel-wide limit (qos global=true) is in force.
+    pub channel_limited: bool,
+    /// The number of deliveries that may be sent before the front end grants more, for protocols with link credit. With `None`, only the
+    /// prefetch limits them.
+    pub credit: Option<u32>,
+}
+
+/// One leased message: with the consumer, the delivery number is the fencing token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// Consumer, or the channel's holder for basic.get.
+    pub consumer: ConsumerId,
+    /// Its delivery number.
+    pub no: u64,
+}
+
+/// Ends the leases `first ..= last` of one consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Settlement {
+    /// The holder of the leases.
+    pub consumer: ConsumerId,
+    /// First delivery number.
+    pub first: u64,
+    /// Last delivery number.
+    pub last: u64,
+    /// The outcome for all of them.
+    pub outcome: SettleOutcome,
+}
+
+/// basic.ack, nack, reject, recover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SettleOutcome {
+    /// Consumed.
+    Ack,
+    /// nack with requeue, recover.
+    Requeue,
+    /// basic.reject with requeue: counts as a failed delivery.
+    RequeueFailed,
+    /// reject or nack without requeue.
+    Reject,
+}

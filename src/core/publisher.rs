@@ -1,0 +1,296 @@
+//! The one path by which a client's message is routed, traced, counted and appended to outboxes.
+//!
+//! Connections ([`super::publish`]) and HTTP requests ([`super::send`]) differ only in how they wait and how they report the outcome.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use leveret_amqp::RawProperties;
+use leveret_base::{BrokerError, ChannelId, Clock as _, Millis, QueueId, SetId, WallClock};
+use leveret_client::{PublishRequest, PublishRun};
+use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
+
+use super::confirms::{ConfirmOutcome, PendingConfirms};
+use super::context::ClientContext;
+use super::publish_options::publish_options;
+use super::receipt::RECEIPTS_EXCHANGE;
+use super::replies::{ADDRESS_PREFIX, ReplyMessage};
+use super::routes::{Route, RouteCache, RouteRequest, select_partitions};
+use super::tally::Tally;
+
+/// The publishing state of one client.
+#[derive(Default)]
+pub(super) struct PublisherState {
+    pub confirms: PendingConfirms,
+    routes: RouteCache,
+    /// Counts publishes to partitioned queues, to rotate over their partitions.
+    pub rotation: u64,
+    /// Whether the client has published. If so, a full outbox applies back-pressure to it.
+    pub active: bool,
+    /// The number of publishes since the client was last notified of applied ones.
+    pub sent: u64,
+}
+
+/// A message that has passed admission. The fields are those of [`PublishRequest`].
+pub(super) struct MessageRef<'a, Part = Bytes> {
+    pub exchange: &'a Bytes,
+    pub routing_key: &'a Bytes,
+    pub extra_keys: &'a [Bytes],
+    pub bcc_count: usize,
+    pub mandatory: bool,
+    pub properties: &'a RawProperties,
+    pub body: &'a [Part],
+    pub size: usize,
+    pub ttl_ms: Option<u64>,
+}
+
+impl<'a> From<&'a PublishRequest> for MessageRef<'a> {
+    #[inline]
+    fn from(publish: &'a PublishRequest) -> Self {
+        Self {
+            exchange: &publish.exchange,
+            routing_key: &publish.routing_key,
+            extra_keys: &publish.extra_keys,
+            bcc_count: publish.bcc_count,
+            mandatory: publish.mandatory,
+            properties: &publish.properties,
+            body: &publish.body.parts,
+            size: publish.body.size,
+            ttl_ms: publish.ttl_ms,
+        }
+    }
+}
+
+impl<Part: AsRef<[u8]>> MessageRef<'_, Part> {
+    pub fn body_slices(&self) -> Vec<&[u8]> {
+        self.body.iter().map(AsRef::as_ref).collect()
+    }
+}
+
+/// The stored form of one message, and the partitions that it goes to.
+pub(super) struct PublishPlan<'a> {
+    route: &'a Route,
+    options: PublishOptions,
+    properties: Cow<'a, RawProperties>,
+    pub targets: Cow<'a, [(SetId, Vec<QueueId>)]>,
+}
+
+/// The number under which a publish's outcome is reported.
+#[derive(Clone, Copy)]
+pub(super) struct ConfirmTicket {
+    pub number: u64,
+    /// Whether a commit waits for the outcome, rather than the publisher.
+    pub tx: bool,
+}
+
+impl ClientContext {
+    /// Checks the permission to publish, and finds the message's queues.
+    #[inline]
+    pub(super) fn route<Part>(
+        &mut self,
+        message: &MessageRef<'_, Part>,
+    ) -> Result<Arc<Route>, BrokerError> {
+        let node = &self.caller.node;
+        let request = RouteRequest {
+            vhost: &self.caller.vhost,
+            user: &self.caller.user,
+            exchange: message.exchange,
+            routing_key: message.routing_key,
+            more_keys: message.extra_keys,
+            properties: message.properties,
+            meters: &node.meters,
+        };
+        self.publisher.routes.find(&node.cluster.topology, &request)
+    }
+
+    /// Derives a message's options and selects its partitions.
+    #[inline]
+    pub(super) fn plan<'a, Part>(
+        &mut self,
+        message: &MessageRef<'a, Part>,
+        route: &'a Route,
+    ) -> PublishPlan<'a> {
+        let ttl = message.ttl_ms.map(Millis);
+        let (options, properties) =
+            publish_options(message.properties, ttl, route, || WallClock.now());
+        self.publisher.rotation = self
+            .publisher
+            .rotation
+            .wrapping_add(u64::from(!route.partitioned.is_empty()));
+        // A deduplication key always selects the same partition, which is the only one that knows the key.
+        let rotation = options
+            .key
+            .map_or(self.publisher.rotation, |key| key.name as u64);
+        let targets = select_partitions(&route.sets, &route.partitioned, rotation);
+        PublishPlan {
+            route,
+            options,
+            properties,
+            targets,
+        }
+    }
+
+    /// Appends a message to the outboxes of its broker sets, and returns whether it was routed. If the plan has targets, the outcome for
+    /// `ticket` comes from [`Self::on_applied`].
+    #[inline]
+    pub(super) fn append<Part: AsRef<[u8]>>(
+        &mut self,
+        channel: ChannelId,
+        message: &MessageRef<'_, Part>,
+        plan: &PublishPlan<'_>,
+        ticket: Option<ConfirmTicket>,
+    ) -> bool {
+        let route = plan.route;
+        self.publisher.active = true;
+        self.tally.record_routed(&route.meter, route.queues);
+        // This follows the check of the write permission, which direct replies need too.
+        let replied = message.exchange.is_empty() && self.reply_to_requester(message);
+        let routed = replied || !route.unroutable;
+        if self.firehose_enabled() {
+            self.firehose_publish(channel, message, route);
+        }
+        let uid = self.record_publish(channel, message, route, !routed);
+        if plan.targets.is_empty() {
+            return routed;
+        }
+        let mut id_writer = std::mem::take(&mut self.trace_events.id_writer);
+        let parts = MessageParts {
+            flags: MessageFlags {
+                traced: uid.is_some(),
+                ..MessageFlags::default()
+            },
+            exchange: message.exchange,
+            routing_key: message.routing_key,
+            bcc_keys: &message.extra_keys[message.extra_keys.len() - message.bcc_count..],
+            properties: match &uid {
+                Some(uid) => id_writer.with_trace_id(&plan.properties, uid),
+                None => &plan.properties.0,
+            },
+            body: message.body,
+        };
+        let shared = plan.targets.len() > 1;
+        if let Some(ticket) = ticket.filter(|_| shared) {
+            let confirms = &mut self.publisher.confirms;
+            confirms.expect_sets(channel, ticket.number, plan.targets.len());
+        }
+        for (set, queues) in &*plan.targets {
+            let Some(handle) = self.caller.node.cluster.set(*set) else {
+                continue;
+            };
+            let pushed = handle.publish(&self.mailbox, queues, plan.options, &parts);
+            if let Some(ConfirmTicket { number, tx }) = ticket {
+                self.publisher
+                    .confirms
+                    .add(*set, pushed, channel, number, shared, tx);
+            }
+            self.mark_for_flush(*set);
+            self.publisher.sent += 1;
+            if let Some(uid) = uid {
+                self.track_traced_publish(*set, pushed.seq, uid);
+            }
+        }
+        self.trace_events.id_writer = id_writer;
+        routed
+    }
+
+    /// The fast path of [`Self::append`], for messages that only need to be stored in one broker set. They are routed once and appended
+    /// under one lock. Returns `false`, and does nothing, for any others.
+    pub(super) fn append_run(&mut self, channel: ChannelId, run: &PublishRun) -> bool {
+        let method = &run.plain.method;
+        let special = method.exchange == RECEIPTS_EXCHANGE.as_bytes()
+            || method.routing_key.starts_with(ADDRESS_PREFIX)
+            || self.firehose_enabled();
+        let first = run.requests().next().filter(|_| !special);
+        let route = first.and_then(|first| self.route(&MessageRef::from(&first)).ok());
+        let target = route.as_deref().and_then(|route| {
+            let (set, queues) = route.simple_target()?;
+            Some((route, set, queues, self.caller.node.cluster.set(set)?))
+        });
+        let Some((route, set, queues, handle)) = target else {
+            return false;
+        };
+        let mut append = handle.outbox().publishing(&self.mailbox);
+        for (content, at) in run.plain.contents().zip(0..) {
+            let options = PublishOptions {
+                priority: content.priority(),
+                ..PublishOptions::default()
+            };
+            let parts = MessageParts {
+                flags: MessageFlags::default(),
+                exchange: &method.exchange,
+                routing_key: &method.routing_key,
+                bcc_keys: &[],
+                properties: content.properties,
+                body: &[content.body],
+            };
+            let pushed = append(queues, options, &parts);
+            if let Some(first) = run.confirm {
+                let (shared, tx) = (false, false);
+                self.publisher
+                    .confirms
+                    .add(set, pushed, channel, first + at, shared, tx);
+            }
+            self.tally
+                .received(channel, content.body.len(), run.confirm.is_some());
+            self.tally.record_routed(&route.meter, route.queues);
+        }
+        drop(append);
+        self.publisher.active = true;
+        self.publisher.sent += run.plain.count;
+        self.mark_for_flush(set);
+        true
+    }
+
+    /// Sends the message to any direct reply-to addresses among its routing keys. Returns whether there was one, even if its requester is
+    /// gone.
+    fn reply_to_requester(&mut self, message: &MessageRef<'_, impl AsRef<[u8]>>) -> bool {
+        let first = std::iter::once(message.routing_key);
+        let mut addresses: Vec<&Bytes> = Vec::new();
+        for key in first.chain(message.extra_keys) {
+            if key.starts_with(ADDRESS_PREFIX) && !addresses.contains(&key) {
+                addresses.push(key);
+            }
+        }
+        let mut replied = false;
+        for address in addresses {
+            let reply = ReplyMessage {
+                address,
+                routing_key: message.routing_key,
+                properties: &message.properties.0,
+                body: &message.body_slices(),
+            };
+            let node = &self.caller.node;
+            let (is_reply_address, set) =
+                node.send_reply(&self.mailbox, &self.caller.vhost, &reply);
+            replied |= is_reply_address;
+            if let Some(set) = set {
+                self.mark_for_flush(set);
+            }
+        }
+        replied
+    }
+
+    /// Notes that a queue refused the publish at `seq`. Its outcome follows from [`Self::on_applied`].
+    pub(super) fn on_refused(&mut self, set: SetId, seq: u64) {
+        self.publisher.confirms.refused(set, seq);
+        self.record_refused(set, seq);
+    }
+
+    /// Reports the outcomes that are known now that the pipe to `set` has been applied up to `seq`.
+    #[inline]
+    pub(super) fn on_applied(
+        &mut self,
+        set: SetId,
+        seq: u64,
+        mut report: impl FnMut(&mut Tally, ConfirmOutcome),
+    ) {
+        self.forget_applied_publishes(set, seq);
+        self.publisher.sent = 0;
+        let tally = &mut self.tally;
+        self.publisher
+            .confirms
+            .applied(set, seq, |outcome| report(tally, outcome));
+    }
+}

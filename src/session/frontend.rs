@@ -1,0 +1,135 @@
+//! Connects the session to the broker's client API.
+
+use std::ops::RangeInclusive;
+
+use leveret_amqp::ReplyCode;
+use leveret_base::{BrokerError, ChannelId, ConsumerId};
+use leveret_client::{
+    ChannelAnswer, ChannelState, FailedOperation, Frontend, Lease, OutgoingMessage,
+};
+
+use super::connection::Session;
+use super::request::ConnectionAnswer;
+
+/// Deliveries stop above this much unsent output, so that it reaches the socket while it is still in the CPU cache.
+const DELIVER_HIGH: usize = 120 * 1024;
+
+/// The class and method IDs of `basic.publish`.
+const PUBLISH_METHOD: (u16, u16) = (60, 40);
+
+impl Frontend for Session {
+    fn has_room(&mut self) -> bool {
+        self.output().len() < DELIVER_HIGH
+    }
+
+    fn answer_channel(&mut self, channel: ChannelId, answer: ChannelAnswer) {
+        Session::answer_channel(self, channel, answer);
+    }
+
+    fn deliver(
+        &mut self,
+        channel: ChannelId,
+        consumer: ConsumerId,
+        lease: Lease,
+        redelivered: bool,
+        message: OutgoingMessage<'_>,
+    ) -> bool {
+        let OutgoingMessage {
+            exchange,
+            routing_key,
+            properties,
+            body,
+        } = message;
+        Session::deliver(
+            self,
+            channel,
+            consumer,
+            lease,
+            redelivered,
+            exchange,
+            routing_key,
+            properties,
+            body,
+        )
+    }
+
+    fn return_message(&mut self, channel: ChannelId, message: OutgoingMessage<'_>) {
+        let OutgoingMessage {
+            exchange,
+            routing_key,
+            properties,
+            body,
+        } = message;
+        let (code, text) = (ReplyCode::NoRoute.code(), ReplyCode::NoRoute.name());
+        Session::return_message(
+            self,
+            channel,
+            code,
+            text,
+            exchange,
+            routing_key,
+            properties,
+            body,
+        );
+    }
+
+    fn confirm(&mut self, channel: ChannelId, numbers: RangeInclusive<u64>) {
+        self.confirm_run(channel, numbers);
+    }
+
+    fn nack_publish(&mut self, channel: ChannelId, number: u64) {
+        Session::nack_publish(self, channel, number);
+    }
+
+    fn cancel_consumer(&mut self, channel: ChannelId, consumer: ConsumerId) {
+        Session::cancel_consumer(self, channel, consumer);
+    }
+
+    fn fail_channel(&mut self, channel: ChannelId, error: BrokerError, operation: FailedOperation) {
+        let method = match operation {
+            FailedOperation::Publish => PUBLISH_METHOD,
+            FailedOperation::Settlement => (0, 0),
+        };
+        Session::fail_channel(self, channel, error.into(), method);
+    }
+
+    fn set_blocked(&mut self, reason: Option<&str>) {
+        Session::set_blocked(self, reason);
+    }
+
+    fn shut_down(&mut self, reason: &str) {
+        self.shutdown(reason);
+    }
+
+    fn released(&mut self) {
+        self.answer(ConnectionAnswer::Done);
+    }
+
+    fn supports_cancel_notify(&self) -> bool {
+        Session::supports_cancel_notify(self)
+    }
+
+    fn is_blocked(&self) -> bool {
+        Session::is_blocked(self)
+    }
+
+    fn channel_states(&self) -> Vec<ChannelState> {
+        Session::channel_states(self)
+    }
+
+    fn outstanding_counts(&mut self, channel: ChannelId) -> Option<[u64; 2]> {
+        Session::outstanding_counts(self, channel)
+    }
+
+    fn consumer_tag(&self, channel: ChannelId, consumer: ConsumerId) -> Option<String> {
+        Session::consumer_tag(self, channel, consumer)
+    }
+
+    fn last_tag(&mut self, channel: ChannelId) -> u64 {
+        Session::last_tag(self, channel)
+    }
+
+    fn forget_delivery(&mut self, channel: ChannelId, tag: u64) -> bool {
+        Session::forget_delivery(self, channel, tag)
+    }
+}
