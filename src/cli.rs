@@ -21,7 +21,7 @@ use std::path::PathBuf;
 
 pub use backup::{backup, restore};
 use clap::{Args, Parser, Subcommand};
-pub use cluster::{ClusterCommand, run_cluster_command as ask_cluster};
+pub use cluster::{ClusterCommand, run_cluster_command};
 pub use config_show::{ConfigShowArgs, show};
 pub use keys::{KeysCommand, keys};
 use leveret::broker::tls;
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn options_win_over_the_environment() {
+    fn options_override_the_environment() {
         let line = "leveret --data-dir d --listen [::1]:1 --management off --prometheus 127.0.0.1:2 serve --log-level debug";
         let cli = Cli::try_parse_from(line.split(' ')).unwrap();
         assert!(matches!(cli.command, Some(Command::Serve)));

@@ -1,4 +1,4 @@
-//! The broker's binary: read the command line, start the node, wait for a signal.
+//! The `leveret` binary: parses the command line, starts the node and waits for a signal.
 
 mod cli;
 
@@ -40,7 +40,7 @@ fn main() -> ExitCode {
             }
         },
         Some(Command::Cluster { node, command }) => run_with_config(&cli.options, |loaded| {
-            cli::ask_cluster(&loaded.config, node, command)
+            cli::run_cluster_command(&loaded.config, node, command)
         }),
         Some(Command::Rescue {
             others_are_lost,

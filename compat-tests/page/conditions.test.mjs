@@ -36,7 +36,7 @@ test('search conditions also work for connections, channels and exchanges', { sk
   const channel = await connection.createChannel();
   await channel.prefetch(77);
   const page = await visit(t, '#/connections');
-  await search(page, 'connections', `user!=nobody client=${prefix}`);
+  await search(page, 'connections', `user!=unknown client=${prefix}`);
   await page
     .getByTestId('count-connections')
     .getByText('1 of')

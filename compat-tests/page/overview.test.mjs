@@ -6,10 +6,10 @@ import { gzipSync } from 'node:zlib';
 import { assertAccessible, api, isLeveret, onCleanup, path, queue, unique, until, url, user, visit } from './harness.mjs';
 
 test('a wrong password shows an error message', async (t) => {
-  const refusal = await fetch(new URL('api/whoami', url), { headers: { authorization: `Basic ${btoa('nobody:wrong')}` } });
+  const refusal = await fetch(new URL('api/whoami', url), { headers: { authorization: `Basic ${btoa('unknown:wrong')}` } });
   if (refusal.headers.has('www-authenticate')) return t.skip('this broker triggers the login prompt of the browser');
   const page = await visit(t, '#/queues', { as: null, expected: ['401'] });
-  await page.fill('[name=username]', 'nobody');
+  await page.fill('[name=username]', 'unknown');
   await page.fill('[name=password]', 'wrong');
   await page.getByTestId('submit-login').click();
   await page.getByText('Incorrect username or password.').waitFor();

@@ -49,7 +49,7 @@ fn wait_for_alarm_state(broker: &Broker, kind: &str, state: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_alarm_blocks_publishers_until_there_is_room_and_loses_nothing() {
+async fn disk_alarm_blocks_publishers_until_space_is_freed_and_loses_nothing() {
     if skip_on_external_broker("a full disk") {
         return;
     }
@@ -136,7 +136,7 @@ async fn a_purge_ends_a_disk_alarm_though_nothing_is_published() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_memory_alarm_blocks_publishers_and_consumers_go_on() {
+async fn memory_alarm_blocks_publishers_but_not_consumers() {
     if skip_on_external_broker("a memory alarm") {
         return;
     }

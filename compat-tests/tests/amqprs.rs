@@ -178,7 +178,7 @@ fn persistent() -> BasicProperties {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_open_with_the_right_password_only_and_live_by_heartbeats() {
+async fn connection_needs_the_right_password_and_heartbeats_keep_it_open() {
     let node = TestNode::start(&[]);
     assert!(Connection::open(&arguments(&node, "wrong")).await.is_err());
     let mut elsewhere = arguments(&node, "guest");

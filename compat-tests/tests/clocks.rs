@@ -54,7 +54,7 @@ fn library(dir: &Path) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_jump_of_the_wall_clock_ends_nothing_early_and_holds_nothing_up() {
+async fn wall_clock_jump_neither_hastens_nor_delays_expiry() {
     if skip_on_external_broker("it moves the broker's clock") {
         return;
     }

@@ -96,7 +96,7 @@ fn a_cluster_forms_in_any_order_of_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_published_at_one_node_is_consumed_at_another_in_order_from_every_set() {
+async fn messages_published_on_one_node_are_consumed_in_order_on_another() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -132,8 +132,7 @@ async fn what_is_published_at_one_node_is_consumed_at_another_in_order_from_ever
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_leader_is_replaced_unseen_by_clients_elsewhere_and_catches_up_when_it_comes_back()
-{
+async fn a_killed_leader_is_replaced_without_client_errors_and_catches_up_after_restart() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -186,7 +185,7 @@ async fn a_killed_leader_is_replaced_unseen_by_clients_elsewhere_and_catches_up_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_restart_loses_nothing_and_confirms_all_the_time() {
+async fn a_rolling_restart_loses_nothing_and_keeps_confirming() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -255,7 +254,7 @@ async fn three_nodes_killed_at_once_keep_what_they_confirmed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stranger_is_refused_and_the_log_says_why() {
+async fn wrong_secret_or_cluster_is_refused_and_logged() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -323,7 +322,7 @@ async fn a_stranger_is_refused_and_the_log_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_stood_still_does_not_serve_from_the_past() {
+async fn paused_leader_serves_no_stale_reads() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -445,8 +444,7 @@ impl FaultTiming {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_killed_soon_after_its_start_starts_again_while_a_leader_stands_still_now_and_then()
-{
+async fn a_node_killed_soon_after_startup_restarts_while_a_leader_is_repeatedly_paused() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }

@@ -72,7 +72,7 @@ fn find_in_segments(dir: &Path, numbers: std::ops::Range<usize>) -> Vec<(PathBuf
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_disk_damaged_what_it_acknowledged_has_it_again_from_its_peers() {
+async fn corrupt_segments_are_repaired_from_peers() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -126,7 +126,7 @@ fn line_containing<'a>(row: &'a str, rows: &'a str) -> Option<&'a str> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_alone_joins_a_running_cluster_by_command() {
+async fn standalone_node_joins_a_running_cluster_by_command() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -195,7 +195,7 @@ async fn a_node_that_was_alone_joins_a_running_cluster_by_command() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_of_five_nodes_serves_every_set_also_those_without_a_replica_there() {
+async fn any_of_five_nodes_serves_broker_sets_without_a_local_replica() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -239,7 +239,7 @@ async fn any_of_five_nodes_serves_every_set_also_those_without_a_replica_there()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_find_each_other_by_a_name_that_stands_for_all_of_them() {
+async fn nodes_discover_each_other_by_dns() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -314,7 +314,7 @@ fn certificates(dir: &Path, hosts: &[String]) -> Result<[PathBuf; 3], String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_with_certificates_of_one_authority_talk_and_others_are_not_heard() {
+async fn inter_node_tls_refuses_nodes_without_a_certificate() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -386,7 +386,7 @@ fn running_nodes(cluster: &TestCluster) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_made_and_unmade_with_rabbitmqctl() {
+async fn nodes_join_and_leave_with_rabbitmqctl() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -530,8 +530,8 @@ async fn a_cluster_is_made_and_unmade_with_rabbitmqctl() {
     ok(&third, "rabbitmqctl stop_app");
     refused(
         &first,
-        "rabbitmqctl forget_cluster_node rabbit@nobody",
-        "rabbit@nobody",
+        "rabbitmqctl forget_cluster_node rabbit@unknown",
+        "rabbit@unknown",
     );
     let forget = format!("rabbitmqctl forget_cluster_node {}", third.name(0));
     ok(&first, &forget);

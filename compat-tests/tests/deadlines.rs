@@ -187,7 +187,7 @@ async fn ttl_and_queue_expiry_pass_while_a_stopped_broker_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leases_end_with_the_life_of_the_broker_and_the_next_ones_by_their_own_deadline() {
+async fn restart_ends_leases_and_new_leases_get_their_own_deadline() {
     if skip_on_external_broker("killing the broker") {
         return;
     }

@@ -356,7 +356,7 @@ fn metric_names(text: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_metric_that_an_alert_or_a_panel_names_is_there() {
+async fn every_metric_used_by_alerts_and_dashboards_is_exported() {
     if skip_on_external_broker("its own metrics") {
         return;
     }

@@ -56,7 +56,7 @@ fn recent_timestamp(delivery: &Delivery, name: &str) -> i64 {
 }
 
 #[tokio::test]
-async fn messages_say_when_they_came_by_which_node_and_when_they_were_sent() {
+async fn interceptors_add_arrival_time_routing_node_and_sent_time() {
     if skip_on_external_broker("stamps") {
         return;
     }
@@ -138,7 +138,7 @@ async fn messages_say_when_they_came_by_which_node_and_when_they_were_sent() {
 }
 
 #[tokio::test]
-async fn what_the_publisher_wrote_stays_in_a_transaction_too() {
+async fn publisher_timestamp_is_kept_without_overwrite_also_in_a_transaction() {
     if skip_on_external_broker("stamps") {
         return;
     }

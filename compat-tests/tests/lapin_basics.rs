@@ -18,7 +18,7 @@ fn arguments(pairs: &[(&str, AMQPValue)]) -> FieldTable {
 }
 
 #[tokio::test]
-async fn a_confirmed_message_can_be_got() {
+async fn confirmed_message_is_returned_by_basic_get() {
     let broker = TestNode::start(&[]);
     let channel = channel_with_queue(
         &connect(broker.url()).await,
@@ -110,7 +110,7 @@ async fn a_full_queue_with_reject_publish_answers_nack() {
 }
 
 #[tokio::test]
-async fn a_message_whose_lease_ran_out_goes_to_another_consumer_and_the_late_ack_is_harmless() {
+async fn expired_lease_redelivers_to_another_consumer_and_the_late_ack_is_harmless() {
     if skip_on_external_broker("x-visibility-timeout") {
         return;
     }
@@ -158,7 +158,7 @@ async fn a_message_whose_lease_ran_out_goes_to_another_consumer_and_the_late_ack
 }
 
 #[tokio::test]
-async fn a_stopping_broker_says_320_and_ends_with_0() {
+async fn stopping_broker_closes_connections_with_320_and_exits_with_0() {
     if skip_on_external_broker("stopping the broker") {
         return;
     }

@@ -45,7 +45,7 @@ fn wait_for_members(cluster: &TestCluster, members: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_tells_which_one_is_lost_or_back_and_normal_work_is_no_warning() {
+async fn nodes_log_lost_and_returning_peers_and_normal_work_causes_no_warnings() {
     if skip_on_external_broker("the log") {
         return;
     }
@@ -169,7 +169,7 @@ fn wrong_secret_is_logged_on_both_sides_with_advice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_changed_what_is_told_once_without_secrets_and_debug_is_about_the_broker() {
+async fn audit_events_are_logged_once_without_secrets_and_debug_excludes_dependencies() {
     if skip_on_external_broker("the log") {
         return;
     }

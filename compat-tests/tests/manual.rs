@@ -119,7 +119,7 @@ mod rust_sample {
     include!("manual/first_message.rs");
 
     #[tokio::test]
-    async fn is_the_manuals_and_runs() {
+    async fn matches_the_manual_and_runs() {
         let pages = super::pages();
         let blocks = pages.iter().flat_map(|page| &page.blocks);
         let rust = blocks.filter(|block| block.fence == "rust");

@@ -28,7 +28,7 @@ fn topology_member_count(node: &TestCluster) -> Option<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_starts_again_whose_cluster_grew_since_it_was_alone() {
+async fn first_node_restarts_after_its_cluster_has_grown() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -74,7 +74,7 @@ async fn get_all(url: &str, queue: &str, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_consumers_of_a_lost_node_held_or_were_to_be_sent_comes_back() {
+async fn messages_assigned_to_consumers_of_a_lost_node_are_requeued() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }

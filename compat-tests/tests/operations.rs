@@ -295,7 +295,7 @@ fn terminal_signals_do_not_stop_the_broker() {
 
 /// Operators and log collectors search for these texts, so they must match RabbitMQ's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connections_life_is_in_the_log_in_rabbitmqs_words() {
+async fn connection_events_are_logged_in_rabbitmqs_wording() {
     if skip_on_external_broker("the log") {
         return;
     }
@@ -544,7 +544,7 @@ fn start_collector() -> (u16, mpsc::Receiver<Value>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_collector_is_told_of_traced_messages() {
+async fn traced_messages_are_exported_to_an_otlp_collector() {
     if skip_on_external_broker("configuring the broker") {
         return;
     }
@@ -554,18 +554,18 @@ async fn a_collector_is_told_of_traced_messages() {
     let mut arguments = FieldTable::default();
     arguments.insert("x-trace".into(), AMQPValue::Boolean(true));
     let connection = crate::common::connect(broker.url()).await;
-    let channel = crate::common::channel_with_queue(&connection, "told", arguments).await;
+    let channel = crate::common::channel_with_queue(&connection, "exported", arguments).await;
     let mut headers = FieldTable::default();
     let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     headers.insert("traceparent".into(), AMQPValue::LongString(parent.into()));
     let properties = crate::common::persistent().with_headers(headers);
     let publish = BasicPublishOptions::default();
-    let sent = channel.basic_publish("".into(), "told".into(), publish, b"x", properties);
+    let sent = channel.basic_publish("".into(), "exported".into(), publish, b"x", properties);
     sent.await.unwrap().await.unwrap();
-    let got = channel.basic_get("told".into(), BasicGetOptions::default());
+    let got = channel.basic_get("exported".into(), BasicGetOptions::default());
     let got = got.await.unwrap().unwrap();
     got.delivery.ack(BasicAckOptions::default()).await.unwrap();
-    for (name, kind) in [("publish told", 4), ("process told", 5)] {
+    for (name, kind) in [("publish exported", 4), ("process exported", 5)] {
         let span = spans.recv_timeout(RESPONSE_TIMEOUT).unwrap();
         assert_eq!((&span["name"], &span["kind"]), (&json!(name), &json!(kind)));
         assert_eq!(span["traceId"], "0af7651916cd43dd8448eb211c80319c");

@@ -488,7 +488,7 @@ fn table(name: &str, value: AMQPValue) -> FieldTable {
 }
 
 #[tokio::test]
-async fn a_queue_has_its_message_groups_from_the_start_or_is_not_made() {
+async fn message_groups_work_from_the_start_or_the_declaration_is_refused() {
     if skip_on_external_broker("a released data directory") {
         return;
     }

@@ -280,7 +280,7 @@ fn leader_of(cluster: &TestCluster, node: usize, queue: &str) -> Option<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rewind_in_whose_middle_the_leader_dies_brings_all_and_nothing_else() {
+async fn rewind_interrupted_by_leader_loss_redelivers_exactly_the_retained_messages() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }

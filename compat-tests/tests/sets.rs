@@ -14,7 +14,7 @@ fn led_set_count(broker: &Broker) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn queues_in_sets_that_start_are_declared_and_published_to_as_any() {
+async fn queues_work_in_broker_sets_that_are_still_starting() {
     if skip_on_external_broker("broker sets") {
         return;
     }
@@ -109,7 +109,7 @@ async fn expire_together(strategy: Option<&str>, count: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_number_of_messages_that_die_together_is_kept_at_least_once() {
+async fn messages_that_expire_together_are_dead_lettered_at_least_once() {
     if !skip_on_external_broker("dead letters between sets") {
         expire_together(Some("at-least-once"), 200).await;
     }
@@ -117,7 +117,7 @@ async fn any_number_of_messages_that_die_together_is_kept_at_least_once() {
 
 /// The count exceeds the capacity of the leader's effect channel.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_number_of_messages_that_die_together_goes_once() {
+async fn large_burst_of_expired_messages_is_dead_lettered_exactly_once() {
     if !skip_on_external_broker("dead letters between sets") {
         expire_together(None, 40_000).await;
     }

@@ -66,7 +66,7 @@ async fn read_all(reader: &mut Reader, from: i64, to: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_and_its_numbers_survive_a_kill() {
+async fn stream_and_its_offsets_survive_a_kill() {
     if skip_on_external_broker("killing a broker") {
         return;
     }
@@ -96,7 +96,7 @@ async fn a_stream_and_its_numbers_survive_a_kill() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_goes_on_at_its_place_when_the_leader_is_lost() {
+async fn consumer_continues_at_its_offset_when_the_leader_is_lost() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -151,7 +151,7 @@ async fn a_reader_goes_on_at_its_place_when_the_leader_is_lost() {
 /// For ten million messages: `COMPAT_DEEP_MESSAGES=10000000 cargo test --release -p compat-tests --test suites streams::a_deep --
 /// --nocapture`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deep_stream_stays_small_in_memory_and_is_found_anywhere_after_a_kill() {
+async fn a_deep_stream_stays_small_in_memory_and_seeks_to_any_offset_after_a_kill() {
     if skip_on_external_broker("killing a broker") {
         return;
     }

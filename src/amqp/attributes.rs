@@ -302,8 +302,8 @@ mod test {
 
     #[test]
     fn attribute_names_are_validated() {
-        for good in ["a", "A.b-c_9", &"n".repeat(255)] {
-            assert!(is_valid_name(good), "{good}");
+        for valid in ["a", "A.b-c_9", &"n".repeat(255)] {
+            assert!(is_valid_name(valid), "{valid}");
         }
         for bad in ["", ".a", "a.", "a..b", "ä", "a b", &"n".repeat(256)] {
             assert!(!is_valid_name(bad), "{bad}");

@@ -301,7 +301,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_failed_sync_of_a_page_poisons_the_log_before_and_after_they_are_bound() {
+    fn a_failed_page_sync_poisons_the_log_before_and_after_the_page_files_are_bound_to_it() {
         for bound_first in [true, false] {
             let disk = FaultyDisk::new(3);
             let shared: Arc<dyn Disk> = Arc::new(disk.clone());

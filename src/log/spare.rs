@@ -422,7 +422,7 @@ mod test {
     }
 
     #[test]
-    fn the_thread_frees_all_that_it_is_given() {
+    fn the_thread_frees_every_submitted_value() {
         let dir = tempfile::tempdir().unwrap();
         let spares = spares_in(dir.path());
         let _thread = PreallocationThread::start(&spares).unwrap();

@@ -1,4 +1,5 @@
-//! Build script that embeds the management UI in the binary. Each file in `src/http/page` is compressed and named by its relative path.
+//! Build script that embeds the management UI in the binary. Each file in `src/management/page` is compressed and named by its relative
+//! path.
 //!
 //! `index.html` refers to the other files through a directory named after a checksum of all content, so that browsers cache them until any
 //! file changes. It also preloads all modules, so that the browser need not discover them one import at a time.

@@ -1,4 +1,4 @@
-//! The HTTP layer: Prometheus metrics, the management API, the SQS, SNS and CMQ APIs, and the control socket.
+//! The management interfaces: the HTTP API, the web UI, Prometheus metrics and the control socket.
 //!
 //! Business rules belong in the lower layers.
 

@@ -220,7 +220,7 @@ mod test {
     }
 
     #[test]
-    fn bytes_are_bounded_too() {
+    fn the_size_in_bytes_is_limited() {
         let recent = RecentBuffer::new(100, 10);
         for one in 0..5 {
             recent.add(one, 4);

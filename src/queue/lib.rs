@@ -1,7 +1,5 @@
-//! The replicated state machines. They are deterministic: no clock, files, sockets, randomness or hash-map iteration.
+//! The replicated state machine of the queues. It is deterministic: no clock, files, sockets, randomness or hash-map iteration.
 //!
-//! - [`topology`]: broker set 0, which holds the definitions (vhosts, users, exchanges, bindings and queue records).
-//! - [`route`]: routing of one message over the topology.
 //! - [`set`]: the queue state machine, one per broker set.
 //! - [`batch`]: the encoding of an entry: many commands, and a CRC for each message.
 

@@ -1,12 +1,14 @@
-//! F5, consensus: one Raft group per set, over the set's log. The only floor that names openraft.
+//! Consensus: one Raft group per broker set, on top of the set's log. No other layer uses openraft directly.
 //!
-//! Need: payload bytes proposed on the leader reach the machine of every replica, in one order, once, and only after
-//! a majority has them on disk.
-//! Shape: [`Group`] is a replica; [`Machine`] is what it replicates; [`Transport`] is how members reach each other.
-//! Inside: `store` is openraft's log over [`leveret_log`], `applier` feeds the machine, `network` turns openraft's
-//! calls into frames, `upkeep` takes snapshots, purges and compacts.
-//! Invariants: what is proposed is encoded once and never copied here; a write that failed stops the replica for good.
-//! Not here: what payloads mean, sockets, who is a member of what.
+//! Payloads proposed on the leader are applied to every replica's state machine exactly once, in the same order, and only after a quorum
+//! has them on disk.
+//!
+//! [`Group`] is a replica, [`Machine`] is the state machine that it replicates, and [`Transport`] connects the members. Internally, `store`
+//! implements openraft's log over [`leveret_log`], `applier` feeds the state machine, `network` turns openraft's RPCs into frames, and
+//! `maintenance` takes snapshots, purges and compacts.
+//!
+//! A proposal is encoded once and never copied here. A failed write stops the replica permanently. Higher layers interpret payloads, own
+//! the sockets and choose the members.
 
 mod applier;
 mod backup;

@@ -15,7 +15,7 @@
 //! entry can be elected without its vote, and the leader then sends it that entry. Any vote that it cast and lost went to one of the peers,
 //! which now follow a leader of that term or a later one.
 //!
-//! Startup waits until all peers respond and agree. [`super::mend`] repairs single sealed segments. A broker set with only one replica
+//! Startup waits until all peers respond and agree. [`super::repair`] repairs single sealed segments. A broker set with only one replica
 //! cannot be rebuilt.
 
 use std::io;

@@ -116,7 +116,7 @@ mod test {
     #[tokio::test]
     async fn stop_cancels_cancellable_tasks_and_stuck_tasks_are_listed() {
         let supervisor = Supervisor::default();
-        let cancellable = supervisor.spawn_cancellable("chore", pending::<()>());
+        let cancellable = supervisor.spawn_cancellable("cancellable", pending::<()>());
         supervisor.spawn("stuck", pending::<()>());
         assert_eq!(
             supervisor
@@ -125,7 +125,7 @@ mod test {
                 .unwrap(),
             Some(7)
         );
-        assert_eq!(supervisor.running(), ["chore", "stuck"]);
+        assert_eq!(supervisor.running(), ["cancellable", "stuck"]);
         assert!(!supervisor.stop(Duration::ZERO).await);
         assert_eq!(cancellable.await.unwrap(), None);
         assert_eq!(supervisor.running(), ["stuck"]);

@@ -1,6 +1,6 @@
 //! The definition of a shovel, as stored in its runtime parameter (`rabbit_shovel_parameters` in RabbitMQ).
 //!
-//! Parsing and validation are in `terms`. The HTTP API decides who may define a shovel.
+//! Parsing and validation are in `parse`. The HTTP API decides who may define a shovel.
 
 use std::sync::Arc;
 use std::time::Duration;

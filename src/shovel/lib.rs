@@ -1,9 +1,9 @@
 //! Dynamic shovels, which move messages from a source to a destination. As in RabbitMQ's plugin, each is defined by a runtime parameter of
 //! the `shovel` component. The web UI's "move messages" creates one.
 //!
-//! - `definition`, `terms`, `uri`: the definition and its parsing.
+//! - `definition`, `parse`, `uri`: the definition and its parsing.
 //! - `client`: connections to this cluster or another broker.
-//! - `worker`, `carry`: running one shovel.
+//! - `worker`, `transfer`: running one shovel.
 //! - `status`: the state of a running shovel; `results`: the totals of finished ones.
 //!
 //! The topology's leader runs all shovels, so each runs once, and a new leader takes them over. With `on-confirm`, a message leaves its

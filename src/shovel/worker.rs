@@ -1,6 +1,6 @@
 //! Runs one shovel: connects, transfers messages, and restarts after a failure until it is stopped or finished.
 //!
-//! The message transfer itself is in `carry`.
+//! The message transfer itself is in `transfer`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 //!
 //! These services' SDKs work unchanged, given another URL and access key. [`connection`] reads a complete request, and [`listener`]
 //! dispatches it by its [`wire`] protocol. Each protocol has a directory with one entry point, which turns a [`QueueRequest`] into a
-//! response or error in that protocol's format. Handlers act through `broker::DirectClient` as the access key's user, so the queue
+//! response or error in that protocol's format. Handlers act through `leveret_core::DirectClient` as the access key's user, so the queue
 //! semantics stay in the lower layers. Request bodies are limited to [`BODY_BYTES_MAX`].
 
 mod access;

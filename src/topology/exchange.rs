@@ -18,7 +18,7 @@ use super::{
     BindingIndex, ExchangeState, Permission, Resource, Target, Topology, Vhost, default_refused,
     no_vhost, precondition, refused,
 };
-use crate::route::ConsistentHashOf;
+use crate::route::HashSource;
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::type_name;
 use leveret_base::{BrokerError, NodeId};
@@ -113,7 +113,7 @@ fn known_kind(kind: &str) -> Result<ExchangeKind, BrokerError> {
 /// Checks the arguments that an exchange type requires.
 fn check_kind(kind: ExchangeKind, arguments: &FieldTable) -> Result<(), BrokerError> {
     match kind {
-        ExchangeKind::ConsistentHash => ConsistentHashOf::from_arguments(arguments).map(|_| ()),
+        ExchangeKind::ConsistentHash => HashSource::from_arguments(arguments).map(|_| ()),
         ExchangeKind::RecentHistory => {
             let length = lookup(arguments, HISTORY_LENGTH);
             let bad = length.is_some_and(|length| integer(length).is_none_or(|length| length < 1));

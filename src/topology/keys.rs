@@ -1,9 +1,10 @@
-//! Access keys: by which programs prove who they are where each request is signed, and none carries a password.
+//! Access keys, with which programs sign requests instead of sending a password.
 //!
-//! Need: a signature is checked with the secret itself, so it cannot be kept as a hash. Shape: records by id, each of one user
-//! in one vhost, with the secret as it was sealed by whoever sent the command. Invariants: a key goes with its user and its
-//! vhost; an id never passes from one user to another. Limits: [`KEYS_PER_USER_MAX`].
-//! Not here: what seals and opens secrets ([`leveret_cluster`]), who may have which key.
+//! Verifying a signature needs the secret itself, so it cannot be stored as a hash. Each record belongs to one user in one vhost, and holds
+//! the secret as sealed by the sender of the command. A key is deleted with its user or its vhost, and its ID never passes to another user.
+//! A user has at most [`KEYS_PER_USER_MAX`] keys.
+//!
+//! Secrets are sealed and opened in `leveret_cluster`.
 
 use std::collections::BTreeMap;
 

@@ -76,7 +76,7 @@ fn commands_round_trip_and_their_results_survive_a_snapshot() {
         TopologyCommand::Keys(KeyCommand::Reseal {
             id: "AKID1".into(),
             from: b"sealed".to_vec(),
-            to: b"anew".to_vec(),
+            to: b"resealed".to_vec(),
         }),
         TopologyCommand::Keys(KeyCommand::Delete { id: "AKID2".into() }),
         update(id, settings, &[("team", Some("ü")), ("none", None)]),
@@ -104,7 +104,10 @@ fn commands_round_trip_and_their_results_survive_a_snapshot() {
     }
     let copy = restored(&topology);
     let known = copy.key("AKID1").unwrap();
-    assert_eq!((&*known.sealed, known.created), (&b"anew"[..], NOON.now));
+    assert_eq!(
+        (&*known.sealed, known.created),
+        (&b"resealed"[..], NOON.now)
+    );
     assert!(copy.key("AKID2").is_none());
     assert_eq!(copy.vhost_of_account(123_456_789_012), Some("/"));
     let queue_settings = &copy.queue("/", "q").unwrap().settings;
@@ -307,7 +310,7 @@ fn change_log_lists_changed_queues_or_reports_a_gap() {
 }
 
 #[test]
-fn each_vhost_has_an_account_of_its_own() {
+fn each_vhost_has_a_unique_account_id() {
     let (mut topology, _) = at_fourth_level();
     let make = |name: &str| TopologyCommand::AddVhost {
         name: name.into(),

@@ -326,7 +326,7 @@ fn permission_patterns_and_passwords_are_checked() {
     assert_eq!(denied.unwrap_err().text, text);
     assert!(topology.authenticate("guest", "secret").is_some());
     assert!(topology.authenticate("guest", "wrong").is_none());
-    assert!(topology.authenticate("nobody", "secret").is_none());
+    assert!(topology.authenticate("unknown", "secret").is_none());
     run(
         &mut topology,
         TopologyCommand::PutUser {
@@ -343,9 +343,9 @@ fn permission_patterns_and_passwords_are_checked() {
 fn forbidden_exchange_operations_are_reported_before_missing_permissions() {
     let topology = open();
     let default = "operation not permitted on the default exchange";
-    let declare = |kind, name| topology.check_declare_exchange(&user("nobody"), "/", kind, name);
-    let delete = |name| topology.check_delete_exchange(&user("nobody"), "/", name);
-    let unpermitted = "configure access to exchange 'x' in vhost '/' refused for user 'nobody'";
+    let declare = |kind, name| topology.check_declare_exchange(&user("unknown"), "/", kind, name);
+    let delete = |name| topology.check_delete_exchange(&user("unknown"), "/", name);
+    let unpermitted = "configure access to exchange 'x' in vhost '/' refused for user 'unknown'";
     let system = "deletion of system exchange 'amq.topic' in vhost '/' not allowed";
     for (checked, text) in [
         (declare("odd", ""), "unknown exchange type 'odd'"),
@@ -368,8 +368,8 @@ fn forbidden_exchange_operations_are_reported_before_missing_permissions() {
         };
         topology.check_bind(&user(name), &bind)
     };
-    let write = "write access to queue 'q' in vhost '/' refused for user 'nobody'";
-    assert_eq!(bind("nobody", "").unwrap_err().text, write);
+    let write = "write access to queue 'q' in vhost '/' refused for user 'unknown'";
+    assert_eq!(bind("unknown", "").unwrap_err().text, write);
     assert_eq!(bind("guest", "").unwrap_err().text, default);
     assert_eq!(bind("guest", "x"), Ok(()));
 }

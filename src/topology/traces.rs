@@ -1,5 +1,5 @@
 //! Selects the queues and exchanges whose messages are traced, by the argument `x-trace` or else the policy key `trace`.
-//! `broker::story` records the events, and handles messages that request tracing themselves.
+//! `leveret_core::message_trace` records the events, and handles messages that request tracing themselves.
 
 use super::policy::EffectivePolicy;
 use super::record::QueueRecord;

@@ -8,7 +8,7 @@
 //! Recording never blocks: events that do not fit are dropped and counted. Message bodies are never stored. The timestamps of a node's
 //! records never decrease. The size and age of the files are limited by configuration.
 //!
-//! `broker::story` decides which messages are traced and when events are recorded. The HTTP API renders them as JSON.
+//! `leveret_core::message_trace` decides which messages are traced and when events are recorded. The HTTP API renders them as JSON.
 
 mod files;
 mod log;

@@ -183,7 +183,7 @@ impl Checker {
                 node.last_end_ms = Some(event.at_ms);
             }
             EventKind::Unreadable => {
-                let text = format!("consumer {} got bytes nobody published", event.subject);
+                let text = format!("consumer {} got bytes no publisher sent", event.subject);
                 self.report.add_violation(message, text);
             }
         }
@@ -276,7 +276,10 @@ impl Checker {
         let consumer = self.consumers.get(&event.subject);
         let (queue, mode) = consumer.map(|one| (one.queue, one.mode)).unzip();
         let Some(state) = self.state(message).map(|state| *state) else {
-            let text = format!("consumer {} got it, and nobody published it", event.subject);
+            let text = format!(
+                "consumer {} got it, and no publisher sent it",
+                event.subject
+            );
             return self.report.add_violation(message, text);
         };
         if queue != Some(state.queue) {

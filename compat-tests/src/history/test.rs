@@ -65,7 +65,7 @@ fn fault_free_history_is_clean_and_counted() {
 }
 
 #[test]
-fn a_confirmed_message_that_never_comes_is_lost_and_an_unconfirmed_one_is_not() {
+fn an_undelivered_message_counts_as_lost_only_if_it_was_confirmed() {
     let history = published(2);
     history.attempt(m(0, 3), 0);
     history.delivered(m(0, 1), 0, false);
@@ -80,11 +80,11 @@ fn unpublished_message_is_a_violation() {
     let history = published(1);
     history.delivered(m(0, 1), 0, false);
     history.delivered(m(0, 2), 0, false);
-    assert!(violation(&history).contains("nobody published"));
+    assert!(violation(&history).contains("no publisher sent"));
     let history = published(1);
     history.delivered(m(0, 1), 0, false);
     history.unreadable(0);
-    assert!(violation(&history).contains("nobody published"));
+    assert!(violation(&history).contains("no publisher sent"));
 }
 
 #[test]

@@ -123,7 +123,7 @@ fn a_purge_may_remove_only_messages_that_were_sent_before_it_ended() {
 }
 
 #[test]
-fn a_purge_of_another_queue_excuses_nothing() {
+fn a_purge_of_another_queue_does_not_explain_a_loss() {
     let script = Script::new(ORDERED);
     script.publish();
     let other = script.then().add_queue("other", ORDERED);
@@ -148,7 +148,7 @@ fn a_rejected_message_must_reach_the_dead_letter_queue_and_no_other_may() {
 }
 
 #[test]
-fn a_damaged_unknown_or_misrouted_body_is_an_invention() {
+fn a_corrupt_unknown_or_misrouted_body_is_a_violation() {
     let damaged = format!("{}0", MessageId(0).body());
     for body in [damaged, MessageId(1).body(), MessageId(2).body()] {
         let script = Script::new(ORDERED);

@@ -37,7 +37,7 @@ fn access_keys_are_created_listed_imported_and_deleted() {
         listed.starts_with(&rows) && !listed.contains("hidden"),
         "{listed}"
     );
-    tools.assert_fails("leveret keys create nobody", 1, "no such user: 'nobody'");
+    tools.assert_fails("leveret keys create unknown", 1, "no such user: 'unknown'");
     tools.assert_fails("leveret keys import guest y", 1, "a secret is one line");
     tools.assert_output("leveret keys delete x", "deleted\n");
     tools.assert_fails("leveret keys end x", 1, "there is no access key 'x'");
@@ -106,12 +106,12 @@ fn users_tags_passwords_and_permissions_as_with_rabbitmqctl() {
          ,{\"user\":\"u1\",\"tags\":[\"management\",\"policymaker\"]}\n,{\"user\":\"u2\",\"tags\":[]}\n]\n",
     );
     for line in [
-        "delete_user nobody",
-        "change_password nobody x",
-        "set_user_tags nobody x",
+        "delete_user unknown",
+        "change_password unknown x",
+        "set_user_tags unknown x",
     ] {
         let line = format!("rabbitmqctl {line}");
-        tools.assert_fails(&line, 67, "Error:\nUser \"nobody\" does not exist\n");
+        tools.assert_fails(&line, 67, "Error:\nUser \"unknown\" does not exist\n");
     }
     tools.assert_output(
         "rabbitmqctl authenticate_user u1 p1",
@@ -170,7 +170,7 @@ fn users_tags_passwords_and_permissions_as_with_rabbitmqctl() {
         "Virtual host 'no' does not exist",
     );
     tools.assert_fails(
-        "rabbitmqctl set_permissions -p v1 nobody a b c",
+        "rabbitmqctl set_permissions -p v1 unknown a b c",
         67,
         "does not exist",
     );

@@ -146,7 +146,7 @@ fn log_file_is_written_rotated_and_readable_by_commands() {
     tools.ok("rabbitmqctl rotate_logs");
     assert_eq!(read(&file), "");
     assert!(read(&dir.join("rabbit.log.0")).contains("Server startup complete"));
-    let moved = dir.join("moved-by-somebody");
+    let moved = dir.join("moved-externally");
     fs::rename(&file, &moved).unwrap();
     tools.broker.signal("HUP");
     eventually(Duration::from_secs(20), || file.exists().then_some(()));

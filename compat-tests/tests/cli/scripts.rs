@@ -112,8 +112,8 @@ const SCRIPTED: &[(&str, &str)] = &[
         "does not apply",
     ),
     (
-        "rabbitmqctl close_all_user_connections nobody bye",
-        "Closing all connections of user nobody",
+        "rabbitmqctl close_all_user_connections unknown bye",
+        "Closing all connections of user unknown",
     ),
     ("rabbitmqctl trace_on", "Trace enabled for vhost /"),
     ("rabbitmqctl trace_off", "Trace disabled for vhost /"),

@@ -63,7 +63,7 @@ fn logs_purged_beyond(cluster: &TestCluster, known: &Sets) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn consumers_of_a_node_brought_up_by_snapshot_get_each_message_once_and_are_not_cancelled() {
+async fn consumers_get_each_message_once_after_their_node_catches_up_by_snapshot() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }

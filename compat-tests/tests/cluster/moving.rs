@@ -177,7 +177,7 @@ async fn change_placement(cluster: &TestCluster, progress: &Progress, args: &[&s
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_queue_moves_and_is_spread_unseen_by_its_clients() {
+async fn a_queue_moves_and_is_spread_without_affecting_its_clients() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -261,7 +261,7 @@ async fn a_queue_moves_and_is_spread_unseen_by_its_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_with_nothing_to_do_keep_their_queue_wherever_it_goes() {
+async fn idle_clients_follow_their_queue_across_moves() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -325,7 +325,7 @@ async fn clients_with_nothing_to_do_keep_their_queue_wherever_it_goes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_move_is_part_of_the_life_of_a_traced_message() {
+async fn move_is_recorded_in_the_message_trace() {
     const TRACED: &str = "followed";
     if skip_on_external_broker("starting a cluster") {
         return;

@@ -29,7 +29,7 @@ fn shovel_node(cluster: &TestCluster, node: usize) -> Option<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shovel_goes_on_at_another_node_and_loses_nothing() {
+async fn shovel_fails_over_to_another_node_and_loses_nothing() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }

@@ -83,7 +83,7 @@ async fn dead_letters(cluster: &TestCluster) -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_dead_letters_under_way_stops_at_once_and_none_is_lost() {
+async fn node_with_dead_letters_in_flight_stops_promptly_and_loses_none() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }

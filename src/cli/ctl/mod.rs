@@ -127,17 +127,16 @@ pub fn run(
 
 /// Reports a clap error. Help goes to standard output and exits with success; anything else is a usage error.
 fn report_usage_error(error: &clap::Error) -> ExitCode {
-    use clap::error::ContextKind::{InvalidSubcommand as Given, SuggestedSubcommand};
-    use clap::error::ContextValue::{String as One, Strings as Many};
     use clap::error::ErrorKind::{DisplayHelp, DisplayVersion, InvalidSubcommand};
+    use clap::error::{ContextKind, ContextValue};
     if error.kind() == InvalidSubcommand {
-        if let Some(One(name)) = error.get(Given) {
+        if let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) {
             eprintln!("\nCommand '{name}' not found. ");
         }
-        let nearest = match error.get(SuggestedSubcommand) {
-            Some(One(name)) => Some(name),
+        let nearest = match error.get(ContextKind::SuggestedSubcommand) {
+            Some(ContextValue::String(name)) => Some(name),
             // clap lists the best match last.
-            Some(Many(names)) => names.last(),
+            Some(ContextValue::Strings(names)) => names.last(),
             _ => None,
         };
         match nearest {

@@ -122,7 +122,7 @@ fn a_batch_is_sent_without_its_abandoned_commands() {
 }
 
 #[test]
-fn a_purge_that_was_on_the_wire_is_fenced_and_live_publishes_follow() {
+fn an_abandoned_purge_in_flight_is_fenced_and_later_publishes_follow() {
     let (mut set, from) = (TestSet::new(), Arc::<Mailbox>::default());
     let (purge, _) = set
         .own

@@ -26,9 +26,10 @@
 //!
 //! Publishers wait for one commit and two round trips to the slowest leader. The states are sent afterwards, one set at a time, while
 //! the sets work on. Until its set is sent, a leader deletes no segment.
-//! A leader of release 0.2.0 cannot pause. During an upgrade, its set is saved when its turn comes, and the log warns of it.
-//! Limits: a few frames of 1 MiB are in memory, however slow the reader is.
-//! Not here: exclusive and transient queues, which are not saved; restoring ([`super::restore`]).
+//! A leader of release 0.2.0 cannot pause. During an upgrade, its set is saved when its turn comes, and a warning is logged.
+//!
+//! Only a few frames of 1 MiB are in memory, however slow the reader is. Exclusive and transient queues are not saved.
+//! [`super::restore`] restores a backup.
 
 use std::future::ready;
 use std::io;

@@ -1,16 +1,16 @@
-//! Moving a queue to another broker set, spreading it over several, and gathering it again.
+//! Moves a queue to another broker set, spreads it over several, or gathers it into one again.
 //!
-//! The topology's leader coordinates, with one change per queue at a time. Each step starts from the queue's record, so a new
-//! leader resumes where the old one stopped. A move from one set to another keeps the order (from feature level 6 on):
+//! The topology's leader coordinates, with one change per queue at a time. Each step starts from the queue's record, so a new leader
+//! resumes where the old one stopped. From feature level 6 on, a move from one broker set to another keeps the message order:
 //!
-//! 1. [`place`] checks the request, creates the new part and marks it *incoming*. Publishers to the queue now wait.
-//! 2. [`switch`] holds the new part, waits until every node's earlier publishes are stored, seals the old part and copies the
-//!    deduplication window. Then the new part becomes *active* and the old one *draining*, and publishers continue.
-//! 3. [`release`] lets the new part deliver once the backlog of the old one is delivered.
-//! 4. [`retire`] removes the old part once it is empty.
+//! 1. [`place`] checks the request, creates the new partition and marks it *incoming*. Publishers to the queue now wait.
+//! 2. [`switch`] holds the new partition, waits until every node's earlier publishes are stored, seals the old partition and copies the
+//!    deduplication window. Then the new partition becomes *active* and the old one *draining*, and publishers continue.
+//! 3. [`release`] lets the new partition deliver once the backlog of the old one is delivered.
+//! 4. [`retire`] removes the old partition once it is empty.
 //!
-//! Spreading and gathering skip steps 2 and 3, because a spread queue has no order across its parts.
-//! The connections' side of a move is in [`leveret_core`], and a broker set's side in [`leveret_queue::set`].
+//! Spreading and gathering skip steps 2 and 3, because a spread queue has no order across its partitions. The connections' side of a move
+//! is in `leveret_core`, and a broker set's side in [`leveret_queue::set`].
 
 mod error;
 mod place;

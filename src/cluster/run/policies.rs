@@ -1,11 +1,11 @@
-//! Lets policies, and settings of queues, act on queues that exist: whoever leads a set tells them what their records say now.
+//! Applies changed policies and queue settings to existing queues.
 //!
-//! Need: a change of policy reaches every queue, also when the node that was asked for it is gone. Shape: one task that
-//! compares records with machines whenever policies changed, or a leadership came here, and sends [`Command::Configure`]
-//! where they differ; so it needs no memory of its own and repeats are harmless. Of a few queues that were given settings it
-//! looks at these only. Limits: a queue of which the machine knows nothing yet is looked for again [`ATTEMPTS_MAX`] times, then
-//! left to whoever makes it.
-//! Not here: which policy applies ([`leveret_topology`]).
+//! Each set's leader does this, so a change reaches every queue even if the node that received it has failed. After a policy or leadership
+//! change, one task compares the queue records with the state machines, and sends [`Command::Configure`] where they differ. It needs no
+//! durable state, and repeating it is harmless. If only the settings of a few queues changed, only those are compared.
+//!
+//! A queue that the state machine does not know yet is checked up to [`ATTEMPTS_MAX`] times, and then left to the operation that creates
+//! it. [`leveret_topology`] decides which policy applies.
 
 use std::sync::Arc;
 use std::time::Duration;

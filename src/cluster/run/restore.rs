@@ -2,9 +2,11 @@
 //!
 //! The backup may be restored on other machines, under other names, and while the original cluster still runs. The new node therefore
 //! gets an id that no node has had, and the new cluster gets an id of its own.
-//! Invariants: a directory that is in use is not changed. A node refuses to start from an unfinished restore, because the caller
+//!
+//! A directory that is in use is not changed. A node refuses to start from an unfinished restore, because the caller
 //! writes the node's identity last.
-//! Not here: the format ([`super::backup`]).
+//!
+//! The backup format is in [`super::backup`].
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};

@@ -2,7 +2,7 @@
 //!
 //! Such a node has forgotten entries that it acknowledged and votes that it cast, so its replicas must not vote. Before starting them, it
 //! asks its peers for its latest incarnation and for the last entry that each leader knows it to have. A replica that lacks those entries
-//! is treated as corrupt and rebuilt ([`leveret_raft::regrow`]).
+//! is treated as corrupt and rebuilt (`leveret_raft::rebuild`).
 //!
 //! Each peer is asked once, with a timeout of [`RESPONSE_TIMEOUT`]. If all nodes start at the same time, a stale directory is not detected.
 //! [`super::restore`] restores a whole cluster from a backup.

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_environment_wins_over_the_file() {
+fn the_environment_overrides_the_file() {
     let case = Case::new()
         .env("RABBITMQ_DEFAULT_USER", "u")
         .env("RABBITMQ_DEFAULT_PASS", "p")

@@ -1,6 +1,6 @@
-//! Access keys: listed, made, imported and ended; administrators for everybody, each user for themselves.
+//! Access keys: list, create, import and delete. Administrators manage all keys, and other users manage their own.
 //!
-//! Invariant: a secret leaves once, in the answer that made it. Not here: what seals it ([`leveret_cluster`]).
+//! A secret is returned only once, in the response to the request that created it. `leveret_cluster` encrypts secrets.
 
 use rand::Rng;
 use rand::distr::{Alphanumeric, SampleString};

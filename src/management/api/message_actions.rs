@@ -1,11 +1,12 @@
-//! `POST leveret/queues/VHOST/QUEUE/messages`: deletes, moves, copies or dead-letters chosen messages. Not here: how they are
-//! shown to who chooses ([`super::peek`]), and taken ([`leveret_core`]).
+//! `POST leveret/queues/VHOST/QUEUE/messages`: deletes, moves, copies or dead-letters selected messages.
+//!
+//! [`super::peek`] lists the messages to select from, and `leveret_core` performs the action.
 
 use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::exchanges::name_from_path;
-use super::peek::detailed_error as missing;
+use super::peek::detailed_error;
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult};
 use leveret_base::{Position, SetId};
@@ -17,7 +18,7 @@ const COUNT_MAX: usize = 10_000;
 
 pub async fn apply_action(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
     let direct = context.direct(vhost);
-    let record = direct.find_readable_queue(queue).map_err(missing)?;
+    let record = direct.find_readable_queue(queue).map_err(detailed_error)?;
     let body = context.request.object()?;
     body.require(&["action", "messages"])?;
     let action = parse_action(context, vhost, &body)?;

@@ -1,8 +1,8 @@
 //! Serves the management UI from files embedded in the binary, at the root of the API's port.
 //!
-//! The files in `src/http/page` are compressed at build time. `pages.json` lists the `pages` directory, so adding a file there adds a page.
-//! `index.html` loads the other files from a directory named after a hash of their content. Those URLs never change their content, so a
-//! returning browser requests little more than API data.
+//! The files in `src/management/page` are compressed at build time. `pages.json` lists the `pages` directory, so adding a file there adds a
+//! page. `index.html` loads the other files from a directory named after a hash of their content. Those URLs never change their content, so
+//! a returning browser requests little more than API data.
 //!
 //! While nodes of two releases share one address, a request may name another release's directory. It receives this node's file, marked for
 //! revalidation.

@@ -1,7 +1,7 @@
 //! Peeking at a queue's messages without consuming them, and rewinding a queue.
 //!
 //! Results are paginated, and `next` is the start of the following page. A partition without a local replica is read by a node that has
-//! one; local and remote reads use the same request. `broker::look` finds the messages.
+//! one; local and remote reads use the same request. `leveret_core::peek` finds the messages.
 
 use std::collections::HashMap;
 

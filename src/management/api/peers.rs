@@ -1,8 +1,8 @@
 //! Cluster-wide statistics: requests to other nodes, and this node's responses to theirs.
 //!
 //! Any node can respond for the entire cluster. A request is a JSON object whose `what` field selects the operation. [`handle_request`]
-//! dispatches it, directly on this node and through `cluster::request_stats` on the others. Paginated lists take two steps: the keys of all
-//! rows, then the rows of the page.
+//! dispatches it, directly on this node and through `Cluster::request_stats` on the others. Paginated lists take two steps: the
+//! keys of all rows, then the rows of the page.
 //!
 //! Each step times out after two seconds, and requests at most [`ROWS_PER_REQUEST`] rows at a time. A node that does not respond is listed
 //! in the `x-leveret-silent-nodes` response header, and shown as down in `/nodes`.

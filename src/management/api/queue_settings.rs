@@ -1,6 +1,7 @@
-//! What queues are given after they were declared, and account numbers of vhosts: read from bodies and definitions, and shown.
+//! Queue settings and tags that are set after declaration, and account IDs of virtual hosts: parsing them from request bodies and
+//! definitions, and rendering them.
 //!
-//! Not here: what a setting may be and does ([`leveret_topology`]).
+//! [`leveret_topology`] validates and applies the settings.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Queue statistics, from this node's state machines or, for remote partitions, from a node that hosts them.
 //!
 //! A state machine is locked for at most [`QUEUES_PER_LOCK`] queues at a time. Each other node gets one request, subject to the timeout in
-//! `cluster::figures`. A queue with an unreachable partition is shown as down.
+//! `leveret_cluster`. A queue with an unreachable partition is shown as down.
 
 use std::collections::BTreeMap;
 

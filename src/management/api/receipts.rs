@@ -1,5 +1,4 @@
-//! `POST leveret/receipts`: whoever has the receipt of a lease ends or extends it. Not here: what a receipt is
-//! ([`leveret_core`]).
+//! `POST leveret/receipts`: settles or extends a lease by its receipt. Receipts are defined in `leveret_core`.
 
 use axum::http::StatusCode;
 use serde_json::{Value, json};

@@ -1,8 +1,8 @@
-//! What became of messages: the trace of every node, put together.
+//! Message trace queries, which merge the traces of all nodes.
 //!
-//! Shape: every node looks in its own trace, a page at a time, and a page ends where the first of them stopped. Who asks for
-//! messages by what their publishers wrote is answered in two steps: which they are, then all that is known of them
-//! ([`super::timeline`]). Bounds: [`SEARCH_TIMEOUT`]; `next` says from when to ask on. Not here: how events are found (`leveret_trace`).
+//! Each node searches its own trace one page at a time, and a merged page ends at the earliest point where a node stopped. A search by
+//! message properties takes two steps: find the messages, then fetch all of their events ([`super::timeline`]). A search stops after
+//! [`SEARCH_TIMEOUT`], and `next` is the time from which to continue. The trace files are read by `leveret_trace`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};

@@ -146,14 +146,14 @@ fn client_that_trusts_the_ca_connects_with_either_version() {
 
 #[test]
 fn ciphers_are_named_as_openssl_or_iana_names_them() {
-    for good in [
+    for valid in [
         "ECDHE-RSA-AES128-GCM-SHA256",
         "ECDHE-ECDSA-AES256-GCM-SHA384",
         "ECDHE-ECDSA-CHACHA20-POLY1305",
         "TLS_AES_256_GCM_SHA384",
         "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",
     ] {
-        assert!(is_cipher(good), "{good}");
+        assert!(is_cipher(valid), "{valid}");
     }
     for bad in ["AES128-SHA", "DHE-RSA-AES128-GCM-SHA256", "", "ECDHE"] {
         assert!(!is_cipher(bad), "{bad}");

@@ -1,8 +1,9 @@
 //! Push delivery: moves messages from each subscription's queue to its endpoint.
 //!
 //! - `guard`: the addresses that may be pushed to; `client`: HTTP connections; `trust`: its trusted CAs; `mail`: e-mail.
-//! - `post`: one subscription's delivery; `drain`: the loop around it; `retry`: retry schedules; `order`: the order within message groups.
-//! - `filter`, `message`, `form`, `sign`: selecting, formatting and signing messages.
+//! - `subscription_worker`: one subscription's delivery; `drain`: the loop around it.
+//! - `retry`: retry schedules; `order`: the order within message groups.
+//! - `filter`, `message`, `format`, `sign`: selecting, formatting and signing messages.
 //!
 //! A subscription is served by the node that leads its queue's broker set, and moves with that leadership. All delivery state is in the
 //! queue, so a failure can duplicate messages but never lose them. If two nodes briefly serve the same subscription, they share its

@@ -1,8 +1,8 @@
 //! Subscriptions that their endpoint must confirm. The endpoint can confirm, unsubscribe, and restore a subscription that it ended.
 //!
 //! An unsubscribed subscription becomes pending again, and is visible only to [`TopicService::confirm_subscription`]. Its endpoint can
-//! therefore still be notified through its queue, and can restore it unchanged. [`super::mend`] deletes it after three days. It is deleted
-//! earlier if the same endpoint subscribes again, or if the topic reaches its subscription limit.
+//! therefore still be notified through its queue, and can restore it unchanged. [`super::wiring`] deletes it after three days. It is
+//! deleted earlier if the same endpoint subscribes again, or if the topic reaches its subscription limit.
 
 use super::record::{SUBSCRIPTIONS, Subscription};
 use super::service::TopicService;

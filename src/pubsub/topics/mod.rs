@@ -8,11 +8,11 @@
 //! are runtime parameters of the components [`TOPICS`] and [`SUBSCRIPTIONS`].
 //!
 //! - `record`: the records and their encoding.
-//! - `desk`: a user's operations on topics; `subscribe`: on subscriptions; `leave`: confirming and restoring subscriptions.
+//! - `service`: a user's operations on topics; `subscribe`: on subscriptions; `confirmation`: confirming and restoring subscriptions.
 //! - `wiring`: keeps exchanges, bindings and queues consistent with the records.
 //!
 //! A topic has at most [`SUBSCRIPTIONS_MAX`] subscriptions. If two nodes create or update the same record at the same time, the later write
-//! wins. Request formats are in the HTTP layer, and the formats sent to endpoints are in `push`.
+//! wins. Request formats are in `leveret_sqs`, and the formats sent to endpoints are in `push`.
 
 mod confirmation;
 mod record;

@@ -1,17 +1,16 @@
-//! Queues with message groups (`x-message-groups`): the messages of a group are handed out one after another.
+//! Queues with message groups (`x-message-groups`): the messages of a group are delivered one at a time.
 //!
-//! Need: what concerns one customer or one order is done in the order in which it was published, by as many workers as there are
-//! groups. Shape: while a message of a group is out, all others of the group stand back. What of them would be next is passed over:
-//! it goes from the ready index to those that came back, where the first message of each group that may go is at hand.
-//! Of all that may go, the one that was published first is next.
+//! This keeps the messages about one customer or order in publish order, while different groups are processed in parallel. A group is
+//! *locked* while one of its messages is leased or waiting for a retry. When a message of a locked group reaches the head, it is skipped:
+//! it moves from the ready index to the returned messages, where the first message of each unlocked group is indexed. The eligible message
+//! that was published first is delivered next.
 //!
-//! A consumer gets one message of a group at a time. A receive without a connection gets as many as there are, in their order,
-//! and then the group is out until all of them are deleted or visible again.
-//! Invariants: a message is out while somebody has it and will say what became of it, or while it waits for its next try. What
-//! came back or was passed over stands there one by one. Behind `last` there is nothing in the ready index.
-//! Limits: [`limits::GROUP_BLOCKED_MAX`] messages are passed over; who stands behind them waits, whatever its group. Two groups may
-//! have the same key, and then wait for each other. Such a queue has one level of priority, and keeps nothing of the past.
-//! Not here: which key a group has (`leveret_core`).
+//! A consumer gets one message of a group at a time. An HTTP receive gets as many as are available, in order, and the group stays locked
+//! until all of them are deleted or visible again.
+//!
+//! Returned and skipped messages are stored individually. The ready index has no message after `last`. At most [`limits::GROUPS_AHEAD_MAX`]
+//! messages are skipped, and the messages behind them wait, whatever their group. Two groups may have the same key, and then block each
+//! other. A queue with groups has one priority level and retains no messages. The broker computes group keys (`leveret_core`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,7 @@
-//! What a node's consumers hold, read from the state.
+//! Reads from the state which messages a node's consumers hold.
 //!
-//! Need: a replica that installed a snapshot has skipped the entries that gave messages to its node's consumers. The leases
-//! are in the state, but nobody was told, and nobody else will be.
-//! Not here: what of it is known already ([`leveret_core`]).
+//! A replica that installed a snapshot has skipped the entries that leased messages to its node's consumers. The leases are in the state,
+//! but their delivery effects were never produced on this node. `leveret_core` filters out the deliveries that it already has.
 
 use std::collections::BTreeMap;
 

@@ -1,11 +1,12 @@
-//! Messages that somebody chose, wherever they stand in a queue: leased as those of basic.get, or only named.
+//! Picks messages by position, anywhere in a queue, and either leases them as basic.get does or only reports them.
 //!
-//! Need: an operator deletes or moves some of a million messages. Shape: they are found by their positions first, then each is
-//! taken out of where it is; the index of what was never handed out stays as it is, and notes what was struck out of it until
-//! that would be next ([`super::ready`]). One that comes back is served first, as all that comes back; a delayed one waits on.
-//! Limits: [`limits::REMOVED_AHEAD_MAX`] struck messages of a queue, then nothing more is taken. It reads the index pages that may hold
-//! one of the messages, at most [`PAGES_MAX`], and looks through delayed messages only for what is not elsewhere.
-//! Not here: what becomes of them (`leveret_core`).
+//! This lets an operator delete or move a few of a million messages. They are located first, and then each is removed from where it is. The
+//! ready index is not rewritten: it records a tombstone until the message reaches the head ([`super::ready`]). A picked message that is
+//! requeued is delivered first, like any returned message, but a delayed one waits for its due time again.
+//!
+//! A queue has at most [`limits::STRUCK_MAX`] tombstones, after which picks are refused. A pick reads up to [`PAGES_MAX`] index pages that
+//! may hold the messages, and scans the delayed messages only for those not found elsewhere. `leveret_core` decides what happens to picked
+//! messages.
 
 use std::collections::BTreeSet;
 

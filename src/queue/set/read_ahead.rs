@@ -1,15 +1,14 @@
-//! Read-ahead: messages that are leased to a consumer beyond its prefetch, so that its node has the next one at hand.
+//! Read-ahead: messages leased to a consumer beyond its prefetch, so that its node has the next one ready.
 //!
-//! Credit returns only when a settlement is committed, and a fast client with a small prefetch would wait for that after each
-//! message. So its node requests extra leases ([`Command::Ahead`](super::Command::Ahead)), and gets them while the consumer is the
-//! queue's only one. The node recalls the messages that its client does not reach in time.
+//! Credit returns only when a settlement is committed, so a fast client with a small prefetch would wait for a commit after each message.
+//! Its node therefore requests extra leases ([`Command::Ahead`](super::Command::Ahead)), and gets them while the consumer is the queue's
+//! only one. The node recalls the messages that its client does not reach in time.
 //!
 //! When a second consumer or a basic.get arrives, the queue is *contended* (from feature level 6 on). It delivers nothing until the
-//! messages leased ahead are settled or recalled, so that the newcomer gets them in order and unmarked. The wait ends after
+//! read-ahead messages are settled or recalled, so that the newcomer gets them in order and unmarked. The wait ends after
 //! [`limits::RECALL_WAIT_MS`], because the first consumer's node may be dead.
 //!
-//! Invariant: after `dispatch` no message is left that could be leased ahead.
-//! The broker decides which consumers are fast (`leveret_core`).
+//! After `dispatch`, no message is left that could be leased ahead. The broker decides which consumers are fast (`leveret_core`).
 
 use super::command::Credit;
 use super::effect::{Effect, Effects};

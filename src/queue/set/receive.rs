@@ -1,14 +1,15 @@
-//! Messages received without a connection, and what becomes of their leases.
+//! Messages received over HTTP, and the lifecycle of their leases.
 //!
-//! Need: a program asks over HTTP, and is gone before it has done its work. Shape: a queue has one holder of its own for all
-//! such leases; no session owns it, so that nothing but a receipt or a deadline ends them. Whoever finds nothing may have its
-//! node told once when there is something: the node then asks again for those that wait there.
+//! An HTTP client disconnects before it has processed its messages. Each queue therefore has its own holder for such leases. No session
+//! owns it, so only a receipt or the deadline ends them. A receive that finds nothing can register its node, which is notified once when
+//! messages arrive and then retries for its waiting requests.
 //!
-//! A receipt whose lease has ended still deletes its message if nobody has had it since. So a message that was received and came
-//! back is tracked until it has left the queue: by whose lease it came back, and where it waits.
-//! Invariants: what is tracked is every message that came back since it was received first, and is in the queue or with somebody
-//! who acknowledges. Limits: one node is noted once for each queue; of what was received too often, one step drops
-//! `limits::DEADLINES_PER_APPLY_MAX` runs. Not here: receipts, and who waits on a node (`leveret_core`).
+//! A receipt whose lease has ended still deletes its message, if the message has not been delivered since. So a received message that
+//! returns is tracked until it leaves the queue, with the lease from which it returned and where it is waiting. The tracked messages are
+//! exactly those that have returned since their first receive, and are in the queue or leased.
+//!
+//! A node is registered at most once per queue. One step drops at most `limits::DEADLINES_PER_APPLY_MAX` runs that have reached the receive
+//! limit. Receipts and waiting requests are in `leveret_core`.
 
 use super::command::{Credit, Outcome, ReceiptClaim, ReceiveOptions, TimeoutAction};
 use super::effect::{DeathReason, Effect, Effects, EndedLease, ReceivedRun, Reply};

@@ -84,7 +84,7 @@ async fn corrupt_snapshots_trigger_a_rebuild() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_has_no_vote_until_it_has_all_it_may_have_acknowledged() {
+async fn a_rebuilding_replica_does_not_vote_until_it_has_caught_up() {
     let wires = TestNetwork::default();
     let (mut nodes, _) = filled(&wires, 1 << 40).await;
     let leader_at = leader(&nodes).await;

@@ -46,7 +46,7 @@ fn assert_all_present(group: &Group, known: &[(u64, u64)]) {
 }
 
 #[tokio::test]
-async fn killed_before_the_first_entry_it_starts_again() {
+async fn replica_killed_before_the_first_entry_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let group_options = small_segment_options(dir.path());
     let (group, machine) = start(group_options.clone()).await;
@@ -58,7 +58,7 @@ async fn killed_before_the_first_entry_it_starts_again() {
 }
 
 #[tokio::test]
-async fn killed_after_one_entry_it_has_that_entry() {
+async fn replica_killed_after_one_entry_keeps_it() {
     let dir = tempfile::tempdir().unwrap();
     let group_options = small_segment_options(dir.path());
     let (group, machine) = start(group_options.clone()).await;
@@ -70,7 +70,7 @@ async fn killed_after_one_entry_it_has_that_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_after_a_thousand_entries_in_many_segments_it_has_them_all() {
+async fn replica_killed_after_a_thousand_entries_in_many_segments_keeps_them() {
     let dir = tempfile::tempdir().unwrap();
     let group_options = small_segment_options(dir.path());
     let (group, machine) = start(group_options.clone()).await;
@@ -102,7 +102,7 @@ async fn killed_after_a_snapshot_and_a_purge_it_resumes_from_the_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_again_and_again_it_loses_nothing_and_leads_a_new_term_each_time() {
+async fn replica_killed_repeatedly_loses_nothing_and_leads_a_new_term_each_time() {
     let dir = tempfile::tempdir().unwrap();
     let group_options = small_segment_options(dir.path());
     let (mut group, mut machine) = start(group_options.clone()).await;

@@ -136,8 +136,8 @@ mod test {
 
     #[test]
     fn a_name_begins_with_a_letter() {
-        for good in ["a", "a-9", &"n".repeat(64)] {
-            assert!(is_valid_name(good), "{good}");
+        for valid in ["a", "a-9", &"n".repeat(64)] {
+            assert!(is_valid_name(valid), "{valid}");
         }
         for bad in ["", "9a", "-a", "a_b", "a.fifo", "ä", &"n".repeat(65)] {
             assert!(!is_valid_name(bad), "{bad}");

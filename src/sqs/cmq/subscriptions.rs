@@ -241,12 +241,12 @@ mod test {
 
     #[test]
     fn an_endpoint_is_a_url_with_a_host() {
-        for good in [
+        for valid in [
             "http://h/p",
             "https://example.com:8443/a?b=c",
             "http://[::1]/",
         ] {
-            assert!(is_url(good), "{good}");
+            assert!(is_url(valid), "{valid}");
         }
         for bad in [
             "",

@@ -103,7 +103,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_queue_is_the_last_part_of_its_url() {
+    fn the_queue_name_is_the_last_segment_of_its_url() {
         for (url, account, name) in [
             (
                 "http://localhost:9324/000000000000/orders",

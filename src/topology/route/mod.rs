@@ -13,7 +13,7 @@ mod topic;
 use std::sync::Arc;
 
 use self::headers::HeaderBindings;
-use self::spread::{HashSource, WeightedTargets, hash};
+use self::spread::{WeightedTargets, hash};
 use self::topic::Trie;
 use crate::{Exchange, ExchangeKind, Topology, history_queue, no_exchange};
 use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
@@ -22,7 +22,7 @@ use leveret_base::{BrokerError, HashMap, QueueId, SetId};
 pub use topic::KeyPattern;
 
 pub(crate) use headers::check_headers_binding;
-pub(crate) use spread::{HashSource as ConsistentHashOf, weight as consistent_hash_weight};
+pub(crate) use spread::{HashSource, weight as consistent_hash_weight};
 
 /// A destination queue, and the broker set that accepts its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -29,11 +29,11 @@ pub enum PeerRequest {
         /// The address of a member of the other cluster.
         member: String,
     },
-    /// Requests the cluster's status, as lines of tab-separated fields. See `cluster::control`.
+    /// Requests the cluster's status, as lines of tab-separated fields. See `run::control`.
     Status,
     /// Requests this node's part of the `Status` response.
     Report,
-    /// A node's periodic check-in with the controller. See `cluster::presence`.
+    /// A node's periodic check-in with the controller. See `run::presence`.
     CheckIn {
         /// The sender.
         node: NodeId,
@@ -47,12 +47,12 @@ pub enum PeerRequest {
     },
     /// Requests the highest feature level that the node's release supports. The first release rejects this request.
     Level,
-    /// Requests the last known state of a node that is starting. See `cluster::copies`.
+    /// Requests the last known state of a node that is starting. See `run::stale_data`.
     LastSeen {
         /// The sender.
         node: NodeId,
     },
-    /// Presents the sender's identity for verification. See `cluster::neighbours`. Older releases reject this request.
+    /// Presents the sender's identity for verification. See `run::neighbours`. Older releases reject this request.
     Identify(NodeIdentity),
     /// Drains a node by moving its replicas and leaderships to other nodes, or undrains it.
     Drain {

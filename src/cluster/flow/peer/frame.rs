@@ -180,7 +180,7 @@ mod test {
     }
 
     #[tokio::test]
-    async fn any_chunking_gives_the_same_messages_and_a_cut_one_is_an_error() {
+    async fn any_chunking_gives_the_same_messages_and_a_truncated_message_is_an_error() {
         let encoded: Vec<u8> = chunks(vec![
             Bytes::from_static(b"abc"),
             Bytes::from_static(b"defg"),

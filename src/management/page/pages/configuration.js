@@ -36,7 +36,7 @@ const awaitsRestart = (key) => key.after_restart !== null && key.after_restart !
 function configuration(page) {
   const nodes = [...new Set((page.overview.listeners ?? []).map((/** @type {any} */ one) => one.node))];
   const node = page.query.get('node') ?? '';
-  let configuredOnly = recall('configuration.said', true);
+  let configuredOnly = recall('configuration.configuredOnly', true);
   const keys = table(page, {
     id: 'configuration',
     label: 'keys',
@@ -67,7 +67,7 @@ function configuration(page) {
   });
   /** @param {Event} event */
   const toggleDefaults = (event) => {
-    remember('configuration.said', (configuredOnly = !(/** @type {HTMLInputElement} */ (event.target).checked)));
+    remember('configuration.configuredOnly', (configuredOnly = !(/** @type {HTMLInputElement} */ (event.target).checked)));
     page.refresh();
   };
   /** @param {Event} event */

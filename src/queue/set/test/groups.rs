@@ -78,7 +78,7 @@ fn restart(set: &mut TestSet) {
 }
 
 #[test]
-fn a_consumer_gets_one_of_each_group_and_the_next_once_that_is_settled() {
+fn a_consumer_gets_one_message_per_group_until_it_is_settled() {
     let mut set = new(plain());
     let at = publish(&mut set, &[1, 1, 2, 1, 2, 0, 0]);
     assert_eq!(

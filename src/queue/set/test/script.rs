@@ -208,7 +208,7 @@ fn equal_consumers_take_turns_and_a_higher_priority_takes_all_it_can() {
 }
 
 #[test]
-fn the_next_in_line_takes_over_from_a_single_active_consumer() {
+fn the_next_waiting_consumer_takes_over_from_a_single_active_consumer() {
     let mut set = TestSet::new(QueueConfig {
         single_active: true,
         ..plain()
@@ -529,7 +529,7 @@ fn unused_queue_expires_and_a_declare_renews_it() {
 }
 
 #[test]
-fn purge_takes_the_ready_ones_and_delete_tests_emptiness_first() {
+fn purge_removes_ready_messages_and_delete_checks_emptiness_first() {
     let mut set = TestSet::new(plain());
     set.consume(1, 1);
     set.publish(3);

@@ -86,7 +86,7 @@ fn consumer_starts_at_the_requested_position() {
 }
 
 #[test]
-fn an_offset_that_is_not_there_yet_is_waited_for() {
+fn a_consumer_waits_for_a_future_offset() {
     let mut set = TestSet::new(stream());
     set.publish(2);
     assert_eq!(set.read_from(1, 10, StreamStart::Offset(4)), []);
@@ -95,7 +95,7 @@ fn an_offset_that_is_not_there_yet_is_waited_for() {
 }
 
 #[test]
-fn every_consumer_gets_everything_and_nothing_is_taken() {
+fn every_consumer_reads_all_messages_without_removing_them() {
     let mut set = TestSet::new(stream());
     set.publish(3);
     for id in 1..=3 {
