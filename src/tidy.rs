@@ -172,7 +172,7 @@ fn files_named_in_the_format_documentation_exist() {
     {
         assert!(
             root.join(named).exists(),
-            "docs/formats.md names {named}, which is not there"
+            "docs/formats.md names {named}, which does not exist"
         );
     }
 }
@@ -197,7 +197,7 @@ fn the_dockerfile_copies_only_files_in_its_build_context() {
         );
         assert!(
             root.join("docker").join(file).is_file(),
-            "docker/{file} is not there"
+            "docker/{file} does not exist"
         );
     }
 }

@@ -238,7 +238,8 @@ fn record_lease_revocations(cluster: &TestCluster, history: &History, nemesis: &
     let mut count = 0;
     for log in (0..cluster.len()).map(|node| cluster.log(node)) {
         for line in log.lines() {
-            let Some((_, rest)) = line.split_once("a node is silent; its leases end node=") else {
+            let Some((_, rest)) = line.split_once("a node is unreachable; ending its leases node=")
+            else {
                 continue;
             };
             let id = rest

@@ -217,7 +217,7 @@ fn backup_of_a_busy_cluster_is_restored_as_a_new_cluster() {
     let refused = other
         .run_tool(0, &format!("leveret restore {cut}"))
         .unwrap_err();
-    assert!(refused.contains("not whole"), "{refused}");
+    assert!(refused.contains("truncated or damaged"), "{refused}");
     let restore = format!("leveret restore {file}");
     other.run_tool(0, &restore).unwrap();
     let refused = other.run_tool(0, &restore).unwrap_err();

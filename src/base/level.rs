@@ -31,7 +31,7 @@ impl ClusterLevel {
     pub const ALL: [(Self, &'static str); 5] = [
         (
             Self::SECOND,
-            "What a lost consumer was given and not sent goes back unblamed; queues with x-rewind and x-deduplication",
+            "Unsent deliveries of a lost consumer are requeued without counting as redeliveries; x-rewind and x-deduplication",
         ),
         (
             Self::THIRD,
@@ -39,11 +39,11 @@ impl ClusterLevel {
         ),
         (
             Self::FOURTH,
-            "Messages received without a connection, and taken out of the middle of a queue; access keys",
+            "Receiving messages over HTTP, selecting messages anywhere in a queue, and access keys",
         ),
         (
             Self::FIFTH,
-            "Queues that hand out the messages of a group one after another; messages sent ahead to quick consumers' nodes",
+            "Message groups, and read-ahead for fast consumers",
         ),
         (
             Self::SIXTH,

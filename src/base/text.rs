@@ -82,8 +82,8 @@ fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
     match text.find('\0') {
         Some(zero) => {
             let likely = match zero % 2 {
-                0 => "UTF-16 (big-endian) without its mark",
-                _ => "UTF-16 (little-endian) without its mark",
+                0 => "UTF-16 (big-endian) without a byte order mark",
+                _ => "UTF-16 (little-endian) without a byte order mark",
             };
             Err(error_after(text.get(..zero).unwrap_or_default(), likely))
         }
@@ -120,7 +120,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, Encodin
         [] => Ok(Cow::Owned(text)),
         _ => Err(error_after(
             &text,
-            "UTF-16 cut off in the middle of a letter",
+            "UTF-16 truncated in the middle of a character",
         )),
     }
 }
@@ -138,7 +138,7 @@ fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Result<Cow<'_, str>, Encodin
         [] => Ok(Cow::Owned(text)),
         _ => Err(error_after(
             &text,
-            "UTF-32 cut off in the middle of a letter",
+            "UTF-32 truncated in the middle of a character",
         )),
     }
 }
@@ -216,7 +216,7 @@ mod tests {
                 "big-endian",
             ),
             (b"\xff\xfea\0\n\0\x00\xd8b\0", 2, 1, "damaged UTF-16"),
-            (b"\xff\xfea\0b", 1, 2, "cut off"),
+            (b"\xff\xfea\0b", 1, 2, "truncated"),
             (
                 b"\xff\xfe\0\0a\0\0\0\xff\xff\xff\xff",
                 1,

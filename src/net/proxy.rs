@@ -64,13 +64,15 @@ pub fn parse(read: &[u8]) -> Result<ParseStep, MalformedProxyHeader> {
         const SHORTEST: usize = b"PROXY UNKNOWN\r\n".len();
         return match read.ends_with(b"\r\n") {
             true => parse_v1(read).map(ParseStep::Done),
-            false if read.len() >= LINE_MAX => Err(MalformedProxyHeader("the line does not end")),
+            false if read.len() >= LINE_MAX => {
+                Err(MalformedProxyHeader("the header line is not terminated"))
+            }
             false => Ok(ParseStep::NeedMore(
                 SHORTEST.saturating_sub(read.len()).max(1),
             )),
         };
     }
-    Err(MalformedProxyHeader("it does not begin as one"))
+    Err(MalformedProxyHeader("the signature is missing"))
 }
 
 fn parse_v1(read: &[u8]) -> Result<ProxyHeader, MalformedProxyHeader> {
@@ -139,7 +141,7 @@ fn parse_addresses<const N: usize>(
     rest: &[u8],
     ip: fn([u8; N]) -> IpAddr,
 ) -> Result<ProxyHeader, MalformedProxyHeader> {
-    let short = || MalformedProxyHeader("the addresses are cut short");
+    let short = || MalformedProxyHeader("the addresses are truncated");
     let (from, rest) = rest.split_first_chunk::<N>().ok_or_else(short)?;
     let (to, rest) = rest.split_first_chunk::<N>().ok_or_else(short)?;
     let (from_port, rest) = rest.split_first_chunk::<2>().ok_or_else(short)?;

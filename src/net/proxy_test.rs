@@ -48,8 +48,8 @@ fn v1_header_yields_both_addresses() {
         ("PROXY TCP4 1.2.3.4 1.2.3.4 01 2\r\n", Err("a port")),
         ("PROXY TCP4 1.2.3.4 1.2.3.4 +1 2\r\n", Err("a port")),
         ("PROXY UDP4 1.2.3.4 1.2.3.4 1 2\r\n", Err("is expected")),
-        ("PROXYTCP4", Err("does not begin")),
-        ("AMQP\0\0\x09\x01", Err("does not begin")),
+        ("PROXYTCP4", Err("signature is missing")),
+        ("AMQP\0\0\x09\x01", Err("signature is missing")),
     ];
     for (text, expected) in cases {
         match (parse(text.as_bytes()), expected) {
@@ -86,7 +86,7 @@ fn v2_header_yields_both_addresses_and_skips_extra_fields() {
         (v2(0x20, 0x00, &[]), Ok(itself)),
         (v2(0x20, 0x11, &four), Ok(itself)),
         (v2(0x21, 0x00, &[]), Ok(itself)),
-        (v2(0x21, 0x11, &four[..11]), Err("cut short")),
+        (v2(0x21, 0x11, &four[..11]), Err("truncated")),
         (v2(0x21, 0x13, &four), Err("family")),
         (v2(0x22, 0x11, &four), Err("command")),
         (v2(0x11, 0x11, &four), Err("command")),

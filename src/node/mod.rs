@@ -259,7 +259,7 @@ impl Running {
     /// previous ones stay in use.
     pub fn reload(&self, config: &Config) {
         for (what, error) in self.tls.reload(config) {
-            tracing::error!(%error, "{what} stays as it was: the new certificate or key is unusable");
+            tracing::error!(%error, "{what} keeps its previous certificate: the new certificate or key is unusable");
         }
         match peer_tls(&config.cluster.tls) {
             Ok(tls) => tls

@@ -385,9 +385,7 @@ impl Group {
         // The snapshot only speeds up the next start.
         let snapshot = match tokio::time::timeout(LAST_SNAPSHOT_MAX, self.snapshot_now()).await {
             Ok(snapshot) => snapshot,
-            Err(_) => Err(RaftError::Stopped(
-                "the last snapshot takes too long".into(),
-            )),
+            Err(_) => Err(RaftError::Stopped("the final snapshot timed out".into())),
         };
         self.inner.shared.stop();
         let joined = self.inner.raft.shutdown().await;

@@ -176,7 +176,7 @@ impl NetSnapshot<RaftTypes> for MemberClient {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<RaftTypes>, StreamingError<RaftTypes>> {
         let SnapshotSource::File { durable, .. } = snapshot.snapshot.0 else {
-            let error = NetworkError::from_string("a received snapshot is not passed on");
+            let error = NetworkError::from_string("a received snapshot cannot be forwarded");
             return Err(StreamingError::Network(error));
         };
         let progress = Arc::new(ShippingProgress::default());
@@ -184,7 +184,7 @@ impl NetSnapshot<RaftTypes> for MemberClient {
         let sent = self.transport.snapshot(&self.peer(), frames);
         let response = tokio::select! {
             response = sent => response,
-            () = wait_until_stuck(&progress) => Err(TransportError("the transfer is stuck".into())),
+            () = wait_until_stuck(&progress) => Err(TransportError("the transfer has stalled".into())),
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
         if let Some(reason) = progress.failure() {

@@ -315,7 +315,7 @@ impl UnneededEntries {
 #[cfg(test)]
 #[allow(
     clippy::single_range_in_vec_init,
-    reason = "lists of slots are lists of ranges"
+    reason = "slot lists are stored as ranges"
 )]
 mod test {
     use super::*;

@@ -254,8 +254,8 @@ impl ShovelWorker {
             .transfer(&self.status, destination_events, stop)
             .await?;
         // The close follows the acks, so once it completes the broker has received them.
-        source.close(200, "shovel is done".into()).await?;
-        destination.close(200, "shovel is done".into()).await?;
+        source.close(200, "finished shovel".into()).await?;
+        destination.close(200, "finished shovel".into()).await?;
         Ok(end)
     }
 

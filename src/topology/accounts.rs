@@ -35,7 +35,7 @@ impl Topology {
         match self.accounts.get(&account) {
             Some(known) if *known == vhost => return Ok(TopologyReply::Done),
             Some(known) => {
-                let text = format!("account {account:012} is that of vhost '{known}'");
+                let text = format!("account {account:012} already belongs to vhost '{known}'");
                 return Err(precondition(text));
             }
             None => {}

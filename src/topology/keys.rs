@@ -102,7 +102,7 @@ impl Topology {
         match self.keys.get(id) {
             Some(known) if known.user == user => return Ok(()),
             Some(_) => {
-                let text = format!("access key '{id}' is another user's");
+                let text = format!("access key '{id}' belongs to another user");
                 return Err(precondition(text));
             }
             None => {}
@@ -111,7 +111,7 @@ impl Topology {
         match own < KEYS_PER_USER_MAX {
             true => Ok(()),
             false => Err(precondition(format!(
-                "user '{user}' has {own} access keys, as many as there may be"
+                "user '{user}' has {own} access keys, which is the maximum"
             ))),
         }
     }

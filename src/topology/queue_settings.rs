@@ -124,7 +124,7 @@ fn check(key: &str, value: &AMQPValue) -> Result<(), String> {
     let word = text(value).and_then(|word| std::str::from_utf8(word).ok());
     if key.starts_with(TEXT_PREFIX) {
         let valid = word.is_some_and(|word| word.len() <= TEXT_MAX);
-        let error = || format!("'{key}' is a text of at most {TEXT_MAX} bytes");
+        let error = || format!("'{key}' must be a string of at most {TEXT_MAX} bytes");
         return valid.then_some(()).ok_or_else(error);
     }
     let Some((_, rule)) = KEYS.iter().find(|(known, _)| *known == key) else {
@@ -149,7 +149,7 @@ fn check(key: &str, value: &AMQPValue) -> Result<(), String> {
             "true or false".to_owned(),
         ),
     };
-    let error = || format!("'{key}' is {expected}, not {}", format_value(value));
+    let error = || format!("'{key}' must be {expected}, not {}", format_value(value));
     valid.then_some(()).ok_or_else(error)
 }
 
@@ -190,7 +190,7 @@ impl QueueSettings {
             ));
         }
         if self.string(DEAD_LETTER_QUEUE).as_deref() == Some(name) {
-            return Err("a queue is not its own dead-letter queue".to_owned());
+            return Err("a queue cannot be its own dead-letter queue".to_owned());
         }
         for (tag, value) in change.tags {
             let Some(value) = value else {

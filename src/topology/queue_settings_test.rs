@@ -158,7 +158,7 @@ fn key_belongs_to_one_user_and_is_deleted_with_its_user_or_vhost() {
     run(&mut topology, key("b", "bob", b"1")).unwrap();
     assert_eq!(topology.key("a").unwrap().sealed, b"2");
     let refused = run(&mut topology, key("a", "bob", b"3")).unwrap_err();
-    assert_eq!(refused, "406 access key 'a' is another user's");
+    assert_eq!(refused, "406 access key 'a' belongs to another user");
     let refused = run(&mut topology, key("c", "eve", b"3")).unwrap_err();
     assert_eq!(refused, "404 no such user: 'eve'");
     // A reseal of an old secret does not overwrite a newer one.
@@ -266,11 +266,17 @@ fn invalid_settings_are_refused_and_change_nothing() {
     let (mut topology, id) = at_fourth_level();
     let cases = [
         (args(&[("colour", long("red"))]), "no setting 'colour'"),
-        (args(&[("delay", int(-1))]), "'delay' is a number from 0"),
-        (args(&[("delay", long("1"))]), "'delay' is a number from 0"),
+        (
+            args(&[("delay", int(-1))]),
+            "'delay' must be a number from 0",
+        ),
+        (
+            args(&[("delay", long("1"))]),
+            "'delay' must be a number from 0",
+        ),
         (args(&[("retention", int(59_999))]), "from 60000"),
         (args(&[("overflow", long("spill"))]), "one of drop-head"),
-        (args(&[("text.x", int(1))]), "'text.x' is a text"),
+        (args(&[("text.x", int(1))]), "'text.x' must be a string"),
         (
             args(&[("rewind", int(70_000)), ("retention", int(60_000))]),
             "longer than 'retention'",

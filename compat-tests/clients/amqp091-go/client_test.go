@@ -75,7 +75,7 @@ func TestAHeartbeatKeepsAnIdleConnection(t *testing.T) {
 	if connection.Config.Heartbeat != time.Second {
 		t.Fatalf("a heartbeat of %v", connection.Config.Heartbeat)
 	}
-	// Longer than the client waits for a sign of the broker, and the broker for one of the client.
+	// Wait longer than the heartbeat timeout of either side.
 	select {
 	case err := <-closed:
 		t.Fatal(err)

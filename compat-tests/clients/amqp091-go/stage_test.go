@@ -1,4 +1,4 @@
-// amqp091-go against the broker. What every test needs: a connection, a channel, names of its own, a deadline.
+// Shared helpers for the amqp091-go tests: a connection, a channel, unique names and a deadline.
 package compat
 
 import (
@@ -40,7 +40,7 @@ func open(t *testing.T) *amqp.Channel {
 	return channel
 }
 
-// A durable queue that goes away with the test.
+// Declares a durable queue that is deleted when the test ends.
 func declare(t *testing.T, channel *amqp.Channel, arguments amqp.Table) string {
 	t.Helper()
 	return declareNamed(t, channel, name(t), arguments)
@@ -67,7 +67,7 @@ func name(t *testing.T) string {
 	return fmt.Sprintf("go-%s-%d", t.Name(), time.Now().UnixNano())
 }
 
-// Publishes and waits for the confirm, so that what follows sees the message.
+// Publishes and waits for the confirm, so that later steps see the message.
 func put(t *testing.T, channel *amqp.Channel, queue string, message amqp.Publishing) {
 	t.Helper()
 	must(t, channel.Confirm(false))
@@ -114,7 +114,7 @@ func expectBody(t *testing.T, delivery amqp.Delivery, body string) {
 	}
 }
 
-// Asks the stage to do something to the node this client talks to, and waits until it is done.
+// Sends a command such as "restart" for this client's node to the test runner, and waits until it completes.
 func control(t *testing.T, command string) {
 	t.Helper()
 	address := os.Getenv("BROKER_CONTROL")

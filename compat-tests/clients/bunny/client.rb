@@ -1,6 +1,6 @@
 # frozen_string_literal: true
 
-# bunny (Debian's package) against the broker. Speaks TAP: one line per test.
+# Tests bunny (Debian's package) against the broker. The output is TAP, with one line per test.
 
 require 'bunny'
 require 'securerandom'
@@ -49,7 +49,7 @@ def put(channel, queue, body, **properties)
   channel.wait_for_confirms
 end
 
-# A consumer; what arrives is taken one by one.
+# Starts a consumer whose deliveries the test takes one at a time.
 class Arrivals
   def initialize(queue, manual_ack: true)
     @got = Queue.new
@@ -229,7 +229,7 @@ test('many channels work side by side') do |connection, channel|
   same 200, queue.message_count
 end
 
-# The client itself fails over such names of queues: it joins them, as bytes, with texts in UTF-8.
+# Bunny itself fails on such queue names, because it concatenates them as binary strings with UTF-8 strings.
 test('names of exchanges and routing keys may be unicode') do |_, channel|
   queue = declared(channel)
   exchange = channel.topic(name('обмен-🐇'), auto_delete: true)

@@ -1,5 +1,5 @@
 <?php
-// php-amqplib (Debian's package) against the broker. Speaks TAP: one line per test.
+// Tests php-amqplib (Debian's package) against the broker. The output is TAP, with one line per test.
 
 require 'PhpAmqpLib/autoload.php';
 

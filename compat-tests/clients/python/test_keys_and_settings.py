@@ -56,7 +56,7 @@ def test_users_have_their_own_keys_and_administrators_all(user):
     assert call("POST", "leveret/keys", user=user, body={"user": "guest"}).status == 401
     assert call("POST", "leveret/keys", user=user, body={"vhost": "elsewhere"}).status == 401
     taken = call("PUT", f"leveret/keys/{mine['id']}", user=user, body={"secret": "x"})
-    assert taken.status == 400 and "another user's" in taken.json["reason"]
+    assert taken.status == 400 and "belongs to another user" in taken.json["reason"]
     done("DELETE", f"leveret/keys/{theirs['id']}", 204, user=user)
     done("DELETE", f"leveret/keys/{mine['id']}", 204)
 

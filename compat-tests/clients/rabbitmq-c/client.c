@@ -1,6 +1,6 @@
-// rabbitmq-c (Debian's package) against the broker. Speaks TAP: one line per test.
+// Tests rabbitmq-c (Debian's package) against the broker. The output is TAP, with one line per test.
 //
-// Every test has a connection of its own with channel 1 in confirm mode; a failed check ends its test by longjmp.
+// Each test has its own connection, with channel 1 in confirm mode. A failed check ends the test with longjmp.
 
 #define _POSIX_C_SOURCE 200809L
 #include <amqp.h>
@@ -51,7 +51,7 @@ static amqp_connection_state_t plug(void) {
 }
 
 static amqp_rpc_reply_t login(amqp_connection_state_t to, const char *vhost, const char *password, int heartbeat) {
-    // By itself the library does not say that it takes cancels.
+    // By default, the library does not announce the consumer_cancel_notify capability.
     amqp_table_entry_t cancels = {text("consumer_cancel_notify"), {.kind = AMQP_FIELD_KIND_BOOLEAN, .value.boolean = 1}};
     amqp_table_entry_t capabilities = {text("capabilities"), {.kind = AMQP_FIELD_KIND_TABLE, .value.table = {1, &cancels}}};
     amqp_table_t properties = {1, &capabilities};
@@ -66,7 +66,7 @@ static bool connect_again(void) {
     return amqp_get_rpc_reply(connection).reply_type == AMQP_RESPONSE_NORMAL;
 }
 
-// A queue of its own for each test; the name holds until the next call.
+// Declares a new queue for the test. The returned name is valid until the next call.
 static amqp_bytes_t declared(amqp_table_t arguments) {
     static char name[64];
     static int number;
@@ -428,7 +428,7 @@ static void headers(void) {
     amqp_table_t got = take().message.properties.headers;
     CHECK(got.num_entries == count);
     for (int i = 0; i < count; i++) {
-        // Both are encoded by the same library, so the same bytes are the same values.
+        // The same library encodes both, so equal bytes mean equal values.
         unsigned char here[512], there[512];
         amqp_table_entry_t other = {entries[i].key, *find(&got, entries[i].key.bytes)};
         amqp_table_t one = {1, &entries[i]}, two = {1, &other};

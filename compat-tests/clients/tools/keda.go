@@ -1,4 +1,4 @@
-// Asks KEDA's RabbitMQ scaler, of the module this file is put into, what it makes of queues on localhost, and compares.
+// Checks the metrics that KEDA's RabbitMQ scaler reports for queues on localhost. This file is copied into KEDA's module.
 package main
 
 import (
@@ -28,7 +28,7 @@ func must(err error) {
 	}
 }
 
-// value gives the metric of one trigger, in units, and whether it is active.
+// value returns the metric of one trigger, in units, and whether it is active.
 func value(trigger map[string]string) (float64, bool, error) {
 	config := &scalersconfig.ScalerConfig{
 		TriggerMetadata:   trigger,
@@ -92,7 +92,7 @@ func main() {
 
 	length := []string{"mode", "QueueLength", "value", "1"}
 	with := func(pairs ...string) []string { return append(pairs, length...) }
-	// Over AMQP it is told what is ready.
+	// Over AMQP, the scaler sees only ready messages.
 	hosts := map[string]float64{overHTTP: 4, overHTTP + "/": 4, overHTTP + "/%2F": 4, overAMQP: 3, overAMQP + "%2f": 3}
 	for host, count := range hosts {
 		check(host, is(count), with("host", host, "queueName", "jobs.a")...)

@@ -1,4 +1,4 @@
-# Every type of puppetlabs-rabbitmq but rabbitmq_erlang_cookie, applied twice: the second time must change nothing.
+# Uses every type of puppetlabs-rabbitmq except rabbitmq_erlang_cookie. It is applied twice, and the second run must change nothing.
 rabbitmq_vhost { ['puppet', 'gone']: ensure => present }
 -> rabbitmq_user { 'dan': admin => true, password => 'bar $y', tags => ['monitoring', 'tag1'] }
 -> rabbitmq_user { 'eve': password => 'eve' }

@@ -38,7 +38,11 @@ fn access_keys_are_created_listed_imported_and_deleted() {
         "{listed}"
     );
     tools.assert_fails("leveret keys create unknown", 1, "no such user: 'unknown'");
-    tools.assert_fails("leveret keys import guest y", 1, "a secret is one line");
+    tools.assert_fails(
+        "leveret keys import guest y",
+        1,
+        "the secret must be one line",
+    );
     tools.assert_output("leveret keys delete x", "deleted\n");
     tools.assert_fails("leveret keys end x", 1, "there is no access key 'x'");
 }

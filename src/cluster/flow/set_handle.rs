@@ -33,7 +33,7 @@ pub enum ReadError {
     #[error("the message is gone")]
     Gone,
     /// The read task ended early because the node is stopping.
-    #[error("the node stops")]
+    #[error("the node is shutting down")]
     Stopping,
 }
 

@@ -153,7 +153,7 @@ impl Cluster {
         loop {
             match self.send_sets(sources, out).await {
                 Err(BackupError::Set(reason)) if restarts < RESTARTS_MAX => {
-                    tracing::warn!(reason, "a set could not be sent; the backup starts again");
+                    tracing::warn!(reason, "a set could not be sent; restarting the backup");
                 }
                 result => return result,
             }

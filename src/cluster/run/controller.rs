@@ -181,7 +181,7 @@ impl Cluster {
             return;
         }
         let described = self.describe(&changes);
-        tracing::info!("the controller changes the cluster: {described}");
+        tracing::info!("the controller is changing the cluster: {described}");
         for change in changes {
             let change = TopologyCommand::Members(change);
             if self.submit_topology_command(&change).await.is_err() {
@@ -273,7 +273,7 @@ impl Cluster {
     ) {
         let (node, incarnation) = (record.id, record.incarnation);
         if observations.closed.insert((node, incarnation)) {
-            tracing::info!(%node, incarnation, name = record.name, "a node is silent; its leases end");
+            tracing::info!(%node, incarnation, name = record.name, "a node is unreachable; ending its leases");
             let close = MembersCommand::CloseNode { node, incarnation };
             // This fails only when the node stops.
             drop(

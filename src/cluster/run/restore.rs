@@ -46,7 +46,7 @@ pub enum RestoreError {
     #[error("a newer release wrote this backup: restore it with that release")]
     NewerRelease,
     /// It is truncated or damaged.
-    #[error("the backup file is not whole; it was truncated or damaged: {0}")]
+    #[error("the backup file is truncated or damaged: {0}")]
     Incomplete(String),
     /// One set cannot be restored.
     #[error("set {set}: {reason}")]

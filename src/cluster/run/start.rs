@@ -247,7 +247,7 @@ impl Cluster {
         cluster.is_serving.store(true, Ordering::Release);
         supervisor.spawn_cancellable("moves", moves::run(shared()));
         supervisor.spawn_cancellable(
-            "tell of moves",
+            "notify queue moves",
             moves::wake_consumers_on_placement_change(shared()),
         );
         supervisor.spawn_cancellable("queue repair", super::queue_repair::run(shared()));
@@ -256,7 +256,7 @@ impl Cluster {
         supervisor.spawn_cancellable("watch nodes", controller::watch_nodes(shared(), timeouts));
         supervisor.spawn_cancellable("controller", controller::change_records(shared()));
         supervisor.spawn_cancellable("presence", presence::run(shared()));
-        supervisor.spawn_cancellable("presence in sets", presence::renew_in_sets(shared()));
+        supervisor.spawn_cancellable("confirm leases", presence::renew_in_sets(shared()));
         supervisor.spawn_cancellable("elections", elections::run(shared()));
         supervisor.spawn_cancellable("departed", departed::run(shared(), timeouts.leases));
         supervisor.spawn_cancellable("level", level::run(shared()));

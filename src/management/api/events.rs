@@ -155,8 +155,8 @@ impl ClusterState {
             let what = match last.nodes.get(name) {
                 None => "joined the cluster",
                 Some((before, _)) if before < incarnation => "started",
-                Some((_, true)) if !reachable => "gives no answer",
-                Some((_, false)) if *reachable => "answers again",
+                Some((_, true)) if !reachable => "is unreachable",
+                Some((_, false)) if *reachable => "is reachable again",
                 Some(_) => continue,
             };
             all.push(("node", name.clone(), what.to_owned()));
@@ -192,7 +192,7 @@ impl ClusterState {
                         leader.clone(),
                         format!("leads {}", format_sets(&sets)),
                     ),
-                    None => ("leader", format_sets(&sets), "led by nobody".to_owned()),
+                    None => ("leader", format_sets(&sets), "has no leader".to_owned()),
                 }),
         );
         let title =
@@ -408,9 +408,9 @@ mod test {
         assert_eq!(
             describe_changes(&now, &last),
             [
-                "node: b gives no answer",
+                "node: b is unreachable",
                 "alarm: a disk alarm on",
-                "leader: set 2 led by nobody",
+                "leader: set 2 has no leader",
                 "leader: a leads set 1",
                 "policy: policy 'p' in vhost '/' deleted",
             ]
@@ -418,7 +418,7 @@ mod test {
         assert_eq!(
             describe_changes(&last, &now),
             [
-                "node: b answers again",
+                "node: b is reachable again",
                 "alarm: a disk alarm off",
                 "leader: b leads set 1, set 2",
                 "policy: policy 'p' in vhost '/' set",

@@ -155,7 +155,7 @@ pub async fn import(context: &Context, id: &str) -> HandlerResult {
     }
     let length = 1..=SECRET_BYTES_MAX;
     if !length.contains(&secret.len()) || secret.contains(char::is_control) {
-        let reason = format!("a secret is one line of 1 to {SECRET_BYTES_MAX} bytes");
+        let reason = format!("the secret must be one line of 1 to {SECRET_BYTES_MAX} bytes");
         return Err(ApiError::bad_request(reason));
     }
     let owner = owner(context, &body)?;

@@ -59,12 +59,13 @@ pub(super) fn key(path: &Path, password: Option<&str>) -> Result<PrivateKeyDer<'
         return decrypt_key(&text[at..], password).ok_or_else(|| {
             content_error(
                 path,
-                "the key cannot be decrypted: another password, or a method that is not known",
+                "the key cannot be decrypted: the password is wrong, or the encryption method is unsupported",
             )
         });
     }
     if text.contains("Proc-Type: 4,ENCRYPTED") {
-        let why = "the key is encrypted in an old way; `openssl pkcs8 -topk8` converts it";
+        let why =
+            "the key is encrypted in the legacy PEM format; `openssl pkcs8 -topk8` converts it";
         return Err(content_error(path, why));
     }
     PrivateKeyDer::from_pem_slice(&bytes)
@@ -87,8 +88,8 @@ macro_rules! not_served {
     ($why:literal) => {
         concat!(
             $why,
-            ", which is not served; `openssl req -x509 -newkey rsa:2048 -nodes -days 365 -subj /CN=HOST ",
-            "-addext subjectAltName=DNS:HOST -keyout KEY -out CERTIFICATE` makes a good one"
+            ", which is not supported; `openssl req -x509 -newkey rsa:2048 -nodes -days 365 -subj /CN=HOST ",
+            "-addext subjectAltName=DNS:HOST -keyout KEY -out CERTIFICATE` creates a supported one"
         )
     };
 }

@@ -91,7 +91,7 @@ pub enum TlsError {
         why: &'static str,
     },
     /// None of the cipher suites supports the enabled versions.
-    #[error("none of the ciphers named is served for the versions named")]
+    #[error("none of the configured ciphers is supported by the configured TLS versions")]
     Ciphers,
     /// The CA certificates cannot be used for verification.
     #[error("client certificates cannot be verified: {0}")]

@@ -68,7 +68,7 @@ impl Connector {
         host: &str,
         found: impl Iterator<Item = SocketAddr>,
     ) -> io::Result<TcpStream> {
-        let mut last_error = io::Error::other("the name has no address");
+        let mut last_error = io::Error::other("the host name has no address");
         let found: Vec<SocketAddr> = found.collect();
         // Split the timeout, so that an unresponsive address leaves time for the others.
         let timeout_per_address = TIMEOUT / u32::try_from(found.len() + 1).unwrap_or(u32::MAX);

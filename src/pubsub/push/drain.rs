@@ -27,7 +27,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 pub struct PushItem {
     /// The receipt that settles the message or extends its lease.
     pub receipt: String,
-    /// How often it was received, this time included.
+    /// The number of times that it was received, including this time.
     pub receive_count: u32,
     /// Whether it has waited too long to be attempted again.
     pub overdue: bool,
@@ -115,7 +115,8 @@ async fn deliver_batch(
         items.into_iter().partition(|item| item.overdue);
     let mut settlements = Vec::with_capacity(overdue_items.len() + current_items.len());
     for item in &overdue_items {
-        let expired = DeliveryResult::PermanentFailure("it has waited too long".to_owned());
+        let expired =
+            DeliveryResult::PermanentFailure("the message is too old to retry".to_owned());
         let (outcome, _) = decide_outcome(target, schedule, item, &expired).await;
         settlements.push((item.receipt.clone(), outcome));
     }

@@ -136,17 +136,16 @@ impl MessageFormatter {
             Some(link) => {
                 let subject = match message.unsubscribed {
                     false => format!("Confirm your subscription to {topic}"),
-                    true => format!("You have left {topic}"),
+                    true => format!("You have unsubscribed from {topic}"),
                 };
                 (subject, format!("{content}\n\nSubscribeURL: {link}\n"))
             }
             None => {
                 let subject = field("Subject").map(str::to_owned);
                 let link = field("UnsubscribeURL").unwrap_or_default();
-                let text =
-                    format!("{content}\n\n--\nTo get no more messages of {topic}:\n{link}\n");
+                let text = format!("{content}\n\n--\nTo unsubscribe from {topic}:\n{link}\n");
                 (
-                    subject.unwrap_or_else(|| format!("Message of {topic}")),
+                    subject.unwrap_or_else(|| format!("Message from {topic}")),
                     text,
                 )
             }

@@ -63,7 +63,7 @@ fn non_public_kind_v4(address: Ipv4Addr) -> Option<&'static str> {
         (10, ..) | (172, 16..=31, _) | (192, 168, _) => Some("private"),
         // Includes the instance metadata services of cloud providers.
         (169, 254, _) => Some("link-local"),
-        (100, 64..=127, _) => Some("shared by a provider's customers"),
+        (100, 64..=127, _) => Some("a carrier-grade NAT address"),
         (224..=239, ..) => Some("multicast"),
         (192, 0, 0 | 2) | (198, 18 | 19, _) | (198, 51, 100) | (203, 0, 113) | (240.., ..) => {
             Some("reserved")
@@ -80,7 +80,7 @@ fn non_public_kind_v6(address: Ipv6Addr) -> Option<&'static str> {
         return Some("unspecified");
     }
     match address.segments() {
-        [0, 0, 0, 0, 0, 0xffff, ..] => Some("one of IPv4 in the form of IPv6"),
+        [0, 0, 0, 0, 0, 0xffff, ..] => Some("an IPv4 address embedded in IPv6"),
         [0xfc00..=0xfdff, ..] => Some("unique-local"),
         [0xfe80..=0xfebf, ..] => Some("link-local"),
         [0xff00..=0xffff, ..] => Some("multicast"),
@@ -97,7 +97,7 @@ fn non_public_kind_v6(address: Ipv6Addr) -> Option<&'static str> {
 pub enum AddressRefused {
     /// The address is not allowed.
     #[error(
-        "{address} is {kind}: nothing is pushed there unless leveret.http.push.listed names it"
+        "{address} is {kind}: nothing is pushed there unless it is in leveret.http.push.listed"
     )]
     Address {
         /// The address.
@@ -106,7 +106,7 @@ pub enum AddressRefused {
         kind: &'static str,
     },
     /// Only listed hosts are allowed, and this one is not listed.
-    #[error("nothing is pushed to {0}: leveret.http.push.listed does not name it")]
+    #[error("nothing is pushed to {0}: it is not in leveret.http.push.listed")]
     Host(String),
 }
 

@@ -199,7 +199,12 @@ impl PushService {
             let Some(records) = records else { continue };
             let stop = self.start(&key, &records).unwrap_or_else(|why| {
                 let (vhost, subscription) = &key;
-                tracing::error!(vhost, subscription, why, "a subscription cannot be served");
+                tracing::error!(
+                    vhost,
+                    subscription,
+                    why,
+                    "cannot start delivery for a subscription"
+                );
                 CancellationToken::new()
             });
             running.insert(key, RunningSubscription { records, stop });

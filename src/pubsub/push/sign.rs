@@ -38,10 +38,10 @@ const CACHE_MAX: usize = 4096;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SigningError {
     /// The stored key cannot be decrypted or parsed.
-    #[error("the signing key cannot be opened")]
+    #[error("the signing key cannot be decrypted")]
     Open,
     /// A new key cannot be encrypted.
-    #[error("the signing key cannot be sealed")]
+    #[error("the signing key cannot be encrypted")]
     Seal,
     /// The cluster did not store a new key.
     #[error("{0}")]

@@ -61,7 +61,7 @@ pub struct DeliveryPolicy {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DeliveryPolicyError {
     /// The text is not a JSON object.
-    #[error("DeliveryPolicy: not an object of JSON")]
+    #[error("DeliveryPolicy: not a JSON object")]
     NotJson,
     /// The field with this name is not an object.
     #[error("DeliveryPolicy: {0} must be an object")]
@@ -325,7 +325,7 @@ impl SubscriptionWorker {
 
     async fn mail(&self, message: &PushMessage) -> DeliveryResult {
         let Some(mailer) = &self.shared.mailer else {
-            return DeliveryResult::Failed("leveret.smtp.url names no mail server".to_owned());
+            return DeliveryResult::Failed("leveret.smtp.url is not set".to_owned());
         };
         let (subject, mut text) = self.plan.form.email_content(message);
         if self.subscription().format != DeliveryFormat::Plain {

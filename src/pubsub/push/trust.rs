@@ -70,10 +70,10 @@ fn explain_error(host: &str, error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
     let why = match inner {
         Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            "is from an authority that is not trusted here; leveret.http.push.cacertfile can name it"
+            "is from a CA that is not trusted; add the CA to leveret.http.push.cacertfile"
                 .to_owned()
         }
-        Some(Error::InvalidCertificate(why)) => format!("is not good: {why}"),
+        Some(Error::InvalidCertificate(why)) => format!("is invalid: {why}"),
         _ => return error,
     };
     io::Error::new(error.kind(), format!("the certificate of {host} {why}"))

@@ -63,7 +63,7 @@ pub enum TopicError {
     #[error("there is no such topic")]
     NoTopic,
     /// A topic with this name exists. Contains that topic.
-    #[error("there is a topic '{}'", .0.name)]
+    #[error("topic '{}' already exists", .0.name)]
     TopicExists(Box<Topic>),
     /// The topic has subscriptions, and the request did not allow deleting them.
     #[error("the topic has subscriptions")]
@@ -72,10 +72,10 @@ pub enum TopicError {
     #[error("there is no such subscription")]
     NoSubscription,
     /// A subscription with this name exists. Contains that subscription.
-    #[error("there is a subscription '{}'", .0.name)]
+    #[error("subscription '{}' already exists", .0.name)]
     SubscriptionExists(Box<Subscription>),
     /// The topic has reached its subscription limit.
-    #[error("the topic has {SUBSCRIPTIONS_MAX} subscriptions, as many as there may be")]
+    #[error("the topic has {SUBSCRIPTIONS_MAX} subscriptions, which is the maximum")]
     TooManySubscriptions,
     /// A FIFO topic can deliver only to queues, because other endpoints cannot preserve order.
     #[error("a FIFO topic sends to queues only")]

@@ -10,7 +10,7 @@ use super::{HEADER_SIZE, MAGIC_BATCH, VERSION, command};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
     /// Not this format, or a newer version of it.
-    #[error("payload is no batch of a known version")]
+    #[error("payload is not a batch of a known version")]
     Unknown,
     /// An unknown opcode.
     #[error("batch holds an unknown command {0}")]

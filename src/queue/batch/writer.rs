@@ -109,7 +109,7 @@ impl BatchBuilder {
         options: PublishOptions,
         parts: &MessageParts<'_, impl AsRef<[u8]>>,
     ) {
-        assert!(!queues.is_empty(), "a publish without queues is no command");
+        assert!(!queues.is_empty(), "a publish needs at least one queue");
         let size = parts.body_size();
         self.reserve(parts.properties.len() + size);
         let out = &mut self.buffer;

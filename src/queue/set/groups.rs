@@ -86,7 +86,7 @@ impl MessageGroups {
                 let remaining = groups.locked.remove(&group).unwrap_or_default();
                 assert!(
                     remaining >= count,
-                    "{remaining} of a group are out, {count} end"
+                    "{remaining} messages of a group are in flight, but {count} are released"
                 );
                 if remaining > count {
                     groups.locked.insert(group, remaining - count);

@@ -2,7 +2,7 @@
 
 #![allow(
     clippy::single_range_in_vec_init,
-    reason = "lists of slots are lists of ranges"
+    reason = "slot lists are stored as ranges"
 )]
 
 use std::collections::BTreeMap;

@@ -113,7 +113,7 @@ impl CmqCall {
         action: Option<&'static str>,
     ) -> Result<Self, CmqError> {
         if request.method != Method::GET && request.method != Method::POST {
-            let text = "invalid request parameters: the method is GET or POST";
+            let text = "invalid request parameters: the method must be GET or POST";
             return Err(CmqError::new(error::INVALID, text));
         }
         let parameters = Parameters::from_request(request)?;

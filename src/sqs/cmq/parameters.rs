@@ -78,7 +78,7 @@ impl Parameters {
         // A negative or overflowing number is a range error, not a type error.
         text.parse()
             .map(Some)
-            .map_err(|_| CmqError::out_of_range(name, "it is no number that can be"))
+            .map_err(|_| CmqError::out_of_range(name, "it is not a valid number"))
     }
 
     /// Returns an integer parameter that must be in `range`.
@@ -138,7 +138,7 @@ impl Parameters {
 
 fn range_error(name: &str, range: &RangeInclusive<u64>) -> CmqError {
     let (min, max) = (range.start(), range.end());
-    CmqError::out_of_range(name, &format!("it is {min} to {max}"))
+    CmqError::out_of_range(name, &format!("it must be {min} to {max}"))
 }
 
 #[cfg(test)]

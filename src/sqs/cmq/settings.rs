@@ -127,7 +127,7 @@ fn policy_integer_in(
         None => Err(CmqError::missing(&path)),
         Some(number) if range.contains(&number) => Ok(number),
         Some(_) => {
-            let reason = format!("it is {} to {}", range.start(), range.end());
+            let reason = format!("it must be {} to {}", range.start(), range.end());
             Err(CmqError::out_of_range(&path, &reason))
         }
     }
@@ -201,7 +201,7 @@ impl CmqCall {
         let target = target
             .ok_or_else(|| CmqError::missing(&format!("{DEAD_LETTER_POLICY}.deadLetterQueue")))?;
         if target == name {
-            let reason = "a queue is not its own dead-letter queue";
+            let reason = "a queue cannot be its own dead-letter queue";
             return Err(CmqError::out_of_range(DEAD_LETTER_POLICY, reason));
         }
         let target = self.queue_named(target)?;
@@ -218,7 +218,7 @@ impl CmqCall {
             }
             _ => {
                 let path = format!("{DEAD_LETTER_POLICY}.policy");
-                return Err(CmqError::out_of_range(&path, "it is 0 or 1"));
+                return Err(CmqError::out_of_range(&path, "it must be 0 or 1"));
             }
         }
         Ok(())

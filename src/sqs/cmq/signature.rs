@@ -186,7 +186,7 @@ impl QueueApi {
         let now = WallClock.now().0 / 1000;
         let signer = match key {
             None if !id.starts_with(ID_PREFIX) => {
-                let text = format!("SecretId is none: it begins with {ID_PREFIX}");
+                let text = format!("SecretId is invalid: it must begin with {ID_PREFIX}");
                 Err(CmqError::new(error::SECRET_ID, text))
             }
             None => Err(CmqError::new(
@@ -195,7 +195,7 @@ impl QueueApi {
             )),
             Some(_) if !valid => Err(CmqError::new(
                 error::SIGNATURE,
-                "authentication failed: the signature is not that of the request and its key",
+                "authentication failed: the signature does not match the request and its key",
             )),
             Some(_) if now.abs_diff(timestamp) > SKEW_S => Err(CmqError::new(
                 error::SIGNATURE,

@@ -74,7 +74,8 @@ impl CmqCall {
             Some(BACKOFF) => Some(RetryStrategy::Backoff),
             Some(DECAY) => Some(RetryStrategy::Decay),
             Some(_) => {
-                let text = format!("undefined notify retry stragety: it is {BACKOFF} or {DECAY}");
+                let text =
+                    format!("undefined notify retry stragety: it must be {BACKOFF} or {DECAY}");
                 return Err(CmqError::new(error::STRATEGY, text));
             }
         };
@@ -83,7 +84,7 @@ impl CmqCall {
             Some("JSON") => Some(DeliveryFormat::Cmq),
             Some("SIMPLIFIED") => Some(DeliveryFormat::Plain),
             Some(_) => {
-                let text = "undefined notify content format: it is JSON or SIMPLIFIED";
+                let text = "undefined notify content format: it must be JSON or SIMPLIFIED";
                 return Err(CmqError::new(error::FORMAT, text));
             }
         };
@@ -120,13 +121,14 @@ impl CmqCall {
             "queue" => SubscriptionProtocol::Queue,
             "http" | "https" => SubscriptionProtocol::Http,
             _ => {
-                let text = "undefined protocol: it is http or queue";
+                let text = "undefined protocol: it must be http or queue";
                 return Err(CmqError::new(error::PROTOCOL, text));
             }
         };
         let endpoint = self.parameters.require("endpoint")?;
         if protocol == SubscriptionProtocol::Http && !is_url(endpoint) {
-            let text = "endpoint format error: it is a URL that begins with http:// or https://";
+            let text =
+                "endpoint format error: it must be a URL that begins with http:// or https://";
             return Err(CmqError::new(error::ENDPOINT, text));
         }
         let changes = self.changes(&topic)?;

@@ -42,7 +42,7 @@ impl CmqCall {
     /// Returns and validates the name of a new topic or subscription.
     pub fn new_name(&self, parameter: &str) -> Result<&str, CmqError> {
         let name = self.parameters.require(parameter)?;
-        let reason = "it is a letter, then letters, digits and -, at most 64";
+        let reason = "it must be a letter followed by letters, digits and -, at most 64 characters";
         let valid = is_valid_name(name).then_some(name);
         valid.ok_or_else(|| CmqError::out_of_range(parameter, reason))
     }
@@ -141,7 +141,7 @@ impl CmqCall {
     async fn post(&self, topic: &Topic, bodies: &[&str]) -> Result<Vec<String>, CmqError> {
         let key = self.parameters.text("routingKey").unwrap_or_default();
         if key.len() > KEY_MAX || key.matches('.').count() > DOTS_MAX {
-            let reason = "it has at most 64 bytes and 15 dots";
+            let reason = "it may have at most 64 bytes and 15 dots";
             return Err(CmqError::out_of_range("routingKey", reason));
         }
         if topic.routing == TopicRouting::Keys && key.is_empty() {

@@ -100,7 +100,9 @@ impl SnsCall {
         }
         if subscription.pending {
             if subscription.confirmation_requested_at().0 + TOKEN_LIFETIME_MS < WallClock.now().0 {
-                return Err(SnsError::invalid("Token Reason: it was good for two days"));
+                return Err(SnsError::invalid(
+                    "Token Reason: the token expired after two days",
+                ));
             }
             let require_authentication = self.text(AUTHENTICATED) == Some("true") && !self.via_link;
             let change = |existing: &mut Subscription| {

@@ -32,10 +32,10 @@ pub fn set_attribute(topic: &mut Topic, name: &str, value: &str) -> Result<(), S
     let store = match (name, value) {
         (FIFO_TOPIC, _) if value == topic.is_fifo().to_string() => return Ok(()),
         (FIFO_TOPIC, _) => {
-            return invalid("true for a topic whose name ends in .fifo, and only then");
+            return invalid("must be true if and only if the topic name ends in .fifo");
         }
         (BY_CONTENT, "false") | (SCOPE, "Topic") | (_, "") => false,
-        _ if !topic.is_fifo() => return invalid("only FIFO topics have it"),
+        _ if !topic.is_fifo() => return invalid("valid only for FIFO topics"),
         (BY_CONTENT, "true") | (SCOPE, BY_GROUP) => true,
         (BY_CONTENT, _) => return invalid("must be true or false"),
         _ => return invalid("must be Topic or MessageGroup"),
@@ -169,7 +169,7 @@ impl SnsCall {
             true => Ok(()),
             // This happens during an upgrade. SDKs retry on this error.
             false => Err(SnsError::unavailable(
-                "FIFO topics are there once every node runs a release that knows them.".to_owned(),
+                "FIFO topics are available after every node has been upgraded.".to_owned(),
             )),
         }
     }

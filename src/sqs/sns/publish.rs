@@ -120,7 +120,7 @@ impl SnsCall {
     pub async fn publish(&self) -> ActionResult {
         if self.text("PhoneNumber").is_some() {
             return Err(SnsError::invalid(
-                "PhoneNumber Reason: SMS are not served here",
+                "PhoneNumber Reason: SMS is not supported",
             ));
         }
         let arn_parameter = match self.text("TopicArn") {

@@ -72,7 +72,7 @@ impl SnsCall {
             }
             "email" | "email-json" if !self.queues.pushes.sends_mail() => {
                 let text = format!(
-                    "Protocol Reason: {protocol} needs a mail server: leveret.smtp.url names none"
+                    "Protocol Reason: {protocol} needs a mail server: leveret.smtp.url is not set"
                 );
                 Err(SnsError::invalid(text))
             }
@@ -83,7 +83,7 @@ impl SnsCall {
             other => {
                 let other: String = other.chars().take(40).collect();
                 let text = format!(
-                    "Protocol Reason: {other} is not served here: http, https, sqs and email are"
+                    "Protocol Reason: {other} is not supported; use http, https, sqs or email"
                 );
                 Err(SnsError::invalid(text))
             }
@@ -250,7 +250,7 @@ impl SnsCall {
                 .get(AUTHENTICATED)
                 .is_some_and(|text| text == "true");
             if requires_authentication || !existing.is_sns() {
-                let text = "This subscription is ended by requests that are signed.";
+                let text = "Unsubscribing from this subscription requires a signed request.";
                 return Err(SnsError::new("AuthorizationError", 403, text));
             }
         }

@@ -66,7 +66,7 @@ fn check_name(name: &str) -> Result<(), SnsError> {
     match !stem.is_empty() && name.len() <= NAME_MAX && stem.chars().all(plain) {
         true => Ok(()),
         false => Err(SnsError::invalid(
-            "Topic Name Reason: made of letters, digits, hyphens and underscores, 1 to 255 of them; that of a FIFO topic ends in .fifo",
+            "Topic Name Reason: must be 1 to 255 letters, digits, hyphens and underscores; a FIFO topic's name must end in .fifo",
         )),
     }
 }

@@ -224,7 +224,7 @@ fn parse_typed_value(name: &str, fields: Fields<'_>) -> Result<Attribute, SqsErr
             }
             if base == "Number" && !text.parse::<f64>().is_ok_and(f64::is_finite) {
                 return Err(invalid(&format!(
-                    "has a value that is no number: '{}'.",
+                    "has a value that is not a number: '{}'.",
                     text.chars().take(50).collect::<String>()
                 )));
             }

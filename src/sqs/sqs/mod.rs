@@ -208,7 +208,7 @@ impl SqsCall {
             "UntagQueue" => self.untag().await,
             other => Err(SqsError::new(
                 error::INTERNAL,
-                format!("{other} is not served."),
+                format!("{other} is not supported."),
             )),
         }
     }

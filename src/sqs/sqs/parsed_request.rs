@@ -39,7 +39,7 @@ impl Source {
         };
         match value {
             Some(Value::Object(members)) => Ok(members),
-            Some(_) => Err(malformed("The body is not an object of JSON.")),
+            Some(_) => Err(malformed("The body is not a JSON object.")),
             None => Err(malformed("The body is not JSON.")),
         }
     }

@@ -56,7 +56,7 @@ pub fn check_redrive_allow_policy(value: &str) -> Result<(), SqsError> {
         return Ok(());
     }
     let Some(policy) = parse_policy(value) else {
-        return invalid("It is not an object of JSON.");
+        return invalid("It is not a JSON object.");
     };
     let sources = policy
         .get("sourceQueueArns")
@@ -67,8 +67,8 @@ pub fn check_redrive_allow_policy(value: &str) -> Result<(), SqsError> {
     ) {
         (Some("allowAll" | "denyAll"), None) => Ok(()),
         (Some("byQueue"), Some(1..=SOURCES_MAX)) => Ok(()),
-        (Some("byQueue"), _) => invalid("byQueue needs sourceQueueArns, 1 to 10."),
-        (Some("allowAll" | "denyAll"), _) => invalid("Only byQueue has sourceQueueArns."),
+        (Some("byQueue"), _) => invalid("byQueue requires 1 to 10 sourceQueueArns."),
+        (Some("allowAll" | "denyAll"), _) => invalid("sourceQueueArns is valid only with byQueue."),
         _ => invalid("redrivePermission must be allowAll, denyAll or byQueue."),
     }
 }
@@ -103,7 +103,7 @@ impl SqsCall {
             return Ok(());
         }
         let policy = parse_policy(value);
-        let policy = policy.ok_or_else(|| redrive_error(value, "It is not an object of JSON."))?;
+        let policy = policy.ok_or_else(|| redrive_error(value, "It is not a JSON object."))?;
         let missing = |key: &str| {
             let reason = format!("Redrive policy does not contain mandatory attribute: {key}.");
             redrive_error(value, &reason)
@@ -136,7 +136,7 @@ impl SqsCall {
             ));
         }
         if settings::is_fifo(&target) != fifo {
-            let text = "The dead-letter queue of a FIFO queue is a FIFO queue, that of a standard queue a standard one.";
+            let text = "The dead-letter queue must be of the same type (FIFO or standard) as its source queue.";
             return Err(SqsError::new(error::COMBINATION, text));
         }
         if !accepts_dead_letters_from(&target, &self.arn(vhost, name)) {

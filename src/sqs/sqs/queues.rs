@@ -55,7 +55,8 @@ impl SqsCall {
             .iter()
             .any(|(name, value)| *name == "FifoQueue" && *value == "true");
         if fifo != name.ends_with(FIFO) {
-            let text = "The name of a FIFO queue ends in .fifo, and only that: it has the attribute FifoQueue=true.";
+            let text =
+                "A queue name must end in .fifo if and only if the attribute FifoQueue is true.";
             return Err(SqsError::new(error::VALUE, text));
         }
         if fifo {
@@ -79,7 +80,7 @@ impl SqsCall {
             true => Ok(()),
             false => Err(SqsError::new(
                 error::UNAVAILABLE,
-                "FIFO queues are there once every node runs a release that knows them.",
+                "FIFO queues are available after every node has been upgraded.",
             )),
         }
     }
@@ -125,7 +126,9 @@ impl SqsCall {
         let after = fields.text("NextToken")?.map(|token| {
             let name = URL_SAFE_NO_PAD.decode(token).ok();
             let name = name.and_then(|name| String::from_utf8(name).ok());
-            name.ok_or_else(|| SqsError::value(token, "NextToken", "It was not answered before."))
+            name.ok_or_else(|| {
+                SqsError::value(token, "NextToken", "It must come from an earlier response.")
+            })
         });
         let after = after.transpose()?;
         let count = max.map_or(PAGE_SIZE_MAX, |max| {

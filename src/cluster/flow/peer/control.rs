@@ -393,7 +393,7 @@ impl PeerResponse {
 fn describe_change(request: &PeerRequest) -> Option<String> {
     Some(match request {
         PeerRequest::Join { name, address, .. } => {
-            format!("take node {} at {} in", Name(name), Name(address))
+            format!("add node {} at {}", Name(name), Name(address))
         }
         PeerRequest::JoinOther { member } => format!("join the cluster of {}", Name(member)),
         PeerRequest::Drain { node, drain: true } => format!("drain node {}", Name(node)),

@@ -237,7 +237,7 @@ impl PeerService {
             if self.wrong_secret_log.should_log() {
                 tracing::warn!(
                     %from,
-                    "a peer without the shared secret was refused: if it is one of ours, give it the same leveret.cluster.secret"
+                    "a peer without the shared secret was refused: if it belongs to this cluster, give it the same leveret.cluster.secret"
                 );
             }
             return Err(Status::unauthenticated(
@@ -384,7 +384,7 @@ async fn serve_pipe(hosted: HostedSet, messages: Messages) -> Status {
     match (&hosted.group, &hosted.handle) {
         (Some(group), _) => propose_batches(group, &hosted.clock, messages).await,
         (None, Some(SetHandle::Local { set, .. })) => apply_batches(set, messages).await,
-        (None, _) => Status::invalid_argument("the set takes no batches"),
+        (None, _) => Status::invalid_argument("the set does not accept batches"),
     }
 }
 

@@ -37,7 +37,7 @@ pub fn watch(
     let handle = hosted
         .handle
         .clone()
-        .ok_or_else(|| Status::invalid_argument("the topology is not watched"))?;
+        .ok_or_else(|| Status::invalid_argument("the topology cannot be watched"))?;
     let node = request.pipe.node;
     if !hosted.ring.buffers_for(node) {
         return Err(Status::unavailable(

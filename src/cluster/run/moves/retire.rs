@@ -92,7 +92,7 @@ impl Cluster {
                 *index < announced && !has_no_clients
             });
             if let Some((node, _)) = behind {
-                tracing::debug!(%queue, %set, %node, "a drained part waits for a node that is behind");
+                tracing::debug!(%queue, %set, %node, "a drained partition waits for a lagging node");
                 continue;
             }
             let Ok(lock) = self.moves.lock(queue).try_lock_owned() else {
@@ -103,7 +103,7 @@ impl Cluster {
                 let _lock = lock;
                 match cluster.retire_part(queue, set).await {
                     Ok(()) | Err(MoveError::Deleted) => {}
-                    Err(error) => tracing::warn!(%queue, %set, %error, "failed to remove a drained part of a queue; retrying"),
+                    Err(error) => tracing::warn!(%queue, %set, %error, "failed to remove a drained partition of a queue; retrying"),
                 }
             });
         }
@@ -133,7 +133,7 @@ impl Cluster {
         let mut parts = record.parts.clone();
         parts.retain(|part| part.set != set);
         self.replace_parts(record, parts).await?;
-        tracing::info!(queue = %record.title(), %set, "removed the drained part of a queue from its old broker set");
+        tracing::info!(queue = %record.title(), %set, "removed the drained partition of a queue from its old broker set");
         Ok(())
     }
 

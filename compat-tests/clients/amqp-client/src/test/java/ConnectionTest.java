@@ -26,7 +26,7 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 
-/** Connecting, staying connected, errors, and coming back after the broker was away. */
+/** Tests connecting, heartbeats, errors, and recovery after a broker restart. */
 class ConnectionTest extends Stage {
     @Test
     void rightCredentialsOpenAConnection() {
@@ -97,7 +97,7 @@ class ConnectionTest extends Stage {
         factory.setRequestedHeartbeat(1);
         try (var idle = factory.newConnection()) {
             assertEquals(1, idle.getHeartbeat());
-            // Longer than either side waits for a sign of the other.
+            // Wait longer than the heartbeat timeout of either side.
             Thread.sleep(4000);
             assertTrue(idle.isOpen());
             idle.createChannel();
@@ -134,7 +134,7 @@ class ConnectionTest extends Stage {
             + "' in vhost '/': received '6' but current is '5'", close.getReplyText());
     }
 
-    /** The client's own recovery: connection, channels, exclusive queue, exchange, binding, consumer. */
+    /** The client automatically recovers its connection, channels, exclusive queue, exchange, binding and consumer. */
     @ParameterizedTest
     @ValueSource(strings = {"restart", "kill"})
     void topologyAndConsumersRecover(String command) throws Exception {

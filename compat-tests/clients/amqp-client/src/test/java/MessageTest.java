@@ -25,7 +25,7 @@ import java.util.concurrent.ConcurrentSkipListSet;
 import java.util.concurrent.LinkedBlockingQueue;
 import org.junit.jupiter.api.Test;
 
-/** Publishing, consuming, and what becomes of messages in between. */
+/** Tests publishing, routing and consuming. */
 class MessageTest extends Stage {
     @Test
     void everyPublishIsConfirmed() throws Exception {
@@ -238,7 +238,7 @@ class MessageTest extends Stage {
         assertEquals("ü", text(delivery));
     }
 
-    /** As a client sees them: long strings are strings, sub-lists and tables hold the same. */
+    /** Converts long strings to strings, also inside lists and tables, so that values can be compared. */
     private static Object plain(Object value) {
         if (value instanceof LongString) {
             return value.toString();

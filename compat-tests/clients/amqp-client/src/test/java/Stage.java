@@ -17,7 +17,7 @@ import org.junit.jupiter.api.Assertions;
 import org.junit.jupiter.api.Assumptions;
 import org.junit.jupiter.api.BeforeEach;
 
-/** What every test needs: a connection and a channel of its own, names of its own, a deadline. */
+/** The base class of the tests. It gives each test a connection, a channel, unique names and a deadline. */
 abstract class Stage {
     static final int PATIENCE_SECONDS = 30;
 
@@ -51,12 +51,12 @@ abstract class Stage {
         return "java-" + about + "-" + UUID.randomUUID();
     }
 
-    /** A durable queue; a cluster of tests is thrown away with it. */
+    /** Declares a durable queue, which is discarded with the test cluster. */
     String declared(Map<String, Object> arguments) throws Exception {
         return channel.queueDeclare(name("q"), true, false, false, arguments).getQueue();
     }
 
-    /** Publishes and waits for the confirm, so that what follows sees the message. */
+    /** Publishes and waits for the confirm, so that later steps see the message. */
     void put(String queue, String body) throws Exception {
         put(queue, MessageProperties.PERSISTENT_BASIC, body.getBytes(StandardCharsets.UTF_8));
     }
@@ -90,7 +90,7 @@ abstract class Stage {
         }
     }
 
-    /** Asks the stage to do something to the node this client talks to, and waits until it is done. */
+    /** Sends a command such as "restart" for this client's node to the test runner, and waits until it completes. */
     static void control(String command) throws Exception {
         String address = System.getenv("BROKER_CONTROL");
         Assumptions.assumeTrue(address != null && !address.isEmpty(), "a broker that cannot be restarted from here");

@@ -31,7 +31,7 @@ import org.springframework.context.annotation.AnnotationConfigApplicationContext
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 
-/** Listener containers as an application has them: declared in a context, with annotations. */
+/** Tests listener containers as applications use them: declared in a context, with annotations. */
 class ListenerTest {
     static final String WORK = "spring-listener-work";
     static final String DEAD = "spring-listener-dead";
@@ -201,7 +201,7 @@ class ListenerTest {
         for (int i = 0; i < 30; i++) {
             Stage.take(arrivals);
         }
-        // They may subscribe later than the first of them takes messages.
+        // The first consumer may receive messages before the others have subscribed.
         Stage.until(() -> admin.getQueueInfo(queue).getConsumerCount() == 3);
         container.stop();
     }

@@ -9,7 +9,7 @@ import org.junit.jupiter.api.Assertions;
 import org.junit.jupiter.api.Assumptions;
 import org.springframework.amqp.rabbit.connection.CachingConnectionFactory;
 
-/** Where the broker is, names, deadlines, the way to restart a node. */
+/** Shared helpers: the broker's address, unique names, deadlines and node restarts. */
 final class Stage {
     static final int PATIENCE_SECONDS = 30;
 
@@ -41,7 +41,7 @@ final class Stage {
         }
     }
 
-    /** Asks the stage to do something to the node this client talks to, and waits until it is done. */
+    /** Sends a command such as "restart" for this client's node to the test runner, and waits until it completes. */
     static void control(String command) throws Exception {
         String address = System.getenv("BROKER_CONTROL");
         Assumptions.assumeTrue(address != null && !address.isEmpty(), "a broker that cannot be restarted from here");

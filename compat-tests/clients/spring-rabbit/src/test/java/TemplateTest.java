@@ -53,7 +53,7 @@ class TemplateTest {
         return QueueBuilder.durable(Stage.name(about));
     }
 
-    /** Sends and waits for the confirm; what came back is in the answer. */
+    /** Sends a message and waits for the confirm. The result contains the returned message, if any. */
     private CorrelationData send(String queue, Object body) throws Exception {
         var correlation = new CorrelationData(Stage.name("c"));
         template.convertAndSend("", queue, body, correlation);
