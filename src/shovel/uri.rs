@@ -66,15 +66,35 @@ impl ShovelUri {
     /// The URI is malformed, or has an unsupported scheme or option.
     pub fn parse(text: &str) -> Result<Self, InvalidUri> {
         let redacted = redact(text);
-        read(text, redacted.clone()).map_err(|reason| InvalidUri { redacted, reason })
+        read(text, redacted.clone()).map_err(|reason| {
+            // An `@` in the path or query may end a password that contains `/` or `?`. Any part of the URI, and the values that
+            // `reason` quotes, could then belong to the password.
+            let rest = split_scheme(text).map_or(text, |(_, rest)| rest);
+            if rest.find(['/', '?']).is_some_and(|at| rest[at..].contains('@')) {
+                let reason = "expected amqp://user:password@host:port/vhost, with `/`, `?` and `@` percent-encoded in each part";
+return InvalidUri { redacted: "(hidden)".to_owned(), reason: reason.to_owned() };
+            }
+            InvalidUri { redacted, reason }
+        })
     }
+}
+
+/// Splits the text at `://`, if a scheme precedes it.
+fn split_scheme(text: &str) -> Option<(&str, &str)> {
+    let is_scheme = |scheme: &str| {
+        scheme
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
+    };
+    text.split_once("://")
+        .filter(|(scheme, _)| is_scheme(scheme))
 }
 
 /// Removes the credentials and query, even if the text is not a valid URI.
 fn redact(text: &str) -> String {
     let text = text.split('?').next().unwrap_or_default();
-    let Some((scheme, rest)) = text.split_once("://") else {
-        return text.to_owned();
+    let Some((scheme, rest)) = split_scheme(text) else {
+        return text.rsplit('@').next().unwrap_or_default().to_owned();
     };
     let end = rest.find('/').unwrap_or(rest.len());
     let (authority, path) = rest.split_at(end);
@@ -83,7 +103,7 @@ fn redact(text: &str) -> String {
 }
 
 fn read(text: &str, redacted: String) -> Result<ShovelUri, String> {
-    let (scheme, rest) = text.split_once("://").ok_or("no scheme")?;
+    let (scheme, rest) = split_scheme(text).ok_or("no scheme")?;
     let tls = match scheme {
         "amqp" => None,
         "amqps" => Some(TlsClientOptions::default()),
@@ -256,6 +276,14 @@ mod test {
             "amqp://u:secret@h?auth_mechanism=magic",
             "amqp://u:secret@[::1/v",
             "amqp://u:%ff@h",
+            "u:secret@h",
+            "amqp:/u:secret@h",
+            "u:secret://secret@h",
+            "amqp://u:secret/secret@h",
+            "amqp://u:secret?secret@h/v",
+            "amqp://u:1/secret@h/v",
+            "amqp://u:p@secret/secret@h/v",
+            "amqps://h?password=secret@secret&frame_max=x",
         ] {
             let error = ShovelUri::parse(text).unwrap_err().to_string();
             assert!(error.contains("not a valid URI"), "{error}");
