@@ -83,6 +83,20 @@ pub fn require_queue(config: &Config, vhost: &str, queue: &str) -> Result<(), St
     ))
 }
 
+/// Reads a message body from standard input. Input longer than [`BODY_BYTES_MAX`] is refused, not truncated.
+fn read_body(input: impl Read) -> Result<Vec<u8>, String> {
+    let mut body = Vec::new();
+    let read = input.take(BODY_BYTES_MAX + 1).read_to_end(&mut body);
+    read.map_err(|error| format!("standard input: {error}"))?;
+    if body.len() as u64 > BODY_BYTES_MAX {
+        return Err(format!(
+            "standard input is longer than {} MiB; publish the message with an AMQP client",
+            BODY_BYTES_MAX >> 20
+        ));
+    }
+    Ok(body)
+}
+
 /// Publishes `text`, or standard input, to a queue. Declares the queue if it does not exist.
 ///
 /// # Errors
@@ -95,12 +109,7 @@ pub fn publish(
 ) -> Result<String, String> {
     let body = match text {
         Some(text) => text.into_bytes(),
-        None => {
-            let mut body = Vec::new();
-            let read = io::stdin().take(BODY_BYTES_MAX).read_to_end(&mut body);
-            read.map_err(|error| format!("standard input: {error}"))?;
-            body
-        }
+        None => read_body(io::stdin())?,
     };
     let mut notice = String::new();
     if !queue_exists(config, vhost, queue)? {
@@ -171,4 +180,17 @@ pub fn get(
         written.map_err(|error| format!("standard output: {error}"))?;
     }
     Ok(String::new())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn input_over_the_limit_is_refused_instead_of_truncated() {
+        let read = |bytes| read_body(io::repeat(b'x').take(bytes)).map(|body| body.len() as u64);
+        assert_eq!(read(BODY_BYTES_MAX), Ok(BODY_BYTES_MAX));
+        let error = read(BODY_BYTES_MAX + 1).unwrap_err();
+        assert!(error.contains("longer than 16 MiB"), "{error}");
+    }
 }
