@@ -1,7 +1,7 @@
 //! The effective configuration: the value of each key, and its source.
 //!
 //! It shows an operator which source won, and which changes wait for a restart. Values are kept as text, as they were written. Every
-//! supported key is listed, with its default if it is not set. [`EffectiveConfig::reload`] applies a reload.
+//! supported key is listed, with its default if it is not set. [`EffectiveConfig::reread`] applies a reload.
 //!
 //! Secrets are always redacted in the output. An environment variable that corresponds to no single key is listed under its own name.
 
@@ -147,6 +147,7 @@ impl EffectiveConfig {
         for (listener, prefix, option) in [
             (sources.management, "management", "--management"),
             (sources.prometheus, "prometheus", "--prometheus"),
+            (sources.http, "leveret.http", "--http"),
         ] {
             let (port, ip) = (format!("{prefix}.tcp.port"), format!("{prefix}.tcp.ip"));
             match listener {
@@ -210,7 +211,7 @@ impl EffectiveConfig {
         self.insert_setting(key, value, Source::Command);
     }
 
-    /// Like [`Self::set_by_command`], for a threshold such as `relative 0.4` or `absolute 1GB`.
+    /// Like [`Self::command`], for a threshold such as `relative 0.4` or `absolute 1GB`.
     pub fn command_in_form(&mut self, key: &str, argument: &str) {
         if let Some((form, value)) = argument.split_once(' ') {
             self.command(&format!("{key}.{form}"), value);

@@ -64,7 +64,7 @@ fn each_key_reports_its_source_and_secrets_are_hidden() {
         data_dir: Some("d".into()),
         listen: vec!["127.0.0.1:1".parse().unwrap()],
         management: Some(ListenerOverride::Off),
-        http: None,
+        http: Some(ListenerOverride::At("127.0.0.1:2".parse().unwrap())),
         prometheus: None,
         log_level: Some(LogLevel::Warning),
         env: &env,
@@ -87,6 +87,8 @@ fn each_key_reports_its_source_and_secrets_are_hidden() {
         ("leveret.data_dir", "d", "option", "--data-dir"),
         ("listeners.tcp.1", "127.0.0.1:1", "option", "--listen"),
         ("management.tcp.port", "off", "option", "--management"),
+        ("leveret.http.tcp.port", "2", "option", "--http"),
+        ("leveret.http.tcp.ip", "127.0.0.1", "option", "--http"),
         ("log.console.level", "warning", "option", "--log-level"),
         (
             "vm_memory_high_watermark.absolute",

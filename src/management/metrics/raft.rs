@@ -220,7 +220,7 @@ fn members(text: &mut MetricsWriter, state: &MetricsState) {
     for (set, member) in members() {
         text.sample(&labels(set, member), member.behind);
     }
-    let help = "Seconds since the leader last heard from a replica";
+    let help = "Milliseconds since the leader last heard from a replica";
     text.raw_family("leveret_set_silent_ms", FamilyKind::Gauge, help);
     for (set, member) in members() {
         if let Some(since_last_contact) = member.silent {
