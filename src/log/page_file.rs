@@ -3,10 +3,11 @@
 //! A page is written without a sync, so a snapshot that refers to it must call [`PageFiles::snapshot_prepare`] first. A discarded page is
 //! kept until a later snapshot is durable, because the previous snapshot may refer to it.
 //!
-//! Each locally written page has an unsynced copy, `<id>.page.copy`. A queue's index cannot be rebuilt from its messages, so a corrupt page
+//! Each page has an unsynced copy, `<id>.page.copy`. A queue's index cannot be rebuilt from its messages, so a corrupt page
 //! is restored from the copy.
 //!
-//! Pages from a peer are staged as `<id>.page.staged`. They are either committed together, or removed when the directory is next opened.
+//! Pages from a peer or a backup are staged as `<id>.page.staged` and `<id>.page.copy.staged`. They are either committed together, or
+//! removed when the directory is next opened.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -131,16 +132,19 @@ impl PageFiles {
         let sealed = add_checksum(MAGIC, bytes);
         write_atomically(&*self.disk, &path, &sealed, None)
             .map_err(|error| LogError::io(&path, error))?;
-        let copy = self.copy_path(id);
-        let written = self.disk.open(&copy, OpenMode::Write);
-        written
-            .and_then(|file| file.write_at(&sealed, 0))
-            .map_err(|error| LogError::io(&copy, error))?;
+        self.write_unsynced(&self.copy_path(id), &sealed)?;
         let mut state = self.state.lock();
         state.unsynced.insert(id);
         state.discarded.remove(&id);
         state.pending_removal.remove(&id);
         Ok(())
+    }
+
+    fn write_unsynced(&self, path: &Path, bytes: &[u8]) -> Result<(), LogError> {
+        let opened = self.disk.open(path, OpenMode::Write);
+        opened
+            .and_then(|file| file.write_at(bytes, 0))
+            .map_err(|error| LogError::io(path, error))
     }
 
     fn copy_path(&self, id: u64) -> PathBuf {
@@ -151,6 +155,10 @@ impl PageFiles {
         self.dir.join(format!("{id:020}.page.staged"))
     }
 
+    fn staged_copy_path(&self, id: u64) -> PathBuf {
+        self.dir.join(format!("{id:020}.page.copy.staged"))
+    }
+
     /// Stages a page from a peer. It is neither readable nor durable until [`PageFiles::commit_staged`].
     ///
     /// # Errors
@@ -158,11 +166,9 @@ impl PageFiles {
     pub fn stage(&self, id: u64, bytes: &[u8]) -> Result<(), LogError> {
         self.check_not_poisoned()?;
         self.state.lock().staged.insert(id);
-        let path = self.staged_path(id);
-        let written = self.disk.open(&path, OpenMode::Write);
-        written
-            .and_then(|file| file.write_at(&add_checksum(MAGIC, bytes), 0))
-            .map_err(|error| LogError::io(&path, error))
+        let sealed = add_checksum(MAGIC, bytes);
+        self.write_unsynced(&self.staged_path(id), &sealed)?;
+        self.write_unsynced(&self.staged_copy_path(id), &sealed)
     }
 
     /// Durably renames the staged pages to their final names. An existing page with the same ID has the same bytes.
@@ -178,6 +184,9 @@ impl PageFiles {
             let file = self.disk.open(&path, OpenMode::Read).map_err(failed)?;
             or_poison(file.sync(), &poisoned).map_err(failed)?;
             self.disk.rename(&path, &self.path(*id)).map_err(failed)?;
+            let copy = self.staged_copy_path(*id);
+            let renamed = self.disk.rename(&copy, &self.copy_path(*id));
+            renamed.map_err(|error| LogError::io(&copy, error))?;
             let mut state = self.state.lock();
             state.staged.remove(id);
             state.discarded.remove(id);
@@ -193,8 +202,8 @@ impl PageFiles {
     /// [`LogError::Io`]. Remaining files are removed when the directory is next opened.
     pub fn discard_staged(&self) -> Result<(), LogError> {
         let ids = std::mem::take(&mut self.state.lock().staged);
-        for id in ids {
-            let path = self.staged_path(id);
+        let paths = |id| [self.staged_path(id), self.staged_copy_path(id)];
+        for path in ids.into_iter().flat_map(paths) {
             match self.disk.remove(&path) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
                     return Err(LogError::io(&path, error));
@@ -318,6 +327,20 @@ mod test {
             assert!(log.poisoned());
             assert!(matches!(pages.write(2, b"page"), Err(LogError::Poisoned)));
         }
+    }
+
+    #[test]
+    fn staged_page_gets_a_copy_when_committed_and_leaves_no_file_when_discarded() {
+        let dir = tempfile::tempdir().unwrap();
+        let pages = PageFiles::open(Arc::new(super::super::OsDisk), dir.path().into()).unwrap();
+        pages.stage(7, b"the runs of a queue").unwrap();
+        assert!(pages.read(7).is_err());
+        pages.discard_staged().unwrap();
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+        pages.stage(7, b"the runs of a queue").unwrap();
+        pages.commit_staged().unwrap();
+        std::fs::write(pages.path(7), b"nothing").unwrap();
+        assert_eq!(pages.read(7).unwrap(), b"the runs of a queue"[..]);
     }
 
     #[test]
