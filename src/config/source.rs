@@ -143,9 +143,16 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
     })
 }
 
+fn host_name() -> Option<String> {
+    if cfg!(target_os = "linux") {
+        return fs::read_to_string("/proc/sys/kernel/hostname").ok();
+    }
+    let output = std::process::Command::new("hostname").output().ok()?;
+    String::from_utf8(output.stdout).ok()
+}
+
 fn node_name(env: &dyn Fn(&str) -> Option<String>) -> String {
-    let host = env("HOSTNAME").or_else(|| fs::read_to_string("/proc/sys/kernel/hostname").ok());
-    let host = host.unwrap_or_default();
+    let host = env("HOSTNAME").or_else(host_name).unwrap_or_default();
     let long = env("RABBITMQ_USE_LONGNAME").is_some_and(|word| word == "true");
     let host = host.trim();
     let short = match long {

@@ -251,9 +251,22 @@ pub fn measure(data_dir: &Path) -> ResourceUsage {
     }
 }
 
-/// The process's resident set, from /proc.
+/// Runs a program that prints one number. This replaces /proc on macOS, whose own interfaces need unsafe code.
+fn number_printed_by(program: &str, arguments: &[&str]) -> Option<u64> {
+    let output = std::process::Command::new(program)
+        .args(arguments)
+        .output()
+        .ok()?;
+    String::from_utf8(output.stdout).ok()?.trim().parse().ok()
+}
+
+/// Returns the size of the process's resident set.
 #[must_use]
 pub fn resident_bytes() -> Option<u64> {
+    if cfg!(target_os = "macos") {
+        let pid = std::process::id().to_string();
+        return number_printed_by("/bin/ps", &["-o", "rss=", "-p", &pid]).map(|kib| kib * 1024);
+    }
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status
         .lines()
@@ -265,6 +278,11 @@ pub fn resident_bytes() -> Option<u64> {
 /// Returns the memory available to the process: the host's, or its cgroup's limit if that is lower.
 #[must_use]
 pub fn total_memory_bytes() -> u64 {
+    if cfg!(target_os = "macos")
+        && let Some(bytes) = number_printed_by("/usr/sbin/sysctl", &["-n", "hw.memsize"])
+    {
+        return bytes;
+    }
     let host = std::fs::read_to_string("/proc/meminfo")
         .ok()
         .and_then(|info| {

@@ -16,7 +16,12 @@ use super::log_limit::LogLimit;
 use super::node::Broker;
 
 /// The soft limit is not raised beyond this, which is Linux's default ceiling. Some systems report an infinite hard limit.
-const LIMIT_MAX: u64 = 1 << 20;
+/// macOS may refuse more than its `OPEN_MAX`.
+const LIMIT_MAX: u64 = if cfg!(target_os = "macos") {
+    10_240
+} else {
+    1 << 20
+};
 /// The reserve is a quarter of the limit, within these bounds.
 const RESERVE_MIN: u64 = 32;
 const RESERVE_MAX: u64 = 4096;
@@ -158,12 +163,14 @@ pub fn raise_descriptor_limit() -> std::io::Result<Option<(u64, u64)>> {
 }
 
 /// Returns the soft limit on open files, if there is one.
-fn descriptor_limit() -> Option<u64> {
+#[must_use]
+pub fn descriptor_limit() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
 /// Returns the number of descriptors that the process has open.
-fn open_descriptors() -> Option<u64> {
+#[must_use]
+pub fn open_descriptors() -> Option<u64> {
     // Since Linux 6.2 the size of this directory is the count, which saves listing it.
     let directory = match std::fs::metadata("/proc/self/fd") {
         Ok(directory) if directory.len() > 0 => return Some(directory.len()),

@@ -88,7 +88,9 @@ pub use clients::{
 pub use context::Endpoints;
 pub use dead_letter::run as run_set_effects;
 pub use death::death_reason;
-pub use descriptors::{ConnectionSlot, ListenerKind, raise_descriptor_limit};
+pub use descriptors::{
+    ConnectionSlot, ListenerKind, descriptor_limit, open_descriptors, raise_descriptor_limit,
+};
 pub use direct::{DirectClient, FetchedMessage, GetSettlement, PublishFailure};
 pub use filter::{FilterableMessage, MessageFilter};
 pub use handle::ClientHandle;

@@ -9,6 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use super::disk::{Disk, DiskFile, OpenMode};
 
+/// The open flags for direct I/O without and with a sync on every write.
+#[cfg(target_os = "linux")]
+const DIRECT_FLAGS: [i32; 2] = [libc::O_DIRECT, libc::O_DIRECT | libc::O_DSYNC];
+/// Other systems use buffered writes and an explicit sync. On macOS, `O_DSYNC` would not flush the drive's cache.
+#[cfg(not(target_os = "linux"))]
+const DIRECT_FLAGS: [i32; 2] = [0, 0];
+
 /// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsDisk;
@@ -44,6 +51,7 @@ impl DiskFile for OsFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        // This is `fdatasync` on Linux, and `F_FULLFSYNC` on macOS.
         self.file.sync_data()
     }
 
@@ -86,8 +94,8 @@ impl Disk for OsDisk {
         let mut direct = None;
         let flags = match mode {
             OpenMode::Read | OpenMode::Write => 0,
-            OpenMode::DirectUnsynced => libc::O_DIRECT,
-            OpenMode::Direct => libc::O_DIRECT | libc::O_DSYNC,
+            OpenMode::DirectUnsynced => DIRECT_FLAGS[0],
+            OpenMode::Direct => DIRECT_FLAGS[1],
         };
         if flags != 0 {
             match options.custom_flags(flags).open(path) {

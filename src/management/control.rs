@@ -45,7 +45,7 @@ use leveret_runtime::audit::{self, Name};
 /// The socket's file name in the data directory.
 pub const SOCKET: &str = "control.sock";
 /// The maximum length of a Unix socket's path, leaving room for the terminating zero.
-const SOCKET_PATH_MAX: usize = 107;
+const SOCKET_PATH_MAX: usize = if cfg!(target_os = "linux") { 107 } else { 103 };
 const BODY_BYTES_MAX: usize = 1 << 20;
 
 struct Shared {
@@ -131,10 +131,16 @@ impl ControlSocket {
     }
 }
 
-/// Returns a path that fits in a socket address. A long path is reached through a descriptor of its directory.
+/// Returns a path that fits in a socket address. On Linux, a long path is reached through a descriptor of its directory.
 fn short_path(path: &Path) -> io::Result<(PathBuf, Option<std::fs::File>)> {
     if path.as_os_str().len() <= SOCKET_PATH_MAX {
         return Ok((path.to_owned(), None));
+    }
+    if !cfg!(target_os = "linux") {
+        let reason = format!(
+            "the socket path is longer than {SOCKET_PATH_MAX} bytes; use a data directory with a shorter path"
+        );
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
     }
     let (directory, name) = (path.parent(), path.file_name());
     let (Some(directory), Some(name)) = (directory, name) else {

@@ -3,7 +3,7 @@
 //! Each message is one datagram to `NOTIFY_SOCKET`. Without that variable, nothing is sent. Failed sends are not retried, because systemd
 //! has its own timeouts.
 
-use std::os::linux::net::SocketAddrExt;
+use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ impl Systemd {
     pub fn new(env: &dyn Fn(&str) -> Option<String>, pid: u32) -> Self {
         let socket = env("NOTIFY_SOCKET").and_then(|name| {
             let address = match name.strip_prefix('@') {
-                Some(name) => SocketAddr::from_abstract_name(name),
+                Some(name) => abstract_address(name),
                 None => SocketAddr::from_pathname(&name),
             };
             Some((UnixDatagram::unbound().ok()?, address.ok()?))
@@ -88,6 +88,18 @@ impl Systemd {
     }
 }
 
+#[cfg(target_os = "linux")]
+fn abstract_address(name: &str) -> io::Result<SocketAddr> {
+    use std::os::linux::net::SocketAddrExt;
+    SocketAddr::from_abstract_name(name)
+}
+
+/// Abstract socket addresses exist only on Linux.
+#[cfg(not(target_os = "linux"))]
+fn abstract_address(_name: &str) -> io::Result<SocketAddr> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 /// Reads `CLOCK_MONOTONIC`, which systemd compares with. Unlike the uptime, it does not advance during suspend.
 fn monotonic_microseconds() -> u64 {
     let now = clock_gettime(ClockId::Monotonic);
@@ -100,6 +112,7 @@ fn monotonic_microseconds() -> u64 {
 mod tests {
     use super::*;
 
+    #[cfg(target_os = "linux")]
     fn receive(socket: &UnixDatagram) -> String {
         let mut buffer = [0; 256];
         let count = socket.recv(&mut buffer).unwrap();
@@ -107,12 +120,13 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn notifies_path_and_abstract_sockets() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("notify");
         let abstract_name = format!("leveret-test-{}", std::process::id());
         let by_path = UnixDatagram::bind(&path).unwrap();
-        let address = SocketAddr::from_abstract_name(&abstract_name).unwrap();
+        let address = abstract_address(&abstract_name).unwrap();
         let by_name = UnixDatagram::bind_addr(&address).unwrap();
         for (socket, name) in [
             (by_path, path.display().to_string()),

@@ -228,6 +228,18 @@ pub static COMMANDS: &[CommandSpec] = &[
 const EXIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 fn is_alive(pid: u64) -> bool {
+    if !cfg!(target_os = "linux") {
+        // Without /proc, ask `ps`. It prints nothing for an unknown process, and `Z` for a zombie.
+        let mut ps = std::process::Command::new("ps");
+        let state = ps.args(["-o", "stat=", "-p", &pid.to_string()]).output();
+        return state.is_ok_and(|state| {
+            state
+                .stdout
+                .trim_ascii()
+                .first()
+                .is_some_and(|first| *first != b'Z')
+        });
+    }
     // A zombie process has exited, although its parent has not reaped it yet.
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
     status.is_ok_and(|status| !status.contains("State:\tZ") && !status.contains("State:\tX"))

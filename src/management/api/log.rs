@@ -2,7 +2,7 @@
 //!
 //! The node that receives the request polls the target node until there are lines or the wait ends. Each poll is short, so that the target
 //! node can shut down. Lines are parsed from the text or JSON format in which they were written. Only lines that
-//! [`LogTail`](crate::http::Tail) retains are available. A response has at most [`COUNT_MAX`] lines and waits at most [`WAIT_MAX`].
+//! [`LogTail`](crate::LogTail) retains are available. A response has at most [`COUNT_MAX`] lines and waits at most [`WAIT_MAX`].
 
 use std::time::Duration;
 

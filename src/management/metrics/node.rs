@@ -427,7 +427,7 @@ pub fn memory(text: &mut MetricsWriter) {
 
 /// Returns the number of open file descriptors.
 pub fn open_fds() -> u64 {
-    std::fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64)
+    leveret_core::open_descriptors().unwrap_or(0)
 }
 
 /// Returns the number of live tasks on the current runtime, which is reported as RabbitMQ's Erlang process count.
@@ -438,12 +438,7 @@ pub fn tasks() -> u64 {
 
 /// Returns the limit on open file descriptors.
 pub fn max_fds() -> u64 {
-    let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    let line = limits
-        .lines()
-        .find_map(|line| line.strip_prefix("Max open files"));
-    line.and_then(|line| line.split_whitespace().next()?.parse().ok())
-        .unwrap_or(0)
+    leveret_core::descriptor_limit().unwrap_or(0)
 }
 
 /// Writes the number of this node's shovels in each state, as `rabbitmq_shovel_prometheus` does. Writes nothing if there are none.
