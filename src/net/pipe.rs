@@ -33,7 +33,7 @@ pub struct PipeEnd {
     dead: Arc<AtomicBool>,
 }
 
-/// Returns the client's end and the end to pass to [`serve`]. The broker may write up to `room` unread bytes. `dead` is set when its node
+/// Returns the client's end and the broker's end. The broker may write up to `room` unread bytes. `dead` is set when its node
 /// dies.
 #[must_use]
 pub fn pair(room: usize, dead: Arc<AtomicBool>) -> (PipeEnd, PipeEnd) {
@@ -143,7 +143,7 @@ impl Drop for PipeEnd {
     }
 }
 
-/// The stream underneath a [`Wire`].
+/// The stream underneath a [`Wire`](crate::wire::Wire).
 #[derive(Debug)]
 pub enum WireStream {
     Tcp(TcpStream),

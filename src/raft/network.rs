@@ -4,7 +4,7 @@
 //! openraft's timeout. A client looks up its member's address for each call, because addresses can change.
 //!
 //! An undecodable response counts as a failure. Every call has a timeout, after which the core sees a failure and retries. The receiving
-//! side is in [`super::answer`].
+//! side is in [`super::request_handler`].
 
 use std::future::Future;
 use std::sync::Arc;

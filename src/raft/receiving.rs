@@ -4,7 +4,7 @@
 //! needs the snapshot. Dropping the handle at any point removes the staged files.
 //!
 //! The replica's state does not change until the last frame has arrived and been verified, and only one transfer runs at a time. Memory
-//! holds one frame, one item and the state. [`leveret_log::Install`] replaces the log itself.
+//! holds one frame, one item and the state. [`leveret_log::StagedLog`] replaces the log itself.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -67,7 +67,7 @@ pub(super) struct GroupShared {
     pub(super) snapshot_due: Notify,
     pub(super) snapshot_every_bytes: u64,
     pub(super) in_flight: Arc<AtomicUsize>,
-    /// Whether the leader has made contact since the last check by [`super::lead`].
+    /// Whether the leader has made contact since the last check by [`super::leadership_monitor`].
     pub(super) leader_contact: AtomicBool,
     pub(super) leadership: watch::Sender<Leadership>,
     /// The term and start time of a leadership transfer in progress.
@@ -200,8 +200,8 @@ impl GroupShared {
         }
     }
 
-    /// Records that the core rejected a proposal in `term`. It does so when its lease expires, possibly before [`super::lead`] notices. The
-    /// replica stops serving as leader until the monitor's next check.
+    /// Records that the core rejected a proposal in `term`. It does so when its lease expires, possibly before
+    /// [`super::leadership_monitor`] notices. The replica stops serving as leader until the monitor's next check.
     pub(super) fn record_rejection(&self, term: u64) {
         let mut role_state = self.role_state.lock();
         if role_state.core_leads && role_state.term == term {

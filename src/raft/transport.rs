@@ -1,7 +1,8 @@
 //! The transport between the members of a broker set.
 //!
 //! A transport moves opaque [`PeerFrame`]s and owns the connections. The Raft layer encodes and decodes them ([`super::wire`]), and handles
-//! them on the receiving node with [`super::Group::answer`], [`super::Group::handle_appends`] and [`super::Group::handle_snapshot`].
+//! them on the receiving node with [`super::Group::handle_request`], [`super::Group::handle_appends`] and
+//! [`super::Group::handle_snapshot`].
 //!
 //! A stream's frames and responses arrive in order. A lost connection ends the stream, with or without an error, and never skips a frame.
 
@@ -52,7 +53,7 @@ pub struct Peer {
 
 /// Moves frames to other members of a set.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends one frame and waits for the answer of the peer's [`super::Group::answer`].
+    /// Sends one frame and waits for the answer of the peer's [`super::Group::handle_request`].
     fn request(
         &self,
         to: &Peer,

@@ -4,7 +4,7 @@
 //! follow its fields as separate buffers, so they are not copied when sent or received.
 //!
 //! Decoding never panics, and never reserves more memory than the input holds. The messages are sent by [`super::network`] and handled by
-//! [`super::decode_status`].
+//! [`super::request_handler`].
 
 use bytes::{BufMut, Bytes};
 use openraft::raft::{

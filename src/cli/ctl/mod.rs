@@ -1,8 +1,8 @@
 //! RabbitMQ's command-line tools, so that existing scripts, probes and configuration management work unchanged.
 //!
 //! [`Tool`] is the name under which the program was invoked: through a link, or as `leveret ctl`, `leveret diagnostics`, …. [`table`] lists
-//! the commands. Each is a [`CommandSpec`] with a function from a [`Invocation`] to an [`Output`]. Commands use the management API's
-//! resources over the control socket.
+//! the commands. Each is a [`spec::CommandSpec`] with a function from an [`Invocation`] to an [`output::CommandOutput`]. Commands use the
+//! management API's resources over the control socket.
 //!
 //! With a machine-readable format, standard output contains only results. Errors go to standard error, and exit codes are RabbitMQ's.
 //!

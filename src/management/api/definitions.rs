@@ -1,6 +1,7 @@
 //! Exports definitions: all settings and declarations, as one document.
 //!
-//! As in RabbitMQ, exclusive, broker-generated and predeclared objects are left out. So are access keys. Importing is in [`mod@super::import`].
+//! As in RabbitMQ, exclusive, broker-generated and predeclared objects are left out. So are access keys. Importing is in
+//! [`mod@super::import`].
 
 use serde_json::{Map, Value, json};
 

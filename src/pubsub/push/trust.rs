@@ -1,6 +1,6 @@
 //! The CAs that are trusted for push endpoints: the system's, and those in the configured file.
 //!
-//! The files are read when the node starts. TLS for AMQP and between nodes is in [`leveret_core::tls`].
+//! The files are read when the node starts. TLS for AMQP and between nodes is in [`leveret_net::tls`].
 
 use std::io;
 use std::path::Path;

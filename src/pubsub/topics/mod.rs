@@ -1,11 +1,11 @@
 //! Topics and their subscriptions, shared by CMQ, SNS and AMQP publishers.
 //!
 //! A topic is a record plus an exchange of the same name. A subscription is a record plus bindings to that exchange. One that delivers
-//! unchanged messages to a queue is a plain binding to that queue. Any other has its own queue ([`Subscription::pipe`]), which
+//! unchanged messages to a queue is a plain binding to that queue. Any other has its own queue ([`Subscription::queue_name`]), which
 //! [`crate::push`] drains. A dead endpoint therefore does not affect other subscriptions, and its backlog survives node failures.
 //!
-//! A topic whose name ends with [`FIFO`] keeps the order within each message group, and its subscription queues drop duplicates. Records
-//! are runtime parameters of the components [`TOPICS`] and [`SUBSCRIPTIONS`].
+//! A topic whose name ends with [`record::FIFO_SUFFIX`] keeps the order within each message group, and its subscription queues drop
+//! duplicates. Records are runtime parameters of the components [`TOPICS`] and [`SUBSCRIPTIONS`].
 //!
 //! - `record`: the records and their encoding.
 //! - `service`: a user's operations on topics; `subscribe`: on subscriptions; `confirmation`: confirming and restoring subscriptions.

@@ -209,7 +209,7 @@ impl BrowsePage {
 
 impl SetMachine {
     /// Returns up to `max` of a queue's messages in `state`, after skipping `skip`, and the unused remainder of `skip`. Returns `None` if
-    /// the queue does not exist. Check [`Self::fault`] afterwards.
+    /// the queue does not exist. Check [`Self::page_error`] afterwards.
     #[must_use]
     pub fn browse(
         &self,

@@ -84,7 +84,8 @@ pub trait Pages: Send {
     /// Reads a page.
     ///
     /// # Errors
-    /// [`PageError`] if it is missing or corrupt. The state machine then stops: see [`SetMachine::fault`](super::SetMachine::fault).
+    /// [`PageError`] if it is missing or corrupt. The state machine then stops: see
+    /// [`SetMachine::page_error`](super::SetMachine::page_error).
     fn read(&mut self, id: u64) -> Result<Vec<u8>, PageError>;
 
     /// The state machine no longer needs the page. The implementation must keep it while a durable snapshot refers to it.

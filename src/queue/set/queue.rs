@@ -131,7 +131,7 @@ pub(super) struct Queue {
     pub unsent: u64,
     /// Whether a move has sealed or is holding this partition.
     pub part: PartFlags,
-    /// The consumer that had messages leased ahead when a competitor arrived, and the end of the wait for them ([`super::ahead`]).
+    /// The consumer that had messages leased ahead when a competitor arrived, and the end of the wait for them ([`super::read_ahead`]).
     pub contended: Option<(ConsumerId, Millis)>,
 }
 

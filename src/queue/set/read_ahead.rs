@@ -1,7 +1,7 @@
 //! Read-ahead: messages leased to a consumer beyond its prefetch, so that its node has the next one ready.
 //!
 //! Credit returns only when a settlement is committed, so a fast client with a small prefetch would wait for a commit after each message.
-//! Its node therefore requests extra leases ([`Command::Ahead`](super::Command::Ahead)), and gets them while the consumer is the queue's
+//! Its node therefore requests extra leases ([`super::Command::ReadAhead`]), and gets them while the consumer is the queue's
 //! only one. The node recalls the messages that its client does not reach in time.
 //!
 //! When a second consumer or a basic.get arrives, the queue is *contended* (from feature level 6 on). It delivers nothing until the

@@ -1,7 +1,7 @@
 //! Amazon SQS: its 23 actions in both the JSON and the query protocol, implemented on the broker's queues.
 //!
-//! A request in either protocol becomes one JSON object ([`members`] builds it, and [`fields`] reads it). Each action is a function from
-//! that object to a [`ResponseWriter`]. Queue attributes that AMQP lacks are stored in the queue's settings ([`settings`]).
+//! A request in either protocol becomes one JSON object ([`parsed_request`] builds it, and [`fields`] reads it). Each action is a function
+//! from that object to a [`ResponseWriter`]. Queue attributes that AMQP lacks are stored in the queue's settings ([`settings`]).
 //!
 //! A send succeeds only after the message is confirmed. An action that changes queues completes even if its client disconnects. Signatures
 //! are verified in `sigv4`, and the queue semantics are in the lower layers.
