@@ -99,10 +99,10 @@ words!(
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The name is not a topic's.
-    #[error("a topic is not called '{0}'")]
+    #[error("'{0}' is not a valid topic name")]
     TopicName(String),
     /// The name is not a subscription's.
-    #[error("'{0}' is not called TOPIC/SUBSCRIPTION")]
+    #[error("'{0}' does not have the form TOPIC/SUBSCRIPTION")]
     SubscriptionName(String),
     /// The value is not a table.
     #[error("it is not a table")]
