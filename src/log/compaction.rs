@@ -225,7 +225,7 @@ impl Log {
             number: old.number,
             salt: rand::random(),
             compacted: true,
-            previous_end: previous_end,
+            previous_end,
             first: old.first,
             count: old.count,
             end: 0,
