@@ -162,7 +162,17 @@ export async function until(condition, description = condition.toString()) {
   assert.fail(`timed out waiting for: ${description}`);
 }
 
+/** Starts the browser. A start can fail on a busy host, so it is tried twice. Tests themselves are never retried. */
 async function launchBrowser() {
+  try {
+    return await launchBrowserOnce();
+  } catch (error) {
+    console.error(`the browser did not start; trying again: ${error}`);
+    return launchBrowserOnce();
+  }
+}
+
+function launchBrowserOnce() {
   return chromium.launch({
     executablePath: executable(),
     timeout: TIMEOUT,

@@ -10,6 +10,8 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
+use crate::suite::skip;
+
 /// A small tmpfs, mounted on a temporary directory.
 pub struct SmallDisk {
     mount_point: TempDir,
@@ -29,7 +31,10 @@ impl SmallDisk {
             Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
             Err(error) => error.to_string(),
         };
-        println!("skipped: a disk of {mebibytes} MiB cannot be mounted: {reason}");
+        skip(
+            "mounts",
+            &format!("cannot mount a disk of {mebibytes} MiB: {reason}"),
+        );
         None
     }
 

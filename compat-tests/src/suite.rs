@@ -1,6 +1,6 @@
 //! Installs and runs the suites of clients in other languages, and parses their results.
 //!
-//! A suite installs its client from a lock file. If that is not possible, it prints the reason and is skipped. [`require_tool`] and
+//! A suite installs its client from a lock file. If that is not possible, it calls [`skip`], which fails in CI. [`require_tool`] and
 //! [`require_apt_packages`] check for tools, and [`install_once`] repeats an installation only when its lock file has changed.
 //! [`run_suite`] runs the suite against a [`TestNode`] and parses its [`OutputFormat`].
 //!
@@ -67,20 +67,37 @@ pub fn notice(line: &str) {
     drop(writeln!(std::io::stderr(), "compat: {line}"));
 }
 
-/// Whether the command succeeds. If not, prints that `client` is skipped.
+/// Reports that the tests called `name` are skipped, because this host lacks a tool or a privilege.
+///
+/// # Panics
+/// If `CI` is `true`, unless `name` is among the words of `COMPAT_OPTIONAL`.
+pub fn skip(name: &str, reason: &str) {
+    let variable = |name| std::env::var(name).unwrap_or_default();
+    assert!(
+        may_skip(name, &variable("CI"), &variable("COMPAT_OPTIONAL")),
+        "{name} must run in CI, because COMPAT_OPTIONAL does not name it: {reason}"
+    );
+    notice(&format!("{name}: skipped, {reason}"));
+}
+
+fn may_skip(name: &str, ci: &str, optional: &str) -> bool {
+    ci != "true" || optional.split_whitespace().any(|word| word == name)
+}
+
+/// Whether the command succeeds. If not, `client` is [skipped](skip).
 #[must_use]
 pub fn require_tool(client: &str, command: &[&str]) -> bool {
     let found = succeeds(Command::new(command[0]).args(&command[1..]));
     if !found {
-        notice(&format!(
-            "{client}: skipped, `{}` does not run here",
-            command.join(" ")
-        ));
+        skip(
+            client,
+            &format!("`{}` does not run here", command.join(" ")),
+        );
     }
     found
 }
 
-/// Whether `probe` succeeds, after installing the Debian packages if necessary. If not, prints that `client` is skipped.
+/// Whether `probe` succeeds, after installing the Debian packages if necessary. If not, `client` is [skipped](skip).
 #[must_use]
 pub fn require_apt_packages(client: &str, packages: &[&str], probe: &[&str]) -> bool {
     let _guard = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -113,9 +130,10 @@ pub fn require_apt_packages(client: &str, packages: &[&str], probe: &[&str]) -> 
     let found = installed_ok && probe_succeeds();
     if !found {
         let packages = packages.join(" ");
-        notice(&format!(
-            "{client}: skipped, {packages} cannot be installed with apt-get here"
-        ));
+        skip(
+            client,
+            &format!("{packages} cannot be installed with apt-get here"),
+        );
     }
     found
 }
@@ -359,6 +377,15 @@ fn number_after(line: &str, word: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ci_skips_only_optional_suites() {
+        assert!(may_skip("page", "", ""));
+        assert!(may_skip("page", "false", ""));
+        assert!(!may_skip("page", "true", ""));
+        assert!(may_skip("page", "true", "prometheus page"));
+        assert!(!may_skip("python", "true", "python-extras page"));
+    }
 
     #[test]
     fn each_output_format_is_parsed() {

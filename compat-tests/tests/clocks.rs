@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::common::{RESPONSE_TIMEOUT, connect, persistent};
+use compat_tests::suite::skip;
 use compat_tests::{Broker, eventually_async, skip_on_external_broker};
 use lapin::message::BasicGetMessage;
 use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeclareOptions};
@@ -62,7 +63,7 @@ async fn wall_clock_jump_neither_hastens_nor_delays_expiry() {
     let skew = dir.path().join("skew");
     std::fs::write(&skew, 0_i64.to_ne_bytes()).unwrap();
     let Some(library) = library(dir.path()) else {
-        println!("skipped: no C compiler");
+        skip("clocks", "no C compiler");
         return;
     };
     let file = skew.display().to_string();

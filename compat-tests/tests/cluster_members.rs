@@ -6,6 +6,7 @@ use std::process::Command;
 
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
 use compat_tests::cluster::{ClusterSpec, Net, TestCluster};
+use compat_tests::suite::skip;
 use compat_tests::{eventually, skip_on_external_broker};
 use futures_util::StreamExt;
 use lapin::options::{BasicConsumeOptions, BasicGetOptions, BasicPublishOptions};
@@ -247,7 +248,10 @@ async fn nodes_discover_each_other_by_dns() {
         return;
     };
     if let Err(reason) = net.add_dns_name("cluster.leveret.test") {
-        println!("skipped: cannot set up DNS names for the nodes: {reason}");
+        skip(
+            "namespaces",
+            &format!("cannot set up DNS names for the nodes: {reason}"),
+        );
         return;
     }
     let mut cluster = TestCluster::on(
@@ -322,7 +326,7 @@ async fn inter_node_tls_refuses_nodes_without_a_certificate() {
     let hosts: Vec<String> = (0..3).map(|node| net.host(node)).collect();
     let files = match certificates(dir.path(), &hosts) {
         Ok(files) => files,
-        Err(reason) => return println!("skipped: no certificates can be made: {reason}"),
+        Err(reason) => return skip("openssl", &format!("cannot create certificates: {reason}")),
     };
     let [ca, certificate, key] = files.map(|path| path.display().to_string());
     let mut cluster = TestCluster::on(

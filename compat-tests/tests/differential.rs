@@ -12,6 +12,7 @@ use compat_tests::differential::oracle::Oracle;
 use compat_tests::differential::program::{Action, ChannelRef, Step};
 use compat_tests::differential::value::Value;
 use compat_tests::differential::{compare, framing, generate, program};
+use compat_tests::suite::skip;
 use compat_tests::{Broker, env_number};
 
 const VHOSTS: u64 = 4;
@@ -28,7 +29,10 @@ fn brokers() -> Option<(Oracle, Broker, Vec<BrokerPair>)> {
     let oracle = match Oracle::find(vhosts) {
         Ok(oracle) => oracle,
         Err(reason) => {
-            println!("skipped: no RabbitMQ to compare with: {reason}");
+            skip(
+                "differential",
+                &format!("no RabbitMQ to compare with: {reason}"),
+            );
             return None;
         }
     };

@@ -400,7 +400,7 @@ async fn every_metric_used_by_alerts_and_dashboards_is_exported() {
         println!("missing: {missing:?}");
         missing.is_empty().then_some(())
     });
-    if require_tool("the alert rules' syntax", &["promtool", "--version"]) {
+    if require_tool("prometheus", &["promtool", "--version"]) {
         let rules = [docker.join("alerts.yml"), docker.join("alerts.test.yml")];
         for (args, file) in [["check", "rules"], ["test", "rules"]].iter().zip(&rules) {
             let out = Command::new("promtool").args(args).arg(file).output();

@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use compat_tests::cluster::{ClusterSpec, Net, TestCluster};
 use compat_tests::history::History;
+use compat_tests::suite::skip;
 use compat_tests::{SmallDisk, env_number, skip_on_external_broker};
 use faults::{DISK_MIB, Fault, FaultTargets, Nemesis};
 use load::queues::{QueueKind, declare_kinds, with_dead_letter_queues};
@@ -97,7 +98,7 @@ fn fault_environment(
     let mut cluster = TestCluster::on(net, &spec);
     let clocks = cluster.enable_clock_skew();
     if let Err(reason) = &clocks {
-        println!("skipped: clocks cannot be moved: {reason}");
+        skip("clocks", &format!("clocks cannot be moved: {reason}"));
     }
     let disks = if disks.len() == nodes {
         disks

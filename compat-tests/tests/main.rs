@@ -1,6 +1,7 @@
 //! All integration suites in one binary, so that it is linked once and other suites can run while one waits.
 //!
 //! To run one suite: `cargo test --profile quick --workspace --test suites crash::`.
+//! A test that takes minutes is marked `#[ignore = "slow: REASON"]`. `-- --ignored` runs those tests, and CI runs both kinds.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
 mod common;

@@ -2,12 +2,11 @@
 //!
 //! The browser tests are in `compat-tests/page`, one file for each page.
 
-use std::panic::catch_unwind;
 use std::process::Command;
 
 use compat_tests::suite::{
-    OutputFormat, install_dir, install_once, notice, require_apt_packages, require_tool, run,
-    run_suite, source_dir,
+    OutputFormat, install_dir, install_once, require_apt_packages, require_tool, run, run_suite,
+    source_dir,
 };
 use compat_tests::{TestNode, binary, run_isolated};
 
@@ -57,8 +56,6 @@ fn page_code_passes_lint_and_type_checks() {
 }
 
 /// Runs one half of the browser tests with its own broker and browser, so that the two halves can overlap.
-///
-/// The browser sometimes fails by itself on a busy host, so a failed run is reported and retried once.
 fn run_in_browser(part: &str, test: &str) {
     if !install_tools()
         || !require_apt_packages(SUITE, &["chromium-headless-shell"], &BROWSER_PROBE)
@@ -66,25 +63,21 @@ fn run_in_browser(part: &str, test: &str) {
     {
         return;
     }
-    let run_once = || {
-        let node = TestNode::start(&[]);
-        let mut tests = npm("test --silent");
-        // Some tests start their own nodes in order to stop them.
-        tests.env("LEVERET_BIN", binary()).env("PAGE_PART", part);
-        run_suite(&node, SUITE, OutputFormat::Tap, tests);
-    };
-    if catch_unwind(run_once).is_err() {
-        notice(&format!("{test}: failed; retrying once"));
-        run_once();
-    }
+    let node = TestNode::start(&[]);
+    let mut tests = npm("test --silent");
+    // Some tests start their own nodes in order to stop them.
+    tests.env("LEVERET_BIN", binary()).env("PAGE_PART", part);
+    run_suite(&node, SUITE, OutputFormat::Tap, tests);
 }
 
 #[test]
+#[ignore = "slow: runs a browser for minutes"]
 fn first_half_of_the_browser_tests_passes() {
     run_in_browser("1/2", "page::first_half_of_the_browser_tests_passes");
 }
 
 #[test]
+#[ignore = "slow: runs a browser for minutes"]
 fn second_half_of_the_browser_tests_passes() {
     run_in_browser("2/2", "page::second_half_of_the_browser_tests_passes");
 }

@@ -25,7 +25,7 @@ fn dashboards_have_data(amqp: &str, metrics: &[String]) {
 
 #[test]
 fn every_query_of_the_dashboards_has_data_in_a_real_prometheus() {
-    if !require_tool("dashboards", &["prometheus", "--version"]) {
+    if !require_tool("prometheus", &["prometheus", "--version"]) {
         return;
     }
     if std::env::var("COMPAT_PROMETHEUS_NODES").as_deref() == Ok("3") {

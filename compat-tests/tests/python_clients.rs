@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use compat_tests::suite::{install_dir, pytest, python, run, source_dir};
+use compat_tests::suite::{install_dir, pytest, python, run, skip, source_dir};
 use compat_tests::{Settings, TestNode};
 
 const SETTINGS: Settings<'static> = &[
@@ -18,6 +18,9 @@ const SETTINGS: Settings<'static> = &[
 
 #[test]
 fn every_python_client_test_passes() {
+    if std::env::var_os("RABBITMQADMIN_V2").is_none() {
+        skip("rabbitmqadmin", "RABBITMQADMIN_V2 is not set");
+    }
     pytest(&TestNode::start(SETTINGS), "python", &[]);
 }
 

@@ -20,6 +20,7 @@ use crate::backup::{download, restore_and_start};
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, cmq, connect, persistent, sqs, web};
 use compat_tests::cluster::TestCluster;
 use compat_tests::history::History;
+use compat_tests::suite::skip;
 use compat_tests::{
     Broker, Settings, binary, eventually_async, skip_on_external_broker, workspace_dir,
 };
@@ -589,7 +590,7 @@ async fn a_cluster_is_upgraded_node_by_node_and_back_under_load() {
     let configured = std::env::var_os("COMPAT_RELEASED").map(PathBuf::from);
     let default = Some(workspace_dir().join("../shared/released")).filter(|path| path.exists());
     let Some(location) = configured.or(default) else {
-        println!("skipped: no release binary found; set COMPAT_RELEASED");
+        skip("released", "no release binary found; set COMPAT_RELEASED");
         return;
     };
     let releases = releases_in(&location);

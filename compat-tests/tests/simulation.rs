@@ -9,6 +9,7 @@ use std::path::Path;
 use compat_tests::{cargo, profile, suite_dir, target_dir, workspace_dir};
 
 #[test]
+#[ignore = "slow: compiles the broker a second time"]
 fn simulation_passes_for_its_fixed_seeds() {
     let output = cargo()
         .args(["test", "--profile", profile(), "--locked", "--target-dir"])

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::common::raw::RawClient;
 use crate::common::web::{connect_tcp, connect_tls, get, send};
+use compat_tests::suite::skip;
 use compat_tests::{
     Broker, Certificates, TempDir, eventually, free_port, skip_on_external_broker, suite_dir,
 };
@@ -205,7 +206,7 @@ fn under_tls_the_proxy_header_comes_before_the_handshake() {
         .status();
     match ran {
         Ok(status) => assert!(status.success(), "{}", broker.log()),
-        Err(_) => println!("skipped: there is no python3 here"),
+        Err(_) => skip("python", "`python3` does not run here"),
     }
 }
 

@@ -12,6 +12,8 @@ use std::net::TcpListener;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use crate::suite::skip;
+
 /// A locally administered MAC address that no interface has.
 const UNUSED_MAC: &str = "02:00:00:00:00:01";
 /// A cluster binds this port to reserve a block of loopback addresses.
@@ -80,7 +82,10 @@ impl Net {
         match made {
             Ok(()) => Some(net),
             Err(reason) => {
-                println!("skipped: network namespaces cannot be made here: {reason}");
+                skip(
+                    "namespaces",
+                    &format!("cannot create network namespaces: {reason}"),
+                );
                 None
             }
         }

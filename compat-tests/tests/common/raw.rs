@@ -1,5 +1,5 @@
 //! A raw AMQP client that keeps sending when a well-behaved client would wait. Frames, class IDs and method IDs follow the AMQP 0-9-1
-//! specification (§2.3).
+//! specification.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
