@@ -6,9 +6,9 @@ FROM ${BUILD_IMAGE} AS build
 WORKDIR /src
 COPY . .
 # Keep function names for backtraces, but strip line tables.
-ENV CARGO_PROFILE_RELEASE_DEBUG=0 CARGO_PROFILE_RELEASE_STRIP=debuginfo
-RUN cargo build --release --locked --package leveret --bin leveret \
-    && mv target/release/leveret /usr/local/bin/leveret \
+ENV CARGO_PROFILE_DIST_DEBUG=0 CARGO_PROFILE_DIST_STRIP=debuginfo
+RUN cargo build --profile dist --locked --package leveret --bin leveret \
+    && mv target/dist/leveret /usr/local/bin/leveret \
     && rm -rf target
 
 FROM ${RUN_IMAGE}

@@ -36,10 +36,6 @@ fn rewrite_index(html: &str, version: &str, names: &[String]) -> String {
         .replace("</head>", &format!("{links}</head>"))
 }
 
-#[expect(
-    clippy::print_stdout,
-    reason = "build scripts send instructions to cargo on stdout"
-)]
 fn main() -> Result<(), Error> {
     println!("cargo::rerun-if-changed={PAGE_DIR}");
     let out = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default());

@@ -4,7 +4,7 @@
 //! run it.
 #![no_main]
 
-use leveret::model::batch::{Batch, BatchError, BatchItem, message, compact_entry};
+use leveret::model::batch::{Batch, BatchError, BatchItem, compact_entry, message};
 use leveret::model::set::{MemoryPages, SetMachine};
 use leveret::model::topology::Topology;
 use libfuzzer_sys::fuzz_target;
