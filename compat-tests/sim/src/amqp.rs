@@ -285,10 +285,17 @@ impl Client {
         }
         let is_complete = |partial: &mut PartialDelivery| partial.body.len() == partial.size;
         let PartialDelivery {
-            tag, redelivered, body, ..
+            tag,
+            redelivered,
+            body,
+            ..
         } = self.partial.take_if(is_complete)?;
         let body = body.freeze();
-        Some(Incoming::Delivered { tag, redelivered, body })
+        Some(Incoming::Delivered {
+            tag,
+            redelivered,
+            body,
+        })
     }
 
     fn handle_method(&mut self, ids: MethodId, mut arguments: Bytes) -> Option<Incoming> {

@@ -270,7 +270,8 @@ impl Faults {
 
     /// Ends every fault, except clock skew.
     pub fn heal(&mut self, sim: &mut Sim<'_>) {
-        let recoveries: Vec<Recovery> = std::mem::take(&mut self.recoveries).into_values().collect();
+        let recoveries: Vec<Recovery> =
+            std::mem::take(&mut self.recoveries).into_values().collect();
         for recovery in recoveries {
             self.recover(sim, recovery);
         }

@@ -247,7 +247,12 @@ impl History {
     }
 
     /// Records and checks a delivery. `moved` says whether the queue may have moved since the message was published.
-    pub fn delivered(&mut self, delivery: &Delivery, moved: bool, now: Duration) -> Result<(), String> {
+    pub fn delivered(
+        &mut self,
+        delivery: &Delivery,
+        moved: bool,
+        now: Duration,
+    ) -> Result<(), String> {
         let (id, plan) = (delivery.id, Arc::clone(&self.plan));
         let Some(record) = self.records.get_mut(&id) else {
             return Err(format!("{id} was delivered but never published"));
@@ -261,7 +266,10 @@ impl History {
             // A dead letter may arrive more than once and in any order.
             return match delivery.queue == DEAD && queue.dead_letters() {
                 true => Ok(()),
-                false => Err(format!("{id} came from {}", plan.queues[delivery.queue].name)),
+                false => Err(format!(
+                    "{id} came from {}",
+                    plan.queues[delivery.queue].name
+                )),
             };
         }
         // A replica that starts from a snapshot of the first level does not know what was delivered before.
@@ -277,7 +285,8 @@ impl History {
 
     fn check_copies(&self, id: MessageId) -> Result<(), String> {
         let record = &self.records[&id];
-        let deduplicated = self.plan.queues[id.queue].deduplication && !self.queue_was_missing(record);
+        let deduplicated =
+            self.plan.queues[id.queue].deduplication && !self.queue_was_missing(record);
         match record.fresh > if deduplicated { 1 } else { record.attempts } {
             true => Err(format!(
                 "duplicate: {id} was published {} times and delivered {} times as a new message",
@@ -364,7 +373,8 @@ impl History {
     pub fn outstanding(&self, confirmed_by: Duration, consumed_by: Duration) -> Vec<MessageId> {
         let removable = |record: &MessageRecord| {
             let mut removals = self.removals.iter();
-            removals.any(|one| one.queue == record.message.id.queue && record.published <= one.until)
+            removals
+                .any(|one| one.queue == record.message.id.queue && record.published <= one.until)
         };
         let outstanding = self.records.values().filter(|record| {
             record.protected

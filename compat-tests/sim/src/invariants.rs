@@ -144,7 +144,10 @@ fn led(world: &World) -> Result<(), String> {
         );
     }
     match sets.difference(&led).next() {
-        Some(set) => Err(format!("set {set} has no leader{}", describe_pipes(world, *set))),
+        Some(set) => Err(format!(
+            "set {set} has no leader{}",
+            describe_pipes(world, *set)
+        )),
         None => Ok(()),
     }
 }
@@ -181,12 +184,20 @@ fn check_empty(world: &World, at: usize, cluster: &Cluster) -> Result<(), String
         let left = handle.with(|replica| {
             let machine = replica.machine();
             let mut queues = machine.queues();
-            let (queue, left) = queues
-                .find(|(_, counts)| counts.ready + counts.unsettled + counts.delayed + counts.dead_letters > 0)?;
-            Some(format!("queue {queue}: {left:?} {}", describe_holders(machine)))
+            let (queue, left) = queues.find(|(_, counts)| {
+                counts.ready + counts.unsettled + counts.delayed + counts.dead_letters > 0
+            })?;
+            Some(format!(
+                "queue {queue}: {left:?} {}",
+                describe_holders(machine)
+            ))
         });
         if let Some(left) = left.flatten() {
-            return Err(format!("n{} set {set} {left}{}", at + 1, describe_pipes(world, set)));
+            return Err(format!(
+                "n{} set {set} {left}{}",
+                at + 1,
+                describe_pipes(world, set)
+            ));
         }
     }
     drains.map_or(Ok(()), |queue| {

@@ -103,7 +103,8 @@ pub async fn listen(dead: Arc<AtomicBool>) -> io::Result<impl Stream<Item = io::
         let dead = Arc::clone(&dead);
         async move {
             let accepted = listener.accept().await;
-            let wire = accepted.map(|(stream, _)| PeerWire(Box::new(KillableStream { stream, dead })));
+            let wire =
+                accepted.map(|(stream, _)| PeerWire(Box::new(KillableStream { stream, dead })));
             Some((wire, listener))
         }
     }))

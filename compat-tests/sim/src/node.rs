@@ -9,13 +9,20 @@ use futures_util::future::BoxFuture;
 use leveret::base::{Clock, Millis, NodeId, PipeId, SetId, WallClock};
 use leveret::broker::alarm::Alarms;
 use leveret::broker::tls::NameFrom;
-use leveret::broker::{AmqpServer, AmqpSettings, self, AccessConfig, DirectClient, Broker, NodeOptions, ObjectLimits, Stats, pipe};
-use leveret::cluster::peer::{self, PeerHub, PeerLinks, OwnIdentity, PeerSecurity};
-use leveret::cluster::{self, Candidate, Cluster, ClusterOptions, Membership, FailureTimeouts, UpgradeOptions};
+use leveret::broker::{
+    self, AccessConfig, AmqpServer, AmqpSettings, Broker, DirectClient, NodeOptions, ObjectLimits,
+    Stats, pipe,
+};
+use leveret::cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity};
+use leveret::cluster::{
+    self, Candidate, Cluster, ClusterOptions, FailureTimeouts, Membership, UpgradeOptions,
+};
 use leveret::http::QueueApi;
 use leveret::log::LogOptions;
 use leveret::log::faulty_disk::FaultyDisk;
-use leveret::model::topology::{Formation, NodeRecord, NodeState, QueueDefaults, InitialDefinitions};
+use leveret::model::topology::{
+    Formation, InitialDefinitions, NodeRecord, NodeState, QueueDefaults,
+};
 use leveret::raft::GroupOptions;
 use leveret::rt::Supervisor;
 use leveret::session::{MessageInterceptors, SessionConfig};
@@ -207,7 +214,10 @@ async fn enter_cluster(
         let node = &state.nodes[at];
         (node.token, node.membership.clone())
     });
-    let (own, security) = (Arc::new(OwnIdentity::default()), PeerSecurity::new("sim", None));
+    let (own, security) = (
+        Arc::new(OwnIdentity::default()),
+        PeerSecurity::new("sim", None),
+    );
     let hub = Arc::new(PeerHub::default());
     let links = PeerLinks::new(Arc::clone(&own), security.clone());
     if let Some(membership) = &member {

@@ -224,7 +224,10 @@ impl Operator {
         for at in self.world.present() {
             let (id, renews) = self.world.with(|state| {
                 let node = &state.nodes[at];
-                (node.membership.as_ref().map(|one| one.node), node.awaits_empty_disk)
+                (
+                    node.membership.as_ref().map(|one| one.node),
+                    node.awaits_empty_disk,
+                )
             });
             let Some(id) = id.filter(|_| !renews) else {
                 continue;
@@ -232,7 +235,8 @@ impl Operator {
             let left =
                 |cluster: &Arc<Cluster>| cluster.topology.read(|topology| topology.has_left(id));
             if clusters.iter().any(left) {
-                self.world.with(|state| state.nodes[at].awaits_empty_disk = true);
+                self.world
+                    .with(|state| state.nodes[at].awaits_empty_disk = true);
                 let down_ms = self.world.random_in(100..4000);
                 faults.schedule(down_ms, Recovery::ReplaceDisk(at));
             }
@@ -273,7 +277,9 @@ async fn put_rewind_policy(direct: &DirectClient) -> Result<(), BrokerError> {
         scope: PolicyScope::User,
         policy,
     };
-    direct.change_topology(TopologyCommand::Settings(put)).await?;
+    direct
+        .change_topology(TopologyCommand::Settings(put))
+        .await?;
     Ok(())
 }
 

@@ -164,8 +164,7 @@ fn combine(rng: &mut StdRng, number: usize, first_level: bool) -> Queue {
         queue.single_active = rng.random_bool(0.3);
         queue.delays = rng.random_bool(0.3);
         queue.sqs = rng.random_bool(0.5);
-        queue.sqs_only =
-            queue.sqs && !queue.single_active && !queue.rewind && rng.random_bool(0.4);
+        queue.sqs_only = queue.sqs && !queue.single_active && !queue.rewind && rng.random_bool(0.4);
         queue.spread = !queue.refuses_spread() && rng.random();
         // A purge excuses the loss of earlier messages, so only one queue is purged.
         queue.purges = number == LIVE && rng.random_bool(0.7);

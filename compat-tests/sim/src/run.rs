@@ -71,7 +71,9 @@ fn hosts<'a>(world: &World) -> Sim<'a> {
         .build();
     for at in 0..=world.plan.restore_node() {
         let host = world.clone();
-        sim.host(node::name(at), move || node::run_node(host.clone(), at, log_settings));
+        sim.host(node::name(at), move || {
+            node::run_node(host.clone(), at, log_settings)
+        });
         if at >= world.plan.founders {
             // A crashed host costs no time until it is started.
             sim.crash(node::name(at));

@@ -6,7 +6,7 @@ use leveret::model::topology::{KeyCommand, TopologyCommand};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::clients::{RETRY_EVERY, pause, wait_for_phase, request};
+use crate::clients::{RETRY_EVERY, pause, request, wait_for_phase};
 use crate::history::{Delivery, Message, MessageId};
 use crate::node::{self, Services};
 use crate::publisher::compose;
@@ -29,7 +29,10 @@ pub async fn create_key(world: &World) {
             note: String::new(),
         };
         let direct = services.direct();
-        direct.change_topology(TopologyCommand::Keys(put)).await.ok()
+        direct
+            .change_topology(TopologyCommand::Keys(put))
+            .await
+            .ok()
     };
     while request(world, 0, TIMEOUT, put).await.flatten().is_none() {
         sleep(RETRY_EVERY).await;

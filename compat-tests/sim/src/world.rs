@@ -314,7 +314,8 @@ impl World {
     }
 
     fn place(&self, node: usize, queue: usize) -> Option<Placement> {
-        let incarnation = self.with(|state| (state.nodes[node].token, state.nodes[node].incarnation));
+        let incarnation =
+            self.with(|state| (state.nodes[node].token, state.nodes[node].incarnation));
         self.cluster(node)?.topology.read(|topology| {
             let record = topology.queue("/", &self.plan.queues[queue].name)?;
             (record.active_sets().count() == 1).then(|| Placement {
@@ -371,7 +372,9 @@ impl World {
 
     pub fn delivered(&self, delivery: &Delivery) {
         let (id, consumer, redelivered) = (delivery.id, delivery.consumer, delivery.redelivered);
-        self.note(&format!("deliver {id} to {consumer} redelivered={redelivered}"));
+        self.note(&format!(
+            "deliver {id} to {consumer} redelivered={redelivered}"
+        ));
         if self.phase() == Phase::Restoring {
             self.with(|state| state.restored.insert(id));
             return;
