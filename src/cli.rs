@@ -8,6 +8,7 @@ pub mod doctor;
 mod keys;
 mod message;
 mod operator;
+mod pause;
 mod peek_rewind;
 pub mod probe;
 pub mod process;
@@ -30,6 +31,7 @@ use leveret::config::{
 };
 use leveret::http::api::definition_files;
 pub use message::{get, publish};
+pub use pause::{PauseArgs, set_paused};
 pub use peek_rewind::{PeekArgs, RewindArgs, peek, rewind};
 pub use redrive::{RedriveArgs, redrive};
 pub use rescue::rescue;
@@ -124,6 +126,10 @@ pub enum Command {
     Peek(PeekArgs),
     /// Deliver again the retained messages that were published since a given time (requires x-rewind)
     Rewind(RewindArgs),
+    /// Stop a queue's deliveries. It still accepts messages, and its consumers stay connected
+    Pause(PauseArgs),
+    /// Restart the deliveries of a paused queue
+    Resume(PauseArgs),
     /// Acknowledge, requeue or reject a message by its receipt handle, even if its consumer has disconnected
     Settle(SettleArgs),
     /// Show the history of traced messages: who published, received and acknowledged them, and when

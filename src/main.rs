@@ -65,6 +65,12 @@ fn main() -> ExitCode {
         Some(Command::Rewind(args)) => {
             run_with_config(&cli.options, |loaded| cli::rewind(&loaded.config, &args))
         }
+        Some(Command::Pause(args)) => run_with_config(&cli.options, |loaded| {
+            cli::set_paused(&loaded.config, &args, true)
+        }),
+        Some(Command::Resume(args)) => run_with_config(&cli.options, |loaded| {
+            cli::set_paused(&loaded.config, &args, false)
+        }),
         Some(Command::Settle(args)) => {
             run_with_config(&cli.options, |loaded| cli::settle(&loaded.config, &args))
         }

@@ -48,6 +48,29 @@ test('a consumer at its prefetch limit has no capacity, and “?” explains the
   await page.getByTestId('dialog').getByText('prefetch limit').waitFor();
 });
 
+test('a queue is paused and resumed from its page, and the overview lists it as paused', { skip }, async (t) => {
+  const name = await queue(t, 'paused');
+  const received = [];
+  const channel = await (await client(t, unique('worker'))).createChannel();
+  await channel.consume(name, (message) => received.push(message), { noAck: true });
+  const page = await visit(t, `#/${at(name)}`, { refresh: 1 });
+  await page.getByTestId('pause').click();
+  await page.getByTestId('dialog').getByRole('button', { name: 'Pause deliveries' }).click();
+  await page.getByTestId('paused').waitFor();
+  await page.locator('.title').getByText('paused', { exact: true }).waitFor();
+  await assertAccessible(page);
+  await publish(name, 'waits');
+  await until(async () => (await api('GET', at(name))).messages_ready === 1);
+  const overview = await visit(t, '#/', { refresh: 1 });
+  const listed = overview.getByTestId('attention').locator('li, tr').filter({ hasText: name });
+  await listed.waitFor();
+  assert.doesNotMatch(await listed.innerText(), /unavailable|consumers/);
+  assert.equal(received.length, 0);
+  await page.getByTestId('resume').click();
+  await page.getByTestId('pause').waitFor();
+  await until(async () => received.length === 1);
+});
+
 test('delayed messages are counted separately, and count as lost when the queue is deleted', { skip }, async (t) => {
   const name = await queue(t, 'delayed', { messages: 1 });
   if ((await api('GET', at(name))).messages_delayed === undefined) return t.skip('this release counts them as ready');

@@ -11,6 +11,7 @@ use crate::common::load;
 mod moving;
 mod ordered_move;
 mod over_http;
+mod pausing;
 mod shovelling;
 mod stopping;
 

@@ -71,6 +71,7 @@ impl Topology {
             TopologyCommand::Settings(command) => self.change_settings(command),
             TopologyCommand::Keys(command) => self.change_keys(now, command),
             TopologyCommand::UpdateQueue(command) => self.update_queue(now, command),
+            TopologyCommand::PauseQueue(command) => Ok(self.pause_queue(command)),
             TopologyCommand::SetAccount { vhost, account } => self.set_account(vhost, account),
             TopologyCommand::SetPermissions {
                 user,

@@ -8,6 +8,7 @@ use bytes::BufMut;
 
 use super::keys::KeyCommand;
 use super::members::MembersCommand;
+use super::pause::PauseQueue;
 use super::queue_settings::UpdateQueue;
 use super::record::{ExchangeName, QueueRecord};
 use super::settings::SettingsCommand;
@@ -200,6 +201,8 @@ pub enum TopologyCommand {
     Keys(KeyCommand),
     /// Changes the settings and tags of an existing queue.
     UpdateQueue(UpdateQueue),
+    /// Pauses or resumes a queue's deliveries.
+    PauseQueue(PauseQueue),
     /// Sets a vhost's account number. Reply: `Done` or `Failed`.
     SetAccount { vhost: String, account: u64 },
 }
@@ -478,6 +481,7 @@ impl TopologyCommand {
                 out.put_slice(&bytes);
             }
             Self::Keys(command) => command.encode(out),
+            Self::PauseQueue(command) => command.encode(out),
             Self::UpdateQueue(command) => command.encode(out),
             Self::SetAccount { vhost, account } => {
                 put_text(out, vhost);
@@ -506,6 +510,7 @@ impl TopologyCommand {
             Self::Keys(_) => 17,
             Self::UpdateQueue(_) => 18,
             Self::SetAccount { .. } => 19,
+            Self::PauseQueue(_) => 20,
         }
     }
 
@@ -514,6 +519,7 @@ impl TopologyCommand {
     pub fn required_level(&self) -> ClusterLevel {
         match self {
             Self::Keys(_) | Self::UpdateQueue(_) | Self::SetAccount { .. } => ClusterLevel::FOURTH,
+            Self::PauseQueue(_) => ClusterLevel::SIXTH,
             _ => ClusterLevel::FIRST,
         }
     }
@@ -583,6 +589,7 @@ impl TopologyCommand {
                 vhost: reader.text()?,
                 account: reader.varint()?,
             },
+            20 => Self::PauseQueue(PauseQueue::decode(reader)?),
             other => return Err(CodecError::UnknownTag(other)),
         })
     }

@@ -100,6 +100,7 @@ impl Topology {
             dead_letter: None,
             effective: None,
             settings: QueueSettings::default(),
+            pause: leveret_queue::set::PauseState::INITIAL,
         };
         if self.level >= ClusterLevel::FOURTH {
             (record.settings.created, record.settings.modified) = (now, now);

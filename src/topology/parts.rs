@@ -30,6 +30,8 @@ impl Topology {
         let mut record = record.clone();
         record.parts = parts;
         self.insert_queue(record.clone());
+        // A new partition may have been created before the latest pause or change of settings.
+        self.settings_changes.push(queue);
         self.parts_version += 1;
         self.bump_version();
         Ok(TopologyReply::Queue {

@@ -110,7 +110,7 @@ pub(super) struct RecentChanges {
 }
 
 impl RecentChanges {
-    fn push(&mut self, queue: QueueId) {
+    pub(super) fn push(&mut self, queue: QueueId) {
         self.last += 1;
         self.queues.push_back(queue);
         if self.queues.len() > CHANGES_MAX {

@@ -13,7 +13,7 @@ use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::VISIBILITY_TIMEOUT_MS_MIN;
 use leveret_base::{ClusterLevel, Millis, NodeId, QueueId, SessionId, SetId};
 use leveret_queue::set::{
-    DelayedRetry, Overflow, QueueConfig, RetainConfig, StreamRules, TimeoutAction,
+    DelayedRetry, Overflow, PauseState, QueueConfig, RetainConfig, StreamRules, TimeoutAction,
 };
 
 /// A queue's type.
@@ -142,6 +142,8 @@ pub struct QueueRecord {
     pub effective: Option<Arc<EffectivePolicy>>,
     /// Settings that were changed after it was declared.
     pub settings: QueueSettings,
+    /// Whether an operator has paused its deliveries.
+    pub pause: PauseState,
 }
 
 impl QueueRecord {
@@ -353,6 +355,7 @@ impl QueueRecord {
             deduplication: self.min_of_argument_and_policy("deduplication").map(Millis),
             groups: self.has_groups(),
             stream: self.stream_rules(),
+            pause: self.pause,
         }
     }
 

@@ -6,7 +6,8 @@
 //! - Version 2 is only read.
 //! - Version 3 is written at feature level 1.
 //! - Version 4 is written at feature levels 2 and 3, and appends the level.
-//! - Version 5 is written from feature level 4 on, and also appends access keys, queue settings and account numbers.
+//! - Version 5 is written at feature levels 4 and 5, and also appends access keys, queue settings and account numbers.
+//! - Version 6 is written from feature level 6 on, and also appends the pause states of queues.
 
 use std::sync::Arc;
 
@@ -31,7 +32,9 @@ use super::{ExchangeState, Target, Topology, Vhost};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{ClusterLevel, Digest, NodeId, QueueId, SessionId};
 
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
+/// The format without pause states.
+const VERSION_WITH_KEYS: u8 = 5;
 /// The format without the additions of feature level 4.
 const VERSION_WITH_LEVEL: u8 = 4;
 /// The format without a feature level.
@@ -48,6 +51,7 @@ impl Topology {
         out.put_u8(match self.level {
             ClusterLevel::FIRST => VERSION_WITHOUT_LEVEL,
             level if level < ClusterLevel::FOURTH => VERSION_WITH_LEVEL,
+            level if level < ClusterLevel::SIXTH => VERSION_WITH_KEYS,
             _ => VERSION,
         });
         out.put_varint(self.version);
@@ -110,6 +114,9 @@ impl Topology {
                 out.put_varint(*account);
                 out.put_blob(vhost.as_bytes());
             }
+        }
+        if self.level >= ClusterLevel::SIXTH {
+            self.put_pauses(&mut out);
         }
         out
     }
@@ -186,13 +193,16 @@ impl Topology {
         if version >= VERSION_WITH_LEVEL {
             topology.level = ClusterLevel(reader.u8()?);
         }
-        if version == VERSION {
+        if version >= VERSION_WITH_KEYS {
             topology.keys = get_keys(reader)?;
             topology.get_all_queue_settings(reader)?;
             for _ in 0..reader.varint()? {
                 let account = reader.varint()?;
                 topology.assign_account(&reader.text()?, account);
             }
+        }
+        if version == VERSION {
+            topology.get_pauses(reader)?;
         }
         topology.assign_missing_accounts();
         topology.match_all_policies();
@@ -445,5 +455,6 @@ fn get_queue(reader: &mut Reader<'_>, topology: &Topology) -> Result<QueueRecord
         dead_letter,
         effective: None,
         settings: QueueSettings::default(),
+        pause: leveret_queue::set::PauseState::INITIAL,
     })
 }

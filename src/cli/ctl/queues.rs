@@ -21,6 +21,22 @@ pub static COMMANDS: &[CommandSpec] = &[
     ),
     spec(
         CTL,
+        "pause_queue",
+        "queue",
+        "",
+        "Stops a queue's deliveries",
+        |call| change_deliveries(call, "pause", "Pausing"),
+    ),
+    spec(
+        CTL,
+        "resume_queue",
+        "queue",
+        "",
+        "Restarts the deliveries of a paused queue",
+        |call| change_deliveries(call, "resume", "Resuming"),
+    ),
+    spec(
+        CTL,
         "delete_queue",
         "queue",
         "if-empty if-unused force",
@@ -159,6 +175,24 @@ fn purge_queue(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     )?;
     match reply.status {
         404 => Err(CommandFailure::error(exit::UNAVAILABLE, "not_found")),
+        _ if reply.is_success() => Ok(CommandOutput::Nothing),
+        _ => Err(api_failure(&reply)),
+    }
+}
+
+fn change_deliveries(
+    call: &Invocation,
+    action: &str,
+    banner: &str,
+) -> Result<CommandOutput, CommandFailure> {
+    let (vhost, queue) = (call.vhost(), call.arg("queue"));
+    call.banner(format!("{banner} queue '{queue}' in vhost '{vhost}' ..."));
+    let reply = call.request("PUT", &api_path(&["queues", vhost, queue, action]), None)?;
+    match reply.status {
+        404 => Err(CommandFailure::error(
+            exit::UNAVAILABLE,
+            format!("no queue '{queue}' in vhost '{vhost}'"),
+        )),
         _ if reply.is_success() => Ok(CommandOutput::Nothing),
         _ => Err(api_failure(&reply)),
     }

@@ -42,6 +42,7 @@ mod peek;
 mod peers;
 mod permissions;
 mod policies;
+mod queue_pause;
 mod queue_settings;
 mod queue_stats;
 mod queues;

@@ -316,6 +316,7 @@ fn name_of(names: &[(NodeId, String)], id: NodeId) -> String {
 fn base_row(placements: &Placements, record: &QueueRecord, reachable: bool) -> Value {
     let (leader, members) = placements.find(record.set());
     let state = match (reachable, leader.is_some()) {
+        (true, true) if record.is_paused() => "paused",
         (true, true) => "running",
         (true, false) => "minority",
         (false, _) => "down",
@@ -331,6 +332,7 @@ fn base_row(placements: &Placements, record: &QueueRecord, reachable: bool) -> V
         "arguments": values::from_table(&record.arguments),
         "node": leader.clone().unwrap_or_else(|| name_of(&placements.names, record.node)),
         "state": state,
+        "paused": record.is_paused(),
         "internal": false,
         "internal_owner": false,
         "policy": effective.and_then(|effective| effective.policy.clone()),

@@ -11,8 +11,8 @@ use super::error::ApiError;
 use super::{
     Context, HandlerResult, bindings, configuration, connections, definitions, doctor, events,
     exchanges, health, import, keys, limits, log, message_actions, messages, nodes, overview, peek,
-    permissions, policies, queue_settings, queues, quorum, receipts, sets, shovels, trace, users,
-    vhosts,
+    permissions, policies, queue_pause, queue_settings, queues, quorum, receipts, sets, shovels,
+    trace, users, vhosts,
 };
 
 /// The access that an endpoint requires.
@@ -180,6 +180,8 @@ const TABLE: &[ApiRoute] = table! {
         GET Any queues::get(vhost, name), PUT Any "declare" queues::declare(vhost, name), DELETE Any "delete" queues::delete(vhost, name);
     "queues/{v}/*/bindings": GET Any bindings::list_for_queue(vhost, queue);
     "queues/{v}/*/contents" "queue {2} in vhost {1}": DELETE Any "purge" queues::purge(vhost, name);
+    "queues/{v}/*/pause" "queue {2} in vhost {1}": PUT Any "pause" queue_pause::pause(vhost, name);
+    "queues/{v}/*/resume" "queue {2} in vhost {1}": PUT Any "resume" queue_pause::resume(vhost, name);
     "queues/{v}/*/get": POST Any "" messages::get(vhost, queue);
     "queues/{v}/*/actions" "queue {2} in vhost {1}": POST Admin "act on" queues::post_action(vhost, name);
     "bindings": GET Any bindings::all();

@@ -3,8 +3,8 @@
 use bytes::{BufMut, BytesMut};
 
 use crate::set::{
-    ConsumerConfig, Credit, DelayedRetry, Overflow, QueueConfig, RetainConfig, StreamRules,
-    StreamStart, TimeoutAction,
+    ConsumerConfig, Credit, DelayedRetry, Overflow, PauseState, QueueConfig, RetainConfig,
+    StreamRules, StreamStart, TimeoutAction,
 };
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{Millis, SessionId};
@@ -16,6 +16,7 @@ const CONFIG_VERSION: u8 = 2;
 const CONFIG_VERSION_SECOND: u8 = 3;
 const CONFIG_VERSION_FOURTH: u8 = 4;
 const CONFIG_VERSION_FIFTH: u8 = 5;
+const CONFIG_VERSION_SIXTH: u8 = 6;
 
 fn decode_timeout_action(byte: u8) -> Result<TimeoutAction, Truncated> {
     match byte {
@@ -29,6 +30,7 @@ fn decode_timeout_action(byte: u8) -> Result<TimeoutAction, Truncated> {
 pub(super) fn encode_config(out: &mut BytesMut, config: &QueueConfig) {
     let needs_second_level = config.retain.is_some() || config.deduplication.is_some();
     let version = match config.receive_limit.is_some() {
+        _ if config.pause != PauseState::INITIAL => CONFIG_VERSION_SIXTH,
         _ if config.groups => CONFIG_VERSION_FIFTH,
         true => CONFIG_VERSION_FOURTH,
         false if needs_second_level => CONFIG_VERSION_SECOND,
@@ -82,11 +84,14 @@ pub(super) fn encode_config(out: &mut BytesMut, config: &QueueConfig) {
     if version >= CONFIG_VERSION_FIFTH {
         out.put_flag(config.groups);
     }
+    if version >= CONFIG_VERSION_SIXTH {
+        out.put_varint(config.pause.0);
+    }
 }
 
 pub(super) fn decode_config(reader: &mut Reader<'_>) -> Result<Box<QueueConfig>, Truncated> {
     let version = reader.u8()?;
-    if !(CONFIG_VERSION..=CONFIG_VERSION_FIFTH).contains(&version) {
+    if !(CONFIG_VERSION..=CONFIG_VERSION_SIXTH).contains(&version) {
         return Err(Truncated);
     }
     let flags = reader.u8()?;
@@ -119,6 +124,7 @@ pub(super) fn decode_config(reader: &mut Reader<'_>) -> Result<Box<QueueConfig>,
         receive_limit: None,
         groups: false,
         stream: None,
+        pause: PauseState::INITIAL,
     };
     let retry = reader.u8()?;
     if retry != 0 {
@@ -148,6 +154,9 @@ pub(super) fn decode_config(reader: &mut Reader<'_>) -> Result<Box<QueueConfig>,
     }
     if version >= CONFIG_VERSION_FIFTH {
         config.groups = reader.flag()?;
+    }
+    if version >= CONFIG_VERSION_SIXTH {
+        config.pause = PauseState(reader.varint()?);
     }
     Ok(Box::new(config))
 }

@@ -2,7 +2,7 @@
 
 use bytes::BufMut;
 
-use crate::set::{ConsumerChannel, PartChange, PartStatus, WindowEntry};
+use crate::set::{ConsumerChannel, PartChange, PartStatus, PauseState, WindowEntry};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{Millis, SessionId};
 
@@ -83,6 +83,7 @@ pub fn put_part_status(out: &mut impl BufMut, status: &PartStatus) {
     out.put_varint(status.dead_letters);
     out.put_varint(status.retained);
     put_channel(out, status.active);
+    out.put_varint(status.pause.0);
 }
 
 /// Reads what [`put_part_status`] wrote.
@@ -99,6 +100,7 @@ pub fn get_part_status(reader: &mut Reader<'_>) -> Result<PartStatus, Truncated>
         dead_letters: reader.varint()?,
         retained: reader.varint()?,
         active: get_channel(reader)?,
+        pause: PauseState(reader.varint()?),
     })
 }
 

@@ -237,6 +237,13 @@ fn every_command_round_trips() {
         Command::Configure {
             queue: QueueId(1),
             config: Box::new(QueueConfig {
+                pause: crate::set::PauseState(301),
+                ..queue_config.clone()
+            }),
+        },
+        Command::Configure {
+            queue: QueueId(1),
+            config: Box::new(QueueConfig {
                 groups: true,
                 ..queue_config
             }),

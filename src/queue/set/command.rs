@@ -336,6 +336,8 @@ pub struct QueueConfig {
     pub deduplication: Option<Millis>,
     /// Set for a stream, with its retention rules. A queue never becomes a stream, nor a stream a queue.
     pub stream: Option<StreamRules>,
+    /// Whether an operator has paused deliveries (from [`ClusterLevel::SIXTH`] on).
+    pub pause: super::PauseState,
 }
 
 /// How long a queue retains messages, counted from when they became visible.

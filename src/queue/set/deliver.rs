@@ -14,9 +14,14 @@ use super::queue::{Queue, QueueContext};
 use leveret_base::ConsumerId;
 
 impl Queue {
-    /// Whether deliveries wait for older messages: those in the queue's previous broker set, or those that were leased ahead.
+    /// Whether the queue is paused, or this partition waits for the messages in the queue's previous broker set.
+    pub(super) fn is_paused_or_held(&self) -> bool {
+        self.config.pause.is_paused() || self.part.held
+    }
+
+    /// Whether the queue is paused or held, or waits for messages that were leased ahead.
     pub(super) fn withholds_deliveries(&self, context: &QueueContext) -> bool {
-        self.part.held || self.awaits_recall(context)
+        self.is_paused_or_held() || self.awaits_recall(context)
     }
 
     pub(super) fn next_consumer(

@@ -286,7 +286,7 @@ impl Queue {
     /// The number of ready messages, or 0 if none can be delivered.
     pub(super) fn deliverable(&mut self, context: &mut QueueContext) -> u64 {
         let blocked = self.groups.is_some() && self.head(0, context.store.get_mut()).is_none();
-        if blocked || self.part.held {
+        if blocked || self.is_paused_or_held() {
             return 0;
         }
         self.ready

@@ -238,6 +238,9 @@ impl SetMachine {
             let Some(queue) = queue.filter(|_| consumer.attached) else {
                 continue;
             };
+            if queue.config.pause.is_paused() {
+                continue;
+            }
             if consumer.read_only {
                 assert!(
                     consumer.available_credit() == 0 || queue.readers.waiting.contains(id),

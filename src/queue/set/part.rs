@@ -9,6 +9,7 @@
 use super::deduplication::WindowEntry;
 use super::effect::{Effects, Reply};
 use super::machine::SetMachine;
+use super::pause::PauseState;
 use super::queue::{Queue, QueueContext};
 use leveret_base::{ClusterLevel, ConsumerId, QueueId, SessionId, limits};
 
@@ -30,7 +31,7 @@ pub enum PartChange {
     Open,
 }
 
-/// The state of a queue partition, as needed by a move.
+/// The state of a queue partition, as needed by a move or a pause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PartStatus {
     /// Whether it refuses publishes.
@@ -49,6 +50,8 @@ pub struct PartStatus {
     pub retained: u64,
     /// The channel of the single active consumer.
     pub active: Option<ConsumerChannel>,
+    /// The newest pause state that has reached it.
+    pub pause: PauseState,
 }
 
 /// The replicated flags of a queue partition.
@@ -152,6 +155,7 @@ impl Queue {
             dead_letters: self.outbox.len() as u64,
             retained: self.retained_count(),
             active: active.map(|consumer| (consumer.session, consumer.channel)),
+            pause: self.config.pause,
         }
     }
 

@@ -9,7 +9,7 @@ use super::effect::{Effect, Effects, Reply};
 use super::lease::{Consumer, InFlightRuns, Leases, Timer};
 use super::machine::SetMachine;
 use super::queue::Queue;
-use super::{Command, Credit, Rewind, Source, receiver_of};
+use super::{Command, Credit, PauseState, Rewind, Source, receiver_of};
 use leveret_base::{ClusterLevel, ConsumerId, PipeId, QueueId, SessionId};
 
 impl SetMachine {
@@ -202,6 +202,9 @@ impl SetMachine {
             config.receive_limit = None;
         }
         config.groups &= self.level >= ClusterLevel::FIFTH;
+        if self.level < ClusterLevel::SIXTH {
+            config.pause = PauseState::INITIAL;
+        }
         config.normalized()
     }
 
@@ -273,6 +276,7 @@ impl SetMachine {
                 QueueConfig {
                     stream,
                     groups,
+                    pause: config.pause.max(queue.config.pause),
                     ..config
                 }
                 .normalized(),
@@ -448,6 +452,10 @@ impl SetMachine {
             return Reply::NoQueue;
         };
         queue.touch(&mut self.context);
+        if queue.config.pause.is_paused() {
+            self.context.totals.got_nothing += 1;
+            return Reply::GotNothing;
+        }
         if self.level >= ClusterLevel::SIXTH {
             queue.start_contention(&mut self.context);
         }

@@ -151,7 +151,7 @@ impl Queue {
     ) {
         while self.ready > 0
             && self.contended.is_none()
-            && !self.part.held
+            && !self.is_paused_or_held()
             && let Some(id) = self.sole_consumer()
             && let capacity = context
                 .consumers

@@ -4,8 +4,8 @@
 //! ([`super::history`]), and gets the unread run that became visible first. At the end it waits for new messages. Its leases have no
 //! deadline: they only count against its credit and keep their log entries alive.
 //!
-//! After every command, no reader with capacity has unread messages. Readers do not affect the queue's counts, rotation, expiry or
-//! exclusive consumer. Retention is in [`super::history`].
+//! After every command, no reader with capacity has unread messages, unless the queue is paused. Readers do not affect the queue's counts,
+//! rotation, expiry or exclusive consumer. Retention is in [`super::history`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,7 +69,9 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        while let Some(id) = self.readers.runnable.pop_first() {
+        while !self.config.pause.is_paused()
+            && let Some(id) = self.readers.runnable.pop_first()
+        {
             self.dispatch_to_reader(id, context, effects);
         }
     }

@@ -206,7 +206,7 @@ impl Queue {
         effects: &mut Effects,
     ) -> (Vec<ReceivedRun>, bool) {
         let mut runs = Vec::new();
-        if self.part.held {
+        if self.is_paused_or_held() {
             return (runs, false);
         }
         let credit = context

@@ -10,7 +10,7 @@
 //! | From version 8 | | Per queue: receive limit, waiting nodes, returned and picked messages |
 //! | From version 9 | | Queues with groups and the last message of each; originals of deduplicated publishes |
 //! | From version 10 | | Read-ahead of consumers; per queue, the count of recalled messages |
-//! | From version 11 | | Epochs of pipes; per queue, partition flags, contention and deduplication gaps |
+//! | From version 11 | | Epochs of pipes; per queue, partition flags, contention, deduplication gaps and pause state |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
 //! Version 9 ([`GROUPS`]) was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
@@ -24,6 +24,7 @@ use super::lease::{InFlightRuns, Piece, Timer};
 use super::machine::{SetMachine, SnapshotError};
 use super::pages::Pages;
 use super::part::PartFlags;
+use super::pause::PauseState;
 use super::queue::Queue;
 use super::stored::{In, Out, PutLen, Stored};
 use super::stream::StreamIndex;
@@ -379,6 +380,12 @@ impl SetMachine {
             queue.put(out);
             gaps.put(out);
         }
+        let pauses = self
+            .queues
+            .values()
+            .map(|queue| (queue.id, queue.config.pause));
+        let pauses = pauses.filter(|(_, pause)| *pause != PauseState::INITIAL);
+        pauses.collect::<Vec<_>>().put(out);
     }
 
     fn get_sixth(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -390,6 +397,10 @@ impl SetMachine {
         for _ in 0..from.varint()? {
             let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
             queue.deduplication.get_or_insert_default().gaps = Stored::get(from)?;
+        }
+        for _ in 0..from.varint()? {
+            let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
+            Arc::make_mut(&mut queue.config).pause = Stored::get(from)?;
         }
         Ok(())
     }

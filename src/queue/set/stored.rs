@@ -17,6 +17,7 @@ use super::lease::{ChannelLimit, Consumer, InFlightRuns, LeasedRun, Leases, Piec
 use super::machine::Pipe;
 use super::pages::{Run, get_run, put_run};
 use super::part::PartFlags;
+use super::pause::PauseState;
 use super::priority_level::PriorityLevel;
 use super::queue::Queue;
 use super::reader::HistoryReaders;
@@ -59,7 +60,9 @@ macro_rules! newtype {
         }
     )*};
 }
-newtype!(Millis, Position, QueueId, ConsumerId, SessionId, NodeId);
+newtype!(
+    Millis, Position, QueueId, ConsumerId, SessionId, NodeId, PauseState
+);
 
 /// Encodes the listed fields in order. Fields after `+` are stored in another section, or not at all.
 macro_rules! fields {
@@ -188,7 +191,7 @@ fields!(QueueConfig {
     auto_delete,
     delayed_retry,
     stream
-} + { retain, deduplication, receive_limit, groups });
+} + { retain, deduplication, receive_limit, groups, pause });
 fields!(ReturnedReceipt { no, due });
 fields!(PartFlags {
     epoch,

@@ -53,8 +53,10 @@ impl Queue {
         let Some(mut stream) = self.stream.take() else {
             return;
         };
-        for id in std::mem::take(&mut self.rotation).into_values().flatten() {
-            self.deliver_from_stream(id, &mut stream, context, effects);
+        if !self.config.pause.is_paused() {
+            for id in std::mem::take(&mut self.rotation).into_values().flatten() {
+                self.deliver_from_stream(id, &mut stream, context, effects);
+            }
         }
         let mut budget = limits::DEADLINES_PER_APPLY_MAX;
         self.enforce_size_limit(&mut stream, &mut budget, context);

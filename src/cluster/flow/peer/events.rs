@@ -371,6 +371,7 @@ mod test {
                 dead_letters: 4,
                 retained: 5,
                 active: Some((leveret_base::SessionId(6), 7)),
+                pause: leveret_queue::set::PauseState(8),
             }),
             Reply::Window(Vec::new()),
         ];

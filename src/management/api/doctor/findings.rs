@@ -65,6 +65,8 @@ pub struct GrowingQueue {
     pub duration: Duration,
     /// The number of its consumers.
     pub consumers: u32,
+    /// Whether an operator has paused its deliveries.
+    pub paused: bool,
 }
 
 /// A shovel that has failed, or has not managed to connect.
@@ -237,14 +239,21 @@ fn stuck(node: &str, one: &StuckChannel) -> Finding {
 }
 
 fn growing(one: &GrowingQueue) -> Finding {
+    let circumstance = if one.paused {
+        "and its deliveries are paused".to_owned()
+    } else {
+        format!("with {} consumers", one.consumers)
+    };
     let what = format!(
-        "it has grown steadily for {}, from {} to {} messages, with {} consumers",
+        "it has grown steadily for {}, from {} to {} messages, {circumstance}",
         format_duration(one.duration),
         one.from,
         one.to,
-        one.consumers
     );
     let next = match one.consumers {
+        _ if one.paused => {
+            "Resume the queue with `leveret resume` when the reason for the pause has passed"
+        }
         0 => "Start a consumer, or delete the queue if its messages are not needed",
         _ => "Start more consumers, or find out why the existing ones are slow",
     };

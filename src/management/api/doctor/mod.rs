@@ -349,9 +349,9 @@ fn growing_queues(api: &Api, threshold: Duration) -> Vec<GrowingQueue> {
             if !handle.group().is_none_or(|group| group.is_leader()) {
                 return None;
             }
-            let title = cluster.topology.read(|topology| {
+            let (title, paused) = cluster.topology.read(|topology| {
                 let record = topology.queue_by_id(queue)?;
-                (record.kind != QueueKind::Stream).then(|| record.title())
+                (record.kind != QueueKind::Stream).then(|| (record.title(), record.is_paused()))
             })?;
             let stats = handle.with(|replica| replica.machine().queue_stats(queue));
             Some(GrowingQueue {
@@ -360,6 +360,7 @@ fn growing_queues(api: &Api, threshold: Duration) -> Vec<GrowingQueue> {
                 to: growth.peak,
                 duration: now.duration_since(growth.since),
                 consumers: stats.flatten()?.consumers,
+                paused,
             })
         });
     growing_queues.take(FINDINGS_PER_KIND_MAX).collect()

@@ -204,7 +204,7 @@ function deadLetters(page) {
   /** @param {any} queue */
   const peek = async (queue) => {
     // A peek needs the leader of the queue's broker set.
-    if (!['running', 'idle'].includes(queue.state) || !page.may('read', queue.vhost, queue.name)) return;
+    if (!['running', 'idle', 'paused'].includes(queue.state) || !page.may('read', queue.vhost, queue.name)) return;
     const response = await page.api.maybe(at(queue), { count: 1, truncate: 1 }).catch(() => null);
     known.set(at(queue), Boolean(response?.items[0]?.properties?.headers?.['x-death']));
   };
@@ -269,10 +269,10 @@ function attention(findings, { fullest = [], growing = [], redelivering = [], un
     row.reasons.push(reasons);
     queues.set(key, row);
   };
-  for (const queue of unavailable) add(queue, `unavailable (${queue.state})`);
+  for (const queue of unavailable) add(queue, queue.state === 'paused' ? 'paused' : `unavailable (${queue.state})`);
   for (const queue of growing.length > 0 ? growing : fullest)
     if (queue.type !== 'stream' && queue.messages_details?.rate >= 1)
-      add(queue, queue.consumers > 0 ? 'growing: consumers cannot keep up' : 'growing');
+      add(queue, queue.consumers > 0 && queue.state !== 'paused' ? 'growing: consumers cannot keep up' : 'growing');
   for (const queue of fullest) if (lacksConsumers(queue)) add(queue, isDead(queue) ? 'dead letters' : 'no consumers');
   for (const queue of redelivering)
     if (queue.message_stats?.redeliver_details?.rate >= 1) add(queue, `${rate(queue.message_stats.redeliver_details.rate)} redelivered`);

@@ -11,6 +11,7 @@ import { bytes, COUNT_HELP, date, number, plural, rate, storedMessages } from '.
 import { moveCounterField, trackTransfer } from '../lib/transfer.js';
 import { publishForm, messageCard } from '../lib/message.js';
 import { args, badge, empty, facts, link, section, to } from '../lib/components.js';
+import { pauseControls } from '../lib/pause.js';
 import { destinationField, requireQueue, mayPublish, queueTabs } from '../lib/queue.js';
 import { notLoaded } from '../lib/secondary.js';
 import { settings } from '../lib/settings.js';
@@ -65,7 +66,8 @@ const VIEWS = [
 ];
 
 /** @param {string} state */
-const stateOf = (state) => badge(state, ['running', 'idle'].includes(state) ? '' : ['flow', 'minority'].includes(state) ? 'warn' : 'bad');
+const stateOf = (state) =>
+  badge(state, ['running', 'idle'].includes(state) ? '' : ['flow', 'minority', 'paused'].includes(state) ? 'warn' : 'bad');
 
 /** The arguments that have no abbreviation. @param {any} queue */
 const otherArguments = (queue) =>
@@ -262,17 +264,19 @@ function queuePage(page) {
     const stream = queue.type === 'stream';
     const canConsume = !stream && page.may('read', vhost, name);
     const canDelete = page.may('configure', vhost, name);
+    const pause = pauseControls(page, queue);
     return [
       h('p', { class: 'crumbs' }, link('#/queues', 'Queues and Streams'), page.vhosts.length > 1 && ` › ${vhost}`),
-      h('div', { class: 'title' }, h('h1', name), badge(queue.type), stateOf(queue.state), chart.selector()),
+      h('div', { class: 'title' }, h('h1', name), badge(queue.type), stateOf(queue.state), pause.button, chart.selector()),
       queueTabs(page, queue),
+      pause.notice,
       h('div', { class: 'charts' }, chart.lengths(queue), chart.rates(stats, RATES)),
       section('queue-details', 'Details', details(page, queue)),
       settings(page, queue),
       section('queue-consumers', 'Consumers', consumers.show(queue.consumer_details ?? []), { count: queue.consumer_details?.length ?? 0 }),
       section('queue-bindings', 'Bindings', binds ? bound.show(binds) : notLoaded(), { open: false, count: binds?.length }),
       mayPublish(page, vhost) && section('queue-publish', 'Publish message', publish, { open: false }),
-      canConsume && section('queue-get', 'Get messages', get.show(), { open: false }),
+      canConsume && section('queue-get', 'Get messages', get.show(queue), { open: false }),
       move && canConsume && mayPublish(page, vhost) && section('queue-move', 'Move messages', moving, { open: false }),
       (canConsume || canDelete) &&
         section(
@@ -428,7 +432,9 @@ function getMessagesPanel(page, at) {
       page.refresh();
     },
   });
-  return { show: () => [getForm, fetched && (fetched.length === 0 ? empty('The queue is empty.') : fetched.map(messageCard))] };
+  /** @param {any} queue */
+  const nothing = (queue) => empty(queue.paused ? 'The queue is paused.' : 'The queue is empty.');
+  return { show: (/** @type {any} */ queue) => [getForm, fetched && (fetched.length === 0 ? nothing(queue) : fetched.map(messageCard))] };
 }
 
 /** @param {Page} page @param {string} vhost @param {string} name */

@@ -5,6 +5,7 @@ mod held;
 mod history;
 mod late;
 mod moves;
+mod paused;
 mod picked;
 mod random;
 mod read_ahead;

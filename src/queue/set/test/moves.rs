@@ -4,7 +4,7 @@ use super::script::{Q, TestSet, delivered, plain};
 use crate::set::*;
 use leveret_base::*;
 
-fn at_level(level: ClusterLevel, config: QueueConfig) -> TestSet {
+pub(super) fn at_level(level: ClusterLevel, config: QueueConfig) -> TestSet {
     let mut set = TestSet::new(plain());
     set.run(Command::EnableLevel { level });
     let config = Box::new(config);
@@ -12,11 +12,11 @@ fn at_level(level: ClusterLevel, config: QueueConfig) -> TestSet {
     set
 }
 
-fn newest(config: QueueConfig) -> TestSet {
+pub(super) fn newest(config: QueueConfig) -> TestSet {
     at_level(ClusterLevel::NEWEST, config)
 }
 
-fn reply(effects: &[Effect]) -> Reply {
+pub(super) fn reply(effects: &[Effect]) -> Reply {
     let replies = effects.iter().find_map(|effect| match effect {
         Effect::Reply(_, reply) => Some(reply.clone()),
         _ => None,
@@ -28,7 +28,7 @@ fn is_refused(effects: &[Effect]) -> bool {
     effects.iter().any(|one| matches!(one, Effect::Refused(_)))
 }
 
-fn change(set: &mut TestSet, epoch: u64, change: PartChange) -> Vec<Effect> {
+pub(super) fn change(set: &mut TestSet, epoch: u64, change: PartChange) -> Vec<Effect> {
     set.run(Command::ChangePart {
         queue: Q,
         epoch,
@@ -36,7 +36,7 @@ fn change(set: &mut TestSet, epoch: u64, change: PartChange) -> Vec<Effect> {
     })
 }
 
-fn get(set: &mut TestSet) -> Reply {
+pub(super) fn get(set: &mut TestSet) -> Reply {
     reply(&set.run(Command::Get {
         queue: Q,
         holder: ConsumerId(9),

@@ -61,7 +61,9 @@ pub(super) fn config() -> impl Strategy<Value = QueueConfig> {
             prop::option::of(1..60u64),
         ),
     );
-    (limits, times, rules, stream).prop_map(|(l, t, r, s)| QueueConfig {
+    let pause = prop_oneof![3 => Just(0), 2 => 0..7u64].prop_map(PauseState);
+    (limits, times, rules, stream, pause).prop_map(|(l, t, r, s, pause)| QueueConfig {
+        pause,
         message_ttl: t.0.map(Millis),
         expires: t.1.filter(|at| *at > 60).map(Millis),
         max_length: l.0,

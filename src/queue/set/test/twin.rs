@@ -563,7 +563,11 @@ fn retention_delay(rewind: u64) -> u64 {
 }
 
 /// Removes the settings that need a higher feature level.
-fn supported_config(mut config: QueueConfig, [second, fourth, fifth]: [bool; 3]) -> QueueConfig {
+fn supported_config(
+    mut config: QueueConfig,
+    [second, fourth, fifth, sixth]: [bool; 4],
+) -> QueueConfig {
+    config.pause.0 *= u64::from(sixth);
     if !second {
         (config.retain, config.deduplication) = (None, None);
     }

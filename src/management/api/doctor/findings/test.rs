@@ -118,6 +118,7 @@ fn stuck_channels_and_growing_queues_are_reported_with_counts() {
         to: 2_000,
         duration: Duration::from_secs(600),
         consumers: 0,
+        paused: false,
     };
     let findings = node_findings(&NodeFacts {
         stuck: vec![stuck],
@@ -134,6 +135,21 @@ fn stuck_channels_and_growing_queues_are_reported_with_counts() {
         "it has grown steadily for 10 min, from 10 to 2000 messages, with 0 consumers"
     );
     assert_eq!(findings[1].about, "queue 'q' in vhost '/'");
+}
+
+#[test]
+fn growth_of_a_paused_queue_is_not_blamed_on_its_consumers() {
+    let finding = growing(&GrowingQueue {
+        title: "queue 'q' in vhost '/'".to_owned(),
+        from: 10,
+        to: 2_000,
+        duration: Duration::from_secs(600),
+        consumers: 2,
+        paused: true,
+    });
+    assert!(finding.what.ends_with("its deliveries are paused"));
+    assert!(finding.next.starts_with("Resume the queue"));
+    assert!(!format!("{finding:?}").contains("consumer"));
 }
 
 fn reachable(release: &str, supported_level: ClusterLevel, leader: Option<u64>) -> MemberFacts {

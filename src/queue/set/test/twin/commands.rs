@@ -112,7 +112,7 @@ impl ReferenceModel {
                 let now = self.now;
                 self.moved.remove(&queue);
                 self.queues.entry(queue).or_insert_with(|| {
-                    let levels = [self.second, self.fourth, self.fifth];
+                    let levels = [self.second, self.fourth, self.fifth, self.sixth];
                     ModelQueue::new(supported_config(*config, levels), now)
                 });
                 Reply::Done
@@ -121,10 +121,11 @@ impl ReferenceModel {
                 None => Reply::NoQueue,
                 Some(q) => {
                     let stream_rules = q.is_stream().then(|| config.stream.unwrap_or_default());
-                    let groups = q.config.groups;
-                    let levels = [self.second, self.fourth, self.fifth];
+                    let (groups, pause) = (q.config.groups, q.config.pause);
+                    let levels = [self.second, self.fourth, self.fifth, self.sixth];
                     q.config = supported_config(*config, levels);
                     (q.config.stream, q.config.groups) = (stream_rules, groups);
+                    q.config.pause = q.config.pause.max(pause);
                     if groups {
                         (q.config.retain, q.config.max_priority) = (None, None);
                     }

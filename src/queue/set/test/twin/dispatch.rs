@@ -7,6 +7,10 @@ impl ReferenceModel {
         self.leases.iter().filter(|l| l.consumer == id).count()
     }
 
+    pub(super) fn is_paused(&self, queue: QueueId) -> bool {
+        self.queues[&queue].config.pause.0 % 2 == 1
+    }
+
     pub(super) fn capacity(&self, id: ConsumerId) -> usize {
         let consumer = &self.consumers[&id];
         let config = &consumer.config;
@@ -45,7 +49,8 @@ impl ReferenceModel {
 
     /// The next consumer: the first of the highest priority that has capacity. Consumers without capacity leave the rotation.
     pub(super) fn next_consumer(&mut self, queue: QueueId) -> Option<ConsumerId> {
-        if self.queues[&queue].held || self.awaited_recall(queue).is_some() {
+        if self.is_paused(queue) || self.queues[&queue].held || self.awaited_recall(queue).is_some()
+        {
             return None;
         }
         if self.queues[&queue].config.single_active {
@@ -184,7 +189,7 @@ impl ReferenceModel {
         let consumers = self.consumers.iter().filter(|(_, c)| of_queue(c));
         let readers: Vec<_> = consumers.map(|(id, _)| *id).collect();
         for id in readers {
-            while self.capacity(id) > 0 {
+            while !self.is_paused(queue) && self.capacity(id) > 0 {
                 let read = self.consumers[&id].read.as_ref().unwrap();
                 let unread = self.queues[&queue].retained.iter();
                 let unread = unread.filter(|m| !read.contains(&m.position));
@@ -202,7 +207,7 @@ impl ReferenceModel {
     /// Delivers to each stream consumer up to its capacity, and then enforces the size limit.
     pub(super) fn dispatch_stream(&mut self, queue: QueueId) {
         for id in self.queues[&queue].attached.clone() {
-            while self.capacity(id) > 0 {
+            while !self.is_paused(queue) && self.capacity(id) > 0 {
                 let cursor = self.consumers[&id].cursor.unwrap();
                 let ready = &self.queues[&queue].ready;
                 let Some(message) = ready.iter().find(|m| m.offset >= cursor).cloned() else {

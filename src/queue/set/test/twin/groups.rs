@@ -36,7 +36,7 @@ impl ReferenceModel {
 
     /// The number of ready messages, or 0 if none can be delivered.
     pub(super) fn deliverable(&self, queue: QueueId) -> u64 {
-        if self.queues[&queue].held {
+        if self.is_paused(queue) || self.queues[&queue].held {
             return 0;
         }
         match self.queues[&queue].is_stream() || self.next(queue).is_some() {

@@ -207,6 +207,9 @@ impl ReferenceModel {
         self.opened.insert((source.pipe, session));
         let fresh = ModelConsumer::getter(queue, session, channel);
         self.consumers.entry(holder).or_insert(fresh).config.no_ack = no_ack;
+        if self.is_paused(queue) {
+            return Reply::GotNothing;
+        }
         self.start_contention(queue);
         let q = &self.queues[&queue];
         if self.awaited_recall(queue).is_some() || q.held && !q.ready.is_empty() {
@@ -244,7 +247,8 @@ impl ReferenceModel {
         own.config.visibility = options.visibility.or(Some(q.config.visibility));
         own.config.timeout_action = Some(TimeoutAction::Nothing);
         let (mut runs, mut bytes) = (Vec::new(), 0);
-        while !self.queues[&queue].held
+        while !self.is_paused(queue)
+            && !self.queues[&queue].held
             && let Some(index) = self.next_unexpired(queue)
         {
             let q = &self.queues[&queue];

@@ -86,6 +86,7 @@ impl ReferenceModel {
             dead_letters: q.dead.len() as u64,
             retained: q.retained.len() as u64,
             active: active.map(|config| (config.session, config.channel)),
+            pause: q.config.pause,
         })
     }
 

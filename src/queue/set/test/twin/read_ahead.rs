@@ -100,7 +100,7 @@ impl ReferenceModel {
         let q = &self.queues[&queue];
         let only = self
             .sole_consumer(queue)
-            .filter(|_| !q.held && q.contended.is_none());
+            .filter(|_| !self.is_paused(queue) && !q.held && q.contended.is_none());
         only.filter(|id| self.read_ahead_capacity(*id) > 0)
     }
 

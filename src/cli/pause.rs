@@ -1,0 +1,34 @@
+//! `leveret pause` and `leveret resume`: stop and restart a queue's deliveries.
+
+use clap::Args;
+use leveret::config::Config;
+use serde_json::json;
+
+use super::ctl::client::api_path;
+use super::message::{api_request, success_body};
+
+/// Options of `leveret pause` and `leveret resume`.
+#[derive(Debug, Args)]
+pub struct PauseArgs {
+    /// Queue name
+    queue: String,
+    /// Virtual host
+    #[arg(short = 'p', long, default_value = "/")]
+    vhost: String,
+}
+
+/// Pauses or resumes the queue, and returns the output.
+///
+/// # Errors
+/// The queue does not exist, or the cluster cannot apply the change.
+pub fn set_paused(config: &Config, args: &PauseArgs, paused: bool) -> Result<String, String> {
+    let PauseArgs { queue, vhost } = args;
+    let action = if paused { "pause" } else { "resume" };
+    let path = api_path(&["queues", vhost, queue, action]);
+    let reply = api_request(config, "PUT", &path, &json!({}))?;
+    if reply.status == 404 {
+        return Err(format!("no queue '{queue}' in vhost '{vhost}'"));
+    }
+    success_body(reply)?;
+    Ok(format!("{action}d queue '{queue}' in vhost '{vhost}'\n"))
+}

@@ -1,0 +1,113 @@
+//! Pausing and resuming a queue's deliveries (feature level 6).
+//!
+//! The state is stored in the queue's record, and reaches its partitions as part of their configuration.
+
+use std::sync::Arc;
+
+use bytes::BufMut;
+
+use super::Topology;
+use super::command::{CodecError, TopologyReply};
+use super::record::QueueRecord;
+use leveret_base::QueueId;
+use leveret_base::coding::{Reader, Writer};
+use leveret_queue::set::PauseState;
+
+/// A request to pause or resume a queue. The reply is `Queue`, or `Done` if the queue no longer exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PauseQueue {
+    /// The queue.
+    pub queue: QueueId,
+    /// True to pause, and false to resume.
+    pub paused: bool,
+}
+
+impl PauseQueue {
+    pub(super) fn encode(self, out: &mut impl BufMut) {
+        out.put_varint(self.queue.0);
+        out.put_flag(self.paused);
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Ok(Self {
+            queue: QueueId(reader.varint()?),
+            paused: reader.flag()?,
+        })
+    }
+}
+
+impl QueueRecord {
+    /// Returns whether an operator has paused the queue's deliveries.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.pause.is_paused()
+    }
+}
+
+impl Topology {
+    pub(super) fn pause_queue(&mut self, request: PauseQueue) -> TopologyReply {
+        let Some(record) = self.queues.get_mut(&request.queue).map(Arc::make_mut) else {
+            return TopologyReply::Done;
+        };
+        record.pause = record.pause.after_request(request.paused);
+        let record = Box::new(record.clone());
+        self.settings_changes.push(request.queue);
+        self.bump_version();
+        TopologyReply::Queue {
+            record,
+            created: false,
+        }
+    }
+
+    /// Encodes the state of all queues that have ever been paused, for a snapshot.
+    pub(super) fn put_pauses(&self, out: &mut Vec<u8>) {
+        let was_paused = |queue: &&QueueRecord| queue.pause != PauseState::INITIAL;
+        out.put_varint(self.queues().filter(was_paused).count() as u64);
+        for queue in self.queues().filter(was_paused) {
+            out.put_varint(queue.id.0);
+            out.put_varint(queue.pause.0);
+        }
+    }
+
+    pub(super) fn get_pauses(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
+        for _ in 0..reader.varint()? {
+            let record = self.queues.get_mut(&QueueId(reader.varint()?));
+            let record = record.ok_or(CodecError::Inconsistent)?;
+            Arc::make_mut(record).pause = PauseState(reader.varint()?);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::test::{declare, none, open, queue, run};
+    use crate::{MembersCommand, QueueDefaults, TopologyCommand};
+    use leveret_base::ClusterLevel;
+
+    #[test]
+    fn a_pause_reaches_the_configuration_and_survives_a_snapshot() {
+        let (mut topology, level) = (open(), ClusterLevel::SIXTH);
+        let enable = TopologyCommand::Members(MembersCommand::EnableLevel { level });
+        run(&mut topology, enable).unwrap();
+        let queue = declare(&mut topology, queue("q", none())).unwrap();
+        for (paused, changes) in [(false, 0), (true, 1), (true, 1), (false, 2), (true, 3)] {
+            let command = TopologyCommand::PauseQueue(PauseQueue { queue, paused });
+            assert_eq!(command.required_level(), level);
+            let mut bytes = Vec::new();
+            command.encode(&mut bytes);
+            let decoded = TopologyCommand::decode(&mut Reader::new(&bytes)).unwrap();
+            let (before, _) = topology.settings_changed_since(0);
+            run(&mut topology, decoded).unwrap();
+            assert_eq!(topology.settings_changed_since(before).1, Some(vec![queue]));
+
+            let mut restored = Topology::new();
+            restored.restore(&topology.snapshot()).unwrap();
+            let record = restored.queue_by_id(queue).unwrap();
+            assert_eq!(record.is_paused(), paused);
+            let config = record.config(&QueueDefaults::default(), level);
+            assert_eq!(config.pause, PauseState(changes));
+        }
+    }
+}
