@@ -12,6 +12,7 @@ mod moving;
 mod ordered_move;
 mod over_http;
 mod pausing;
+mod queue_statistics;
 mod shovelling;
 mod stopping;
 

@@ -526,6 +526,38 @@ async fn message_groups_work_from_the_start_or_the_declaration_is_refused() {
     }
 }
 
+#[test]
+fn a_queue_can_be_paused_only_after_the_upgrade_is_complete() {
+    if skip_on_external_broker("a released data directory") {
+        return;
+    }
+    let mut broker = start_from_fixture(fixtures().join("6e4279c").to_str().unwrap());
+    api(
+        &broker,
+        "PUT",
+        "/api/queues/%2F/to-pause",
+        &json!({"durable": true}),
+    );
+    let pause = "/api/queues/%2F/to-pause/pause";
+    let stream =
+        std::net::TcpStream::connect(broker.management_url().trim_start_matches("http://"));
+    let (status, text) = web::request(stream.unwrap(), "PUT", pause, Some("guest:guest"));
+    // On a slow host, the minute for which the old feature level is kept may be over.
+    if status == 204 {
+        let flags = api(&broker, "GET", "/api/feature-flags", &json!({}));
+        assert!(!flags.contains(r#""state":"disabled""#), "{flags}");
+    } else {
+        assert_eq!(status, 400);
+        assert!(text.contains("needs feature level 6"), "{text}");
+    }
+    api(&broker, "PUT", "/api/feature-flags/all/enable", &json!({}));
+    api(&broker, "PUT", pause, &json!({}));
+    broker.stop();
+    broker.restart();
+    let queue = api(&broker, "GET", "/api/queues/%2F/to-pause", &json!({}));
+    assert!(queue.contains(r#""paused":true"#), "{queue}");
+}
+
 /// The binaries of releases at or below `path`, packed or not.
 fn releases_in(path: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(path) else {

@@ -17,16 +17,22 @@ use crate::common::cmq::{AccessKey, cmq_params};
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed, web};
 
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
-const GUEST: &str = "guest:guest";
+pub(super) const GUEST: &str = "guest:guest";
 
-fn call(address: &str, user: &str, method: &str, path: &str, body: &Value) -> (u16, Value) {
+pub(super) fn call(
+    address: &str,
+    user: &str,
+    method: &str,
+    path: &str,
+    body: &Value,
+) -> (u16, Value) {
     let stream = TcpStream::connect(address).unwrap();
     let path = format!("/api/{path}");
     let (status, body) = web::send(stream, method, &path, Some(user), &body.to_string());
     (status, serde_json::from_str(&body).unwrap_or_default())
 }
 
-fn management(cluster: &TestCluster, node: usize) -> String {
+pub(super) fn management(cluster: &TestCluster, node: usize) -> String {
     format!("{}:15672", cluster.host(node))
 }
 

@@ -21,6 +21,14 @@ pub struct Tier {
     capacity: usize,
 }
 
+impl Tier {
+    /// Whether the tier has the sample taken at `at` when the time is `now`. Both are in milliseconds.
+    pub fn retains(&self, at: u64, now: u64) -> bool {
+        let step = self.step_s * 1000;
+        at.is_multiple_of(step) && now.saturating_sub(at) < step * self.capacity as u64
+    }
+}
+
 const fn tier(age_s: u64, step_s: u64) -> Tier {
     Tier {
         step_s,

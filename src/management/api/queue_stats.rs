@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
-use super::history::SampleRanges;
+use super::history::{self, SampleRanges};
 use super::samples::{LENGTHS, QUEUE, SampledObject, queue_values};
 use super::{Api, Context, peers};
-use leveret_base::{ConsumerId, NodeId, QueueId, SetId};
-use leveret_queue::set::{QueueCounters, QueueStats};
+use leveret_base::{Clock, ConsumerId, NodeId, QueueId, SetId, WallClock};
+use leveret_queue::set::{ConsumerCapacity, QueueCounters, QueueStats};
 use leveret_topology::{QueueKind, QueueRecord};
 
 const QUEUES_PER_LOCK: usize = 512;
@@ -45,14 +45,23 @@ pub struct QueueSummary {
     pub stats: QueueStats,
     /// Cumulative message counters.
     pub flow: QueueCounters,
+    /// How many consumers can take a message.
+    pub capacity: ConsumerCapacity,
     /// Rates of the partitions on other nodes.
     pub rates: Vec<f32>,
+    /// The requested samples of the partitions on other nodes: an object of `…_details` without their rates.
+    pub samples: Option<Value>,
+    /// Whether this node has a replica of at least one partition.
+    pub has_local_part: bool,
     /// Whether the statistics of at least one partition are unavailable.
     pub unreachable: bool,
 }
 
+type PartStats = (QueueStats, QueueCounters, ConsumerCapacity);
+
 impl QueueSummary {
-    fn add_part(&mut self, stats: &QueueStats, flow: &QueueCounters) {
+    fn add_part(&mut self, (stats, flow, capacity): &PartStats) {
+        self.capacity += *capacity;
         let all = &mut self.stats;
         all.ready += stats.ready;
         all.ready_bytes += stats.ready_bytes;
@@ -82,6 +91,26 @@ impl QueueSummary {
         }
     }
 
+    fn add_samples(&mut self, more: &Value) {
+        match &mut self.samples {
+            Some(sum) => history::add(sum, more),
+            None => self.samples = more.is_object().then(|| more.clone()),
+        }
+    }
+
+    /// Adds the samples of remote partitions to the `…_details` in `table`. They replace its samples if there is no local partition.
+    pub fn merge_samples_into(&self, table: &mut Map<String, Value>) {
+        for (name, details) in table {
+            let Some(remote) = self.samples.as_ref().and_then(|samples| samples.get(name)) else {
+                continue;
+            };
+            if !self.has_local_part {
+                *details = json!({"rate": details["rate"]});
+            }
+            history::add(details, remote);
+        }
+    }
+
     /// Returns the values in the order of [`QUEUE`] and [`LENGTHS`].
     pub fn values(&self) -> [u64; 11] {
         queue_values(&self.flow, &self.stats)
@@ -103,8 +132,9 @@ pub async fn collect(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSu
         let ids: Vec<QueueId> = indexes.iter().map(|at| queues[*at].id).collect();
         match read_local(api, set, &ids) {
             Some(found) => {
-                for (at, (stats, flow)) in indexes.iter().zip(found) {
-                    all[*at].add_part(&stats, &flow);
+                for (at, part) in indexes.iter().zip(found) {
+                    all[*at].add_part(&part);
+                    all[*at].has_local_part = true;
                 }
             }
             None => remote.push((set, indexes)),
@@ -120,11 +150,8 @@ pub async fn collect(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSu
 }
 
 /// Reads these queues' statistics from the local replica. Returns `None` if this node has no replica of the broker set.
-fn read_local(
-    api: &Api,
-    set: SetId,
-    queues: &[QueueId],
-) -> Option<Vec<(QueueStats, QueueCounters)>> {
+fn read_local(api: &Api, set: SetId, queues: &[QueueId]) -> Option<Vec<PartStats>> {
+    let now = WallClock.now();
     let handle = api.node.cluster.set(set)?;
     let mut all = Vec::with_capacity(queues.len());
     for chunk in queues.chunks(QUEUES_PER_LOCK) {
@@ -132,7 +159,8 @@ fn read_local(
             let machine = replica.machine();
             for queue in chunk {
                 let stats = machine.queue_stats(*queue).unwrap_or_default();
-                all.push((stats, machine.queue_counters(*queue).unwrap_or_default()));
+                let flow = machine.queue_counters(*queue).unwrap_or_default();
+                all.push((stats, flow, machine.consumer_capacity(*queue, now)));
             }
         })?;
     }
@@ -178,7 +206,7 @@ async fn fetch_remote(
         let wanted = rows
             .iter()
             .map(|(at, set)| json!([queues[*at].id.0, set.0]));
-        let request = json!({"what": "queues", "rows": wanted.collect::<Vec<_>>()});
+        let request = json!({"what": "queues", "rows": wanted.collect::<Vec<_>>(), "ranges": context.ranges.to_json()});
         let responses = peers::query_others(context, &request, Some(&[node])).await;
         (
             rows,
@@ -190,12 +218,13 @@ async fn fetch_remote(
     });
     for (rows, response) in futures_util::future::join_all(requests).await {
         for (n, (at, _)) in rows.iter().enumerate() {
-            let known = response
+            let row = response
                 .as_ref()
-                .and_then(|response| parse_row(response.get(n)?));
-            match known {
-                Some((stats, flow, rates)) => {
-                    all[*at].add_part(&stats, &flow);
+                .map_or(&Value::Null, |response| &response[n]);
+            match parse_row(row) {
+                Some((part, rates)) => {
+                    all[*at].add_part(&part);
+                    all[*at].add_samples(&row[4]);
                     all[*at].add_rates(&rates);
                 }
                 None => all[*at].unreachable = true,
@@ -205,16 +234,17 @@ async fn fetch_remote(
 }
 
 /// Builds this node's response to [`fetch_remote`].
-pub fn local_stats(api: &Api, rows: &[Value], _: SampleRanges) -> Value {
+pub fn local_stats(api: &Api, rows: &[Value], ranges: SampleRanges) -> Value {
     let row = |row: &Value| -> Option<Value> {
         let queue = QueueId(row.get(0)?.as_u64()?);
         let set = SetId(u32::try_from(row.get(1)?.as_u64()?).ok()?);
-        let (stats, flow) = read_local(api, set, &[queue])?.pop()?;
+        let (stats, flow, capacity) = read_local(api, set, &[queue])?.pop()?;
         let partitioned = api.node.cluster.topology.read(|all| all.has_parts(queue));
-        let rates = api.samples.rates(&match partitioned {
-            true => SampledObject::Part(queue, set),
-            false => SampledObject::Queue(queue),
-        });
+        let object = if partitioned {
+            SampledObject::Part(queue, set)
+        } else {
+            SampledObject::Queue(queue)
+        };
         Some(json!([
             [
                 stats.ready,
@@ -238,7 +268,9 @@ pub fn local_stats(api: &Api, rows: &[Value], _: SampleRanges) -> Value {
                 flow.acked,
                 flow.duplicates,
             ],
-            rates,
+            api.samples.rates(&object),
+            [capacity.available, capacity.active],
+            local_samples(api, &object, &queue_values(&flow, &stats), ranges),
         ]))
     };
     rows.iter()
@@ -246,7 +278,34 @@ pub fn local_stats(api: &Api, rows: &[Value], _: SampleRanges) -> Value {
         .collect()
 }
 
-fn parse_row(row: &Value) -> Option<(QueueStats, QueueCounters, Vec<f32>)> {
+/// Returns the `…_details` that have samples in `ranges`, without their rates.
+fn local_samples(
+    api: &Api,
+    object: &SampledObject,
+    values: &[u64],
+    ranges: SampleRanges,
+) -> Map<String, Value> {
+    let mut all = Map::new();
+    for (names, from, range) in [
+        (&QUEUE[..], 0, ranges.msg_rates),
+        (&LENGTHS[..], QUEUE.len(), ranges.lengths),
+    ] {
+        if range.is_some() {
+            all.extend(
+                api.samples
+                    .table(object, (names, from), &values[from..], range),
+            );
+        }
+    }
+    all.retain(|_, details| {
+        details
+            .as_object_mut()
+            .is_some_and(|details| details.remove("rate").is_some())
+    });
+    all
+}
+
+fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
     let number = |of: usize, at: usize| row.get(of)?.get(at)?.as_u64();
     let stats = QueueStats {
         ready: number(0, 0)?,
@@ -273,7 +332,13 @@ fn parse_row(row: &Value) -> Option<(QueueStats, QueueCounters, Vec<f32>)> {
     };
     let rates = row.get(2)?.as_array()?.iter();
     let rates = rates.map(|rate| rate.as_f64().unwrap_or(0.0) as f32);
-    Some((stats, flow, rates.collect()))
+    // Nodes of release 0.2.0 do not send these values.
+    let consumers = u64::from(stats.consumers);
+    let capacity = ConsumerCapacity {
+        available: number(3, 0).unwrap_or(consumers),
+        active: number(3, 1).unwrap_or(consumers),
+    };
+    Some(((stats, flow, capacity), rates.collect()))
 }
 
 /// Returns each queue's sort value if `key` is a counter or a rate, so that the list can be sorted without rendering it.
@@ -324,6 +389,38 @@ pub fn sort_values(
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn remote_samples_replace_the_placeholder_or_add_to_local_ones() {
+        let samples = |values: &[u64]| -> Value {
+            let samples = values.iter().zip([10, 5]);
+            samples
+                .map(|(value, at)| json!({"timestamp": at, "sample": value}))
+                .collect()
+        };
+        for (has_local_part, local, expected) in
+            [(false, &[7][..], [7, 3]), (true, &[1, 1], [8, 4])]
+        {
+            let mut summary = QueueSummary {
+                has_local_part,
+                ..QueueSummary::default()
+            };
+            summary.add_samples(&Value::Null);
+            for part in [[4, 2], [3, 1]] {
+                summary.add_samples(&json!({"ack_details": {"samples": samples(&part)}}));
+            }
+            let mut table = Map::new();
+            table.insert(
+                "ack_details".to_owned(),
+                json!({"rate": 1.5, "samples": samples(local)}),
+            );
+            summary.merge_samples_into(&mut table);
+            assert_eq!(
+                table["ack_details"],
+                json!({"rate": 1.5, "samples": samples(&expected)})
+            );
+        }
+    }
 
     #[test]
     fn partition_rates_add_up_even_if_one_is_idle() {

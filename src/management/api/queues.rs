@@ -18,7 +18,6 @@ use super::{
     put_response, queue_settings,
 };
 use leveret_base::{HashMap, NodeId, QueueId, SetId};
-use leveret_queue::set::QueueStats;
 use leveret_topology::{QueueKind, QueueRecord};
 
 const ROWS_PER_CHUNK: usize = 500;
@@ -249,7 +248,7 @@ async fn render_rows(context: &Context, detail: &DetailLevel, queues: &[QueueId]
             add_counts(context, row, record, &summaries, detail.details);
         }
         if detail.details {
-            add_details(context, &mut row, record, &summaries.stats);
+            add_details(context, &mut row, record, &summaries);
         }
         row
     })
@@ -385,12 +384,15 @@ fn add_counts(
             history::add(details, &json!({"rate": remote_rate}));
         }
     }
+    summary.merge_samples_into(&mut table);
+    summary.merge_samples_into(&mut stats);
     row.extend(table);
     row.insert("message_stats".to_owned(), Value::Object(stats));
     row.insert("consumers".to_owned(), json!(summary.stats.consumers));
 }
 
-fn add_details(context: &Context, row: &mut Value, record: &QueueRecord, stats: &QueueStats) {
+fn add_details(context: &Context, row: &mut Value, record: &QueueRecord, summary: &QueueSummary) {
+    let stats = &summary.stats;
     let all_bytes = stats.ready_bytes + stats.unsettled_bytes;
     let persistent = if record.durable {
         stats.ready + stats.unsettled
@@ -432,7 +434,7 @@ fn add_details(context: &Context, row: &mut Value, record: &QueueRecord, stats: 
             "peer_port": owner.peer.port(),
         });
     }
-    let utilisation = if stats.consumers > 0 { 1.0 } else { 0.0 };
+    let utilisation = summary.capacity.fraction();
     let config = context.node().cluster.config_of(record);
     let active = match config.single_active {
         true => u32::from(stats.active.is_some()),

@@ -32,6 +32,11 @@ impl RateTracker {
         }
     }
 
+    /// Returns the `count` values of the last sample.
+    pub fn last(&self, count: usize) -> impl Iterator<Item = u64> + '_ {
+        (0..count).map(|at| self.last.get(at).copied().unwrap_or(0))
+    }
+
     /// Records a sample taken `seconds` after the previous one.
     pub fn update(&mut self, values: &[u64], seconds: f64, tick: u64) {
         if self.last.is_empty() && any_nonzero(values) {

@@ -1,9 +1,7 @@
 //! This node's statistics over time: rates for all objects, and sample histories for the objects that users request.
 //!
-//! One task reads the existing counters every [`SAMPLE_INTERVAL_S`] seconds, so there is no cost per message. The last values and rates are
-//! kept for every queue, exchange, connection, channel and virtual host. Histories are kept for the node's totals and for up to
-//! [`WATCHED_MAX`] objects. An object's history starts when it is first requested, and ends after [`WATCH_TICKS`] ticks without a request.
-//! At the limit, the least recently requested object is evicted.
+//! One task reads the existing counters every [`SAMPLE_INTERVAL_S`] seconds, so there is no cost per message. The results are kept in
+//! [`SampleState`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,20 +13,14 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use super::Api;
-use super::history::{
-    BASIC, GLOBAL, History, SAMPLE_INTERVAL_S, SampleRange, SampleRanges, details,
-};
-use super::rates::RateTracker;
+use super::history::{GLOBAL, History, SAMPLE_INTERVAL_S, SampleRange, SampleRanges, details};
+use super::sample_state::{SampleState, watch};
 use leveret_base::{Clock, HashMap, QueueId, SessionId, SetId, SystemClock};
 use leveret_cluster::SetHandle;
 use leveret_core::{Client, MessageCounter, MessageCounts, Stats, alarm};
 use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_queue::set::{QueueCounters, QueueStats};
 use leveret_runtime::Supervisor;
-
-const WATCHED_MAX: usize = 512;
-/// One day, in ticks.
-const WATCH_TICKS: u32 = 17_280;
 
 /// An object that has statistics.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -173,38 +165,6 @@ pub fn bytes(client: &Client) -> [u64; 2] {
     ]
 }
 
-#[derive(Debug)]
-struct Watched {
-    history: History,
-    /// Ticks until the history is dropped.
-    ticks_left: u32,
-}
-
-#[derive(Debug, Default)]
-struct SampleState {
-    tick: u64,
-    trackers: HashMap<SampledObject, RateTracker>,
-    watched: HashMap<SampledObject, Watched>,
-    /// The last tick in which all watched objects had been requested, so that none could be evicted.
-    full_at_tick: u64,
-    node: Option<History>,
-    last: Option<Instant>,
-    /// Each broker set's dead-letter counters at the last tick.
-    dead_letters: HashMap<SetId, [u64; 4]>,
-}
-
-impl SampleState {
-    fn record(&mut self, object: SampledObject, values: &[u64], (at, seconds): (u64, f64)) {
-        if let Some(watched) = self.watched.get_mut(&object) {
-            watched.history.push(at, values);
-        }
-        let tracker = self.trackers.entry(object);
-        tracker
-            .or_insert_with(|| RateTracker::new(values))
-            .update(values, seconds, self.tick);
-    }
-}
-
 /// The rates and sample histories of this node.
 #[derive(Debug, Default)]
 pub struct Samples(Mutex<SampleState>);
@@ -272,12 +232,7 @@ impl Samples {
             values[14..].copy_from_slice(&vhost_lengths);
             state.record(SampledObject::Vhost(name), &values, (at, seconds));
         }
-        let tick = state.tick;
-        state.trackers.retain(|_, tracker| tracker.tick == tick);
-        state.watched.retain(|_, watched| {
-            watched.ticks_left = watched.ticks_left.saturating_sub(1);
-            watched.ticks_left > 0
-        });
+        state.finish_tick(at);
         drop(state);
         let topology = &api.node.cluster.topology;
         topology.read(|topology| {
@@ -468,34 +423,6 @@ fn count_dead_letters(api: &Api, previous: &mut HashMap<SetId, [u64; 4]>) {
     }
 }
 
-/// Starts or extends an object's history. Does nothing if the limit is reached and every watched object was requested since the last tick.
-fn watch(state: &mut SampleState, object: &SampledObject) {
-    if let Some(watched) = state.watched.get_mut(object) {
-        watched.ticks_left = WATCH_TICKS;
-        return;
-    }
-    if state.watched.len() >= WATCHED_MAX {
-        if state.full_at_tick == state.tick {
-            return;
-        }
-        let stalest = state
-            .watched
-            .iter()
-            .min_by_key(|(_, watched)| watched.ticks_left);
-        let stalest = stalest.filter(|(_, watched)| watched.ticks_left < WATCH_TICKS);
-        let Some(stalest) = stalest.map(|(object, _)| object.clone()) else {
-            state.full_at_tick = state.tick;
-            return;
-        };
-        state.watched.remove(&stalest);
-    }
-    let watched = Watched {
-        history: History::new(BASIC),
-        ticks_left: WATCH_TICKS,
-    };
-    state.watched.insert(object.clone(), watched);
-}
-
 /// Returns a virtual host's message counters, followed by its byte counters.
 pub fn vhost_values(meter: &leveret_core::VhostMeter) -> [u64; 14] {
     let mut values = [0; 14];
@@ -580,33 +507,4 @@ fn node_values(api: &Api) -> [u64; 32] {
     values[21..24].copy_from_slice(&led_lengths(api));
     values[24..].copy_from_slice(&gauges(api));
     values
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn newly_watched_object_evicts_the_least_recently_requested() {
-        let mut state = SampleState {
-            tick: 1,
-            ..SampleState::default()
-        };
-        let queue = |id: usize| SampledObject::Queue(QueueId(id as u64));
-        let all = 0..WATCHED_MAX;
-        all.clone().for_each(|id| watch(&mut state, &queue(id)));
-        // All watched objects were requested in this tick.
-        watch(&mut state, &queue(WATCHED_MAX));
-        assert!(!state.watched.contains_key(&queue(WATCHED_MAX)));
-        state.tick += 1;
-        state
-            .watched
-            .values_mut()
-            .for_each(|one| one.ticks_left -= 1);
-        all.skip(1).for_each(|id| watch(&mut state, &queue(id)));
-        watch(&mut state, &queue(WATCHED_MAX));
-        assert!(state.watched.contains_key(&queue(WATCHED_MAX)));
-        assert!(!state.watched.contains_key(&queue(0)));
-        assert_eq!(state.watched.len(), WATCHED_MAX);
-    }
 }

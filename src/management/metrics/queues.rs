@@ -5,8 +5,8 @@
 use super::health::age_seconds;
 use super::text::{FamilyKind, Metric, MetricsWriter, labels};
 use super::{MetricsState, ScrapeScope};
-use leveret_base::{HashMap, Millis, QueueId};
-use leveret_queue::set::{QueueCounters, QueueStats};
+use leveret_base::{Clock, HashMap, Millis, QueueId, WallClock};
+use leveret_queue::set::{ConsumerCapacity, QueueCounters, QueueStats};
 use leveret_topology::QueueKind;
 
 /// Families of `/metrics/per-object`.
@@ -40,6 +40,7 @@ pub struct QueueMetricsRow {
     is_leader: bool,
     stats: QueueStats,
     flow: QueueCounters,
+    capacity: ConsumerCapacity,
     /// The arrival time of its oldest ready message.
     oldest_ready: Option<Millis>,
 }
@@ -117,8 +118,16 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                     .oldest_ready_times(set, handle, &batch),
                 false => vec![None; batch.len()],
             };
+            let capacities = handle.with(|replica| {
+                let (machine, now) = (replica.machine(), WallClock.now());
+                let led = batch.iter().filter(|_| is_leader);
+                led.map(|(id, ..)| machine.consumer_capacity(*id, now))
+                    .collect::<Vec<_>>()
+            });
+            let mut capacities = capacities.into_iter().flatten();
             state.node.cluster.topology.read(|topology| {
                 for ((id, stats, flow), oldest_ready) in batch.into_iter().zip(oldest_ready) {
+                    let capacity = capacities.next().unwrap_or_default();
                     let record = topology.queue_by_id(id);
                     let record =
                         record.filter(|record| scope.has_queue(&record.vhost, &record.name));
@@ -127,6 +136,7 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                         && let Some(row) = partitioned.get(&id).and_then(|at| rows.get_mut(*at))
                     {
                         add_part(row, is_leader, &stats, &flow);
+                        row.capacity += capacity;
                         row.oldest_ready = row.oldest_ready.into_iter().chain(oldest_ready).min();
                         continue;
                     }
@@ -146,6 +156,7 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                         } else {
                             QueueCounters::default()
                         },
+                        capacity,
                         oldest_ready,
                     });
                 }
@@ -184,10 +195,6 @@ fn total_messages(row: &QueueMetricsRow) -> u64 {
 
 fn total_bytes(row: &QueueMetricsRow) -> u64 {
     row.stats.ready_bytes + row.stats.unsettled_bytes
-}
-
-fn has_consumers(row: &QueueMetricsRow) -> u64 {
-    u64::from(row.stats.consumers > 0)
 }
 
 const COARSE: &[Metric<QueueMetricsRow, u64>] = &[
@@ -239,17 +246,20 @@ const CONSUMERS: &[Metric<QueueMetricsRow, u64>] =
         u64::from(row.stats.consumers)
     })];
 
-const DETAILED: &[Metric<QueueMetricsRow, u64>] = &[
+const CAPACITY: &[Metric<QueueMetricsRow, f64>] = &[
     (
         "queue_consumer_capacity",
-        "Consumer capacity: 1 if the queue has consumers, otherwise 0",
-        has_consumers,
+        "Consumer capacity: the share of active consumers that are neither at their prefetch limit nor stuck",
+        |row| row.capacity.fraction(),
     ),
     (
         "queue_consumer_utilisation",
         "Same as consumer capacity",
-        has_consumers,
+        |row| row.capacity.fraction(),
     ),
+];
+
+const DETAILED: &[Metric<QueueMetricsRow, u64>] = &[
     ("queue_messages_persistent", "Persistent messages", |row| {
         if row.durable { total_messages(row) } else { 0 }
     }),
@@ -331,6 +341,7 @@ pub fn write_family(text: &mut MetricsWriter, rows: &[QueueMetricsRow], family: 
         text.families(None, metrics, led_rows.clone());
     }
     match family {
+        "queue_metrics" => text.families(None, CAPACITY, led_rows),
         "queue_age_metrics" => text.families(Some("leveret_"), MESSAGE_AGE, led_rows),
         "queue_delay_metrics" => text.families(Some("leveret_"), DELAYED, led_rows),
         "queue_past_metrics" => {

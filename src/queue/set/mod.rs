@@ -2,6 +2,7 @@
 
 mod active;
 mod browse;
+mod capacity;
 mod command;
 mod dead_letters;
 mod deduplication;
@@ -39,6 +40,7 @@ mod test;
 mod totals;
 
 pub use browse::{BrowsedRun, MessageState};
+pub use capacity::ConsumerCapacity;
 pub use command::{
     Command, ConsumerConfig, Credit, DeduplicationKey, DelayedRetry, Enqueue, OriginalPublish,
     Outcome, Overflow, QueueConfig, ReceiptClaim, ReceiveOptions, RetainConfig, Rewind, Source,

@@ -237,7 +237,7 @@ export function charts(page, scope, about) {
       };
 
       const now = cursorTime ?? end;
-      // The broker starts to sample a single object only when a client first requests its samples.
+      // The broker starts to sample an object other than a queue only when a client first requests its samples.
       const tooFewSamples = lines.every(({ points }) => points.length < 2);
       render(
         root,

@@ -38,19 +38,3 @@ export async function slowestConsumers(page) {
   const response = await page.api.get(page.within('consumers'), query);
   return (response.items ?? response).slice(0, 5).filter((/** @type {any} */ one) => one.oldest_unacknowledged_age >= SLOW_CONSUMER_AGE);
 }
-
-/** The share of a queue's active consumers that can take a message now. @param {any} queue with its `consumer_details` */
-export function capacity(queue) {
-  /** @type {any[]} */
-  const active = (queue.consumer_details ?? []).filter((/** @type {any} */ one) => one.active);
-  if (active.length === 0) return 0;
-  const limited = active.every((one) => one.ack_required && one.prefetch_count > 0);
-  // A node without a replica of the queue does not know the counts of its consumers, but the queue's own count is always known.
-  const allFull = limited && queue.messages_unacknowledged >= active.reduce((sum, one) => sum + one.prefetch_count, 0);
-  /** @param {any} one */
-  const full = (one) =>
-    one.prefetch_count > 0 && (one.messages_unacknowledged === null ? allFull : one.messages_unacknowledged >= one.prefetch_count);
-  /** @param {any} one */
-  const stuck = (one) => one.oldest_unacknowledged_age >= SLOW_CONSUMER_AGE && !one.ack_rate;
-  return active.filter((one) => !one.ack_required || !(full(one) || stuck(one))).length / active.length;
-}

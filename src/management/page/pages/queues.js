@@ -2,7 +2,7 @@
 import { path } from '../lib/api.js';
 import { bindings } from '../lib/bindings.js';
 import { charts, counterSeries } from '../lib/chart.js';
-import { capacity, lagColumns } from '../lib/consumers.js';
+import { lagColumns } from '../lib/consumers.js';
 import { addQueueForm } from '../lib/declare.js';
 import { act, actEach, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
@@ -132,8 +132,7 @@ function list(page) {
       { id: 'arguments', label: 'Features', fixed: false, value: (queue) => JSON.stringify(queue.arguments), show: features },
       { id: 'policy', label: 'Policy', show: (queue) => queue.policy && link(to.policy(queue.vhost, queue.policy), queue.policy) },
       { id: 'consumers', label: 'Consumers', number: true },
-      // Leveret’s capacity is derived from the consumers, which the list does not include.
-      ...(page.leveret ? [] : [{ id: 'consumer_capacity', label: 'Consumer capacity', number: true, hidden: true, format: percent }]),
+      { id: 'consumer_capacity', label: 'Consumer capacity', number: true, hidden: true, format: percent },
       { id: 'state', label: 'State', show: (queue) => stateOf(queue.state) },
       { id: 'messages_ready', label: 'Ready', title: COUNT_HELP.ready, group: 'Messages', number: true },
       { id: 'messages_unacknowledged', label: 'Unacked', title: COUNT_HELP.unacked, group: 'Messages', number: true },
@@ -323,11 +322,7 @@ const details = (page, queue) =>
       ['Consumers', number(queue.consumers)],
       [
         'Consumer capacity',
-        h(
-          'span',
-          { 'data-testid': 'capacity' },
-          percent(page.leveret ? capacity(queue) : (queue.consumer_capacity ?? queue.consumer_utilisation)),
-        ),
+        h('span', { 'data-testid': 'capacity' }, percent(queue.consumer_capacity ?? queue.consumer_utilisation)),
         page.leveret
           ? 'The share of active consumers that can take a message now. A consumer cannot if it has reached its prefetch limit, or is stuck: ' +
             'it has held a message for over a minute and acknowledges nothing.'

@@ -1,5 +1,6 @@
 //! Tests of the broker set state machine: individual behaviours, random command sequences, and comparison with a naive reference model.
 
+mod capacity;
 mod groups;
 mod held;
 mod history;

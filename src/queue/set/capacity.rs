@@ -1,0 +1,76 @@
+//! Consumer capacity: the share of a queue's consumers that can take a message now.
+//!
+//! It is computed from the leases when it is requested, so deliveries do no work for it.
+
+use super::lease::Consumer;
+use super::machine::SetMachine;
+use super::pages::NEVER;
+use leveret_base::{Millis, QueueId};
+
+/// A consumer is stuck if it has held a message for this long, and has settled none that it received since.
+const STUCK_AFTER: Millis = Millis(60_000);
+
+/// How many of a queue's consumers can take a message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ConsumerCapacity {
+    /// The active consumers that are neither at their prefetch limit nor stuck.
+    pub available: u64,
+    /// The consumers, other than those that wait to become the single active consumer.
+    pub active: u64,
+}
+
+impl ConsumerCapacity {
+    /// Returns the share of available consumers, or 0 if there are no consumers.
+    #[must_use]
+    pub fn fraction(self) -> f64 {
+        self.available as f64 / self.active.max(1) as f64
+    }
+}
+
+impl std::ops::AddAssign for ConsumerCapacity {
+    fn add_assign(&mut self, other: Self) {
+        self.available += other.available;
+        self.active += other.active;
+    }
+}
+
+impl Consumer {
+    /// See [`STUCK_AFTER`]. Leases that were extended are not counted as old, because their consumer is still working on them.
+    fn is_stuck(&self, queue_visibility: Millis, now: Millis) -> bool {
+        let Some((first_no, oldest)) = self.leases.plain.first_key_value() else {
+            return false;
+        };
+        let delivered_at = oldest
+            .deadline
+            .since(self.visibility.unwrap_or(queue_visibility));
+        oldest.deadline != NEVER
+            && now.since(delivered_at) >= STUCK_AFTER
+            && self.unsettled >= self.next_no - first_no
+    }
+}
+
+impl SetMachine {
+    /// Returns the capacity of a queue's consumers in this broker set at time `now`. O(consumers).
+    #[must_use]
+    pub fn consumer_capacity(&self, queue: QueueId, now: Millis) -> ConsumerCapacity {
+        let mut capacity = ConsumerCapacity::default();
+        let Some(queue) = self.queues.get(&queue) else {
+            return capacity;
+        };
+        let active = if queue.config.single_active {
+            queue.active.as_slice()
+        } else {
+            &queue.attached
+        };
+        for consumer in active
+            .iter()
+            .filter_map(|id| self.context.consumers.get(id))
+        {
+            let has_credit = self.context.capacity(consumer) > 0;
+            capacity.active += 1;
+            capacity.available +=
+                u64::from(has_credit && !consumer.is_stuck(queue.config.visibility, now));
+        }
+        capacity
+    }
+}
