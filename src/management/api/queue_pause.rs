@@ -16,19 +16,12 @@ pub async fn resume(context: &Context, vhost: &str, name: &str) -> HandlerResult
 }
 
 async fn set_paused(context: &Context, vhost: &str, name: &str, paused: bool) -> HandlerResult {
-    let (cluster, caller) = (&context.node().cluster, &context.caller);
+    let (cluster, user) = (&context.node().cluster, &context.caller.principal);
     let (queue, title) = cluster.topology.read(|topology| {
         let record = topology
             .queue(vhost, name)
             .ok_or_else(ApiError::not_found)?;
-        if !caller.operator {
-            topology.check_permission(
-                &caller.name,
-                vhost,
-                Resource::Queue(name),
-                Permission::Configure,
-            )?;
-        }
+        topology.check_permission(user, vhost, Resource::Queue(name), Permission::Configure)?;
         Ok::<_, ApiError>((record.id, record.title()))
     })?;
     let Err(error) = cluster.pause_queue(queue, paused).await else {
