@@ -48,6 +48,15 @@ test('a consumer at its prefetch limit has no capacity, and “?” explains the
   await page.getByTestId('dialog').getByText('prefetch limit').waitFor();
 });
 
+test('a queue’s page counts the connections that have published to it', { skip }, async (t) => {
+  const name = await queue(t, 'published');
+  const page = await visit(t, `#/${at(name)}`, { refresh: 1 });
+  await page.getByTestId('publishers').getByText('0', { exact: true }).waitFor();
+  const channel = await (await client(t, unique('publisher'))).createChannel();
+  channel.sendToQueue(name, Buffer.from('order'));
+  await page.getByTestId('publishers').getByText('1', { exact: true }).waitFor();
+});
+
 test('a queue is paused and resumed from its page, and the overview lists it as paused', { skip }, async (t) => {
   const name = await queue(t, 'paused');
   const received = [];

@@ -117,6 +117,8 @@ pub struct Client {
     pub writes: AtomicU64,
     /// Whether an alarm or an operator blocks it, so that its publishes are not read.
     pub blocked: AtomicBool,
+    /// The queues to which it has published.
+    pub published: Arc<super::PublishedQueues>,
     /// The reason for which an operator has blocked its publishing, independently of alarms.
     held: Mutex<Option<String>>,
     /// The counters of its channels, in the order in which they were opened.
@@ -415,6 +417,7 @@ impl Connection {
                 reads: AtomicU64::new(0),
                 writes: AtomicU64::new(0),
                 blocked: AtomicBool::new(false),
+                published: Arc::clone(&self.context.publisher.routes.published),
                 held: Mutex::default(),
                 meters: Mutex::default(),
                 created_versions: (user_version, settings.created_version),

@@ -24,7 +24,7 @@ use super::tally::Tally;
 #[derive(Default)]
 pub(super) struct PublisherState {
     pub confirms: PendingConfirms,
-    routes: RouteCache,
+    pub routes: RouteCache,
     /// Counts publishes to partitioned queues, to rotate over their partitions.
     pub rotation: u64,
     /// Whether the client has published. If so, a full outbox applies back-pressure to it.

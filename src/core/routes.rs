@@ -14,6 +14,7 @@ use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{ExchangeKind, Permission, Principal, Resource, Topology, TraceMode};
 
 use super::meters::{ExchangeMeter, Meters};
+use super::published_queues::PublishedQueues;
 
 /// The maximum number of cached routes per connection. The cache is cleared when it is full.
 const ROUTES_MAX: usize = 4096;
@@ -67,19 +68,24 @@ impl Route {
         }
     }
 
+    fn target_queues(&self) -> impl Iterator<Item = QueueId> + Clone + '_ {
+        let queues = self.sets.iter().flat_map(|(_, queues)| queues);
+        let partitioned = self.partitioned.iter().map(|(queue, _)| queue);
+        queues.chain(partitioned).copied()
+    }
+
     /// Returns a route to the same queues at their current placement, leaving out deleted queues.
     pub fn with_current_placement(&self, topology: &SharedTopology) -> Self {
-        let queues = self.sets.iter().flat_map(|(_, queues)| queues);
-        let queues = queues.chain(self.partitioned.iter().map(|(queue, _)| queue));
+        let queues = self.target_queues();
         let mut targets = Vec::new();
         let mut partitioned = Vec::new();
         let mut switching = None;
         topology.read(|topology| {
-            switching = switching_version(topology, queues.clone().copied());
+            switching = switching_version(topology, queues.clone());
             for queue in queues {
-                match topology.spread(*queue) {
-                    Some(parts) => partitioned.push((*queue, parts.to_vec())),
-                    None => targets.extend(topology.queue_target(*queue)),
+                match topology.spread(queue) {
+                    Some(parts) => partitioned.push((queue, parts.to_vec())),
+                    None => targets.extend(topology.queue_target(queue)),
                 }
             }
         });
@@ -109,6 +115,8 @@ pub(super) struct RouteCache {
     allowed: Vec<Bytes>,
     targets: Vec<QueueTarget>,
     random: u64,
+    /// The queues of the routes that were resolved, including those no longer cached.
+    pub published: Arc<PublishedQueues>,
 }
 
 /// The parts of a publish that routing needs.
@@ -288,8 +296,10 @@ impl RouteCache {
         let exchange = Bytes::copy_from_slice(publish.exchange);
         if !allowed && self.allowed.len() < 64 {
             self.allowed.push(exchange.clone());
+            self.published.add(route.target_queues(), topology);
         }
         if route.is_cacheable {
+            self.published.add(route.target_queues(), topology);
             if self.cached.len() >= ROUTES_MAX {
                 self.cached.clear();
             }

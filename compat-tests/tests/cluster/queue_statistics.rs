@@ -28,7 +28,7 @@ fn samples_with(object: &Value, ready: u64) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_reports_past_samples_and_consumer_capacity() {
+async fn every_node_reports_past_samples_publishers_and_consumer_capacity() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -66,6 +66,26 @@ async fn every_node_reports_past_samples_and_consumer_capacity() {
             });
         }
     };
+    // The declaration changes the topology, which empties the first connection's route cache.
+    let other = connect(&cluster.url(1)).await;
+    let other_channel = channel_with_queue(&other, "invoices", FieldTable::default()).await;
+    for publisher in [&channel, &other_channel] {
+        assert!(
+            publish_confirmed(publisher, "invoices", b"invoice")
+                .await
+                .unwrap()
+        );
+    }
+    await_everywhere("publishers", json!(1));
+    assert!(
+        publish_confirmed(&other_channel, "orders", b"order")
+            .await
+            .unwrap()
+    );
+    await_everywhere("publishers", json!(2));
+    other.close(200, "done".into()).await.unwrap();
+    await_everywhere("publishers", json!(1));
+
     // The first consumer reaches its prefetch limit, and the second does not.
     let mut consumers = Vec::new();
     for (prefetch, capacity) in [(1, 0.0), (10, 0.5)] {

@@ -138,6 +138,7 @@ async fn handle_request(api: &Arc<Api>, request: &Value) -> Value {
                 _ => found.map(|(_, row)| row).collect(),
             }
         }
+        ("publishers", _) => queue_stats::local_publishers(api, request),
         ("messages", _) => peek::read_local_part(api, request).await,
         ("trace", _) => trace::search_local(api, request).await,
         ("close", _) => {

@@ -341,6 +341,27 @@ fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
     Some(((stats, flow, capacity), rates.collect()))
 }
 
+/// Counts the open connections on all nodes that have published to a queue.
+pub async fn publishers(context: &Context, queue: QueueId) -> u64 {
+    let request = json!({"what": "publishers", "queue": queue.0});
+    let responses = peers::query_all(context, &request).await;
+    responses
+        .iter()
+        .filter_map(|(_, _, count)| count.as_u64())
+        .sum()
+}
+
+/// Builds this node's response to [`publishers`].
+pub fn local_publishers(api: &Api, request: &Value) -> Value {
+    let queue = request["queue"].as_u64().map(QueueId);
+    let clients = api.node.clients.all().into_iter();
+    json!(queue.map(|queue| {
+        clients
+            .filter(|client| client.published.contains(queue))
+            .count()
+    }))
+}
+
 /// Returns each queue's sort value if `key` is a counter or a rate, so that the list can be sorted without rendering it.
 pub fn sort_values(
     api: &Api,

@@ -458,7 +458,11 @@ pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     let record = record(context, vhost, name).ok_or_else(ApiError::not_found)?;
     let mut rows = render_rows(context, &DetailLevel::from_request(context), &[record.id]).await;
     let mut row = rows.pop().ok_or_else(ApiError::not_found)?;
-    let consumers = channels::consumers_of(context, &record).await;
+    let (consumers, publishers) = tokio::join!(
+        channels::consumers_of(context, &record),
+        queue_stats::publishers(context, record.id)
+    );
+    row["publishers"] = json!(publishers);
     let tag = |predicate: &dyn Fn(&Value) -> bool| {
         let found = consumers.iter().find(|consumer| predicate(consumer));
         found.map_or(Value::Null, |consumer| consumer["consumer_tag"].clone())

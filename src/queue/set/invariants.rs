@@ -97,7 +97,11 @@ impl SetMachine {
                 queue.outbox_bytes,
                 queue.outbox.values().map(|o| u64::from(o.2)).sum::<u64>()
             );
-            assert!(queue.readers.runnable.is_empty(), "queue {id}");
+            let readers_may_wait = queue.config.pause.is_paused();
+            assert!(
+                readers_may_wait || queue.readers.runnable.is_empty(),
+                "queue {id}"
+            );
             let leased: Vec<Piece> = self.leased(*id);
             if queue.is_stream() {
                 live += leased.iter().map(|p| u64::from(p.run.count)).sum::<u64>();

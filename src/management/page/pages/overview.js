@@ -195,6 +195,12 @@ const queuesBy = async (page, sort, filter) =>
 /** Whether a queue has ready messages but no consumers. @param {any} queue */
 const lacksConsumers = (queue) => queue.messages_ready > 0 && queue.consumers === 0 && queue.type !== 'stream';
 
+/** Why a queue that is not running needs attention. @param {any} queue */
+const stateReason = (queue) => (queue.state === 'paused' ? 'paused' : `unavailable (${queue.state})`);
+
+/** Why a growing queue needs attention. The consumers of a paused queue are not the cause. @param {any} queue */
+const growthReason = (queue) => (queue.consumers > 0 && queue.state !== 'paused' ? 'growing: consumers cannot keep up' : 'growing');
+
 /** Detects queues that hold dead letters by peeking at their first message, once per queue and visit. @param {Page} page */
 function deadLetters(page) {
   /** @type {Map<string, boolean>} */
@@ -269,10 +275,9 @@ function attention(findings, { fullest = [], growing = [], redelivering = [], un
     row.reasons.push(reasons);
     queues.set(key, row);
   };
-  for (const queue of unavailable) add(queue, queue.state === 'paused' ? 'paused' : `unavailable (${queue.state})`);
+  for (const queue of unavailable) add(queue, stateReason(queue));
   for (const queue of growing.length > 0 ? growing : fullest)
-    if (queue.type !== 'stream' && queue.messages_details?.rate >= 1)
-      add(queue, queue.consumers > 0 && queue.state !== 'paused' ? 'growing: consumers cannot keep up' : 'growing');
+    if (queue.type !== 'stream' && queue.messages_details?.rate >= 1) add(queue, growthReason(queue));
   for (const queue of fullest) if (lacksConsumers(queue)) add(queue, isDead(queue) ? 'dead letters' : 'no consumers');
   for (const queue of redelivering)
     if (queue.message_stats?.redeliver_details?.rate >= 1) add(queue, `${rate(queue.message_stats.redeliver_details.rate)} redelivered`);

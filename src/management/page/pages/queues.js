@@ -319,6 +319,11 @@ const details = (page, queue) =>
       ['Exclusive owner', queue.owner_pid_details?.name && link(to.connection(queue.owner_pid_details.name), queue.owner_pid_details.name)],
     ]),
     facts([
+      [
+        'Publishers',
+        queue.publishers !== undefined && h('span', { 'data-testid': 'publishers' }, number(queue.publishers)),
+        page.leveret ? 'Open AMQP connections that have published to this queue.' : 'Channels that have published to this queue.',
+      ],
       ['Consumers', number(queue.consumers)],
       [
         'Consumer capacity',
