@@ -273,6 +273,13 @@ impl Topology {
         self.spread.contains_key(&queue) || self.draining.contains(&queue)
     }
 
+    /// The queues that have more than one partition.
+    pub fn partitioned(&self) -> impl Iterator<Item = &QueueRecord> {
+        let spread = self.spread.keys().filter(|id| !self.draining.contains(id));
+        let ids = spread.chain(&self.draining);
+        ids.filter_map(|id| self.queue_by_id(*id))
+    }
+
     /// Whether the vhost exists.
     #[must_use]
     pub fn has_vhost(&self, vhost: &str) -> bool {

@@ -329,6 +329,7 @@ fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
         redelivered: number(1, 5)?,
         acked: number(1, 6)?,
         duplicates: number(1, 7).unwrap_or(0),
+        ..QueueCounters::default()
     };
     let rates = row.get(2)?.as_array()?.iter();
     let rates = rates.map(|rate| rate.as_f64().unwrap_or(0.0) as f32);

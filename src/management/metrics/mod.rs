@@ -14,6 +14,7 @@ mod objects;
 mod queues;
 mod raft;
 mod text;
+mod timeouts;
 mod trace;
 
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use tokio::sync::Semaphore;
 
 use self::objects::DescribedClients;
 use self::text::MetricsWriter;
+use self::timeouts::ConsumerTimeouts;
 use super::api::Api;
 use leveret_core::{Broker, alarm};
 use leveret_http::http_runtime::spawn_on_http_runtime;
@@ -55,6 +57,7 @@ pub struct MetricsState {
     started: Instant,
     scrapes: Semaphore,
     options: MetricsOptions,
+    consumer_timeouts: ConsumerTimeouts,
 }
 
 /// Configuration of the metrics endpoints.
@@ -117,6 +120,7 @@ impl MetricsState {
             started: Instant::now(),
             scrapes: Semaphore::new(SCRAPES_MAX),
             options,
+            consumer_timeouts: ConsumerTimeouts::default(),
         })
     }
 }

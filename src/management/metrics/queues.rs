@@ -1,6 +1,9 @@
 //! Queue metrics: totals for `/metrics`, and a line per queue and family for the other endpoints.
 //!
 //! As in RabbitMQ, the leader reports a queue's values. Followers report only its `queue_info` series.
+//!
+//! The leader of each partition of a queue reports that partition's messages. The queue itself and its consumers, which attach to every
+//! partition, are counted only by the leader of its first partition.
 
 use super::health::age_seconds;
 use super::text::{FamilyKind, Metric, MetricsWriter, labels};
@@ -37,7 +40,10 @@ pub struct QueueMetricsRow {
     labels: String,
     kind: QueueKind,
     durable: bool,
+    /// Whether this node leads any of its partitions.
     is_leader: bool,
+    /// Whether this node leads its first partition.
+    leads_first: bool,
     stats: QueueStats,
     flow: QueueCounters,
     capacity: ConsumerCapacity,
@@ -49,8 +55,12 @@ pub struct QueueMetricsRow {
 pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
     let (mut queues, mut ready, mut unsettled, mut consumers) = (0, 0, 0, 0);
     let (mut ready_bytes, mut unsettled_bytes) = (0, 0);
-    for (_, handle) in state.node.cluster.sets() {
+    for (set, handle) in state.node.cluster.sets() {
         let is_leader = handle.group().is_none_or(|group| group.is_leader());
+        let counted_elsewhere: Vec<QueueId> = state.node.cluster.topology.read(|topology| {
+            let others = topology.partitioned().filter(|queue| queue.set() != set);
+            others.map(|queue| queue.id).collect()
+        });
         handle.with(|replica| {
             let totals = replica.machine().totals();
             if is_leader {
@@ -60,6 +70,12 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
                 unsettled += totals.unsettled;
                 ready_bytes += totals.ready_bytes;
                 unsettled_bytes += totals.unsettled_bytes;
+                for id in counted_elsewhere {
+                    if let Some(partition) = replica.machine().queue_stats(id) {
+                        queues -= 1;
+                        consumers -= u64::from(partition.consumers);
+                    }
+                }
             }
         });
     }
@@ -132,11 +148,13 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                     let record =
                         record.filter(|record| scope.has_queue(&record.vhost, &record.name));
                     let Some(record) = record else { continue };
+                    let leads_first = is_leader && record.set() == set;
                     if topology.has_parts(id)
                         && let Some(row) = partitioned.get(&id).and_then(|at| rows.get_mut(*at))
                     {
                         add_part(row, is_leader, &stats, &flow);
                         row.capacity += capacity;
+                        row.leads_first |= leads_first;
                         row.oldest_ready = row.oldest_ready.into_iter().chain(oldest_ready).min();
                         continue;
                     }
@@ -146,6 +164,7 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                         kind: record.kind,
                         durable: record.durable,
                         is_leader,
+                        leads_first,
                         stats: if is_leader {
                             stats
                         } else {
@@ -326,18 +345,25 @@ const PUBLISHED: &[Metric<QueueMetricsRow, u64>] = &[(
 
 /// Writes a line per queue for each metric of a family.
 pub fn write_family(text: &mut MetricsWriter, rows: &[QueueMetricsRow], family: &str) {
-    let families: &[&[Metric<QueueMetricsRow, u64>]] = match family {
-        "queue_coarse_metrics" => &[COARSE],
-        "queue_age_metrics" | "queue_delay_metrics" | "queue_past_metrics" => &[],
-        "queue_consumer_count" => &[CONSUMERS],
-        "queue_metrics" => &[CONSUMERS, DETAILED],
-        "queue_delivery_metrics" => &[DELIVERY],
-        "channel_queue_exchange_metrics" => &[PUBLISHED],
+    let (per_queue, per_partition): (&[&[_]], &[&[_]]) = match family {
+        "queue_coarse_metrics" => (&[], &[COARSE]),
+        "queue_age_metrics" | "queue_delay_metrics" | "queue_past_metrics" => (&[], &[]),
+        "queue_consumer_count" => (&[CONSUMERS], &[]),
+        "queue_metrics" => (&[CONSUMERS], &[DETAILED]),
+        "queue_delivery_metrics" => (&[], &[DELIVERY]),
+        "channel_queue_exchange_metrics" => (&[], &[PUBLISHED]),
         _ => return,
     };
     let led_rows = rows.iter().filter(|row| row.is_leader);
     let led_rows = led_rows.map(|row| (&*row.labels, row));
-    for metrics in families {
+    for metrics in per_queue {
+        text.families(
+            None,
+            metrics,
+            led_rows.clone().filter(|(_, row)| row.leads_first),
+        );
+    }
+    for metrics in per_partition {
         text.families(None, metrics, led_rows.clone());
     }
     match family {
@@ -359,7 +385,11 @@ pub fn write_family(text: &mut MetricsWriter, rows: &[QueueMetricsRow], family: 
         );
         for row in rows {
             let kind = row.kind.module();
-            let role = if row.is_leader { "leader" } else { "follower" };
+            let role = if row.leads_first {
+                "leader"
+            } else {
+                "follower"
+            };
             let info_labels = format!("{},queue_type=\"{kind}\",membership=\"{role}\"", row.labels);
             text.sample(&info_labels, 1);
         }

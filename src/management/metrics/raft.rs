@@ -282,7 +282,7 @@ fn leases(text: &mut MetricsWriter, state: &MetricsState) {
         ),
         (
             "set_leases_expired_total",
-            "Deliveries whose visibility or consumer timeout expired",
+            "Deliveries whose visibility or consumer timeout expired, and push retries",
             |totals| totals.leases_expired,
         ),
         (
@@ -305,6 +305,15 @@ fn leases(text: &mut MetricsWriter, state: &MetricsState) {
         .iter()
         .map(|(label, totals)| (label.as_str(), totals));
     text.families(LEVERET_PREFIX, TOTALS, rows);
+    let help = "Deliveries whose visibility or consumer timeout expired, without push retries";
+    text.raw_family(
+        "leveret_set_consumer_timeouts_total",
+        FamilyKind::Counter,
+        help,
+    );
+    for (set, count) in state.consumer_timeouts.update(&state.node) {
+        text.sample(&label(set), count);
+    }
 }
 
 /// Writes the cluster metrics that come from the topology.

@@ -136,6 +136,7 @@ impl SetMachine {
             self.time_out(id, effects)
         };
         self.end_leases(id, &taken, effects, |queue, piece, context, effects| {
+            queue.counters.leases_expired += u64::from(piece.run.count);
             queue.requeue(piece, false, context, effects);
         });
         if let Some(deleted_queue) = deleted_queue {

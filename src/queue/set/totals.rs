@@ -122,4 +122,6 @@ pub struct QueueCounters {
     pub acked: u64,
     /// Duplicate publishes that were not stored.
     pub duplicates: u64,
+    /// Leases that timed out.
+    pub leases_expired: u64,
 }
