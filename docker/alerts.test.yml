@@ -19,6 +19,18 @@ tests:
         values: "1x10 0x90"
       - series: leveret_set_leases_expired_total{job="leveret", instance="a", set="1"}
         values: "0+1x200"
+      - series: leveret_set_consumer_timeouts_total{job="leveret", instance="a", set="1"}
+        values: "0+1x200"
+      # In broker set 2, only the leases of push retries expire.
+      - series: leveret_set_leases_expired_total{job="leveret", instance="a", set="2"}
+        values: "0+1x200"
+      - series: leveret_set_consumer_timeouts_total{job="leveret", instance="a", set="2"}
+        values: "0x200"
+      # One endpoint fails for 10 minutes and recovers. The other fails only briefly.
+      - series: leveret_subscription_failing_seconds{job="leveret", instance="a", vhost="/", topic="news", subscription="web"}
+        values: "0+15x40 stale"
+      - series: leveret_subscription_failing_seconds{job="leveret", instance="a", vhost="/", topic="news", subscription="brief"}
+        values: "0 15 30 60x100"
       - series: leveret_oldest_message_age_seconds{job="leveret", instance="a"}
         values: "3500+15x200"
       - series: leveret_certificate_end_time_seconds{job="leveret", instance="a", protocol="amqp/ssl"}
@@ -55,6 +67,15 @@ tests:
           - exp_labels: { severity: warning, job: leveret, set: "1" }
             exp_annotations:
               summary: "Leases are expiring in broker set 1: consumers do not acknowledge in time, so messages are redelivered"
+      - { eval_time: 4m, alertname: LeveretSubscriptionFails }
+      - eval_time: 6m
+        alertname: LeveretSubscriptionFails
+        exp_alerts:
+          - exp_labels: { severity: warning, job: leveret, vhost: /, topic: news, subscription: web }
+            exp_annotations:
+              summary: "Deliveries to subscription web of topic news in vhost / keep failing"
+              description: "The Subscriptions page of the web UI shows the last error. Repair the endpoint, or delete the subscription."
+      - { eval_time: 11m, alertname: LeveretSubscriptionFails }
       - { eval_time: 5m, alertname: LeveretMessagesWait }
       - eval_time: 8m
         alertname: LeveretMessagesWait

@@ -49,11 +49,18 @@ groups:
           description: "The dashboard 'Alerts and queues' shows which queue it is in."
 
       - alert: LeveretLeasesExpire
-        expr: max by (job, set) (increase(leveret_set_leases_expired_total[15m])) > 0
+        expr: max by (job, set) (increase(leveret_set_consumer_timeouts_total[15m])) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "Leases are expiring in broker set {{ $labels.set }}: consumers do not acknowledge in time, so messages are redelivered"
+
+      - alert: LeveretSubscriptionFails
+        expr: max by (job, vhost, topic, subscription) (leveret_subscription_failing_seconds) >= 300
+        labels: { severity: warning }
+        annotations:
+          summary: "Deliveries to subscription {{ $labels.subscription }} of topic {{ $labels.topic }} in vhost {{ $labels.vhost }} keep failing"
+          description: "The Subscriptions page of the web UI shows the last error. Repair the endpoint, or delete the subscription."
 
       - alert: LeveretCertificateEnds
         expr: leveret_certificate_end_time_seconds - time() < 14 * 86400

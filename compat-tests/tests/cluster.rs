@@ -9,6 +9,7 @@
 mod lagging;
 use crate::common::load;
 mod moving;
+mod observed;
 mod ordered_move;
 mod over_http;
 mod pausing;

@@ -79,6 +79,8 @@ pub enum FindingKind {
     Voters,
     /// A shovel does not run.
     Shovel,
+    /// Deliveries to a subscription's endpoint keep failing.
+    Subscription,
     /// A kind that only a newer release knows.
     #[serde(other)]
     Other,
@@ -99,7 +101,7 @@ impl Severity {
 
 impl FindingKind {
     /// All kinds.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Majority,
         Self::Node,
         Self::Disk,
@@ -111,6 +113,7 @@ impl FindingKind {
         Self::Release,
         Self::Voters,
         Self::Shovel,
+        Self::Subscription,
         Self::Other,
     ];
 
@@ -128,6 +131,7 @@ impl FindingKind {
             Self::Release => "release",
             Self::Voters => "voters",
             Self::Shovel => "shovel",
+            Self::Subscription => "subscription",
             Self::Other => "other",
         }
     }

@@ -21,7 +21,7 @@ pub struct DoctorArgs {
     /// Print the findings as JSON
     #[arg(long)]
     json: bool,
-    /// Report consumers that acknowledge nothing, and queues that keep growing, after this many seconds [default: 600]
+    /// Report stuck consumers, growing queues and failing subscriptions after this many seconds [default: 600]
     #[arg(long, value_name = "SECONDS")]
     patience: Option<u64>,
 }

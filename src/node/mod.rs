@@ -216,7 +216,12 @@ impl Running {
             config.prometheus_options.clone(),
         );
         let served = Arc::clone(&api);
-        let pushes = push::PushService::new(Arc::clone(&node), push_options(&config), trust);
+        let pushes = push::PushService::new(
+            Arc::clone(&node),
+            push_options(&config),
+            trust,
+            api.push_stats(),
+        );
         front.spawn("pushes", push::run(Arc::clone(&pushes)));
         let queues = QueueApi::new(
             Arc::clone(&node),

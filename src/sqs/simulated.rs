@@ -49,7 +49,12 @@ impl QueueApi {
             ProcessHandle::new(ProcessInfo::default(), Arc::default()).0,
         );
         let trust = TrustedRoots::read(None).ok()?;
-        let pushes = PushService::new(Arc::clone(node), PushOptions::default(), trust);
+        let pushes = PushService::new(
+            Arc::clone(node),
+            PushOptions::default(),
+            trust,
+            api.push_stats(),
+        );
         let options = QueuesOptions::default();
         Some(Self::new(Arc::clone(node), api, pushes, options))
     }

@@ -27,7 +27,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// Another node takes over a dead node's pushes after 30 s.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(300);
 /// The node that the sender uses. It is never killed, so its responses are reliable.
-const SENDER: usize = 1;
+pub(super) const SENDER: usize = 1;
 
 /// Stops a test's background threads, even if the test fails.
 struct StopOnDrop<'a>(&'a AtomicBool);
@@ -39,7 +39,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 #[derive(Clone, Default)]
-struct SharedTexts(Arc<Mutex<BTreeSet<String>>>);
+pub(super) struct SharedTexts(Arc<Mutex<BTreeSet<String>>>);
 
 impl SharedTexts {
     fn add(&self, texts: impl IntoIterator<Item = String>) {
@@ -56,7 +56,7 @@ impl SharedTexts {
 }
 
 /// Starts three nodes. Returns the cluster, each node's HTTP queue address, and an access key.
-fn start() -> (TestCluster, Vec<String>, AccessKey) {
+pub(super) fn start() -> (TestCluster, Vec<String>, AccessKey) {
     let net = Net::loopback(3);
     let hosts: Vec<String> = (0..3).map(|node| net.host(node)).collect();
     let address = |host: &String| format!("{host}:9324");
@@ -242,9 +242,9 @@ fn messages_sent_over_http_survive_the_death_of_the_serving_node() {
     );
 }
 
-/// Starts an HTTP server that accepts every POST and records it as `PATH BODY`. Returns its port.
-fn start_endpoint(got: &SharedTexts) -> u16 {
-    fn serve(stream: TcpStream, got: &SharedTexts) -> std::io::Result<()> {
+/// Starts an HTTP server that responds to every POST with `status` and records it as `PATH BODY`. Returns its port.
+pub(super) fn start_endpoint(got: &SharedTexts, status: &'static str) -> u16 {
+    fn serve(stream: TcpStream, got: &SharedTexts, status: &str) -> std::io::Result<()> {
         let mut stream = BufReader::new(stream);
         loop {
             let (mut path, mut length) = (String::new(), 0);
@@ -265,9 +265,8 @@ fn start_endpoint(got: &SharedTexts) -> u16 {
             let mut body = vec![0; length];
             stream.read_exact(&mut body)?;
             got.add([format!("{path} {}", String::from_utf8_lossy(&body))]);
-            stream
-                .get_mut()
-                .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")?;
+            let response = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n");
+            stream.get_mut().write_all(response.as_bytes())?;
         }
     }
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -277,7 +276,7 @@ fn start_endpoint(got: &SharedTexts) -> u16 {
         for stream in listener.incoming().flatten() {
             let got = got.clone();
             // A request that is interrupted will be sent again.
-            thread::spawn(move || serve(stream, &got).ok());
+            thread::spawn(move || serve(stream, &got, status).ok());
         }
     });
     port
@@ -303,7 +302,7 @@ fn pushes_reach_every_endpoint_when_a_pushing_node_dies() {
     }
     let (mut cluster, hosts, key) = start();
     let (sender, got) = (hosts[SENDER].clone(), SharedTexts::default());
-    let port = start_endpoint(&got);
+    let port = start_endpoint(&got, "200 OK");
     key.request_ok(&sender, "CreateTopic", &cmq_params([("topicName", "news")]));
     for number in 0..SUBSCRIPTIONS {
         let (name, url) = (

@@ -60,6 +60,7 @@ mod sets;
 mod shovels;
 mod time_parser;
 mod timeline;
+mod topics;
 mod trace;
 mod users;
 mod vhosts;
@@ -110,6 +111,7 @@ use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_http::time_limits::{BodyError, TimeLimits, read_body};
 use leveret_http::web::{ClientAddress, WebListener, client_presence};
 use leveret_net::tls::TlsServer;
+use leveret_pubsub::push::PushStats;
 use leveret_shovel::Shovels;
 use leveret_topology::TopologyCommand;
 
@@ -171,6 +173,7 @@ pub struct Api {
     shovels: Arc<Shovels>,
     host: Arc<ProcessHandle>,
     events: ClusterEvents,
+    push_stats: Arc<PushStats>,
 }
 
 /// The state of one request.
@@ -212,7 +215,14 @@ impl Api {
             shovels,
             host,
             events: ClusterEvents::default(),
+            push_stats: Arc::default(),
         })
+    }
+
+    /// Returns the statistics in which this node's push deliveries are recorded.
+    #[must_use]
+    pub fn push_stats(&self) -> Arc<PushStats> {
+        Arc::clone(&self.push_stats)
     }
 
     /// Returns the time limits of all HTTP listeners.

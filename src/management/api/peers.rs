@@ -20,7 +20,7 @@ use super::{
     list, nodes, overview,
 };
 use super::{
-    doctor, events, health, internal, log, peek, queue_stats, sets, shovels, trace, vhosts,
+    doctor, events, health, internal, log, peek, queue_stats, sets, shovels, topics, trace, vhosts,
 };
 use leveret_base::{NodeId, SessionId};
 use leveret_http::http_runtime::spawn_on_http_runtime;
@@ -152,6 +152,7 @@ async fn handle_request(api: &Arc<Api>, request: &Value) -> Value {
         ("vhosts", _) => vhosts::local_stats(api, request["vhost"].as_str(), ranges),
         ("exchanges", Some(rows)) => exchanges::local_stats(api, rows, ranges),
         ("queues", Some(rows)) => queue_stats::local_stats(api, rows, ranges),
+        ("subscriptions", Some(rows)) => topics::local_stats(api, rows),
         ("reset", _) => overview::reset_local(api),
         ("attempts", _) => overview::local_attempts(api, request["reset"] == true),
         ("alarms", _) => health::local_alarm_rows(api).into(),

@@ -15,7 +15,7 @@ use super::row_filter::Condition;
 use super::samples::{LENGTHS, QUEUE, SampledObject};
 use super::{
     Api, ApiResponse, Context, HandlerResult, Rows, channels, history, json as values, list,
-    put_response, queue_settings,
+    put_response, queue_settings, topics,
 };
 use leveret_base::{HashMap, NodeId, QueueId, SetId};
 use leveret_topology::{QueueKind, QueueRecord};
@@ -243,6 +243,7 @@ async fn render_rows(context: &Context, detail: &DetailLevel, queues: &[QueueId]
     let rows = records.iter().zip(summaries);
     rows.map(|(record, summaries)| {
         let mut row = base_row(&placements, record, !summaries.unreachable);
+        topics::add_to_queue_row(context, &mut row, record);
         let object = row.as_object_mut();
         if let (Some(row), true) = (object, detail.totals) {
             add_counts(context, row, record, &summaries, detail.details);

@@ -12,7 +12,7 @@ use super::{
     Context, HandlerResult, bindings, configuration, connections, definitions, doctor, events,
     exchanges, health, import, keys, limits, log, message_actions, messages, nodes, overview, peek,
     permissions, policies, queue_pause, queue_settings, queues, quorum, receipts, sets, shovels,
-    trace, users, vhosts,
+    topics, trace, users, vhosts,
 };
 
 /// The access that an endpoint requires.
@@ -259,6 +259,13 @@ const TABLE: &[ApiRoute] = table! {
     "leveret/queues/{v}/*/settings" "settings of queue {3} in vhost {2}": PUT Any "set" queue_settings::put_settings(vhost, queue);
     "leveret/connections" "connections": POST Any "act on" connections::bulk_action();
     "leveret/shovels/{v}": GET Policy shovels::ended(vhost);
+    "leveret/topics": GET Any topics::list_topics();
+    "leveret/topics/{v}": GET Any topics::list_topics();
+    "leveret/topics/{v}/*": GET Any topics::get_topic(vhost, name);
+    "leveret/subscriptions": GET Any topics::list_subscriptions();
+    "leveret/subscriptions/{v}": GET Any topics::list_subscriptions();
+    "leveret/subscriptions/{v}/*": GET Any topics::list_for_topic(vhost, topic);
+    "leveret/subscriptions/{v}/*/*": GET Any topics::get_subscription(vhost, topic, name);
     "leveret/permissions": GET Any permissions::of_caller();
     "leveret/receipts": POST Any "" receipts::settle_by_receipt();
     "leveret/keys" "an access key": GET Any keys::list_all(), POST Any "make" keys::create();

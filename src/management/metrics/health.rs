@@ -1,12 +1,15 @@
-//! Metrics for alerting: doctor findings, unreachable peers, certificate expiry and message age.
+//! Metrics for alerting: doctor findings, unreachable peers, certificate expiry, message age and failing subscriptions.
 //!
-//! There is one series per severity and kind of finding, per member, and per listener with a certificate.
+//! There is one series per severity and kind of finding, per member, and per listener with a certificate. At most
+//! [`FAILING_SUBSCRIPTIONS_MAX`] subscriptions have one.
 
 use std::collections::BTreeMap;
 
 use super::MetricsState;
 use super::text::{FamilyKind, MetricsWriter, labels};
-use leveret_base::{Clock, Millis, SystemClock};
+use leveret_base::{Clock, Millis, SystemClock, WallClock};
+
+const FAILING_SUBSCRIPTIONS_MAX: usize = 20;
 
 /// Returns the seconds elapsed since `since`.
 pub fn age_seconds(since: Millis) -> f64 {
@@ -64,4 +67,24 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
         "",
         state.api.doctor.trends.oldest().map_or(0.0, age_seconds),
     );
+    write_failing_subscriptions(text, state);
+}
+
+fn write_failing_subscriptions(text: &mut MetricsWriter, state: &MetricsState) {
+    let help =
+        "Time from the first to the latest of a subscription's consecutive failed deliveries";
+    text.raw_family(
+        "leveret_subscription_failing_seconds",
+        FamilyKind::Gauge,
+        help,
+    );
+    let stats = state.api.push_stats();
+    for one in stats.failing(WallClock.now(), FAILING_SUBSCRIPTIONS_MAX) {
+        let labels = labels(&[
+            ("vhost", &one.vhost),
+            ("topic", &one.topic),
+            ("subscription", &one.name),
+        ]);
+        text.sample(&labels, one.duration.as_secs());
+    }
 }

@@ -1,7 +1,7 @@
 //! Push delivery: moves messages from each subscription's queue to its endpoint.
 //!
 //! - `guard`: the addresses that may be pushed to; `client`: HTTP connections; `trust`: its trusted CAs; `mail`: e-mail.
-//! - `subscription_worker`: one subscription's delivery; `drain`: the loop around it.
+//! - `subscription_worker`: one subscription's delivery; `drain`: the loop around it; `stats`: its statistics.
 //! - `retry`: retry schedules; `order`: the order within message groups.
 //! - `filter`, `message`, `format`, `sign`: selecting, formatting and signing messages.
 //!
@@ -19,6 +19,7 @@ mod message;
 mod order;
 mod retry;
 mod sign;
+mod stats;
 mod subscription_worker;
 mod trust;
 
@@ -35,7 +36,7 @@ use crate::topics::{
     SUBSCRIPTIONS, Subscription, TOPICS, Topic, reconcile, subscription_queue_name,
 };
 use leveret_amqp::AMQPValue;
-use leveret_base::SetId;
+use leveret_base::{Clock, SetId, WallClock};
 use leveret_core::Broker;
 use leveret_net::http_client::HttpClient;
 use leveret_topology::format_account;
@@ -45,6 +46,7 @@ pub use guard::{AddressGuard, AddressRefused, AllowedTarget};
 pub use mail::{MailOptions, is_email_address, is_sender, is_smtp_url};
 pub use retry::{RetryPhases, RetryPolicyError};
 pub use sign::{Signer, SigningError};
+pub use stats::{DeliveryError, DeliveryStats, FailingSubscription, PushStats};
 pub use subscription_worker::{DeliveryPolicy, DeliveryPolicyError};
 pub use trust::TrustedRoots;
 
@@ -77,6 +79,7 @@ pub struct PushService {
     node: Arc<Broker>,
     client: HttpClient,
     mailer: Option<Mailer>,
+    stats: Arc<PushStats>,
     /// Signs SNS notifications.
     pub signer: Signer,
     /// The push settings.
@@ -94,14 +97,20 @@ struct RunningSubscription {
 }
 
 impl PushService {
-    /// Creates the service for a started node.
+    /// Creates the service for a started node. It records its deliveries in `stats`.
     #[must_use]
-    pub fn new(node: Arc<Broker>, options: PushOptions, trust: TrustedRoots) -> Arc<Self> {
+    pub fn new(
+        node: Arc<Broker>,
+        options: PushOptions,
+        trust: TrustedRoots,
+        stats: Arc<PushStats>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             client: push_client(options.guard.clone(), trust, &node.supervisor),
             mailer: Mailer::new(&options.mail),
             signer: Signer::new(Arc::clone(&node)),
             node,
+            stats,
             options,
         })
     }
@@ -160,8 +169,16 @@ impl PushService {
         });
         let account = format_account(account.unwrap_or_default());
         let region = self.options.region.clone();
+        let stats = self.stats.serve(vhost, &subscription);
+        let plan = DeliveryPlan::new(&topic, subscription, region, account);
+        if let Err(error) = &plan {
+            stats
+                .lock()
+                .record_failure(&error.to_string(), WallClock.now());
+        }
         let worker = SubscriptionWorker {
-            plan: DeliveryPlan::new(&topic, subscription, region, account)?,
+            plan: plan?,
+            stats,
             shared: Arc::clone(self),
             vhost: vhost.clone(),
             last_warning: Mutex::default(),
@@ -187,6 +204,12 @@ impl PushService {
         running: &mut BTreeMap<SubscriptionKey, RunningSubscription>,
     ) {
         let desired = self.desired(running);
+        self.node.cluster.topology.read(|topology| {
+            self.stats.prune(
+                |(vhost, key)| topology.parameter(SUBSCRIPTIONS, vhost, key).is_some(),
+                |key| desired.contains_key(key),
+            );
+        });
         running.retain(|key, running| {
             let unchanged = matches!(desired.get(key), Some(None));
             if !unchanged {

@@ -21,6 +21,7 @@ use super::mail::Email;
 use super::message::PushMessage;
 use super::order::forward_in_order;
 use super::retry::{RetryPhases, RetryPolicyError, RetrySchedule};
+use super::stats::DeliveryStats;
 use crate::topics::{DeliveryFormat, RetryStrategy, Subscription, SubscriptionProtocol, Topic};
 use leveret_amqp::{AMQPValue, PERSISTENT, Properties, RawProperties};
 use leveret_base::{Clock, Millis, WallClock};
@@ -226,6 +227,7 @@ pub struct SubscriptionWorker {
     pub shared: Arc<PushService>,
     pub vhost: String,
     pub plan: DeliveryPlan,
+    pub stats: Arc<Mutex<DeliveryStats>>,
     /// The time of the last warning about a failed attempt.
     pub last_warning: Mutex<Option<Instant>>,
 }
@@ -240,13 +242,36 @@ impl SubscriptionWorker {
     }
 
     fn count(&self, outcome: &str) {
-        let protocol = match self.subscription().protocol {
-            SubscriptionProtocol::Queue => "queue",
-            SubscriptionProtocol::Http => "http",
-            SubscriptionProtocol::Mail => "mail",
-        };
+        let protocol = self.subscription().protocol.word();
         let stats = &self.shared.node.stats;
         stats.pushes.with_label_values(&[protocol, outcome]).inc();
+    }
+
+    /// Records an attempt in the node's metrics and in the subscription's statistics.
+    fn record_attempt(&self, item: &PushItem, result: &DeliveryResult, now: Millis) {
+        let mut stats = self.stats.lock();
+        stats.retries += u64::from(item.receive_count > 1 && *result != DeliveryResult::Filtered);
+        match result {
+            DeliveryResult::Delivered => {
+                stats.record_success(now);
+                self.count("delivered");
+            }
+            DeliveryResult::Filtered => {
+                stats.filtered += 1;
+                self.count("unwanted");
+            }
+            DeliveryResult::Failed(why) | DeliveryResult::PermanentFailure(why) => {
+                stats.record_failure(why, now);
+                drop(stats);
+                self.count("failed");
+                self.log_failure(why);
+            }
+        }
+    }
+
+    fn record_dropped(&self) {
+        self.count("dropped");
+        self.stats.lock().dropped += 1;
     }
 
     /// Logs a failed attempt, as a warning at most once per [`WARN_INTERVAL`].
@@ -448,15 +473,9 @@ impl PushTarget for SubscriptionWorker {
             false => DeliveryResult::Filtered,
         };
         let results: Vec<DeliveryResult> = accepted.into_iter().map(result).collect();
-        for attempts in &results {
-            match attempts {
-                DeliveryResult::Delivered => self.count("delivered"),
-                DeliveryResult::Filtered => self.count("unwanted"),
-                DeliveryResult::Failed(why) | DeliveryResult::PermanentFailure(why) => {
-                    self.count("failed");
-                    self.log_failure(why);
-                }
-            }
+        let now = WallClock.now();
+        for (item, result) in items.iter().zip(&results) {
+            self.record_attempt(item, result, now);
         }
         results
     }
@@ -471,7 +490,7 @@ impl PushTarget for SubscriptionWorker {
                 why,
                 "dropped an undeliverable message"
             );
-            self.count("dropped");
+            self.record_dropped();
             return true;
         };
         let sent = match self.publication(&item.message, queue).await {
@@ -488,7 +507,10 @@ impl PushTarget for SubscriptionWorker {
             Err(why) => Err(why),
         };
         match sent {
-            Ok(true) => self.count("dead-lettered"),
+            Ok(true) => {
+                self.count("dead-lettered");
+                self.stats.lock().dead_lettered += 1;
+            }
             Ok(false) => {
                 tracing::warn!(
                     vhost,
@@ -496,7 +518,7 @@ impl PushTarget for SubscriptionWorker {
                     queue,
                     "dropped an undeliverable message because its dead-letter queue does not exist"
                 );
-                self.count("dropped");
+                self.record_dropped();
             }
             Err(why) => {
                 tracing::warn!(

@@ -7,7 +7,7 @@
 //! A topic whose name ends with [`record::FIFO_SUFFIX`] keeps the order within each message group, and its subscription queues drop
 //! duplicates. Records are runtime parameters of the components [`TOPICS`] and [`SUBSCRIPTIONS`].
 //!
-//! - `record`: the records and their encoding.
+//! - `record`: the records and their encoding; `endpoint`: endpoints without their credentials.
 //! - `service`: a user's operations on topics; `subscribe`: on subscriptions; `confirmation`: confirming and restoring subscriptions.
 //! - `wiring`: keeps exchanges, bindings and queues consistent with the records.
 //!
@@ -15,6 +15,7 @@
 //! wins. Request formats are in `leveret_sqs`, and the formats sent to endpoints are in `push`.
 
 mod confirmation;
+mod endpoint;
 mod record;
 mod service;
 mod subscribe;
@@ -31,7 +32,7 @@ use leveret_core::{Broker, Principal};
 
 pub use record::{
     DeliveryFormat, FIFO_SUFFIX, RecordError, RetryStrategy, SUBSCRIPTIONS, Subscription,
-    SubscriptionProtocol, TOPICS, Topic, TopicRouting, is_subscription_queue,
+    SubscriptionProtocol, TOPICS, Topic, TopicRouting, is_subscription_queue, queue_owner,
     subscription_queue_name,
 };
 pub use service::{TopicMessage, TopicService};

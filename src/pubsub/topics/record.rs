@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
 use leveret_base::{Digest, Millis};
+use leveret_topology::Topology;
 
 /// The parameter component for topics. Each parameter is named after its topic.
 pub const TOPICS: &str = "topic";
@@ -24,7 +25,9 @@ const QUEUE_NAME_MAX: usize = 255;
 macro_rules! words {
     ($name:ident, $($variant:ident = $word:literal),+) => {
         impl $name {
-            fn word(self) -> &'static str {
+            /// Returns its name, as it is stored and as the management API shows it.
+            #[must_use]
+            pub fn word(self) -> &'static str {
                 match self { $(Self::$variant => $word),+ }
             }
 
@@ -198,6 +201,21 @@ pub fn subscription_queue_name(key: &str) -> String {
         end -= 1;
     }
     format!("{}~{:016x}", &name[..end], digest.value())
+}
+
+/// Returns the topic and name of the subscription whose backlog this queue holds.
+#[must_use]
+pub fn queue_owner<'a>(
+    topology: &'a Topology,
+    vhost: &'a str,
+    queue: &'a str,
+) -> Option<(&'a str, &'a str)> {
+    let key = queue.strip_prefix(SUBSCRIPTION_QUEUE_PREFIX)?;
+    // A shortened name ends with `~` and a digest.
+    let prefix = key.rsplit_once('~').map_or(key, |(prefix, _)| prefix);
+    let mut candidates = topology.parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
+    let (key, _) = candidates.find(|(key, _)| subscription_queue_name(key) == queue)?;
+    key.split_once('/')
 }
 
 impl Subscription {

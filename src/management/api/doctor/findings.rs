@@ -14,6 +14,7 @@ use std::time::Duration;
 pub use leveret_api_types::doctor::{Finding, FindingKind, Severity};
 
 pub use self::cluster::{ClusterFacts, ClusterMember, MemberFacts, SetFacts, cluster_findings};
+use leveret_pubsub::push::FailingSubscription;
 
 /// Free disk space below this many bytes is low, whatever the configured limit.
 const DISK_LOW_BYTES: u64 = 1 << 30;
@@ -103,6 +104,8 @@ pub struct NodeFacts {
     pub held: usize,
     /// The shovels on this node that do not run.
     pub shovels: Vec<FailedShovel>,
+    /// The subscriptions that it serves and whose deliveries keep failing.
+    pub subscriptions: Vec<FailingSubscription>,
 }
 
 /// Formats a duration in a suitable unit.
@@ -130,7 +133,22 @@ pub fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
     all.extend(facts.growing.iter().map(growing));
     all.extend(held(facts));
     all.extend(facts.shovels.iter().map(shovel));
+    all.extend(facts.subscriptions.iter().map(subscription));
     all
+}
+
+fn subscription(one: &FailingSubscription) -> Finding {
+    let about = format!(
+        "subscription '{}' of topic '{}' in vhost '{}'",
+        one.name, one.topic, one.vhost
+    );
+    let what = format!(
+        "every delivery has failed for {}: {}",
+        format_duration(one.duration),
+        one.reason
+    );
+    let next = "Repair the endpoint, or delete the subscription. The Subscriptions page of the web UI shows its backlog";
+    Finding::new(Severity::Warning, FindingKind::Subscription, about, what).next(next)
 }
 
 fn shovel(one: &FailedShovel) -> Finding {

@@ -32,11 +32,12 @@ use leveret_api_types::doctor::DoctorReport;
 use leveret_base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
 use leveret_cluster::peer::control::{PeerRequest, PeerResponse};
 use leveret_core::alarm;
+use leveret_pubsub::push::FailingSubscription;
 use leveret_shovel::ShovelState;
 use leveret_topology::QueueKind;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a consumer may acknowledge nothing, or a queue keep growing, before it is reported.
+/// How long a consumer may acknowledge nothing, a queue keep growing, or a subscription keep failing, before it is reported.
 const DEFAULT_STALL_THRESHOLD: Duration = Duration::from_secs(600);
 const FINDINGS_PER_KIND_MAX: usize = 20;
 /// A shovel that is still connecting after this many milliseconds counts as failed.
@@ -257,7 +258,16 @@ async fn collect_node_facts(api: &Api, threshold: Duration) -> NodeFacts {
         growing: growing_queues(api, threshold),
         held: api.node.clients.held_count(),
         shovels: failed_shovels(api),
+        subscriptions: failing_subscriptions(api, threshold),
     }
+}
+
+fn failing_subscriptions(api: &Api, threshold: Duration) -> Vec<FailingSubscription> {
+    let mut failing = api
+        .push_stats
+        .failing(WallClock.now(), FINDINGS_PER_KIND_MAX);
+    failing.retain(|one| one.duration >= threshold);
+    failing
 }
 
 fn failed_shovels(api: &Api) -> Vec<FailedShovel> {

@@ -106,6 +106,10 @@ export const to = {
   node: (name) => `#/${path`nodes/${name}`}`,
   /** @param {string} vhost @param {string} name */
   policy: (vhost, name) => `#/${path`policies/${vhost}/${name}`}`,
+  /** @param {string} vhost @param {string} name */
+  topic: (vhost, name) => `#/${path`topics/${vhost}/${name}`}`,
+  /** @param {string} vhost @param {string} topic @param {string} name */
+  subscription: (vhost, topic, name) => `#/${path`subscriptions/${vhost}/${topic}/${name}`}`,
 };
 
 /** @param {string} href @param {Child} text */

@@ -62,6 +62,22 @@ export const queueHeader = (page, queue, currentTab, title) => [
   queueTabs(page, queue, currentTab),
 ];
 
+/** Names the subscription whose backlog a queue holds, if there is one. @param {any} queue */
+export const subscriptionNote = ({ vhost, subscription }) =>
+  subscription &&
+  h(
+    'div',
+    { class: 'attention', 'data-testid': 'queue-subscription' },
+    h(
+      'p',
+      'This queue holds the backlog of subscription ',
+      link(to.subscription(vhost, subscription.topic, subscription.name), subscription.name),
+      ' to topic ',
+      link(to.topic(vhost, subscription.topic), subscription.topic),
+      '. The broker delivers its messages to the subscription’s endpoint.',
+    ),
+  );
+
 /**
  * A form field for the name of a destination queue.
  * @param {Page} page

@@ -168,7 +168,8 @@ function graph(page) {
         page_size: MAX_QUEUES,
         name: total > MAX_QUEUES ? pattern : '',
         columns:
-          'vhost,name,type,messages,consumers,arguments,effective_policy_definition,message_stats.publish_details.rate,message_stats.deliver_get_details.rate',
+          'vhost,name,type,messages,consumers,subscription,arguments,effective_policy_definition,' +
+          'message_stats.publish_details.rate,message_stats.deliver_get_details.rate',
       }),
       read(
         page.within('exchanges'),
@@ -257,13 +258,13 @@ function model(queues, exchanges, bindings, consumers, connections) {
     if (!bound.has(id)) connect(idOf('exchange', queue.vhost, ''), id, '');
     const dead = queue.arguments?.['x-dead-letter-exchange'] ?? queue.effective_policy_definition?.['dead-letter-exchange'];
     if (dead !== undefined) connect(id, idOf('exchange', queue.vhost, dead), 'dead');
-    const deserted = !queue.consumers && queue.messages > 0 && queue.type !== 'stream';
+    const deserted = !queue.consumers && !queue.subscription && queue.messages > 0 && queue.type !== 'stream';
     const count = deserted ? `${number(queue.messages)} waiting` : queue.messages > 0 ? plural(queue.messages, 'message') : 'empty';
     return vertex(
       id,
       'queue',
       queue.name,
-      queue.consumers ? count : `${count}, no consumers`,
+      queue.consumers ? count : `${count}, ${queue.subscription ? 'subscription' : 'no consumers'}`,
       deserted ? 'warn' : '',
       to.queue(queue.vhost, queue.name),
     );

@@ -188,12 +188,13 @@ const queuesBy = async (page, sort, filter) =>
       sort,
       sort_reverse: true,
       filter,
-      columns: 'vhost,name,type,state,messages,messages_ready,messages_details.rate,message_stats.redeliver_details.rate,consumers',
+      columns:
+        'vhost,name,type,state,messages,messages_ready,messages_details.rate,message_stats.redeliver_details.rate,consumers,subscription',
     })
   ).items;
 
 /** Whether a queue has ready messages but no consumers. @param {any} queue */
-const lacksConsumers = (queue) => queue.messages_ready > 0 && queue.consumers === 0 && queue.type !== 'stream';
+const lacksConsumers = (queue) => queue.messages_ready > 0 && queue.consumers === 0 && queue.type !== 'stream' && !queue.subscription;
 
 /** Why a queue that is not running needs attention. @param {any} queue */
 const stateReason = (queue) => (queue.state === 'paused' ? 'paused' : `unavailable (${queue.state})`);
@@ -251,10 +252,13 @@ function alarms(nodes) {
   );
 }
 
-/** Renders the subject of a finding, as a link if it is a queue or a node. @param {string} about @param {any[]} nodes */
+/** Renders the subject of a finding, as a link if it is a queue, a subscription or a node. @param {string} about @param {any[]} nodes */
 function subjectLink(about, nodes) {
   const queue = /^queue '(.*)' in vhost '(.*)'$/s.exec(about);
   if (queue) return link(to.queue(queue[2], queue[1]), queue[1]);
+  const subscription = /^subscription '(.*)' of topic '(.*)' in vhost '(.*)'$/s.exec(about);
+  if (subscription)
+    return link(to.subscription(subscription[3], subscription[2], subscription[1]), `${subscription[2]}/${subscription[1]}`);
   return nodes.some((node) => node.name === about) ? link(to.node(about), about) : about;
 }
 

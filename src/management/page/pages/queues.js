@@ -12,7 +12,7 @@ import { moveCounterField, trackTransfer } from '../lib/transfer.js';
 import { publishForm, messageCard } from '../lib/message.js';
 import { args, badge, empty, facts, link, section, to } from '../lib/components.js';
 import { pauseControls } from '../lib/pause.js';
-import { destinationField, requireQueue, mayPublish, queueTabs } from '../lib/queue.js';
+import { destinationField, requireQueue, mayPublish, queueTabs, subscriptionNote } from '../lib/queue.js';
 import { notLoaded } from '../lib/secondary.js';
 import { settings } from '../lib/settings.js';
 import { table } from '../lib/table.js';
@@ -57,11 +57,14 @@ const FIELDS = {
   incoming: 'message_stats.publish_details.rate',
   redelivered: 'message_stats.redeliver_details.rate',
 };
-/** @type {import('../lib/views.js').SavedView[]} */
+/** Subscription queues never have consumers, because the broker delivers their messages. @type {import('../lib/views.js').SavedView[]} */
 const VIEWS = [
   { name: 'All queues', view: { pattern: '', sort: '', reverse: false } },
-  { name: 'Ready messages, no consumers', view: { pattern: 'ready>0 consumers=0', sort: 'messages_ready', reverse: true } },
-  { name: 'Unused and empty', view: { pattern: 'messages=0 delayed=0 consumers=0' } },
+  {
+    name: 'Ready messages, no consumers',
+    view: { pattern: 'ready>0 consumers=0 name!~subscription:', sort: 'messages_ready', reverse: true },
+  },
+  { name: 'Unused and empty', view: { pattern: 'messages=0 delayed=0 consumers=0 name!~subscription:' } },
   { name: 'With redeliveries', view: { pattern: 'redelivered>0', sort: 'messages', reverse: true } },
 ];
 
@@ -78,6 +81,7 @@ const otherArguments = (queue) =>
 
 /** @param {any} queue */
 const features = (queue) => [
+  queue.subscription && badge('Sub', '', `the backlog of a subscription to topic ${queue.subscription.topic}`),
   queue.durable && badge('D', '', 'durable'),
   queue.auto_delete && badge('AD', '', 'auto-delete'),
   queue.exclusive && badge('Excl', '', 'exclusive: owned by one connection'),
@@ -269,10 +273,14 @@ function queuePage(page) {
       h('div', { class: 'title' }, h('h1', name), badge(queue.type), stateOf(queue.state), pause.button, chart.selector()),
       queueTabs(page, queue),
       pause.notice,
+      subscriptionNote(queue),
       h('div', { class: 'charts' }, chart.lengths(queue), chart.rates(stats, RATES)),
       section('queue-details', 'Details', details(page, queue)),
       settings(page, queue),
-      section('queue-consumers', 'Consumers', consumers.show(queue.consumer_details ?? []), { count: queue.consumer_details?.length ?? 0 }),
+      (!queue.subscription || queue.consumers > 0) &&
+        section('queue-consumers', 'Consumers', consumers.show(queue.consumer_details ?? []), {
+          count: queue.consumer_details?.length ?? 0,
+        }),
       section('queue-bindings', 'Bindings', binds ? bound.show(binds) : notLoaded(), { open: false, count: binds?.length }),
       mayPublish(page, vhost) && section('queue-publish', 'Publish message', publish, { open: false }),
       canConsume && section('queue-get', 'Get messages', get.show(queue), { open: false }),

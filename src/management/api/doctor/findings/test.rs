@@ -19,6 +19,7 @@ fn node() -> NodeFacts {
         growing: Vec::new(),
         held: 0,
         shovels: Vec::new(),
+        subscriptions: Vec::new(),
     }
 }
 
