@@ -152,7 +152,7 @@ pub fn body_of(message: &Value) -> Vec<u8> {
 /// Gets messages from a queue and prints one body per line. With `keep`, they are requeued.
 ///
 /// # Errors
-/// The queue does not exist or has no ready messages.
+/// The queue does not exist, is paused or has no ready messages.
 pub fn get(
     config: &Config,
     vhost: &str,
@@ -170,6 +170,12 @@ pub fn get(
     let messages = success_body(api_request(config, "POST", &path, &request)?)?;
     let messages = messages.as_array().map(Vec::as_slice).unwrap_or_default();
     if messages.is_empty() {
+        let path = api_path(&["queues", vhost, queue]) + "?disable_stats=true";
+        if api_request(config, "GET", &path, &Value::Null)?.value["paused"] == true {
+            return Err(format!(
+                "queue '{queue}' is paused; `leveret resume` restarts its deliveries"
+            ));
+        }
         return Err(format!("queue '{queue}' has no ready messages"));
     }
     let mut out = io::stdout().lock();
