@@ -150,9 +150,13 @@ impl ConfigDraft {
             all.dedup();
             all
         };
-        self.config.listeners = match self.listeners.is_empty() && !self.no_listeners {
-            true => vec![SocketAddr::new(ip, port)],
-            false => addresses(&self.listeners),
+        // As in RabbitMQ, `listeners.tcp = none` overrides every `listeners.tcp.*` key.
+        self.config.listeners = if self.no_listeners {
+            Vec::new()
+        } else if self.listeners.is_empty() {
+            vec![SocketAddr::new(ip, port)]
+        } else {
+            addresses(&self.listeners)
         };
         self.config.tls_listeners = addresses(&self.tls_listeners);
         let [amqp, management, prometheus, http] = self.tls;

@@ -96,6 +96,7 @@ pub use direct::{DirectClient, FetchedMessage, GetSettlement, PublishFailure};
 pub use filter::{FilterableMessage, MessageFilter};
 pub use handle::ClientHandle;
 pub use leveret_client::Frontend;
+pub use leveret_cluster::DecryptedAccessKey;
 pub use leveret_topology::Principal;
 pub use login::{
     Authenticator, ClaimedIdentity, InternalAuthenticator, LoginError, LoginRequest, LoginTransport,

@@ -11,10 +11,10 @@ use tokio::time::timeout;
 
 use leveret_base::ClusterLevel;
 use leveret_client::MessageInterceptors;
-use leveret_cluster::{Cluster, SetHandle};
-use leveret_queue::set::Command;
+use leveret_cluster::{Cluster, DecryptedAccessKey, SetHandle, SharedTopology};
+use leveret_queue::set::{Command, QueueConfig};
 use leveret_runtime::Supervisor;
-use leveret_topology::QueueDefaults;
+use leveret_topology::{QueueDefaults, QueueRecord};
 use leveret_trace::Trace;
 
 use super::admission::BackPressure;
@@ -209,6 +209,31 @@ impl Broker {
         let mut watch = self.suspended.subscribe();
         // The sender lives as long as the node.
         drop(watch.wait_for(|now| *now == suspended).await);
+    }
+
+    /// Returns this node's replica of the topology.
+    #[must_use]
+    #[inline]
+    pub fn topology(&self) -> &SharedTopology {
+        &self.cluster.topology
+    }
+
+    /// Returns the settings in effect for a queue, from its arguments, its policies and the configuration.
+    #[must_use]
+    pub fn queue_config(&self, queue: &QueueRecord) -> QueueConfig {
+        self.cluster.config_of(queue)
+    }
+
+    /// Looks up an access key and decrypts its secret.
+    #[must_use]
+    pub fn access_key(&self, id: &str) -> Option<DecryptedAccessKey> {
+        self.cluster.access_key(id)
+    }
+
+    /// Returns a message authentication code that every node of the cluster can verify.
+    #[must_use]
+    pub fn seal(&self, bytes: &[u8]) -> [u8; 16] {
+        self.cluster.seal(bytes)
     }
 
     /// Returns the cluster name: the one set at runtime, otherwise the configured one, otherwise the first node's name.

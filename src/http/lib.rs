@@ -2,8 +2,11 @@
 //! for slow requests.
 
 pub mod http_runtime;
+mod services;
 pub mod time_limits;
+pub mod url;
 pub mod web;
 
+pub use services::{ClusterServices, ShovelRefused};
 pub use time_limits::TimeLimits;
 pub use web::{ClientAddress, WebListener};

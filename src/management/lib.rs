@@ -4,9 +4,11 @@
 
 pub mod api;
 pub mod control;
-pub mod host;
+mod host;
 mod metrics;
 mod recent;
+#[cfg(feature = "sim")]
+mod simulated;
 mod tail;
 
 pub use api::{
@@ -14,4 +16,6 @@ pub use api::{
     PasswordRule, VhostDefaults,
 };
 pub use metrics::{MetricsOptions, MetricsState, NodeDescription, serve};
+#[cfg(feature = "sim")]
+pub use simulated::simulated_services;
 pub use tail::LogTail;

@@ -307,7 +307,7 @@ fn restrict(dir: &Path) -> io::Result<()> {
         let mode = mode & if mode & 0o020 == 0 { !0o077 } else { !0o007 };
         fs::set_permissions(dir, fs::Permissions::from_mode(mode))?;
         let mode = format_args!("{mode:o}");
-        tracing::info!(directory = %dir.display(), %mode, "removed other users' access to the node's data");
+        tracing::info!(directory = %dir.display(), %mode, "restricted the data directory to its owner");
     }
     Ok(())
 }

@@ -225,7 +225,7 @@ impl Running {
         front.spawn("pushes", push::run(Arc::clone(&pushes)));
         let queues = QueueApi::new(
             Arc::clone(&node),
-            Arc::clone(&api),
+            api::cluster_services(&api),
             pushes,
             config.queues_http,
         );

@@ -11,7 +11,7 @@ use super::signer_cache::KeyHolder;
 use super::sigv4::{RequestSignature, SignatureError};
 use super::wire::QueueRequest;
 use leveret_base::{Clock, WallClock};
-use leveret_cluster::DecryptedAccessKey;
+use leveret_core::DecryptedAccessKey;
 use leveret_topology::{format_account, parse_account};
 
 static NO_KEY: LazyLock<Key> = LazyLock::new(|| Key::new(HMAC_SHA256, &[]));
@@ -37,7 +37,7 @@ impl QueueApi {
         request: &QueueRequest,
         signed: &RequestSignature<'_>,
     ) -> Result<KeyHolder, SignatureError> {
-        let (version, now) = (self.node.cluster.topology.version(), WallClock.now());
+        let (version, now) = (self.node.topology().version(), WallClock.now());
         // A refusal takes the same work whether the key is cached, uncached or unknown.
         let cached = self.signers.get(signed.credential, version);
         let cached_result = signed.check(
@@ -62,12 +62,12 @@ impl QueueApi {
 
     /// Looks up an access key by ID.
     pub(super) fn access_key(&self, id: &str) -> Option<DecryptedAccessKey> {
-        self.node.cluster.access_key(id)
+        self.node.access_key(id)
     }
 
     /// Returns a virtual host's account ID.
     pub(super) fn account(&self, vhost: &str) -> String {
-        let topology = &self.node.cluster.topology;
+        let topology = self.node.topology();
         let account = topology.read(|topology| topology.vhost_settings(vhost)?.account);
         format_account(account.unwrap_or_default())
     }
@@ -75,7 +75,7 @@ impl QueueApi {
     /// Returns the virtual host that has this account ID, if any.
     pub(super) fn vhost_of_account(&self, account: &str) -> Option<String> {
         let account = parse_account(account)?;
-        let topology = &self.node.cluster.topology;
+        let topology = self.node.topology();
         topology.read(|topology| topology.vhost_of_account(account).map(str::to_owned))
     }
 

@@ -304,7 +304,7 @@ async fn handle(
         return Ok(response);
     }
     let (parts, body) = request.into_parts();
-    let limit = queues.api.time_limits().read;
+    let limit = queues.services.time_limits().read;
     let body = match read_body(Body::new(body), BODY_BYTES_MAX, limit).await {
         Ok(body) => body,
         Err(error) => {

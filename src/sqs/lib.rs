@@ -33,7 +33,7 @@ use tokio::sync::{Mutex, MutexGuard, Semaphore};
 use self::wire::QueueRequest;
 use leveret_amqp::attributes;
 use leveret_core::Broker;
-use leveret_management::api::{self, Api};
+use leveret_http::ClusterServices;
 use leveret_pubsub::push::PushService;
 use leveret_pubsub::topics::Topics;
 use leveret_queue::set::QueueStats;
@@ -69,7 +69,7 @@ impl Default for QueuesOptions {
 /// The state shared by all SQS, SNS and CMQ requests.
 pub struct QueueApi {
     node: Arc<Broker>,
-    api: Arc<Api>,
+    services: Box<dyn ClusterServices>,
     options: QueuesOptions,
     topics: Arc<Topics>,
     pushes: Arc<PushService>,
@@ -81,11 +81,11 @@ pub struct QueueApi {
 }
 
 impl QueueApi {
-    /// Creates the state for a node that has started, sharing the management API's state.
+    /// Creates the state for a node that has started.
     #[must_use]
     pub fn new(
         node: Arc<Broker>,
-        api: Arc<Api>,
+        services: Box<dyn ClusterServices>,
         pushes: Arc<PushService>,
         options: QueuesOptions,
     ) -> Arc<Self> {
@@ -93,7 +93,7 @@ impl QueueApi {
             topics: Topics::new(Arc::clone(&node)),
             pushes,
             node,
-            api,
+            services,
             options,
             creation_locks: Default::default(),
             signers: Default::default(),
@@ -118,6 +118,6 @@ impl QueueApi {
 
     /// Returns the statistics of several queues, in the same order.
     async fn all_queue_stats(&self, queues: &[QueueRecord]) -> Vec<QueueStats> {
-        api::stats_of_queues(&self.api, queues).await
+        self.services.queue_stats(queues).await
     }
 }

@@ -38,7 +38,7 @@ impl QueueApi {
         action: &str,
         handler: impl Future<Output = T> + Send + 'static,
     ) -> impl Future<Output = Result<T, RequestTimeout>> + Send {
-        let limit = self.api.time_limits().request;
+        let limit = self.services.time_limits().request;
         if is_message_action(action) {
             return Either::Left(self.node.run_request(limit, pending(), handler));
         }

@@ -16,7 +16,7 @@ use time::{Date, Month};
 use super::wire::QueueRequest;
 use leveret_base::Millis;
 use leveret_base::text::percent_encode;
-use leveret_management::api::decode;
+use leveret_http::url::decode;
 
 static DATE: HeaderName = HeaderName::from_static("x-amz-date");
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";

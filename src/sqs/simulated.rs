@@ -3,7 +3,6 @@
 //! A request is signed as an SDK would sign it, and is then answered by the same function as a request from a listener.
 
 use std::net::Ipv4Addr;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::http::Request;
@@ -16,12 +15,8 @@ use super::sigv4::sha256;
 use super::wire::QueueRequest;
 use super::{QueueApi, QueuesOptions};
 use leveret_core::Broker;
-use leveret_core::alarm::AlarmLimits;
-use leveret_management::api::Api;
-use leveret_management::host::{ProcessHandle, ProcessInfo};
-use leveret_management::{ApiOptions, NodeDescription};
+use leveret_http::ClusterServices;
 use leveret_pubsub::push::{PushOptions, PushService, TrustedRoots};
-use leveret_shovel::Shovels;
 
 const HOST: &str = "simulated";
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
@@ -29,25 +24,7 @@ const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 impl QueueApi {
     /// Creates the handlers of a simulated node with default options. They have no listener and push no messages.
     #[must_use]
-    pub fn simulated(node: &Arc<Broker>) -> Option<Arc<Self>> {
-        let names = NodeDescription {
-            node: node.cluster.node_name().to_owned(),
-            cluster_id: String::new(),
-            version: String::new(),
-            product: String::new(),
-            default_queue_type: String::new(),
-            cluster_tags: Vec::new(),
-            node_tags: Vec::new(),
-        };
-        let api = Api::new(
-            Arc::clone(node),
-            names,
-            AlarmLimits::new(u64::MAX, 0, PathBuf::new()),
-            Vec::new(),
-            ApiOptions::default(),
-            Shovels::new(Arc::clone(node), false),
-            ProcessHandle::new(ProcessInfo::default(), Arc::default()).0,
-        );
+    pub fn simulated(node: &Arc<Broker>, services: Box<dyn ClusterServices>) -> Option<Arc<Self>> {
         let trust = TrustedRoots::read(None).ok()?;
         let pushes = PushService::new(
             Arc::clone(node),
@@ -56,7 +33,7 @@ impl QueueApi {
             api.push_stats(),
         );
         let options = QueuesOptions::default();
-        Some(Self::new(Arc::clone(node), api, pushes, options))
+        Some(Self::new(Arc::clone(node), services, pushes, options))
     }
 
     /// Answers an SQS action in the JSON protocol with a status and a body. `date` is the value of `X-Amz-Date`.

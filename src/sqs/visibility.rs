@@ -32,7 +32,7 @@ impl QueueApi {
         vhost: &str,
         name: &str,
     ) -> Result<Option<Arc<QueueRecord>>, BrokerError> {
-        self.node.cluster.topology.read(|topology| {
+        self.node.topology().read(|topology| {
             topology.check_any_permission(user, vhost, Resource::Queue(name))?;
             let queue = topology
                 .shared_queue(vhost, name)

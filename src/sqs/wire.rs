@@ -15,7 +15,7 @@ use axum::http::{HeaderMap, HeaderName, Method, header, request};
 use bytes::Bytes;
 
 use super::sns;
-use leveret_management::api::decode;
+use leveret_http::url::decode;
 
 /// The only path of the CMQ API.
 const CMQ_PATH: &str = "/v2/index.php";

@@ -139,7 +139,7 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
     let dead_letters = broker::run_set_effects(Arc::clone(&node), effects);
     supervisor.spawn_cancellable("dead letters", dead_letters);
     let services = Services {
-        queues: QueueApi::simulated(&node),
+        queues: QueueApi::simulated(&node, leveret::http::simulated_services(&node)),
         node: Arc::clone(&node),
     };
     let (orders, mut receiver) = mpsc::unbounded_channel();

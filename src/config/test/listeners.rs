@@ -23,6 +23,11 @@ fn listeners_come_from_the_file_then_the_environment() {
             &["[::]:1", "[::1]:2"],
         ),
         ("listeners.tcp = none", &[], &[]),
+        (
+            "listeners.tcp.default = 5673\nlisteners.tcp = none",
+            &[],
+            &[],
+        ),
     ];
     for (text, env, want) in cases {
         let case = env

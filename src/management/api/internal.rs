@@ -1,9 +1,10 @@
-//! Management API operations that other HTTP modules use: queue statistics, receive attempts and shovels.
+//! Management API operations that the SQS and CMQ front ends use: queue statistics, receive attempts and shovels.
 
 use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 
 use super::auth::ApiUser;
@@ -13,9 +14,55 @@ use super::queue_stats::{self, QueueLocation};
 use super::request::ApiRequest;
 use super::{Api, Context, peek, peers, policies};
 use leveret_base::{Millis, QueueId};
+use leveret_http::{ClusterServices, ShovelRefused, TimeLimits};
 use leveret_queue::set::QueueStats;
 use leveret_shovel::COMPONENT;
 use leveret_topology::{QueueRecord, SettingsCommand, TopologyCommand};
+
+/// Returns the operations of `api` that other front ends use.
+pub fn cluster_services(api: &Arc<Api>) -> Box<dyn ClusterServices> {
+    Box::new(ApiServices(Arc::clone(api)))
+}
+
+struct ApiServices(Arc<Api>);
+
+impl ClusterServices for ApiServices {
+    fn time_limits(&self) -> TimeLimits {
+        self.0.time_limits()
+    }
+
+    fn queue_stats<'a>(&'a self, queues: &'a [QueueRecord]) -> BoxFuture<'a, Vec<QueueStats>> {
+        Box::pin(stats_of_queues(&self.0, queues))
+    }
+
+    fn oldest_ready_time<'a>(&'a self, queue: &'a QueueRecord) -> BoxFuture<'a, Option<Millis>> {
+        Box::pin(oldest_ready_time(&self.0, queue))
+    }
+
+    fn broadcast_attempt(&self, queue: QueueId, attempt: &str, received: Vec<u8>) {
+        broadcast_attempt(&self.0, queue, attempt, received);
+    }
+
+    fn start_shovel<'a>(
+        &'a self,
+        vhost: &'a str,
+        name: &'a str,
+        definition: &'a Value,
+    ) -> BoxFuture<'a, Result<(), ShovelRefused>> {
+        Box::pin(async move {
+            let started = start_shovel(&self.0, vhost, name, definition).await;
+            started.map_err(|error| ShovelRefused(error.reason.to_string()))
+        })
+    }
+
+    fn shovel_status<'a>(&'a self, vhost: &'a str, name: &'a str) -> BoxFuture<'a, Option<Value>> {
+        Box::pin(shovel_status(&self.0, vhost, name))
+    }
+
+    fn stop_shovel<'a>(&'a self, vhost: &'a str, name: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(stop_shovel(&self.0, vhost, name))
+    }
+}
 
 /// Creates a context for an operation that has no HTTP request.
 pub(super) fn context(api: &Arc<Api>, caller: ApiUser) -> Context {
@@ -36,20 +83,17 @@ pub(super) fn context(api: &Arc<Api>, caller: ApiUser) -> Context {
     }
 }
 
-/// Returns the current statistics of these queues, in the same order, from any node. An unreachable partition counts as empty.
-pub async fn stats_of_queues(api: &Arc<Api>, queues: &[QueueRecord]) -> Vec<QueueStats> {
+async fn stats_of_queues(api: &Arc<Api>, queues: &[QueueRecord]) -> Vec<QueueStats> {
     let locations: Vec<QueueLocation> = queues.iter().map(QueueLocation::from_record).collect();
     let summary = queue_stats::collect(&context(api, ApiUser::operator()), &locations).await;
     summary.into_iter().map(|summary| summary.stats).collect()
 }
 
-/// Returns the publish time of a queue's oldest ready message. `None` if there is none, or if a partition is unreachable.
-pub async fn oldest_ready_time(api: &Arc<Api>, queue: &QueueRecord) -> Option<Millis> {
+async fn oldest_ready_time(api: &Arc<Api>, queue: &QueueRecord) -> Option<Millis> {
     peek::oldest(&context(api, ApiUser::operator()), queue).await
 }
 
-/// Sends the result of a receive attempt to the other nodes in the background, so that a client can retry the attempt on any of them.
-pub fn broadcast_attempt(api: &Arc<Api>, queue: QueueId, attempt: &str, received: Vec<u8>) {
+fn broadcast_attempt(api: &Arc<Api>, queue: QueueId, attempt: &str, received: Vec<u8>) {
     if api.node.cluster.other_nodes().is_empty() {
         return;
     }
@@ -78,11 +122,7 @@ pub(super) fn record_attempt(api: &Api, request: &Value) -> Value {
     Value::Null
 }
 
-/// Defines and starts a shovel. A finished shovel with the same name is restarted.
-///
-/// # Errors
-/// The reason why the shovel cannot be defined.
-pub async fn start_shovel(
+async fn start_shovel(
     api: &Arc<Api>,
     vhost: &str,
     name: &str,
@@ -106,8 +146,7 @@ pub async fn start_shovel(
     Ok(())
 }
 
-/// Returns a shovel's status, or `None` if it is not defined.
-pub async fn shovel_status(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Value> {
+async fn shovel_status(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Value> {
     let context = context(api, ApiUser::operator());
     let topology = &context.node().cluster.topology;
     topology.read(|topology| topology.parameter(COMPONENT, vhost, name).map(drop))?;
@@ -123,8 +162,7 @@ pub async fn shovel_status(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Va
     Some(rows.next().unwrap_or_else(|| json!({"state": "starting"})))
 }
 
-/// Stops a shovel by deleting its definition.
-pub async fn stop_shovel(api: &Arc<Api>, vhost: &str, name: &str) {
+async fn stop_shovel(api: &Arc<Api>, vhost: &str, name: &str) {
     let delete = SettingsCommand::DeleteParameter {
         component: COMPONENT.to_owned(),
         vhost: vhost.to_owned(),

@@ -90,9 +90,7 @@ use self::frontend::CorsRequest;
 pub use self::frontend::FrontendOptions;
 use self::history::SampleRanges;
 pub use self::import::{files as definition_files, import_at_startup as import};
-pub use self::internal::{
-    broadcast_attempt, oldest_ready_time, shovel_status, start_shovel, stats_of_queues, stop_shovel,
-};
+pub use self::internal::cluster_services;
 pub(super) use self::operator::{
     list_certificates, message_sizes, run_maintenance, send_cluster_request,
 };

@@ -1,16 +1,15 @@
 //! Request parsing: path segments, query parameters, and typed access to JSON bodies.
 
-use std::borrow::Cow;
 use std::collections::HashMap;
 
 use axum::http::{HeaderMap, Method, StatusCode};
-use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
 
 use super::error::ApiError;
 use super::json;
 use leveret_amqp::FieldTable;
 use leveret_base::text::{self, percent_encode};
+pub use leveret_http::url::decode;
 
 /// A parsed management API request.
 #[derive(Clone, Debug)]
@@ -25,23 +24,6 @@ pub struct ApiRequest {
     pub headers: HeaderMap,
     /// The body as sent.
     pub body: Vec<u8>,
-}
-
-/// Percent-decodes `text`; `plus_as_space` also turns `+` into a space. Returns `None` if the text is malformed or not UTF-8.
-pub fn decode(text: &str, plus_as_space: bool) -> Option<String> {
-    let hex = |rest: &str| {
-        let digits = rest.as_bytes().get(..2);
-        digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
-    };
-    let text = match plus_as_space {
-        true => Cow::from(text.replace('+', " ")),
-        false => Cow::from(text),
-    };
-    let decoded = percent_decode_str(&text).decode_utf8().ok()?;
-    text.split('%')
-        .skip(1)
-        .all(hex)
-        .then(|| decoded.into_owned())
 }
 
 /// Percent-encodes like `quote_plus`: a space becomes `+`, and everything except letters, digits and `-._` is escaped, including `~`.

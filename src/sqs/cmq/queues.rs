@@ -93,7 +93,7 @@ impl CmqCall {
             let text = "invalid rewind time: startConsumeTime is in the future";
             return Err(CmqError::new(error::REWIND_TIME, text));
         }
-        if self.queues.node.cluster.config_of(&queue).retain.is_none() {
+        if self.queues.node.queue_config(&queue).retain.is_none() {
             let text = "your queue cannot be rewinded: it has no rewindSeconds";
             return Err(CmqError::new(error::NO_REWIND, text));
         }
@@ -113,7 +113,7 @@ impl CmqCall {
     pub fn list(&self) -> ActionResult {
         let (offset, limit) = self.page(PAGE_SIZES.1)?;
         let search_word = self.parameters.text("searchWord").unwrap_or_default();
-        let topology = &self.queues.node.cluster.topology;
+        let topology = self.queues.node.topology();
         let (count, rows) = topology.read(|topology| {
             let queues = topology.queues().filter(|queue| {
                 *queue.vhost == *self.vhost

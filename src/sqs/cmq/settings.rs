@@ -13,7 +13,6 @@ use crate::settings::{
     DEAD_LETTER_QUEUE, RECEIVE_LIMIT, number_setting, put_setting, text_setting, text_value,
 };
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_management::api;
 use leveret_topology::QueueRecord;
 
 const DEAD_LETTER_AFTER: &str = "dead-letter-after";
@@ -243,7 +242,7 @@ impl CmqCall {
         let stats = self.queues.queue_stats(&queue).await;
         let oldest = match stats.ready {
             0 => None,
-            _ => api::oldest_ready_time(&self.queues.api, &queue).await,
+            _ => self.queues.services.oldest_ready_time(&queue).await,
         };
         let deleted = stats.retained.saturating_sub(stats.ready + stats.unsettled);
         for (name, number) in [

@@ -26,7 +26,7 @@ use super::parameters::Parameters;
 use crate::QueueApi;
 use crate::wire::QueueRequest;
 use leveret_base::{Clock, WallClock};
-use leveret_cluster::DecryptedAccessKey;
+use leveret_core::DecryptedAccessKey;
 
 const SKEW_S: u64 = 15 * 60;
 /// The prefix of generated key IDs. Imported keys may lack it.

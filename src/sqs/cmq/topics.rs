@@ -96,7 +96,7 @@ impl CmqCall {
     pub async fn get_topic_attributes(&self) -> ActionResult {
         let (topic, topic_service) = (self.topic()?, self.topic_service());
         let subscriptions = topic_service.subscriptions(&topic.name)?;
-        let topology = &self.queues.node.cluster.topology;
+        let topology = self.queues.node.topology();
         let pipes = topology.read(|topology| {
             let pipes = subscriptions.iter().map(Subscription::queue_name);
             let pipes = pipes.filter_map(|pipe| topology.queue(&self.vhost, &pipe).cloned());

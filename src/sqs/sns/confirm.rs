@@ -37,7 +37,7 @@ impl SnsCall {
             subscription.key(),
             subscription.confirmation_requested_at().0
         );
-        let seal = self.queues.node.cluster.seal(payload.as_bytes());
+        let seal = self.queues.node.seal(payload.as_bytes());
         HEXLOWER.encode(&seal) + &subscription.name.replace('-', "")
     }
 

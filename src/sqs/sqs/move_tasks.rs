@@ -17,7 +17,6 @@ use leveret_amqp::FieldTable;
 use leveret_base::text::percent_encode;
 use leveret_base::{Clock, WallClock};
 use leveret_core::DirectClient;
-use leveret_management::api;
 use leveret_topology::{Permission, QueueRecord, Resource};
 
 const TASKS_MAX: usize = 10;
@@ -66,7 +65,7 @@ impl SqsCall {
     /// The queue that `SourceArn` names, if the user may move its messages.
     fn source_of_move(&self, arn: &str) -> Result<Arc<QueueRecord>, SqsError> {
         let queue = self.queue_by_arn("SourceArn", arn)?;
-        let topology = &self.queues.node.cluster.topology;
+        let topology = self.queues.node.topology();
         topology.read(|topology| {
             let source = Resource::Queue(&queue.name);
             topology.check_permission(&self.user, &queue.vhost, source, Permission::Read)?;
@@ -97,7 +96,7 @@ impl SqsCall {
             let text = "The destination must be another queue of the same account.";
             return Err(SqsError::new(error::VALUE, text));
         }
-        let topology = &self.queues.node.cluster.topology;
+        let topology = self.queues.node.topology();
         if !topology.read(|topology| topology.queues().any(|other| sends_to(other, &queue))) {
             let text = "Source queue must be configured as a Dead Letter Queue.";
             return Err(SqsError::new(error::VALUE, text));
@@ -140,14 +139,22 @@ impl SqsCall {
         all.insert(0, task);
         all.truncate(TASKS_MAX);
         self.store_tasks(&queue, all).await?;
-        let started = api::start_shovel(&self.queues.api, &queue.vhost, &name, &shovel).await;
-        started.map_err(|failure| SqsError::new(error::INTERNAL, failure.reason.to_string()))?;
+        let started = self
+            .queues
+            .services
+            .start_shovel(&queue.vhost, &name, &shovel)
+            .await;
+        started.map_err(|failure| SqsError::new(error::INTERNAL, failure.0))?;
         respond_with(json!({"TaskHandle": handle(&id, arn)}))
     }
 
     /// Returns the status of a queue's redrive shovel, if it exists and has not terminated.
     async fn running_shovel(&self, queue: &QueueRecord) -> Option<Value> {
-        let row = api::shovel_status(&self.queues.api, &queue.vhost, &shovel_name(queue)).await?;
+        let row = self
+            .queues
+            .services
+            .shovel_status(&queue.vhost, &shovel_name(queue))
+            .await?;
         (row["state"] != "terminated").then_some(row)
     }
 
@@ -157,7 +164,11 @@ impl SqsCall {
         let max = fields
             .number("MaxResults", 1..=TASKS_MAX as u64)?
             .unwrap_or(1);
-        let row = api::shovel_status(&self.queues.api, &queue.vhost, &shovel_name(&queue)).await;
+        let row = self
+            .queues
+            .services
+            .shovel_status(&queue.vhost, &shovel_name(&queue))
+            .await;
         let results = tasks(&queue).into_iter().enumerate().map(|(at, task)| {
             // Only the newest task can still be running.
             task_status(task, row.as_ref().filter(|_| at == 0))
@@ -183,7 +194,10 @@ impl SqsCall {
         let moved = row["forwarded"].as_u64().unwrap_or_default();
         all[at]["Status"] = json!("CANCELLED");
         all[at]["ApproximateNumberOfMessagesMoved"] = json!(moved);
-        api::stop_shovel(&self.queues.api, &queue.vhost, &shovel_name(&queue)).await;
+        self.queues
+            .services
+            .stop_shovel(&queue.vhost, &shovel_name(&queue))
+            .await;
         self.store_tasks(&queue, all).await?;
         respond_with(json!({"ApproximateNumberOfMessagesMoved": moved}))
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::error::{self, SqsError};
 use super::{Fields, SqsCall};
 use leveret_base::text::percent_encode;
-use leveret_management::api::decode;
+use leveret_http::url::decode;
 use leveret_topology::QueueRecord;
 
 pub const FIFO: &str = ".fifo";

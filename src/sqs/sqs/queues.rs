@@ -134,7 +134,7 @@ impl SqsCall {
         let count = max.map_or(PAGE_SIZE_MAX, |max| {
             usize::try_from(max).unwrap_or(PAGE_SIZE_MAX)
         });
-        let topology = &self.queues.node.cluster.topology;
+        let topology = self.queues.node.topology();
         let (names, more) = topology.read(|topology| {
             // Keep the `count` smallest names, whatever the iteration order.
             let (mut names, mut more) = (BTreeSet::new(), false);

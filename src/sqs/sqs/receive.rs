@@ -22,7 +22,6 @@ use leveret_base::Millis;
 use leveret_core::deadline::allow_wait;
 use leveret_core::fifo::{DEDUPLICATION, GROUP, SEQUENCE};
 use leveret_core::{ReceiveRequest, ReceivedMessage};
-use leveret_management::api;
 use leveret_topology::QueueRecord;
 
 /// The attribute that marks a body as base64, used when the body is not valid XML text.
@@ -93,8 +92,11 @@ impl SqsCall {
         let direct = self.direct(&queue.vhost);
         let received = match attempt.as_deref() {
             Some(attempt) => {
-                let broadcast =
-                    |batch| api::broadcast_attempt(&self.queues.api, queue.id, attempt, batch);
+                let broadcast = |batch| {
+                    self.queues
+                        .services
+                        .broadcast_attempt(queue.id, attempt, batch)
+                };
                 direct
                     .receive_with_attempt_id(attempt, &queue, &options, broadcast)
                     .await?

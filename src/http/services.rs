@@ -1,0 +1,44 @@
+//! The cluster-wide queries that an HTTP front end needs. The management crate implements them, because it owns the requests between nodes.
+
+use futures_util::future::BoxFuture;
+use serde_json::Value;
+
+use leveret_base::{Millis, QueueId};
+use leveret_queue::set::QueueStats;
+use leveret_topology::QueueRecord;
+
+use crate::TimeLimits;
+
+/// Operations that involve other nodes. They act as the operator, so the caller checks permissions first.
+pub trait ClusterServices: Send + Sync {
+    /// Returns the time limits of HTTP requests.
+    fn time_limits(&self) -> TimeLimits;
+
+    /// Returns the current statistics of these queues, in the same order. An unreachable partition counts as empty.
+    fn queue_stats<'a>(&'a self, queues: &'a [QueueRecord]) -> BoxFuture<'a, Vec<QueueStats>>;
+
+    /// Returns the publish time of a queue's oldest ready message. `None` if there is none, or if a partition is unreachable.
+    fn oldest_ready_time<'a>(&'a self, queue: &'a QueueRecord) -> BoxFuture<'a, Option<Millis>>;
+
+    /// Sends the result of a receive attempt to the other nodes in the background, so that a client can retry it on any of them.
+    fn broadcast_attempt(&self, queue: QueueId, attempt: &str, received: Vec<u8>);
+
+    /// Defines and starts a shovel. A finished shovel with the same name is restarted.
+    fn start_shovel<'a>(
+        &'a self,
+        vhost: &'a str,
+        name: &'a str,
+        definition: &'a Value,
+    ) -> BoxFuture<'a, Result<(), ShovelRefused>>;
+
+    /// Returns a shovel's status as the management API lists it, or `None` if it is not defined.
+    fn shovel_status<'a>(&'a self, vhost: &'a str, name: &'a str) -> BoxFuture<'a, Option<Value>>;
+
+    /// Stops a shovel by deleting its definition.
+    fn stop_shovel<'a>(&'a self, vhost: &'a str, name: &'a str) -> BoxFuture<'a, ()>;
+}
+
+/// The reason that a shovel could not be defined.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ShovelRefused(pub String);
