@@ -74,7 +74,7 @@ pub trait Frontend: Send {
     /// Reports that the connection's consumers, leases and exclusive queues have been released, as the front end requested.
     fn released(&mut self) {}
 
-    /// Returns whether the client is told when a consumer is cancelled. If it is not, a consumer timeout fails the channel instead.
+    /// Returns whether the client is notified when a consumer is cancelled. If it is not, a consumer timeout fails the channel instead.
     fn supports_cancel_notify(&self) -> bool {
         true
     }

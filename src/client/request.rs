@@ -37,13 +37,12 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// A request from a channel. Names are as the client sent them, unless noted.
+/// A request on a channel. The comments name the equivalent AMQP 0-9-1 methods.
 #[derive(Clone, Debug)]
 pub enum ChannelRequest {
     /// channel.open. Answer: `Done` or `Failed` (limits).
     Open,
-    /// No answer. In confirm mode, the broker later calls `Session::confirm` or `Session::nack_publish` with the request's `confirm`
-    /// number.
+    /// No answer. With a `confirm` number, the core later calls [`crate::Frontend::confirm`] or [`crate::Frontend::nack_publish`].
     Publish(PublishRequest),
     /// Equivalent to one `Publish` per message. If one fails the channel, the rest are dropped.
     Publishes(PublishRun),
@@ -56,9 +55,9 @@ pub enum ChannelRequest {
         publishes: Vec<PublishRequest>,
         settlements: Vec<Settlement>,
     },
-    /// No answer. The session has already removed the leases from the channel's unacknowledged deliveries.
+    /// No answer. The front end has already removed the leases from the channel's unacknowledged deliveries.
     Settle(Vec<Settlement>),
-    /// Answer: `Done` or `Failed`. The session handles `no_wait` for all methods, so the broker always answers.
+    /// Answer: `Done` or `Failed`. The core answers even if the client asked for no response.
     DeclareExchange(ExchangeDeclaration),
     /// Answer: `Done` or `Failed`. CR and LF are already stripped from names here and below.
     DeleteExchange { exchange: String, if_unused: bool },
@@ -80,19 +79,19 @@ pub enum ChannelRequest {
         if_unused: bool,
         if_empty: bool,
     },
-    /// basic.qos global=true. Answer: `Done`. The session handles global=false itself, through `ConsumeRequest::prefetch`, and then sends
+    /// basic.qos global=true. Answer: `Done`. The front end handles global=false itself, through `ConsumeRequest::prefetch`, and then sends
     /// this with 0 if a limit was set.
     LimitChannel { prefetch: u16 },
     /// Answer: `Consuming` or `Failed`. Deliveries follow only after the answer.
     Consume(ConsumeRequest),
     /// basic.consume on `amq.rabbitmq.reply-to`. Answer: `Consuming`; the broker then routes replies for `token`.
-    /// The session substitutes reply-to = `amq.rabbitmq.reply-to.<token>` in publishes, `token` from the answer.
+    /// The front end substitutes reply-to = `amq.rabbitmq.reply-to.<token>` in publishes, `token` from the answer.
     ConsumeReplies { tag: String },
-    /// basic.cancel of a live consumer (unknown tags are answered by the session). Answer: `Done`.
+    /// basic.cancel of a live consumer (unknown tags are answered by the front end). Answer: `Done`.
     Cancel { consumer: ConsumerId },
     /// basic.get. Answer: `GetOk`, `GetEmpty` or `Failed`.
     Get { queue: String, no_ack: bool },
-    /// Does nothing. The session uses it to hold back a method until the publishes before it have been admitted or refused. Answer: `Done`,
+    /// Does nothing. The front end uses it to hold back a method until the publishes before it have been admitted or refused. Answer: `Done`,
     /// immediately.
     Pass,
     /// The channel was closed by the client or by an error: drop its consumers and release its leases. Answer: `Done`, after which close-ok
@@ -103,7 +102,7 @@ pub enum ChannelRequest {
 /// Answer to a channel's request.
 #[derive(Clone, Debug)]
 pub enum ChannelAnswer {
-    /// Success. The session sends the method's ok response, if it has one and no-wait was not set.
+    /// Success. The front end sends the method's ok response, if it has one and no-wait was not set.
     Done,
     /// queue.declare-ok.
     QueueDeclared {
@@ -129,7 +128,7 @@ pub enum ChannelAnswer {
         properties: RawProperties,
         body: Bytes,
         messages: u32,
-        /// Whether the message is traced. The session ignores this.
+        /// Whether the message is traced. The front end ignores this.
         traced: bool,
     },
     /// get-empty.

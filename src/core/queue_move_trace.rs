@@ -1,8 +1,7 @@
-//! Traced queues that move to another set, for the trace.
+//! Records the moves of traced queues, so that a message's trace shows why other nodes hold it from then on.
 //!
-//! Need: who follows a message sees why other nodes have it from then on. Shape: whoever leads the topology notes a move when it is
-//! in the records: a part takes no more, and others do. Limits: a queue that is only spread over more sets has not moved. Not here:
-//! moving ([`leveret_cluster`]).
+//! The topology's leader records a move when one partition stops accepting messages and others start. Spreading a queue over more broker
+//! sets is not a move.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

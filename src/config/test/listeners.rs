@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn listeners_come_from_the_file_then_the_environment() {
-    let cases: [(&str, &[(&str, &str)], &[&str]); 6] = [
+    let cases: [(&str, &[(&str, &str)], &[&str]); 7] = [
         ("", &[], &["[::]:5672"]),
         ("", &[("RABBITMQ_NODE_PORT", "7000")], &["[::]:7000"]),
         (

@@ -88,6 +88,10 @@ fn error_names_the_key_line_and_expected_value() {
         ("ssl_cert_login_from = serial", "common_name"),
         ("definitions.https.url = https://x", "from files only"),
         (
+            "cluster_formation.classic_config.nodes.1 = rabbit@a:25673",
+            "a node name without a port",
+        ),
+        (
             "cluster_formation.classic_config.node.1 = rabbit@a",
             "did you mean `cluster_formation.classic_config.nodes.1`?",
         ),
