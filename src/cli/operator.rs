@@ -26,8 +26,9 @@ pub fn request_over_network(
     let address = node
         .or_else(|| config.cluster.address.clone())
         .or(local_listener);
-    let address =
-        address.ok_or("no cluster listener is configured; pass the node's configuration with --config, or name a node with --node host:port")?;
+    let address = address.ok_or(
+        "no cluster listener is configured; pass --config, or name a node with --node host:port",
+    )?;
     let tls = peer_tls(&config.cluster.tls).map_err(|error| error.to_string())?;
     let security = PeerSecurity::new(&config.cluster.secret, tls);
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -91,8 +91,8 @@ pub enum ChannelRequest {
     Cancel { consumer: ConsumerId },
     /// basic.get. Answer: `GetOk`, `GetEmpty` or `Failed`.
     Get { queue: String, no_ack: bool },
-    /// Does nothing. The front end uses it to hold back a method until the publishes before it have been admitted or refused. Answer: `Done`,
-    /// immediately.
+    /// Does nothing. The front end uses it to hold back a method until the publishes before it have been admitted or refused.
+    /// Answer: `Done`, immediately.
     Pass,
     /// The channel was closed by the client or by an error: drop its consumers and release its leases. Answer: `Done`, after which close-ok
     /// or channel.close is sent.

@@ -106,7 +106,7 @@ impl Alarms {
                     // An unreachable node's alarm is also cleared.
                     let state = match is {
                         true => "set on another node",
-                        false => "cleared on another node, or that node gives no answer",
+                        false => "cleared on another node, or that node is unreachable",
                     };
                     tracing::warn!(node, "{resource} resource limit alarm {state}");
                 }

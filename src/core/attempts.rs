@@ -166,9 +166,7 @@ impl DirectClient {
                 let extend = Command::SettleByReceipt {
                     consumer: run.delivery.consumer,
                     no: run.delivery.first_no + u64::from(slot),
-                    outcome: Outcome::Extend {
-                        visibility: visibility,
-                    },
+                    outcome: Outcome::Extend { visibility },
                     claim: Some(ReceiptClaim {
                         position: run.delivery.first.plus(slot),
                         at: *at,

@@ -92,7 +92,8 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.core().reauthorize()
     }
 
-    /// Starts a request: subscribe, cancel, fetch, settle, commit, or change the topology. [`Frontend::answer_channel`] receives the result.
+    /// Starts a request: subscribe, cancel, fetch, settle, commit, or change the topology. [`Frontend::answer_channel`] receives the
+    /// result.
     ///
     /// A [`PublishRequest`] passed here must have been checked with [`leveret_client::admission`]. [`Self::publish`] does both.
     #[inline]

@@ -11,7 +11,8 @@
 //! The other modules are:
 //!
 //! - A connection's operations: `open`, `publish`, `transactions`, `consume`, `credit`, `deliver`, `lease_ahead`, `get`, `settle`, `close`.
-//! - A request's operations: `send`, `receive` (with `polls` and `attempts`), `receipt`, `peek`, `pick`, and their time limit, [`deadline`].
+//! - A request's operations: `send`, `receive` (with `polls` and `attempts`), `receipt`, `peek`, `pick`, and their time limit,
+//!   [`deadline`].
 //! - Background workers: `dead_letter`, `reply_relay`, [`alarm`].
 //! - Observation: `stats`, `meters` and `tally` count; `message_trace` and `firehose` trace; `clients` lists connections.
 //!

@@ -64,7 +64,7 @@ impl Receipt {
     }
 
     /// Returns the signed text that is sent to the client.
-    pub fn to_signed_string(&self, cluster: &Cluster) -> String {
+    pub fn to_signed_string(self, cluster: &Cluster) -> String {
         self.encode(|bytes| cluster.seal(bytes))
     }
 

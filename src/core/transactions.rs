@@ -52,7 +52,7 @@ impl Connection {
         routes.push(route);
     }
 
-    /// Commits a transaction. Sends all messages in order along the routes chosen when they were published, and replies once every broker set
+    /// Sends a transaction's messages in order along the routes chosen when they were published, and replies once every broker set
     /// involved has applied them.
     pub(super) fn commit(
         &mut self,

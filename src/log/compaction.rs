@@ -23,7 +23,8 @@ use super::segment::{Segment, Segments, segment_path};
 use super::segment_file::{GONE, RECORDS_START, SegmentHeader};
 use super::spare::SpareSegments;
 use super::stats::Counters;
-use super::wal::{Log, LogShared, TailCache};
+use super::tail_cache::TailCache;
+use super::wal::{Log, LogShared};
 use super::writer::create_segment;
 
 /// The action to take on a record when its segment is compacted.

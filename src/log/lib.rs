@@ -34,6 +34,7 @@ mod segment_file;
 pub mod snapshot_file;
 mod spare;
 mod stats;
+mod tail_cache;
 mod wal;
 mod writer;
 

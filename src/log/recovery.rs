@@ -10,7 +10,7 @@
 //! | Older segment is invalid before the end that its successor records | | Corruption | See below |
 //! | Corruption | The next valid record is at most one past the purge mark | Raft does not need the lost records | Report |
 //! | Corruption | A later truncation removed the whole segment | The records are not needed | Report |
-//! | Corruption before the oldest segment's first valid record | Never purged, and that index is not 0 | The start of the log is lost | Fail |
+//! | Corruption before the log's first valid record | Never purged, and that index is not 0 | The start of the log is lost | Fail |
 //! | Corruption | Otherwise | An acknowledged record is lost | Fail |
 //! | An index repeats after corruption | | The corruption hid a truncation | Mark earlier records as damaged |
 //! | Records past a later segment's truncation or first record | | Unfinished truncation | Truncate again |

@@ -573,7 +573,8 @@ fn await_quorum(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         "Will wait for a quorum + 1 of nodes to be online for all quorum queues for {seconds} seconds..."
     ));
     if is_single_node(call)? {
-        return Ok(CommandOutput::Text("Target node seems to be the only one in a single node cluster, the command does not apply".to_owned()));
+        let text = "Target node seems to be the only one in a single node cluster, the command does not apply";
+        return Ok(CommandOutput::Text(text.to_owned()));
     }
     let path = "/api/health/checks/node-is-quorum-critical";
     let safe = || Ok(call.request("GET", path, None)?.is_success());

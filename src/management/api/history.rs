@@ -60,12 +60,12 @@ struct Sample {
 
 /// Samples of several counters.
 #[derive(Debug)]
-pub struct History {
+pub struct SampleHistory {
     tiers: &'static [Tier],
     rings: Vec<VecDeque<Sample>>,
 }
 
-impl History {
+impl SampleHistory {
     /// Creates an empty history.
     pub fn new(tiers: &'static [Tier]) -> Self {
         let rings = tiers.iter().map(|_| VecDeque::new()).collect();
@@ -211,7 +211,7 @@ fn per_second(new: (u64, u64), old: (u64, u64)) -> f64 {
 /// value) is used as the only one, because clients read the newest sample without checking that it exists.
 pub fn details(
     rate: f64,
-    history: Option<(&History, usize)>,
+    history: Option<(&SampleHistory, usize)>,
     range: Option<SampleRange>,
     now: (u64, u64),
 ) -> Value {
@@ -278,8 +278,8 @@ fn add_samples(sum: &mut [Value], other: &[Value]) {
 mod test {
     use super::*;
 
-    fn filled(seconds: u64) -> History {
-        let mut history = History::new(GLOBAL);
+    fn filled(seconds: u64) -> SampleHistory {
+        let mut history = SampleHistory::new(GLOBAL);
         for at in (0..seconds).step_by(5) {
             history.push(at * 1000, &[at, at * 10]);
         }
@@ -320,7 +320,7 @@ mod test {
 
     #[test]
     fn empty_window_shows_the_current_value() {
-        let (range, empty) = (SampleRange { age: 60, incr: 30 }, History::new(BASIC));
+        let (range, empty) = (SampleRange { age: 60, incr: 30 }, SampleHistory::new(BASIC));
         for history in [None, Some((&empty, 0))] {
             let rendered = details(0.0, history, Some(range), (100_700, 7));
             assert_eq!(

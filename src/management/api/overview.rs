@@ -335,7 +335,7 @@ pub fn exchange_types() -> Value {
             "x-random",
             "Picks one random binding (queue) to route via (to).",
         ),
-        ("x-recent-history", "Recent History Exchange."),
+        ("x-recent-history", "Recent SampleHistory Exchange."),
     ];
     kinds
         .iter()

@@ -9,7 +9,7 @@
 
 use std::collections::VecDeque;
 
-use super::history::{BASIC, History};
+use super::history::{BASIC, SampleHistory};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{QueueId, SetId};
 
@@ -127,7 +127,7 @@ impl QueueJournal {
     }
 
     /// Builds the history of a queue up to the last complete sample. `current` are its latest recorded values.
-    pub fn history(&self, key: JournalKey, current: Vec<u64>) -> History {
+    pub fn history(&self, key: JournalKey, current: Vec<u64>) -> SampleHistory {
         let mut samples = Vec::new();
         let mut values = current;
         if let Some(open) = &self.open {
@@ -146,7 +146,7 @@ impl QueueJournal {
             .iter()
             .take_while(|(_, values)| !values.is_empty())
             .count();
-        let mut history = History::new(BASIC);
+        let mut history = SampleHistory::new(BASIC);
         for (at, values) in samples[..known].iter().rev() {
             history.push(*at, values);
         }
@@ -165,7 +165,7 @@ mod test {
         (QueueId(queue), None)
     }
 
-    fn samples(history: &History, age: u64, incr: u64) -> Value {
+    fn samples(history: &SampleHistory, age: u64, incr: u64) -> Value {
         let range = SampleRanges::from_json(&json!([[age, incr]])).lengths;
         details(0.0, Some((history, 0)), range, (0, 0))["samples"].take()
     }
@@ -183,7 +183,7 @@ mod test {
         ];
         let value = |tick: u64, period: u64| [5 + tick / period];
         let mut journal = QueueJournal::default();
-        let mut expected: Vec<_> = queues.iter().map(|_| History::new(BASIC)).collect();
+        let mut expected: Vec<_> = queues.iter().map(|_| SampleHistory::new(BASIC)).collect();
         let last = 18_007;
         for tick in 0..=last {
             for (queue, (first, period)) in

@@ -6,7 +6,7 @@
 
 use tokio::time::Instant;
 
-use super::history::{BASIC, History};
+use super::history::{BASIC, SampleHistory};
 use super::queue_journal::{JournalKey, QueueJournal};
 use super::rates::RateTracker;
 use super::samples::{LENGTHS, QUEUE, SampledObject};
@@ -19,7 +19,7 @@ const WATCH_TICKS: u32 = 17_280;
 /// An object whose history was requested.
 #[derive(Debug)]
 pub struct Watched {
-    pub history: History,
+    pub history: SampleHistory,
     /// Ticks until the history is dropped.
     ticks_left: u32,
 }
@@ -33,7 +33,7 @@ pub struct SampleState {
     /// The last tick in which all watched objects had been requested, so that none could be evicted.
     full_at_tick: u64,
     journal: QueueJournal,
-    pub node: Option<History>,
+    pub node: Option<SampleHistory>,
     pub last: Option<Instant>,
     /// Each broker set's dead-letter counters at the last tick.
     pub dead_letters: HashMap<SetId, [u64; 4]>,
@@ -82,9 +82,9 @@ impl SampleState {
     }
 
     /// Returns what is known about the past of an object that is not watched yet.
-    fn past(&self, object: &SampledObject) -> History {
+    fn past(&self, object: &SampledObject) -> SampleHistory {
         let Some((key, tracker)) = journal_key(object).zip(self.trackers.get(object)) else {
-            return History::new(BASIC);
+            return SampleHistory::new(BASIC);
         };
         let current = tracker.last(QUEUE.len() + LENGTHS.len()).collect();
         self.journal.history(key, current)

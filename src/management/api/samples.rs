@@ -13,7 +13,9 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use super::Api;
-use super::history::{GLOBAL, History, SAMPLE_INTERVAL_S, SampleRange, SampleRanges, details};
+use super::history::{
+    GLOBAL, SAMPLE_INTERVAL_S, SampleHistory, SampleRange, SampleRanges, details,
+};
 use super::sample_state::{SampleState, watch};
 use leveret_base::{Clock, HashMap, QueueId, SessionId, SetId, SystemClock};
 use leveret_cluster::SetHandle;
@@ -199,7 +201,7 @@ impl Samples {
         };
         state
             .node
-            .get_or_insert_with(|| History::new(GLOBAL))
+            .get_or_insert_with(|| SampleHistory::new(GLOBAL))
             .push(at, &node);
         state.record(SampledObject::Node, &node, (at, seconds));
         count_dead_letters(api, &mut state.dead_letters);

@@ -542,7 +542,8 @@ impl PushTarget for SubscriptionWorker {
         for result in self.direct().settle_by_receipts(None, &receipts).await {
             if let Err(error) = result {
                 // The lease will expire, and the message will be delivered again.
-                tracing::warn!(subscription = self.subscription().key(), %error, "failed to settle a pushed message; it will be delivered again");
+                let subscription = self.subscription().key();
+                tracing::warn!(subscription, %error, "failed to settle a pushed message; it will be delivered again");
             }
         }
     }

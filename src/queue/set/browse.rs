@@ -11,7 +11,7 @@ use super::machine::SetMachine;
 use super::pages::{NEVER, Run};
 use super::priority_level::PriorityLevel;
 use super::queue::Queue;
-use super::ready::{PageStore, ReadyIndex, for_each_live_run};
+use super::ready::{PageContext, ReadyIndex, for_each_live_run};
 use super::stream::StreamIndex;
 use super::{DeathReason, Rewind};
 use leveret_base::{ConsumerId, Millis, Position, QueueId};
@@ -105,7 +105,7 @@ impl BrowsePage {
         self.runs.push(run);
     }
 
-    fn level(&mut self, at: u8, level: &PriorityLevel, store: &mut PageStore) {
+    fn level(&mut self, at: u8, level: &PriorityLevel, store: &mut PageContext) {
         for piece in level.returned.values() {
             self.add(BrowsedRun::from_piece(piece, piece.run.expires_at));
         }
@@ -163,7 +163,7 @@ impl BrowsePage {
         mut next: u64,
         end: u64,
         skips: &std::collections::BTreeMap<u64, (u32, u32)>,
-        store: &mut PageStore,
+        store: &mut PageContext,
     ) {
         let mut skipped = skips.range(next..).peekable();
         while next < end && !self.is_full() {
@@ -200,7 +200,7 @@ impl BrowsePage {
         }
     }
 
-    fn stream(&mut self, stream: &StreamIndex, store: &mut PageStore) {
+    fn stream(&mut self, stream: &StreamIndex, store: &mut PageContext) {
         let (first, none) = (stream.first(), std::collections::BTreeMap::new());
         self.add_range(stream, first, stream.next, &none, store);
         self.runs.iter_mut().for_each(|run| run.acquired = 0);

@@ -19,7 +19,7 @@ use super::lease::Piece;
 use super::pages::Run;
 use super::priority_level::PriorityLevel;
 use super::queue::{Queue, QueueContext};
-use super::ready::PageStore;
+use super::ready::PageContext;
 use leveret_base::{Position, limits};
 
 /// The message group state of one queue.
@@ -96,7 +96,7 @@ impl MessageGroups {
     }
 
     /// Moves the first message of the ready index to the returned messages.
-    fn skip_message(&mut self, level: &mut PriorityLevel, run: Run, store: &mut PageStore) {
+    fn skip_message(&mut self, level: &mut PriorityLevel, run: Run, store: &mut PageContext) {
         level.ready.advance(1);
         level.trim(store);
         let one = Piece::new(Run { count: 1, ..run }, 0);
@@ -105,7 +105,7 @@ impl MessageGroups {
     }
 
     /// The next message: from the group that the current receive is taking, or else from any unlocked group.
-    fn next(&mut self, level: &mut PriorityLevel, store: &mut PageStore) -> Option<Piece> {
+    fn next(&mut self, level: &mut PriorityLevel, store: &mut PageContext) -> Option<Piece> {
         let more = self
             .receiving
             .and_then(|group| self.next_in_group(group, level, store));
@@ -116,7 +116,7 @@ impl MessageGroups {
         &mut self,
         group: u32,
         level: &mut PriorityLevel,
-        store: &mut PageStore,
+        store: &mut PageContext,
     ) -> Option<Piece> {
         loop {
             let waiting = self.first(group);
@@ -137,7 +137,7 @@ impl MessageGroups {
     fn next_in_any_group(
         &mut self,
         level: &mut PriorityLevel,
-        store: &mut PageStore,
+        store: &mut PageContext,
     ) -> Option<Piece> {
         loop {
             let waiting = self.eligible.first().copied();
@@ -176,7 +176,7 @@ impl Queue {
     }
 
     /// The next deliverable run of a priority level.
-    pub(super) fn head(&mut self, level: u8, store: &mut PageStore) -> Option<Piece> {
+    pub(super) fn head(&mut self, level: u8, store: &mut PageContext) -> Option<Piece> {
         let slot = self.levels.get_mut(usize::from(level))?;
         match &mut self.groups {
             Some(groups) => groups.next(slot, store),
@@ -185,7 +185,7 @@ impl Queue {
     }
 
     /// The first run of a priority level, ignoring group locks and messages restored by a rewind.
-    pub(super) fn regular_head(&mut self, level: u8, store: &mut PageStore) -> Option<Piece> {
+    pub(super) fn regular_head(&mut self, level: u8, store: &mut PageContext) -> Option<Piece> {
         let slot = self.levels.get_mut(usize::from(level))?;
         if self.groups.is_none() {
             return slot.regular_head(level, store);

@@ -19,7 +19,7 @@ use super::effect::{Reply, Rewound};
 use super::lease::{Piece, Timer};
 use super::pages::{NEVER, Run};
 use super::queue::{Queue, QueueContext};
-use super::ready::PageStore;
+use super::ready::PageContext;
 use super::stream::StreamIndex;
 use super::stream_rules::retention_slack;
 use leveret_base::Millis;
@@ -58,7 +58,7 @@ impl Replay {
         end: u64,
         skips: &BTreeMap<u64, (u32, u32)>,
         retained: &StreamIndex,
-        store: &mut PageStore,
+        store: &mut PageContext,
     ) -> Option<Self> {
         let mut replay = Self {
             next,
@@ -136,7 +136,7 @@ impl History {
     }
 
     /// The next run to replay.
-    pub fn next_replayed_run(&self, level: u8, store: &mut PageStore) -> Option<Piece> {
+    pub fn next_replayed_run(&self, level: u8, store: &mut PageContext) -> Option<Piece> {
         let replay = self.replay.as_ref()?;
         let span = self.retained.find(replay.next, store)?;
         let skip = replay
@@ -195,7 +195,7 @@ impl History {
         to: Rewind,
         now: Millis,
         mut outstanding: BTreeMap<u64, (u32, u32)>,
-        store: &mut PageStore,
+        store: &mut PageContext,
     ) -> Option<Replay> {
         let Rewind::Time(time) = to else {
             let Some(previous_replay) = &self.previous_replay else {
@@ -483,7 +483,7 @@ impl Queue {
 
 impl Rewound {
     /// Extends the time range to cover the replay of one priority level.
-    fn extend_time_range(&mut self, history: &History, replay: &Replay, store: &mut PageStore) {
+    fn extend_time_range(&mut self, history: &History, replay: &Replay, store: &mut PageContext) {
         let mut since = |offset| {
             history
                 .retained

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::lease::Timer;
 use super::queue::{Queue, QueueContext};
-use super::ready::PageStore;
+use super::ready::PageContext;
 use super::{
     Command, DeadLetter, DeduplicationKey, Effect, Effects, Enqueue, LiveMap, PageError, Pages,
     QueueConfig, QueueCounters, QueueStats, SetTotals, Source,
@@ -98,7 +98,7 @@ impl SetMachine {
                 live: LiveMap::default(),
                 totals: SetTotals::default(),
                 timers: BTreeSet::new(),
-                store: Mutex::new(PageStore {
+                store: Mutex::new(PageContext {
                     pages,
                     next_id: 1,
                     error: None,

@@ -16,7 +16,7 @@ use super::lease::Piece;
 use super::machine::SetMachine;
 use super::pages::{NEVER, Run};
 use super::queue::{Queue, QueueContext};
-use super::ready::{PageStore, ReadyIndex};
+use super::ready::{PageContext, ReadyIndex};
 use leveret_base::{
     ClusterLevel, ConsumerId, Millis, PipeId, Position, QueueId, SessionId, limits,
 };
@@ -42,7 +42,7 @@ struct Search<'a> {
     /// The positions that have not been found yet.
     wanted: BTreeSet<Position>,
     pages: usize,
-    store: &'a mut PageStore,
+    store: &'a mut PageContext,
     found: Vec<(Piece, Location)>,
 }
 
@@ -159,7 +159,7 @@ impl Search<'_> {
 
 impl Queue {
     /// Finds the unleased messages among `wanted`, in queue order.
-    fn find(&self, wanted: BTreeSet<Position>, store: &mut PageStore) -> Vec<(Piece, Location)> {
+    fn find(&self, wanted: BTreeSet<Position>, store: &mut PageContext) -> Vec<(Piece, Location)> {
         let mut search = Search {
             wanted,
             pages: PAGES_MAX,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::history::History;
 use super::lease::Piece;
-use super::ready::{PageStore, ReadyIndex};
+use super::ready::{PageContext, ReadyIndex};
 use leveret_base::Position;
 
 /// One priority level. `returned` is delivered first, then the messages restored by a rewind, then `ready`.
@@ -31,7 +31,7 @@ impl PriorityLevel {
             .is_some_and(|history| history.replay.is_some())
     }
 
-    pub(super) fn head(&mut self, level: u8, store: &mut PageStore) -> Option<Piece> {
+    pub(super) fn head(&mut self, level: u8, store: &mut PageContext) -> Option<Piece> {
         if self.returned.is_empty()
             && let Some(history) = &self.history
             && history.replay.is_some()
@@ -42,7 +42,7 @@ impl PriorityLevel {
     }
 
     /// The head, ignoring messages restored by a rewind.
-    pub(super) fn regular_head(&mut self, level: u8, store: &mut PageStore) -> Option<Piece> {
+    pub(super) fn regular_head(&mut self, level: u8, store: &mut PageContext) -> Option<Piece> {
         if let Some((_, piece)) = self.returned.first_key_value() {
             return Some(*piece);
         }
@@ -87,7 +87,7 @@ impl PriorityLevel {
     }
 
     /// Skips tombstoned messages that have reached the head.
-    pub(super) fn trim(&mut self, store: &mut PageStore) {
+    pub(super) fn trim(&mut self, store: &mut PageContext) {
         if self.ready.tombstones.is_empty() {
             return;
         }

@@ -19,7 +19,7 @@ use super::pages::NEVER;
 use super::part::PartFlags;
 use super::priority_level::PriorityLevel;
 use super::reader::HistoryReaders;
-use super::ready::PageStore;
+use super::ready::PageContext;
 use super::receive::ReturnedReceipt;
 use super::stream::StreamIndex;
 use super::{LiveMap, QueueCounters, QueueStats, SetTotals};
@@ -33,7 +33,7 @@ pub(super) struct QueueContext {
     pub live: LiveMap,
     pub totals: SetTotals,
     pub timers: BTreeSet<(Millis, Timer)>,
-    pub store: Mutex<PageStore>,
+    pub store: Mutex<PageContext>,
     /// Number of retained messages in all queues. `retained_bytes` is their body size.
     pub retained: u64,
     pub retained_bytes: u64,

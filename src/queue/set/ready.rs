@@ -26,14 +26,14 @@ pub(super) struct PageRef {
 }
 
 /// The page storage, the next free page ID, the first read error (which stops the state machine), and a cache of decoded stream pages.
-pub(super) struct PageStore {
+pub(super) struct PageContext {
     pub pages: Box<dyn Pages>,
     pub next_id: u64,
     pub error: Option<PageError>,
     pub hot: PageCache,
 }
 
-impl PageStore {
+impl PageContext {
     pub fn read(&mut self, id: u64) -> Vec<Run> {
         match self
             .pages
@@ -105,7 +105,7 @@ impl ReadyIndex {
     }
 
     /// Appends; joins the last run if this one continues it.
-    pub fn push(&mut self, run: Run, store: &mut PageStore) {
+    pub fn push(&mut self, run: Run, store: &mut PageContext) {
         let last = if self.tail.is_empty() && self.middle.is_empty() {
             self.head.back_mut()
         } else {
@@ -123,7 +123,7 @@ impl ReadyIndex {
         }
     }
 
-    fn spill(&mut self, store: &mut PageStore) {
+    fn spill(&mut self, store: &mut PageContext) {
         let runs: Vec<Run> = self.tail.drain(..RUNS_MAX).collect();
         let id = store.next_id;
         store.next_id += 1;
@@ -145,7 +145,7 @@ impl ReadyIndex {
     }
 
     /// The first run, up to its first tombstone. Loads a page if necessary.
-    pub fn front(&mut self, store: &mut PageStore) -> Option<Run> {
+    pub fn front(&mut self, store: &mut PageContext) -> Option<Run> {
         let mut run = self.first(store)?;
         let end = run.first.plus(run.count);
         if !self.tombstones.is_empty()
@@ -157,7 +157,7 @@ impl ReadyIndex {
     }
 
     /// Skips the tombstoned messages at the front, and returns how many there were.
-    pub fn trim(&mut self, store: &mut PageStore) -> u64 {
+    pub fn trim(&mut self, store: &mut PageContext) -> u64 {
         let mut skipped = 0;
         while !self.tombstones.is_empty()
             && let Some(run) = self.first(store)
@@ -169,7 +169,7 @@ impl ReadyIndex {
         skipped
     }
 
-    fn first(&mut self, store: &mut PageStore) -> Option<Run> {
+    fn first(&mut self, store: &mut PageContext) -> Option<Run> {
         if self.head.is_empty() {
             if let Some(page) = self.middle.pop_front() {
                 self.head = store.read(page.id).into();
@@ -207,7 +207,7 @@ impl ReadyIndex {
     }
 
     /// Empties the index, passing each run to `each` without its tombstoned messages. Reads every page.
-    pub fn drain(&mut self, store: &mut PageStore, mut each: impl FnMut(Run)) {
+    pub fn drain(&mut self, store: &mut PageContext, mut each: impl FnMut(Run)) {
         let Self {
             head,
             middle,
@@ -228,7 +228,7 @@ impl ReadyIndex {
         &self,
         from: u64,
         to: u64,
-        store: &mut PageStore,
+        store: &mut PageContext,
         mut each: impl FnMut(Position, u32),
     ) {
         let mut one = |run: &Run| {

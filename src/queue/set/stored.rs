@@ -494,4 +494,7 @@ fields!(Queue {
     heads_armed,
     delayed_armed,
     expires_armed
-} + { counters, replay_count, replay_bytes, last_history_offset, retention_armed, deduplication, readers, waiting_nodes, tracked, picked_delayed, groups, unsent, part, contended });
+} + {
+    counters, replay_count, replay_bytes, last_history_offset, retention_armed, deduplication, readers, waiting_nodes, tracked,
+    picked_delayed, groups, unsent, part, contended
+});

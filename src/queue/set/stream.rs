@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use super::command::StreamStart;
 use super::pages::{self, RUNS_MAX, Run};
-use super::ready::PageStore;
+use super::ready::PageContext;
 use leveret_base::{ConsumerId, Millis, Position, limits};
 
 /// A run and the offset of its first message.
@@ -66,7 +66,7 @@ pub(super) struct StreamIndex {
 /// Decoded pages, with the most recently used last. This is not replicated state.
 pub(super) type PageCache = VecDeque<(u64, Arc<[OffsetRun]>)>;
 
-fn read_page(page: &StreamPage, store: &mut PageStore) -> Vec<OffsetRun> {
+fn read_page(page: &StreamPage, store: &mut PageContext) -> Vec<OffsetRun> {
     let mut offset = page.offset;
     let number = |run: Run| {
         let span = OffsetRun { offset, run };
@@ -76,7 +76,7 @@ fn read_page(page: &StreamPage, store: &mut PageStore) -> Vec<OffsetRun> {
     store.read(page.id).into_iter().map(number).collect()
 }
 
-fn read_cached(page: &StreamPage, store: &mut PageStore) -> Arc<[OffsetRun]> {
+fn read_cached(page: &StreamPage, store: &mut PageContext) -> Arc<[OffsetRun]> {
     if let Some(at) = store.hot.iter().position(|(id, _)| *id == page.id) {
         // The most recently used page is usually needed next.
         if at + 1 < store.hot.len()
@@ -117,7 +117,7 @@ impl StreamIndex {
     }
 
     /// Appends; joins the last run if this one continues it.
-    pub fn push(&mut self, run: Run, store: &mut PageStore) {
+    pub fn push(&mut self, run: Run, store: &mut PageContext) {
         let offset = self.next;
         self.next += u64::from(run.count);
         let last = if self.tail.is_empty() && self.middle.is_empty() {
@@ -137,7 +137,7 @@ impl StreamIndex {
         }
     }
 
-    fn spill(&mut self, store: &mut PageStore) {
+    fn spill(&mut self, store: &mut PageContext) {
         let spans: Vec<OffsetRun> = self.tail.drain(..RUNS_MAX).collect();
         let (Some(first), Some(last)) = (spans.first(), spans.last()) else {
             return;
@@ -160,7 +160,7 @@ impl StreamIndex {
     }
 
     /// The oldest run. Loads a page if necessary.
-    pub fn front(&mut self, store: &mut PageStore) -> Option<OffsetRun> {
+    pub fn front(&mut self, store: &mut PageContext) -> Option<OffsetRun> {
         if self.head.is_empty() {
             if let Some(page) = self.middle.pop_front() {
                 self.head = read_page(&page, store).into();
@@ -188,7 +188,7 @@ impl StreamIndex {
     }
 
     /// The run that holds the message at `offset`. Two binary searches.
-    pub fn find(&self, offset: u64, store: &mut PageStore) -> Option<OffsetRun> {
+    pub fn find(&self, offset: u64, store: &mut PageContext) -> Option<OffsetRun> {
         let before = |span: &OffsetRun| span.offset <= offset;
         let found = if self.tail.front().is_some_and(before) {
             let at = self.tail.partition_point(before);
@@ -212,7 +212,7 @@ impl StreamIndex {
     }
 
     /// The offset a reader begins at.
-    pub fn seek(&self, start: StreamStart, now: Millis, store: &mut PageStore) -> u64 {
+    pub fn seek(&self, start: StreamStart, now: Millis, store: &mut PageContext) -> u64 {
         match start {
             StreamStart::OriginalPublish => self.first(),
             StreamStart::Last => {
@@ -227,7 +227,7 @@ impl StreamIndex {
     }
 
     /// Offset of the first message that arrived at or after `time`.
-    fn at_time(&self, time: Millis, store: &mut PageStore) -> u64 {
+    fn at_time(&self, time: Millis, store: &mut PageContext) -> u64 {
         let before = |span: &OffsetRun| span.since() < time;
         let in_tail = || self.tail.get(self.tail.partition_point(before));
         let found = if self.head.back().is_some_and(|span| span.since() >= time) {
@@ -254,7 +254,7 @@ impl StreamIndex {
     }
 
     /// Body bytes of the messages from offset `from` up to `to`. O(pages); reads at most two.
-    pub fn bytes(&self, from: u64, to: u64, store: &mut PageStore) -> u64 {
+    pub fn bytes(&self, from: u64, to: u64, store: &mut PageContext) -> u64 {
         let part = |span: &OffsetRun| {
             let count = span.end().min(to).saturating_sub(span.offset.max(from));
             count * u64::from(span.run.size)
@@ -277,7 +277,7 @@ impl StreamIndex {
     }
 
     /// Empties the stream, giving each run to `each`. Reads every page.
-    pub fn drain(&mut self, store: &mut PageStore, mut each: impl FnMut(Run)) {
+    pub fn drain(&mut self, store: &mut PageContext, mut each: impl FnMut(Run)) {
         self.head.drain(..).for_each(|span| each(span.run));
         for page in std::mem::take(&mut self.middle) {
             store.read(page.id).into_iter().for_each(&mut each);
@@ -292,7 +292,7 @@ impl StreamIndex {
         &self,
         from: u64,
         to: u64,
-        store: &mut PageStore,
+        store: &mut PageContext,
         mut each: impl FnMut(Position, u32),
     ) {
         let mut one = |run: &Run| {

@@ -24,7 +24,8 @@ pub const SCOPE: &str = "FifoThroughputScope";
 const BY_GROUP: &str = "MessageGroup";
 
 const NO_GROUP: &str = "The MessageGroupId parameter is required for FIFO topics";
-const NO_DEDUPLICATION_ID: &str = "The topic should either have ContentBasedDeduplication enabled or MessageDeduplicationId provided explicitly";
+const NO_DEDUPLICATION_ID: &str = "The topic should either have ContentBasedDeduplication enabled or \
+    MessageDeduplicationId provided explicitly";
 
 /// Sets one of a topic's FIFO attributes.
 pub fn set_attribute(topic: &mut Topic, name: &str, value: &str) -> Result<(), SnsError> {
