@@ -50,7 +50,7 @@ async fn a_program_written_for_0_2_0_starts_and_stops_a_node() {
     tokio::time::timeout(Duration::from_secs(60), running.answers())
         .await
         .unwrap();
-    let _: Standing = running.standing();
+    let _standing: Standing = running.standing();
     running.reload(&config);
     running.limit(config.watermarks());
     running.stop().await;
