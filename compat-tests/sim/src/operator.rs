@@ -1,9 +1,10 @@
-//! Operator actions during a run, chosen by the seed. Queues are moved, spread, gathered and rewound. Nodes join, lose their disks, are
-//! forgotten and are upgraded.
+//! Operator actions during a run, chosen by the seed. Queues are moved, spread, gathered, rewound and paused. Nodes join, lose their
+//! disks, are forgotten and are upgraded.
 //!
 //! Membership changes happen one at a time, and only while all nodes are up and every broker set is fully replicated, because three
 //! replicas tolerate only one lost disk. Transient faults are in [`crate::faults`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +32,8 @@ pub struct Operator {
     moves: u64,
     /// The probability of a rewind per 100 ms, in thousandths.
     rewinds: u64,
+    /// The probability of a pause per 100 ms, in thousandths.
+    pauses: u64,
     /// The number of remaining membership changes. `next` is the earliest time for the next one.
     changes: u64,
     next: Duration,
@@ -42,6 +45,7 @@ impl Operator {
             world: world.clone(),
             moves: world.pick(&[0, 20, 60, 150]),
             rewinds: world.pick(&[0, 0, 20, 100]),
+            pauses: world.pick(&[0, 0, 30, 100]),
             changes: match world.plan.scenario {
                 Scenario::Single => 0,
                 Scenario::Large if world.plan.outage.is_none() => world.pick(&[2, 5]),
@@ -58,6 +62,9 @@ impl Operator {
         }
         if self.world.random_in(0..1000) < self.rewinds {
             self.rewind();
+        }
+        if self.world.random_in(0..1000) < self.pauses {
+            self.set_paused(self.any_queue().name.clone(), true);
         }
         if self.world.random_in(0..1000) < 20 {
             self.upgrade(sim, faults);
@@ -125,6 +132,36 @@ impl Operator {
             let rewound = rewound.map_or(0, |rewound| rewound.messages);
             world.with(|state| state.counts.rewound += rewound);
         }));
+    }
+
+    /// Pauses or resumes a queue through a random node. The cluster may refuse, and the node may fail before it is done.
+    fn set_paused(&self, name: String, paused: bool) {
+        let world = self.world.clone();
+        self.submit(NodeRequest::run(move |services| async move {
+            let Some((queue, _)) = services.direct().queue(&name) else {
+                return;
+            };
+            let result = services.node.cluster.pause_queue(queue, paused).await;
+            world.note(&format!("{name} paused={paused}: {result:?}"));
+            world.with(|state| state.counts.pauses += u64::from(paused && result.is_ok()));
+        }));
+    }
+
+    /// Resumes each queue whose record is paused, after a second on average. Called every 100 ms in all phases, so a run fails if a
+    /// partition stays paused although its record is not.
+    pub fn maybe_resume(&self) {
+        let mut paused = BTreeSet::new();
+        for cluster in serving(&self.world) {
+            cluster.topology.read(|topology| {
+                let records = topology.queues().filter(|record| record.is_paused());
+                paused.extend(records.map(|record| record.name.clone()));
+            });
+        }
+        for name in paused {
+            if self.world.random_in(0..10) == 0 {
+                self.set_paused(name, false);
+            }
+        }
     }
 
     fn move_queue(&self) {

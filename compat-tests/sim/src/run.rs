@@ -105,6 +105,7 @@ impl Run<'_> {
             self.checker.check_members(world);
             self.operator.replace_removed_nodes(&mut self.faults);
         }
+        self.operator.maybe_resume();
         Ok(())
     }
 

@@ -101,6 +101,8 @@ pub struct Counts {
     pub moves: u64,
     /// Messages that were delivered again after a rewind.
     pub rewound: u64,
+    /// Pauses that reached every partition.
+    pub pauses: u64,
     pub joins: u64,
     pub faults: u64,
     pub crashes: u64,
