@@ -1,4 +1,4 @@
-//! What operators see of objects that involve several nodes: subscriptions in the API, the doctor and the metrics, and spread queues.
+//! The operator's view of objects that involve several nodes: subscriptions in the API, the doctor and the metrics, and spread queues.
 
 use std::net::TcpStream;
 use std::time::Duration;

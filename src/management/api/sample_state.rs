@@ -1,4 +1,4 @@
-//! What the sampler keeps: rates for all objects, and sample histories for the objects that users request.
+//! The sampler's state: rates for all objects, and sample histories for the objects that users request.
 //!
 //! Histories are kept for the node's totals and for up to [`WATCHED_MAX`] objects. An object's history starts when it is first requested,
 //! and ends after [`WATCH_TICKS`] ticks without a request. At the limit, the least recently requested object is evicted. A queue's history
@@ -71,7 +71,7 @@ impl SampleState {
         tracker.update(values, seconds, self.tick);
     }
 
-    /// Completes the tick at time `at`. Drops the objects that it did not sample, and the histories that nobody requests.
+    /// Completes the tick at time `at`. Drops the objects that it did not sample, and the histories that no client requests.
     pub fn finish_tick(&mut self, at: u64) {
         self.journal.finish_sample(at);
         self.trackers.retain(|_, tracker| tracker.tick == self.tick);

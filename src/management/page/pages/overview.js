@@ -196,10 +196,10 @@ const queuesBy = async (page, sort, filter) =>
 /** Whether a queue has ready messages but no consumers. @param {any} queue */
 const lacksConsumers = (queue) => queue.messages_ready > 0 && queue.consumers === 0 && queue.type !== 'stream' && !queue.subscription;
 
-/** Why a queue that is not running needs attention. @param {any} queue */
+/** The reason that a queue that is not running needs attention. @param {any} queue */
 const stateReason = (queue) => (queue.state === 'paused' ? 'paused' : `unavailable (${queue.state})`);
 
-/** Why a growing queue needs attention. The consumers of a paused queue are not the cause. @param {any} queue */
+/** The reason that a growing queue needs attention. The consumers of a paused queue are not the cause. @param {any} queue */
 const growthReason = (queue) => (queue.consumers > 0 && queue.state !== 'paused' ? 'growing: consumers cannot keep up' : 'growing');
 
 /** Detects queues that hold dead letters by peeking at their first message, once per queue and visit. @param {Page} page */
