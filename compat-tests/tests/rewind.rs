@@ -177,6 +177,10 @@ fn redrive_moves_only_the_selected_dead_letters() {
     });
     node.assert_output_contains("leveret redrive failed --message-id 12", "started");
     node.wait_until_done("leveret redrive failed");
+    node.assert_output_contains(
+        "leveret redrive failed --status",
+        "not running: finished, 1 sent, 39 skipped",
+    );
     eventually(RESPONSE_TIMEOUT, || {
         let others = all.iter().filter(|body| *body != "12");
         let stay = others.eq(&node.bodies("failed"));

@@ -71,6 +71,26 @@ pub struct RunningShovel {
     pub looked_at: u64,
 }
 
+/// The result of a shovel that has ended, in `GET /api/leveret/shovels/VHOST`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EndedShovel {
+    /// Its virtual host.
+    pub vhost: String,
+    /// Its name.
+    pub name: String,
+    /// The node that ran it.
+    pub node: String,
+    /// The time at which it ended, in milliseconds since the Unix epoch.
+    pub ended_at: u64,
+    /// Whether it was stopped before it had finished.
+    pub stopped: bool,
+    /// The number of messages that it forwarded.
+    pub forwarded: u64,
+    /// The number of messages that it examined and left in the source.
+    pub stayed: u64,
+}
+
 /// The number of messages after which a shovel ends.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]

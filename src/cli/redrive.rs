@@ -6,7 +6,7 @@
 use clap::Args;
 use leveret::base::text::percent_encode;
 use leveret::config::Config;
-use leveret_api_types::shovels::{ShovelRow, ShovelRowState};
+use leveret_api_types::shovels::{EndedShovel, ShovelRow, ShovelRowState};
 use serde_json::{Map, Value, json};
 
 use super::ctl::client::api_path;
@@ -194,10 +194,24 @@ fn state(config: &Config, vhost: &str, name: &str) -> Result<Option<ShovelRowSta
     Ok(defined.is_success().then_some(ShovelRowState::Starting))
 }
 
+/// Describes how the last shovel of this name ended. A node forgets its results when it restarts.
+fn last_result(config: &Config, vhost: &str, name: &str) -> Result<String, String> {
+    let path = api_path(&["leveret", "shovels", vhost]);
+    let newest_first: Vec<EndedShovel> = api_call(config, "GET", &path, &Value::Null)?;
+    let Some(ended) = newest_first.iter().find(|ended| ended.name == name) else {
+        return Ok("not running: finished or stopped\n".to_owned());
+    };
+    let outcome = if ended.stopped { "stopped" } else { "finished" };
+    let (sent, skipped) = (ended.forwarded, ended.stayed);
+    Ok(format!(
+        "not running: {outcome}, {sent} sent, {skipped} skipped\n"
+    ))
+}
+
 /// Describes a shovel's progress.
 fn status(config: &Config, vhost: &str, name: &str) -> Result<String, String> {
     Ok(match state(config, vhost, name)? {
-        None => "not running: finished or stopped\n".to_owned(),
+        None => last_result(config, vhost, name)?,
         Some(ShovelRowState::Starting) => "starting\n".to_owned(),
         Some(ShovelRowState::Running(progress)) => {
             let (sent, examined) = (progress.forwarded, progress.looked_at);

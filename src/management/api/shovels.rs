@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use super::error::ApiError;
 use super::request::{JsonBody, quote};
 use super::{Api, ApiResponse, Context, HandlerResult, peers, policies};
-use leveret_api_types::shovels::{RunningShovel, ShovelRow, ShovelRowState};
+use leveret_api_types::shovels::{EndedShovel, RunningShovel, ShovelRow, ShovelRowState};
 use leveret_base::{Millis, date_and_time};
 use leveret_shovel::{COMPONENT, FinishedShovel, ShovelState, ShovelView};
 use leveret_topology::{SettingsCommand, TopologyCommand};
@@ -165,14 +165,14 @@ pub async fn ended(context: &Context, vhost: &str) -> HandlerResult {
 pub fn local_ended(api: &Api) -> Value {
     let ended = api.shovels.finished().into_iter();
     let row = |one: FinishedShovel| {
-        json!({
-            "vhost": one.vhost,
-            "name": one.name,
-            "node": api.names.node,
-            "ended_at": one.at.0,
-            "stopped": !one.completed,
-            "forwarded": one.forwarded,
-            "stayed": one.skipped,
+        json!(EndedShovel {
+            vhost: one.vhost,
+            name: one.name,
+            node: api.names.node.clone(),
+            ended_at: one.at.0,
+            stopped: !one.completed,
+            forwarded: one.forwarded,
+            stayed: one.skipped,
         })
     };
     ended.map(row).collect()
