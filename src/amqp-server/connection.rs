@@ -35,7 +35,7 @@ pub(crate) struct AmqpConnection {
     pub tls: Option<Arc<TlsView>>,
     /// The login that is being checked.
     pub login: Option<PendingLogin>,
-    /// The user, between login and `connection.open`. It is set from the start if the client is the broker itself.
+    /// The user, between login and `connection.open`. It is set from the start for a simulated client.
     pub user: Option<Principal>,
     pub input: BytesMut,
     /// The session did not want all of the input when it was last offered.

@@ -4,7 +4,6 @@
 //! client API of `leveret-core`.
 
 mod connection;
-mod internal_connection;
 mod listener;
 mod login;
 #[cfg(feature = "sim")]
@@ -19,7 +18,6 @@ use leveret_amqp::{AMQPValue, LongString};
 use leveret_core::Broker;
 use leveret_session::SessionConfig;
 
-pub use internal_connection::connect as connect_inner;
 pub use listener::{AmqpListenerOptions, accept};
 
 /// The server property that holds the cluster name.

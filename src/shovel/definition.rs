@@ -5,12 +5,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lapin::BasicProperties as AMQPProperties;
+use bytes::Bytes;
 
 use super::parse;
 use super::uri::ShovelUri;
 use leveret_amqp::value::as_int;
-use leveret_amqp::{AMQPValue, FieldTable, ShortString};
+use leveret_amqp::{AMQPValue, FieldTable, Properties};
 use leveret_core::MessageFilter;
 
 /// The point at which a message is acknowledged at the source.
@@ -160,34 +160,33 @@ impl ShovelDefinition {
 
     /// Returns the properties with the definition's overrides applied.
     #[must_use]
-    pub fn apply_publish_properties(&self, mut properties: AMQPProperties) -> AMQPProperties {
+    pub fn apply_publish_properties(&self, mut properties: Properties) -> Properties {
         let short_string = |value: &AMQPValue| match value {
-            AMQPValue::LongString(text) => {
-                let text = String::from_utf8_lossy(text.as_bytes()).into_owned();
-                ShortString::try_new(text).unwrap_or_default()
+            AMQPValue::LongString(text) if text.as_bytes().len() <= usize::from(u8::MAX) => {
+                Bytes::copy_from_slice(text.as_bytes())
             }
-            _ => ShortString::default(),
+            _ => Bytes::new(),
         };
         for (key, value) in self.properties.inner() {
             let number = as_int(value).and_then(|number| u64::try_from(number).ok());
             let (number, text) = (number.unwrap_or_default(), short_string(value));
             let small = u8::try_from(number).unwrap_or(u8::MAX);
-            properties = match key.as_str() {
-                "app_id" => properties.with_app_id(text),
-                "cluster_id" => properties.with_cluster_id(text),
-                "content_encoding" => properties.with_content_encoding(text),
-                "content_type" => properties.with_content_type(text),
-                "correlation_id" => properties.with_correlation_id(text),
-                "delivery_mode" => properties.with_delivery_mode(small),
-                "expiration" => properties.with_expiration(text),
-                "message_id" => properties.with_message_id(text),
-                "priority" => properties.with_priority(small),
-                "reply_to" => properties.with_reply_to(text),
-                "timestamp" => properties.with_timestamp(number),
-                "type" => properties.with_type(text),
-                "user_id" => properties.with_user_id(text),
-                _ => properties,
-            };
+            match key.as_str() {
+                "app_id" => properties.app_id = Some(text),
+                "cluster_id" => properties.cluster_id = Some(text),
+                "content_encoding" => properties.content_encoding = Some(text),
+                "content_type" => properties.content_type = Some(text),
+                "correlation_id" => properties.correlation_id = Some(text),
+                "delivery_mode" => properties.delivery_mode = Some(small),
+                "expiration" => properties.expiration = Some(text),
+                "message_id" => properties.message_id = Some(text),
+                "priority" => properties.priority = Some(small),
+                "reply_to" => properties.reply_to = Some(text),
+                "timestamp" => properties.timestamp = Some(number),
+                "type" => properties.kind = Some(text),
+                "user_id" => properties.user_id = Some(text),
+                _ => {}
+            }
         }
         properties
     }

@@ -183,16 +183,15 @@ fn properties_that_are_set_replace_those_of_the_message() {
         ("delivery_mode", AMQPValue::LongLongInt(2)),
     ]);
     let definition = read(&[("dest-publish-properties", AMQPValue::FieldTable(set))]).unwrap();
-    let before = lapin::BasicProperties::default()
-        .with_content_type("json".into())
-        .with_message_id("7".into());
+    let before = leveret_amqp::Properties {
+        content_type: Some("json".into()),
+        message_id: Some("7".into()),
+        ..Default::default()
+    };
     let after = definition.apply_publish_properties(before);
-    assert_eq!(
-        after.content_type().as_ref().unwrap().as_str(),
-        "text/plain"
-    );
-    assert_eq!(after.message_id().as_ref().unwrap().as_str(), "7");
-    assert_eq!(*after.delivery_mode(), Some(2));
+    assert_eq!(after.content_type.unwrap(), "text/plain");
+    assert_eq!(after.message_id.unwrap(), "7");
+    assert_eq!(after.delivery_mode, Some(2));
     let unknown = table(&[("foo", AMQPValue::LongLongInt(1))]);
     let refused = read(&[("dest-publish-properties", AMQPValue::FieldTable(unknown))]);
     assert_eq!(

@@ -2,8 +2,8 @@
 //! the `shovel` component. The web UI's "move messages" creates one.
 //!
 //! - `definition`, `parse`, `uri`: the definition and its parsing.
-//! - `client`: connections to this cluster or another broker.
-//! - `worker`, `transfer`: running one shovel.
+//! - `endpoint`: a source or destination, either in this cluster (`local`, `local_channel`) or on another broker (`remote`).
+//! - `worker`, `transfer`, `forward`: running one shovel.
 //! - `status`: the state of a running shovel; `results`: the totals of finished ones.
 //!
 //! The topology's leader runs all shovels, so each runs once, and a new leader takes them over. With `on-confirm`, a message leaves its
@@ -12,11 +12,16 @@
 //!
 //! Parameter storage, authorisation and JSON are in other layers. AMQP 1.0 and static shovels are not supported.
 
-mod client;
 mod definition;
 #[cfg(test)]
 mod definition_test;
+mod endpoint;
+mod error;
+mod forward;
+mod local;
+mod local_channel;
 mod parse;
+mod remote;
 mod results;
 mod status;
 mod transfer;

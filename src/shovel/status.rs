@@ -2,12 +2,12 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use lapin::ConnectionStatus;
 use parking_lot::Mutex;
 
 use leveret_base::{Clock, Millis, WallClock};
 
 use super::definition::{ShovelDefinition, ShovelSource};
+use super::endpoint::BlockedProbe;
 
 /// The stored value of `remaining` for a shovel without a message limit.
 const UNLIMITED: u64 = u64::MAX;
@@ -130,7 +130,7 @@ impl ShovelView {
 struct CurrentState {
     state: ShovelState,
     since: Millis,
-    destination: Option<ConnectionStatus>,
+    destination: Option<BlockedProbe>,
 }
 
 /// The shared status of a shovel, which its worker writes and the API reads.
@@ -144,7 +144,7 @@ pub(super) struct ShovelStatus {
 }
 
 impl ShovelStatus {
-    pub(super) fn set(&self, state: ShovelState, destination: Option<ConnectionStatus>) {
+    pub(super) fn set(&self, state: ShovelState, destination: Option<BlockedProbe>) {
         let since = WallClock.now();
         *self.current.lock() = CurrentState {
             state,
@@ -180,7 +180,7 @@ impl ShovelStatus {
             name: name.to_owned(),
             state: current.state.clone(),
             since: current.since,
-            blocked: destination.is_some_and(ConnectionStatus::blocked),
+            blocked: destination.is_some_and(|is_blocked| is_blocked()),
             progress: self.current_progress(),
         }
     }

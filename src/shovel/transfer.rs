@@ -13,26 +13,19 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
-use futures_util::stream::{BoxStream, FuturesOrdered};
-use futures_util::{FutureExt, StreamExt};
-use lapin::message::Delivery;
-use lapin::options::{
-    BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicNackOptions,
-    BasicPublishOptions, QueueDeclareOptions,
-};
-use lapin::types::{AMQPValue, FieldArray, FieldTable, ShortString};
-use lapin::{BasicProperties, Channel, Confirmation, Consumer, Event, PublisherConfirm};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::client::ShovelError;
 use super::definition::{AckMode, DeleteAfter, ShovelDefinition, ShovelDestination};
+use super::endpoint::{Delivery, Endpoint, PublishOutcome, Settle};
+use super::error::ShovelError;
+use super::forward::Forwarding;
 use super::header;
 use super::status::{ShovelProgress, ShovelStatus};
+use leveret_amqp::AMQPValue;
 use leveret_amqp::value::as_int;
 use leveret_base::{Clock, Millis, WallClock};
-use leveret_core::FilterableMessage;
+use leveret_core::{FilterableMessage, Publication};
 
 /// The maximum number of messages published together.
 const BATCH: usize = 128;
@@ -46,19 +39,26 @@ const HOLD_TIME_MAX: Duration = Duration::from_secs(11 * 3600);
 const IDLE_CHECK_AFTER: Duration = Duration::from_secs(1);
 /// The allowance for other nodes' clocks when deciding whether a retained message was published before the copy began.
 const CLOCK_SKEW_MAX: Millis = Millis(5_000);
-const SOURCE_CLOSED: &str = "the source queue is gone: the shovel's consumer was cancelled";
 
 /// A transfer between an open source and an open destination.
 pub(super) struct ShovelTransfer<'a> {
     pub definition: &'a ShovelDefinition,
-    pub from: Channel,
-    pub to: Channel,
-    pub queue: ShortString,
-    pub consumer: Consumer,
-    /// The `x-shovelled` entry that is added to each message.
-    pub shovelled_entry: Option<AMQPValue>,
+    pub forwarding: Forwarding<'a>,
+    pub from: &'a mut Endpoint,
+    pub to: &'a mut Endpoint,
+    pub queue: String,
     pub progress: ShovelProgress,
     pub held: HeldMessages,
+    pub in_flight: InFlight,
+}
+
+/// The messages that were passed to the destination and do not count as forwarded yet.
+#[derive(Default)]
+pub(super) struct InFlight {
+    /// With confirms: the messages in publish order.
+    unconfirmed: VecDeque<Unconfirmed>,
+    /// Without confirms: the last tag and the size of the batch that the destination is sending.
+    sending: Option<(u64, u32)>,
 }
 
 /// The state of messages that were delivered to the shovel but are neither forwarded nor in flight.
@@ -95,15 +95,8 @@ pub(super) enum TransferEnd {
 struct Unconfirmed {
     tag: u64,
     /// A copy of the message, if the source would not redeliver it.
-    retry_copy: Option<Box<Delivery>>,
+    retry_copy: Option<Box<Publication>>,
 }
-
-type ConfirmResult = lapin::Result<Confirmation>;
-
-const REQUEUE: BasicNackOptions = BasicNackOptions {
-    multiple: false,
-    requeue: true,
-};
 
 impl Default for HeldMessages {
     fn default() -> Self {
@@ -120,56 +113,40 @@ impl Default for HeldMessages {
     }
 }
 
-/// A delivery as a message filter sees it.
-struct Candidate<'a>(&'a Delivery);
-
-impl FilterableMessage for Candidate<'_> {
+impl FilterableMessage for Delivery {
     fn routing_key(&self) -> &[u8] {
-        self.0.routing_key.as_str().as_bytes()
+        &self.message.routing_key
     }
 
     fn message_id(&self) -> Option<Bytes> {
-        bytes(self.0.properties.message_id())
+        self.message.properties.message_id()
     }
 
     fn correlation_id(&self) -> Option<Bytes> {
-        bytes(self.0.properties.correlation_id())
+        self.message.properties.correlation_id()
     }
 
     fn header(&self, name: &str) -> Option<AMQPValue> {
-        let headers = self.0.properties.headers().as_ref()?;
-        headers.inner().get(name).cloned()
+        self.message.properties.header(name.as_bytes())
     }
 
     fn body(&self) -> &[u8] {
-        &self.0.data
+        &self.message.body
     }
 }
 
-fn bytes(text: &Option<ShortString>) -> Option<Bytes> {
-    let text = text.as_ref()?;
-    Some(Bytes::copy_from_slice(text.as_str().as_bytes()))
-}
-
-/// Starts a consumer on the source queue.
-pub(super) async fn consume(
-    from: &Channel,
-    queue: &ShortString,
-    arguments: &FieldTable,
-) -> lapin::Result<Consumer> {
-    let options = BasicConsumeOptions::default();
-    from.basic_consume(queue.clone(), "".into(), options, arguments.clone())
-        .await
-}
-
-/// Returns the next buffered delivery, or else the consumer's next one.
+/// Returns the next buffered delivery, or else the source's next one. If none is `wanted`, only keeps the source running.
 async fn next_delivery(
     buffered: &mut VecDeque<Delivery>,
-    consumer: &mut Consumer,
-) -> Option<lapin::Result<Delivery>> {
+    source: &mut Endpoint,
+    wanted: bool,
+) -> Result<Delivery, ShovelError> {
+    if !wanted {
+        return Err(source.serve().await);
+    }
     match buffered.pop_front() {
-        Some(delivery) => Some(Ok(delivery)),
-        None => consumer.next().await,
+        Some(delivery) => Ok(delivery),
+        None => source.next_delivery().await,
     }
 }
 
@@ -178,49 +155,46 @@ impl ShovelTransfer<'_> {
     pub(super) async fn transfer(
         mut self,
         status: &ShovelStatus,
-        mut destination: BoxStream<'static, Event>,
         stop: &CancellationToken,
     ) -> Result<TransferEnd, ShovelError> {
-        let mut waiting = FuturesOrdered::new();
         let mut pause = Instant::now();
         let mut end = None;
         // A finite shovel must not wait forever for messages that other consumers have taken.
         let may_run_out = self.definition.delete_after != DeleteAfter::Never
             && (self.definition.filter.is_some() || self.definition.read_only);
         loop {
+            let sending = self.to.has_unsent();
+            if !sending {
+                self.finish_sending().await?;
+            }
+            self.progress.pending = self.in_flight.unconfirmed.len() as u64;
+            status.progress(self.progress);
             let ending = end.or_else(|| self.end_reason(stop));
-            if let Some(end) = ending.filter(|_| waiting.is_empty()) {
+            let idle = !sending && self.in_flight.unconfirmed.is_empty();
+            if let Some(end) = ending.filter(|_| idle) {
                 self.requeue_remaining().await?;
                 return Ok(end);
             }
-            let (paused, idle) = (pause > Instant::now(), waiting.is_empty());
+            let paused = pause > Instant::now();
+            let wants_more = !paused && !sending && ending.is_none();
             tokio::select! {
-                Some((sent, confirmed)) = waiting.next(), if !idle => {
-                    let mut results = vec![(sent, confirmed)];
-                    while let Some(Some(more)) = waiting.next().now_or_never() {
-                        results.push(more);
-                    }
-                    if self.settle(results).await? {
+                outcomes = self.to.next_outcomes(sending) => {
+                    if self.settle(outcomes?).await? {
                         pause = Instant::now() + REFUSED_PAUSE;
-                    }
-                }
-                Some(event) = destination.next() => {
-                    if let Event::Error(error) = event {
-                        return Err(error.into());
                     }
                 }
                 () = stop.cancelled(), if ending.is_none() => {}
                 () = tokio::time::sleep_until(pause), if paused => {}
-                delivery = next_delivery(&mut self.held.next, &mut self.consumer), if !paused && ending.is_none() => {
-                    let first = delivery.ok_or(ShovelError::Other(SOURCE_CLOSED))??;
-                    let batch = self.collect_batch(first)?;
-                    let (count, sent) = self.publish(batch, idle).await?;
+                delivery = next_delivery(&mut self.held.next, self.from, wants_more) => {
+                    let batch = self.collect_batch(delivery?)?;
+                    let count = self.publish(batch, idle).await?;
                     if let Some(rate) = self.definition.rate {
                         pause = Instant::now() + Duration::from_secs(1) * count / rate;
                     }
-                    waiting.extend(sent.into_iter().map(confirmed));
+                    // Between in-memory queues nothing else would wait, and other tasks on this thread must run too.
+                    tokio::task::yield_now().await;
                 }
-                () = tokio::time::sleep(IDLE_CHECK_AFTER), if may_run_out && idle && !paused && ending.is_none() => {
+                () = tokio::time::sleep(IDLE_CHECK_AFTER), if may_run_out && idle && wants_more => {
                     if self.source_is_exhausted().await? {
                         end = Some(TransferEnd::Completed);
                     }
@@ -231,8 +205,6 @@ impl ShovelTransfer<'_> {
             {
                 self.replace_consumer().await?;
             }
-            self.progress.pending = waiting.len() as u64;
-            status.progress(self.progress);
         }
     }
 
@@ -253,55 +225,36 @@ impl ShovelTransfer<'_> {
 
     /// Returns whether the source has no more messages. Call it only while none are in flight.
     async fn source_is_exhausted(&mut self) -> Result<bool, ShovelError> {
-        let passive = QueueDeclareOptions {
-            passive: true,
-            ..QueueDeclareOptions::default()
-        };
-        let (queue, none) = (self.queue.clone(), FieldTable::default());
-        let found = self.from.queue_declare(queue, passive, none).await?;
-        // Any delivery already sent to this consumer arrives before the `declare-ok`.
-        match self.consumer.next().now_or_never() {
+        let ready = self
+            .to
+            .serve_during(self.from.count_ready(&self.queue))
+            .await?;
+        match self.from.try_next_delivery()? {
             Some(delivery) => {
-                let delivery = delivery.ok_or(ShovelError::Other(SOURCE_CLOSED))??;
                 self.held.next.push_back(delivery);
                 Ok(false)
             }
-            None => Ok(self.definition.read_only || found.message_count() == 0),
+            None => Ok(self.definition.read_only || ready == 0),
         }
     }
 
     /// Replaces a consumer whose prefetch is largely used up by held messages.
     async fn replace_consumer(&mut self) -> Result<(), ShovelError> {
-        // Start the new consumer first, because an auto-delete queue is deleted with its last consumer.
-        let arguments = &self.definition.consumer_arguments;
-        let new = consume(&self.from, &self.queue, arguments).await?;
-        let mut old = std::mem::replace(&mut self.consumer, new);
-        let options = BasicCancelOptions::default();
-        self.from.basic_cancel(old.tag(), options).await?;
-        while let Some(delivery) = old.next().await {
-            self.held.next.push_back(delivery?);
-        }
-        // The two consumers received messages alternately, so restore the delivery order.
-        while let Some(delivery) = self.consumer.next().now_or_never() {
-            let delivery = delivery.ok_or(ShovelError::Other(SOURCE_CLOSED))??;
-            self.held.next.push_back(delivery);
-        }
-        let next = self.held.next.make_contiguous();
-        next.sort_unstable_by_key(|delivery| delivery.delivery_tag);
+        let (prefetch, arguments) = (
+            self.definition.prefetch,
+            &self.definition.consumer_arguments,
+        );
+        let consume = self.from.consume(&self.queue, prefetch, arguments);
+        self.to.serve_during(consume).await?;
         self.held.by_current_consumer = 0;
         Ok(())
     }
 
     /// Requeues all messages that were not forwarded, without counting a failed delivery.
-    async fn requeue_remaining(&self) -> Result<(), ShovelError> {
-        let (tag, options) = (self.consumer.tag(), BasicCancelOptions::default());
-        self.from.basic_cancel(tag, options).await?;
+    async fn requeue_remaining(&mut self) -> Result<(), ShovelError> {
+        self.to.serve_during(self.from.cancel()).await?;
         if !self.definition.read_only {
-            let all = BasicNackOptions {
-                multiple: true,
-                requeue: true,
-            };
-            self.from.basic_nack(0, all).await?;
+            self.from.settle(Settle::RequeueAll).await?;
         }
         let left = self.held.without_origin;
         if left > 0 {
@@ -324,58 +277,63 @@ impl ShovelTransfer<'_> {
             .map_or(BATCH, |rate| rate.div_ceil(10) as usize);
         let limit = limit.min(rate_limit);
         let mut batch = vec![first];
+        let buffered = self.held.next.len().min(limit.saturating_sub(1));
+        batch.extend(self.held.next.drain(..buffered));
         while batch.len() < limit
-            && let Some(more) =
-                next_delivery(&mut self.held.next, &mut self.consumer).now_or_never()
+            && let Some(more) = self.from.try_next_delivery()?
         {
-            batch.push(more.ok_or(ShovelError::Other(SOURCE_CLOSED))??);
+            batch.push(more);
         }
         Ok(batch)
     }
 
-    /// Publishes the messages that match. Returns their number, and those that await a confirm. `idle` means that no other message is in
-    /// flight.
-    async fn publish(
-        &mut self,
-        batch: Vec<Delivery>,
-        idle: bool,
-    ) -> Result<(u32, Vec<(Unconfirmed, PublisherConfirm)>), ShovelError> {
+    /// Publishes the messages that match, and returns their number. `idle` means that no other message is in flight.
+    async fn publish(&mut self, batch: Vec<Delivery>, idle: bool) -> Result<u32, ShovelError> {
         let received = batch.len();
         let batch = self.drop_newer_messages(batch).await?;
         let idle = idle && batch.len() == received;
         self.progress.add_examined(batch.len() as u64);
         let filter = self.definition.filter.as_deref();
-        let matches =
-            |delivery: &Delivery| filter.is_none_or(|filter| filter.matches(&Candidate(delivery)));
-        let (mut batch, others): (Vec<_>, Vec<_>) = batch.into_iter().partition(matches);
-        let others: Vec<u64> = others.iter().map(|other| other.delivery_tag).collect();
+        let matches = |delivery: &Delivery| filter.is_none_or(|filter| filter.matches(delivery));
+        let (batch, others): (Vec<_>, Vec<_>) = batch.into_iter().partition(matches);
+        let others: Vec<u64> = others.iter().map(|other| other.tag).collect();
         self.leave_in_source(&others, idle && batch.is_empty())
             .await?;
-        let Some(last) = batch.last().map(|delivery| delivery.delivery_tag) else {
-            return Ok((0, Vec::new()));
+        let Some(last) = batch.last().map(|delivery| delivery.tag) else {
+            return Ok(0);
         };
         let count = batch.len() as u32;
         if self.definition.ack_mode == AckMode::NoAck {
             self.ack(last).await?;
         }
-        let sending = batch.iter_mut().map(|delivery| self.send(delivery));
-        let mut confirms = Vec::with_capacity(sending.len());
-        for sent in join_all(sending).await {
-            confirms.push(sent?);
+        let mut messages = Vec::with_capacity(batch.len());
+        for Delivery { tag, message } in batch {
+            if self.definition.ack_mode == AckMode::OnConfirm {
+                let retry_copy = self.definition.read_only.then(|| Box::new(message.clone()));
+                self.in_flight
+                    .unconfirmed
+                    .push_back(Unconfirmed { tag, retry_copy });
+            }
+            messages.push(self.forwarding.apply(message));
         }
+        if self.definition.ack_mode != AckMode::OnConfirm {
+            self.in_flight.sending = Some((last, count));
+        }
+        let publish = self.to.publish(messages, self.forwarding.is_mandatory());
+        self.from.serve_during(publish).await?;
+        Ok(count)
+    }
+
+    /// Completes a batch that needs no confirms. Call it once the destination has no unsent messages.
+    async fn finish_sending(&mut self) -> Result<(), ShovelError> {
+        let Some((last, count)) = self.in_flight.sending.take() else {
+            return Ok(());
+        };
         if self.definition.ack_mode == AckMode::OnPublish {
             self.ack(last).await?;
         }
-        if self.definition.ack_mode != AckMode::OnConfirm {
-            self.progress.forwarded += u64::from(count);
-            return Ok((count, Vec::new()));
-        }
-        let reads = self.definition.read_only;
-        let sent = batch.into_iter().map(|delivery| Unconfirmed {
-            tag: delivery.delivery_tag,
-            retry_copy: reads.then(|| Box::new(delivery)),
-        });
-        Ok((count, sent.zip(confirms).collect()))
+        self.progress.forwarded += u64::from(count);
+        Ok(())
     }
 
     /// Acknowledges and removes the messages that were published after the copy of retained messages began, which include the copies
@@ -390,99 +348,19 @@ impl ShovelTransfer<'_> {
         }
         let end = i64::try_from(self.held.started_at.plus(CLOCK_SKEW_MAX).0).unwrap_or(i64::MAX);
         let (late, batch): (Vec<_>, Vec<_>) = batch.into_iter().partition(|delivery| {
-            let published = Candidate(delivery).header(header::PUBLISHED);
+            let published = delivery.header(header::PUBLISHED);
             published
                 .and_then(|at| as_int(&at))
                 .is_some_and(|at| at > end)
         });
         for delivery in &late {
-            self.ack_one(delivery.delivery_tag).await?;
+            self.ack_one(delivery.tag).await?;
         }
         self.held.late = match batch.is_empty() {
             true => self.held.late + late.len() as u64,
             false => 0,
         };
         Ok(batch)
-    }
-
-    async fn send(&self, delivery: &mut Delivery) -> lapin::Result<PublisherConfirm> {
-        let (exchange, key) = match &self.definition.destination {
-            ShovelDestination::Queue { name, .. } => ("".into(), name.as_str().into()),
-            ShovelDestination::Exchange { name, key } => (
-                name.as_ref()
-                    .map_or_else(|| delivery.exchange.clone(), |name| name.as_str().into()),
-                key.as_ref()
-                    .map_or_else(|| delivery.routing_key.clone(), |key| key.as_str().into()),
-            ),
-            // Without an original queue the message is returned, as it is for a missing queue.
-            ShovelDestination::OriginalQueue => (
-                "".into(),
-                origin_queue(&delivery.properties).unwrap_or_default(),
-            ),
-            // Unreachable: shovels with an AMQP 1.0 address are not started.
-            ShovelDestination::Address(_) => ("".into(), "".into()),
-        };
-        let properties = match self.definition.read_only {
-            true => delivery.properties.clone(),
-            false => std::mem::take(&mut delivery.properties),
-        };
-        let options = BasicPublishOptions {
-            // A queue that was deleted meanwhile must not swallow messages that are then acknowledged at the source.
-            mandatory: self.definition.ack_mode == AckMode::OnConfirm
-                && matches!(
-                    self.definition.destination,
-                    ShovelDestination::OriginalQueue | ShovelDestination::Queue { .. }
-                ),
-            ..BasicPublishOptions::default()
-        };
-        let properties = self.properties(properties);
-        self.to
-            .basic_publish(exchange, key, options, &delivery.data, properties)
-            .await
-    }
-
-    fn properties(&self, properties: BasicProperties) -> BasicProperties {
-        let properties = self.definition.apply_publish_properties(properties);
-        let rewinding = self.definition.rewind_to.is_some();
-        let ShovelDefinition {
-            count_header,
-            timestamp_header,
-            ..
-        } = self.definition;
-        if self.shovelled_entry.is_none() && !timestamp_header && !count_header && !rewinding {
-            return properties;
-        }
-        let mut headers = properties.headers().clone().unwrap_or_default();
-        if rewinding {
-            // The broker added this header for the shovel's consumer, so remove it.
-            let others = headers.inner().iter();
-            let others = others.filter(|(name, _)| name.as_str() != header::PUBLISHED);
-            headers = others
-                .map(|(name, value)| (name.clone(), value.clone()))
-                .collect::<std::collections::BTreeMap<_, _>>()
-                .into();
-        }
-        if let Some(entry) = &self.shovelled_entry {
-            let mut entries = FieldArray::default();
-            entries.push(entry.clone());
-            if let Some(AMQPValue::FieldArray(before)) = headers.inner().get(header::SHOVELLED) {
-                before
-                    .as_slice()
-                    .iter()
-                    .for_each(|entry| entries.push(entry.clone()));
-            }
-            headers.insert(header::SHOVELLED.into(), AMQPValue::FieldArray(entries));
-        }
-        if *count_header {
-            let before = headers.inner().get(header::COUNT);
-            let count = before.and_then(as_int).unwrap_or(0).saturating_add(1);
-            headers.insert(header::COUNT.into(), AMQPValue::LongLongInt(count));
-        }
-        if *timestamp_header {
-            let seconds = i64::try_from(WallClock.now().0 / 1000).unwrap_or(0);
-            headers.insert(header::TIMESTAMP.into(), AMQPValue::LongLongInt(seconds));
-        }
-        properties.with_headers(headers)
     }
 
     /// Leaves these messages in the source.
@@ -512,27 +390,24 @@ impl ShovelTransfer<'_> {
     }
 
     /// Acknowledges all deliveries up to `tag`.
-    async fn ack(&self, tag: u64) -> Result<(), ShovelError> {
-        let all = BasicAckOptions { multiple: true };
-        Ok(self.from.basic_ack(tag, all).await?)
+    async fn ack(&mut self, tag: u64) -> Result<(), ShovelError> {
+        self.from.settle(Settle::AckThrough(tag)).await
     }
 
-    async fn ack_one(&self, tag: u64) -> Result<(), ShovelError> {
-        let one = BasicAckOptions::default();
-        Ok(self.from.basic_ack(tag, one).await?)
+    async fn ack_one(&mut self, tag: u64) -> Result<(), ShovelError> {
+        self.from.settle(Settle::Ack(tag)).await
     }
 
     /// Acknowledges confirmed messages and retries refused ones. Returns whether any was refused.
-    async fn settle(
-        &mut self,
-        results: Vec<(Unconfirmed, ConfirmResult)>,
-    ) -> Result<bool, ShovelError> {
+    async fn settle(&mut self, outcomes: Vec<PublishOutcome>) -> Result<bool, ShovelError> {
         let (mut acked, mut refused) = (None, false);
-        for (sent, result) in results {
-            let tag = sent.tag;
-            let result = result?;
-            let returned = matches!(result, Confirmation::Ack(Some(_)));
-            if !returned && !result.is_nack() {
+        for outcome in outcomes {
+            let Some(Unconfirmed { tag, retry_copy }) = self.in_flight.unconfirmed.pop_front()
+            else {
+                break;
+            };
+            let returned = outcome == PublishOutcome::Returned;
+            if outcome == PublishOutcome::Confirmed {
                 self.progress.forwarded += 1;
                 // An ack with `multiple` would also cover the held messages.
                 match self.held.count > 0 || self.held.out_of_order {
@@ -555,12 +430,15 @@ impl ShovelTransfer<'_> {
             }
             refused = true;
             self.progress.undo_examined();
-            match sent.retry_copy {
-                Some(delivery) => {
+            match retry_copy {
+                Some(message) => {
                     self.held.out_of_order = true;
-                    self.held.next.push_back(*delivery);
+                    self.held.next.push_back(Delivery {
+                        tag,
+                        message: *message,
+                    });
                 }
-                None => self.from.basic_nack(tag, REQUEUE).await?,
+                None => self.from.settle(Settle::Requeue(tag)).await?,
             }
         }
         if let Some(tag) = acked {
@@ -568,25 +446,4 @@ impl ShovelTransfer<'_> {
         }
         Ok(refused)
     }
-}
-
-/// Returns the queue that last dead-lettered the message.
-fn origin_queue(properties: &BasicProperties) -> Option<ShortString> {
-    let headers = properties.headers().as_ref()?;
-    let AMQPValue::FieldArray(deaths) = headers.inner().get("x-death")? else {
-        return None;
-    };
-    let AMQPValue::FieldTable(last) = deaths.as_slice().first()? else {
-        return None;
-    };
-    let AMQPValue::LongString(queue) = last.inner().get("queue")? else {
-        return None;
-    };
-    ShortString::try_new(String::from_utf8_lossy(queue.as_bytes()).into_owned()).ok()
-}
-
-async fn confirmed(
-    (sent, confirm): (Unconfirmed, PublisherConfirm),
-) -> (Unconfirmed, ConfirmResult) {
-    (sent, confirm.await)
 }

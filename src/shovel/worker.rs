@@ -5,22 +5,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use lapin::options::{
-    BasicQosOptions, ConfirmSelectOptions, QueueBindOptions, QueueDeclareOptions,
-};
-use lapin::types::{AMQPValue, FieldTable, ShortString};
-use lapin::{Channel, Connection};
 use tokio_util::sync::CancellationToken;
 
 use super::COMPONENT;
-use super::client::{ShovelError, connect};
 use super::definition::{AckMode, DeleteAfter, ShovelDefinition, ShovelDestination, ShovelSource};
+use super::endpoint::{Endpoint, declaration};
+use super::error::ShovelError;
+use super::forward::Forwarding;
 use super::results::{FinishedShovel, ShovelResults};
 use super::status::{DeclaredQueues, ShovelProgress, ShovelState, ShovelStatus};
-use super::transfer::{HeldMessages, ShovelTransfer, TransferEnd, consume};
+use super::transfer::{HeldMessages, InFlight, ShovelTransfer, TransferEnd};
 use super::uri::ShovelUri;
+use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::{Clock, WallClock};
+use leveret_client::QueueDeclaration;
 use leveret_core::{Broker, DirectClient};
 use leveret_topology::{SettingsCommand, TopologyCommand};
 
@@ -175,25 +173,24 @@ impl ShovelWorker {
             pick_random(&definition.source_uris)?,
             pick_random(&definition.destination_uris)?,
         );
-        let source = connect(&self.node, "source", &source_uri, &connection_name).await?;
-        let destination = connect(
+        let mut from =
+            Endpoint::connect(&self.node, "source", &source_uri, &connection_name).await?;
+        let connect = Endpoint::connect(
             &self.node,
             "destination",
             &destination_uri,
             &connection_name,
-        )
-        .await?;
-        let from = source.create_channel().await?;
-        let to = destination.create_channel().await?;
+        );
+        let mut to = from.serve_during(connect).await?;
         let mut declared = DeclaredQueues::default();
         if let ShovelDestination::Queue { name, arguments } = &definition.destination {
             let predeclared = definition.destination_predeclared;
             let predeclared = predeclared.unwrap_or(self.predeclared);
-            declared.destination = ensure_queue(&destination, name, arguments, predeclared)
-                .await?
-                .is_none();
+            let ensure = ensure_queue(&mut to, name, arguments, predeclared);
+            declared.destination = from.serve_during(ensure).await?.is_none();
         }
-        let (queue, found) = prepare_source(&source, &from, definition, self.predeclared).await?;
+        let prepare = prepare_source(&mut from, definition, self.predeclared);
+        let (queue, found) = to.serve_during(prepare).await?;
         declared.source = found.is_none();
         let ready = found.unwrap_or(0);
         let progress = ShovelProgress {
@@ -206,12 +203,10 @@ impl ShovelWorker {
             },
             ..ShovelProgress::default()
         };
-        if definition.ack_mode == AckMode::OnConfirm {
-            to.confirm_select(ConfirmSelectOptions::default()).await?;
-        }
-        from.basic_qos(definition.prefetch, BasicQosOptions::default())
-            .await?;
-        let consumer = consume(&from, &queue, &definition.consumer_arguments).await?;
+        let confirms = definition.ack_mode == AckMode::OnConfirm;
+        let is_blocked = from.serve_during(to.start_publishing(confirms)).await?;
+        let consume = from.consume(&queue, definition.prefetch, &definition.consumer_arguments);
+        to.serve_during(consume).await?;
         self.status.progress(progress);
         let state = ShovelState::Running {
             source: source_uri.redacted.clone(),
@@ -219,7 +214,7 @@ impl ShovelWorker {
             definition: Box::new(definition.clone()),
             declared,
         };
-        self.status.set(state, Some(destination.status().clone()));
+        self.status.set(state, Some(is_blocked));
         let (vhost, name) = (&self.vhost, &self.name);
         tracing::info!(
             vhost,
@@ -237,25 +232,20 @@ impl ShovelWorker {
                 "shovel declared its source queue, which did not exist; check src-queue for a typo"
             );
         }
+        let shovelled_entry = self.shovelled_entry(definition, &source_uri, &destination_uri);
         let transfer = ShovelTransfer {
             definition,
-            from,
-            to,
+            forwarding: Forwarding::new(definition, shovelled_entry),
+            from: &mut from,
+            to: &mut to,
             queue,
-            consumer,
-            shovelled_entry: self.shovelled_entry(definition, &source_uri, &destination_uri),
             progress,
             held: HeldMessages::default(),
+            in_flight: InFlight::default(),
         };
-        let destination_events = destination.events_listener().boxed();
-        // Keep the channel open. A dropped channel closes itself, and the connection cannot be closed while it does.
-        let _open = transfer.from.clone();
-        let end = transfer
-            .transfer(&self.status, destination_events, stop)
-            .await?;
+        let end = transfer.transfer(&self.status, stop).await?;
         // The close follows the acks, so once it completes the broker has received them.
-        source.close(200, "finished shovel".into()).await?;
-        destination.close(200, "finished shovel".into()).await?;
+        tokio::try_join!(from.close(), to.close())?;
         Ok(end)
     }
 
@@ -288,32 +278,21 @@ impl ShovelWorker {
 
 /// Returns the number of ready messages in a queue, or `None` if the queue did not exist and was declared.
 async fn ensure_queue(
-    connection: &Connection,
+    endpoint: &mut Endpoint,
     queue: &str,
     arguments: &FieldTable,
     predeclared: bool,
 ) -> Result<Option<u64>, ShovelError> {
-    let passive = QueueDeclareOptions {
-        passive: true,
-        ..QueueDeclareOptions::default()
-    };
-    // Use a separate channel, because a failed passive declare closes it.
-    let channel = connection.create_channel().await?;
-    let found = channel
-        .queue_declare(queue.into(), passive, FieldTable::default())
-        .await;
-    match found {
-        Ok(found) => Ok(Some(u64::from(found.message_count()))),
-        Err(error) if predeclared => Err(error.into()),
+    match endpoint.count_ready(queue).await {
+        Ok(ready) => Ok(Some(ready)),
+        Err(error) if predeclared => Err(error),
         Err(_) => {
-            let channel = connection.create_channel().await?;
-            let durable = QueueDeclareOptions {
+            let durable = QueueDeclaration {
                 durable: true,
-                ..QueueDeclareOptions::default()
+                arguments: arguments.clone(),
+                ..declaration(queue)
             };
-            channel
-                .queue_declare(queue.into(), durable, arguments.clone())
-                .await?;
+            endpoint.declare_queue(durable).await?;
             Ok(None)
         }
     }
@@ -321,31 +300,23 @@ async fn ensure_queue(
 
 /// Prepares the source. Returns its queue, and the result of [`ensure_queue`] for it.
 async fn prepare_source(
-    connection: &Connection,
-    channel: &Channel,
+    source: &mut Endpoint,
     definition: &ShovelDefinition,
     predeclared: bool,
-) -> Result<(ShortString, Option<u64>), ShovelError> {
+) -> Result<(String, Option<u64>), ShovelError> {
     match &definition.source {
         ShovelSource::Queue { name, arguments } => {
             let predeclared = definition.source_predeclared.unwrap_or(predeclared);
-            let ready = ensure_queue(connection, name, arguments, predeclared).await?;
-            Ok((name.as_str().into(), ready))
+            let ready = ensure_queue(source, name, arguments, predeclared).await?;
+            Ok((name.clone(), ready))
         }
         ShovelSource::Exchange { name, key } => {
-            let exclusive = QueueDeclareOptions {
+            let exclusive = QueueDeclaration {
                 exclusive: true,
-                ..QueueDeclareOptions::default()
+                ..declaration("")
             };
-            let queue = channel
-                .queue_declare("".into(), exclusive, FieldTable::default())
-                .await?;
-            let queue = queue.name().clone();
-            let (exchange, key) = (name.as_str().into(), key.as_str().into());
-            let options = QueueBindOptions::default();
-            channel
-                .queue_bind(queue.clone(), exchange, key, options, FieldTable::default())
-                .await?;
+            let queue = source.declare_queue(exclusive).await?.name;
+            source.bind_queue(&queue, name, key).await?;
             Ok((queue, Some(0)))
         }
         ShovelSource::Address(_) => Err(ShovelError::Other(AMQP10_UNSUPPORTED)),

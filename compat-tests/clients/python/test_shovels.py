@@ -117,6 +117,69 @@ def test_a_shovel_that_stays_carries_what_comes_and_says_how_it_is(channel, shov
     assert len(own) == 2 and {(c["user"], c["type"]) for c in own} == {("none", "direct")}
 
 
+def connections_of(title):
+    """Returns the names of a running shovel's source and destination connections."""
+    own = [c["name"] for c in get("connections") if c.get("user_provided_name") == f"Shovel {title}"]
+    consuming = {c["channel_details"]["connection_name"] for c in get("consumers")}
+    source, destination = sorted(own, key=lambda name: name not in consuming)
+    assert source in consuming and destination not in consuming
+    return source, destination
+
+
+@pytest.mark.parametrize("end", [0, 1])
+def test_closing_a_local_connection_terminates_the_shovel(shovel, queues, end):
+    title = shovel(src_queue=queues[0], dest_queue=queues[1], reconnect_delay=0)
+    in_state(title, "running")
+    own = connections_of(title)
+    done("DELETE", f"connections/{quote(own[end])}")
+    assert in_state(title, "terminated")["reason"] == "CONNECTION_FORCED - Closed via management plugin"
+    eventually(lambda: set(own).isdisjoint(c["name"] for c in get("connections")))
+
+
+@pytest.mark.parametrize("mode", ["on-publish", "on-confirm"])
+def test_a_blocked_local_destination_waits_and_then_continues(channel, shovel, queues, mode):
+    source, to = queues
+    title = shovel(src_queue=source, dest_queue=to, ack_mode=mode, src_prefetch_count=5)
+    in_state(title, "running")
+    destination = connections_of(title)[1]
+    done("POST", "leveret/connections", 200, body={"action": "block", "connections": [destination]})
+    # The connection answers this request after it has handled the block.
+    assert len(get(f"connections/{quote(destination)}/channels")) == 1
+    bodies = [b"%d" % number for number in range(20)]
+    put(channel, source, *bodies)
+    eventually(lambda: status(title)["blocked_status"] == "blocked")
+    eventually(lambda: count(channel, source) == 15)
+    assert count(channel, to) == 0
+    done("POST", "leveret/connections", 200, body={"action": "unblock", "connections": [destination]})
+    assert [take(channel, to, auto_ack=True)[2] for _ in bodies] == bodies
+    assert status(title)["blocked_status"] == "running"
+
+
+def test_a_local_login_is_checked_and_ends_with_its_user(shovel, queues, user):
+    allow(user, configure=".*", write=".*", read=".*")
+    ends = {"src_queue": queues[0], "dest_queue": queues[1], "reconnect_delay": 0}
+    refused = shovel("refused", src_uri=f"amqp://{user}:wrong@/%2F", **ends)
+    assert in_state(refused, "terminated")["reason"].startswith("ACCESS_REFUSED - Login was refused")
+    title = shovel(src_uri=f"amqp://{user}:{user}@/%2F", **ends)
+    in_state(title, "running")
+    done("DELETE", f"users/{user}")
+    assert in_state(title, "terminated")["reason"] == f"CONNECTION_FORCED - user '{user}' is deleted"
+
+
+@pytest.mark.parametrize("remote", [False, True])
+def test_skipped_messages_beyond_the_prefetch_keep_their_order(channel, shovel, queues, remote):
+    source, to = queues
+    bodies = [b"%s %d" % (b"keep" if number % 10 else b"move", number) for number in range(60)]
+    put(channel, source, *bodies)
+    eventually(lambda: count(channel, source) == 60)
+    uri = f"amqp://{urllib.parse.urlsplit(URL).netloc}/%2F" if remote else HERE
+    gone(shovel(src_uri=uri, src_queue=source, dest_queue=to, src_delete_after="queue-length", src_prefetch_count=8,
+                filter={"text": "move"}))
+    for queue, word in ((to, b"move"), (source, b"keep")):
+        expected = [body for body in bodies if body.startswith(word)]
+        assert [take(channel, queue, auto_ack=True)[2] for _ in expected] == expected
+
+
 def test_shovels_are_counted_by_how_they_are(shovel, queues):
     in_state(shovel(src_queue=queues[0], dest_queue=queues[1]), "running")
     bad = shovel("bad", src_queue=queues[0] + "x", src_predeclared=True, dest_queue=queues[1])
