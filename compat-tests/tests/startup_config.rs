@@ -99,7 +99,7 @@ fn every_listener_serves_tls_and_reloads_certificates_on_sighup() {
     eventually(TIMEOUT, || {
         broker
             .log()
-            .contains("ssl_options stays as it was")
+            .contains("ssl_options keeps its previous certificate")
             .then_some(())
     });
     drop(connect_tls(amqp, &new).unwrap());
