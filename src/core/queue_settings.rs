@@ -1,14 +1,20 @@
 //! Changes the settings and tags of an existing queue. Requires the configure permission.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use leveret_amqp::FieldTable;
-use leveret_base::BrokerError;
+use leveret_base::{BrokerError, QueueId};
+use leveret_queue::set::Command;
 use leveret_topology::{
     Permission, QueueRecord, Resource, TopologyCommand, TopologyReply, UpdateQueue,
 };
 
+use super::deadline::optional_step;
 use super::direct::DirectClient;
+
+/// The longest wait for a queue's broker sets to apply new settings. After that, their leaders apply them in the background.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl DirectClient {
     /// Updates a queue's own settings and tags. A void setting or a `None` tag is removed, and anything not listed is unchanged.
@@ -40,14 +46,38 @@ impl DirectClient {
             let record = topology.check_queue_passive(vhost, queue, caller.session)?;
             Ok::<_, BrokerError>(record.id)
         })?;
+        let has_settings = !settings.inner().is_empty();
         let change = TopologyCommand::UpdateQueue(UpdateQueue {
             queue: id,
             values: settings,
             tags,
         });
-        match caller.change_topology(change).await? {
-            TopologyReply::Queue { record, .. } => Ok(*record),
-            _ => Err(BrokerError::shutdown()),
+        let TopologyReply::Queue { record, .. } = caller.change_topology(change).await? else {
+            return Err(BrokerError::shutdown());
+        };
+        if has_settings {
+            let applied = tokio::time::timeout(APPLY_TIMEOUT, self.apply_settings(id));
+            drop(optional_step(applied).await);
         }
+        Ok(*record)
+    }
+
+    /// Sends a queue's configuration to its broker sets, so that the client's next request finds it in effect. It is sent again if it has
+    /// changed meanwhile, because it may then have overwritten a newer one.
+    async fn apply_settings(&self, queue: QueueId) -> Result<(), BrokerError> {
+        let (node, mut sent) = (&self.0.node, None);
+        let record = || {
+            node.topology()
+                .read(|topology| topology.queue_by_id(queue).cloned())
+        };
+        while let Some(record) = record() {
+            let config = Box::new(node.queue_config(&record));
+            if sent.replace(config.clone()).as_ref() == Some(&config) {
+                break;
+            }
+            let configure = Command::Configure { queue, config };
+            self.0.request_all_parts(&record, &configure).await?;
+        }
+        Ok(())
     }
 }

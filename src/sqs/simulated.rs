@@ -30,7 +30,7 @@ impl QueueApi {
             Arc::clone(node),
             PushOptions::default(),
             trust,
-            api.push_stats(),
+            Arc::default(),
         );
         let options = QueuesOptions::default();
         Some(Self::new(Arc::clone(node), services, pushes, options))

@@ -331,7 +331,10 @@ fn each_vhost_has_a_unique_account_id() {
     assert!(derived > 0 && derived < 1_000_000_000_000);
     assert_eq!(topology.vhost_of_account(derived), Some("shop"));
     let refused = run(&mut topology, set("shop", 0)).unwrap_err();
-    assert_eq!(refused, "406 account 000000000000 already belongs to vhost '/'");
+    assert_eq!(
+        refused,
+        "406 account 000000000000 already belongs to vhost '/'"
+    );
     assert!(run(&mut topology, set("shop", 1_000_000_000_000)).is_err());
     assert!(run(&mut topology, set("nowhere", 1)).is_err());
     run(&mut topology, set("shop", 12)).unwrap();

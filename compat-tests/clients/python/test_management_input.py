@@ -97,7 +97,7 @@ def test_no_input_is_answered_with_a_fault_of_ours(path, methods, read, write):
 
 @pytest.mark.parametrize("path,methods,read,write", ROUTES, ids=[row[0] for row in ROUTES])
 def test_nobody_gets_past_the_door_without_a_password(path, methods, read, write):
-    if read == "Nobody":
+    if read == "Public":
         return
     for method in methods:
         if path in SPARED:
@@ -119,7 +119,7 @@ def test_the_permission_matrix_holds_for_every_read(tag, name):
     done("PUT", f"permissions/%2F/{name}", body={"configure": ".*", "write": ".*", "read": ".*"})
     try:
         for path, methods, read, _ in ROUTES:
-            if "GET" not in methods or read == "Nobody":
+            if "GET" not in methods or read == "Public":
                 continue
             answer = call("GET", filled(path, "%2F"), user=name)
             if tag in TAGS[read]:
@@ -138,7 +138,7 @@ def test_the_permission_matrix_holds_for_every_write(tag, name):
     done("PUT", f"permissions/%2F/{name}", body={"configure": "^$", "write": "^$", "read": "^$"})
     try:
         for path, methods, _, write in ROUTES:
-            if write in ("Nobody", "Any", "Vhost") or tag in TAGS[write]:
+            if write in ("Public", "Any", "Vhost") or tag in TAGS[write]:
                 continue
             for method in set(methods) - {"GET"}:
                 answer = call(method, filled(path, "%2F"), user=name, body={})

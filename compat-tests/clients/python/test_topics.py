@@ -411,7 +411,7 @@ def test_an_address_agrees_and_gets_e_mail_until_it_leaves(sns, aws, topic, targ
     assert one(aws, url)["Body"] == "late"
     post.unknown.clear()
     assert sqs.http("GET", re.search(r"http\S+Unsubscribe\S+", text)[0], {})[0] == 200
-    assert "left" in post.next()[0]
+    assert "unsubscribed" in post.next()[0]
     assert code(sns.subscribe, TopicArn=topic, Protocol="email", Endpoint="anna") == "InvalidParameter"
 
 
