@@ -82,7 +82,7 @@ impl Consumer {
             tokio::select! {
                 biased;
                 heard = self.client.receive() => match heard {
-                    Some(Incoming::Delivered { tag, redelivered, body }) => self.on_delivery(tag, again, &body),
+                    Some(Incoming::Delivered { tag, redelivered, body }) => self.on_delivery(tag, redelivered, &body),
                     Some(Incoming::Cancelled) => return "cancelled".to_owned(),
                     Some(Incoming::Closed(why)) => return why,
                     Some(_) => {}

@@ -85,7 +85,7 @@ impl Publisher {
             tokio::select! {
                 biased;
                 heard = client.receive() => match heard {
-                    Some(Incoming::Confirm { tag, multiple, acked }) => self.settle(tag, multiple, taken),
+                    Some(Incoming::Confirm { tag, multiple, acked }) => self.settle(tag, multiple, acked),
                     Some(Incoming::Closed(why)) => {
                         return world.note(&format!("n{} closes a publisher: {why}", self.at + 1));
                     }
