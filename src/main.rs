@@ -11,11 +11,9 @@ use leveret::config::{Config, Loaded, document};
 use leveret::http::LogTail;
 use leveret::node::telemetry;
 
-use cli::{Cli, Command, ConfigCommand, Options, ctl, doctor, probe, process};
+use leveret_allocator as _;
 
-/// mimalloc returns freed memory to the system within seconds, which matters because the memory alarm measures resident memory.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+use cli::{Cli, Command, ConfigCommand, Options, ctl, doctor, probe, process};
 
 fn main() -> ExitCode {
     if let Some(code) = run_as_rabbitmq_tool() {

@@ -118,7 +118,7 @@ impl AmqpConnection {
     async fn drive(&mut self, wire: &mut Wire) -> CloseCause {
         let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let mut armed = None;
-        let supervisor = self.client.broker().supervisor.clone();
+        let mut stopping = std::pin::pin!(self.client.broker().supervisor.stopped());
         let mut stop_requested = false;
         loop {
             if self.session().is_abandoned() {
@@ -191,7 +191,7 @@ impl AmqpConnection {
                     self.release_large_buffers();
                     timer.as_mut().reset(tokio::time::Instant::now() + Duration::from_secs(3_600));
                 }
-                () = supervisor.stopping(), if !stop_requested => {
+                () = &mut stopping, if !stop_requested => {
                     stop_requested = true;
                     self.session().stop();
                 }

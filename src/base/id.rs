@@ -91,6 +91,7 @@ impl Position {
 
     /// The position of `slot` in the entry at `index`. `slot` is below [`Self::SLOTS_MAX`].
     #[must_use]
+    #[inline]
     pub fn new(index: u64, slot: u32) -> Self {
         assert!(
             slot < Self::SLOTS_MAX && index < 1 << 44,

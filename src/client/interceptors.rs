@@ -70,6 +70,7 @@ impl MessageInterceptors {
     }
 
     /// Returns the properties to send for a message that is delivered at `now`.
+    #[inline]
     pub fn on_delivery(self, properties: &[u8], now: Millis) -> Cow<'_, [u8]> {
         if !self.sent {
             return Cow::Borrowed(properties);

@@ -278,15 +278,15 @@ pub struct Settlement {
     pub outcome: SettleOutcome,
 }
 
-/// basic.ack, nack, reject, recover.
+/// How a client ends a lease, in any protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SettleOutcome {
-    /// Consumed.
+    /// The message is consumed.
     Ack,
-    /// nack with requeue, recover.
+    /// The message becomes visible again: `basic.nack` with requeue, or `basic.recover`.
     Requeue,
-    /// basic.reject with requeue: counts as a failed delivery.
+    /// Like `Requeue`, but it counts as a failed delivery: `basic.reject` with requeue.
     RequeueFailed,
-    /// reject or nack without requeue.
+    /// The message is dead-lettered or dropped: `basic.reject` or `basic.nack` without requeue.
     Reject,
 }

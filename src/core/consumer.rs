@@ -12,13 +12,13 @@ use leveret_base::limits::WINDOW_MESSAGES;
 use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, HashMap, QueueId, SetId};
 use leveret_client::{ChannelAnswer, FailedOperation};
 use leveret_cluster::{PendingReply, SkippedEntries};
-use leveret_queue::set::{
-    Command, ConsumerConfig, Credit, Delivery, HeldMessages, Outcome, TimedOut,
-};
+use leveret_queue::set::{Command, ConsumerConfig, Credit, Delivery, HeldMessages, TimedOut};
 use leveret_topology::StreamFilter;
 
+use super::SettleOutcome;
 use super::connection::{Connection, Posted, Work};
 use super::lease_ahead::LeaseAhead;
+use super::settle::settle_command;
 use super::stats::QueueType;
 
 /// The number of bytes sent to a no-ack consumer after which they are reported to its broker set.
@@ -353,13 +353,9 @@ impl Connection {
     /// requested offset if consume-ok has not been sent yet, and is cancelled otherwise.
     fn resubscribe_or_cancel(&mut self, set: SetId, consumer: ConsumerId, next_no: u64) {
         self.context.push(set, &Command::Unsubscribe { consumer });
-        let settle = Command::Settle {
-            consumer,
-            first: 1,
-            // Deliveries since the snapshot are bounded by the consumer's credit.
-            last: next_no + u64::from(u16::MAX),
-            outcome: Outcome::Requeue { failed: false },
-        };
+        // Deliveries since the snapshot are bounded by the consumer's credit.
+        let last = next_no + u64::from(u16::MAX);
+        let settle = settle_command(consumer, 1..=last, SettleOutcome::Requeue);
         self.context.push(set, &settle);
         let Some(entry) = self.consumers.all.get_mut(&consumer) else {
             return;

@@ -19,6 +19,7 @@ use leveret_base::{BrokerError, Clock, HashMap, QueueId, SetId, WallClock};
 use leveret_cluster::{Event, Mailbox, ReadError, SetEffect};
 use leveret_queue::batch::{self, Message, MessageFlags, MessageParts, PublishOptions};
 use leveret_queue::set::{Command, DeadLetter, DeathReason};
+use leveret_runtime::BoxedTask;
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{QueueRecord, TopologyCommand, TraceMode};
 
@@ -41,7 +42,14 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 const READ_RETRY_AFTER: Duration = Duration::from_secs(15);
 
 /// Runs until the node stops.
-pub async fn run(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
+///
+/// The future is boxed, so that this crate compiles it. The calling crate is not optimised.
+#[must_use]
+pub fn run(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) -> BoxedTask {
+    Box::pin(handle_effects(node, effects))
+}
+
+async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
     let worker = Worker {
         node,
         mailbox: Arc::default(),

@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use leveret_amqp::{FieldTable, RawProperties};
 use leveret_base::{BrokerError, ClusterLevel, QueueId};
-use leveret_client::{self as client, ChannelAnswer};
-use leveret_queue::set::{Command, Outcome, Reply};
+use leveret_client::{self as client, ChannelAnswer, SettleOutcome};
+use leveret_queue::set::{Command, Reply};
 use leveret_topology::{
     Bind, DeclareExchange, DeclareQueue, Destination, Permission, Principal, QueueRecord, Removed,
     TopologyCommand, TopologyReply,
@@ -30,17 +30,6 @@ const UPGRADE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Performs operations as a user in a vhost, without an AMQP connection.
 pub struct DirectClient(pub(super) Caller);
-
-/// The settlement that a get applies to the messages it fetched.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GetSettlement {
-    /// The messages are removed from the queue.
-    Consumed,
-    /// The messages become visible again.
-    Requeued,
-    /// The messages are rejected: dead-lettered or dropped.
-    Rejected,
-}
 
 /// A message returned by a get.
 #[derive(Debug)]
@@ -312,7 +301,7 @@ impl DirectClient {
         }
     }
 
-    /// Fetches up to `count` messages, all before any of them is settled.
+    /// Fetches up to `count` messages, all before any of them is settled with `settlement`.
     ///
     /// # Errors
     /// The same as for an AMQP client.
@@ -320,7 +309,7 @@ impl DirectClient {
         &self,
         queue: &str,
         count: usize,
-        settlement: GetSettlement,
+        settlement: SettleOutcome,
         bytes_max: usize,
     ) -> Result<Vec<FetchedMessage>, BrokerError> {
         let record = self.0.find_queue(queue, Permission::Read)?;
@@ -338,7 +327,7 @@ impl DirectClient {
         record: &QueueRecord,
         count: usize,
     ) -> Result<Vec<FetchedMessage>, BrokerError> {
-        self.lease_and_settle(record, (count, usize::MAX), GetSettlement::Requeued)
+        self.lease_and_settle(record, (count, usize::MAX), SettleOutcome::Requeue)
             .await
     }
 
@@ -347,9 +336,9 @@ impl DirectClient {
         &self,
         record: &QueueRecord,
         (count, bytes_max): (usize, usize),
-        settlement: GetSettlement,
+        settlement: SettleOutcome,
     ) -> Result<Vec<FetchedMessage>, BrokerError> {
-        let no_ack = settlement == GetSettlement::Consumed;
+        let no_ack = settlement == SettleOutcome::Ack;
         let (mut messages, mut bytes, mut holders) = (Vec::new(), 0, Vec::new());
         for set in record.sets() {
             let mut holder = LeaseHolder::new(&self.0, set)?;
@@ -418,13 +407,11 @@ impl DirectClient {
             }
             holders.push(holder);
         }
-        let outcome = match settlement {
-            GetSettlement::Consumed => return Ok(messages),
-            GetSettlement::Rejected => Outcome::Reject,
-            GetSettlement::Requeued => Outcome::Requeue { failed: false },
-        };
+        if no_ack {
+            return Ok(messages);
+        }
         for mut holder in holders {
-            holder.settle(outcome);
+            holder.settle(settlement);
             holder.close().await;
         }
         Ok(messages)

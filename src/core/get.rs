@@ -198,7 +198,7 @@ impl Caller {
             .map_err(|error| unreadable(&error))?;
         let message =
             batch::message(&payload, position.slot()).map_err(|error| unreadable(&error))?;
-        stats.record_get(QueueType::of(record.kind), no_ack, delivery.redelivered);
+        stats.record_get(QueueType::of(record.kind), no_ack, delivery.redelivered, 1);
         let counts = record.kind == QueueKind::Quorum;
         let properties =
             leveret_amqp::RawProperties(with_count_headers(&message, counts, &delivery));

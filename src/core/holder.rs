@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use leveret_base::{BrokerError, ConsumerId, SessionId, SetId};
 use leveret_cluster::SetHandle;
-use leveret_queue::set::{Command, Outcome};
+use leveret_queue::set::Command;
 
+use super::SettleOutcome;
 use super::node::Broker;
 use super::queues::Caller;
+use super::settle::settle_command;
 
 /// A temporary consumer in one broker set. Dropping it closes its session there, which requeues every message that it still holds,
 /// including one that a command in flight is about to lease.
@@ -39,15 +41,11 @@ impl LeaseHolder {
     }
 
     /// Ends all leases up to [`Self::last_lease`] with one outcome.
-    pub fn settle(&mut self, outcome: Outcome) {
+    pub fn settle(&mut self, outcome: SettleOutcome) {
         let last = std::mem::take(&mut self.last_lease);
         if last > 0 {
-            self.handle.push(&Command::Settle {
-                consumer: self.id,
-                first: 1,
-                last,
-                outcome,
-            });
+            self.handle
+                .push(&settle_command(self.id, 1..=last, outcome));
         }
     }
 
@@ -68,7 +66,7 @@ impl Drop for LeaseHolder {
     fn drop(&mut self) {
         if !self.closed {
             // No client has seen these messages, so this does not count as a failed delivery.
-            self.settle(Outcome::Requeue { failed: false });
+            self.settle(SettleOutcome::Requeue);
             self.handle.push(&self.close_session());
             self.handle.kick();
         }

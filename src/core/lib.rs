@@ -93,10 +93,10 @@ pub use death::death_reason;
 pub use descriptors::{
     ConnectionSlot, ListenerKind, descriptor_limit, open_descriptors, raise_descriptor_limit,
 };
-pub use direct::{DirectClient, FetchedMessage, GetSettlement, PublishFailure};
+pub use direct::{DirectClient, FetchedMessage, PublishFailure};
 pub use filter::{FilterableMessage, MessageFilter};
 pub use handle::ClientHandle;
-pub use leveret_client::Frontend;
+pub use leveret_client::{Frontend, SettleOutcome};
 pub use leveret_cluster::DecryptedAccessKey;
 pub use leveret_topology::Principal;
 pub use login::{

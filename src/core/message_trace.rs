@@ -20,9 +20,10 @@ use leveret_queue::set::{DeathReason, Rewind, Rewound};
 use leveret_topology::{QueueRecord, TraceMode, display_user_name};
 use leveret_trace::{EventBuffer, Field, Kind, MessageSequence, Span, SpanKind, Uid, fields};
 
+use super::SettleOutcome;
 use super::context::ClientContext;
 use super::death::death_reason;
-use super::direct::{DirectClient, GetSettlement};
+use super::direct::DirectClient;
 use super::node::Broker;
 use super::publisher::MessageRef;
 use super::routes::Route;
@@ -242,15 +243,15 @@ impl DirectClient {
         record: &QueueRecord,
         redelivered: bool,
         properties: &RawProperties,
-        settled: GetSettlement,
+        settled: SettleOutcome,
     ) {
         let Some(uid) = trace_id_of(properties).filter(|_| !record.is_history_queue()) else {
             return;
         };
         let after = match settled {
-            GetSettlement::Consumed => None,
-            GetSettlement::Requeued => Some(Kind::Requeued),
-            GetSettlement::Rejected => Some(Kind::Rejected),
+            SettleOutcome::Ack => None,
+            SettleOutcome::Requeue | SettleOutcome::RequeueFailed => Some(Kind::Requeued),
+            SettleOutcome::Reject => Some(Kind::Rejected),
         };
         for kind in std::iter::once(Kind::Delivered).chain(after) {
             self.0.node.trace.record(kind, Some(&uid), |fields| {

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use leveret_base::ClusterLevel;
+use leveret_base::{ClusterLevel, SessionId, SetId};
 use leveret_client::MessageInterceptors;
 use leveret_cluster::{Cluster, DecryptedAccessKey, SetHandle, SharedTopology};
 use leveret_queue::set::{Command, QueueConfig};
@@ -222,6 +222,38 @@ impl Broker {
     #[must_use]
     pub fn queue_config(&self, queue: &QueueRecord) -> QueueConfig {
         self.cluster.config_of(queue)
+    }
+
+    /// Returns whether this node leads the topology's Raft group. Work that only one node should do runs there.
+    #[must_use]
+    pub fn leads_topology(&self) -> bool {
+        self.cluster.topology_group().is_leader()
+    }
+
+    /// Returns the broker sets that this node leads.
+    #[must_use]
+    pub fn led_sets(&self) -> Vec<SetId> {
+        let sets = self.cluster.sets();
+        let led = sets.filter(|(_, handle)| handle.group().is_some_and(|group| group.is_leader()));
+        led.map(|(set, _)| set).collect()
+    }
+
+    /// Returns a session ID that is unique in the cluster.
+    #[must_use]
+    pub fn new_session_id(&self) -> SessionId {
+        self.cluster.registry.new_session_id()
+    }
+
+    /// Encrypts a secret with the cluster's key, bound to `id`, so that it can be stored in the topology.
+    #[must_use]
+    pub fn seal_secret(&self, id: &str, secret: &str) -> Option<Vec<u8>> {
+        self.cluster.seal_secret(id, secret)
+    }
+
+    /// Decrypts the output of [`Self::seal_secret`] for `id`. Returns `None` if this node does not have the key.
+    #[must_use]
+    pub fn open_secret(&self, id: &str, sealed: &[u8]) -> Option<String> {
+        self.cluster.open_secret(id, sealed)
     }
 
     /// Looks up an access key and decrypts its secret.

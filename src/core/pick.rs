@@ -10,15 +10,17 @@ use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Position, SetId};
 use leveret_cluster::SetHandle;
 use leveret_queue::batch::{self, Message};
-use leveret_queue::set::{Command, Delivery, Outcome, Reply};
+use leveret_queue::set::{Command, Delivery, Reply};
 use leveret_topology::{Permission, QueueRecord};
 
+use super::SettleOutcome;
 use super::admission::MessageOrigin;
 use super::deadline::record_progress;
 use super::direct::{DirectClient, PublishFailure};
 use super::holder::LeaseHolder;
 use super::queues::channel_error;
 use super::send::{CONFIRM_TIMEOUT, Publication};
+use super::settle::settle_command;
 use super::stream::check_not_stream;
 
 /// The header that counts how often a message was moved, if the request enables it.
@@ -200,17 +202,13 @@ impl DirectClient {
                 PickOutcome::Requeued("refused")
             });
             let outcome = match (&result, action) {
-                (PickOutcome::Done, PickAction::DeadLetter) => Outcome::Reject,
-                (PickOutcome::Done, _) => Outcome::Ack,
-                _ => Outcome::Requeue { failed: false },
+                (PickOutcome::Done, PickAction::DeadLetter) => SettleOutcome::Reject,
+                (PickOutcome::Done, _) => SettleOutcome::Ack,
+                _ => SettleOutcome::Requeue,
             };
             if delivery.first_no > 0 {
-                handle.push(&Command::Settle {
-                    consumer: delivery.consumer,
-                    first: delivery.first_no,
-                    last: delivery.first_no,
-                    outcome,
-                });
+                let lease = delivery.first_no..=delivery.first_no;
+                handle.push(&settle_command(delivery.consumer, lease, outcome));
             }
             done.push((delivery.first, result));
         }

@@ -41,7 +41,7 @@ pub async fn trace_queue_moves(node: Arc<Broker>) {
             for record in draining {
                 let to = sets_in_state(&record, PartState::Active);
                 let already_recorded = moving.insert(record.id, to.clone()) == Some(to.clone());
-                if already_recorded || !node.cluster.topology_group().is_leader() {
+                if already_recorded || !node.leads_topology() {
                     continue;
                 }
                 let from = format_sets(&sets_in_state(&record, PartState::Draining));

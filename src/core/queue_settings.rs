@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use leveret_amqp::FieldTable;
 use leveret_base::{BrokerError, QueueId};
-use leveret_queue::set::Command;
+use leveret_queue::set::{Command, QueueConfig};
 use leveret_topology::{
     Permission, QueueRecord, Resource, TopologyCommand, TopologyReply, UpdateQueue,
 };
 
 use super::deadline::optional_step;
 use super::direct::DirectClient;
+use super::queues::Caller;
 
 /// The longest wait for a queue's broker sets to apply new settings. After that, their leaders apply them in the background.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,27 +57,30 @@ impl DirectClient {
             return Err(BrokerError::shutdown());
         };
         if has_settings {
-            let applied = tokio::time::timeout(APPLY_TIMEOUT, self.apply_settings(id));
+            let applied =
+                tokio::time::timeout(APPLY_TIMEOUT, caller.configure_queue_parts(id, None));
             drop(optional_step(applied).await);
         }
         Ok(*record)
     }
+}
 
-    /// Sends a queue's configuration to its broker sets, so that the client's next request finds it in effect. It is sent again if it has
-    /// changed meanwhile, because it may then have overwritten a newer one.
-    async fn apply_settings(&self, queue: QueueId) -> Result<(), BrokerError> {
-        let (node, mut sent) = (&self.0.node, None);
-        let record = || {
-            node.topology()
-                .read(|topology| topology.queue_by_id(queue).cloned())
-        };
-        while let Some(record) = record() {
-            let config = Box::new(node.queue_config(&record));
+impl Caller {
+    /// Sends a queue's configuration to its broker sets, unless it equals `sent`, so that the client's next request finds it in effect.
+    /// It is sent again if it has changed meanwhile, because it may then have overwritten a newer one.
+    pub(super) async fn configure_queue_parts(
+        &self,
+        queue: QueueId,
+        mut sent: Option<Box<QueueConfig>>,
+    ) -> Result<(), BrokerError> {
+        let topology = self.node.topology();
+        while let Some(record) = topology.read(|topology| topology.queue_by_id(queue).cloned()) {
+            let config = Box::new(self.node.queue_config(&record));
             if sent.replace(config.clone()).as_ref() == Some(&config) {
                 break;
             }
             let configure = Command::Configure { queue, config };
-            self.0.request_all_parts(&record, &configure).await?;
+            self.request_all_parts(&record, &configure).await?;
         }
         Ok(())
     }

@@ -116,9 +116,7 @@ impl Caller {
     }
 
     pub(super) async fn create_queue_parts(&self, record: &QueueRecord) -> Result<(), BrokerError> {
-        let (queue, defaults) = (record.id, &self.node.options.queue_defaults);
-        let topology = &self.node.cluster.topology;
-        let config = topology.read(|topology| record.config(defaults, topology.level()));
+        let (queue, config) = (record.id, self.node.queue_config(record));
         if config.groups {
             // A broker set that is still at a lower feature level would create the queue without message groups.
             for set in record.sets() {
@@ -137,18 +135,7 @@ impl Caller {
             "queue declared"
         );
         // A policy change in the meantime could not be applied, because the queue did not exist in its broker sets yet.
-        let current = topology.read(|topology| {
-            let record = topology.queue_by_id(queue)?;
-            Some(Box::new(record.config(defaults, topology.level())))
-        });
-        if let Some(current) = current.filter(|current| *current != config) {
-            let configure = Command::Configure {
-                queue,
-                config: current,
-            };
-            self.request_all_parts(record, &configure).await?;
-        }
-        Ok(())
+        self.configure_queue_parts(queue, Some(config)).await
     }
 
     /// Waits until the cluster supports message groups, if a new queue requests them. They cannot be enabled later, so the declaration

@@ -22,13 +22,15 @@ use leveret_queue::set::{
 };
 use leveret_topology::{Permission, QueueKind, QueueRecord};
 
+use super::SettleOutcome;
 use super::attempts::ReceivedBatch;
 use super::deliver::with_count_headers;
-use super::direct::{DirectClient, FetchedMessage, GetSettlement};
+use super::direct::{DirectClient, FetchedMessage};
 use super::node::Broker;
 use super::polls::LongPoll;
 use super::queues::{channel_error, saturating_count};
 use super::receipt::{Receipt, receipt_command};
+use super::settle::settle_command;
 use super::stats::QueueType;
 use super::stream::check_not_stream;
 
@@ -181,12 +183,12 @@ impl Drop for UnclaimedLeases {
     fn drop(&mut self) {
         for run in &self.runs {
             self.handle.discard_fetched_body(run.first);
-            self.handle.push(&Command::Settle {
-                consumer: run.consumer,
-                first: run.first_no,
-                last: run.first_no + u64::from(run.count) - 1,
-                outcome: Outcome::Requeue { failed: false },
-            });
+            let leases = run.first_no..=run.first_no + u64::from(run.count) - 1;
+            self.handle.push(&settle_command(
+                run.consumer,
+                leases,
+                SettleOutcome::Requeue,
+            ));
         }
         if !self.runs.is_empty() {
             self.handle.kick();
@@ -393,7 +395,7 @@ impl DirectClient {
         // Older releases did not timestamp a batch that was in flight to a leader that failed.
         let published = batch::stamp(&payload).filter(|stamp| stamp.0 > 0);
         let published = published.unwrap_or(run.first);
-        let counts = record.kind == QueueKind::Quorum;
+        let (counts, redelivered) = (record.kind == QueueKind::Quorum, delivery.redelivered);
         let mut received = Vec::with_capacity(delivery.count as usize);
         for one in 0..delivery.count {
             let position = delivery.first.plus(one);
@@ -404,11 +406,9 @@ impl DirectClient {
                     continue;
                 }
             };
-            let (kind, redelivered) = (QueueType::of(record.kind), delivery.redelivered);
-            node.stats.record_get(kind, false, redelivered);
             let properties = RawProperties(with_count_headers(&message, counts, delivery));
             if message.flags.traced {
-                self.record_get(record, redelivered, &properties, GetSettlement::Consumed);
+                self.record_get(record, redelivered, &properties, SettleOutcome::Ack);
             }
             let lease = Lease {
                 consumer: delivery.consumer,
@@ -437,6 +437,9 @@ impl DirectClient {
                 receive_count: run.receives,
             });
         }
+        let kind = QueueType::of(record.kind);
+        node.stats
+            .record_get(kind, false, redelivered, received.len() as u64);
         received
     }
 

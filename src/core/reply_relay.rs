@@ -18,7 +18,7 @@ use leveret_base::{ConsumerId, NodeId, QueueId, SetId};
 use leveret_cluster::{Event, Mailbox};
 use leveret_queue::batch::{self, MessageFlags, MessageParts, PublishOptions};
 use leveret_queue::set::{Command, ConsumerConfig, Credit, Delivery, QueueConfig, StreamStart};
-use leveret_runtime::Supervisor;
+use leveret_runtime::{BoxedTask, Supervisor};
 
 use super::node::Broker;
 use super::replies::{ReplyMessage, ReplyRouting};
@@ -122,7 +122,14 @@ impl Broker {
 }
 
 /// Passes replies from other nodes to their requesters, until the node stops.
-pub async fn run(node: Arc<Broker>, supervisor: Supervisor) {
+///
+/// The future is boxed, so that this crate compiles it. The calling crate is not optimised.
+#[must_use]
+pub fn run(node: Arc<Broker>, supervisor: Supervisor) -> BoxedTask {
+    Box::pin(relay_replies(node, supervisor))
+}
+
+async fn relay_replies(node: Arc<Broker>, supervisor: Supervisor) {
     let mut events = Vec::new();
     let mut consumed = 0;
     loop {

@@ -1,11 +1,34 @@
 //! Handles a client's acknowledgements, rejections and requeues.
 
-use leveret_base::SetId;
+use std::ops::RangeInclusive;
+
+use leveret_base::{ConsumerId, SetId};
 use leveret_client::{SettleOutcome, Settlement};
 use leveret_queue::set::{Command, Delivery, Outcome};
 
 use super::connection::Connection;
 use super::consumer::HolderKind;
+
+/// Returns the command that ends a range of a consumer's leases. Every settlement without a receipt is built here.
+pub(super) fn settle_command(
+    consumer: ConsumerId,
+    leases: RangeInclusive<u64>,
+    outcome: SettleOutcome,
+) -> Command {
+    let (first, last) = leases.into_inner();
+    let outcome = match outcome {
+        SettleOutcome::Ack => Outcome::Ack,
+        SettleOutcome::Requeue => Outcome::Requeue { failed: false },
+        SettleOutcome::RequeueFailed => Outcome::Requeue { failed: true },
+        SettleOutcome::Reject => Outcome::Reject,
+    };
+    Command::Settle {
+        consumer,
+        first,
+        last,
+        outcome,
+    }
+}
 
 impl Connection {
     /// Sends the client's settlements to the broker sets.
@@ -40,22 +63,13 @@ impl Connection {
             let (channel, kind) = (entry.channel, entry.queue_type());
             self.context.tally.touch(channel);
             let done = entry.kind == HolderKind::Cancelled && entry.unsettled == 0;
-            let outcome = match outcome {
-                SettleOutcome::Ack => {
-                    self.context.tally.acked(channel, kind, count);
-                    Outcome::Ack
-                }
-                SettleOutcome::Requeue => Outcome::Requeue { failed: false },
-                SettleOutcome::RequeueFailed => Outcome::Requeue { failed: true },
-                SettleOutcome::Reject => Outcome::Reject,
-            };
-            self.record_settled(consumer, (first, last), &outcome);
-            let settle = Command::Settle {
-                consumer,
-                first,
-                last,
-                outcome,
-            };
+            if outcome == SettleOutcome::Ack {
+                self.context.tally.acked(channel, kind, count);
+            }
+            let settle = settle_command(consumer, first..=last, outcome);
+            if let Command::Settle { outcome, .. } = &settle {
+                self.record_settled(consumer, (first, last), outcome);
+            }
             match urgent {
                 true => self.context.push(set, &settle),
                 false => self.context.push_deferred(set, &settle),
@@ -71,16 +85,11 @@ impl Connection {
     /// Requeues messages that were leased to a consumer that no longer exists.
     pub(super) fn requeue_delivery(&mut self, set: SetId, delivery: &Delivery) {
         let last = delivery.first_no + u64::from(delivery.count) - 1;
-        let outcome = Outcome::Requeue { failed: false };
-        let (consumer, first) = (delivery.consumer, delivery.first_no);
-        self.context.push(
-            set,
-            &Command::Settle {
-                consumer,
-                first,
-                last,
-                outcome,
-            },
+        let requeue = settle_command(
+            delivery.consumer,
+            delivery.first_no..=last,
+            SettleOutcome::Requeue,
         );
+        self.context.push(set, &requeue);
     }
 }

@@ -385,15 +385,15 @@ impl Stats {
         requests.observe(duration.as_secs_f64());
     }
 
-    pub(super) fn record_get(&self, kind: QueueType, no_ack: bool, redelivered: bool) {
-        self.delivered.add(kind, 1);
+    pub(super) fn record_get(&self, kind: QueueType, no_ack: bool, redelivered: bool, count: u64) {
+        self.delivered.add(kind, count);
         if no_ack {
-            self.get_auto.add(kind, 1);
+            self.get_auto.add(kind, count);
         } else {
-            self.get_manual.add(kind, 1);
+            self.get_manual.add(kind, count);
         }
         if redelivered {
-            self.redelivered.add(kind, 1);
+            self.redelivered.add(kind, count);
         }
     }
 }

@@ -7,11 +7,13 @@ use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::{BrokerError, ErrorCode};
 use leveret_client::ConsumeRequest;
 use leveret_queue::batch::Message;
-use leveret_queue::set::{Command, Delivery, Outcome};
+use leveret_queue::set::Delivery;
 use leveret_topology::{QueueKind, QueueRecord, StreamFilter};
 
+use super::SettleOutcome;
 use super::connection::Connection;
 use super::queues::channel_error;
+use super::settle::settle_command;
 
 /// Fails if the queue is a stream, which does not support `method`.
 pub(super) fn check_not_stream(record: &QueueRecord, method: &str) -> Result<(), BrokerError> {
@@ -78,12 +80,8 @@ impl Connection {
             // Advance the window of a consumer that does not acknowledge.
             return (0..count).for_each(|_| self.record_sent(delivery.consumer, 0));
         }
-        let settle = Command::Settle {
-            consumer: delivery.consumer,
-            first: delivery.first_no - u64::from(count),
-            last: delivery.first_no - 1,
-            outcome: Outcome::Ack,
-        };
+        let leases = delivery.first_no - u64::from(count)..=delivery.first_no - 1;
+        let settle = settle_command(delivery.consumer, leases, SettleOutcome::Ack);
         self.context.push(entry.set, &settle);
     }
 }

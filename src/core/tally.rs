@@ -201,7 +201,10 @@ impl Tally {
                 );
             }
         }
-        if !self.sizes.is_empty() {
+        if let [(size, 1)] = self.sizes[..] {
+            stats.message_size.observe(size as f64);
+            self.sizes.clear();
+        } else if !self.sizes.is_empty() {
             // A local histogram, which is added to the node's when it is dropped.
             let sizes = stats.message_size.local();
             for (size, count) in self.sizes.drain(..) {
@@ -215,8 +218,26 @@ impl Tally {
         let totals = std::mem::take(&mut self.totals);
         if let Some(vhost) = &self.vhost {
             vhost.counts.add(&totals);
-            vhost.bytes_in.fetch_add(bytes_in, Ordering::Relaxed);
-            vhost.bytes_out.fetch_add(bytes_out, Ordering::Relaxed);
+        }
+        let vhost = self.vhost.as_deref();
+        for (bytes, of_node, of_vhost) in [
+            (
+                bytes_in,
+                &stats.bytes_in,
+                vhost.map(|vhost| &vhost.bytes_in),
+            ),
+            (
+                bytes_out,
+                &stats.bytes_out,
+                vhost.map(|vhost| &vhost.bytes_out),
+            ),
+        ] {
+            if bytes > 0 {
+                of_node.inc_by(bytes);
+                if let Some(of_vhost) = of_vhost {
+                    of_vhost.fetch_add(bytes, Ordering::Relaxed);
+                }
+            }
         }
         for (count, counter) in [
             (MessageCounter::Publish, &stats.received),
@@ -240,8 +261,6 @@ impl Tally {
                 counter.inc_by(std::mem::take(value));
             }
         }
-        stats.bytes_in.inc_by(bytes_in);
-        stats.bytes_out.inc_by(bytes_out);
         for (kind, by_queue_type) in QueueType::ALL.into_iter().zip(&mut self.by_queue_type) {
             let [manual, auto, redelivered, acked] = std::mem::take(by_queue_type);
             stats.delivered.add(kind, manual + auto);

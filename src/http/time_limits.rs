@@ -4,6 +4,7 @@
 //! completes. No limit applies here while a handler runs or a streamed response waits for its next chunk, so long polls and event streams
 //! are not affected. The limit for handlers is in [`leveret_core::deadline`].
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -14,6 +15,7 @@ use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// A request body gets one more second for each of these, so a large upload on a slow link completes and a trickle does not.
@@ -205,7 +207,7 @@ pub async fn read_body(
     let mut parts: Vec<Bytes> = Vec::new();
     let (mut bytes, mut deadline) = (0, start + limit);
     loop {
-        let frame = match timeout_at(deadline, body.frame()).await {
+        let frame = match next_frame(&mut body, deadline).await {
             Ok(Some(Ok(frame))) => frame,
             Ok(None) if parts.len() > 1 => return Ok(parts.concat().into()),
             Ok(None) => return Ok(parts.pop().unwrap_or_default()),
@@ -219,6 +221,26 @@ pub async fn read_body(
         parts.push(part);
         let earned = Duration::from_millis(bytes as u64 * 1000 / BODY_BYTES_PER_SECOND_MIN);
         deadline = Instant::now().min(start + earned) + limit;
+    }
+}
+
+/// Waits for the next frame of a request body. hyper passes on a frame that has already arrived only after it has polled the handler. So
+/// this yields once before it starts a timer, which most requests then do not need.
+async fn next_frame(
+    body: &mut Body,
+    deadline: Instant,
+) -> Result<Option<Result<Frame<Bytes>, axum::Error>>, Elapsed> {
+    let mut yielded = false;
+    let arrived = poll_fn(|context| match Pin::new(&mut *body).poll_frame(context) {
+        Poll::Pending if !std::mem::replace(&mut yielded, true) => {
+            context.waker().wake_by_ref();
+            Poll::Pending
+        }
+        frame => Poll::Ready(frame),
+    });
+    match arrived.await {
+        Poll::Ready(frame) => Ok(frame),
+        Poll::Pending => timeout_at(deadline, body.frame()).await,
     }
 }
 

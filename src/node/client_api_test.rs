@@ -17,7 +17,7 @@ use leveret_client::{
 };
 use leveret_core::{
     Authenticator, Broker, ClaimedIdentity, ClientHandle, ConnectionInfo, DirectClient, Endpoints,
-    GetSettlement, InternalAuthenticator, LoginError, LoginRequest, LoginTransport, Publication,
+    InternalAuthenticator, LoginError, LoginRequest, LoginTransport, Publication,
 };
 use leveret_topology::{Authorizer, Permission, Principal, Resource, TopicKey, Topology};
 
@@ -458,7 +458,7 @@ async fn a_publish_without_a_connection_reaches_direct_reply_to_and_the_firehose
         .await;
     assert_eq!(client.bodies(), ["reply"]);
     let copies = direct
-        .get("copies", 1, GetSettlement::Consumed, usize::MAX)
+        .get("copies", 1, SettleOutcome::Ack, usize::MAX)
         .await
         .unwrap();
     assert_eq!(copies[0].body, "reply");

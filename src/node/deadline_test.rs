@@ -13,7 +13,7 @@ use crate::node::test_node::TestNode;
 use leveret_amqp::{FieldTable, Properties};
 use leveret_base::ConsumerId;
 use leveret_core::deadline::{allow_wait, has_timed_out, record_topology_change};
-use leveret_core::{DirectClient, GetSettlement, ReceiveRequest};
+use leveret_core::{DirectClient, ReceiveRequest, SettleOutcome};
 
 const SHORT: Duration = Duration::from_millis(20);
 const LONG: Duration = Duration::from_secs(600);
@@ -66,7 +66,7 @@ async fn a_get_that_is_dropped_returns_its_leases() {
     // The request leases the message and is dropped before it settles.
     let registry = &test_node.node().cluster.registry;
     let holder = ConsumerId(registry.register_consumer(&Arc::default()).0 + 1);
-    let mut get = Box::pin(direct.get("q", 1, GetSettlement::Rejected, usize::MAX));
+    let mut get = Box::pin(direct.get("q", 1, SettleOutcome::Reject, usize::MAX));
     assert!((&mut get).now_or_never().is_none());
     assert!(registry.mailbox(holder).is_some());
     drop(get);

@@ -27,6 +27,7 @@ mod receiving;
 mod repair;
 mod request_handler;
 mod rescue;
+mod runtime;
 mod shared;
 mod shipping;
 mod snapshot;
@@ -39,6 +40,7 @@ pub mod testing;
 mod transfer;
 mod transport;
 mod types;
+mod watch;
 mod wire;
 
 pub use backup::{BackupFrames, SetBackup, SetBackupError, restore};

@@ -11,12 +11,11 @@ use openraft::type_config::alias;
 use openraft::vote::leader_id_std;
 
 use super::proposal::Proposal;
+use super::runtime::RaftRuntime;
 
 /// The one instantiation of openraft.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RaftTypes;
-
-type Runtime = openraft::impls::TokioRuntime;
 
 impl openraft::RaftTypeConfig for RaftTypes {
     type D = ProposedPayload;
@@ -28,7 +27,7 @@ impl openraft::RaftTypeConfig for RaftTypes {
     type Vote = openraft::Vote<Self::LeaderId>;
     type Payload = EntryContent;
     type Entry = openraft::Entry<leader_id_std::CommittedLeaderId<u64>, EntryContent>;
-    type AsyncRuntime = Runtime;
+    type AsyncRuntime = RaftRuntime;
     type Responder<T>
         = Proposal<T>
     where

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::net::Ipv4Addr;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -13,6 +14,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+/// A task whose code is compiled in the crate that boxes it, at that crate's optimisation level.
+pub type BoxedTask<T = ()> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Returns two connected TCP sockets on the loopback interface, which tokio has no function for. The temporary listener ignores all other
 /// connections.
@@ -49,14 +54,25 @@ impl Supervisor {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
+        self.spawn_boxed(name, Box::pin(task))
+    }
+
+    /// Tasks are boxed, so that tokio's task code is compiled once for each output type instead of once for each task.
+    fn spawn_boxed<T: Send + 'static>(
+        &self,
+        name: &'static str,
+        task: BoxedTask<T>,
+    ) -> JoinHandle<T> {
+        let token = self.track(name);
+        self.tracker.spawn(async move {
+            let _token = token;
+            task.await
+        })
+    }
+
+    fn track(&self, name: &'static str) -> TaskTrackerToken {
         tracing::trace!(task = name, "task starts");
-        let task = self
-            .by_name
-            .lock()
-            .entry(name)
-            .or_default()
-            .track_future(task);
-        self.tracker.spawn(task)
+        self.by_name.lock().entry(name).or_default().token()
     }
 
     /// Spawns a task that is cancelled at its current await point on shutdown. Use it for work that waits on broker sets and can be redone
@@ -66,6 +82,7 @@ impl Supervisor {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
+        let task: BoxedTask<F::Output> = Box::pin(task);
         self.spawn(
             name,
             self.stop.child_token().run_until_cancelled_owned(task),

@@ -38,6 +38,7 @@ use tokio_util::sync::CancellationToken;
 
 use leveret_amqp::AMQPValue;
 use leveret_core::Broker;
+use leveret_runtime::BoxedTask;
 
 pub use definition::{InvalidDefinition, ShovelDefinition, ShovelDestination, ShovelSource};
 pub use results::FinishedShovel;
@@ -112,7 +113,7 @@ impl Shovels {
     }
 
     fn is_topology_leader(&self) -> bool {
-        self.node.cluster.topology_group().is_leader()
+        self.node.leads_topology()
     }
 
     /// Returns the shovels that this node should run.
@@ -120,7 +121,7 @@ impl Shovels {
         if !self.is_topology_leader() {
             return BTreeMap::new();
         }
-        self.node.cluster.topology.read(|topology| {
+        self.node.topology().read(|topology| {
             let shovels = topology.parameters_of(COMPONENT);
             let owned = shovels
                 .map(|((_, vhost, name), value)| ((vhost.clone(), name.clone()), value.clone()));
@@ -178,9 +179,16 @@ impl Shovels {
 }
 
 /// Starts and stops shovels to match their parameters, until the node stops.
-pub async fn run(shovels: Arc<Shovels>) {
+///
+/// The future is boxed, so that this crate compiles it. The calling crate is not optimised.
+#[must_use]
+pub fn run(shovels: Arc<Shovels>) -> BoxedTask {
+    Box::pin(supervise_shovels(shovels))
+}
+
+async fn supervise_shovels(shovels: Arc<Shovels>) {
     let node = Arc::clone(&shovels.node);
-    let mut changed = node.cluster.topology.changes();
+    let mut changed = node.topology().changes();
     let mut ticker = tokio::time::interval(LEADER_CHECK_INTERVAL);
     loop {
         tokio::select! {

@@ -133,7 +133,7 @@ impl ShovelWorker {
     /// Deletes the parameter of a finished shovel, unless its definition has changed since.
     async fn delete_parameter(&self) {
         let (vhost, name) = (self.vhost.clone(), self.name.clone());
-        let topology = &self.node.cluster.topology;
+        let topology = self.node.topology();
         let same = topology.read(|topology| {
             let known = topology.parameter(COMPONENT, &vhost, &name);
             known == Some(&self.value)

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use leveret::broker::GetSettlement;
+use leveret::broker::SettleOutcome;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -77,7 +77,7 @@ async fn get(world: &World, at: usize, queue: usize) -> bool {
     let get = |services: Services| async move {
         let direct = services.direct();
         direct
-            .get(&name, 5, GetSettlement::Consumed, usize::MAX)
+            .get(&name, 5, SettleOutcome::Ack, usize::MAX)
             .await
             .ok()
     };

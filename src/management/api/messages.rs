@@ -10,7 +10,7 @@ use super::exchanges::name_from_path;
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult, json as values};
 use leveret_amqp::{Properties, RawProperties};
-use leveret_core::{FetchedMessage, GetSettlement};
+use leveret_core::{FetchedMessage, SettleOutcome};
 
 /// The maximum number of messages in one get request.
 const COUNT_MAX: i64 = 100_000;
@@ -134,9 +134,9 @@ pub async fn get(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
     let body = context.request.object()?;
     body.require(&["ackmode", "count", "encoding"])?;
     let settled = match body.text("ackmode")?.unwrap_or_default().as_str() {
-        "ack_requeue_true" | "reject_requeue_true" => GetSettlement::Requeued,
-        "ack_requeue_false" => GetSettlement::Consumed,
-        "reject_requeue_false" => GetSettlement::Rejected,
+        "ack_requeue_true" | "reject_requeue_true" => SettleOutcome::Requeue,
+        "ack_requeue_false" => SettleOutcome::Ack,
+        "reject_requeue_false" => SettleOutcome::Reject,
         other => {
             let reason = format!("{{unsupported_ackmode,<<\"{other}\">>}}");
             return Err(ApiError::bad_request(reason));

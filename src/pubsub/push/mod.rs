@@ -36,9 +36,10 @@ use crate::topics::{
     SUBSCRIPTIONS, Subscription, TOPICS, Topic, reconcile, subscription_queue_name,
 };
 use leveret_amqp::AMQPValue;
-use leveret_base::{Clock, SetId, WallClock};
+use leveret_base::{Clock, WallClock};
 use leveret_core::Broker;
 use leveret_net::http_client::HttpClient;
+use leveret_runtime::BoxedTask;
 use leveret_topology::format_account;
 
 pub use filter::{FilterPolicy, InvalidFilterPolicy};
@@ -126,8 +127,8 @@ impl PushService {
         &self,
         running: &BTreeMap<SubscriptionKey, RunningSubscription>,
     ) -> BTreeMap<SubscriptionKey, Option<RecordValues>> {
-        let led_sets = self.led_sets();
-        self.node.cluster.topology.read(|topology| {
+        let led_sets = self.node.led_sets();
+        self.node.topology().read(|topology| {
             let all = topology.parameters_of(SUBSCRIPTIONS);
             let own = all.filter_map(|((_, vhost, key), value)| {
                 let queue = topology.queue(vhost, &subscription_queue_name(key))?;
@@ -148,14 +149,6 @@ impl PushService {
         })
     }
 
-    /// Returns the broker sets that this node leads.
-    fn led_sets(&self) -> Vec<SetId> {
-        let sets = self.node.cluster.sets();
-        let led_sets =
-            sets.filter(|(_, handle)| handle.group().is_some_and(|group| group.is_leader()));
-        led_sets.map(|(set, _)| set).collect()
-    }
-
     fn start(
         self: &Arc<Self>,
         (vhost, key): &SubscriptionKey,
@@ -163,7 +156,7 @@ impl PushService {
     ) -> Result<CancellationToken, Box<dyn std::error::Error + Send + Sync>> {
         let subscription = Subscription::read(key, &records.0)?;
         let topic = Topic::read(&subscription.topic, &records.1)?;
-        let account = self.node.cluster.topology.read(|topology| {
+        let account = self.node.topology().read(|topology| {
             let settings = topology.vhost_settings(vhost);
             settings.and_then(|settings| settings.account)
         });
@@ -204,7 +197,7 @@ impl PushService {
         running: &mut BTreeMap<SubscriptionKey, RunningSubscription>,
     ) {
         let desired = self.desired(running);
-        self.node.cluster.topology.read(|topology| {
+        self.node.topology().read(|topology| {
             self.stats.prune(
                 |(vhost, key)| topology.parameter(SUBSCRIPTIONS, vhost, key).is_some(),
                 |key| desired.contains_key(key),
@@ -236,9 +229,16 @@ impl PushService {
 }
 
 /// Serves subscriptions until the node stops.
-pub async fn run(shared: Arc<PushService>) {
+///
+/// The future is boxed, so that this crate compiles it. The calling crate is not optimised.
+#[must_use]
+pub fn run(shared: Arc<PushService>) -> BoxedTask {
+    Box::pin(supervise_pushes(shared))
+}
+
+async fn supervise_pushes(shared: Arc<PushService>) {
     let node = Arc::clone(&shared.node);
-    let changes = node.cluster.topology.changes();
+    let changes = node.topology().changes();
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut running, mut last_state) = (BTreeMap::new(), None);
@@ -249,7 +249,7 @@ pub async fn run(shared: Arc<PushService>) {
             () = node.supervisor.stopping() => return,
         }
         let version = *changes.borrow();
-        let state = Some((version, shared.led_sets()));
+        let state = Some((version, shared.node.led_sets()));
         if state != last_state {
             shared.sync_subscriptions(&mut running);
             last_state = state;
@@ -258,7 +258,7 @@ pub async fn run(shared: Arc<PushService>) {
             true => RECONCILE_INTERVAL_IDLE,
             false => RECONCILE_INTERVAL_CHANGED,
         };
-        if reconciled_at.elapsed() > wait && node.cluster.topology_group().is_leader() {
+        if reconciled_at.elapsed() > wait && node.leads_topology() {
             reconcile(&node).await;
             (reconciled_version, reconciled_at) = (version, Instant::now());
         }

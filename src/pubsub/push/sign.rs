@@ -149,13 +149,13 @@ impl Signer {
     }
 
     fn stored(&self) -> Option<AMQPValue> {
-        let topology = &self.node.cluster.topology;
+        let topology = self.node.topology();
         topology.read(|topology| topology.global(PARAMETER).cloned())
     }
 
     fn open(&self, value: AMQPValue) -> Option<TopicSigningKey> {
         let sealed = STANDARD.decode(string_field(&value, "key")?).ok()?;
-        let secret = self.node.cluster.open_secret(PARAMETER, &sealed)?;
+        let secret = self.node.open_secret(PARAMETER, &sealed)?;
         let certificate = string_field(&value, "certificate")?;
         TopicSigningKey::new(value, &STANDARD.decode(secret).ok()?, certificate).ok()
     }
@@ -192,10 +192,7 @@ impl Signer {
     async fn generate_and_store(&self) -> Result<(), SigningError> {
         let generated = tokio::task::spawn_blocking(generate_key).await;
         let (key, certificate) = generated.map_err(SigningError::crypto)??;
-        let sealed = self
-            .node
-            .cluster
-            .seal_secret(PARAMETER, &STANDARD.encode(key));
+        let sealed = self.node.seal_secret(PARAMETER, &STANDARD.encode(key));
         let sealed = sealed.ok_or(SigningError::Seal)?;
         let mut value = FieldTable::default();
         for (name, text) in [

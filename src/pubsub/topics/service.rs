@@ -53,7 +53,7 @@ impl TopicService {
     }
 
     pub(super) fn read<T>(&self, read: impl FnOnce(&Topology) -> T) -> T {
-        self.node().cluster.topology.read(read)
+        self.node().topology().read(read)
     }
 
     pub(super) fn check_permission(

@@ -241,8 +241,8 @@ fn problems(topology: &Topology, session: SessionId) -> Vec<(String, Inconsisten
 
 /// Repairs every difference between the records and the resources. Runs on the topology's leader, which has the latest records.
 pub async fn reconcile(node: &Arc<Broker>) {
-    let session = node.cluster.registry.new_session_id();
-    let topology = &node.cluster.topology;
+    let session = node.new_session_id();
+    let topology = node.topology();
     let problems = topology.read(|topology| problems(topology, session));
     for (vhost, problem) in problems {
         let direct = DirectClient::operator(node, &vhost);

@@ -1,5 +1,7 @@
 //! The record of one message in an entry. It is written once and read by payload and slot, and every read verifies its CRC.
 
+use std::sync::LazyLock;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use leveret_base::Millis;
@@ -140,11 +142,21 @@ pub(super) fn encode(
     let end = out.len();
     let length = u32::try_from(end - start - 8).unwrap_or(u32::MAX);
     out[start + 4..start + 8].copy_from_slice(&length.to_le_bytes());
-    let crc = crc32fast::hash(&out[start + 4..end]);
+    let crc = checksum(&out[start + 4..end]);
     out[start..start + 4].copy_from_slice(&crc.to_le_bytes());
     (start, end - body)
 }
 
+/// Returns the CRC of a record. `crc32fast::hash` would detect the CPU's features again for every message.
+#[inline]
+fn checksum(bytes: &[u8]) -> u32 {
+    static HASHER: LazyLock<crc32fast::Hasher> = LazyLock::new(crc32fast::Hasher::new);
+    let mut hasher = HASHER.clone();
+    hasher.update(bytes);
+    hasher.finalize()
+}
+
+#[inline]
 fn put_short(out: &mut BytesMut, bytes: &[u8]) {
     let len = bytes.len().min(255);
     out.put_u8(len as u8);
@@ -208,15 +220,17 @@ fn decode<'a>(payload: &'a Bytes, mut reader: Reader<'a>) -> Result<MessageView<
 }
 
 /// Returns the record at `offset`, including its CRC and length, if the CRC is valid.
+#[inline]
 fn verified_record(payload: &[u8], offset: usize) -> Option<&[u8]> {
     let mut reader = Reader::new(payload.get(offset..)?);
     let crc = reader.u32().ok()?;
     let length = reader.u32().ok()? as usize;
     let verified_record = payload.get(offset..offset.checked_add(8)?.checked_add(length)?)?;
-    (crc32fast::hash(&verified_record[4..]) == crc).then_some(verified_record)
+    (checksum(&verified_record[4..]) == crc).then_some(verified_record)
 }
 
 /// Looks up the offset of a slot's record in the directory.
+#[inline]
 fn find_record(payload: &[u8], slot: u32) -> Option<usize> {
     let mut header = Reader::new(payload.get(..HEADER_SIZE)?);
     let magic = header.u8().ok()?;

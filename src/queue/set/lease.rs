@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::command::{Credit, TimeoutAction};
 use super::effect::Delivery;
 use super::pages::{NEVER, Run};
+use smallvec::SmallVec;
+
 use leveret_base::{ConsumerId, Millis, PipeId, Position, QueueId, SessionId, limits};
 
 /// A run of messages with its priority and delivery counts.
@@ -159,7 +161,7 @@ impl Leases {
     }
 
     /// Takes the leases of `first ..= last`, in order of number.
-    pub fn take(&mut self, first: u64, last: u64, out: &mut Vec<(u64, LeasedRun)>) {
+    pub fn take(&mut self, first: u64, last: u64, out: &mut TakenLeases) {
         take_range(&mut self.plain, first, last, out, &mut |_, _, _| {});
         if !self.extended.is_empty() {
             let order = &mut self.by_deadline;
@@ -212,7 +214,7 @@ impl Leases {
     }
 
     /// Takes the leases of `queue`.
-    pub fn take_queue(&mut self, queue: QueueId, out: &mut Vec<(u64, LeasedRun)>) {
+    pub fn take_queue(&mut self, queue: QueueId, out: &mut TakenLeases) {
         let numbers: Vec<(u64, u32)> = self
             .all()
             .filter(|(_, lease)| lease.queue == queue)
@@ -224,13 +226,16 @@ impl Leases {
     }
 }
 
+/// Leased runs that were removed, each with its first delivery number. Settling one message must not allocate.
+pub(super) type TakenLeases = SmallVec<[(u64, LeasedRun); 2]>;
+
 /// Moves the leases `first..=last` to `out`. Calls `on_split` for each affected run, with its old number, the run, and the numbers of its
 /// remainders.
 fn take_range(
     leases: &mut BTreeMap<u64, LeasedRun>,
     first: u64,
     last: u64,
-    out: &mut Vec<(u64, LeasedRun)>,
+    out: &mut TakenLeases,
     on_split: &mut dyn FnMut(u64, &LeasedRun, [Option<u64>; 2]),
 ) {
     let mut from = leases

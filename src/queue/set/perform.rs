@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::command::QueueConfig;
 use super::effect::{Effect, Effects, Reply};
+use super::lease::TakenLeases;
 use super::lease::{Consumer, InFlightRuns, Leases, Timer};
 use super::machine::SetMachine;
 use super::queue::Queue;
@@ -409,7 +410,7 @@ impl SetMachine {
         let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return;
         };
-        let mut taken = Vec::new();
+        let mut taken = TakenLeases::new();
         let read_only = consumer.read_only;
         consumer.leases.take_queue(queue.id, &mut taken);
         if !consumer.is_get_holder {

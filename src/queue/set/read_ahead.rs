@@ -12,6 +12,7 @@
 
 use super::command::Credit;
 use super::effect::{Effect, Effects};
+use super::lease::TakenLeases;
 use super::lease::{Consumer, Timer};
 use super::machine::SetMachine;
 use super::queue::{Queue, QueueContext};
@@ -78,7 +79,7 @@ impl SetMachine {
             return;
         };
         consumer.read_ahead = 0;
-        let mut taken = Vec::new();
+        let mut taken = TakenLeases::new();
         consumer.leases.take(first, u64::MAX, &mut taken);
         effects.push(Effect::Recalled(id));
         self.track_returned(id, &taken);

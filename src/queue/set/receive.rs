@@ -13,6 +13,7 @@
 
 use super::command::{Credit, Outcome, ReceiptClaim, ReceiveOptions, TimeoutAction};
 use super::effect::{DeathReason, Effect, Effects, EndedLease, ReceivedRun, Reply};
+use super::lease::TakenLeases;
 use super::lease::{Consumer, InFlightRuns, LeasedRun, Leases, Piece};
 use super::machine::SetMachine;
 use super::queue::{Queue, QueueContext};
@@ -163,7 +164,7 @@ impl SetMachine {
     /// Deletes the messages leased by HTTP receives, as part of a purge. Otherwise their groups would stay locked for a client that may
     /// have finished.
     pub(super) fn drop_received(&mut self, id: QueueId, effects: &mut Effects) {
-        let (holder, mut taken) = (receiver_of(id), Vec::new());
+        let (holder, mut taken) = (receiver_of(id), TakenLeases::new());
         if let Some(holder) = self.context.consumers.get_mut(&holder) {
             holder.leases.take(0, u64::MAX, &mut taken);
         }

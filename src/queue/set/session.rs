@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use super::Source;
 use super::command::ConsumerConfig;
 use super::effect::{Effect, Effects, Reply};
+use super::lease::TakenLeases;
 use super::lease::{ChannelLimit, Consumer, InFlightRuns, Leases};
 use super::machine::SetMachine;
 use leveret_base::{ClusterLevel, ConsumerId, NodeId, PipeId, QueueId, SessionId};
@@ -225,7 +226,7 @@ impl SetMachine {
             return;
         }
         let read_only = consumer.read_only;
-        let mut taken = Vec::new();
+        let mut taken = TakenLeases::new();
         consumer.leases.take(0, u64::MAX, &mut taken);
         let (queue_id, unsent) = match self.level >= ClusterLevel::SECOND {
             true => (consumer.queue, std::mem::take(&mut consumer.in_flight)),

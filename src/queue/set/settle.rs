@@ -5,6 +5,7 @@
 
 use super::command::{Outcome, ReceiptClaim, TimeoutAction};
 use super::effect::{DeathReason, Effect, Effects, Reply, TimedOut};
+use super::lease::TakenLeases;
 use super::lease::{Consumer, LeasedRun, Piece, Timer};
 use super::machine::SetMachine;
 use super::queue::{Queue, QueueContext};
@@ -26,7 +27,7 @@ impl SetMachine {
             *late = late.saturating_add(requested);
             return;
         };
-        let mut taken = Vec::new();
+        let mut taken = TakenLeases::new();
         if requested > 0 {
             consumer.leases.take(first, last, &mut taken);
         }
@@ -113,7 +114,7 @@ impl SetMachine {
             return;
         };
         consumer.armed = None;
-        let mut taken = Vec::new();
+        let mut taken = TakenLeases::new();
         while *budget > 0
             && let Some(lease) = consumer.leases.take_due(at)
         {
