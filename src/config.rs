@@ -12,7 +12,8 @@
 
 pub mod classic;
 pub mod cluster;
-pub mod document;
+pub mod data_dir;
+mod document;
 pub mod draft;
 pub mod environment;
 pub mod file;

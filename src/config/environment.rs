@@ -228,8 +228,7 @@ pub(super) fn apply(
     if let Some(dir) = env("RABBITMQ_MNESIA_DIR") {
         draft.config.data_dir = dir.into();
     } else if let Some(base) = env("RABBITMQ_MNESIA_BASE") {
-        // Unlike in RabbitMQ, the directory is not named after the host, so that a new host name does not hide the data.
-        draft.config.data_dir = Path::new(&base).join("leveret");
+        draft.config.data_dir = super::data_dir::below(Path::new(&base));
     }
     if let Some(words) = env("RABBITMQ_LOG") {
         apply_log_settings(draft, &words, &mut errors);

@@ -54,7 +54,13 @@ impl QueueApi {
         let DecryptedAccessKey { user, vhost, .. } = open.ok_or(SignatureError::UnknownKey)?;
         verified?;
         let user = self.node.access_key_user(&user);
-        let holder = KeyHolder { user, vhost, key };
+        let region = signed.region().unwrap_or(&self.options.region).into();
+        let holder = KeyHolder {
+            user,
+            vhost,
+            region,
+            key,
+        };
         self.signers
             .insert(signed.credential, version, holder.clone());
         Ok(holder)

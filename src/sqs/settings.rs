@@ -29,6 +29,12 @@ pub fn text_value(text: &str) -> AMQPValue {
     }
 }
 
+/// Parses a boolean parameter or attribute. AWS ignores its case.
+pub fn parse_switch(text: &str) -> Option<bool> {
+    let is = |word: &str| text.eq_ignore_ascii_case(word);
+    (is("true") || is("false")).then(|| is("true"))
+}
+
 /// Returns a numeric setting.
 pub fn number_setting(queue: &QueueRecord, setting: &str) -> Option<u64> {
     u64::try_from(queue.setting(setting).and_then(as_int)?).ok()

@@ -3,11 +3,13 @@
 //! An entry is valid for one topology version, so deleting or changing a key takes effect at once. Only a valid signature creates an entry.
 //! The cache holds [`ENTRIES_MAX`] credentials of up to [`CREDENTIAL_BYTES_MAX`] bytes, and is cleared when full.
 
-use leveret_core::Principal;
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use parking_lot::RwLock;
 use ring::hmac::Key;
+
+use leveret_core::Principal;
 
 const ENTRIES_MAX: usize = 1024;
 const CREDENTIAL_BYTES_MAX: usize = 256;
@@ -17,6 +19,8 @@ const CREDENTIAL_BYTES_MAX: usize = 256;
 pub struct KeyHolder {
     pub user: Principal,
     pub vhost: String,
+    /// The region that the request was signed for.
+    pub region: Arc<str>,
     pub key: Key,
 }
 

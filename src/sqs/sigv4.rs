@@ -55,6 +55,11 @@ pub struct RequestSignature<'a> {
     expires: Option<i64>,
 }
 
+/// Returns whether a text has the form of a region's name.
+pub fn is_region(text: &str) -> bool {
+    (1..=64).contains(&text.len()) && text.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-')
+}
+
 /// Returns the SHA-256 digest in hexadecimal.
 pub fn sha256(bytes: &[u8]) -> String {
     HEXLOWER.encode(digest(&SHA256, bytes).as_ref())
@@ -86,6 +91,14 @@ impl<'a> RequestSignature<'a> {
             None if request.parameter("X-Amz-Signature").is_some() => Self::from_query(request),
             None => Err(SignatureError::Missing),
         }
+    }
+
+    /// Returns the region that the request was signed for, if it can be part of an ARN.
+    pub fn region(&self) -> Option<&'a str> {
+        self.scope
+            .split('/')
+            .nth(1)
+            .filter(|region| is_region(region))
     }
 
     fn from_header(request: &'a QueueRequest, header: &'a str) -> Result<Self, SignatureError> {

@@ -51,9 +51,9 @@ impl SqsCall {
             };
         }
         names::check_new_name(name)?;
-        let fifo = attributes
-            .iter()
-            .any(|(name, value)| *name == "FifoQueue" && *value == "true");
+        let fifo = attributes.iter().any(|(name, value)| {
+            *name == "FifoQueue" && crate::settings::parse_switch(value) == Some(true)
+        });
         if fifo != name.ends_with(FIFO) {
             let text =
                 "A queue name must end in .fifo if and only if the attribute FifoQueue is true.";

@@ -1,0 +1,1 @@
+//! X.509 version 1 certificates, and the log lines for refused certificates.

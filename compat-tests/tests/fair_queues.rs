@@ -1,0 +1,1 @@
+//! Fair queues and the SQS purge in a cluster.

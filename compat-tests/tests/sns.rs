@@ -1,0 +1,1 @@
+//! SNS subscriptions in a cluster and with special configurations.

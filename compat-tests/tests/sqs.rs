@@ -1,0 +1,1 @@
+//! SQS with special configurations: start-up definitions, proxies and dead-letter queues.

@@ -1,0 +1,1 @@
+//! Start scripts and configuration management tools that were written for RabbitMQ.
