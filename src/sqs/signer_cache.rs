@@ -60,6 +60,7 @@ mod test {
                 &name,
                 7,
                 KeyHolder {
+                    region: "us-east-1".into(),
                     user: Principal::internal(&name, Vec::new()),
                     vhost: String::new(),
                     key,
