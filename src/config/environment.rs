@@ -76,6 +76,15 @@ pub static VARIABLES: &[(&str, &str)] = &[
     ("RABBITMQ_DEFAULT_USER", "as `default_user`"),
     ("RABBITMQ_DEFAULT_PASS", "as `default_pass`"),
     ("RABBITMQ_DEFAULT_VHOST", "as `default_vhost`"),
+    (
+        "LEVERET_DEFAULT_ACCESS_KEY_ID",
+        "ID of an access key for the default user, with which SQS, SNS and CMQ clients sign their requests",
+    ),
+    (
+        "LEVERET_DEFAULT_SECRET_ACCESS_KEY",
+        "secret of that access key",
+    ),
+    ("LEVERET_DEFAULT_QUEUES", "queues to create at start-up"),
     ("RABBITMQ_MNESIA_DIR", "data directory"),
     (
         "RABBITMQ_MNESIA_BASE",
