@@ -12,8 +12,8 @@
 
 pub mod classic;
 pub mod cluster;
-pub mod data_dir;
-mod document;
+mod data_dir;
+pub mod document;
 pub mod draft;
 pub mod environment;
 pub mod file;
