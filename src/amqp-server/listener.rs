@@ -11,12 +11,11 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
 
 use leveret_core::{AcceptedConnection, Broker, ConnectionSlot, Endpoints, ListenerKind};
 use leveret_net::proxy;
 use leveret_net::socket::{SocketOptions, bind, canonical};
-use leveret_net::tls::TlsServer;
+use leveret_net::tls::{self, TlsServer};
 use leveret_net::wire::Wire;
 
 use crate::{AmqpServer, connection};
@@ -184,7 +183,7 @@ async fn accept_transport(
     let Some(tls) = &options.tls else {
         return Ok(Wire::plain(stream));
     };
-    let handshake = TlsAcceptor::from(tls.current()).accept(stream);
+    let handshake = tls::accept(tls.current(), stream);
     let stream = timeout(options.tls_timeout, handshake).await;
     let stream = stream.map_err(|_| timeout_error("TLS handshake timeout"))?;
     let (stream, tls_session) = stream

@@ -22,15 +22,13 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tower_service::Service;
 
 use super::time_limits::{Activity, TimeLimits};
 use leveret_core::{Broker, ConnectionSlot, ListenerKind};
 use leveret_net::socket::canonical;
-use leveret_net::tls::TlsServer;
+use leveret_net::tls::{self, CertificateRefused, ServerStream, TlsServer};
 use leveret_runtime::Supervisor;
 
 const HANDSHAKES_MAX: usize = 256;
@@ -62,7 +60,7 @@ pub struct WebStream {
 
 enum Transport {
     Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<ServerStream<TcpStream>>),
 }
 
 impl WebStream {
@@ -170,13 +168,17 @@ async fn serve_router(
 }
 
 async fn tls_handshake(
-    acceptor: TlsAcceptor,
+    server: Arc<TlsServer>,
     stream: TcpStream,
     peer: ClientAddress,
     limit: Duration,
 ) -> Option<Transport> {
-    match tokio::time::timeout(limit, acceptor.accept(stream)).await {
+    match tokio::time::timeout(limit, tls::accept(server.current(), stream)).await {
         Ok(Ok(stream)) => Some(Transport::Tls(Box::new(stream))),
+        Ok(Err(error)) if CertificateRefused::find(&error).is_some() => {
+            tracing::warn!(peer = %peer.0, %error, "TLS handshake of an HTTP client failed");
+            None
+        }
         Ok(Err(error)) => {
             tracing::debug!(peer = %peer.0, %error, "TLS handshake of an HTTP client failed");
             None
@@ -212,7 +214,7 @@ impl WebListener {
             let Some((tls, limit)) = &self.tls else {
                 return (WebStream::new(Transport::Plain(stream), slot, limits), peer);
             };
-            let handshake = tls_handshake(TlsAcceptor::from(tls.current()), stream, peer, *limit);
+            let handshake = tls_handshake(Arc::clone(tls), stream, peer, *limit);
             self.handshakes.push(Box::pin(async move {
                 Some((WebStream::new(handshake.await?, slot, limits), peer))
             }));

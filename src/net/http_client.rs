@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::rt::{Executor, Read, ReadBufCursor, Write};
 use hyper_util::client::legacy::Client as Pool;
@@ -23,6 +23,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tower_service::Service;
 
 use leveret_runtime::Supervisor;
+
+use crate::tls::describe_error;
 
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -118,7 +120,7 @@ fn error_chain(error: &dyn std::error::Error) -> String {
     let mut all = error.to_string();
     let mut next = error.source();
     while let Some(source) = next {
-        let text = source.to_string();
+        let text = describe_error(source);
         if !all.contains(&text) {
             all = format!("{all}: {text}");
         }
@@ -181,6 +183,19 @@ impl HttpClient {
         headers: Vec<(HeaderName, HeaderValue)>,
         body: Bytes,
     ) -> Result<StatusCode, HttpClientError> {
+        Ok(self.post_for_response(url, headers, body).await?.status())
+    }
+
+    /// Sends one request and returns the response. Its body is empty if it is too large or incomplete.
+    ///
+    /// # Errors
+    /// No response was received.
+    pub async fn post_for_response(
+        &self,
+        url: &str,
+        headers: Vec<(HeaderName, HeaderValue)>,
+        body: Bytes,
+    ) -> Result<Response<Bytes>, HttpClientError> {
         let url: Uri = url.parse().map_err(|_| HttpClientError::InvalidUrl)?;
         let (url, login) = split_credentials(&url)?;
         let mut request = Request::new(Full::new(body));
@@ -197,9 +212,9 @@ impl HttpClient {
                 .await
                 .map_err(|error| HttpClientError::Connection(error_chain(&error)))?;
             let (parts, body) = response.into_parts();
-            // The response body is ignored, even if it is too large.
-            drop(Limited::new(body, RESPONSE_BYTES_MAX).collect().await);
-            Ok(parts.status)
+            let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+            let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+            Ok(Response::from_parts(parts, body))
         };
         let result = tokio::time::timeout(self.timeout, exchange).await;
         result.unwrap_or(Err(HttpClientError::Timeout(self.timeout)))

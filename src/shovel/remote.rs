@@ -26,14 +26,12 @@ use lapin::{
     PublisherConfirm,
 };
 use parking_lot::Mutex;
-use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
 use leveret_amqp::{FieldTable, Properties, RawProperties, ShortString};
 use leveret_client::QueueDeclaration;
 use leveret_core::{Broker, Publication};
-use leveret_net::tls::{TlsClientOptions, build_client};
+use leveret_net::tls::{self, TlsClientOptions, build_client};
 use leveret_runtime::socket_pair;
 
 use super::endpoint::{BlockedProbe, DeclaredQueue, Delivery, PublishOutcome, Settle};
@@ -386,19 +384,22 @@ async fn connect_tls(
     options: &TlsClientOptions,
 ) -> Result<TcpStream, ShovelError> {
     let config = build_client(options)?;
-    let server_name = options.server_name.as_deref().unwrap_or(host).to_owned();
-    let server_name = ServerName::try_from(server_name)
-        .map_err(|_| ShovelError::Other("the host is not a valid TLS server name"))?;
+    let server_name = options.server_name.as_deref().unwrap_or(host);
     let stream = TcpStream::connect((host, port)).await?;
     stream.set_nodelay(true)?;
-    let mut outer = TlsConnector::from(Arc::new(config))
-        .connect(server_name, stream)
-        .await?;
+    let mut outer = tls::connect(Arc::new(config), server_name, stream).await?;
+    let peer = format!("{host}:{port}");
     let (client, mut inner) = socket_pair().await?;
     node.supervisor.spawn("shovel tls", async move {
         // When either side closes, the socket pair closes and lapin notices.
-        if let Err(error) = tokio::io::copy_bidirectional(&mut inner, &mut outer).await {
-            tracing::debug!(%error, "a shovel's TLS connection ended");
+        match tokio::io::copy_bidirectional(&mut inner, &mut outer).await {
+            // In TLS 1.3, the other broker refuses a client certificate only after the handshake.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                let error = tls::describe_error(&error);
+                tracing::warn!(%peer, %error, "a shovel's TLS connection failed");
+            }
+            Err(error) => tracing::debug!(%peer, %error, "a shovel's TLS connection ended"),
+            Ok(_) => {}
         }
     });
     Ok(client)

@@ -436,7 +436,7 @@ def test_a_certificate_of_its_own_is_its_login(channel, shovel, queues):
 def test_a_broker_that_cannot_be_verified_gets_nothing(shovel, queues):
     address = under_tls(verify="verify_peer", cacertfile=certificate("stranger.pem"))
     title = shovel(dest_uri=address.format(login="guest:guest@"), src_queue=queues[0], dest_queue=queues[1])
-    assert "UnknownIssuer" in in_state(title, "terminated")["reason"]
+    assert "from a CA that is not trusted" in in_state(title, "terminated")["reason"]
 
 
 def test_dead_letters_go_home_and_those_without_one_stay(channel, shovel, name):

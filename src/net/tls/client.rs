@@ -1,17 +1,16 @@
-//! TLS for the broker's outgoing connections, configured by the query parameters of an AMQP URI.
+//! TLS for the broker's outgoing connections.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme, version};
+use rustls::crypto::ring;
+use rustls::sign::SingleCertAndKey;
+use rustls::{ClientConfig, RootCertStore};
 
+use super::verify::ServerVerifier;
 use super::{TlsError, files};
 
-/// The TLS parameters of an `amqps` URI.
+/// The TLS settings of a client, such as the query parameters of an `amqps` URI.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct TlsClientOptions {
     /// The CA certificates that verify the server.
@@ -38,75 +37,72 @@ impl std::fmt::Debug for TlsClientOptions {
     }
 }
 
-/// Accepts any certificate, but still checks that the server holds its private key.
-#[derive(Debug)]
-struct AcceptAnyCertificate(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for AcceptAnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls12_signature(message, cert, dss, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls13_signature(message, cert, dss, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
-}
-
 /// Reads the files and builds the client configuration.
 ///
 /// # Errors
 /// [`TlsError`].
 pub fn build(options: &TlsClientOptions) -> Result<ClientConfig, TlsError> {
-    let provider = Arc::new(ring::default_provider());
-    let verifier: Arc<dyn ServerCertVerifier> = match (options.verify, &options.authorities) {
-        (false, _) => Arc::new(AcceptAnyCertificate(Arc::clone(&provider))),
+    let roots = match (options.verify, &options.authorities) {
+        (false, _) => None,
         (true, None) => return Err(TlsError::Missing("cacertfile")),
         (true, Some(path)) => {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(files::certificates(path)?);
-            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
-                .build()?
+            Some(roots)
         }
     };
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&version::TLS13, &version::TLS12])?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier);
+    config(roots, identity(options)?)
+}
+
+/// Like [`build`], but the server must have a certificate from one of `roots`, whatever `options` say about verification.
+///
+/// # Errors
+/// [`TlsError`].
+pub fn build_with_roots(
+    options: &TlsClientOptions,
+    roots: RootCertStore,
+) -> Result<ClientConfig, TlsError> {
+    config(Some(roots), identity(options)?)
+}
+
+/// Loads the CA certificates that the host trusts.
+#[must_use]
+pub fn system_roots() -> RootCertStore {
+    let found = rustls_native_certs::load_native_certs();
+    for error in &found.errors {
+        tracing::warn!(%error, "failed to load some of the system's CA certificates");
+    }
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(found.certs);
+    roots
+}
+
+fn identity(options: &TlsClientOptions) -> Result<Option<Arc<SingleCertAndKey>>, TlsError> {
     match (&options.certificate, &options.key) {
         (Some(certificate), Some(key)) => {
             let chain = files::certificates(certificate)?;
             let key = files::key(key, options.password.as_deref())?;
-            Ok(builder.with_client_auth_cert(chain, key)?)
+            files::identity(certificate, chain, key).map(Some)
         }
-        (None, None) => Ok(builder.with_no_client_auth()),
+        (None, None) => Ok(None),
         (None, Some(_)) => Err(TlsError::Missing("certfile")),
         (Some(_), None) => Err(TlsError::Missing("keyfile")),
     }
+}
+
+/// Builds a client configuration. Without `roots`, it accepts any server certificate.
+pub(super) fn config(
+    roots: Option<RootCertStore>,
+    identity: Option<Arc<SingleCertAndKey>>,
+) -> Result<ClientConfig, TlsError> {
+    let provider = Arc::new(ring::default_provider());
+    let algorithms = provider.signature_verification_algorithms;
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(ServerVerifier { roots, algorithms }));
+    Ok(match identity {
+        Some(identity) => builder.with_client_cert_resolver(identity),
+        None => builder.with_no_client_auth(),
+    })
 }

@@ -1,15 +1,20 @@
 //! Reads certificates and keys from PEM files.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use pkcs8::{EncryptedPrivateKeyInfo, SecretDocument};
+use rustls::crypto::ring;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{Error, InconsistentKeys};
 use x509_parser::parse_x509_certificate;
 use x509_parser::public_key::PublicKey;
 use x509_parser::x509::X509Version;
 
 use super::TlsError;
+use super::version1::with_readable_key;
 
 const ENCRYPTED_BEGIN: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
 const ENCRYPTED_END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
@@ -25,7 +30,7 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     })
 }
 
-pub(super) fn content_error(path: &Path, why: &'static str) -> TlsError {
+fn content_error(path: &Path, why: &'static str) -> TlsError {
     TlsError::Content {
         path: path.to_owned(),
         why,
@@ -37,8 +42,15 @@ pub(super) fn content_error(path: &Path, why: &'static str) -> TlsError {
 /// # Errors
 /// [`TlsError`].
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let bytes = read(path)?;
-    let found: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(&bytes).collect();
+    parse_certificates(path, &read(path)?)
+}
+
+/// Like [`certificates`], for the content of a file. `path` names it in errors.
+pub(super) fn parse_certificates(
+    path: &Path,
+    bytes: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let found: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(bytes).collect();
     let found = found.map_err(|_| content_error(path, "malformed PEM"))?;
     for one in &found {
         parse_x509_certificate(one).map_err(|_| content_error(path, "a malformed certificate"))?;
@@ -51,8 +63,16 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
 
 /// Reads the first private key in a file.
 pub(super) fn key(path: &Path, password: Option<&str>) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let bytes = read(path)?;
-    let text = String::from_utf8_lossy(&bytes);
+    parse_key(path, &read(path)?, password)
+}
+
+/// Like [`key`], for the content of a file. `path` names it in errors.
+pub(super) fn parse_key(
+    path: &Path,
+    bytes: &[u8],
+    password: Option<&str>,
+) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let text = String::from_utf8_lossy(bytes);
     if let Some(at) = text.find(ENCRYPTED_BEGIN) {
         let why = "the key is encrypted; its password is expected in `password`";
         let password = password.ok_or_else(|| content_error(path, why))?;
@@ -68,7 +88,7 @@ pub(super) fn key(path: &Path, password: Option<&str>) -> Result<PrivateKeyDer<'
             "the key is encrypted in the legacy PEM format; `openssl pkcs8 -topk8` converts it";
         return Err(content_error(path, why));
     }
-    PrivateKeyDer::from_pem_slice(&bytes)
+    PrivateKeyDer::from_pem_slice(bytes)
         .map_err(|_| content_error(path, "no private key (PEM is expected)"))
 }
 
@@ -78,6 +98,30 @@ fn decrypt_key(text: &str, password: &str) -> Option<PrivateKeyDer<'static>> {
     let info = EncryptedPrivateKeyInfo::try_from(document.as_bytes()).ok()?;
     let key = info.decrypt(password).ok()?;
     Some(PrivatePkcs8KeyDer::from(key.as_bytes().to_vec()).into())
+}
+
+/// Combines this node's own chain, which was read from `path`, with its private key, and checks that they belong together.
+pub(super) fn identity(
+    path: &Path,
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<Arc<SingleCertAndKey>, TlsError> {
+    let own = chain.first();
+    let readable = own.map(|own| with_readable_key(own).into_owned());
+    let checked = CertifiedKey::from_der(Vec::from_iter(readable), key, &ring::default_provider());
+    let checked = checked.map_err(|error| {
+        let why = match error {
+            Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
+                "the certificate and key do not belong together"
+            }
+            Error::InvalidCertificate(_) => {
+                "the certificate is malformed, or has an unsupported critical extension"
+            }
+            _ => "the private key is malformed, or is not an RSA, P-256, P-384 or Ed25519 key",
+        };
+        content_error(path, own.and_then(unsupported_reason).unwrap_or(why))
+    })?;
+    Ok(Arc::new(CertifiedKey::new(chain, checked.key).into()))
 }
 
 /// The OIDs of SHA-1 signatures with RSA and with ECDSA.
@@ -94,24 +138,24 @@ macro_rules! not_served {
     };
 }
 
-/// Explains why a listener cannot use a certificate, for common cases in which rustls's error is unhelpful.
+/// Explains why a certificate cannot be used, for common cases in which rustls's error is unhelpful.
 pub(super) fn unsupported_reason(certificate: &CertificateDer<'_>) -> Option<&'static str> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
-    if parsed.version() != X509Version::V3 {
-        return Some(not_served!("a certificate of X.509 version 1"));
+    if parsed.version() == X509Version::V2 {
+        return Some(not_served!("it is a certificate of X.509 version 2"));
     }
     match parsed.public_key().parsed().ok()? {
         PublicKey::RSA(key) if key.key_size() < RSA_BITS_MIN => {
-            Some(not_served!("an RSA key of fewer than 2048 bits"))
+            Some(not_served!("it has an RSA key of fewer than 2048 bits"))
         }
         PublicKey::EC(key) if key.key_size() > EC_BITS_MAX => {
-            Some(not_served!("a key on the curve P-521"))
+            Some(not_served!("it has a key on the curve P-521"))
         }
         _ => None,
     }
 }
 
-/// Explains why a client certificate is rejected regardless of its issuer, for common cases.
+/// Explains why a peer's certificate is rejected regardless of its issuer, for common cases.
 pub(super) fn rejection_reason(certificate: &CertificateDer<'_>) -> Option<&'static str> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
     let algorithm = parsed.signature_algorithm.oid().to_id_string();

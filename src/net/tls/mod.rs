@@ -6,11 +6,16 @@
 //!
 //! A failed reload changes nothing, a key that does not match its certificate is refused, and errors never contain secrets. TLS 1.2 and 1.3
 //! are supported, with ring's cipher suites. Keys are in PEM, optionally encrypted as PKCS #8. [`name`] maps certificates to users.
+//! Certificates may be of X.509 version 3 or [version 1](version1). [`accept`] and [`connect`] perform handshakes.
 
 mod client;
 mod files;
+mod handshake;
 mod name;
+mod nodes;
+mod refusal;
 mod verify;
+mod version1;
 
 use std::io;
 use std::path::PathBuf;
@@ -21,9 +26,18 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::server::ServerConfig;
 use rustls::{SupportedCipherSuite, SupportedProtocolVersion};
 
-pub use client::{TlsClientOptions, build as build_client};
+pub use client::{
+    TlsClientOptions, build as build_client, build_with_roots as build_client_with_roots,
+    system_roots,
+};
 pub use files::certificates;
+pub use handshake::{accept, connect};
 pub use name::{AlternativeName, CertificateInfo, NameFrom, PeerCertificate};
+pub use nodes::InterNodeTls;
+pub use refusal::{CertificateRefused, describe_error};
+pub use rustls::ClientConfig;
+pub use tokio_rustls::client::TlsStream as ClientStream;
+pub use tokio_rustls::server::TlsStream as ServerStream;
 
 /// The TLS settings of a listener.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -96,8 +110,8 @@ pub enum TlsError {
     /// The CA certificates cannot be used for verification.
     #[error("client certificates cannot be verified: {0}")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
-    /// The certificate and key do not match, or one is of an unsupported type.
-    #[error("certificate and key: {0}")]
+    /// rustls cannot use a certificate or a setting.
+    #[error("{0}")]
     Rustls(#[from] rustls::Error),
 }
 
@@ -188,7 +202,6 @@ pub fn build(options: &TlsOptions) -> Result<ServerConfig, TlsError> {
     let certificate = certificate.ok_or(TlsError::Missing("certfile"))?;
     let key = options.key.as_ref().ok_or(TlsError::Missing("keyfile"))?;
     let own = files::certificates(certificate)?;
-    let unsupported = own.first().and_then(files::unsupported_reason);
     let chain = files::complete_chain(own, &authorities);
     let key = files::key(key, options.password.as_deref())?;
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
@@ -202,11 +215,7 @@ pub fn build(options: &TlsOptions) -> Result<ServerConfig, TlsError> {
             builder.with_client_cert_verifier(verify::verifier(options, authorities, provider)?)
         }
     };
-    let config = builder.with_single_cert(chain, key);
-    let mut config = config.map_err(|error| match unsupported {
-        Some(why) => files::content_error(certificate, why),
-        None => error.into(),
-    })?;
+    let mut config = builder.with_cert_resolver(files::identity(certificate, chain, key)?);
     config.ignore_client_order = options.server_order;
     Ok(config)
 }

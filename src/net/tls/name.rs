@@ -107,7 +107,7 @@ impl CertificateInfo {
     }
 }
 
-fn format_timestamp(seconds: i64) -> String {
+pub(super) fn format_timestamp(seconds: i64) -> String {
     let seconds = u64::try_from(seconds).unwrap_or_default();
     UtcTime(Duration::from_secs(seconds), TimeFormat::Rfc3339).to_string()
 }

@@ -384,7 +384,7 @@ fn unsupported_certificate_error_suggests_an_openssl_command() {
          E4MDA0MlowDDEKMAgGA1UEAwwBYTBZMBMGByqGSM49AgEGCCqGSM49AwEHA0IABOsGM6w4bc/7iXpGrMrKyyUAT555QmH8uyH/LnwWAIAollSy\
          BdcNe/bf1RnEp6Niv9iDFjrkOoa2Ky+kAC2uHcQwCgYIKoZIzj0EAwIDRwAwRAIgQCNkqzM32uZ20pwnZUqe16pv3sE0Jr3N516RkvTsVAcCIA\
          W+Cu0WHBuifV9V7MkOgO86uEqa3LtYzd9ePodGSI1J",
-            Some("version 1"),
+            None,
         ),
         (
             "MIIB9zCCAVigAwIBAgIUCgT2pZohiZaOFSH/WXmxxpjrBDUwCgYIKoZIzj0EAwIwDDEKMAgGA1UEAwwBYTAgFw0yNjEyMTgxODAwNDRaGA8yMT\

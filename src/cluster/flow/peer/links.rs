@@ -16,14 +16,16 @@ use http::{HeaderMap, HeaderValue};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tonic::body::Body;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
 
 use super::frame::{self, Messages};
-use super::{AUTH, CLUSTER, NODE, PeerSecurity, PeerTls, SET, TO};
+use super::tls_io::TlsConnector;
+use super::{AUTH, CLUSTER, LoadedTls, NODE, PeerSecurity, SET, TO};
 use crate::flow::vault::Vault;
 use crate::run::formation::Membership;
 use leveret_base::{HashMap, NodeId, PipeId, SetId};
+use leveret_net::tls::describe_error;
 use leveret_raft::{BoxFuture, BoxStream, Lane, Peer, PeerFrame, Transport, TransportError};
 
 /// Flow-control windows: a stream's, and a connection's. Several batches of the largest size fit.
@@ -85,10 +87,10 @@ impl OwnIdentity {
 #[derive(Clone)]
 pub struct PeerLinks(Arc<Inner>);
 
-/// The open connections, and the certificates for new ones.
+/// The open connections, which are replaced when the certificates change.
 struct Channels {
     open: HashMap<(String, ChannelKind), Channel>,
-    tls: watch::Receiver<Option<Arc<PeerTls>>>,
+    tls: watch::Receiver<Option<Arc<LoadedTls>>>,
 }
 
 struct Inner {
@@ -112,9 +114,9 @@ fn status_error(status: &tonic::Status) -> TransportError {
 }
 
 /// Converts an error including its causes, because the outermost one has no detail.
-fn error_with_causes(error: &dyn std::error::Error) -> TransportError {
+fn error_with_causes(error: &(dyn std::error::Error + 'static)) -> TransportError {
     let causes = std::iter::successors(Some(error), |error| error.source());
-    let mut causes: Vec<String> = causes.map(ToString::to_string).collect();
+    let mut causes: Vec<String> = causes.map(describe_error).collect();
     causes.dedup();
     TransportError(causes.join(": "))
 }
@@ -193,33 +195,31 @@ impl PeerLinks {
     fn channel(&self, address: &str, kind: ChannelKind) -> Result<Channel, TransportError> {
         let mut channels = self.0.channels.lock();
         if channels.tls.has_changed().unwrap_or(false) {
+            channels.tls.mark_unchanged();
             channels.open.clear();
         }
-        let tls = channels.tls.borrow_and_update().clone();
         if let Some(channel) = channels.open.get(&(address.to_owned(), kind)) {
             return Ok(channel.clone());
         }
-        let scheme = if tls.is_some() { "https" } else { "http" };
-        let mut endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))
+        // The scheme is `http` under TLS too, because the connector performs the handshake and not tonic.
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(transport_error)?
             .tcp_nodelay(true)
-            .connect_timeout(CONNECT_TIMEOUT)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_frame_size(HTTP_FRAME_BYTES)
             .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true);
-        if let Some(tls) = tls {
-            let config = ClientTlsConfig::new()
-                .ca_certificate(Certificate::from_pem(&tls.ca))
-                .identity(Identity::from_pem(&tls.certificate, &tls.key));
-            endpoint = endpoint.tls_config(config).map_err(transport_error)?;
-        }
-        #[cfg(feature = "sim")]
-        let channel = super::wire::connect(&endpoint);
-        #[cfg(not(feature = "sim"))]
-        let channel = endpoint.connect_lazy();
+        let channel = match self.0.security.current_tls().map_err(transport_error)? {
+            Some(tls) => {
+                endpoint.connect_with_connector_lazy(TlsConnector::new(tls, CONNECT_TIMEOUT))
+            }
+            #[cfg(feature = "sim")]
+            None => super::wire::connect(&endpoint.connect_timeout(CONNECT_TIMEOUT)),
+            #[cfg(not(feature = "sim"))]
+            None => endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy(),
+        };
         channels
             .open
             .insert((address.to_owned(), kind), channel.clone());

@@ -22,6 +22,7 @@ mod rejection_test;
 mod replies;
 mod service;
 mod stoppable_io;
+mod tls_io;
 mod unauthenticated;
 mod watch;
 #[cfg(feature = "sim")]
@@ -42,6 +43,7 @@ use ring::{digest, hmac};
 use tokio::sync::watch::Sender;
 
 use crate::flow::vault::Vault;
+use leveret_net::tls::{InterNodeTls, TlsError};
 
 const REQUEST: &str = "/leveret.Peer/Request";
 const APPENDS: &str = "/leveret.Peer/Appends";
@@ -74,12 +76,27 @@ pub struct PeerTls {
     pub key: Vec<u8>,
 }
 
+/// Inter-node certificates, and the TLS configurations that were built from them.
+#[derive(Debug)]
+struct LoadedTls {
+    files: PeerTls,
+    configs: Result<Arc<InterNodeTls>, Arc<TlsError>>,
+}
+
+impl LoadedTls {
+    fn new(files: PeerTls) -> Arc<Self> {
+        let configs = InterNodeTls::from_pem(&files.ca, &files.certificate, &files.key);
+        let configs = configs.map(Arc::new).map_err(Arc::new);
+        Arc::new(Self { files, configs })
+    }
+}
+
 /// The credentials with which nodes authenticate each other.
 #[derive(Clone, Debug)]
 pub struct PeerSecurity {
     /// A hash of the shared secret, sent with every request.
     token: HeaderValue,
-    tls: Arc<Sender<Option<Arc<PeerTls>>>>,
+    tls: Arc<Sender<Option<Arc<LoadedTls>>>>,
     vault: Vault,
     /// The cached signing key of the first cluster ID that was used.
     sealing: OnceLock<(u64, hmac::Key)>,
@@ -98,7 +115,7 @@ impl PeerSecurity {
         token.set_sensitive(true);
         Self {
             token,
-            tls: Arc::new(Sender::new(tls.map(Arc::new))),
+            tls: Arc::new(Sender::new(tls.map(LoadedTls::new))),
             vault: Vault::new(secret),
             sealing: OnceLock::new(),
         }
@@ -112,14 +129,28 @@ impl PeerSecurity {
     }
 
     /// Replaces the certificates for new connections. Open connections keep theirs. TLS cannot be enabled or disabled while the node runs.
+    /// Unusable certificates are logged, and the previous ones stay in use.
     pub fn reload_tls(&self, tls: PeerTls) {
+        let tls = LoadedTls::new(tls);
+        if let Err(error) = &tls.configs {
+            tracing::error!(%error, "could not reload the inter-node certificates; keeping the previous ones");
+            return;
+        }
         self.tls.send_if_modified(|current| {
-            let renewed = current.as_ref().is_some_and(|current| **current != tls);
+            let renewed = current
+                .as_ref()
+                .is_some_and(|current| current.files != tls.files);
             if renewed {
-                *current = Some(Arc::new(tls));
+                *current = Some(tls);
             }
             renewed
         });
+    }
+
+    /// Returns the TLS configurations for a new connection, or `None` if nodes use plain TCP.
+    fn current_tls(&self) -> Result<Option<Arc<InterNodeTls>>, Arc<TlsError>> {
+        let loaded = self.tls.borrow();
+        loaded.as_ref().map(|tls| tls.configs.clone()).transpose()
     }
 
     /// Returns a message authentication code for `bytes` that only members of the cluster can compute.

@@ -29,8 +29,8 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
+use tonic::transport::Server;
 use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
-use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
 
 use super::control;
 use super::events::WatchRequest;
@@ -38,13 +38,15 @@ use super::frame::{self, Messages};
 use super::hub::{HostedSet, PeerHub};
 use super::links::{CONNECTION_WINDOW, HTTP_FRAME_BYTES, OwnIdentity, STREAM_WINDOW};
 use super::stoppable_io::StoppableIo;
+use super::tls_io::AcceptedIo;
 use super::unauthenticated::Unauthenticated;
 use super::watch::watch;
-use super::{AUTH, CLUSTER, NODE, PeerSecurity, PeerTls, SET, TO};
+use super::{AUTH, CLUSTER, NODE, PeerSecurity, SET, TO};
 use crate::flow::clock::SharedLeaderClock;
 use crate::flow::local_set::LocalSet;
 use crate::flow::set_handle::SetHandle;
 use leveret_base::SetId;
+use leveret_net::tls::CertificateRefused;
 use leveret_queue::batch::restamp;
 use leveret_raft::{BoxStream, Group, PeerFrame, ProposalReceipt, ProposeError};
 use leveret_runtime::Supervisor;
@@ -136,11 +138,11 @@ pub async fn serve_incoming<IO>(
 where
     IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
-    let mut tls = security.tls.subscribe();
+    security.current_tls().map_err(io::Error::other)?;
     let service = PeerService {
         hub,
         own,
-        security,
+        security: security.clone(),
         wrong_secret_log: Arc::default(),
         wrong_cluster_log: Arc::default(),
         unauthenticated: Arc::default(),
@@ -148,45 +150,37 @@ where
     // Peers keep their streams open indefinitely, so shutdown closes their connections instead of waiting for them.
     let shutdown = supervisor.clone();
     let unauthenticated = Arc::clone(&service.unauthenticated);
+    let refused_certificate_log = Arc::<LogThrottle>::default();
     let incoming = incoming.map(move |io| {
         let io = io?;
-        let tcp = (&io.connect_info() as &dyn Any).downcast_ref().cloned();
-        let closed = RemoteAddress(tcp)
-            .address()
-            .map(|from| unauthenticated.accepted(from));
-        Ok::<_, io::Error>(StoppableIo::new(io, &shutdown, closed))
-    });
-    let mut incoming = std::pin::pin!(incoming);
-    loop {
-        let now = tls.borrow_and_update().clone();
-        let mut server = server(now.as_deref()).map_err(io::Error::other)?;
-        let server = server.add_service(service.clone());
-        tokio::select! {
-            served = server.serve_with_incoming(incoming.as_mut()) => {
-                return served.map_err(io::Error::other);
+        let from = RemoteAddress((&io.connect_info() as &dyn Any).downcast_ref().cloned());
+        let closed = from.address().map(|from| unauthenticated.accepted(from));
+        let io = StoppableIo::new(io, &shutdown, closed);
+        let tls = security.current_tls().map_err(io::Error::other)?;
+        let throttle = Arc::clone(&refused_certificate_log);
+        Ok::<_, io::Error>(AcceptedIo::new(io, tls.as_deref(), move |error| {
+            if CertificateRefused::find(error).is_some() && throttle.should_log() {
+                tracing::warn!(%from, %error, "TLS handshake of a peer failed");
+            } else {
+                tracing::debug!(%from, %error, "TLS handshake of a peer failed");
             }
-            // Restart the server with the new certificates. Open connections keep running in their own tasks.
-            Ok(()) = tls.changed() => {}
-            () = supervisor.stopping() => return Ok(()),
-        }
+        }))
+    });
+    let server = server().add_service(service);
+    tokio::select! {
+        served = server.serve_with_incoming(incoming) => served.map_err(io::Error::other),
+        () = supervisor.stopping() => Ok(()),
     }
 }
 
-fn server(tls: Option<&PeerTls>) -> Result<Server, tonic::transport::Error> {
-    let server = Server::builder()
+fn server() -> Server {
+    Server::builder()
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(HTTP_FRAME_BYTES)
         .http2_max_pending_accept_reset_streams(Some(PENDING_RESET_STREAMS_MAX))
         .http2_keepalive_interval(Some(PING_INTERVAL))
-        .http2_keepalive_timeout(Some(PING_TIMEOUT));
-    let Some(tls) = tls else {
-        return Ok(server);
-    };
-    let config = ServerTlsConfig::new()
-        .identity(Identity::from_pem(&tls.certificate, &tls.key))
-        .client_ca_root(Certificate::from_pem(&tls.ca));
-    server.tls_config(config)
+        .http2_keepalive_timeout(Some(PING_TIMEOUT))
 }
 
 impl NamedService for PeerService {
