@@ -143,14 +143,11 @@ impl Broker {
         let (properties, now) = (&publish.properties, SystemClock.now());
         let uid = &publish.row.uid;
         let (parent, attributes) = (traceparent(properties), span_attributes(uid, properties));
-        let started = Span::begin(
-            SpanKind::Producer,
-            uid,
-            parent.as_deref(),
-            now,
-            destination,
-            attributes,
-        );
+        let kind = match trace_id_of(properties) == Some(*uid) {
+            true => SpanKind::ProducerWithUid,
+            false => SpanKind::Producer,
+        };
+        let started = Span::begin(kind, uid, parent.as_deref(), now, destination, attributes);
         let failed = publish.unroutable.map(|_| "no queue");
         started
             .into_iter()

@@ -10,6 +10,8 @@
 //!
 //! `leveret_core::message_trace` decides which messages are traced and when events are recorded. The HTTP API renders them as JSON.
 
+mod collector;
+mod exporter;
 mod files;
 mod log;
 mod read;
@@ -21,9 +23,11 @@ mod uid;
 #[cfg(test)]
 mod test;
 
+pub use collector::{CollectorEndpoint, CollectorHeader, InvalidEndpoint, InvalidHeader};
+pub use exporter::SpanExporter;
 pub use log::{Trace, TraceOptions, start};
 pub use read::{TracePage, TraceQuery};
 pub use record::{Event, Field, FieldWriter, Kind, Value, fields};
 pub use run::{EventBuffer, EventRun, MessageSequence};
-pub use spans::{CollectorEndpoint, InvalidEndpoint, Span, SpanExporter, SpanKind};
+pub use spans::{Span, SpanKind};
 pub use uid::Uid;

@@ -20,10 +20,11 @@ use leveret_log::Disk;
 use leveret_runtime::Supervisor;
 
 use super::Uid;
+use super::collector::CollectorEndpoint;
+use super::exporter::{SpanExporter, export};
 use super::files::{TraceFileReader, TraceFiles};
 use super::record::{self, FieldWriter, Kind};
 use super::run::{EventRun, MessageSequence};
-use super::spans::{CollectorEndpoint, SpanExporter, export};
 
 /// Maximum bytes of events waiting to be written.
 const PENDING_BYTES_MAX: usize = 8 << 20;

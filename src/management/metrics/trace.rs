@@ -31,7 +31,8 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
         let [sent, dropped] = spans.stats();
         let help = "Spans accepted by the OpenTelemetry collector";
         write_metric("leveret_spans_sent_total", FamilyKind::Counter, help, sent);
-        let help = "Spans dropped because the collector was unreachable or too slow";
+        let help =
+            "Spans dropped because the collector rejected them, or was unreachable or too slow";
         write_metric(
             "leveret_spans_dropped_total",
             FamilyKind::Counter,
