@@ -330,6 +330,9 @@ fn file_errors(config: &Config) -> Vec<String> {
     let mut all: Vec<String> = failures
         .map(|(prefix, error)| format!("{prefix}: {error}"))
         .collect();
+    if let Some(Err(error)) = config.otlp.as_ref().map(|to| to.check_files()) {
+        all.push(format!("leveret.otlp.ssl: {error}"));
+    }
     if let Some(path) = &config.definitions
         && let Err(error) = definition_files(path)
     {

@@ -20,6 +20,7 @@ pub mod file;
 pub mod in_force;
 pub mod keys;
 pub mod lookup;
+mod otlp;
 pub mod read;
 pub mod references;
 pub mod secret;

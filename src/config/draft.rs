@@ -7,6 +7,7 @@ use super::keys::defaults::VhostDefaultsDraft;
 use super::keys::logs;
 use super::keys::network::{AMQP, HTTP, MANAGEMENT, PROMETHEUS};
 use super::keys::users::name_from;
+use super::otlp::OtlpDraft;
 use super::secret::Passphrase;
 use super::value::{self, Expected};
 use super::{
@@ -34,6 +35,7 @@ pub struct ConfigDraft {
     pub(super) tags_configured: bool,
     pub(super) rules: VhostDefaultsDraft,
     pub(super) log: logs::LogFileDraft,
+    pub(super) otlp: OtlpDraft,
     /// The credential validator: backend name, minimum length and pattern.
     pub(super) validator: (String, u64, String),
     /// The passphrase that decrypts encrypted values.
@@ -127,6 +129,7 @@ impl ConfigDraft {
             tags_configured: false,
             rules: VhostDefaultsDraft::default(),
             log: logs::LogFileDraft::default(),
+            otlp: OtlpDraft::default(),
             validator: (String::new(), 1, String::new()),
             passphrase: Passphrase::new(""),
             cluster: cluster::ClusterDraft::default(),
@@ -196,6 +199,7 @@ impl ConfigDraft {
             ("password_regexp", _) => PasswordRule::Like(self.validator.2),
             _ => PasswordRule::Any,
         };
+        self.config.otlp = self.otlp.finish()?;
         self.config.log_file = self.log.finish();
         // Without a log file, always log to the console.
         self.config.log_console |= self.config.log_file.is_none();

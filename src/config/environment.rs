@@ -100,6 +100,30 @@ pub static VARIABLES: &[(&str, &str)] = &[
         "log file, like `log.file`; `-` logs to standard output only",
     ),
     (
+        "OTEL_EXPORTER_OTLP_ENDPOINT",
+        "as `leveret.otlp.endpoint`, which overrides it",
+    ),
+    (
+        "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
+        "complete URL to which spans are posted; the other OTLP variables have a `_TRACES_` form too",
+    ),
+    (
+        "OTEL_EXPORTER_OTLP_HEADERS",
+        "headers for the OpenTelemetry collector, as `name=value,…` with percent-encoded values",
+    ),
+    (
+        "OTEL_EXPORTER_OTLP_CERTIFICATE",
+        "as `leveret.otlp.ssl.cacertfile`",
+    ),
+    (
+        "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE",
+        "as `leveret.otlp.ssl.certfile`",
+    ),
+    (
+        "OTEL_EXPORTER_OTLP_CLIENT_KEY",
+        "as `leveret.otlp.ssl.keyfile`",
+    ),
+    (
         "NOTIFY_SOCKET, WATCHDOG_USEC",
         "set by systemd; enables readiness and watchdog notifications",
     ),

@@ -70,6 +70,9 @@ pub fn is_secret(name: &str) -> bool {
     let mut words = name.split(['.', '_']);
     let exact = ["secret", "cookie", "token", "psk", "key", "args"];
     let secret = |word: &str| word.starts_with("pass") || exact.contains(&word);
+    if name.contains("otlp") && name.contains("headers") {
+        return true;
+    }
     let harmless = name.starts_with("password_hashing");
     !harmless && (words.any(secret) || name.contains("privatekey"))
 }

@@ -97,6 +97,7 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
     assign(&mut draft, decoder, &mut notes, &mut problems);
     assign(&mut draft, settings, &mut notes, &mut problems);
     environment::apply(&mut draft, env, &mut notes, &mut problems);
+    draft.otlp.apply_environment(env, &mut notes, &mut problems);
     if !problems.is_empty() {
         return Err(ConfigErrors(problems));
     }

@@ -54,7 +54,12 @@ fn load_for_expiry_monitoring(options: &TlsOptions) -> Option<Arc<TlsServer>> {
 }
 
 impl TlsServers {
+    /// Loads the listeners' certificates. Also checks those of the span exporter, so that unusable ones stop the start too.
     fn new(config: &Config) -> Result<Self, NodeError> {
+        if let Some(Err(error)) = config.otlp.as_ref().map(|to| to.check_files()) {
+            let what = "leveret.otlp.ssl";
+            return Err(NodeError::Tls { what, error });
+        }
         let served = |wanted: &str| -> Result<_, NodeError> {
             let Some((prefix, options)) = config.served().find(|(prefix, _)| *prefix == wanted)
             else {

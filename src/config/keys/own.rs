@@ -177,9 +177,59 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "leveret.otlp.endpoint",
         "URL",
         "",
-        "OpenTelemetry collector that receives spans of traced messages, such as `http://collector:4318`",
+        "OpenTelemetry collector that receives spans of traced messages, such as `http://collector:4318`; `https` enables TLS",
         |d, _, v| {
-            d.config.otlp = Some(CollectorEndpoint::parse(v).map_err(|error| error.to_string())?);
+            d.otlp.endpoint = Some(CollectorEndpoint::parse(v).map_err(|error| error.to_string())?);
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.otlp.headers.$name",
+        "text",
+        "",
+        "HTTP header for every request to the collector, such as `authorization`; its value is never shown or logged",
+        |d, name, v| {
+            d.otlp.add_header(name, v)?;
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.otlp.ssl.cacertfile",
+        "file",
+        "",
+        "CA certificates that verify an `https` collector, instead of those that the system trusts",
+        |d, _, v| {
+            d.otlp.tls.authorities = Some(v.into());
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.otlp.ssl.certfile",
+        "file",
+        "",
+        "client certificate for an `https` collector",
+        |d, _, v| {
+            d.otlp.tls.certificate = Some(v.into());
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.otlp.ssl.keyfile",
+        "file",
+        "",
+        "private key of the client certificate",
+        |d, _, v| {
+            d.otlp.tls.key = Some(v.into());
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.otlp.ssl.password",
+        "text",
+        "",
+        "password of an encrypted private key",
+        |d, _, v| {
+            d.otlp.tls.password = Some(v.into());
             Ok(None)
         },
     ),

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use http::Uri;
 use tokio::net::{TcpStream, lookup_host};
-use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
 use super::guard::{AddressGuard, AddressRefused};
 use super::trust::{PushTlsConnector, TrustedRoots};
 use leveret_net::http_client::HttpClient;
+use leveret_net::tls::ClientStream;
 use leveret_runtime::Supervisor;
 
 /// The total time allowed for name resolution, connecting and the whole response.
@@ -46,7 +46,7 @@ fn permission_denied(reason: AddressRefused) -> io::Error {
 }
 
 impl Connector {
-    async fn connect(self, to: Uri) -> io::Result<Either<TcpStream, TlsStream<TcpStream>>> {
+    async fn connect(self, to: Uri) -> io::Result<Either<TcpStream, ClientStream<TcpStream>>> {
         let secure = to.scheme_str() == Some("https");
         let host = to.host().unwrap_or_default();
         let host = host.trim_start_matches('[').trim_end_matches(']');

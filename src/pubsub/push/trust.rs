@@ -6,16 +6,13 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::pki_types::ServerName;
-use rustls::{CertificateError, ClientConfig, Error, RootCertStore};
+use rustls::ClientConfig;
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
-use leveret_net::tls::{TlsError, certificates};
+use leveret_net::tls::{self, CertificateRefused, ClientStream, TlsClientOptions, TlsError};
 
-/// The root certificates that verify push endpoints.
-pub struct TrustedRoots(RootCertStore);
+/// A TLS configuration with the root certificates that verify push endpoints.
+pub struct TrustedRoots(ClientConfig);
 
 impl TrustedRoots {
     /// Loads the system's CA certificates, and those in `extra_file`.
@@ -23,58 +20,45 @@ impl TrustedRoots {
     /// # Errors
     /// The file is unreadable or contains no valid certificate.
     pub fn read(extra_file: Option<&Path>) -> Result<Self, TlsError> {
-        let mut roots = RootCertStore::empty();
-        let found = rustls_native_certs::load_native_certs();
-        for error in &found.errors {
-            tracing::warn!(%error, "failed to load some of the system's CA certificates");
-        }
-        roots.add_parsable_certificates(found.certs);
+        let mut roots = tls::system_roots();
         if let Some(path) = extra_file {
-            for one in certificates(path)? {
+            for one in tls::certificates(path)? {
                 roots.add(one)?;
             }
         }
-        Ok(Self(roots))
+        tls::build_client_with_roots(&TlsClientOptions::default(), roots).map(Self)
     }
 }
 
 /// Opens TLS connections to push endpoints.
 #[derive(Clone)]
-pub struct PushTlsConnector(TlsConnector);
+pub struct PushTlsConnector(Arc<ClientConfig>);
 
 impl PushTlsConnector {
     pub fn new(trust: TrustedRoots) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder =
-            ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let config = match builder {
-            Ok(builder) => builder
-                .with_root_certificates(trust.0)
-                .with_no_client_auth(),
-            Err(error) => unreachable!("the provider supports the default TLS versions: {error}"),
-        };
-        Self(TlsConnector::from(Arc::new(config)))
+        Self(Arc::new(trust.0))
     }
 
     /// Performs the TLS handshake. Fails before any data is sent if the host's certificate is invalid.
-    pub async fn connect(&self, host: &str, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        let name = ServerName::try_from(host.to_owned());
-        let name = name.map_err(|_| io::Error::other("the host is not a valid TLS server name"))?;
-        let connected = self.0.connect(name, stream).await;
+    pub async fn connect(
+        &self,
+        host: &str,
+        stream: TcpStream,
+    ) -> io::Result<ClientStream<TcpStream>> {
+        let connected = tls::connect(Arc::clone(&self.0), host, stream).await;
         connected.map_err(|error| explain_error(host, error))
     }
 }
 
 /// Rewrites a certificate error so that an operator can act on it.
 fn explain_error(host: &str, error: io::Error) -> io::Error {
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
-    let why = match inner {
-        Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+    let why = match CertificateRefused::find(&error) {
+        Some(refused) if refused.unknown_issuer => {
             "is from a CA that is not trusted; add the CA to leveret.http.push.cacertfile"
                 .to_owned()
         }
-        Some(Error::InvalidCertificate(why)) => format!("is invalid: {why}"),
-        _ => return error,
+        Some(refused) => format!("is refused: {}", refused.cause),
+        None => return error,
     };
     io::Error::new(error.kind(), format!("the certificate of {host} {why}"))
 }
