@@ -127,6 +127,14 @@ impl DirectClient {
         self.0.purge(queue).await.map(drop)
     }
 
+    /// Like [`Self::purge`], but also removes the delayed, unacknowledged and retained messages.
+    ///
+    /// # Errors
+    /// The same as for [`Self::purge`].
+    pub async fn purge_all(&self, queue: &str) -> Result<(), BrokerError> {
+        self.0.purge_all(queue).await.map(drop)
+    }
+
     /// Performs `exchange.declare`.
     ///
     /// # Errors

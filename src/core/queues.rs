@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leveret_amqp::FieldTable;
-use leveret_base::{BrokerError, ChannelId, ErrorCode, SessionId, SetId};
+use leveret_base::{BrokerError, ChannelId, ClusterLevel, ErrorCode, SessionId, SetId};
 use leveret_client::{self as client, ChannelAnswer};
 use leveret_cluster::SetHandle;
 use leveret_queue::set::{Command, Reply};
@@ -282,9 +282,31 @@ impl Caller {
     /// Handles `queue.purge`.
     pub async fn purge(&self, queue: &str) -> Result<ChannelAnswer, BrokerError> {
         let record = self.find_queue(queue, Permission::Read)?;
-        check_not_stream(&record, "queue.purge")?;
         let purge = Command::Purge { queue: record.id };
-        let replies = self.request_all_parts(&record, &purge).await?;
+        self.send_purge(&record, &purge).await
+    }
+
+    /// Removes a queue's messages in every state. Below feature level 6, it does the same as `queue.purge`.
+    pub async fn purge_all(&self, queue: &str) -> Result<ChannelAnswer, BrokerError> {
+        if self.node.level() < ClusterLevel::SIXTH {
+            return self.purge(queue).await;
+        }
+        let record = self.find_queue(queue, Permission::Read)?;
+        for set in record.sets() {
+            self.node.send_feature_level(self.set(set)?);
+        }
+        let purge = Command::PurgeAll { queue: record.id };
+        self.send_purge(&record, &purge).await
+    }
+
+    /// Sends a purge to every partition, and records it in the message trace.
+    async fn send_purge(
+        &self,
+        record: &QueueRecord,
+        purge: &Command,
+    ) -> Result<ChannelAnswer, BrokerError> {
+        check_not_stream(record, "queue.purge")?;
+        let replies = self.request_all_parts(record, purge).await?;
         let counts = replies.iter().filter_map(|reply| match reply {
             Reply::Count(messages) => Some(*messages),
             _ => None,
@@ -293,13 +315,13 @@ impl Caller {
             Some(messages) => {
                 self.node.record_queue_event(
                     trace::Kind::Purged,
-                    &record,
+                    record,
                     self.user.name(),
                     messages,
                 );
                 Ok(ChannelAnswer::Count(saturating_count(messages)))
             }
-            None => Err(no_queue(queue, &self.vhost)),
+            None => Err(no_queue(&record.name, &self.vhost)),
         }
     }
 

@@ -43,6 +43,7 @@ const RECALL: u8 = 29;
 const CHANGE_PART: u8 = 30;
 const INSPECT_PART: u8 = 31;
 const EXPORT_WINDOW: u8 = 32;
+const PURGE_ALL: u8 = 33;
 
 /// Encodes any command except a publish, which the builder writes together with its message.
 pub(super) fn encode(out: &mut BytesMut, command: &Command) {
@@ -68,6 +69,10 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_u8(DELETE);
             out.put_varint(queue.0);
             out.put_u8(u8::from(*if_unused) | u8::from(*if_empty) << 1);
+        }
+        Command::PurgeAll { queue } => {
+            out.put_u8(PURGE_ALL);
+            out.put_varint(queue.0);
         }
         Command::Purge { queue } => {
             out.put_u8(PURGE);
@@ -274,6 +279,9 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
                 if_empty: flags & 2 != 0,
             }
         }
+        PURGE_ALL => Command::PurgeAll {
+            queue: get_queue(reader)?,
+        },
         PURGE => Command::Purge {
             queue: get_queue(reader)?,
         },

@@ -264,6 +264,7 @@ fn every_command_round_trips() {
             if_empty: false,
         },
         Command::Purge { queue: QueueId(1) },
+        Command::PurgeAll { queue: QueueId(1) },
         Command::EnableLevel {
             level: ClusterLevel(9),
         },

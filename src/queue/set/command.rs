@@ -52,6 +52,9 @@ pub enum Command {
     /// Removes the ready messages. Unsettled messages stay, except those received over HTTP from a queue with message groups.
     /// `Reply::MessageCounter`, with the number of ready messages.
     Purge { queue: QueueId },
+    /// Removes the ready, delayed, leased and retained messages. `Reply::Count`, which excludes the retained ones. Below
+    /// [`ClusterLevel::SIXTH`] it acts as [`Command::Purge`].
+    PurgeAll { queue: QueueId },
     /// Makes retained messages visible again, or undoes that. With `dry_run`, only reports the effect. `Reply::Rewound` or
     /// `Reply::NoQueue`.
     Rewind {
@@ -169,6 +172,7 @@ impl Command {
         matches!(
             self,
             Self::Purge { .. }
+                | Self::PurgeAll { .. }
                 | Self::Delete { .. }
                 | Self::Get { .. }
                 | Self::Receive { .. }

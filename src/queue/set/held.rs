@@ -58,9 +58,7 @@ impl Consumer {
         if self.cursor.is_none() && !self.read_only {
             let leases = self.leases.all();
             deliveries.extend(leases.map(|(no, lease)| lease.piece.delivery(id, *no)));
-            let in_flight = self.in_flight.iter();
-            let in_flight: u64 = in_flight.map(|piece| u64::from(piece.run.count)).sum();
-            let mut no = self.next_no - in_flight;
+            let mut no = self.next_no - self.in_flight.messages();
             for piece in self.in_flight.iter() {
                 deliveries.push(piece.delivery(id, no));
                 no += u64::from(piece.run.count);

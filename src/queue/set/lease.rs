@@ -302,6 +302,11 @@ impl InFlightRuns {
         self.0.is_empty()
     }
 
+    /// Number of messages.
+    pub fn messages(&self) -> u64 {
+        self.iter().map(|piece| u64::from(piece.run.count)).sum()
+    }
+
     /// Their positions, with adjacent runs merged. A snapshot at feature level 1 stores only these.
     pub fn positions(&self) -> VecDeque<(Position, u32)> {
         let mut list: VecDeque<(Position, u32)> = VecDeque::new();
@@ -368,6 +373,8 @@ pub(super) struct Consumer {
     pub keep_leases: bool,
     /// Number of leases allowed beyond its prefetch ([`super::read_ahead`]).
     pub read_ahead: u32,
+    /// Number of messages at the front of `in_flight` that were purged. They may still be sent, but never return to the queue.
+    pub purged_unsent: u64,
 }
 
 impl Consumer {

@@ -24,6 +24,7 @@ mod pause;
 mod perform;
 mod pick;
 mod priority_level;
+mod purge;
 mod queue;
 mod read_ahead;
 mod reader;

@@ -1,4 +1,4 @@
-//! Dispatches each command to its handler, and implements those that act on a queue as a unit (create, purge, delete, get).
+//! Dispatches each command to its handler, and implements those that act on a queue as a unit (create, delete, get).
 //!
 //! Every command ends by calling `dispatch` on the queues that it touched, which maintains the state machine's main invariant.
 
@@ -122,20 +122,8 @@ impl SetMachine {
                 self.part_status(queue).map_or(Reply::NoQueue, Reply::Part)
             }
             Command::ExportWindow { queue, after } => self.export_window(queue, after),
-            Command::Purge { queue: id } => match self.queues.get_mut(&id) {
-                Some(queue) if queue.is_stream() => Reply::Count(0),
-                Some(queue) => {
-                    if queue.config.at_least_once {
-                        queue.clear_dead_letters(&mut self.context);
-                    }
-                    let (count, groups) = (queue.purge(&mut self.context), queue.groups.is_some());
-                    if groups {
-                        self.drop_received(id, effects);
-                    }
-                    Reply::Count(count)
-                }
-                None => Reply::NoQueue,
-            },
+            Command::Purge { queue } => self.purge_ready(queue, effects),
+            Command::PurgeAll { queue } => self.purge_all(queue, effects),
             Command::Rewind { queue, to, dry_run } => self.rewind(queue, to, dry_run, effects),
             Command::Inspect { queue, touch } => self.inspect(queue, touch),
             Command::CloseNode {
@@ -226,6 +214,7 @@ impl SetMachine {
         if let Credit::Window(window) = &mut consumer.credit {
             *window = window.saturating_add(add);
         }
+        consumer.purged_unsent = consumer.purged_unsent.saturating_sub(add.into());
         let mut remaining = add;
         while remaining > 0
             && let Some(sent) = consumer.in_flight.take(remaining)
@@ -415,6 +404,7 @@ impl SetMachine {
         consumer.leases.take_queue(queue.id, &mut taken);
         if !consumer.is_get_holder {
             consumer.attached = false;
+            consumer.purged_unsent = 0;
             for piece in std::mem::take(&mut consumer.in_flight).0 {
                 let count = u64::from(piece.run.count);
                 self.context.live.remove(piece.run.first, count);
@@ -516,6 +506,7 @@ impl SetMachine {
                 read_only: false,
                 keep_leases: false,
                 read_ahead: 0,
+                purged_unsent: 0,
             });
         // A node never uses one ID for both a consumer and a holder.
         if !known.is_get_holder {

@@ -534,40 +534,6 @@ impl Queue {
         }
     }
 
-    /// Removes all ready messages. Reads every cold page.
-    pub fn purge(&mut self, context: &mut QueueContext) -> u64 {
-        let count = self.ready;
-        self.cancel_replay(context);
-        if let Some(stream) = &mut self.stream {
-            let live = &mut context.live;
-            stream.drain(context.store.get_mut(), |run| {
-                live.remove(run.first, u64::from(run.count))
-            });
-        }
-        self.clear_waiting();
-        for at in 0..self.levels.len() {
-            for piece in std::mem::take(&mut self.levels[at].returned).into_values() {
-                self.untrack(&piece);
-                context
-                    .live
-                    .remove(piece.run.first, u64::from(piece.run.count));
-            }
-            let level = &mut self.levels[at];
-            let live = &mut context.live;
-            level.ready.drain(context.store.get_mut(), |run| {
-                live.remove(run.first, u64::from(run.count))
-            });
-            if let Some(history) = &mut level.history {
-                history.first_undelivered = history.retained.next;
-            }
-        }
-        context.totals.ready -= self.ready;
-        context.totals.ready_bytes -= self.ready_bytes;
-        self.ready = 0;
-        self.ready_bytes = 0;
-        count
-    }
-
     /// Detaches a consumer. Its leases remain.
     pub fn detach(&mut self, id: ConsumerId, context: &mut QueueContext) {
         self.attached.retain(|other| *other != id);

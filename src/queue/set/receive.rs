@@ -13,7 +13,6 @@
 
 use super::command::{Credit, Outcome, ReceiptClaim, ReceiveOptions, TimeoutAction};
 use super::effect::{DeathReason, Effect, Effects, EndedLease, ReceivedRun, Reply};
-use super::lease::TakenLeases;
 use super::lease::{Consumer, InFlightRuns, LeasedRun, Leases, Piece};
 use super::machine::SetMachine;
 use super::queue::{Queue, QueueContext};
@@ -79,6 +78,7 @@ fn new_receiver(queue: QueueId) -> Consumer {
         read_only: false,
         keep_leases: false,
         read_ahead: 0,
+        purged_unsent: 0,
     }
 }
 
@@ -159,19 +159,6 @@ impl SetMachine {
                 queue.tracked.entry(position).or_default().no = no;
             }
         }
-    }
-
-    /// Deletes the messages leased by HTTP receives, as part of a purge. Otherwise their groups would stay locked for a client that may
-    /// have finished.
-    pub(super) fn drop_received(&mut self, id: QueueId, effects: &mut Effects) {
-        let (holder, mut taken) = (receiver_of(id), TakenLeases::new());
-        if let Some(holder) = self.context.consumers.get_mut(&holder) {
-            holder.leases.take(0, u64::MAX, &mut taken);
-        }
-        self.end_leases(holder, &taken, effects, |queue, piece, context, _| {
-            queue.untrack(&piece);
-            context.release_entries(&piece);
-        });
     }
 
     /// Unregisters `node`, up to this incarnation, from all queues. With `notify`, also wakes it in case it is still alive. O(queues).

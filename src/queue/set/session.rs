@@ -77,6 +77,7 @@ impl SetMachine {
             // Leases without a deadline would never end.
             keep_leases: config.keep_leases && !read_only && !queue.is_stream(),
             read_ahead: 0,
+            purged_unsent: 0,
         };
         self.context.consumers.insert(id, consumer);
         queue.holders.insert(id);
@@ -224,6 +225,15 @@ impl SetMachine {
             (consumer.session, consumer.limited) = (SessionId(0), false);
             self.members.remove(&member);
             return;
+        }
+        while consumer.purged_unsent > 0
+            && let Some(purged) = consumer
+                .in_flight
+                .take(u32::try_from(consumer.purged_unsent).unwrap_or(u32::MAX))
+        {
+            let count = u64::from(purged.run.count);
+            consumer.purged_unsent -= count;
+            self.context.live.remove(purged.run.first, count);
         }
         let read_only = consumer.read_only;
         let mut taken = TakenLeases::new();

@@ -468,7 +468,7 @@ fields!(Consumer {
     in_flight,
     armed,
     cursor
-} + { read_only, keep_leases, read_ahead });
+} + { read_only, keep_leases, read_ahead, purged_unsent });
 fields!(Queue {
     id,
     config,

@@ -108,7 +108,7 @@ impl SqsCall {
             );
             return Err(SqsError::new(error::PURGING, text));
         }
-        self.direct(&queue.vhost).purge(&queue.name).await?;
+        self.direct(&queue.vhost).purge_all(&queue.name).await?;
         if self.queues.options.strict_purge {
             purges.lock().record(queue.id, Instant::now());
         }

@@ -25,7 +25,7 @@ fn new(config: QueueConfig) -> TestSet {
 }
 
 /// Publishes one message for each group, each in its own entry. Returns the index of the first entry.
-fn publish(set: &mut TestSet, groups: &[u32]) -> u64 {
+pub(super) fn publish(set: &mut TestSet, groups: &[u32]) -> u64 {
     let from = set.index + 1;
     for group in groups {
         publish_delayed(set, *group, None);
@@ -33,7 +33,7 @@ fn publish(set: &mut TestSet, groups: &[u32]) -> u64 {
     from
 }
 
-fn publish_delayed(set: &mut TestSet, group: u32, delay: Option<Millis>) -> Vec<Effect> {
+pub(super) fn publish_delayed(set: &mut TestSet, group: u32, delay: Option<Millis>) -> Vec<Effect> {
     set.run(Command::Enqueue(Enqueue {
         queue: Q,
         first: Position::new(set.index + 1, 0),
@@ -47,7 +47,7 @@ fn publish_delayed(set: &mut TestSet, group: u32, delay: Option<Millis>) -> Vec<
 }
 
 /// Receives messages, and returns their entry indexes and their leases.
-fn receive(set: &mut TestSet, count: u32) -> (Vec<u64>, Vec<Delivery>) {
+pub(super) fn receive(set: &mut TestSet, count: u32) -> (Vec<u64>, Vec<Delivery>) {
     let options = ReceiveOptions {
         count,
         bytes: u64::MAX,
@@ -59,17 +59,17 @@ fn receive(set: &mut TestSet, count: u32) -> (Vec<u64>, Vec<Delivery>) {
     (entries.collect(), leases)
 }
 
-fn settle(set: &mut TestSet, lease: &Delivery, outcome: Outcome) -> Vec<Effect> {
+pub(super) fn settle(set: &mut TestSet, lease: &Delivery, outcome: Outcome) -> Vec<Effect> {
     set.settle(lease.consumer.0, lease.first_no, lease.first_no, outcome)
 }
 
-fn delivered_entries(effects: &[Effect]) -> Vec<u64> {
+pub(super) fn delivered_entries(effects: &[Effect]) -> Vec<u64> {
     let deliveries = delivered(effects).into_iter();
     deliveries.map(|delivery| delivery.2.0).collect()
 }
 
 /// Restores the state machine from a snapshot, as a restarting node does.
-fn restart(set: &mut TestSet) {
+pub(super) fn restart(set: &mut TestSet) {
     let bytes = set.machine.snapshot();
     let digest = set.machine.digest();
     set.machine = SetMachine::restore(&bytes, Box::<MemoryPages>::default()).unwrap();

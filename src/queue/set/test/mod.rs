@@ -8,6 +8,7 @@ mod late;
 mod moves;
 mod paused;
 mod picked;
+mod purged;
 mod random;
 mod read_ahead;
 mod readers;

@@ -13,6 +13,7 @@ mod groups;
 mod holders;
 mod pair;
 mod part;
+mod purge;
 mod queue;
 mod read_ahead;
 
@@ -41,6 +42,8 @@ struct Message {
     tracked: Option<u64>,
     /// Its due time, if it was picked while delayed.
     due: Option<u64>,
+    /// It was purged on its way to a consumer that does not acknowledge.
+    purged: bool,
 }
 
 #[derive(Debug)]
@@ -463,6 +466,7 @@ impl ReferenceModel {
                 received: 0,
                 tracked: None,
                 due: None,
+                purged: false,
             };
             let refuses = q.config.overflow != Overflow::DropHead && !q.is_stream();
             if refuses && q.refuses(run.size) {

@@ -171,18 +171,8 @@ impl ReferenceModel {
                     }
                 }
             }
-            Command::Purge { queue } if self.has_groups(queue) => self.purge_groups(queue),
-            Command::Purge { queue } => match self.queues.get_mut(&queue) {
-                None => Reply::NoQueue,
-                Some(q) if q.is_stream() => Reply::Count(0),
-                Some(q) => {
-                    if q.config.at_least_once {
-                        q.dead.clear();
-                    }
-                    q.previous_replay = None;
-                    Reply::Count(q.ready.drain(..).count() as u64)
-                }
-            },
+            Command::Purge { queue } => self.purge_ready(queue),
+            Command::PurgeAll { queue } => self.purge_all(queue),
             Command::EnqueueDeduplicated(publish) => {
                 let (run, key) = *publish;
                 return self.enqueue_deduplicated(source, run, key);

@@ -44,21 +44,4 @@ impl ReferenceModel {
             false => 0,
         }
     }
-
-    pub(super) fn has_groups(&self, queue: QueueId) -> bool {
-        let queue = self.queues.get(&queue);
-        queue.is_some_and(|q| q.config.groups)
-    }
-
-    /// Purges a queue with groups, including the messages leased by HTTP receives.
-    pub(super) fn purge_groups(&mut self, queue: QueueId) -> Reply {
-        let q = self.queues.get_mut(&queue).unwrap();
-        if q.config.at_least_once {
-            q.dead.clear();
-        }
-        let count = q.ready.drain(..).count() as u64;
-        let holder = receiver_of(queue);
-        self.end(holder, |lease| lease.consumer == holder, |_, _| {});
-        Reply::Count(count)
-    }
 }

@@ -89,6 +89,7 @@ impl ReferenceModel {
                 continue;
             };
             let queue = consumer.queue;
+            consumer.in_flight.retain(|message| !message.purged);
             for message in std::mem::take(&mut consumer.in_flight) {
                 let lease = ModelLease {
                     consumer: *id,
