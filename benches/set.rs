@@ -102,6 +102,7 @@ impl Load {
             priority: None,
             delay: None,
             group: 0,
+            fair: false,
         };
         self.apply(Command::Enqueue(run), u64::from(count));
     }

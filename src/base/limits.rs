@@ -33,6 +33,8 @@ pub const REMOVED_AHEAD_MAX: usize = 100_000;
 pub const GROUP_BLOCKED_MAX: usize = 20_000;
 /// Maximum number of skipped messages while a receive searches for more messages of the same group.
 pub const GROUP_LOOKAHEAD_MAX: usize = 1_000;
+/// The highest `x-max-priority` of a queue with fair queuing, which is also the highest priority in a quorum queue.
+pub const FAIR_PRIORITY_MAX: u8 = 31;
 /// Largest `x-receive-limit` (CMQ's and SQS's bound).
 pub const RECEIVE_LIMIT_MAX: u64 = 1_000;
 /// Maximum number of keys (about 100 bytes each) that a queue with `x-deduplication` remembers. The oldest is evicted.

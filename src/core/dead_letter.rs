@@ -21,14 +21,14 @@ use leveret_queue::batch::{self, Message, MessageFlags, MessageParts, PublishOpt
 use leveret_queue::set::{Command, DeadLetter, DeathReason};
 use leveret_runtime::BoxedTask;
 use leveret_topology::route::{QueueTarget, RouteInput};
-use leveret_topology::{QueueRecord, TopologyCommand, TraceMode};
+use leveret_topology::{GroupUsage, QueueRecord, TopologyCommand, TraceMode};
 
 use super::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
 use super::death::{DeadLetterProperties, Death, routing_keys};
 use super::message_trace;
 use super::node::Broker;
 use super::parts::drop_parts;
-use super::publish_options::group_key;
+use super::publish_options::message_group;
 use super::replies::{ADDRESS_PREFIX, ReplyMessage};
 use super::routes::{group_by_set, switching_version};
 
@@ -112,8 +112,8 @@ struct OutgoingLetter {
     /// Whether this or an earlier dead-lettering replaced its routing key.
     rekeyed: bool,
     sets: Vec<(SetId, Vec<QueueId>)>,
-    /// The key of its message group, if a target queue needs it.
-    group: u32,
+    /// The key of its message group, if a target queue needs it, and whether it requests fair queuing.
+    group: (u32, bool),
     /// Whether a target queue is being switched to another set.
     switching: bool,
     /// For the trace, if it is traced.
@@ -415,7 +415,8 @@ impl Worker {
             priority: letter.properties.priority(),
             delay: None,
             key: None,
-            group: letter.group,
+            group: letter.group.0,
+            fair: letter.group.1,
         };
         letter
             .trace
@@ -538,11 +539,7 @@ impl Worker {
         Prepared::OutgoingLetter(Box::new(OutgoingLetter {
             switching: switching.is_some(),
             rekeyed: message.flags.rekeyed,
-            group: if groups {
-                group_key(&death_headers.properties)
-            } else {
-                0
-            },
+            group: message_group(&death_headers.properties, groups),
             message,
             properties: death_headers.properties,
             exchange,
@@ -563,8 +560,8 @@ impl Worker {
         Prepared::Unreadable
     }
 
-    /// Routes a dead letter. Returns whether any queue matched, the targets that do not form a cycle, the trace mode, and whether a target
-    /// needs the message group.
+    /// Routes a dead letter. Returns whether any queue matched, the targets that do not form a cycle, the trace mode, and how the targets
+    /// use the message group.
     fn route(
         &self,
         record: &QueueRecord,
@@ -572,7 +569,7 @@ impl Worker {
         keys: &[Bytes],
         death_headers: &DeadLetterProperties,
         reason: DeathReason,
-    ) -> Result<(bool, Vec<(SetId, Vec<QueueId>)>, TraceMode, bool), BrokerError> {
+    ) -> Result<(bool, Vec<(SetId, Vec<QueueId>)>, TraceMode, GroupUsage), BrokerError> {
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
         let mut targets: Vec<QueueTarget> = Vec::new();
         let (found, traces, groups) = self.node.cluster.topology.read(|topology| {
@@ -592,7 +589,7 @@ impl Worker {
                 name.is_some_and(|name| !death_headers.would_cycle(name, reason))
             });
             let traces = topology.trace_mode(&record.vhost, exchange, &targets);
-            let groups = topology.needs_group(&targets);
+            let groups = topology.group_usage(&targets);
             Ok::<_, BrokerError>((found, traces, groups))
         })?;
         Ok((found, group_by_set(&targets), traces, groups))

@@ -138,11 +138,8 @@ impl Caller {
                     body: std::slice::from_ref(&message.body),
                 };
                 let options = PublishOptions {
-                    ttl: None,
                     priority: message.properties.priority(),
-                    delay: None,
-                    key: None,
-                    group: 0,
+                    ..PublishOptions::default()
                 };
                 handle.publish(&mailbox, &queues, options, &parts);
                 handle.kick();

@@ -15,13 +15,16 @@ use leveret_base::Millis;
 use leveret_base::limits::DELAY_MS_MAX;
 use leveret_queue::batch::PublishOptions;
 use leveret_queue::set::{DeduplicationKey, OriginalPublish};
+use leveret_topology::GroupUsage;
 
 use super::routes::Route;
 
-/// The headers for message groups (FIFO) and deduplication.
+/// The headers for message groups (FIFO and fair queuing) and deduplication.
 pub mod fifo {
     /// The message group.
     pub const GROUP: &str = "x-group-id";
+    /// If true, the message is scheduled fairly even in a queue without fair queuing. SQS and SNS set it along with [`GROUP`].
+    pub const FAIR: &str = "x-fair-queuing";
     /// The deduplication ID.
     pub const DEDUPLICATION: &str = "x-deduplication-id";
     /// The scope of the deduplication ID: `messageGroup`, or otherwise the whole queue.
@@ -44,7 +47,9 @@ pub(super) fn publish_options<'a>(
     let mut stored = Cow::Borrowed(properties);
     let mut delay = None;
     let mut headers = properties.iter_headers();
-    if headers.any(|(name, _)| name.starts_with(b"x-del")) {
+    let (mut group, mut fair) = (0, false);
+    if headers.any(|(name, _)| name.starts_with(b"x-del") || name == fifo::GROUP.as_bytes()) {
+        (group, fair) = message_group(properties, route.groups);
         let max_delay = match route.delays {
             true => PLUGIN_DELAY_MS_MAX,
             false => DELAY_MS_MAX,
@@ -69,13 +74,10 @@ pub(super) fn publish_options<'a>(
         delay,
         key: route
             .deduplicates
-            .then(|| deduplication_key(properties, route.groups))
+            .then(|| deduplication_key(properties, route.groups.ordered))
             .flatten(),
-        group: if route.groups {
-            group_key(properties)
-        } else {
-            0
-        },
+        group,
+        fair,
     };
     (options, stored)
 }
@@ -153,8 +155,18 @@ fn deduplication_key(
     })
 }
 
+/// Returns the key of a message's group, or 0 if no target queue uses it, and whether the message requests fair queuing.
+pub(super) fn message_group(properties: &RawProperties, usage: GroupUsage) -> (u32, bool) {
+    let requested = usage.fair_on_request
+        && properties.header(fifo::FAIR.as_bytes()) == Some(AMQPValue::Boolean(true));
+    match usage.ordered || usage.fair || requested {
+        true => (group_key(properties), requested),
+        false => (0, false),
+    }
+}
+
 /// Returns the key of a message's group: a hash of the `x-group-id` header, or 0 without one.
-pub(super) fn group_key(properties: &RawProperties) -> u32 {
+fn group_key(properties: &RawProperties) -> u32 {
     let id = group_id(properties);
     match id.is_empty() {
         true => 0,
@@ -322,7 +334,10 @@ mod test {
     #[test]
     fn group_key_ignores_the_header_type() {
         let route = Route {
-            groups: true,
+            groups: GroupUsage {
+                ordered: true,
+                ..GroupUsage::default()
+            },
             ..Route::default()
         };
         let group = |id| {

@@ -117,8 +117,8 @@ impl Caller {
 
     pub(super) async fn create_queue_parts(&self, record: &QueueRecord) -> Result<(), BrokerError> {
         let (queue, config) = (record.id, self.node.queue_config(record));
-        if config.groups {
-            // A broker set that is still at a lower feature level would create the queue without message groups.
+        if config.groups || config.fair {
+            // A broker set that is still at a lower feature level would create the queue without these features.
             for set in record.sets() {
                 self.node.send_feature_level(self.set(set)?);
             }

@@ -11,7 +11,9 @@ use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, HashMap, QueueId, SetId};
 use leveret_cluster::SharedTopology;
 use leveret_topology::route::{QueueTarget, RouteInput};
-use leveret_topology::{ExchangeKind, Permission, Principal, Resource, Topology, TraceMode};
+use leveret_topology::{
+    ExchangeKind, GroupUsage, Permission, Principal, Resource, Topology, TraceMode,
+};
 
 use super::meters::{ExchangeMeter, Meters};
 use super::published_queues::PublishedQueues;
@@ -27,8 +29,8 @@ pub(super) struct Route {
     pub partitioned: Vec<(QueueId, Vec<SetId>)>,
     /// Whether any target queue deduplicates messages.
     pub deduplicates: bool,
-    /// Whether any target queue needs the message's group.
-    pub groups: bool,
+    /// How the target queues use the message's group.
+    pub groups: GroupUsage,
     /// Whether the message goes to an exchange of type `x-delayed-message`.
     pub delays: bool,
     /// The number of target queues.
@@ -52,7 +54,7 @@ impl Route {
     /// special headers needs no inspection.
     pub fn simple_target(&self) -> Option<(SetId, &[QueueId])> {
         let needs_inspection = self.deduplicates
-            || self.groups
+            || self.groups.ordered
             || self.traces == TraceMode::Always
             || self.switching.is_some();
         match &self.sets[..] {
@@ -240,7 +242,7 @@ impl RouteCache {
         self.random = rand::random();
         let mut partitioned = Vec::new();
         let mut found = 0;
-        let (mut deduplicates, mut groups, mut delays) = (false, false, false);
+        let (mut deduplicates, mut groups, mut delays) = (false, GroupUsage::default(), false);
         let mut traces = TraceMode::Never;
         let mut switching = None;
         let result = topology.read(|topology| {
@@ -270,7 +272,7 @@ impl RouteCache {
             let routed = topology.route(&input, &mut self.targets);
             found = self.targets.len();
             deduplicates = topology.any_deduplicates(&self.targets);
-            groups = topology.needs_group(&self.targets);
+            groups = topology.group_usage(&self.targets);
             let exchange = topology.exchange(publish.vhost, &name);
             delays = exchange.is_some_and(|exchange| exchange.kind == ExchangeKind::Delayed);
             traces = topology.trace_mode(publish.vhost, &name, &self.targets);

@@ -6,6 +6,7 @@
 
 use std::sync::LazyLock;
 
+use super::groups::check_fair_queuing;
 use super::policy_keys::{SEGMENT_BYTES_MAX, max_age_s};
 use super::precondition;
 use super::record::{QueueKind, QueueRecord, queue_title};
@@ -33,6 +34,7 @@ enum ArgumentRule {
     Between(u64, u64),
     Rewind,
     Groups,
+    Fair,
     DeadLetterKey,
     Word(&'static [&'static [u8]], &'static str),
     MaxAge,
@@ -145,6 +147,7 @@ const TABLE: &[KnownArgument] = &[
         ArgumentRule::Between(1, RECEIVE_LIMIT_MAX),
     ),
     ("x-message-groups", CLASSIC | QUORUM, ArgumentRule::Groups),
+    ("x-fair-queuing", CLASSIC | QUORUM, ArgumentRule::Fair),
     ("x-trace", CLASSIC | QUORUM | STREAM, ArgumentRule::Bool),
     ("x-receipt-handle", CLASSIC | QUORUM, ArgumentRule::Bool),
     (
@@ -172,6 +175,7 @@ fn required_level(key: &str) -> ClusterLevel {
         "x-trace" | "x-receipt-handle" => ClusterLevel::THIRD,
         "x-receive-limit" => ClusterLevel::FOURTH,
         "x-message-groups" => ClusterLevel::FIFTH,
+        "x-fair-queuing" => ClusterLevel::SIXTH,
         _ => ClusterLevel::FIRST,
     }
 }
@@ -292,7 +296,8 @@ fn check(rule: ArgumentRule, value: &AMQPValue, arguments: &FieldTable) -> Resul
                 Err(format!("\"not together with {other}\""))
             })
         }
-        ArgumentRule::Groups => check(ArgumentRule::Bool, value, arguments),
+        ArgumentRule::Fair if *value == AMQPValue::Boolean(true) => check_fair_queuing(arguments),
+        ArgumentRule::Groups | ArgumentRule::Fair => check(ArgumentRule::Bool, value, arguments),
         ArgumentRule::DeadLetterKey => {
             expect_text(value)?;
             let paired = lookup(arguments, "x-dead-letter-exchange").is_some();

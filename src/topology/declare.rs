@@ -226,6 +226,9 @@ impl Topology {
         if record.has_groups() {
             self.grouped.insert(record.id);
         }
+        if record.requests_fair_queuing() {
+            self.fair.insert(record.id);
+        }
         if record.is_traced() {
             self.traced.insert(record.id);
         }
@@ -248,6 +251,7 @@ impl Topology {
         self.spread.remove(&id);
         self.deduplicating.remove(&id);
         self.grouped.remove(&id);
+        self.fair.remove(&id);
         self.traced.remove(&id);
         self.draining.remove(&id);
         self.decrement_loads(&record.parts);

@@ -21,6 +21,7 @@ mod declare;
 mod declare_test;
 mod exchange;
 mod exchange_record;
+mod groups;
 mod keys;
 mod members;
 #[cfg(test)]
@@ -63,6 +64,7 @@ pub use command::{
 pub use consumer_arguments::{ConsumerArguments, StreamFilter};
 pub use exchange_record::history_queue;
 pub use exchange_record::{Exchange, ExchangeKind};
+pub use groups::GroupUsage;
 pub use keys::{AccessKey, KeyCommand};
 pub use members::{Formation, MembersCommand, NodeRecord, NodeState, SetRecord};
 pub use password::{Hashing, hash_password};
@@ -114,6 +116,8 @@ pub struct Topology {
     deduplicating: HashSet<QueueId>,
     /// Queues with message groups. Lookup only.
     grouped: HashSet<QueueId>,
+    /// Queues with fair queuing. Lookup only.
+    fair: HashSet<QueueId>,
     /// Queues whose messages are traced. Lookup only.
     traced: HashSet<QueueId>,
     /// Number of queue partitions in each broker set. Lookup only.
@@ -189,6 +193,7 @@ impl Topology {
             spread: HashMap::default(),
             deduplicating: HashSet::default(),
             grouped: HashSet::default(),
+            fair: HashSet::default(),
             traced: HashSet::default(),
             loads: HashMap::default(),
             draining: std::collections::BTreeSet::new(),
@@ -258,13 +263,6 @@ impl Topology {
             && targets
                 .iter()
                 .any(|to| self.deduplicating.contains(&to.queue))
-    }
-
-    /// Whether any of these queues needs a message's group.
-    #[must_use]
-    pub fn needs_group(&self, targets: &[QueueTarget]) -> bool {
-        let grouped = |to: &QueueTarget| self.grouped.contains(&to.queue);
-        !self.grouped.is_empty() && self.level >= ClusterLevel::FIFTH && targets.iter().any(grouped)
     }
 
     /// Whether a queue has more than one partition, because it is spread or moving.

@@ -46,6 +46,7 @@ pub(super) fn required_level(key: &str) -> ClusterLevel {
         "retention" | "rewind" | "deduplication" => ClusterLevel::SECOND,
         "trace" => ClusterLevel::THIRD,
         "receive-limit" => ClusterLevel::FOURTH,
+        "fair-queuing" => ClusterLevel::SIXTH,
         _ => ClusterLevel::FIRST,
     }
 }
@@ -253,6 +254,13 @@ const KEYS: &[(&str, u8, ValueRule, MergeRule, &str)] = {
             Between(1, RECEIVE_LIMIT_MAX as i64),
             Min,
             "receive limit",
+        ),
+        (
+            "fair-queuing",
+            CLASSIC | QUORUM,
+            Flag,
+            UserOnly,
+            "fair queuing value",
         ),
         ("trace", ALL, Flag, UserOnly, "trace value"),
         (

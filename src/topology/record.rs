@@ -229,7 +229,7 @@ impl QueueRecord {
         self.declared(name).and_then(text)
     }
 
-    fn policy(&self, key: &str) -> Option<&AMQPValue> {
+    pub(super) fn policy(&self, key: &str) -> Option<&AMQPValue> {
         lookup(&self.effective.as_ref()?.definition, key)
     }
 
@@ -309,6 +309,7 @@ impl QueueRecord {
             config.receive_limit = None;
         }
         config.groups &= level >= ClusterLevel::FIFTH;
+        config.fair &= level >= ClusterLevel::SIXTH;
         config.normalized()
     }
 
@@ -354,6 +355,7 @@ impl QueueRecord {
             retain: self.rewind_config(retention),
             deduplication: self.min_of_argument_and_policy("deduplication").map(Millis),
             groups: self.has_groups(),
+            fair: self.requests_fair_queuing(),
             stream: self.stream_rules(),
             pause: self.pause,
         }

@@ -313,6 +313,10 @@ impl Topology {
                     true => self.deduplicating.insert(queue.id),
                     false => self.deduplicating.remove(&queue.id),
                 };
+                match queue.requests_fair_queuing() {
+                    true => self.fair.insert(queue.id),
+                    false => self.fair.remove(&queue.id),
+                };
                 match queue.is_traced() {
                     true => self.traced.insert(queue.id),
                     false => self.traced.remove(&queue.id),

@@ -51,7 +51,7 @@ impl MessageId {
 #[derive(Clone, Copy, Debug)]
 pub struct Message {
     pub id: MessageId,
-    /// 0 in a queue without message groups.
+    /// 0 in a queue without message groups or fair queuing.
     pub group: u32,
     pub delay: Duration,
     pub size: usize,

@@ -29,7 +29,7 @@ pub fn compose(world: &World, id: MessageId) -> Message {
     let delayed = queue.delays && world.random_in(0..4) == 0;
     Message {
         id,
-        group: match queue.groups {
+        group: match queue.groups || queue.fair {
             true => world.random_in(1..GROUPS + 1) as u32,
             false => 0,
         },

@@ -42,6 +42,8 @@ pub struct Queue {
     pub at_least_once: bool,
     pub deduplication: bool,
     pub groups: bool,
+    /// Message groups take turns, so the queue keeps the order only within each group.
+    pub fair: bool,
     pub rewind: bool,
     pub single_active: bool,
     /// Publishers delay some messages.
@@ -113,6 +115,9 @@ impl Queue {
         if self.groups {
             arguments.push(("x-message-groups", Field::True));
         }
+        if self.fair {
+            arguments.push(("x-fair-queuing", Field::True));
+        }
         if self.single_active {
             arguments.push(("x-single-active-consumer", Field::True));
         }
@@ -159,7 +164,8 @@ fn combine(rng: &mut StdRng, number: usize, first_level: bool) -> Queue {
     if !first_level {
         queue.deduplication = rng.random_bool(0.5);
         queue.groups = rng.random_bool(0.25);
-        // The broker does not allow these two together.
+        // The broker allows neither of these together with message groups.
+        queue.fair = !queue.groups && number.is_multiple_of(2);
         queue.rewind = !queue.groups && rng.random_bool(0.3);
         queue.single_active = rng.random_bool(0.3);
         queue.delays = rng.random_bool(0.3);

@@ -356,6 +356,7 @@ impl SetReplica {
             priority: publish.priority,
             delay: publish.delay,
             group: publish.group,
+            fair: publish.fair,
         };
         if publish.queue_count() == 1 && publish.key.is_none() {
             if let Some((_, open)) = run {

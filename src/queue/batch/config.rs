@@ -30,7 +30,7 @@ fn decode_timeout_action(byte: u8) -> Result<TimeoutAction, Truncated> {
 pub(super) fn encode_config(out: &mut BytesMut, config: &QueueConfig) {
     let needs_second_level = config.retain.is_some() || config.deduplication.is_some();
     let version = match config.receive_limit.is_some() {
-        _ if config.pause != PauseState::INITIAL => CONFIG_VERSION_SIXTH,
+        _ if config.pause != PauseState::INITIAL || config.fair => CONFIG_VERSION_SIXTH,
         _ if config.groups => CONFIG_VERSION_FIFTH,
         true => CONFIG_VERSION_FOURTH,
         false if needs_second_level => CONFIG_VERSION_SECOND,
@@ -86,6 +86,7 @@ pub(super) fn encode_config(out: &mut BytesMut, config: &QueueConfig) {
     }
     if version >= CONFIG_VERSION_SIXTH {
         out.put_varint(config.pause.0);
+        out.put_flag(config.fair);
     }
 }
 
@@ -123,6 +124,7 @@ pub(super) fn decode_config(reader: &mut Reader<'_>) -> Result<Box<QueueConfig>,
         deduplication: None,
         receive_limit: None,
         groups: false,
+        fair: false,
         stream: None,
         pause: PauseState::INITIAL,
     };
@@ -157,6 +159,7 @@ pub(super) fn decode_config(reader: &mut Reader<'_>) -> Result<Box<QueueConfig>,
     }
     if version >= CONFIG_VERSION_SIXTH {
         config.pause = PauseState(reader.varint()?);
+        config.fair = reader.flag()?;
     }
     Ok(Box::new(config))
 }

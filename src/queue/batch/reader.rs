@@ -89,6 +89,8 @@ pub struct PublishItem<'a> {
     pub key: Option<DeduplicationKey>,
     /// The key of its message group, 0 for none.
     pub group: u32,
+    /// The publisher requests fair queuing.
+    pub fair: bool,
 }
 
 impl PublishItem<'_> {
@@ -273,6 +275,7 @@ impl<'a> ChunkItems<'_, 'a> {
             delay,
             key,
             group,
+            fair: flags & 64 != 0,
         })
     }
 }

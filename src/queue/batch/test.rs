@@ -47,6 +47,7 @@ fn sealed() -> Bytes {
             }),
         }),
         group: 77,
+        fair: true,
     };
     builder.publish(&[QueueId(1), QueueId(300)], options, &parts(b"a.b", &body));
     builder.command(&Command::Tick);
@@ -76,7 +77,7 @@ fn commands_and_messages_round_trip_in_order() {
         [QueueId(1), QueueId(300)]
     );
     assert_eq!((first.slot, first.size, first.priority), (0, 11, Some(9)));
-    assert_eq!(first.group, 77);
+    assert_eq!((first.group, first.fair), (77, true));
     let key = first.key.unwrap();
     assert_eq!((key.name, key.number), (1 << 100 | 7, 300));
     let first = key.first.unwrap();
@@ -245,6 +246,7 @@ fn every_command_round_trips() {
             queue: QueueId(1),
             config: Box::new(QueueConfig {
                 groups: true,
+                fair: true,
                 ..queue_config
             }),
         },

@@ -37,6 +37,8 @@ pub struct PublishOptions {
     pub key: Option<DeduplicationKey>,
     /// The key of its message group, 0 for none (from [`ClusterLevel::FIFTH`] on).
     pub group: u32,
+    /// The publisher requests fair queuing (from [`ClusterLevel::SIXTH`] on).
+    pub fair: bool,
 }
 
 /// Collects commands of one pipe.
@@ -119,7 +121,8 @@ impl BatchBuilder {
             | u8::from(options.delay.is_some()) << 2
             | u8::from(options.key.is_some()) << 3
             | u8::from(options.group > 0) << 4
-            | u8::from(options.key.is_some_and(|key| key.first.is_some())) << 5;
+            | u8::from(options.key.is_some_and(|key| key.first.is_some())) << 5
+            | u8::from(options.fair) << 6;
         out.put_u8(flags);
         out.put_varint(queues.len() as u64);
         for queue in queues {

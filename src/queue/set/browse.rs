@@ -19,7 +19,7 @@ use leveret_base::{ConsumerId, Millis, Position, QueueId};
 /// Selects the messages of a queue to browse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageState {
-    /// Ready messages, in delivery order. For a stream, all messages.
+    /// Ready messages, in delivery order, or lane by lane with fair queuing. For a stream, all messages.
     Ready,
     /// Messages leased to consumers.
     Leased,
@@ -125,6 +125,7 @@ impl BrowsePage {
             middle,
             tail,
             tombstones,
+            ..
         } = &level.ready;
         self.add_undelivered(at, head, tombstones);
         for page in middle {
@@ -230,8 +231,8 @@ impl SetMachine {
                 if let Some(stream) = &queue.stream {
                     page.stream(stream, &mut store);
                 }
-                for (at, level) in queue.levels.iter().enumerate().rev() {
-                    page.level(at as u8, level, &mut store);
+                for (at, level) in queue.levels_by_priority() {
+                    page.level(at, level, &mut store);
                 }
             }
             MessageState::Leased => self.browse_leased(queue, &mut page),

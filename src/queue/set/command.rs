@@ -222,6 +222,8 @@ pub struct Enqueue {
     pub delay: Option<Millis>,
     /// The key of its message group, 0 for none.
     pub group: u32,
+    /// The publisher requests fair queuing, whatever the queue's configuration (from [`ClusterLevel::SIXTH`] on).
+    pub fair: bool,
 }
 
 /// The key by which duplicate publishes are detected.
@@ -336,6 +338,8 @@ pub struct QueueConfig {
     /// `x-message-groups`: the messages of a group are delivered one at a time (from [`ClusterLevel::FIFTH`] on). This never changes for an
     /// existing queue.
     pub groups: bool,
+    /// `x-fair-queuing`: message groups take turns (from [`ClusterLevel::SIXTH`] on). A change affects only later messages.
+    pub fair: bool,
     /// `x-deduplication`, ms: how long a deduplication key is remembered (from [`ClusterLevel::SECOND`] on).
     pub deduplication: Option<Millis>,
     /// Set for a stream, with its retention rules. A queue never becomes a stream, nor a stream a queue.

@@ -9,7 +9,6 @@ use super::command::{Credit, Overflow};
 use super::effect::{DeathReason, Delivery, Effect, Effects};
 use super::lease::{LeasedRun, Piece, Timer};
 use super::pages::NEVER;
-use super::priority_level::PriorityLevel;
 use super::queue::{Queue, QueueContext};
 use leveret_base::ConsumerId;
 
@@ -123,7 +122,7 @@ impl Queue {
             } else {
                 1
             };
-            let Some(piece) = self.take(level, max, context) else {
+            let Some(piece) = self.take_next(level, max, context) else {
                 break;
             };
             self.deliver(id, piece, None, context, effects);
@@ -151,16 +150,14 @@ impl Queue {
             if length <= length_max && bytes <= bytes_max {
                 return;
             }
-            let has_regular = |level: &PriorityLevel| !level.has_no_regular();
-            let Some(at) = self.levels.iter().rposition(has_regular) else {
+            let Some((level, max)) = self.level_to_drop() else {
                 return;
             };
-            let level = at as u8;
             let head = self.regular_head(level, context.store.get_mut());
             let size = head.map_or(1, |piece| u64::from(piece.run.size)).max(1);
             let over = length.saturating_sub(length_max);
             let over_bytes = bytes.saturating_sub(bytes_max).div_ceil(size);
-            let over = over.max(over_bytes).max(1);
+            let over = over.max(over_bytes).clamp(1, max);
             let Some(piece) = self.take_regular(level, over, context) else {
                 return;
             };
@@ -170,6 +167,9 @@ impl Queue {
 
     pub(super) fn arm_expiry_timer(&mut self, context: &mut QueueContext) {
         for level in 0..self.levels.len() {
+            if self.levels[level].is_empty() {
+                continue;
+            }
             let head = self.head(level as u8, context.store.get_mut());
             if let Some(piece) = head {
                 let at = piece.run.expires_at;
@@ -324,7 +324,7 @@ impl Queue {
         effects: &mut Effects,
     ) -> Option<Delivery> {
         let piece = match self.next_priority(context, effects) {
-            Some(level) => self.take(level, 1, context)?,
+            Some(level) => self.take_next(level, 1, context)?,
             None => return None,
         };
         if let Some(holder) = context.consumers.get_mut(&id) {

@@ -77,14 +77,14 @@ impl SetMachine {
         };
         let delay = run.delay.filter(|delay| delay.0 > 0);
         let visible_at = context.now.plus(delay.unwrap_or_default());
-        let priority = run.priority.unwrap_or(queue.config.default_priority);
-        let level = priority.min(queue.config.max_priority.unwrap_or(0));
+        let level = queue.config.level_of(run.priority);
+        let keeps_group = queue.groups.is_some() || queue.config.schedules_fairly(&run, self.level);
         let fresh = Run {
             first: run.first.plus(skip),
             count: run.count - skip,
             size: run.size,
             expires_at: ttl.map_or(NEVER, |ttl| visible_at.plus(ttl)),
-            group: if queue.groups.is_some() { run.group } else { 0 },
+            group: if keeps_group { run.group } else { 0 },
         };
         let mut piece = Piece::new(fresh, level);
         if !queue.refuses_when_full() {
@@ -127,7 +127,7 @@ impl Queue {
 /// Adds a run to a queue that makes room by dropping its head.
 ///
 /// With a TTL of 0, a message expires immediately only if it is at the head, and that depends on what the length limit drops before it.
-/// Such messages are therefore added one at a time.
+/// With fair queuing, each message can change which lane is the longest. In both cases the messages are added one at a time.
 fn admit_drop_head(
     queue: &mut Queue,
     mut piece: Piece,
@@ -137,7 +137,9 @@ fn admit_drop_head(
     effects: &mut Effects,
 ) {
     let limited = queue.config.max_length.is_some() || queue.config.max_length_bytes.is_some();
-    let parts = match limited && ttl == Some(Millis(0)) {
+    let parts = match limited
+        && (ttl == Some(Millis(0)) || queue.lanes.is_some() || queue.needs_lane(&piece))
+    {
         true => piece.run.count,
         false => 1,
     };
@@ -165,6 +167,7 @@ fn admit(
         queue.delay(piece, due, context);
         return;
     }
+    queue.assign_lane(&mut piece);
     queue.retain_run(&mut piece, context);
     let rest = if queue.ready == 0 && !queue.is_stream() {
         queue.deliver_directly(piece, context, effects)

@@ -157,13 +157,15 @@ impl MessageGroups {
 }
 
 impl QueueConfig {
-    /// Removes the settings that cannot be combined with message groups. A stream has no groups.
+    /// Removes the settings that cannot be combined with message groups, and fair queuing where it is unsupported.
+    /// A stream has no groups.
     #[must_use]
     pub fn normalized(mut self) -> Self {
         self.groups &= self.stream.is_none();
         if self.groups {
             (self.max_priority, self.retain) = (None, None);
         }
+        self.fair &= self.supports_fair_queuing();
         self
     }
 }

@@ -253,7 +253,7 @@ impl Queue {
         let ready = &level.ready;
         let history = level
             .history
-            .get_or_insert_with(|| Box::new(History::new(last, ready.messages())));
+            .get_or_insert_with(|| Box::new(History::new(last, ready.messages)));
         piece.history_offset = history.retained.next;
         let run = Run {
             expires_at: context.now,

@@ -36,6 +36,7 @@ impl SetMachine {
             }
             for level in &queue.levels {
                 let mut runs: Vec<_> = level.returned.values().map(|p| p.run).collect();
+                assert_eq!(level.ready.messages, level.ready.count_messages());
                 let tombstones = &level.ready.tombstones;
                 let mut own: Vec<_> = level.ready.head.iter().chain(&level.ready.tail).collect();
                 let first = level.ready.head.front();
@@ -62,7 +63,7 @@ impl SetMachine {
                 if let Some(history) = &level.history {
                     assert_eq!(
                         history.retained.next - history.first_undelivered,
-                        level.ready.messages()
+                        level.ready.messages
                     );
                     let (count, bytes) = check_replay(history);
                     ready += count;
@@ -267,7 +268,7 @@ impl SetMachine {
             let delivers = !queue.withholds_deliveries(&self.context);
             let waiting = eligible && delivers && !limited && self.has_deliverable(queue);
             let next = queue
-                .highest_priority()
+                .next_level()
                 .filter(|_| waiting && queue.contended.is_none());
             if next.is_some_and(|level| queue.config.allows_read_ahead(level)) {
                 assert!(

@@ -10,6 +10,7 @@ mod delayed;
 mod deliver;
 mod effect;
 mod enqueue;
+mod fair;
 mod groups;
 mod held;
 mod history;

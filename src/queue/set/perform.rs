@@ -192,7 +192,7 @@ impl SetMachine {
         }
         config.groups &= self.level >= ClusterLevel::FIFTH;
         if self.level < ClusterLevel::SIXTH {
-            config.pause = PauseState::INITIAL;
+            (config.pause, config.fair) = (PauseState::INITIAL, false);
         }
         config.normalized()
     }

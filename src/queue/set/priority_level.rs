@@ -7,7 +7,7 @@ use super::lease::Piece;
 use super::ready::{PageContext, ReadyIndex};
 use leveret_base::Position;
 
-/// One priority level. `returned` is delivered first, then the messages restored by a rewind, then `ready`.
+/// One priority level or lane ([`super::fair`]). `returned` is delivered first, then the messages restored by a rewind, then `ready`.
 #[derive(Default)]
 pub(super) struct PriorityLevel {
     pub returned: BTreeMap<Position, Piece>,
@@ -23,6 +23,15 @@ impl PriorityLevel {
     /// Whether the level is empty, apart from messages restored by a rewind.
     pub(super) fn has_no_regular(&self) -> bool {
         self.returned.is_empty() && self.ready.is_empty()
+    }
+
+    /// The number of messages that a new message would wait behind, apart from returned ones.
+    pub(super) fn backlog(&self) -> u64 {
+        let replay = self
+            .history
+            .as_ref()
+            .and_then(|history| history.replay.as_ref());
+        self.ready.live_messages() + replay.map_or(0, |replay| replay.remaining)
     }
 
     fn is_replaying(&self) -> bool {

@@ -13,6 +13,7 @@ use super::command::QueueConfig;
 use super::deduplication::DeduplicationWindow;
 use super::delayed::DelayedMessages;
 use super::effect::{DeadLetter, DeathReason, Effect, Effects};
+use super::fair::Lanes;
 use super::groups::MessageGroups;
 use super::lease::{ChannelLimit, Consumer, Piece, Timer};
 use super::pages::NEVER;
@@ -127,6 +128,8 @@ pub(super) struct Queue {
     pub picked_delayed: BTreeMap<Position, Millis>,
     /// The state of the message groups, if the queue has them.
     pub groups: Option<Box<MessageGroups>>,
+    /// The state of fair queuing, from the first message that uses it.
+    pub lanes: Option<Box<Lanes>>,
     /// Number of messages that were counted as delivered, but were recalled before being sent.
     pub unsent: u64,
     /// Whether a move has sealed or is holding this partition.
@@ -142,6 +145,7 @@ impl Queue {
             levels: Vec::new(),
             stream: config.stream.map(|_| Box::default()),
             groups: config.groups.then(Box::default),
+            lanes: None,
             config,
             ready: 0,
             ready_bytes: 0,
@@ -211,13 +215,6 @@ impl Queue {
         &mut self.levels[at]
     }
 
-    pub(super) fn highest_priority(&self) -> Option<u8> {
-        self.levels
-            .iter()
-            .rposition(|level| !level.is_empty())
-            .map(|at| at as u8)
-    }
-
     pub(super) fn add_ready(&mut self, piece: &Piece, context: &mut QueueContext) {
         let count = u64::from(piece.run.count);
         self.ready += count;
@@ -237,6 +234,7 @@ impl Queue {
 
     /// Makes a run visible for the first time, at the end of its priority level.
     fn make_visible(&mut self, mut piece: Piece, context: &mut QueueContext) {
+        self.assign_lane(&mut piece);
         self.retain_run(&mut piece, context);
         self.push(piece, context);
     }
@@ -252,8 +250,10 @@ impl Queue {
             self.insert_waiting(piece);
             return;
         }
-        let store = context.store.get_mut();
-        self.level(piece.level).ready.push(piece.run, store);
+        let (page_runs, store) = (self.page_runs(piece.level), context.store.get_mut());
+        self.level(piece.level)
+            .ready
+            .push(piece.run, page_runs, store);
     }
 
     /// Puts a previously delivered run back at its original position.
@@ -341,7 +341,7 @@ impl Queue {
     ) -> Option<u8> {
         let mut budget = limits::DEADLINES_PER_APPLY_MAX;
         loop {
-            let level = self.highest_priority()?;
+            let level = self.next_level()?;
             let head = self.head(level, context.store.get_mut())?;
             if head.run.expires_at > context.now {
                 return Some(level);

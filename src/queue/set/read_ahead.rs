@@ -161,7 +161,7 @@ impl Queue {
             && capacity > 0
             && let Some(level) = self.next_priority(context, effects)
             && self.config.allows_read_ahead(level)
-            && let Some(piece) = self.take(level, capacity, context)
+            && let Some(piece) = self.take_next(level, capacity, context)
         {
             self.deliver(id, piece, None, context, effects);
         }

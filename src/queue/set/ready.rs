@@ -1,7 +1,8 @@
 //! The ready index of one priority level: runs in the order in which they became visible.
 //!
 //! The head, which is being consumed, and the tail, which is being filled, are decoded. The middle is in immutable external pages
-//! ([`Pages`]), each holding [`RUNS_MAX`] runs and costing 40 bytes here. Memory use therefore does not grow with the backlog.
+//! ([`Pages`]), each holding up to [`pages::RUNS_MAX`] runs and costing 40 bytes here. Memory use therefore does not grow with the
+//! backlog.
 //!
 //! A message that is removed from the middle stays in its run and gets a tombstone, until it reaches the front and is skipped.
 //!
@@ -11,7 +12,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::pages::{self, PageError, Pages, RUNS_MAX, Run};
+use super::pages::{self, PageError, Pages, Run};
 use super::stream::PageCache;
 use leveret_base::Position;
 
@@ -56,6 +57,8 @@ pub(super) struct ReadyIndex {
     pub middle: VecDeque<PageRef>,
     pub tail: VecDeque<Run>,
     pub tombstones: BTreeSet<Position>,
+    /// Number of messages, including tombstoned ones.
+    pub messages: u64,
 }
 
 /// Calls `each` with the pieces of a run that have no tombstone.
@@ -97,15 +100,22 @@ impl ReadyIndex {
         self.head.is_empty() && self.middle.is_empty() && self.tail.is_empty()
     }
 
-    /// Number of messages, including tombstoned ones. O(pages).
-    pub fn messages(&self) -> u64 {
-        let decoded = self.head.iter().chain(&self.tail);
-        let decoded: u64 = decoded.map(|run| u64::from(run.count)).sum();
-        decoded + self.middle.iter().map(|page| page.messages).sum::<u64>()
+    /// Number of messages without a tombstone.
+    pub fn live_messages(&self) -> u64 {
+        self.messages.saturating_sub(self.tombstones.len() as u64)
     }
 
-    /// Appends; joins the last run if this one continues it.
-    pub fn push(&mut self, run: Run, store: &mut PageContext) {
+    /// Computes [`Self::messages`] from the runs and pages. O(pages).
+    pub fn count_messages(&self) -> u64 {
+        let decoded = self.head.iter().chain(&self.tail);
+        let decoded: u64 = decoded.map(|run| u64::from(run.count)).sum();
+        let pages = self.middle.iter().map(|page| page.messages);
+        pages.fold(decoded, u64::saturating_add)
+    }
+
+    /// Appends; joins the last run if this one continues it. `page_runs` is the number of runs in a page.
+    pub fn push(&mut self, run: Run, page_runs: usize, store: &mut PageContext) {
+        self.messages += u64::from(run.count);
         let last = if self.tail.is_empty() && self.middle.is_empty() {
             self.head.back_mut()
         } else {
@@ -118,13 +128,13 @@ impl ReadyIndex {
             return;
         }
         self.tail.push_back(run);
-        if self.tail.len() >= 2 * RUNS_MAX {
-            self.spill(store);
+        if self.tail.len() >= 2 * page_runs {
+            self.spill(page_runs, store);
         }
     }
 
-    fn spill(&mut self, store: &mut PageContext) {
-        let runs: Vec<Run> = self.tail.drain(..RUNS_MAX).collect();
+    fn spill(&mut self, page_runs: usize, store: &mut PageContext) {
+        let runs: Vec<Run> = self.tail.drain(..page_runs).collect();
         let id = store.next_id;
         store.next_id += 1;
         store.pages.write(id, &pages::encode(runs.iter()));
@@ -197,6 +207,7 @@ impl ReadyIndex {
     /// Takes `count` messages of the first run, which has at least that many.
     pub fn advance(&mut self, count: u32) {
         if let Some(run) = self.head.front_mut() {
+            self.messages = self.messages.saturating_sub(count.into());
             if run.count > count {
                 run.first = run.first.plus(count);
                 run.count -= count;
@@ -213,6 +224,7 @@ impl ReadyIndex {
             middle,
             tail,
             tombstones,
+            ..
         } = std::mem::take(self);
         let mut each = |run| for_each_live_run(&tombstones, run, &mut each);
         head.into_iter().for_each(&mut each);

@@ -226,7 +226,7 @@ impl Queue {
             if remaining.min(fits) == 0 {
                 break;
             }
-            let Some(mut piece) = self.take(level, remaining.min(fits), context) else {
+            let Some(mut piece) = self.take_next(level, remaining.min(fits), context) else {
                 break;
             };
             self.set_receiving_group(Some(piece.run.group));

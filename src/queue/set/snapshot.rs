@@ -11,7 +11,7 @@
 //! | From version 9 | | Queues with groups and the last message of each; originals of deduplicated publishes |
 //! | From version 10 | | Read-ahead of consumers; per queue, the count of recalled messages |
 //! | From version 11 | | Epochs of pipes; per queue, partition flags, contention, deduplication gaps and pause state |
-//! | | | Per consumer, the number of unsent messages that were purged |
+//! | | | Per consumer, the number of unsent messages that were purged; per queue, fair queuing and its lanes |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
 //! Version 9 ([`GROUPS`]) was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
@@ -391,6 +391,16 @@ impl SetMachine {
         let purged = consumers.map(|(id, consumer)| (*id, consumer.purged_unsent));
         let purged = purged.filter(|(_, count)| *count > 0);
         purged.collect::<Vec<_>>().put(out);
+        let fair = self.queues.values();
+        let fair: Vec<_> = fair
+            .filter(|queue| queue.config.fair || queue.lanes.is_some())
+            .collect();
+        fair.len().put_len(out);
+        for queue in fair {
+            queue.id.put(out);
+            queue.config.fair.put(out);
+            queue.lanes.put(out);
+        }
     }
 
     fn get_sixth(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -410,6 +420,11 @@ impl SetMachine {
         for _ in 0..from.varint()? {
             let consumer = self.context.consumers.get_mut(&ConsumerId::get(from)?);
             consumer.ok_or(Truncated)?.purged_unsent = Stored::get(from)?;
+        }
+        for _ in 0..from.varint()? {
+            let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
+            Arc::make_mut(&mut queue.config).fair = Stored::get(from)?;
+            queue.lanes = Stored::get(from)?;
         }
         Ok(())
     }

@@ -12,6 +12,7 @@ use super::command::{
 };
 use super::deduplication::DeduplicationWindow;
 use super::effect::DeathReason;
+use super::fair::Lanes;
 use super::history::{History, Replay};
 use super::lease::{ChannelLimit, Consumer, InFlightRuns, LeasedRun, Leases, Piece};
 use super::machine::Pipe;
@@ -191,7 +192,7 @@ fields!(QueueConfig {
     auto_delete,
     delayed_retry,
     stream
-} + { retain, deduplication, receive_limit, groups, pause });
+} + { retain, deduplication, receive_limit, groups, pause, fair });
 fields!(ReturnedReceipt { no, due });
 fields!(PartFlags {
     epoch,
@@ -439,7 +440,25 @@ impl Stored for Credit {
     }
 }
 
-fields!(ReadyIndex { head, middle, tail } + { tombstones });
+/// The tombstones are stored in a later section.
+impl Stored for ReadyIndex {
+    fn put(&self, out: &mut Out) {
+        self.head.put(out);
+        self.middle.put(out);
+        self.tail.put(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let mut index = Self::default();
+        (index.head, index.middle, index.tail) = Stored::get(from)?;
+        index.messages = index.count_messages();
+        Ok(index)
+    }
+}
+fields!(Lanes {
+    groups,
+    last_turn,
+    next_search
+});
 fields!(PriorityLevel { returned, ready } + { history });
 fields!(Leases {
     plain,
@@ -496,5 +515,5 @@ fields!(Queue {
     expires_armed
 } + {
     counters, replay_count, replay_bytes, last_history_offset, retention_armed, deduplication, readers, waiting_nodes, tracked,
-    picked_delayed, groups, unsent, part, contended
+    picked_delayed, groups, lanes, unsent, part, contended
 });

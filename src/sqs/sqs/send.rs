@@ -18,7 +18,7 @@ use crate::{digest, xml};
 use leveret_amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties, RawProperties};
 use leveret_base::uuid::format_uuid;
 use leveret_base::{Clock, WallClock};
-use leveret_core::fifo::{DEDUPLICATION, GROUP, SCOPE, SEQUENCE};
+use leveret_core::fifo::{DEDUPLICATION, FAIR, GROUP, SCOPE, SEQUENCE};
 use leveret_core::{LONG_CONFIRM_TIMEOUT, MessageOrigin, PendingPublishes, Publication};
 use leveret_queue::set::OriginalPublish;
 use leveret_topology::QueueRecord;
@@ -172,6 +172,9 @@ impl SqsCall {
         let delay = fields.number("DelaySeconds", 0..=900)?;
         if let Some(group) = fifo_id(fields, "MessageGroupId")? {
             headers.insert(GROUP.into(), text(group));
+            if !to.fifo {
+                headers.insert(FAIR.into(), AMQPValue::Boolean(true));
+            }
         }
         if to.fifo {
             result.number = Some(self.add_fifo_headers(to.queue, fields, body, &mut headers)?);

@@ -129,6 +129,7 @@ const LEVERET_KEYS = [
       help: 'window in which duplicate messages are dropped, in milliseconds',
     },
   ],
+  [QUEUE, false, { key: 'fair-queuing', label: 'Fair queuing', type: 'boolean', help: 'message groups (x-group-id) take turns' }],
 ];
 
 const LABELS = {

@@ -43,6 +43,7 @@ pub(super) fn publish_delayed(set: &mut TestSet, group: u32, delay: Option<Milli
         priority: None,
         delay,
         group,
+        fair: false,
     }))
 }
 
@@ -184,6 +185,7 @@ fn backlog_of_a_locked_group_is_skipped_up_to_a_limit() {
         priority: None,
         delay: None,
         group: 1,
+        fair: false,
     };
     set.run(Command::Enqueue(run));
     assert_eq!(receive(&mut set, 1).0.len(), 1);
@@ -224,6 +226,7 @@ fn duplicate_publish_reports_the_original_id() {
             priority: None,
             delay: None,
             group: 1,
+            fair: false,
         };
         let mut effects = set.run(Command::publish(run, Some(key))).into_iter();
         effects.find_map(|effect| match effect {

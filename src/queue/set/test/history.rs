@@ -201,6 +201,7 @@ fn long_history_is_paged_out_and_rewinds_in_one_step() {
             priority: None,
             delay: None,
             group: 0,
+            fair: false,
         };
         let mut effects = Vec::new();
         let meta = crate::Meta {

@@ -1,6 +1,7 @@
 //! Tests of the broker set state machine: individual behaviours, random command sequences, and comparison with a naive reference model.
 
 mod capacity;
+mod fair;
 mod groups;
 mod held;
 mod history;

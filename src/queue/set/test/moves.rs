@@ -56,6 +56,7 @@ fn publish_with_id(set: &mut TestSet, name: u128) -> Vec<Effect> {
         priority: None,
         delay: None,
         group: 0,
+        fair: false,
     };
     let (number, first) = (0, None);
     let key = DeduplicationKey {

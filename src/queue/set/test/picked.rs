@@ -63,6 +63,7 @@ fn publish_many(set: &mut TestSet, count: u64) -> Vec<Position> {
             priority: None,
             delay: None,
             group: 0,
+            fair: false,
         };
         let applied = set
             .machine
@@ -124,6 +125,7 @@ fn requeued_pick_is_delivered_first_and_a_delayed_one_keeps_waiting() {
         priority: None,
         delay: Some(Millis(50)),
         group: 0,
+        fair: false,
     }));
     let chosen = [second, delayed.plus(1)];
     assert_eq!(pick(&mut set, true, &chosen), chosen);

@@ -62,46 +62,49 @@ pub(super) fn config() -> impl Strategy<Value = QueueConfig> {
         ),
     );
     let pause = prop_oneof![3 => Just(0), 2 => 0..7u64].prop_map(PauseState);
-    (limits, times, rules, stream, pause).prop_map(|(l, t, r, s, pause)| QueueConfig {
-        pause,
-        message_ttl: t.0.map(Millis),
-        expires: t.1.filter(|at| *at > 60).map(Millis),
-        max_length: l.0,
-        max_length_bytes: l.1,
-        overflow: [
-            Overflow::DropHead,
-            Overflow::RejectPublish,
-            Overflow::RejectPublishDlx,
-        ][usize::from(l.2)],
-        dead_letters: l.3,
-        at_least_once: r.5.1,
-        max_priority: r.0,
-        default_priority: 0,
-        single_active: r.1,
-        active_by_priority: r.5.2,
-        delivery_limit: r.2,
-        receive_limit: r.5.3,
-        count_every_return: r.3,
-        visibility: Millis(t.2),
-        timeout_action: timeout_action(r.5.0),
-        auto_delete: r.4,
-        stream: (s.2 == 0).then_some(StreamRules {
-            max_age: s.0.map(Millis),
-            max_bytes: s.1,
-        }),
-        retain: s.3.0.map(|rewind| RetainConfig {
-            rewind: Millis(rewind),
-            retention: s.3.1.map(Millis),
-        }),
-        deduplication: s.3.2.map(Millis),
-        groups: s.2 == 1,
-        delayed_retry: t.3.then_some(DelayedRetry {
-            failed: true,
-            returned: r.3,
-            min: Millis(3),
-            max: Millis(7),
-        }),
-    })
+    (limits, times, rules, stream, pause, any::<bool>(), 0..3u8).prop_map(
+        |(l, t, r, s, pause, fair, default_priority)| QueueConfig {
+            pause,
+            message_ttl: t.0.map(Millis),
+            expires: t.1.filter(|at| *at > 60).map(Millis),
+            max_length: l.0,
+            max_length_bytes: l.1,
+            overflow: [
+                Overflow::DropHead,
+                Overflow::RejectPublish,
+                Overflow::RejectPublishDlx,
+            ][usize::from(l.2)],
+            dead_letters: l.3,
+            at_least_once: r.5.1,
+            max_priority: r.0,
+            default_priority,
+            single_active: r.1,
+            active_by_priority: r.5.2,
+            delivery_limit: r.2,
+            receive_limit: r.5.3,
+            count_every_return: r.3,
+            visibility: Millis(t.2),
+            timeout_action: timeout_action(r.5.0),
+            auto_delete: r.4,
+            stream: (s.2 == 0).then_some(StreamRules {
+                max_age: s.0.map(Millis),
+                max_bytes: s.1,
+            }),
+            retain: s.3.0.map(|rewind| RetainConfig {
+                rewind: Millis(rewind),
+                retention: s.3.1.map(Millis),
+            }),
+            deduplication: s.3.2.map(Millis),
+            groups: s.2 == 1,
+            fair,
+            delayed_retry: t.3.then_some(DelayedRetry {
+                failed: true,
+                returned: r.3,
+                min: Millis(3),
+                max: Millis(7),
+            }),
+        },
+    )
 }
 
 fn queue() -> impl Strategy<Value = QueueId> {
@@ -169,12 +172,13 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         prop::option::of(0..5u8),
         prop::option::of(0..9u64),
         0..4u32,
+        any::<bool>(),
     );
     prop_oneof![
-        12 => (queue(), 1..9u32, 0..30u32, options).prop_map(|(queue, count, size, (ttl, priority, delay, group))| {
+        12 => (queue(), 1..9u32, 0..30u32, options).prop_map(|(queue, count, size, (ttl, priority, delay, group, fair))| {
             Command::Enqueue(Enqueue {
                 queue, first: Position::new(0, 0), count, size, ttl: ttl.map(Millis), priority,
-                delay: delay.filter(|at| *at > 5).map(Millis), group,
+                delay: delay.filter(|at| *at > 5).map(Millis), group, fair,
             })
         }),
         5 => (consumer(), queue(), subscriber)

@@ -81,6 +81,7 @@ impl TestSet {
             priority,
             delay: None,
             group: 0,
+            fair: false,
         }))
     }
 
@@ -333,6 +334,7 @@ fn zero_ttl_expires_only_at_the_head() {
             priority: None,
             delay: None,
             group: 0,
+            fair: false,
         }))
     };
     assert_eq!(dead(&publish_with_zero_ttl(&mut set)).len(), 1);
@@ -439,6 +441,7 @@ fn long_queue_is_paged_out_and_delivered_in_order() {
             priority: None,
             delay: None,
             group: 0,
+            fair: false,
         };
         set.seq += 1;
         let source = Source {

@@ -324,6 +324,7 @@ fn long_stream_is_paged_out_and_a_seek_reads_one_page() {
             priority: None,
             delay: None,
             group: 0,
+            fair: false,
         });
         let source = Source { pipe, seq: index };
         let applied = set.machine.apply(source, enqueue, &mut effects);

@@ -9,6 +9,7 @@ use leveret_base::*;
 
 mod commands;
 mod dispatch;
+mod fair;
 mod groups;
 mod holders;
 mod pair;
@@ -78,6 +79,7 @@ struct ModelQueue {
     waiting_nodes: BTreeMap<NodeId, PipeId>,
     /// The group of the last message taken by the current receive.
     receiving_group: Option<u32>,
+    lanes: fair::ModelLanes,
 }
 
 #[derive(Debug)]
@@ -282,8 +284,9 @@ impl ReferenceModel {
                     };
                     q.delayed.sort_by_key(|(due, m)| (*due, m.position));
                     let count = q.delayed.iter().filter(|(due, _)| *due <= at).count();
-                    for (_, message) in q.delayed.drain(..count).collect::<Vec<_>>() {
+                    for (_, mut message) in q.delayed.drain(..count).collect::<Vec<_>>() {
                         if message.acquired == 0 {
+                            q.assign_lane(&mut message);
                             q.retain_message(&message, self.now);
                         }
                         q.make_visible(message, self.now);
@@ -450,9 +453,9 @@ impl ReferenceModel {
             let ttl = ttl.filter(|_| !q.is_stream());
             let delay = run.delay.map_or(0, |d| d.0);
             let level = run.priority.unwrap_or(q.config.default_priority);
-            let message = Message {
+            let mut message = Message {
                 position: run.first.plus(slot),
-                group: if q.config.groups { run.group } else { 0 },
+                group: q.stored_group(&run, self.sixth),
                 size: run.size,
                 expires: ttl.map(|ttl| self.now + delay + ttl.0),
                 level: level.min(q.config.max_priority.unwrap_or(0)),
@@ -482,6 +485,7 @@ impl ReferenceModel {
             }
             let alone = q.ready.is_empty();
             if delay == 0 {
+                q.assign_lane(&mut message);
                 q.retain_message(&message, self.now);
             }
             if delay > 0 {
@@ -577,6 +581,7 @@ fn supported_config(
     }
     config.receive_limit = config.receive_limit.filter(|_| fourth);
     config.groups &= fifth && config.stream.is_none();
+    config.fair &= sixth && !config.groups;
     if config.groups {
         (config.max_priority, config.retain) = (None, None);
     }

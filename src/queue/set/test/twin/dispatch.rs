@@ -162,7 +162,7 @@ impl ReferenceModel {
             && let Some(id) = self.next_consumer(queue)
             && let Some(index) = self.next_unexpired(queue)
         {
-            let message = self.take(queue, index);
+            let message = self.take_next(queue, index);
             self.deliver(queue, id, message);
         }
         self.dispatch_read_ahead(queue);

@@ -219,7 +219,7 @@ impl ReferenceModel {
         let Some(index) = self.next_unexpired(queue) else {
             return Reply::GotNothing;
         };
-        let message = self.take(queue, index);
+        let message = self.take_next(queue, index);
         let delivery = self.lease(queue, holder, message);
         self.next_unexpired(queue);
         self.dispatch(queue);
@@ -264,7 +264,7 @@ impl ReferenceModel {
             if !more || !runs.is_empty() && next.size > 0 && bytes > options.bytes {
                 break;
             }
-            let mut message = self.take(queue, index);
+            let mut message = self.take_next(queue, index);
             if message.receives == 0 {
                 message.received = now;
             }

@@ -30,6 +30,7 @@ impl ModelQueue {
             contended: None,
             waiting_nodes: BTreeMap::new(),
             receiving_group: None,
+            lanes: fair::ModelLanes::default(),
         }
     }
 
@@ -145,14 +146,6 @@ impl ModelQueue {
         rewound
     }
 
-    pub(super) fn top_regular(&self) -> Option<usize> {
-        let own = || self.ready.iter().filter(|m| !m.replayed);
-        let top = own().map(|m| m.level).max()?;
-        self.ready
-            .iter()
-            .position(|m| !m.replayed && m.level == top)
-    }
-
     pub(super) fn is_stream(&self) -> bool {
         self.config.stream.is_some()
     }
@@ -197,10 +190,6 @@ impl ModelQueue {
 
     pub(super) fn head_of(&self, level: u8) -> Option<usize> {
         self.ready.iter().position(|m| m.level == level)
-    }
-
-    pub(super) fn top(&self) -> Option<usize> {
-        self.head_of(self.ready.iter().map(|m| m.level).max()?)
     }
 
     /// Inserts a returned message at its original position, or appends a new one. In a stream, every message is appended and gets an

@@ -124,7 +124,7 @@ impl ReferenceModel {
             if urgent || config.groups {
                 return;
             }
-            let message = self.take(queue, index);
+            let message = self.take_next(queue, index);
             let delivery = Delivery {
                 read_ahead: true,
                 ..self.lease(queue, id, message)

@@ -1,0 +1,208 @@
+//! Fair queuing: message groups take turns, so that the backlog of one group does not delay the others.
+//!
+//! A message that becomes visible joins the *lane* of its group. A lane is a [`PriorityLevel`] from index [`FIRST_LANE`] on, so paging,
+//! expiry, requeuing, rewind and snapshots treat it like any other level. All lanes have the queue's default priority. They and the level
+//! of that priority, which holds the messages without a group, deliver one message each in turn. Other priorities have no lanes.
+//!
+//! A group without a lane takes over the shortest one, and waits behind the messages that are still there. That lane is empty unless more
+//! than [`LANES_MAX`] groups have messages waiting. A group with a large backlog therefore keeps its lane and delays no other group,
+//! however many groups there are. A message that has joined a lane no longer records its group, and returns to that lane if it is requeued.
+//!
+//! A lane keeps fewer than `3 * LANE_PAGE_RUNS` runs in memory. Choosing a lane costs O(lanes), and a queue has none until its first
+//! message that is scheduled fairly.
+
+use std::cmp::Reverse;
+
+use super::command::{Enqueue, QueueConfig};
+use super::lease::Piece;
+use super::pages::RUNS_MAX;
+use super::priority_level::PriorityLevel;
+use super::queue::{Queue, QueueContext};
+use leveret_base::{ClusterLevel, limits};
+
+/// The level index of the first lane. Lower indexes are priorities.
+const FIRST_LANE: usize = limits::FAIR_PRIORITY_MAX as usize + 1;
+/// Maximum number of lanes. A level index is a `u8`.
+const LANES_MAX: usize = u8::MAX as usize + 1 - FIRST_LANE;
+/// Number of runs in a page of a lane. It is smaller than for a priority level, because a queue has many lanes.
+const LANE_PAGE_RUNS: usize = 1024;
+
+/// The lanes of one queue. Their messages are in [`Queue::levels`].
+#[derive(Debug, Default)]
+pub(super) struct Lanes {
+    /// For each lane, the group whose new messages it receives.
+    pub groups: Vec<u32>,
+    /// The index of the level that had the last turn.
+    pub last_turn: u8,
+    /// The lane at which the next search for the shortest one starts.
+    pub next_search: u8,
+}
+
+impl Lanes {
+    /// Assigns the shortest lane to a group, and returns it. Equally short lanes are used in rotation, so that a group keeps its lane, and
+    /// with it the order of its requeued messages, for as long as possible.
+    fn take_over(&mut self, group: u32, backlog: impl Fn(usize) -> u64) -> usize {
+        let rotation =
+            (0..LANES_MAX).map(|step| (usize::from(self.next_search) + step) % LANES_MAX);
+        let lane = rotation.min_by_key(|lane| backlog(*lane)).unwrap_or(0);
+        self.groups.resize(self.groups.len().max(lane + 1), 0);
+        self.groups[lane] = group;
+        self.next_search = (lane + 1) as u8;
+        lane
+    }
+}
+
+impl QueueConfig {
+    /// Whether the queue can have lanes.
+    pub(super) fn supports_fair_queuing(&self) -> bool {
+        !self.groups
+            && self.stream.is_none()
+            && self.max_priority.unwrap_or(0) <= limits::FAIR_PRIORITY_MAX
+    }
+
+    /// The priority level of a message with this priority property.
+    pub(super) fn level_of(&self, priority: Option<u8>) -> u8 {
+        priority
+            .unwrap_or(self.default_priority)
+            .min(self.max_priority.unwrap_or(0))
+    }
+
+    /// Whether these messages join the lane of their group, if they have one.
+    pub(super) fn schedules_fairly(&self, run: &Enqueue, level: ClusterLevel) -> bool {
+        (self.fair || run.fair)
+            && level >= ClusterLevel::SIXTH
+            && self.supports_fair_queuing()
+            && self.level_of(run.priority) == self.level_of(None)
+    }
+}
+
+impl Queue {
+    fn is_lane(&self, level: u8) -> bool {
+        self.lanes.is_some() && usize::from(level) >= FIRST_LANE
+    }
+
+    /// The priority of the messages in a level.
+    pub(super) fn priority_of(&self, level: u8) -> u8 {
+        match self.is_lane(level) {
+            true => self.config.level_of(None),
+            false => level,
+        }
+    }
+
+    /// The number of runs in a page of this level.
+    pub(super) fn page_runs(&self, level: u8) -> usize {
+        match self.is_lane(level) {
+            true => LANE_PAGE_RUNS,
+            false => RUNS_MAX,
+        }
+    }
+
+    /// Whether the run must join a lane when it becomes visible.
+    pub(super) fn needs_lane(&self, piece: &Piece) -> bool {
+        piece.run.group > 0 && self.groups.is_none()
+    }
+
+    /// Moves a run that becomes visible for the first time to the lane of its group.
+    pub(super) fn assign_lane(&mut self, piece: &mut Piece) {
+        if !self.needs_lane(piece) {
+            return;
+        }
+        let group = std::mem::take(&mut piece.run.group);
+        let lanes = self.lanes.get_or_insert_default();
+        let own = lanes.groups.iter().position(|owner| *owner == group);
+        let backlog = |lane| {
+            self.levels
+                .get(FIRST_LANE + lane)
+                .map_or(0, PriorityLevel::backlog)
+        };
+        let lane = own.unwrap_or_else(|| lanes.take_over(group, backlog));
+        piece.level = (FIRST_LANE + lane) as u8;
+    }
+
+    /// The indexes of the levels that take turns, starting with the one after `last`.
+    fn turns_after(&self, last: u8) -> impl Iterator<Item = usize> + use<> {
+        let end = self.levels.len().max(FIRST_LANE);
+        let next = (usize::from(last) + 1).clamp(FIRST_LANE, end);
+        let ungrouped = usize::from(self.config.level_of(None));
+        (next..end).chain([ungrouped]).chain(FIRST_LANE..next)
+    }
+
+    /// The highest priority level for which `has_messages` is true. Lanes are not considered.
+    fn highest_level(&self, has_messages: impl Fn(&PriorityLevel) -> bool) -> Option<u8> {
+        let end = if self.lanes.is_some() {
+            FIRST_LANE
+        } else {
+            usize::MAX
+        };
+        let mut priorities = self.levels.iter().take(end);
+        priorities.rposition(has_messages).map(|at| at as u8)
+    }
+
+    /// The lanes, unless a message in level `highest` has precedence over them.
+    fn lanes_unless_outranked(&self, highest: Option<u8>) -> Option<&Lanes> {
+        let lanes = self.lanes.as_deref();
+        lanes.filter(|_| highest <= Some(self.config.level_of(None)))
+    }
+
+    /// The level that holds the next message to deliver.
+    pub(super) fn next_level(&self) -> Option<u8> {
+        let highest = self.highest_level(|level| !level.is_empty());
+        let Some(lanes) = self.lanes_unless_outranked(highest) else {
+            return highest;
+        };
+        let has_messages = |at: &usize| self.levels.get(*at).is_some_and(|level| !level.is_empty());
+        let next = self.turns_after(lanes.last_turn).find(has_messages);
+        next.map(|at| at as u8).or(highest)
+    }
+
+    /// Takes up to `max` messages for delivery from [`Self::next_level`], but only one if another lane is waiting for its turn.
+    pub(super) fn take_next(
+        &mut self,
+        level: u8,
+        mut max: u64,
+        context: &mut QueueContext,
+    ) -> Option<Piece> {
+        if self.lanes.is_some() && self.priority_of(level) == self.config.level_of(None) {
+            self.lanes.get_or_insert_default().last_turn = level;
+            if max > 1 && self.next_level() != Some(level) {
+                max = 1;
+            }
+        }
+        self.take(level, max, context)
+    }
+
+    /// The level from which a full queue drops messages, and how many it may drop before it chooses again. Among lanes that is the longest,
+    /// so that the group which filled the queue loses its messages first.
+    pub(super) fn level_to_drop(&self) -> Option<(u8, u64)> {
+        let highest = self.highest_level(|level| !level.has_no_regular());
+        let whole_level = highest.map(|level| (level, u64::MAX));
+        if self.lanes_unless_outranked(highest).is_none() {
+            return whole_level;
+        }
+        let lengths = || {
+            self.turns_after(u8::MAX).filter_map(|at| {
+                let level = self
+                    .levels
+                    .get(at)
+                    .filter(|level| !level.has_no_regular())?;
+                Some((at, level.ready.live_messages()))
+            })
+        };
+        let Some((longest, length)) = lengths().min_by_key(|(_, length)| Reverse(*length)) else {
+            return whole_level;
+        };
+        let others = lengths().filter(|(at, _)| *at != longest);
+        let second = others.map(|(_, length)| length).max();
+        Some((
+            longest as u8,
+            second.map_or(u64::MAX, |second| (length - second).max(1)),
+        ))
+    }
+
+    /// The levels with their indexes, highest priority first. The messages without a group precede the lanes.
+    pub(super) fn levels_by_priority(&self) -> Vec<(u8, &PriorityLevel)> {
+        let mut levels: Vec<_> = (0..=u8::MAX).zip(&self.levels).collect();
+        levels.sort_by_key(|(at, _)| Reverse(self.priority_of(*at)));
+        levels
+    }
+}
