@@ -8,7 +8,7 @@ use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
 use leveret_base::Millis;
 use leveret_core::ReceivedMessage;
-use leveret_core::fifo::{DEDUPLICATION, GROUP, SEQUENCE};
+use leveret_core::fifo::{DEDUPLICATION, FAIR, GROUP, SEQUENCE};
 
 /// A message from a subscription's queue, ready to be filtered and formatted.
 #[derive(Clone, Debug, Default)]
@@ -51,11 +51,11 @@ impl PushMessage {
         }
     }
 
-    /// Returns the headers that a FIFO queue uses for ordering and deduplication.
+    /// Returns the headers that a queue uses for ordering, fair queuing and deduplication.
     #[must_use]
     pub fn fifo_headers(&self) -> FieldTable {
         let mut fifo_headers = FieldTable::default();
-        for name in [GROUP, DEDUPLICATION, SEQUENCE] {
+        for name in [GROUP, FAIR, DEDUPLICATION, SEQUENCE] {
             if let Some(value) = self.headers.inner().get(name) {
                 fifo_headers.insert(name.into(), value.clone());
             }

@@ -81,7 +81,7 @@ impl CmqCall {
 
     pub async fn clear(&self) -> ActionResult {
         let queue = self.queue()?;
-        self.direct().purge(&queue.name).await?;
+        self.direct().purge_all(&queue.name).await?;
         empty_response()
     }
 

@@ -83,6 +83,7 @@ pub fn add_fifo_headers(
     let group = id(members, "MessageGroupId")?;
     if let Some(group) = group {
         headers.insert(GROUP.into(), text(group));
+        headers.insert(fifo::FAIR.into(), AMQPValue::Boolean(true));
     }
     let deduplication_id = id(members, "MessageDeduplicationId")?;
     if !topic.is_fifo() {
