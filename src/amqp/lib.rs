@@ -10,6 +10,7 @@ mod error;
 mod frame;
 mod layout;
 mod method;
+pub mod oversized;
 mod plain;
 mod properties;
 mod table;

@@ -177,7 +177,7 @@ impl Channel {
             return;
         };
         let tag = self.unacked.deliver(lease);
-        let (id, frame_max) = (self.id, core.frame_max);
+        let id = self.id;
         encode::get_ok(
             &mut core.output,
             id,
@@ -187,7 +187,6 @@ impl Channel {
             &routing_key,
             messages,
         );
-        let properties = core.config.stamps.on_delivery(&properties.0, core.now);
-        encode::content(&mut core.output, id, frame_max, &properties, &body);
+        core.send_delivered_content(id, &properties.0, &body);
     }
 }

@@ -7,6 +7,7 @@ use amq_protocol::protocol::{basic, channel, confirm, connection, exchange, queu
 use bytes::BytesMut;
 
 use super::{ChannelRequest, Request, SessionConfig, Settlement};
+use leveret_amqp::oversized::{fits_frame, omit_largest_headers};
 use leveret_amqp::{AMQPClass, Method, ProtocolError, ReplyCode, ShortString, encode};
 use leveret_base::{ChannelId, Millis};
 
@@ -58,6 +59,23 @@ impl Core {
 
     pub fn send(&mut self, channel: ChannelId, method: &AMQPClass) {
         encode::method(&mut self.output, channel, method);
+    }
+
+    /// Sends the properties and body of a delivered message.
+    ///
+    /// Headers are omitted only from a message that no AMQP client could have published to this broker. Like RabbitMQ, the broker
+    /// otherwise ignores a consumer's smaller `frame_max` for properties, because most clients accept the larger frame.
+    #[inline]
+    pub fn send_delivered_content(&mut self, channel: ChannelId, properties: &[u8], body: &[u8]) {
+        let mut properties = self.config.stamps.on_delivery(properties, self.now);
+        if !fits_frame(&properties, self.frame_max)
+            && !fits_frame(&properties, self.config.frame_max)
+        {
+            properties = omit_largest_headers(&properties, self.frame_max)
+                .to_vec()
+                .into();
+        }
+        encode::content(&mut self.output, channel, self.frame_max, &properties, body);
     }
 
     #[inline]

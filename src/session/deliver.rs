@@ -76,9 +76,7 @@ impl Session {
             exchange,
             routing_key,
         );
-        let core = &mut self.core;
-        let properties = core.config.stamps.on_delivery(properties, core.now);
-        encode::content(&mut core.output, channel, core.frame_max, &properties, body);
+        self.core.send_delivered_content(channel, properties, body);
         true
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leveret_amqp::FieldTable;
+use leveret_amqp::oversized::{OMITTED_HEADERS, fits_frame};
 use leveret_client::QueueDeclaration;
 use leveret_core::{Broker, Publication};
 
@@ -63,6 +64,23 @@ pub(super) enum Endpoint {
 }
 
 impl Endpoint {
+    /// Returns whether a message can be forwarded to `to` with all of its headers. AMQP 0-9-1 limits them to one frame.
+    pub(super) fn can_forward(&self, to: &Self, message: &Publication) -> bool {
+        // The allowance for the headers that the shovel adds.
+        const ADDED_BYTES: u32 = 1024;
+        let properties = &message.properties;
+        let incomplete = matches!(self, Self::Remote(_))
+            && properties.header(OMITTED_HEADERS.as_bytes()).is_some();
+        let fits = match to {
+            Self::Local(_) => true,
+            Self::Remote(remote) => fits_frame(
+                &properties.0,
+                remote.frame_max().saturating_sub(ADDED_BYTES),
+            ),
+        };
+        fits && !incomplete
+    }
+
     /// Connects to one `end`, the source or the destination. `name` is the client-provided connection name.
     pub(super) async fn connect(
         node: &Arc<Broker>,

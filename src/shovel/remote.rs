@@ -38,8 +38,8 @@ use super::endpoint::{BlockedProbe, DeclaredQueue, Delivery, PublishOutcome, Set
 use super::error::ShovelError;
 use super::uri::ShovelUri;
 
-/// The maximum frame size in bytes.
-const FRAME_MAX: u32 = 32 * 1024;
+/// The maximum frame size in bytes. A message's properties must fit into one frame, so this is RabbitMQ's default.
+const FRAME_MAX: u32 = 128 * 1024;
 /// The user name and password that RabbitMQ's client uses by default.
 const DEFAULT_USER: &str = "guest";
 
@@ -57,6 +57,11 @@ pub(super) struct RemoteEndpoint {
 }
 
 impl RemoteEndpoint {
+    /// Returns the negotiated maximum frame size.
+    pub(super) fn frame_max(&self) -> u32 {
+        self.connection.configuration().frame_max()
+    }
+
     pub(super) async fn open(
         node: &Arc<Broker>,
         uri: &ShovelUri,

@@ -3,8 +3,8 @@
 //! Available deliveries are published as a batch. Confirms arrive in order, and their deliveries are acknowledged together. A message that
 //! the destination refuses is retried, and no more are taken for [`REFUSED_PAUSE`].
 //!
-//! A message that must stay in the source (its original queue is unknown, or it does not match the filter) is held unsettled until the
-//! transfer ends. All held messages are then requeued together, so they keep their positions.
+//! A message that must stay in the source (its original queue is unknown, it does not match the filter, or its headers are too large) is
+//! held unsettled until the transfer ends. All held messages are then requeued together, so they keep their positions.
 //!
 //! A held message uses no memory here, and at most [`HELD_MAX`] are held. A consumer that holds half of its prefetch is replaced by a new
 //! one, so at most twice the prefetch is in memory. Connecting and restarting are in `worker`.
@@ -57,8 +57,8 @@ pub(super) struct ShovelTransfer<'a> {
 pub(super) struct InFlight {
     /// With confirms: the messages in publish order.
     unconfirmed: VecDeque<Unconfirmed>,
-    /// Without confirms: the last tag and the size of the batch that the destination is sending.
-    sending: Option<(u64, u32)>,
+    /// Without confirms: the tags of the batch that the destination is sending.
+    sending: Vec<u64>,
 }
 
 /// The state of messages that were delivered to the shovel but are neither forwarded nor in flight.
@@ -78,6 +78,7 @@ pub(super) struct HeldMessages {
     started_at: Millis,
     /// Whether a message was retried after later ones, which rules out acknowledging with `multiple`.
     out_of_order: bool,
+    too_large_logged: bool,
 }
 
 /// The reason why a transfer ended.
@@ -109,6 +110,7 @@ impl Default for HeldMessages {
             late: 0,
             started_at: WallClock.now(),
             out_of_order: false,
+            too_large_logged: false,
         }
     }
 }
@@ -296,15 +298,30 @@ impl ShovelTransfer<'_> {
         let filter = self.definition.filter.as_deref();
         let matches = |delivery: &Delivery| filter.is_none_or(|filter| filter.matches(delivery));
         let (batch, others): (Vec<_>, Vec<_>) = batch.into_iter().partition(matches);
-        let others: Vec<u64> = others.iter().map(|other| other.tag).collect();
+        let (batch, too_large): (Vec<_>, Vec<_>) = batch
+            .into_iter()
+            .partition(|one| self.from.can_forward(self.to, &one.message));
+        if !too_large.is_empty() && !std::mem::replace(&mut self.held.too_large_logged, true) {
+            let queue = &self.queue;
+            tracing::warn!(
+                queue,
+                "a shovel leaves messages in its source, because their headers do not fit into an AMQP frame"
+            );
+        }
+        let others: Vec<u64> = others
+            .iter()
+            .chain(&too_large)
+            .map(|other| other.tag)
+            .collect();
         self.leave_in_source(&others, idle && batch.is_empty())
             .await?;
-        let Some(last) = batch.last().map(|delivery| delivery.tag) else {
+        if batch.is_empty() {
             return Ok(0);
-        };
+        }
+        let tags: Vec<u64> = batch.iter().map(|delivery| delivery.tag).collect();
         let count = batch.len() as u32;
         if self.definition.ack_mode == AckMode::NoAck {
-            self.ack(last).await?;
+            self.ack_batch(&tags).await?;
         }
         let mut messages = Vec::with_capacity(batch.len());
         for Delivery { tag, message } in batch {
@@ -317,7 +334,7 @@ impl ShovelTransfer<'_> {
             messages.push(self.forwarding.apply(message));
         }
         if self.definition.ack_mode != AckMode::OnConfirm {
-            self.in_flight.sending = Some((last, count));
+            self.in_flight.sending = tags;
         }
         let publish = self.to.publish(messages, self.forwarding.is_mandatory());
         self.from.serve_during(publish).await?;
@@ -326,13 +343,22 @@ impl ShovelTransfer<'_> {
 
     /// Completes a batch that needs no confirms. Call it once the destination has no unsent messages.
     async fn finish_sending(&mut self) -> Result<(), ShovelError> {
-        let Some((last, count)) = self.in_flight.sending.take() else {
-            return Ok(());
-        };
+        let tags = std::mem::take(&mut self.in_flight.sending);
         if self.definition.ack_mode == AckMode::OnPublish {
-            self.ack(last).await?;
+            self.ack_batch(&tags).await?;
         }
-        self.progress.forwarded += u64::from(count);
+        self.progress.forwarded += tags.len() as u64;
+        Ok(())
+    }
+
+    /// Acknowledges a batch that needs no confirms. An ack with `multiple` would also cover any held messages.
+    async fn ack_batch(&mut self, tags: &[u64]) -> Result<(), ShovelError> {
+        if let Some(last) = tags.last().filter(|_| self.held.count == 0) {
+            return self.ack(*last).await;
+        }
+        for tag in tags {
+            self.ack_one(*tag).await?;
+        }
         Ok(())
     }
 
