@@ -23,8 +23,12 @@ use leveret_runtime::BoxedTask;
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{GroupUsage, QueueRecord, TopologyCommand, TraceMode};
 
+use super::dead_letter_rules::{
+    may_cycle, receive_history, retains, target_of, warn_of_missing_target,
+};
 use super::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
 use super::death::{DeadLetterProperties, Death, routing_keys};
+use super::log_limit::LogLimit;
 use super::message_trace;
 use super::node::Broker;
 use super::parts::drop_parts;
@@ -61,6 +65,7 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
         paused: VecDeque::new(),
         parts_version: 0,
         events: Vec::new(),
+        missing_logged: LogLimit::default(),
     };
     worker.run(effects).await;
 }
@@ -101,6 +106,7 @@ struct Worker {
     /// The placement version with which dead letters are being routed.
     parts_version: u64,
     events: Vec<Event>,
+    missing_logged: LogLimit,
 }
 
 /// A dead letter that has been read and routed.
@@ -198,7 +204,7 @@ impl Worker {
             return;
         }
         let max = match self.record(queue) {
-            Some(record) if record.retains_dead_letters() => RETAINED_IN_FLIGHT_MAX,
+            Some(record) if retains(&record) => RETAINED_IN_FLIGHT_MAX,
             _ => IN_FLIGHT_PER_QUEUE_MAX,
         };
         let Some((last, room)) = self.retained.next_fetch(set, queue, max) else {
@@ -242,14 +248,19 @@ impl Worker {
         };
         let mut flight = InFlightLetter {
             letter,
-            retains: record.is_some_and(|record| record.retains_dead_letters()),
+            retains: record.as_ref().is_some_and(retains),
             remaining: 0,
             refused: false,
             outcome_unknown: false,
         };
         match prepared {
             Prepared::Discard => {}
-            Prepared::Unroutable => flight.refused = true,
+            Prepared::Unroutable => {
+                flight.refused = true;
+                if let Some(record) = record.filter(|_| flight.retains) {
+                    warn_of_missing_target(&self.missing_logged, &record);
+                }
+            }
             Prepared::Unreadable => {
                 return self
                     .retained
@@ -460,7 +471,7 @@ impl Worker {
     /// Reads a dead letter and routes it.
     async fn prepare(&self, set: SetId, record: &QueueRecord, letter: &DeadLetter) -> Prepared {
         let cluster = &self.node.cluster;
-        let target = record.dead_letter_for(letter.reason).cloned();
+        let target = target_of(record, letter.reason);
         let (Some(target), Some(handle)) = (target, cluster.set(set)) else {
             return Prepared::Discard;
         };
@@ -480,6 +491,7 @@ impl Worker {
             queue: &record.name,
             reason: letter.reason,
             now,
+            receives: receive_history(record, letter.reason, &payload),
         };
         let mut death_headers = DeadLetterProperties::record_death(&message, &death);
         let headers = RawProperties(message.properties.clone()).headers();
@@ -586,7 +598,9 @@ impl Worker {
                 let name = topology
                     .queue_by_id(target.queue)
                     .map(|record| &*record.name);
-                name.is_some_and(|name| !death_headers.would_cycle(name, reason))
+                name.is_some_and(|name| {
+                    may_cycle(record, reason) || !death_headers.would_cycle(name, reason)
+                })
             });
             let traces = topology.trace_mode(&record.vhost, exchange, &targets);
             let groups = topology.group_usage(&targets);

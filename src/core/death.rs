@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 
+use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldArray, FieldTable, LongString, Properties, RawProperties};
 use leveret_base::Millis;
 use leveret_queue::batch::Message;
@@ -16,6 +17,50 @@ pub(super) struct Death<'a> {
     pub queue: &'a str,
     pub reason: DeathReason,
     pub now: Millis,
+    /// Set if the queue's receive limit moves the message to its dead-letter queue.
+    pub receives: Option<ReceiveHistory>,
+}
+
+/// The header that counts a dead letter's receives in earlier queues.
+pub(super) const EARLIER_RECEIVES: &str = "x-earlier-receive-count";
+/// The header with the time at which a dead letter was first sent, in milliseconds since the Unix epoch.
+pub(super) const FIRST_SENT: &str = "x-sent-timestamp";
+
+/// The facts about a message that SQS keeps across queues.
+pub(super) struct ReceiveHistory {
+    /// The number of receives in this queue.
+    pub count: u64,
+    /// The time at which it entered this queue. `None` if its age restarts in the dead-letter queue.
+    pub sent: Option<Millis>,
+}
+
+/// Updates the headers that record a [`ReceiveHistory`]. Those of a message that is not a dead letter yet are left over from a redrive.
+fn record_receives(
+    headers: &mut FieldTable,
+    receives: Option<&ReceiveHistory>,
+    is_dead_letter: bool,
+) {
+    if !is_dead_letter
+        && [EARLIER_RECEIVES, FIRST_SENT]
+            .iter()
+            .any(|name| headers.contains_key(name))
+    {
+        let mut kept = headers.inner().clone();
+        kept.retain(|name, _| ![EARLIER_RECEIVES, FIRST_SENT].contains(&name.as_str()));
+        *headers = kept.into();
+    }
+    let Some(receives) = receives else {
+        return;
+    };
+    let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    let earlier = get_field(headers, EARLIER_RECEIVES)
+        .and_then(as_int)
+        .unwrap_or(0);
+    let count = earlier.saturating_add(number(receives.count));
+    headers.insert(EARLIER_RECEIVES.into(), AMQPValue::LongLongInt(count));
+    if let Some(sent) = receives.sent.filter(|_| !headers.contains_key(FIRST_SENT)) {
+        headers.insert(FIRST_SENT.into(), AMQPValue::LongLongInt(number(sent.0)));
+    }
 }
 
 /// The new properties of a dead-lettered message, and its `x-death` entries, most recent first.
@@ -61,6 +106,11 @@ impl DeadLetterProperties {
         } else {
             Vec::new()
         };
+        record_receives(
+            &mut headers,
+            death.receives.as_ref(),
+            message.flags.dead_lettered,
+        );
         let reason = death_reason(death.reason);
         let existing = history.iter().position(|entry| {
             field_equals(entry, "queue", death.queue) && field_equals(entry, "reason", reason)

@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use leveret_amqp::RawProperties;
+use leveret_amqp::value::as_int;
 use leveret_base::uuid::uuid_from_bytes;
 use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, Position, SetId};
 use leveret_client::Lease;
@@ -24,6 +25,7 @@ use leveret_topology::{Permission, QueueKind, QueueRecord};
 
 use super::SettleOutcome;
 use super::attempts::ReceivedBatch;
+use super::death::{EARLIER_RECEIVES, FIRST_SENT};
 use super::deliver::with_count_headers;
 use super::direct::{DirectClient, FetchedMessage};
 use super::node::Broker;
@@ -64,9 +66,32 @@ pub struct ReceivedMessage {
     pub at: Millis,
     /// How often it was received, this time included.
     pub receive_count: u32,
+    /// Whether the broker has dead-lettered it.
+    pub is_dead_letter: bool,
 }
 
 impl ReceivedMessage {
+    fn dead_letter_number(&self, header: &str) -> Option<u64> {
+        let value = self
+            .is_dead_letter
+            .then(|| self.message.properties.header(header.as_bytes()))??;
+        u64::try_from(as_int(&value)?).ok()
+    }
+
+    /// Returns how often it was received, including from the queues whose receive limit it has passed.
+    #[must_use]
+    pub fn total_receive_count(&self) -> u64 {
+        let earlier = self.dead_letter_number(EARLIER_RECEIVES).unwrap_or(0);
+        earlier.saturating_add(self.receive_count.into())
+    }
+
+    /// Returns the time at which it was sent. A receive limit does not change that time, except in a FIFO queue.
+    #[must_use]
+    pub fn sent_at(&self) -> Millis {
+        self.dead_letter_number(FIRST_SENT)
+            .map_or(self.published, Millis)
+    }
+
     /// Returns the publisher's `message_id`, or else an ID derived from the message's location, which is the same on every receive.
     #[must_use]
     pub fn id(&self) -> Cow<'_, str> {
@@ -435,6 +460,7 @@ impl DirectClient {
                 first_received: run.first,
                 at,
                 receive_count: run.receives,
+                is_dead_letter: message.flags.dead_lettered,
             });
         }
         let kind = QueueType::of(record.kind);
