@@ -37,12 +37,13 @@ use leveret_amqp_server::AmqpSettings;
 use leveret_cluster::FailureTimeouts;
 use leveret_core::alarm::total_memory_bytes;
 use leveret_core::{AccessConfig, ObjectLimits};
+use leveret_management::api::ConfiguredAccessKey;
 use leveret_management::{ApiOptions, MetricsOptions};
 use leveret_net::socket::SocketOptions;
 use leveret_net::tls::{NameFrom, TlsOptions};
 use leveret_pubsub::push::{AddressGuard, MailOptions};
 use leveret_session::SessionConfig;
-use leveret_sqs::QueuesOptions;
+use leveret_sqs::{Declarations, QueuesOptions};
 use leveret_topology::QueueDefaults;
 use leveret_trace::CollectorEndpoint;
 
@@ -147,6 +148,10 @@ pub struct Config {
     pub http_tls: TlsOptions,
     /// The region and address that the HTTP queue APIs report to clients. Default `us-east-1`, and the address that the client used.
     pub queues_http: QueuesOptions,
+    /// The access keys to create at startup. Default none.
+    pub access_keys: Vec<ConfiguredAccessKey>,
+    /// The SQS queues and SNS topics to create at startup. Default none.
+    pub declarations: Declarations,
     /// The addresses to which topics may push messages. Default public addresses only.
     pub push: AddressGuard,
     /// CA certificates for push endpoints, in addition to those that the host trusts. Default none.
@@ -330,6 +335,8 @@ impl Default for Config {
             http_named: false,
             http_tls: TlsOptions::default(),
             queues_http: QueuesOptions::default(),
+            access_keys: Vec::new(),
+            declarations: Declarations::default(),
             push: AddressGuard::default(),
             push_authorities: None,
             mail: MailOptions::default(),

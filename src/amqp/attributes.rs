@@ -162,7 +162,7 @@ pub fn from_properties(properties: &RawProperties, names: &[String]) -> Attribut
     let wanted = |name: &str| {
         names.iter().any(|wanted| match wanted.strip_suffix(".*") {
             Some(prefix) => name.starts_with(prefix),
-            None => wanted == "All" || wanted == name,
+            None => wanted == "All" || wanted == "*" || wanted == name,
         })
     };
     let headers = properties.headers().unwrap_or_default();

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use super::keys::declarations::DeclarationsDraft;
 use super::keys::defaults::VhostDefaultsDraft;
 use super::keys::logs;
 use super::keys::network::{AMQP, HTTP, MANAGEMENT, PROMETHEUS};
@@ -34,6 +35,7 @@ pub struct ConfigDraft {
     pub(super) name_from: (String, AlternativeName, usize),
     pub(super) tags_configured: bool,
     pub(super) rules: VhostDefaultsDraft,
+    pub(super) declarations: DeclarationsDraft,
     pub(super) log: logs::LogFileDraft,
     pub(super) otlp: OtlpDraft,
     /// The credential validator: backend name, minimum length and pattern.
@@ -128,6 +130,7 @@ impl ConfigDraft {
             name_from: (String::new(), AlternativeName::default(), 0),
             tags_configured: false,
             rules: VhostDefaultsDraft::default(),
+            declarations: DeclarationsDraft::default(),
             log: logs::LogFileDraft::default(),
             otlp: OtlpDraft::default(),
             validator: (String::new(), 1, String::new()),
@@ -200,6 +203,7 @@ impl ConfigDraft {
             _ => PasswordRule::Any,
         };
         self.config.otlp = self.otlp.finish()?;
+        self.declarations.finish(&mut self.config)?;
         self.config.log_file = self.log.finish();
         // Without a log file, always log to the console.
         self.config.log_console |= self.config.log_file.is_none();

@@ -98,6 +98,17 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
     assign(&mut draft, settings, &mut notes, &mut problems);
     environment::apply(&mut draft, env, &mut notes, &mut problems);
     draft.otlp.apply_environment(env, &mut notes, &mut problems);
+    for (name, expected) in draft.declarations.apply_environment(env) {
+        let place = ConfigLocation {
+            source: "environment".into(),
+            line: 0,
+        };
+        problems.push(ConfigError::BadValue {
+            place,
+            key: name.to_owned(),
+            expected,
+        });
+    }
     if !problems.is_empty() {
         return Err(ConfigErrors(problems));
     }

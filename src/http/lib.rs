@@ -7,6 +7,6 @@ pub mod time_limits;
 pub mod url;
 pub mod web;
 
-pub use services::{ClusterServices, ShovelRefused};
+pub use services::{ClusterServices, ShovelRefused, ShovelResult};
 pub use time_limits::TimeLimits;
 pub use web::{ClientAddress, WebListener};

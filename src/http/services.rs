@@ -14,6 +14,9 @@ pub trait ClusterServices: Send + Sync {
     /// Returns the time limits of HTTP requests.
     fn time_limits(&self) -> TimeLimits;
 
+    /// Returns the reason why this node cannot serve requests now, if there is one.
+    fn unavailable_reason(&self) -> Option<&'static str>;
+
     /// Returns the current statistics of these queues, in the same order. An unreachable partition counts as empty.
     fn queue_stats<'a>(&'a self, queues: &'a [QueueRecord]) -> BoxFuture<'a, Vec<QueueStats>>;
 
@@ -34,8 +37,28 @@ pub trait ClusterServices: Send + Sync {
     /// Returns a shovel's status as the management API lists it, or `None` if it is not defined.
     fn shovel_status<'a>(&'a self, vhost: &'a str, name: &'a str) -> BoxFuture<'a, Option<Value>>;
 
+    /// Returns the result of the last shovel with this name that has ended, if the node that ran it still knows it.
+    fn shovel_result<'a>(
+        &'a self,
+        vhost: &'a str,
+        name: &'a str,
+    ) -> BoxFuture<'a, Option<ShovelResult>>;
+
     /// Stops a shovel by deleting its definition.
     fn stop_shovel<'a>(&'a self, vhost: &'a str, name: &'a str) -> BoxFuture<'a, ()>;
+}
+
+/// The result of a shovel that has ended.
+#[derive(Clone, Copy, Debug)]
+pub struct ShovelResult {
+    /// The time at which it ended.
+    pub ended_at: Millis,
+    /// Whether it was stopped before it had finished.
+    pub stopped: bool,
+    /// The number of messages that it moved.
+    pub forwarded: u64,
+    /// The number of messages that it examined and left in the source.
+    pub skipped: u64,
 }
 
 /// The reason that a shovel could not be defined.

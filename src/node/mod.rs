@@ -1,13 +1,14 @@
 //! Starts a node's components in order, and stops them in reverse, as specified by a [`Config`].
 //!
-//! The submodules are `identity` (the data directory), `store` (initial data and replica options), `listeners`, `about` (static node
-//! information), `telemetry` (logging) and `systemd`. Signals and the command line are in `cli`.
+//! The submodules are `identity` (the data directory), `store` (initial data and replica options), `listeners`, `definitions`,
+//! `about` (static node information), `telemetry` (logging) and `systemd`. Signals and the command line are in `cli`.
 
 mod about;
 #[cfg(test)]
 mod client_api_test;
 #[cfg(test)]
 mod deadline_test;
+mod definitions;
 pub mod identity;
 #[cfg(test)]
 mod limits_test;
@@ -48,6 +49,7 @@ use leveret_sqs::QueueApi;
 use leveret_trace::{self as trace, TraceOptions};
 
 pub use about::about;
+use definitions::{HttpObjects, configure_default_vhost, import_definitions};
 use identity::{DataDirectory, IdentityError, StoredIdentity};
 use listeners::{BoundListeners, HttpServices, TlsServers, bind};
 use store::{group_options, seed};
@@ -84,6 +86,17 @@ pub enum NodeError {
         /// The reason.
         why: String,
     },
+    /// A configured access key could not be stored.
+    #[error("cannot create the configured access key '{id}': {why}")]
+    AccessKey {
+        /// The key's ID.
+        id: String,
+        /// The reason.
+        why: String,
+    },
+    /// A configured queue or topic could not be created.
+    #[error(transparent)]
+    Declaration(#[from] leveret_sqs::DeclarationError),
     /// An inter-node certificate or key cannot be read.
     #[error("{path}: {error}")]
     PeerTls {
@@ -227,8 +240,15 @@ impl Running {
             Arc::clone(&node),
             api::cluster_services(&api),
             pushes,
-            config.queues_http,
+            config.queues_http.clone(),
         );
+        let objects = HttpObjects {
+            node: Arc::clone(&node),
+            api: Arc::clone(&api),
+            queues: Arc::clone(&queues),
+            config: config.clone(),
+        };
+        objects.create().await?;
         let web = HttpServices {
             api,
             metrics,
@@ -449,36 +469,6 @@ fn unaffiliated_links(config: &Config) -> Result<PeerLinks, String> {
 fn io_error(dir: &Path, error: io::Error) -> NodeError {
     let path = dir.to_owned();
     IdentityError::Io { path, error }.into()
-}
-
-/// Applies the defaults for new vhosts to the default vhost of a new cluster.
-async fn configure_default_vhost(api: &Arc<Api>, vhost: &str) {
-    if let Err(error) = api::apply_vhost_defaults(api, vhost).await {
-        tracing::error!(
-            vhost,
-            why = error.reason_text(),
-            "could not apply the configured defaults to the default vhost"
-        );
-    }
-}
-
-/// Imports definitions from a file, or from each file in a directory.
-async fn import_definitions(api: &Arc<Api>, path: &Path) -> Result<(), NodeError> {
-    let import_error = |path: &Path, why: String| NodeError::Definitions {
-        path: path.to_owned(),
-        why,
-    };
-    let files =
-        api::definition_files(path).map_err(|error| import_error(path, error.to_string()))?;
-    for file in &files {
-        tracing::info!(file = %file.display(), "importing definitions");
-        let document =
-            std::fs::read(file).map_err(|error| import_error(file, error.to_string()))?;
-        let imported = api::import(api, &document).await;
-        imported.map_err(|error| import_error(file, error.reason_text().to_owned()))?;
-    }
-    tracing::info!(files = files.len(), "definitions are imported");
-    Ok(())
 }
 
 /// Starts the inter-node listener, and joins or forms a cluster. Without peers, the node forms a cluster alone.

@@ -7,14 +7,25 @@ use std::sync::LazyLock;
 use ring::hmac::{HMAC_SHA256, Key};
 
 use super::QueueApi;
+use super::settings::{REGION, text_setting};
 use super::signer_cache::KeyHolder;
 use super::sigv4::{RequestSignature, SignatureError};
 use super::wire::QueueRequest;
 use leveret_base::{Clock, WallClock};
-use leveret_core::DecryptedAccessKey;
+use leveret_core::{DecryptedAccessKey, Principal};
 use leveret_topology::{format_account, parse_account};
 
 static NO_KEY: LazyLock<Key> = LazyLock::new(|| Key::new(HMAC_SHA256, &[]));
+
+/// Returns the sender of the requests that the node itself makes.
+pub(super) fn holder_without_key(user: Principal, vhost: &str, region: &str) -> KeyHolder {
+    KeyHolder {
+        user,
+        vhost: vhost.to_owned(),
+        region: region.into(),
+        key: NO_KEY.clone(),
+    }
+}
 
 impl QueueApi {
     /// Verifies a request's AWS Signature Version 4, and returns its user and virtual host.
@@ -22,6 +33,9 @@ impl QueueApi {
     /// # Errors
     /// [`SignatureError`] describes why the request was not authenticated.
     pub(super) fn signer(&self, request: &QueueRequest) -> Result<KeyHolder, SignatureError> {
+        if let Some(holder) = &request.authenticated {
+            return Ok((**holder).clone());
+        }
         let signed = RequestSignature::from_request(request);
         if let Err(SignatureError::Missing) = signed {
             // An unsigned request does not count as an authentication attempt.
@@ -38,10 +52,12 @@ impl QueueApi {
         signed: &RequestSignature<'_>,
     ) -> Result<KeyHolder, SignatureError> {
         let (version, now) = (self.node.topology().version(), WallClock.now());
+        let public_url = self.options.public_url.as_deref();
         // A refusal takes the same work whether the key is cached, uncached or unknown.
         let cached = self.signers.get(signed.credential, version);
         let cached_result = signed.check(
             request,
+            public_url,
             cached.as_ref().map_or(&NO_KEY, |holder| &holder.key),
             now,
         );
@@ -50,7 +66,7 @@ impl QueueApi {
         }
         let open = self.access_key(signed.key);
         let key = signed.signing_key(open.as_ref().map_or("", |open| &open.secret));
-        let verified = signed.check(request, &key, now);
+        let verified = signed.check(request, public_url, &key, now);
         let DecryptedAccessKey { user, vhost, .. } = open.ok_or(SignatureError::UnknownKey)?;
         verified?;
         let user = self.node.access_key_user(&user);
@@ -76,6 +92,14 @@ impl QueueApi {
         let topology = self.node.topology();
         let account = topology.read(|topology| topology.vhost_settings(vhost)?.account);
         format_account(account.unwrap_or_default())
+    }
+
+    /// Returns a queue's ARN, with the region in which it was created.
+    pub(super) fn queue_arn(&self, vhost: &str, name: &str) -> String {
+        let topology = self.node.topology();
+        let region = topology.read(|topology| text_setting(topology.queue(vhost, name)?, REGION));
+        let region = region.as_ref().unwrap_or(&self.options.region);
+        format!("arn:aws:sqs:{region}:{}:{name}", self.account(vhost))
     }
 
     /// Returns the virtual host that has this account ID, if any.

@@ -8,8 +8,10 @@
 mod access;
 mod cmq;
 mod connection;
+mod declarations;
 mod digest;
 mod error;
+mod health;
 mod listener;
 mod md5_lanes;
 mod messages;
@@ -30,6 +32,7 @@ use std::sync::Arc;
 
 use tokio::sync::{Mutex, MutexGuard, Semaphore};
 
+pub use self::declarations::{DeclarationError, Declarations, DeclaredSnsTopic, DeclaredSqsQueue};
 use self::wire::QueueRequest;
 use leveret_amqp::attributes;
 use leveret_core::Broker;
@@ -48,7 +51,7 @@ const CREATION_LOCKS: usize = 32;
 /// Configuration of the SQS, SNS and CMQ APIs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueuesOptions {
-    /// The region in ARNs.
+    /// The region in the ARNs of queues and topics that no signed request has created.
     pub region: String,
     /// The base of queue URLs, without a trailing `/`. Defaults to the address that the request was sent to.
     pub public_url: Option<String>,

@@ -2,7 +2,7 @@
 //!
 //! Every request gets a response, in the request's own protocol as far as that can be determined.
 
-use std::future::pending;
+use std::future::{pending, ready};
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -10,7 +10,7 @@ use axum::http::Response;
 use futures_util::future::{BoxFuture, Either};
 
 use super::wire::{QueueRequest, WireProtocol};
-use super::{QueueApi, cmq, connection, sns, sqs};
+use super::{QueueApi, cmq, connection, health, sns, sqs};
 use leveret_core::deadline::RequestTimeout;
 use leveret_http::web::{ClientAddress, WebListener, client_presence};
 
@@ -65,6 +65,9 @@ pub(super) fn dispatch_request(
     queues: Arc<QueueApi>,
     request: QueueRequest,
 ) -> BoxFuture<'static, Response<Body>> {
+    if health::is_health_check(&request) {
+        return Box::pin(ready(health::health_response(&queues)));
+    }
     match request.protocol() {
         WireProtocol::SqsJson | WireProtocol::SqsQuery => {
             Box::pin(sqs::sqs_response(queues, request))

@@ -14,6 +14,9 @@ pub const DEAD_LETTER_QUEUE: &str = "dead-letter-queue";
 /// The number of receives after which a message is dead-lettered.
 pub const RECEIVE_LIMIT: &str = "receive-limit";
 
+/// The region that the request which created the queue was signed for.
+pub const REGION: &str = "text.Region";
+
 /// Inserts a setting.
 pub fn put_setting(settings: &mut FieldTable, name: &str, value: AMQPValue) {
     if let Ok(name) = ShortString::try_new(name.to_owned()) {

@@ -15,7 +15,7 @@ const ENTRIES_MAX: usize = 1024;
 const CREDENTIAL_BYTES_MAX: usize = 256;
 
 /// A credential's user, virtual host and derived signing key.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct KeyHolder {
     pub user: Principal,
     pub vhost: String,

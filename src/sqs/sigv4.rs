@@ -65,6 +65,15 @@ pub fn sha256(bytes: &[u8]) -> String {
     HEXLOWER.encode(digest(&SHA256, bytes).as_ref())
 }
 
+/// Returns the values of `Host` that clients send for a URL. They leave out the scheme's default port.
+fn public_hosts(url: Option<&str>) -> impl Iterator<Item = &str> {
+    let parts = url.and_then(|url| url.split_once("://"));
+    parts.into_iter().flat_map(|(scheme, host)| {
+        let default_port = if scheme == "https" { ":443" } else { ":80" };
+        host.strip_suffix(default_port).into_iter().chain([host])
+    })
+}
+
 /// Parses a timestamp such as `20261217T200000Z` into Unix seconds.
 fn parse_timestamp(text: &str) -> Option<i64> {
     let (date, time) = text.strip_suffix('Z')?.split_once('T')?;
@@ -164,13 +173,15 @@ impl<'a> RequestSignature<'a> {
         })
     }
 
-    /// Verifies the signature at time `now`. Any region is accepted.
+    /// Verifies the signature at time `now`. Any region is accepted. The signed host may also be that of `public_url`, because a proxy
+    /// may have replaced the `Host` header.
     ///
     /// # Errors
     /// A [`SignatureError`] if the signature is malformed, expired or does not match.
     pub fn check(
         &self,
         request: &QueueRequest,
+        public_url: Option<&str>,
         key: &Key,
         now: Millis,
     ) -> Result<(), SignatureError> {
@@ -200,9 +211,22 @@ impl<'a> RequestSignature<'a> {
             .ok_or(SignatureError::Malformed(
                 "the signature is not 64 hexadecimal digits",
             ))?;
-        let rest = self.headers_and_body(request)?;
+        if !self.headers.split(';').any(|name| name == "host") {
+            return Err(SignatureError::Malformed("the Host header is not signed"));
+        }
+        let body = digest(&SHA256, &request.body);
+        let mut hosts = public_hosts(public_url).chain([request.host.as_str()]);
+        let valid = hosts.any(|host| {
+            let rest = self.headers_and_body(request, host, body.as_ref());
+            self.matches(request, &rest, key, &signature)
+        });
+        valid.then_some(()).ok_or(SignatureError::Mismatch)
+    }
+
+    /// Returns whether `signature` is that of the request. `rest` is the result of [`Self::headers_and_body`].
+    fn matches(&self, request: &QueueRequest, rest: &str, key: &Key, signature: &[u8]) -> bool {
         let is_signed = |path: &str, query: &str| {
-            let canonical_request = [request.method.as_str(), path, query, &rest].join("\n");
+            let canonical_request = [request.method.as_str(), path, query, rest].join("\n");
             let text = [
                 ALGORITHM,
                 self.date,
@@ -210,31 +234,27 @@ impl<'a> RequestSignature<'a> {
                 &sha256(canonical_request.as_bytes()),
             ]
             .join("\n");
-            verify(key, text.as_bytes(), &signature).is_ok()
+            verify(key, text.as_bytes(), signature).is_ok()
         };
         let as_written = self.canonical_query(request, false);
         if is_signed(&request.path, &as_written) {
-            return Ok(());
+            return true;
         }
         let (path, normalized) = (
             percent_encode(&request.path).replace("%2F", "/"),
             self.canonical_query(request, true),
         );
-        let valid = is_signed(&request.path, &normalized)
+        is_signed(&request.path, &normalized)
             || is_signed(&path, &as_written)
-            || is_signed(&path, &normalized);
-        valid.then_some(()).ok_or(SignatureError::Mismatch)
+            || is_signed(&path, &normalized)
     }
 
     /// Returns the part of the canonical request that follows the query: the signed headers and the body's digest.
-    fn headers_and_body(&self, request: &QueueRequest) -> Result<String, SignatureError> {
-        if !self.headers.split(';').any(|name| name == "host") {
-            return Err(SignatureError::Malformed("the Host header is not signed"));
-        }
+    fn headers_and_body(&self, request: &QueueRequest, host: &str, body_digest: &[u8]) -> String {
         let mut headers = String::with_capacity(512);
         for name in self.headers.split(';') {
             if name == "host" {
-                headers.extend(["host:", &request.host, "\n"]);
+                headers.extend(["host:", host, "\n"]);
                 continue;
             }
             headers.extend([name, ":"]);
@@ -249,8 +269,8 @@ impl<'a> RequestSignature<'a> {
             headers.push('\n');
         }
         headers.extend(["\n", self.headers, "\n"]);
-        HEXLOWER.encode_append(digest(&SHA256, &request.body).as_ref(), &mut headers);
-        Ok(headers)
+        HEXLOWER.encode_append(body_digest, &mut headers);
+        headers
     }
 
     /// Returns the sorted query string, escaped as the specification requires if `normalized`, and otherwise as the client sent it.
@@ -303,7 +323,7 @@ mod test {
         let check = |request: &QueueRequest, secret: &str, now| {
             let signed = RequestSignature::from_request(request)?;
             assert_eq!(signed.key, "AKIDEXAMPLE");
-            signed.check(request, &signed.signing_key(secret), now)
+            signed.check(request, None, &signed.signing_key(secret), now)
         };
         let valid = signed_request(VALID_SIGNATURE, "{}");
         assert_eq!(check(&valid, SECRET, NOW), Ok(()));

@@ -14,14 +14,17 @@ use std::net::SocketAddr;
 use axum::http::{HeaderMap, HeaderName, Method, header, request};
 use bytes::Bytes;
 
+use super::signer_cache::KeyHolder;
 use super::sns;
 use leveret_http::url::decode;
 
 /// The only path of the CMQ API.
 const CMQ_PATH: &str = "/v2/index.php";
 static TARGET: HeaderName = HeaderName::from_static("x-amz-target");
-const SNS_VERSION: &str = "2010-03-31";
-const SQS_VERSION: &str = "2012-11-05";
+static TRACE: HeaderName = HeaderName::from_static("x-amzn-trace-id");
+const TRACE_BYTES_MAX: usize = 1024;
+pub const SNS_VERSION: &str = "2010-03-31";
+pub const SQS_VERSION: &str = "2012-11-05";
 
 /// The protocol of a request and its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +64,8 @@ pub struct QueueRequest {
     pub body: Bytes,
     /// The client's address.
     pub peer: SocketAddr,
+    /// The sender of a request that the node itself makes, which has no signature.
+    pub authenticated: Option<Box<KeyHolder>>,
 }
 
 impl QueueRequest {
@@ -81,6 +86,7 @@ impl QueueRequest {
             headers: parts.headers,
             body,
             peer,
+            authenticated: None,
         };
         request.target = request.header(&TARGET).map(str::to_owned);
         request.read_parameters();
@@ -109,6 +115,12 @@ impl QueueRequest {
     /// A header as text.
     pub fn header(&self, name: &HeaderName) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
+    }
+
+    /// Returns the AWS X-Ray trace that an instrumented SDK passes on in a header. A value that is not a trace is ignored.
+    pub fn trace_header(&self) -> Option<&str> {
+        let trace = self.header(&TRACE)?;
+        (trace.len() <= TRACE_BYTES_MAX && trace.contains("Root=")).then_some(trace)
     }
 
     /// Returns the first parameter with this name.

@@ -7,6 +7,7 @@
 //! Each subject has one file of rows, whose setters write to a [`super::draft`]. docs/configuration.md is generated from these rows.
 
 mod accepted;
+pub(super) mod declarations;
 pub(super) mod defaults;
 mod http;
 mod limits;
@@ -129,7 +130,7 @@ const HTTP_SERVER: &str = "backlog compress idle_timeout inactivity_timeout max_
 pub type Chapter = (&'static str, &'static [ConfigKey]);
 
 /// Every key by subject, in the order in which patterns are tried.
-pub static CHAPTERS: [Chapter; 18] = [
+pub static CHAPTERS: [Chapter; 19] = [
     ("AMQP listeners", network::KEYS),
     ("TLS for AMQP", network::AMQP_TLS),
     ("Users and logins", users::KEYS),
@@ -145,6 +146,10 @@ pub static CHAPTERS: [Chapter; 18] = [
     ("Prometheus", http::PROMETHEUS),
     ("TLS for Prometheus", network::PROMETHEUS_TLS),
     ("SQS, SNS and CMQ", queues::KEYS),
+    (
+        "Access keys, queues and topics at startup",
+        declarations::KEYS,
+    ),
     ("TLS for SQS, SNS and CMQ", network::HTTP_TLS),
     ("Time limits for HTTP", http::TIME_LIMITS),
     ("Logging", logs::KEYS),

@@ -12,6 +12,9 @@ use leveret_base::{NodeId, SetId};
 use leveret_core::alarm::Alarm;
 use leveret_topology::QueueRecord;
 
+const OUT_OF_SERVICE: &str = "this rabbit node is not in service";
+const NO_MAJORITY: &str = "no majority: some replicas on this node have no leader";
+
 const ALARM_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A check that passes whenever the node responds.
@@ -83,7 +86,7 @@ pub async fn certificates_expire(context: &Context, within: &str, unit: &str) ->
 pub async fn in_service(context: &Context) -> HandlerResult {
     match is_out_of_service(context) {
         false => ok(json!({})),
-        true => failed("this rabbit node is not in service", json!({})),
+        true => failed(OUT_OF_SERVICE, json!({})),
     }
 }
 
@@ -96,8 +99,7 @@ pub async fn ready(context: &Context) -> HandlerResult {
     }
     let leaderless = local_leaderless_sets(&context.api);
     if !leaderless.is_empty() {
-        let reason = "no majority: some replicas on this node have no leader";
-        return failed(reason, json!({"sets": leaderless}));
+        return failed(NO_MAJORITY, json!({"sets": leaderless}));
     }
     below_limit(context).await
 }
@@ -118,6 +120,14 @@ pub async fn reached_target(context: &Context) -> HandlerResult {
             json!({"online": online, "target": target}),
         ),
     }
+}
+
+/// Returns the reason why the node cannot serve the clients of any protocol, if there is one.
+pub fn unavailable_reason(context: &Context) -> Option<&'static str> {
+    if is_out_of_service(context) {
+        return Some(OUT_OF_SERVICE);
+    }
+    (!local_leaderless_sets(&context.api).is_empty()).then_some(NO_MAJORITY)
 }
 
 /// Whether the node is stopping or has suspended its listeners.

@@ -13,8 +13,9 @@ use super::history::SampleRanges;
 use super::queue_stats::{self, QueueLocation};
 use super::request::ApiRequest;
 use super::{Api, Context, peek, peers, policies};
+use leveret_api_types::shovels::EndedShovel;
 use leveret_base::{Millis, QueueId};
-use leveret_http::{ClusterServices, ShovelRefused, TimeLimits};
+use leveret_http::{ClusterServices, ShovelRefused, ShovelResult, TimeLimits};
 use leveret_queue::set::QueueStats;
 use leveret_shovel::COMPONENT;
 use leveret_topology::{QueueRecord, SettingsCommand, TopologyCommand};
@@ -57,6 +58,18 @@ impl ClusterServices for ApiServices {
 
     fn shovel_status<'a>(&'a self, vhost: &'a str, name: &'a str) -> BoxFuture<'a, Option<Value>> {
         Box::pin(shovel_status(&self.0, vhost, name))
+    }
+
+    fn shovel_result<'a>(
+        &'a self,
+        vhost: &'a str,
+        name: &'a str,
+    ) -> BoxFuture<'a, Option<ShovelResult>> {
+        Box::pin(shovel_result(&self.0, vhost, name))
+    }
+
+    fn unavailable_reason(&self) -> Option<&'static str> {
+        super::health::unavailable_reason(&context(&self.0, ApiUser::operator()))
     }
 
     fn stop_shovel<'a>(&'a self, vhost: &'a str, name: &'a str) -> BoxFuture<'a, ()> {
@@ -160,6 +173,26 @@ async fn shovel_status(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Value>
         .filter(|row| row["vhost"] == vhost && row["name"] == name);
     // No node lists a shovel that is defined but has not started yet.
     Some(rows.next().unwrap_or_else(|| json!({"state": "starting"})))
+}
+
+async fn shovel_result(api: &Arc<Api>, vhost: &str, name: &str) -> Option<ShovelResult> {
+    let responses = peers::query_all(
+        &context(api, ApiUser::operator()),
+        &json!({"what": "ended shovels"}),
+    )
+    .await;
+    let rows = responses
+        .into_iter()
+        .filter_map(|(.., rows)| serde_json::from_value::<Vec<EndedShovel>>(rows).ok());
+    let rows = rows
+        .flatten()
+        .filter(|row| row.vhost == vhost && row.name == name);
+    rows.max_by_key(|row| row.ended_at).map(|row| ShovelResult {
+        ended_at: Millis(row.ended_at),
+        stopped: row.stopped,
+        forwarded: row.forwarded,
+        skipped: row.stayed,
+    })
 }
 
 async fn stop_shovel(api: &Arc<Api>, vhost: &str, name: &str) {

@@ -2,6 +2,8 @@
 //!
 //! A secret is returned only once, in the response to the request that created it. `leveret_cluster` encrypts secrets.
 
+use std::sync::Arc;
+
 use rand::Rng;
 use rand::distr::{Alphanumeric, SampleString};
 use serde_json::{Value, json};
@@ -9,7 +11,7 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::request::JsonBody;
 use super::users::check_protected;
-use super::{ApiResponse, Context, HandlerResult, list, put_response};
+use super::{Api, ApiResponse, ApiUser, Context, HandlerResult, list, put_response};
 use leveret_api_types::keys::{AccessKeyRow, CreatedAccessKey};
 use leveret_topology::{AccessKey, KeyCommand, TopologyCommand};
 
@@ -138,26 +140,81 @@ fn generate_credentials() -> (String, String) {
     (format!("{ID_PREFIX}{id}"), secret)
 }
 
-/// Whether an ID can appear in a signature's credential scope.
-fn is_valid_id(id: &str) -> bool {
+/// The form that an invalid key ID or secret must have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeyFormat {
+    /// The form of an ID.
+    #[error("1 to {ID_BYTES_MAX} letters, digits, '-', '_' and '.'")]
+    Id,
+    /// The form of a secret.
+    #[error("one line of 1 to {SECRET_BYTES_MAX} bytes")]
+    Secret,
+}
+
+/// Checks that an ID can appear in a signature's credential scope.
+///
+/// # Errors
+/// The required form.
+pub fn check_key_id(id: &str) -> Result<(), KeyFormat> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_allowed)
+    let valid = (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_allowed);
+    valid.then_some(()).ok_or(KeyFormat::Id)
+}
+
+/// Checks the secret of an imported key.
+///
+/// # Errors
+/// The required form.
+pub fn check_key_secret(secret: &str) -> Result<(), KeyFormat> {
+    let valid =
+        (1..=SECRET_BYTES_MAX).contains(&secret.len()) && !secret.contains(char::is_control);
+    valid.then_some(()).ok_or(KeyFormat::Secret)
+}
+
+/// An access key in the configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConfiguredAccessKey {
+    /// Its ID.
+    pub id: String,
+    /// Its secret.
+    pub secret: String,
+    /// The user whose permissions it has.
+    pub user: String,
+    /// Its virtual host.
+    pub vhost: String,
+}
+
+/// Stores a key from the configuration, unless it is already stored with the same secret and owner.
+///
+/// # Errors
+/// The user or the virtual host does not exist, or the cluster is unavailable.
+pub async fn store_configured_key(
+    api: &Arc<Api>,
+    key: &ConfiguredAccessKey,
+) -> Result<(), ApiError> {
+    let stored = api.node.access_key(&key.id);
+    if stored.is_some_and(|stored| {
+        stored.secret == key.secret && stored.user == key.user && stored.vhost == key.vhost
+    }) {
+        return Ok(());
+    }
+    let context = super::internal::context(api, ApiUser::operator());
+    let owner = (
+        key.user.clone(),
+        key.vhost.clone(),
+        "from the configuration".to_owned(),
+    );
+    store_key(&context, &key.id, &key.secret, owner).await
 }
 
 pub async fn import(context: &Context, id: &str) -> HandlerResult {
     let body = context.request.object()?;
     let secret = body.text("secret")?;
     let secret = secret.ok_or_else(|| ApiError::keys_missing(&["secret"]))?;
-    if !is_valid_id(id) {
-        let reason =
-            format!("the key ID must have 1 to {ID_BYTES_MAX} letters, digits, '-', '_' and '.'");
-        return Err(ApiError::bad_request(reason));
-    }
-    let length = 1..=SECRET_BYTES_MAX;
-    if !length.contains(&secret.len()) || secret.contains(char::is_control) {
-        let reason = format!("the secret must be one line of 1 to {SECRET_BYTES_MAX} bytes");
-        return Err(ApiError::bad_request(reason));
-    }
+    check_key_id(id)
+        .map_err(|expected| ApiError::bad_request(format!("the key ID must have {expected}")))?;
+    check_key_secret(&secret)
+        .map_err(|expected| ApiError::bad_request(format!("the secret must be {expected}")))?;
     let owner = owner(context, &body)?;
     let topology = &context.node().cluster.topology;
     let existed = topology.read(|topology| topology.key(id).is_some());
@@ -172,12 +229,12 @@ mod test {
     #[test]
     fn generated_credentials_suit_aws_and_tencent_clients() {
         let (id, secret) = generate_credentials();
-        assert!(is_valid_id(&id) && id.len() == 20 && id.starts_with("AKID"));
+        assert!(check_key_id(&id).is_ok() && id.len() == 20 && id.starts_with("AKID"));
         assert!(id.bytes().all(|byte| ID_LETTERS.contains(&byte)), "{id}");
         assert_eq!(secret.len(), 40);
         assert_ne!(generate_credentials(), (id, secret));
         for (id, valid) in [("x", true), ("", false), ("a/b", false), ("ä", false)] {
-            assert_eq!(is_valid_id(id), valid, "{id}");
+            assert_eq!(check_key_id(id).is_ok(), valid, "{id}");
         }
     }
 }

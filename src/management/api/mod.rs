@@ -91,6 +91,9 @@ pub use self::frontend::FrontendOptions;
 use self::history::SampleRanges;
 pub use self::import::{files as definition_files, import_at_startup as import};
 pub use self::internal::cluster_services;
+pub use self::keys::{
+    ConfiguredAccessKey, KeyFormat, check_key_id, check_key_secret, store_configured_key,
+};
 pub(super) use self::operator::{
     list_certificates, message_sizes, run_maintenance, send_cluster_request,
 };

@@ -95,6 +95,10 @@ struct SqsCall {
     user: Principal,
     /// The access key's virtual host. A request may name another one by its account ID.
     vhost: String,
+    /// The region that the request was signed for.
+    region: Arc<str>,
+    /// The X-Ray trace that messages get unless they have their own.
+    trace: Option<Box<str>>,
 }
 
 /// Handles an SQS request.
@@ -150,6 +154,8 @@ impl SqsCall {
             action,
             form: request.protocol(),
             base_url: queues.base_url(&request),
+            trace: request.trace_header().map(Box::from),
+            region: key.region,
             members: Some(ParsedRequest::from_request(request)?),
             user: key.user,
             vhost: key.vhost,

@@ -17,9 +17,13 @@ use leveret_amqp::FieldTable;
 use leveret_base::text::percent_encode;
 use leveret_base::{Clock, WallClock};
 use leveret_core::DirectClient;
+use leveret_http::ShovelResult;
 use leveret_topology::{Permission, QueueRecord, Resource};
 
 const TASKS_MAX: usize = 10;
+/// The allowance for the clock of the node that ran a task's shovel.
+const CLOCK_SKEW_MS_MAX: u64 = 1000;
+const MOVED: &str = "ApproximateNumberOfMessagesMoved";
 const TASKS: &str = "text.MoveTasks";
 
 /// Returns a queue's tasks, newest first.
@@ -135,7 +139,7 @@ impl SqsCall {
         if let Some(rate) = rate {
             task["MaxNumberOfMessagesPerSecond"] = json!(rate);
         }
-        let mut all = tasks(&queue);
+        let mut all = self.current_tasks(&queue).await;
         all.insert(0, task);
         all.truncate(TASKS_MAX);
         self.store_tasks(&queue, all).await?;
@@ -158,21 +162,43 @@ impl SqsCall {
         (row["state"] != "terminated").then_some(row)
     }
 
+    /// Returns a queue's tasks, with the status of the newest brought up to date. The first call after a task has ended stores its
+    /// result, because the node that ran the shovel keeps that only in memory.
+    async fn current_tasks(&self, queue: &QueueRecord) -> Vec<Value> {
+        let mut all = tasks(queue);
+        let Some(task) = all.first_mut().filter(|task| task.get("Status").is_none()) else {
+            return all;
+        };
+        let (services, name) = (&self.queues.services, shovel_name(queue));
+        if let Some(row) = services.shovel_status(&queue.vhost, &name).await {
+            record_progress(task, &row);
+            return all;
+        }
+        let started_at = task["StartedTimestamp"].as_u64().unwrap_or_default();
+        let result = services.shovel_result(&queue.vhost, &name).await;
+        let result = result.filter(|result| result.ended_at.0 + CLOCK_SKEW_MS_MAX >= started_at);
+        record_result(task, result);
+        // The shovel of a task that is only just starting is not defined yet. A result that cannot be stored now is stored later.
+        let unchanged = self
+            .find_queue(&queue.vhost, &queue.name)
+            .is_ok_and(|now| tasks(&now) == tasks(queue));
+        if unchanged && result.is_some_and(|result| result.ended_at.0 >= started_at) {
+            drop(self.store_tasks(queue, all.clone()).await);
+        }
+        all
+    }
+
     pub async fn list_moves(&self) -> ActionResult {
         let fields = self.fields();
         let queue = self.source_of_move(fields.require("SourceArn")?)?;
         let max = fields
             .number("MaxResults", 1..=TASKS_MAX as u64)?
             .unwrap_or(1);
-        let row = self
-            .queues
-            .services
-            .shovel_status(&queue.vhost, &shovel_name(&queue))
-            .await;
-        let results = tasks(&queue).into_iter().enumerate().map(|(at, task)| {
-            // Only the newest task can still be running.
-            task_status(task, row.as_ref().filter(|_| at == 0))
-        });
+        let results = self
+            .current_tasks(&queue)
+            .await
+            .into_iter()
+            .map(render_task);
         let max = usize::try_from(max).unwrap_or(1);
         respond_with(json!({"Results": results.take(max).collect::<Vec<_>>()}))
     }
@@ -193,13 +219,13 @@ impl SqsCall {
         };
         let moved = row["forwarded"].as_u64().unwrap_or_default();
         all[at]["Status"] = json!("CANCELLED");
-        all[at]["ApproximateNumberOfMessagesMoved"] = json!(moved);
+        all[at][MOVED] = json!(moved);
         self.queues
             .services
             .stop_shovel(&queue.vhost, &shovel_name(&queue))
             .await;
         self.store_tasks(&queue, all).await?;
-        respond_with(json!({"ApproximateNumberOfMessagesMoved": moved}))
+        respond_with(json!({MOVED: moved}))
     }
 }
 
@@ -224,35 +250,44 @@ fn parse_handle(text: &str) -> Option<(String, String)> {
     Some((text("taskId")?, text("sourceArn")?))
 }
 
-/// Renders a task. A task without a shovel has moved all of its messages.
-fn task_status(mut task: Value, row: Option<&Value>) -> Value {
-    let id = task["id"].as_str().unwrap_or_default().to_owned();
-    let arn = task["SourceArn"].as_str().unwrap_or_default().to_owned();
-    if let Some(task) = task.as_object_mut() {
-        task.remove("id");
+/// Sets a task's status from its shovel, which is still defined.
+fn record_progress(task: &mut Value, shovel: &Value) {
+    task[MOVED] = json!(shovel["forwarded"].as_u64().unwrap_or_default());
+    if shovel["state"] == "terminated" {
+        task["Status"] = json!("FAILED");
+        task["FailureReason"] = shovel["reason"].clone();
+    } else {
+        task["Status"] = json!("RUNNING");
     }
-    if task.get("Status").is_some() {
-        return task;
+}
+
+/// Sets a task's status from the result of its shovel. If the result was lost in a restart, the number of moved messages stays unknown.
+fn record_result(task: &mut Value, result: Option<ShovelResult>) {
+    task["Status"] = json!("COMPLETED");
+    let Some(result) = result else {
+        return;
+    };
+    task[MOVED] = json!(result.forwarded);
+    if result.stopped {
+        task["Status"] = json!("CANCELLED");
+    } else if result.skipped > 0 {
+        task["Status"] = json!("FAILED");
+        task["FailureReason"] = json!("CouldNotDetermineMessageSource");
     }
-    let moved = |row: &Value| row["forwarded"].clone();
-    match row {
-        Some(row) if row["state"] == "terminated" => {
-            task["Status"] = json!("FAILED");
-            task["FailureReason"] = row["reason"].clone();
-        }
-        Some(row) => {
-            task["Status"] = json!("RUNNING");
-            task["TaskHandle"] = json!(handle(&id, &arn));
-            task["ApproximateNumberOfMessagesMoved"] = match moved(row) {
-                Value::Null => json!(0),
-                moved => moved,
-            };
-        }
-        None => {
-            task["Status"] = json!("COMPLETED");
-            task["ApproximateNumberOfMessagesMoved"] =
-                task["ApproximateNumberOfMessagesToMove"].clone();
-        }
+}
+
+/// Converts a stored task to its form in a response.
+fn render_task(mut task: Value) -> Value {
+    let id = task.as_object_mut().and_then(|task| task.remove("id"));
+    if task["Status"] == "RUNNING" {
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        task["TaskHandle"] = json!(handle(
+            &text(&id.unwrap_or_default()),
+            &text(&task["SourceArn"])
+        ));
+    } else if task.get("Status").is_none() {
+        // Release 0.2.0 stored no result for a task that had completed.
+        task["Status"] = json!("COMPLETED");
     }
     task
 }
@@ -275,11 +310,14 @@ mod test {
         assert_eq!(parse_handle("garbage"), None);
         let task = json!({"id": "1", "SourceArn": read.1, "ApproximateNumberOfMessagesToMove": 5});
         let row = json!({"state": "running", "forwarded": 2});
-        let running = task_status(task.clone(), Some(&row));
+        let (mut running, mut completed) = (task.clone(), task);
+        record_progress(&mut running, &row);
+        let running = render_task(running);
         assert_eq!(running["Status"], "RUNNING");
         assert_eq!(running["TaskHandle"], handle);
         assert_eq!(running["ApproximateNumberOfMessagesMoved"], 2);
-        let completed = task_status(task, None);
+        record_result(&mut completed, None);
+        let completed = render_task(completed);
         assert_eq!(completed["Status"], "COMPLETED");
         assert_eq!(completed.get("TaskHandle"), None);
     }

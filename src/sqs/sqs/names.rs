@@ -43,7 +43,7 @@ fn parse_url(url: &str) -> Option<(&str, String)> {
 }
 
 /// Account and name of `arn:aws:sqs:REGION:ACCOUNT:NAME`.
-fn parse_arn(arn: &str) -> Option<(&str, &str)> {
+pub fn parse_arn(arn: &str) -> Option<(&str, &str)> {
     let mut parts = arn.splitn(6, ':');
     let head = (parts.next()?, parts.next()?, parts.next()?);
     let (_, account, name) = (parts.next()?, parts.next()?, parts.next()?);
@@ -63,8 +63,7 @@ impl SqsCall {
 
     /// The ARN of a queue.
     pub fn arn(&self, vhost: &str, name: &str) -> String {
-        let region = &self.queues.options.region;
-        format!("arn:aws:sqs:{region}:{}:{name}", self.queues.account(vhost))
+        self.queues.queue_arn(vhost, name)
     }
 
     fn vhost_for_account(&self, account: &str) -> String {

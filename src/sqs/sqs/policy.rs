@@ -5,15 +5,17 @@
 use serde_json::{Map, Value, json};
 
 use super::error::{self, SqsError};
+use super::names::parse_arn;
 use super::settings;
 use super::{ActionResult, SqsCall};
-use crate::settings::{put_setting, text_setting, text_value};
+use crate::settings::{number_setting, put_setting, text_setting, text_value};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_topology::QueueRecord;
 
-pub use crate::settings::{DEAD_LETTER_QUEUE, RECEIVE_LIMIT};
-pub const MAX_RECEIVES: &str = "maxReceiveCount";
+use crate::settings::{DEAD_LETTER_QUEUE, RECEIVE_LIMIT};
+const MAX_RECEIVES: &str = "maxReceiveCount";
 const ALLOW: &str = "text.RedriveAllowPolicy";
+const TARGET_ARN: &str = "text.DeadLetterTargetArn";
 const POLICY: &str = "text.Policy";
 const SOURCES_MAX: usize = 10;
 const ACTIONS_MAX: usize = 7;
@@ -73,7 +75,7 @@ pub fn check_redrive_allow_policy(value: &str) -> Result<(), SqsError> {
     }
 }
 
-/// Whether a queue accepts dead letters from the queue with the ARN `source`.
+/// Whether a queue accepts dead letters from the queue with the ARN `source`. The region does not identify a queue, so it is ignored.
 fn accepts_dead_letters_from(queue: &QueueRecord, source: &str) -> bool {
     let Some(policy) = text_setting(queue, ALLOW).and_then(|text| parse_policy(&text)) else {
         return true;
@@ -82,7 +84,10 @@ fn accepts_dead_letters_from(queue: &QueueRecord, source: &str) -> bool {
         Some("denyAll") => false,
         Some("byQueue") => {
             let arns = policy.get("sourceQueueArns").and_then(Value::as_array);
-            arns.is_some_and(|arns| arns.iter().any(|arn| arn == source))
+            arns.is_some_and(|arns| {
+                arns.iter()
+                    .any(|arn| arn.as_str().and_then(parse_arn) == parse_arn(source))
+            })
         }
         _ => true,
     }
@@ -100,6 +105,7 @@ impl SqsCall {
         if matches!(value.trim(), "" | "{}") {
             put_setting(settings, DEAD_LETTER_QUEUE, AMQPValue::Void);
             put_setting(settings, RECEIVE_LIMIT, AMQPValue::Void);
+            put_setting(settings, TARGET_ARN, AMQPValue::Void);
             return Ok(());
         }
         let policy = parse_policy(value);
@@ -147,7 +153,20 @@ impl SqsCall {
         }
         put_setting(settings, DEAD_LETTER_QUEUE, text_value(&target.name));
         put_setting(settings, RECEIVE_LIMIT, AMQPValue::LongLongInt(receives));
+        put_setting(settings, TARGET_ARN, text_value(arn));
         Ok(())
+    }
+
+    /// Returns a queue's `RedrivePolicy`. The ARN is the one that the client gave, unless another API has changed the target since.
+    pub fn redrive_policy(&self, queue: &QueueRecord) -> Option<String> {
+        let target = text_setting(queue, DEAD_LETTER_QUEUE)?;
+        let given = text_setting(queue, TARGET_ARN)
+            .filter(|arn| parse_arn(arn).is_some_and(|(_, name)| name == target));
+        let policy = json!({
+            "deadLetterTargetArn": given.unwrap_or_else(|| self.arn(&queue.vhost, &target)),
+            MAX_RECEIVES: number_setting(queue, RECEIVE_LIMIT)?,
+        });
+        Some(policy.to_string())
     }
 
     fn policy_of(&self, queue: &QueueRecord) -> Map<String, Value> {

@@ -13,6 +13,7 @@ use super::names::{self, FIFO};
 use super::settings::defaults;
 use super::{ActionResult, SqsCall, respond_with, tags};
 use crate::purges::PURGE_COOLDOWN;
+use crate::settings::parse_switch;
 use crate::visibility::may_see;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_topology::QueueRecord;
@@ -51,9 +52,9 @@ impl SqsCall {
             };
         }
         names::check_new_name(name)?;
-        let fifo = attributes.iter().any(|(name, value)| {
-            *name == "FifoQueue" && crate::settings::parse_switch(value) == Some(true)
-        });
+        let fifo = attributes
+            .iter()
+            .any(|(name, value)| *name == "FifoQueue" && parse_switch(value) == Some(true));
         if fifo != name.ends_with(FIFO) {
             let text =
                 "A queue name must end in .fifo if and only if the attribute FifoQueue is true.";
@@ -63,7 +64,7 @@ impl SqsCall {
             self.check_groups().await?;
         }
         let requested = self.settings((&self.vhost, name), fifo, &attributes)?;
-        let mut settings = defaults();
+        let mut settings = defaults(&self.region);
         for (setting, value) in &requested {
             settings.insert(setting.clone(), value.clone());
         }

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use super::error::{self, SqsError};
 use super::fields::attributes_to_json;
 use super::send::fifo_id;
-use super::settings::is_fifo;
+use super::settings::{is_attribute, is_fifo};
 use super::{ActionResult, ITEM_BYTES, ResponseWriter, SqsCall};
 use crate::attributes::{self, Attribute, TRACE, string_header};
 use crate::messages::{DEFAULT_VISIBILITY_S, RECEIVED_BYTES_MAX, SENDER};
@@ -62,7 +62,9 @@ impl SqsCall {
         let wait = fields.number("WaitTimeSeconds", 0..=20)?;
         let mut system = fields.list("AttributeNames")?;
         system.extend(fields.list("MessageSystemAttributeNames")?);
-        if let Some(other) = system.iter().find(|name| !SYSTEM.contains(&name.as_str())) {
+        // The API declares `AttributeNames` as a list of queue attributes, so SDKs offer those too. They select nothing.
+        let is_known = |name: &str| SYSTEM.contains(&name) || is_attribute(name);
+        if let Some(other) = system.iter().find(|name| !is_known(name)) {
             return Err(SqsError::new(
                 error::ATTRIBUTE_NAME,
                 format!("Unknown Attribute {other}."),
@@ -171,8 +173,8 @@ impl SqsCall {
         };
         let value = |name: &str| match name {
             "SenderId" => sender(),
-            "SentTimestamp" => Some(received.published.0.to_string()),
-            "ApproximateReceiveCount" => Some(received.receive_count.to_string()),
+            "SentTimestamp" => Some(received.sent_at().0.to_string()),
+            "ApproximateReceiveCount" => Some(received.total_receive_count().to_string()),
             "ApproximateFirstReceiveTimestamp" => Some(received.first_received.0.to_string()),
             "SequenceNumber" => string_header(&headers, SEQUENCE),
             "MessageDeduplicationId" => string_header(&headers, DEDUPLICATION),

@@ -120,6 +120,13 @@ impl SqsCall {
 
     fn properties(&self, mut headers: FieldTable) -> RawProperties {
         headers.insert(SENDER.into(), text(self.user.name()));
+        if let Some(trace) = self
+            .trace
+            .as_deref()
+            .filter(|_| !headers.contains_key(TRACE))
+        {
+            headers.insert(TRACE.into(), text(trace));
+        }
         let properties = Properties {
             headers: Some(headers),
             delivery_mode: Some(PERSISTENT),

@@ -9,10 +9,12 @@ use serde_json::{Value, json};
 
 use super::error::{self, SqsError};
 use super::names::FIFO;
-use super::policy::{self, MAX_RECEIVES};
+use super::policy;
 use super::{ActionResult, SqsCall, respond_with};
 use crate::messages::DEFAULT_VISIBILITY_S;
-use crate::settings::{number_setting, put_setting, text_setting, text_value};
+use crate::settings::{
+    REGION, number_setting, parse_switch, put_setting, text_setting, text_value,
+};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_topology::QueueRecord;
 
@@ -30,6 +32,8 @@ enum AttributeRule {
     Flag(&'static str),
     /// One of these values, the first by default. FIFO queues only.
     OneOf(&'static [&'static str]),
+    /// `true` or `false`, which has no effect.
+    StoredFlag,
     /// Any text, which has no effect.
     StoredOnly,
     Fifo,
@@ -75,7 +79,7 @@ static ATTRIBUTES: [(&str, AttributeRule); 22] = [
     ("Policy", AttributeRule::StoredOnly),
     ("KmsMasterKeyId", AttributeRule::StoredOnly),
     ("KmsDataKeyReusePeriodSeconds", AttributeRule::StoredOnly),
-    ("SqsManagedSseEnabled", AttributeRule::StoredOnly),
+    ("SqsManagedSseEnabled", AttributeRule::StoredFlag),
     ("QueueArn", AttributeRule::ReadOnly),
     ("CreatedTimestamp", AttributeRule::ReadOnly),
     ("LastModifiedTimestamp", AttributeRule::ReadOnly),
@@ -91,9 +95,10 @@ static ATTRIBUTES: [(&str, AttributeRule); 22] = [
     ("All", AttributeRule::ReadOnly),
 ];
 
-/// Returns the default settings of a new queue.
-pub fn defaults() -> FieldTable {
+/// Returns the default settings of a queue that is created in `region`.
+pub fn defaults(region: &str) -> FieldTable {
     let mut settings = FieldTable::default();
+    put_setting(&mut settings, REGION, text_value(region));
     put_setting(
         &mut settings,
         "retention",
@@ -108,6 +113,11 @@ pub fn is_fifo(queue: &QueueRecord) -> bool {
             queue.setting("message-groups"),
             Some(AMQPValue::Boolean(true))
         )
+}
+
+/// Returns whether a queue attribute has this name.
+pub fn is_attribute(name: &str) -> bool {
+    rule(name).is_ok()
 }
 
 fn invalid(name: &str) -> SqsError {
@@ -168,7 +178,7 @@ impl SqsCall {
                     return Err(unknown(name));
                 }
                 AttributeRule::Flag(setting) => {
-                    let flag = value.parse().map_err(|_| invalid(name))?;
+                    let flag = parse_switch(value).ok_or_else(|| invalid(name))?;
                     put_setting(&mut settings, setting, AMQPValue::Boolean(flag));
                 }
                 AttributeRule::OneOf(words) if !words.contains(value) => return Err(invalid(name)),
@@ -177,7 +187,15 @@ impl SqsCall {
                     &format!("{TEXT_PREFIX}{name}"),
                     text_value(value),
                 ),
-                AttributeRule::Fifo if value.parse() == Ok(fifo) => {}
+                AttributeRule::StoredFlag => {
+                    let flag = parse_switch(value).ok_or_else(|| invalid(name))?;
+                    put_setting(
+                        &mut settings,
+                        &format!("{TEXT_PREFIX}{name}"),
+                        text_value(&flag.to_string()),
+                    );
+                }
+                AttributeRule::Fifo if parse_switch(value) == Some(fifo) => {}
                 AttributeRule::Fifo => return Err(invalid(name)),
                 AttributeRule::Redrive => {
                     self.apply_redrive_policy(&mut settings, (vhost, queue), fifo, value)?
@@ -220,18 +238,10 @@ impl SqsCall {
             }
             AttributeRule::Fifo if fifo => Some("true".to_owned()),
             AttributeRule::Flag(_) | AttributeRule::OneOf(_) | AttributeRule::Fifo => None,
-            AttributeRule::StoredOnly | AttributeRule::RedriveAllow => {
+            AttributeRule::StoredOnly | AttributeRule::StoredFlag | AttributeRule::RedriveAllow => {
                 text_setting(queue, &format!("{TEXT_PREFIX}{name}"))
             }
-            AttributeRule::Redrive => {
-                let target = text_setting(queue, policy::DEAD_LETTER_QUEUE)?;
-                let receives = number_setting(queue, policy::RECEIVE_LIMIT)?;
-                let policy = json!({
-                    "deadLetterTargetArn": self.arn(&queue.vhost, &target),
-                    MAX_RECEIVES: receives,
-                });
-                Some(policy.to_string())
-            }
+            AttributeRule::Redrive => self.redrive_policy(queue),
             AttributeRule::ReadOnly => match name {
                 "QueueArn" => Some(self.arn(&queue.vhost, &queue.name)),
                 "CreatedTimestamp" => Some((queue.settings.created.0 / 1000).to_string()),
@@ -249,11 +259,13 @@ impl SqsCall {
     ) -> Option<&'a str> {
         let same = |name: &str, requested: &str| {
             if name == "FifoQueue" {
-                return requested.parse() == Ok(is_fifo(queue));
+                return parse_switch(requested) == Some(is_fifo(queue));
             }
             let current = self.attribute_value(queue, name).unwrap_or_default();
             let read = |text: &str| policy::parse_policy(text);
             current == requested
+                || parse_switch(&current)
+                    .is_some_and(|current| parse_switch(requested) == Some(current))
                 || read(&current).is_some_and(|current| read(requested) == Some(current))
         };
         let mut names = attributes.iter().filter(|(name, value)| !same(name, value));
