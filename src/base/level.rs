@@ -24,7 +24,7 @@ impl ClusterLevel {
     /// Adds ordered delivery within message groups, and leases beyond the prefetch for fast consumers.
     pub const FIFTH: Self = Self(5);
     /// Abandoned commands expire, queues move in order and can be paused, and a refused message is not remembered as a duplicate.
-    /// Adds fair queuing, and a purge that removes messages in every state.
+    /// Adds fair queuing, SMS subscriptions, and a purge that removes messages in every state.
     pub const SIXTH: Self = Self(6);
     /// The highest level that this build supports.
     pub const NEWEST: Self = Self::SIXTH;
@@ -48,7 +48,7 @@ impl ClusterLevel {
         ),
         (
             Self::SIXTH,
-            "Expiry of abandoned commands, ordered queue moves, paused queues, fair queues, complete SQS purges, and safe membership changes",
+            "Expiry of abandoned commands, ordered moves, paused and fair queues, complete SQS purges, SMS, and safe membership changes",
         ),
     ];
 }
