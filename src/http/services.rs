@@ -26,6 +26,9 @@ pub trait ClusterServices: Send + Sync {
     /// Sends the result of a receive attempt to the other nodes in the background, so that a client can retry it on any of them.
     fn broadcast_attempt(&self, queue: QueueId, attempt: &str, received: Vec<u8>);
 
+    /// Waits until the other nodes have applied this node's version of the topology. A node that does not respond is not waited for long.
+    fn await_topology_on_peers(&self) -> BoxFuture<'_, ()>;
+
     /// Defines and starts a shovel. A finished shovel with the same name is restarted.
     fn start_shovel<'a>(
         &'a self,

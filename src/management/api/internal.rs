@@ -1,6 +1,7 @@
-//! Management API operations that the SQS and CMQ front ends use: queue statistics, receive attempts and shovels.
+//! Management API operations that the SQS and CMQ front ends use: queue statistics, receive attempts, topology changes and shovels.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -19,6 +20,9 @@ use leveret_http::{ClusterServices, ShovelRefused, ShovelResult, TimeLimits};
 use leveret_queue::set::QueueStats;
 use leveret_shovel::COMPONENT;
 use leveret_topology::{QueueRecord, SettingsCommand, TopologyCommand};
+
+/// The longest wait for another node's topology version. It is shorter than that node's wait for the response.
+const TOPOLOGY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Returns the operations of `api` that other front ends use.
 pub fn cluster_services(api: &Arc<Api>) -> Box<dyn ClusterServices> {
@@ -42,6 +46,10 @@ impl ClusterServices for ApiServices {
 
     fn broadcast_attempt(&self, queue: QueueId, attempt: &str, received: Vec<u8>) {
         broadcast_attempt(&self.0, queue, attempt, received);
+    }
+
+    fn await_topology_on_peers(&self) -> BoxFuture<'_, ()> {
+        Box::pin(await_topology_on_peers(&self.0))
     }
 
     fn start_shovel<'a>(
@@ -119,6 +127,34 @@ fn broadcast_attempt(api: &Arc<Api>, queue: QueueId, attempt: &str, received: Ve
             () = node.supervisor.stopping() => {}
         }
     });
+}
+
+async fn await_topology_on_peers(api: &Api) {
+    let cluster = &api.node.cluster;
+    let unreachable = cluster.unreachable_nodes();
+    let peers = cluster.other_nodes().into_iter().map(|(node, ..)| node);
+    let peers: Vec<_> = peers
+        .filter(|node| !unreachable.contains_key(node))
+        .collect();
+    let request = json!({"what": "topology version", "version": cluster.topology.version()});
+    cluster
+        .request_stats(request.to_string().into(), Some(&peers))
+        .await;
+}
+
+/// Handles another node's [`await_topology_on_peers`]. Returns whether this node has reached the version.
+pub(super) async fn await_topology_version(api: &Api, request: &Value) -> Value {
+    let (topology, wanted) = (
+        &api.node.cluster.topology,
+        request["version"].as_u64().unwrap_or_default(),
+    );
+    let mut changes = topology.changes();
+    let reached = async { while topology.version() < wanted && changes.changed().await.is_ok() {} };
+    json!(
+        tokio::time::timeout(TOPOLOGY_TIMEOUT, reached)
+            .await
+            .is_ok()
+    )
 }
 
 /// Handles another node's [`broadcast_attempt`].

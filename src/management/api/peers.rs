@@ -166,6 +166,7 @@ async fn handle_request(api: &Arc<Api>, request: &Value) -> Value {
         ("shovels", _) => shovels::local_rows(api),
         ("ended shovels", _) => shovels::local_ended(api),
         ("restart shovel", _) => shovels::restart_local(api, request),
+        ("topology version", _) => internal::await_topology_version(api, request).await,
         ("attempt", _) => internal::record_attempt(api, request),
         _ => Value::Null,
     }
