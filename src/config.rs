@@ -41,7 +41,7 @@ use leveret_management::api::ConfiguredAccessKey;
 use leveret_management::{ApiOptions, MetricsOptions};
 use leveret_net::socket::SocketOptions;
 use leveret_net::tls::{NameFrom, TlsOptions};
-use leveret_pubsub::push::{AddressGuard, MailOptions};
+use leveret_pubsub::push::{AddressGuard, MailOptions, SmsOptions};
 use leveret_session::SessionConfig;
 use leveret_sqs::{Declarations, QueuesOptions};
 use leveret_topology::QueueDefaults;
@@ -158,6 +158,8 @@ pub struct Config {
     pub push_authorities: Option<PathBuf>,
     /// The mail server for e-mail subscriptions. Default none.
     pub mail: MailOptions,
+    /// The gateway for SMS subscriptions. Default none.
+    pub sms: SmsOptions,
     /// Definitions to import at startup. Default none.
     pub definitions: Option<PathBuf>,
     /// The default user, created when the store is empty. Default `guest`.
@@ -340,6 +342,7 @@ impl Default for Config {
             push: AddressGuard::default(),
             push_authorities: None,
             mail: MailOptions::default(),
+            sms: SmsOptions::default(),
             definitions: None,
             default_user: "guest".to_owned(),
             default_pass: "guest".to_owned(),

@@ -147,6 +147,12 @@ impl ConfigDraft {
     /// # Errors
     /// A check across several keys failed: no mechanism is left to offer, peers have no secret, or TLS settings are incomplete.
     pub fn finish(mut self) -> Result<Config, InvalidKey> {
+        if self.config.sms.lacks_url() {
+            return Err((
+                "leveret.sms.url",
+                "the gateway's URL, because other leveret.sms keys are set".to_owned(),
+            ));
+        }
         let (ip, port) = (self.node_ip, self.node_port);
         let cluster = self.cluster.finish(&self.config.node_name, ip, port);
         self.config.cluster = cluster.map_err(|expected| ("leveret.cluster.secret", expected))?;

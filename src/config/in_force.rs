@@ -67,6 +67,10 @@ impl fmt::Debug for EffectiveConfig {
 #[must_use]
 pub fn is_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
+    // An SMS gateway may take its credentials in the URL, in a header or in the body.
+    if name.starts_with("leveret.sms.") {
+        return true;
+    }
     let mut words = name.split(['.', '_']);
     let exact = ["secret", "cookie", "token", "psk", "key", "args"];
     let secret = |word: &str| word.starts_with("pass") || exact.contains(&word);

@@ -376,6 +376,7 @@ fn push_options(config: &Config) -> PushOptions {
         guard: config.push.clone(),
         authorities: config.push_authorities.clone(),
         mail: config.mail.clone(),
+        sms: config.sms.clone(),
         region: config.queues_http.region.clone(),
     }
 }

@@ -395,7 +395,7 @@ def test_an_address_agrees_and_gets_e_mail_until_it_leaves(sns, aws, topic, targ
     redrive = {"RedrivePolicy": json.dumps({"deadLetterTargetArn": arn})}
     assert sns.subscribe(Protocol="email", Attributes=redrive, **who)["SubscriptionArn"] == "pending confirmation"
     subject, text = post.next()
-    assert "onfirm" in subject and sqs.http("GET", re.search(r"http\S+ConfirmSubscription\S+", text)[0], {})[0] == 200
+    assert "onfirm" in subject and sqs.http("POST", re.search(r"http\S+ConfirmSubscription\S+", text)[0], {})[0] == 200
     (row,) = sns.list_subscriptions_by_topic(TopicArn=topic)["Subscriptions"]
     assert (row["Protocol"], row["Endpoint"]) == ("email", who["Endpoint"])
     sns.publish(TopicArn=topic, Subject="Räum auf", Message="<b>heute</b>")
@@ -410,7 +410,7 @@ def test_an_address_agrees_and_gets_e_mail_until_it_leaves(sns, aws, topic, targ
     sns.publish(TopicArn=topic, Message="late")
     assert one(aws, url)["Body"] == "late"
     post.unknown.clear()
-    assert sqs.http("GET", re.search(r"http\S+Unsubscribe\S+", text)[0], {})[0] == 200
+    assert sqs.http("POST", re.search(r"http\S+Unsubscribe\S+", text)[0], {})[0] == 200
     assert "unsubscribed" in post.next()[0]
     assert code(sns.subscribe, TopicArn=topic, Protocol="email", Endpoint="anna") == "InvalidParameter"
 

@@ -1,4 +1,4 @@
-//! Configuration keys for the SQS, SNS and CMQ listener, and for push and e-mail delivery.
+//! Configuration keys for the SQS, SNS and CMQ listener, and for push, e-mail and SMS delivery.
 
 use super::http::{ip, set_address};
 use super::network::HTTP as H;
@@ -157,6 +157,45 @@ pub(super) static KEYS: &[ConfigKey] = &[
         |d, _, v| match is_sender(v) {
             true => text(&mut d.config.mail.from, v),
             false => Err("an address, such as Orders <orders@example.com>".to_owned()),
+        },
+    ),
+    set(
+        "leveret.sms.url",
+        "URL",
+        "",
+        "HTTP gateway to which text messages are posted; without it, SMS subscriptions are refused",
+        |d, _, v| {
+            d.config
+                .sms
+                .set_url(v)
+                .map(|()| None)
+                .map_err(str::to_owned)
+        },
+    ),
+    set(
+        "leveret.sms.headers.$name",
+        "text",
+        "",
+        "a header of each request to that gateway, such as `leveret.sms.headers.Authorization`",
+        |d, name, v| {
+            d.config
+                .sms
+                .set_header(name, v)
+                .map(|()| None)
+                .map_err(str::to_owned)
+        },
+    ),
+    set(
+        "leveret.sms.body",
+        "JSON or form template",
+        r#"{"to":"{{number}}","text":"{{message}}"}"#,
+        "body of each request to that gateway; `{{number}}`, `{{message}}` and `{{id}}` are replaced with escaped values",
+        |d, _, v| {
+            d.config
+                .sms
+                .set_template(v)
+                .map(|()| None)
+                .map_err(str::to_owned)
         },
     ),
 ];

@@ -178,7 +178,24 @@ fn matching_parameters(context: &Context) -> Vec<Value> {
                 .as_str()
                 .is_some_and(|vhost| context.can_see_objects_in(vhost))
     });
+    if !context.caller.is_administrator() {
+        // Only administrators can set these parameters, so only they need the complete value.
+        let subscriptions = rows
+            .iter_mut()
+            .filter(|row| row["component"] == SUBSCRIPTIONS);
+        subscriptions.for_each(redact_endpoint);
+    }
     rows
+}
+
+/// Hides the credentials in the endpoint of a subscription's parameter.
+fn redact_endpoint(row: &mut Value) {
+    let name = row["name"].as_str().unwrap_or_default();
+    let value = values::to_amqp(&row["value"]).ok();
+    let subscription = value.and_then(|value| Subscription::read(name, &value).ok());
+    if let Some(endpoint) = row["value"].get_mut("endpoint") {
+        *endpoint = json!(subscription.map(|subscription| subscription.redacted_endpoint()));
+    }
 }
 
 pub async fn parameters(context: &Context) -> HandlerResult {

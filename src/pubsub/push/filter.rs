@@ -1,7 +1,8 @@
 //! SNS filter policies, which select messages by their attributes or by their JSON body.
 //!
 //! A policy is parsed once into rules. Attributes are converted to a JSON object, so that both scopes use the same matcher. Every key must
-//! match at least one of its conditions, and a list matches if any of its elements does.
+//! match at least one of its conditions, and a list matches if any of its elements does. In a body and in its policy, a key with dots means
+//! the same as nested objects.
 //!
 //! A policy is limited to 5 keys, 150 combinations, and numbers up to 1e9 with five decimals. Errors use SNS's wording, and the caller
 //! prefixes them with "Invalid parameter: ".
@@ -17,6 +18,8 @@ const NUMBER_MAX: f64 = 1e9;
 /// Numbers are compared to five decimal places.
 const PRECISION_SCALE: f64 = 1e5;
 const OR_KEY: &str = "$or";
+/// Dots in a key are not expanded beyond this depth, which bounds the recursion.
+const DOTTED_DEPTH_MAX: usize = 32;
 
 type Text = String;
 
@@ -86,53 +89,74 @@ pub struct FilterPolicy {
     body_scope: bool,
 }
 
-struct PolicyParser {
+fn parse_rules(
+    policy: &Map<Text, Value>,
     body_scope: bool,
-    combinations: usize,
+    depth: usize,
+) -> Result<Vec<Rule>, Text> {
+    let rules = policy
+        .iter()
+        .map(|(key, value)| parse_rule(key, value, body_scope, depth));
+    rules.collect()
 }
 
-impl PolicyParser {
-    fn rules(&mut self, policy: &Map<Text, Value>, depth: usize) -> Result<Vec<Rule>, Text> {
-        let mut rules = Vec::with_capacity(policy.len());
-        for (key, value) in policy {
-            rules.push(match value {
-                Value::Object(inside) if self.body_scope => {
-                    Rule::Nested(key.clone(), self.rules(inside, depth + 1)?)
-                }
-                Value::Object(_) => {
-                    return Err("Filter policy scope MessageAttributes does not support nested filter policy".to_owned());
-                }
-                Value::Array(items) => {
-                    self.count_combinations(items.len() * depth)?;
-                    match key == OR_KEY && items.iter().all(Value::is_object) && items.len() > 1 {
-                        true => {
-                            let objects = items.iter().filter_map(Value::as_object);
-                            let either = objects.map(|policy| self.rules(policy, depth + 1));
-                            Rule::AnyOf(either.collect::<Result<_, _>>()?)
-                        }
-                        false => {
-                            let conditions = items.iter().map(condition);
-                            Rule::Field(key.clone(), conditions.collect::<Result<_, _>>()?)
-                        }
-                    }
-                }
-                _ => {
-                    return Err(format!(
-                        "FilterPolicy: \"{key}\" must be an object or an array"
-                    ));
-                }
-            });
-        }
-        Ok(rules)
+fn parse_rule(key: &str, value: &Value, body_scope: bool, depth: usize) -> Result<Rule, Text> {
+    if let Some((outer, inner)) = key
+        .split_once('.')
+        .filter(|_| body_scope && depth < DOTTED_DEPTH_MAX)
+    {
+        return Ok(Rule::Nested(
+            outer.to_owned(),
+            vec![parse_rule(inner, value, body_scope, depth + 1)?],
+        ));
     }
+    match value {
+        Value::Object(inside) if body_scope => Ok(Rule::Nested(
+            key.to_owned(),
+            parse_rules(inside, body_scope, depth + 1)?,
+        )),
+        Value::Object(_) => Err(
+            "Filter policy scope MessageAttributes does not support nested filter policy"
+                .to_owned(),
+        ),
+        Value::Array(items)
+            if key == OR_KEY && items.len() > 1 && items.iter().all(Value::is_object) =>
+        {
+            let branches = items.iter().filter_map(Value::as_object);
+            let branches = branches.map(|branch| parse_rules(branch, body_scope, depth));
+            Ok(Rule::AnyOf(branches.collect::<Result<_, _>>()?))
+        }
+        Value::Array(items) => {
+            let conditions = items.iter().map(condition);
+            Ok(Rule::Field(
+                key.to_owned(),
+                conditions.collect::<Result<_, _>>()?,
+            ))
+        }
+        _ => Err(format!(
+            "FilterPolicy: \"{key}\" must be an object or an array"
+        )),
+    }
+}
 
-    fn count_combinations(&mut self, values: usize) -> Result<(), Text> {
-        self.combinations = self.combinations.saturating_mul(values);
-        match self.combinations <= COMBINATIONS_MAX {
-            true => Ok(()),
-            false => Err("FilterPolicy: Filter policy is too complex".to_owned()),
-        }
-    }
+/// Counts combinations as SNS does. Each list counts its length times its depth. Keys multiply, and the branches of `$or` add up.
+///
+/// # Errors
+/// A list is empty.
+fn combinations(rules: &[Rule], depth: usize) -> Result<usize, Text> {
+    rules.iter().try_fold(1_usize, |product, rule| {
+        let count = match rule {
+            Rule::Field(_, conditions) if conditions.is_empty() => {
+                return Err("FilterPolicy: Empty arrays are not allowed".to_owned());
+            }
+            Rule::Field(_, conditions) => conditions.len() * depth,
+            Rule::Nested(_, rules) => combinations(rules, depth + 1)?,
+            Rule::AnyOf(branches) => branches.iter().try_fold(0_usize, |sum, rules| {
+                combinations(rules, depth).map(|count| sum.saturating_add(count))
+            })?,
+        };
+        Ok(product.saturating_mul(count))
+    })
 }
 
 fn condition(value: &Value) -> Result<Condition, Text> {
@@ -254,7 +278,7 @@ impl Condition {
                 (Some(expected), Some(value)) => is_equal(expected, value),
                 _ => expected == value,
             },
-            Self::Exists(expected) => *expected,
+            Self::Exists(expected) => *expected && !value.is_null() && text != Some(""),
             Self::Prefix(begin) => text.is_some_and(|text| text.starts_with(begin.as_str())),
             Self::Suffix(end) => text.is_some_and(|text| text.ends_with(end.as_str())),
             Self::IgnoringCase(lower) => text.is_some_and(|text| text.to_lowercase() == *lower),
@@ -272,53 +296,77 @@ impl Condition {
     }
 }
 
-/// Collects the scalar values under a key, flattening lists.
-fn flatten_values<'a>(value: &'a Value, out: &mut Vec<&'a Value>) {
+/// A key and its value. In a body, the key may contain dots.
+type JsonField<'a> = (&'a str, &'a Value);
+
+fn fields_of(value: &Value) -> impl Iterator<Item = JsonField<'_>> {
+    let fields = value.as_object().into_iter().flatten();
+    fields.map(|(key, value)| (key.as_str(), value))
+}
+
+/// Collects a value, or the elements of a list and of the lists in it.
+fn flatten<'a>(value: &'a Value, out: &mut Vec<&'a Value>) {
     match value {
-        Value::Array(items) => items.iter().for_each(|item| flatten_values(item, out)),
-        Value::Object(_) => {}
+        Value::Array(items) => items.iter().for_each(|item| flatten(item, out)),
         value => out.push(value),
     }
 }
 
+/// Returns the objects under a key, and its other values.
+fn values_at<'a>(fields: &[JsonField<'a>], key: &str) -> (Vec<&'a Value>, Vec<&'a Value>) {
+    let mut values = Vec::new();
+    for (_, value) in fields.iter().filter(|(name, _)| *name == key) {
+        flatten(value, &mut values);
+    }
+    values.into_iter().partition(|value| value.is_object())
+}
+
 impl Rule {
-    fn matches(&self, object: &Map<Text, Value>) -> bool {
+    fn matches(&self, fields: &[JsonField<'_>]) -> bool {
         match self {
             Self::Field(key, conditions) => {
-                let Some(value) = object.get(key) else {
-                    return conditions.contains(&Condition::Exists(false));
-                };
-                let mut found = Vec::new();
-                flatten_values(value, &mut found);
+                let (_, leaves) = values_at(fields, key);
                 conditions.iter().any(|condition| match condition {
-                    Condition::Exists(expected) => *expected,
-                    condition => found.iter().any(|value| condition.matches(value)),
+                    Condition::Exists(false) => leaves.is_empty(),
+                    condition => leaves.iter().any(|value| condition.matches(value)),
                 })
             }
-            Self::Nested(key, rules) => match object.get(key) {
-                Some(value) => matches_rules(rules, value),
-                // An `exists: false` condition also matches if the enclosing object is missing.
-                None => matches_rules(rules, &Value::Object(Map::new())),
-            },
-            Self::AnyOf(all) => all
-                .iter()
-                .any(|rules| rules.iter().all(|rule| rule.matches(object))),
+            Self::Nested(key, rules) => {
+                let dotted = fields.iter().filter_map(|(name, value)| {
+                    Some((name.strip_prefix(key.as_str())?.strip_prefix('.')?, *value))
+                });
+                let dotted: Vec<JsonField<'_>> = dotted.collect();
+                let (objects, _) = values_at(fields, key);
+                // Dotted keys describe one object, so they do not extend each element of a list.
+                match objects[..] {
+                    // An `exists: false` condition also matches if the enclosing object is missing.
+                    [] => matches_all(rules, &dotted),
+                    [object] => {
+                        matches_all(rules, &fields_of(object).chain(dotted).collect::<Vec<_>>())
+                    }
+                    _ => {
+                        objects.iter().any(|object| matches_object(rules, object))
+                            || !dotted.is_empty() && matches_all(rules, &dotted)
+                    }
+                }
+            }
+            Self::AnyOf(branches) => branches.iter().any(|rules| matches_all(rules, fields)),
         }
     }
 }
 
-fn matches_rules(rules: &[Rule], value: &Value) -> bool {
-    match value {
-        Value::Object(object) => rules.iter().all(|rule| rule.matches(object)),
-        Value::Array(items) => items.iter().any(|item| matches_rules(rules, item)),
-        _ => false,
-    }
+fn matches_all(rules: &[Rule], fields: &[JsonField<'_>]) -> bool {
+    rules.iter().all(|rule| rule.matches(fields))
+}
+
+fn matches_object(rules: &[Rule], object: &Value) -> bool {
+    matches_all(rules, &fields_of(object).collect::<Vec<_>>())
 }
 
 /// Converts attributes to a JSON object, leaving out binary ones.
 fn attributes_to_json(attributes: &Attributes) -> Map<Text, Value> {
     let value = |kind: &str, text: &str| match kind {
-        "Number" => {
+        _ if kind.split('.').next() == Some("Number") => {
             let number = text.parse().ok().and_then(Number::from_f64);
             number.map_or(Value::Null, Value::Number)
         }
@@ -339,197 +387,53 @@ fn attributes_to_json(attributes: &Attributes) -> Map<Text, Value> {
 pub struct InvalidFilterPolicy(Text);
 
 impl FilterPolicy {
-    /// Parses a policy. `body_scope` is set if its scope is `MessageBody`.
+    /// Checks a policy that a client wants to set. `body_scope` is set if its scope is `MessageBody`.
+    ///
+    /// # Errors
+    /// The policy is invalid, or exceeds a limit.
+    pub fn check(text: &str, body_scope: bool) -> Result<(), InvalidFilterPolicy> {
+        let rules = Self::read(text, body_scope)?.rules;
+        let reason = match combinations(&rules, 1) {
+            _ if rules.len() > KEYS_MAX => {
+                "FilterPolicy: Filter policy can not have more than 5 keys".to_owned()
+            }
+            Ok(..=COMBINATIONS_MAX) => return Ok(()),
+            Ok(_) => "FilterPolicy: Filter policy is too complex".to_owned(),
+            Err(reason) => reason,
+        };
+        Err(InvalidFilterPolicy(reason))
+    }
+
+    /// Parses a stored policy. The limits of [`Self::check`] do not apply, because earlier releases counted differently.
     ///
     /// # Errors
     /// The policy is invalid.
     pub fn read(text: &str, body_scope: bool) -> Result<Self, InvalidFilterPolicy> {
-        Self::parse(text, body_scope).map_err(InvalidFilterPolicy)
-    }
-
-    fn parse(text: &str, body_scope: bool) -> Result<Self, Text> {
-        let Ok(Value::Object(policy)) = serde_json::from_str(text) else {
-            return Err("FilterPolicy: failed to parse JSON.".to_owned());
+        let rules = match serde_json::from_str(text) {
+            Ok(Value::Object(policy)) => parse_rules(&policy, body_scope, 1),
+            _ => Err("FilterPolicy: failed to parse JSON.".to_owned()),
         };
-        if policy.len() > KEYS_MAX {
-            return Err("FilterPolicy: Filter policy can not have more than 5 keys".to_owned());
-        }
-        let mut parser = PolicyParser {
-            body_scope,
-            combinations: 1,
-        };
-        let rules = parser.rules(&policy, 1)?;
+        let rules = rules.map_err(InvalidFilterPolicy)?;
         Ok(Self { rules, body_scope })
     }
 
     /// Returns whether a message matches the policy. `attributes` is called only if the policy applies to them.
     pub fn accepts(&self, attributes: impl FnOnce() -> Attributes, body: &[u8]) -> bool {
-        match self.body_scope {
-            true => {
-                serde_json::from_slice(body).is_ok_and(|body| matches_rules(&self.rules, &body))
-            }
-            false => matches_rules(
-                &self.rules,
-                &Value::Object(attributes_to_json(&attributes())),
-            ),
+        if self.body_scope {
+            let body: Value = serde_json::from_slice(body).unwrap_or_default();
+            let mut values = Vec::new();
+            flatten(&body, &mut values);
+            return values
+                .iter()
+                .any(|value| value.is_object() && matches_object(&self.rules, value));
         }
+        let attributes = attributes();
+        // In SNS, a message without attributes does not even match `exists: false`.
+        self.rules.is_empty()
+            || !attributes.is_empty()
+                && matches_object(&self.rules, &Value::Object(attributes_to_json(&attributes)))
     }
 }
 
 #[cfg(test)]
-mod test {
-    use serde_json::json;
-
-    use super::*;
-    use leveret_amqp::attributes::Attribute;
-
-    fn attributes(all: &[(&str, &str, &str)]) -> Attributes {
-        let one = |(name, kind, value): &(&str, &str, &str)| {
-            let attribute = Attribute {
-                kind: (*kind).to_owned(),
-                binary: *kind == "Binary",
-                value: value.as_bytes().to_vec(),
-            };
-            ((*name).to_owned(), attribute)
-        };
-        all.iter().map(one).collect()
-    }
-
-    fn accepts(policy: Value, sent: &[(&str, &str, &str)]) -> bool {
-        let policy = FilterPolicy::read(&policy.to_string(), false).unwrap();
-        policy.accepts(|| attributes(sent), b"")
-    }
-
-    #[test]
-    fn every_key_must_match_one_of_its_conditions() {
-        let shop = [
-            ("store", "String", "example_corp"),
-            ("event", "String", "order_cancelled"),
-            ("interests", "String.Array", "[\"rugby\", \"football\", 3]"),
-            ("price", "Number", "100.50"),
-            ("ip", "String", "10.0.0.7"),
-            ("bytes", "Binary", "x"),
-        ];
-        for (policy, expected) in [
-            (json!({}), true),
-            (json!({"store": ["example_corp"]}), true),
-            (
-                json!({"store": ["other", "example_corp"], "event": ["x"]}),
-                false,
-            ),
-            (
-                json!({"store": [{"prefix": "example"}], "event": [{"suffix": "led"}]}),
-                true,
-            ),
-            (
-                json!({"store": [{"equals-ignore-case": "EXAMPLE_Corp"}]}),
-                true,
-            ),
-            (json!({"store": [{"wildcard": "ex*_c*p"}]}), true),
-            (json!({"store": [{"wildcard": "ex*x"}]}), false),
-            (json!({"store": [{"anything-but": ["other"]}]}), true),
-            (
-                json!({"store": [{"anything-but": {"prefix": "ex"}}]}),
-                false,
-            ),
-            (json!({"none": [{"anything-but": ["other"]}]}), false),
-            (json!({"interests": ["rugby"]}), true),
-            (json!({"interests": [3]}), true),
-            (json!({"interests": ["baseball", {"exists": false}]}), false),
-            (json!({"interests": [{"anything-but": ["rugby"]}]}), true),
-            (json!({"price": [100.5]}), true),
-            (json!({"price": ["100.50"]}), false),
-            (json!({"price": [{"numeric": [">", 0, "<=", 100.5]}]}), true),
-            (json!({"price": [{"numeric": ["<", 100.5]}]}), false),
-            (json!({"ip": [{"cidr": "10.0.0.0/8"}]}), true),
-            (
-                json!({"none": [{"exists": false}], "store": [{"exists": true}]}),
-                true,
-            ),
-            (json!({"bytes": [{"exists": true}]}), false),
-            (
-                json!({"$or": [{"store": ["x"]}, {"price": [{"numeric": ["=", 100.5]}]}]}),
-                true,
-            ),
-            (json!({"$or": [{"store": ["x"]}, {"price": [1]}]}), false),
-        ] {
-            assert_eq!(accepts(policy.clone(), &shop), expected, "{policy}");
-        }
-    }
-
-    #[test]
-    fn body_policy_matches_nested_fields() {
-        let body = json!({"order": {"items": [{"sku": "a", "n": 1}, {"sku": "b", "n": 2}], "paid": true}, "note": null});
-        for (policy, expected) in [
-            (json!({"order": {"items": {"sku": ["b"]}}}), true),
-            (json!({"order": {"items": {"sku": ["a"], "n": [2]}}}), false),
-            (json!({"order": {"paid": [true]}, "note": [null]}), true),
-            (json!({"order": {"refund": [{"exists": false}]}}), true),
-            (json!({"customer": {"id": [{"exists": false}]}}), true),
-            (json!({"customer": {"id": [1]}}), false),
-        ] {
-            let read = FilterPolicy::read(&policy.to_string(), true).unwrap();
-            let sent = body.to_string();
-            assert_eq!(
-                read.accepts(Attributes::new, sent.as_bytes()),
-                expected,
-                "{policy}"
-            );
-            assert!(!read.accepts(Attributes::new, b"no JSON"));
-        }
-    }
-
-    #[test]
-    fn invalid_policy_is_refused_with_a_reason() {
-        let many: Vec<u32> = (0..151).collect();
-        for (policy, reason) in [
-            (json!([]), "failed to parse"),
-            (json!({"a": "b"}), "must be an object or an array"),
-            (json!({"a": {"b": ["c"]}}), "does not support nested"),
-            (json!({"a": many}), "too complex"),
-            (json!({"a": [["b"]]}), "Match value must be"),
-            (json!({"a": [{"exists": null}]}), "either true or false"),
-            (
-                json!({"a": [{"like": "b"}]}),
-                "Unrecognized match type like",
-            ),
-            (json!({"a": [1_000_000_001]}), "between"),
-            (
-                json!({"a": [{"numeric": []}]}),
-                "Invalid member in numeric match: ]",
-            ),
-            (
-                json!({"a": [{"numeric": ["<", "1"]}]}),
-                "Value of < must be numeric",
-            ),
-            (
-                json!({"a": [{"numeric": ["<", 20, ">", 1]}]}),
-                "Too many elements",
-            ),
-            (
-                json!({"a": [{"numeric": [">", 20, ">", 1]}]}),
-                "Bad numeric range operator: >",
-            ),
-            (
-                json!({"a": [{"numeric": [">", 20, "<", 1]}]}),
-                "Bottom must be less",
-            ),
-            (json!({"a": [{"cidr": "10"}]}), "Malformed"),
-            (
-                json!({"a": [], "b": [], "c": [], "d": [], "e": [], "f": []}),
-                "more than 5 keys",
-            ),
-        ] {
-            let read = FilterPolicy::read(&policy.to_string(), false);
-            assert!(
-                read.clone()
-                    .is_err_and(|error| error.to_string().contains(reason)),
-                "{policy}: {read:?}"
-            );
-        }
-        // 3 x 4 x 2 x 3 x 3 combinations.
-        let nested =
-            json!({"a": {"b": {"c": [1, 2, 3, 4]}}, "d": {"e": [1, 2, 3]}, "f": [1, 2, 3]});
-        assert!(FilterPolicy::read(&nested.to_string(), true).is_err());
-    }
-}
+mod test;

@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 use super::message::PushMessage;
 use super::sign::{Signer, SigningError};
 use crate::topics::{DeliveryFormat, Subscription, Topics, header};
-use leveret_amqp::attributes::{Attribute, string_header};
+use leveret_amqp::attributes::{Attribute, TRACE, string_header};
 use leveret_base::text::percent_encode;
 use leveret_base::uuid::uuid;
 use leveret_base::{Millis, TimeFormat, UtcTime};
@@ -30,6 +30,8 @@ pub struct MessageFormatter {
     pub subscription: Subscription,
     /// The region used in ARNs.
     pub region: String,
+    /// The topic's display name, which e-mails and text messages show as their sender.
+    pub display_name: Option<String>,
     /// The vhost's account number.
     pub account: String,
     /// The SNS signature version, 1 or 2.
@@ -152,6 +154,16 @@ impl MessageFormatter {
         }
     }
 
+    /// Returns the text of the SMS for a message. As in SNS, it starts with the topic's display name.
+    #[must_use]
+    pub fn sms_text(&self, message: &PushMessage) -> String {
+        let content = text(&message.body_for(self.subscription.sns_protocol()));
+        match &self.display_name {
+            Some(name) => format!("{name}> {content}"),
+            None => content,
+        }
+    }
+
     async fn notification(
         &self,
         message: &PushMessage,
@@ -262,6 +274,9 @@ impl MessageFormatter {
         ];
         if message.token.is_none() {
             headers.push(("x-amz-sns-subscription-arn", self.arn()));
+            headers.extend(
+                string_header(&message.headers, TRACE).map(|trace| ("x-amzn-trace-id", trace)),
+            );
             if self.subscription.format == DeliveryFormat::Plain {
                 headers.push(("x-amz-sns-rawdelivery", "true".to_owned()));
             }
@@ -288,6 +303,7 @@ mod test {
                 ..Subscription::default()
             },
             region: "us-east-1".to_owned(),
+            display_name: None,
             account: "000000000001".to_owned(),
             signature_version: 1,
             content_type: None,

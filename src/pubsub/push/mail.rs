@@ -1,14 +1,16 @@
 //! Sends messages as e-mail through the configured SMTP server.
 //!
 //! An `email` subscription gets the text and an unsubscribe link. An `email-json` subscription gets the same JSON as an HTTP endpoint. A
-//! permanent SMTP error is not retried. Each message uses its own connection.
+//! message is given up only if the server refuses that message or its recipient. Each message uses its own connection.
 
 use std::fmt;
 use std::time::Duration;
 
-use lettre::message::{Mailbox, header::ContentType};
-use lettre::transport::smtp::Error as SmtpError;
+use data_encoding::HEXLOWER;
+use lettre::message::Mailbox;
+use lettre::message::header::{ContentType, MIME_VERSION_1_0};
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
+use sha2::{Digest as _, Sha256};
 
 use super::drain::DeliveryResult;
 
@@ -16,6 +18,8 @@ type Transport = AsyncSmtpTransport<Tokio1Executor>;
 
 /// The timeout for the whole SMTP exchange. It must be shorter than the message's lease.
 const TIMEOUT: Duration = Duration::from_secs(25);
+/// The maximum length of a subject, a sender's name or a message ID. It keeps header lines below the 998 bytes of RFC 5322.
+const HEADER_CHARS_MAX: usize = 200;
 
 /// The SMTP settings.
 #[derive(Clone, PartialEq, Eq)]
@@ -69,6 +73,8 @@ pub struct Mailer {
 
 /// The content of one e-mail.
 pub struct Email<'a> {
+    /// Replaces the name in the configured sender.
+    pub sender_name: Option<&'a str>,
     pub to: &'a str,
     pub subject: String,
     pub text: String,
@@ -86,46 +92,131 @@ impl Mailer {
         })
     }
 
-    pub async fn send(&self, email: Email<'_>) -> DeliveryResult {
-        let Ok(to) = email.to.parse::<Address>() else {
-            return DeliveryResult::PermanentFailure(
-                "the endpoint is not an e-mail address".to_owned(),
-            );
-        };
-        let id = format!("<{}@{}>", email.id, self.from.email.domain());
+    fn compose(&self, email: Email<'_>) -> Result<Message, String> {
+        let to = email.to.parse::<Address>();
+        let to = to.map_err(|_| "the endpoint is not an e-mail address")?;
+        let name = email
+            .sender_name
+            .map(header_text)
+            .or_else(|| self.from.name.clone());
+        let id = format!("<{}@{}>", message_id(email.id), self.from.email.domain());
         let message = Message::builder()
-            .from(self.from.clone())
+            .from(Mailbox::new(name, self.from.email.clone()))
             .to(to.into())
-            .subject(email.subject)
+            .subject(header_text(&email.subject))
             .message_id(Some(id))
+            .header(MIME_VERSION_1_0)
             .header(ContentType::TEXT_PLAIN)
             .body(email.text);
-        let message = match message {
+        message.map_err(|error| error.to_string())
+    }
+
+    pub async fn send(&self, email: Email<'_>) -> DeliveryResult {
+        let message = match self.compose(email) {
             Ok(message) => message,
-            Err(error) => return DeliveryResult::PermanentFailure(error.to_string()),
+            Err(why) => return DeliveryResult::PermanentFailure(why),
         };
-        match tokio::time::timeout(TIMEOUT, self.transport.send(message)).await {
-            Ok(Ok(_)) => DeliveryResult::Delivered,
-            Ok(Err(error)) => classify_error(&error),
-            Err(_) => DeliveryResult::Failed(format!(
+        let result = tokio::time::timeout(TIMEOUT, self.transmit(message)).await;
+        result.unwrap_or_else(|_| {
+            DeliveryResult::Failed(format!(
                 "the mail server did not finish within {} s",
                 TIMEOUT.as_secs()
-            )),
+            ))
+        })
+    }
+
+    async fn transmit(&self, message: Message) -> DeliveryResult {
+        let Err(error) = self.transport.send(message).await else {
+            return DeliveryResult::Delivered;
+        };
+        let reason = format!("the mail server: {error}");
+        let code = error.status().map(u16::from);
+        let permanent = code.is_some_and(|code| may_concern_message(code, &reason));
+        // The same codes can refuse the greeting or the login. A connection without a message shows whether they did.
+        match permanent && self.transport.test_connection().await.unwrap_or(false) {
+            true => DeliveryResult::PermanentFailure(reason),
+            false => DeliveryResult::Failed(reason),
         }
     }
 }
 
-fn classify_error(error: &SmtpError) -> DeliveryResult {
-    let reason = format!("the mail server: {error}");
-    match error.is_permanent() {
-        true => DeliveryResult::PermanentFailure(reason),
-        false => DeliveryResult::Failed(reason),
+/// Returns whether an SMTP reply can be a permanent refusal of a message or its recipient. Refusals of the broker's login (RFC 4954), of
+/// its sender address, or of its permission to relay (RFC 3463) end when the operator corrects the configuration.
+fn may_concern_message(code: u16, text: &str) -> bool {
+    let concerns_broker =
+        |word: &str| word.starts_with("5.7.") || matches!(word, "5.1.7" | "5.1.8");
+    matches!(code, 501 | 550..=556) && !text.split_whitespace().any(concerns_broker)
+}
+
+/// Shortens a user's text to one header line.
+fn header_text(text: &str) -> String {
+    let printable = |c: char| if c.is_control() { ' ' } else { c };
+    text.chars().take(HEADER_CHARS_MAX).map(printable).collect()
+}
+
+/// Returns the left part of a `Message-ID`: the message's own ID if it is valid there, and otherwise its digest.
+fn message_id(id: &str) -> String {
+    let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    match (1..=HEADER_CHARS_MAX).contains(&id.len()) && id.chars().all(plain) {
+        true => id.to_owned(),
+        false => HEXLOWER.encode(&Sha256::digest(id)),
     }
 }
 
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn only_a_refusal_of_the_message_is_permanent() {
+        for (code, text, permanent) in [
+            (550, "5.1.1 no such user", true),
+            (552, "too large", true),
+            (535, "credentials invalid", false),
+            (530, "authentication required", false),
+            (554, "5.7.1 relay access denied", false),
+            (553, "5.1.8 sender domain not found", false),
+            (451, "try later", false),
+        ] {
+            assert_eq!(may_concern_message(code, text), permanent, "{code} {text}");
+        }
+    }
+
+    #[test]
+    fn headers_are_valid_whatever_the_publisher_sent() {
+        let options = MailOptions {
+            server: "smtp://127.0.0.1".to_owned(),
+            ..MailOptions::default()
+        };
+        let mailer = Mailer::new(&options).unwrap();
+        for text in [
+            "s".repeat(1500),
+            "😀".repeat(1500),
+            "a \"b\" <c>\r\nBcc: d@example.com".to_owned(),
+        ] {
+            let email = Email {
+                sender_name: Some(&text),
+                to: "anna@example.com",
+                subject: text.clone(),
+                text: text.replace("Bcc", ""),
+                id: &text,
+            };
+            let sent = String::from_utf8(mailer.compose(email).unwrap().formatted()).unwrap();
+            assert!(
+                sent.lines()
+                    .all(|line| line.len() <= 998 && !line.starts_with("Bcc")),
+                "{sent}"
+            );
+            assert!(sent.contains("MIME-Version: 1.0\r\n"), "{sent}");
+            assert!(
+                sent.contains(&format!(
+                    "<{}@localhost>",
+                    HEXLOWER.encode(&Sha256::digest(&text))
+                )),
+                "{sent}"
+            );
+        }
+    }
 
     #[test]
     fn mail_options_are_validated() {

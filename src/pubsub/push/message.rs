@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::topics::header;
-use leveret_amqp::attributes::{self, Attributes, string_header};
+use leveret_amqp::attributes::{self, Attributes, TRACE, string_header};
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
 use leveret_base::Millis;
@@ -51,16 +51,16 @@ impl PushMessage {
         }
     }
 
-    /// Returns the headers that a queue uses for ordering, fair queuing and deduplication.
+    /// Returns the headers that stay on a message whose body is wrapped in JSON: for ordering, fair queuing, deduplication and tracing.
     #[must_use]
-    pub fn fifo_headers(&self) -> FieldTable {
-        let mut fifo_headers = FieldTable::default();
-        for name in [GROUP, FAIR, DEDUPLICATION, SEQUENCE] {
+    pub fn envelope_headers(&self) -> FieldTable {
+        let mut kept = FieldTable::default();
+        for name in [GROUP, FAIR, DEDUPLICATION, SEQUENCE, TRACE] {
             if let Some(value) = self.headers.inner().get(name) {
-                fifo_headers.insert(name.into(), value.clone());
+                kept.insert(name.into(), value.clone());
             }
         }
-        fifo_headers
+        kept
     }
 
     /// Its message group, if it belongs to one.
@@ -101,12 +101,11 @@ impl PushMessage {
         }
     }
 
-    /// Returns the body for endpoints of this protocol.
+    /// Returns the body for endpoints of this protocol. The message's own body is the one for queues.
     #[must_use]
     pub fn body_for(&self, protocol: &str) -> Bytes {
-        let Some(AMQPValue::FieldTable(bodies)) =
-            self.headers.inner().get(header::PROTOCOL_MESSAGES)
-        else {
+        let bodies = self.headers.inner().get(header::PROTOCOL_MESSAGES);
+        let Some(AMQPValue::FieldTable(bodies)) = bodies.filter(|_| protocol != "sqs") else {
             return self.body.clone();
         };
         let body = string_header(bodies, protocol).or_else(|| string_header(bodies, "default"));

@@ -1,7 +1,8 @@
 //! Push delivery: moves messages from each subscription's queue to its endpoint.
 //!
-//! - `guard`: the addresses that may be pushed to; `client`: HTTP connections; `trust`: its trusted CAs; `mail`: e-mail.
+//! - `guard`: the addresses that may be pushed to; `client`: HTTP connections; `trust`: its trusted CAs; `mail`: e-mail; `sms`: SMS.
 //! - `subscription_worker`: one subscription's delivery; `drain`: the loop around it; `stats`: its statistics.
+//! - `plan`: a subscription's parsed settings; `delivery`: one attempt.
 //! - `retry`: retry schedules; `order`: the order within message groups.
 //! - `filter`, `message`, `format`, `sign`: selecting, formatting and signing messages.
 //!
@@ -10,6 +11,7 @@
 //! messages. The topic and subscription records are in [`crate::topics`].
 
 mod client;
+mod delivery;
 mod drain;
 mod filter;
 mod format;
@@ -17,8 +19,10 @@ mod guard;
 mod mail;
 mod message;
 mod order;
+mod plan;
 mod retry;
 mod sign;
+mod sms;
 mod stats;
 mod subscription_worker;
 mod trust;
@@ -29,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
@@ -40,24 +45,28 @@ use leveret_base::{Clock, WallClock};
 use leveret_core::Broker;
 use leveret_net::http_client::HttpClient;
 use leveret_runtime::BoxedTask;
-use leveret_topology::format_account;
+use leveret_topology::{Topology, format_account};
 
 pub use filter::{FilterPolicy, InvalidFilterPolicy};
 pub use guard::{AddressGuard, AddressRefused, AllowedTarget};
 pub use mail::{MailOptions, is_email_address, is_sender, is_smtp_url};
+pub use plan::{DeliveryPolicy, DeliveryPolicyError};
 pub use retry::{RetryPhases, RetryPolicyError};
 pub use sign::{Signer, SigningError};
+pub use sms::{SmsOptions, SmsRefused};
 pub use stats::{DeliveryError, DeliveryStats, FailingSubscription, PushStats};
-pub use subscription_worker::{DeliveryPolicy, DeliveryPolicyError};
 pub use trust::TrustedRoots;
 
 use client::push_client;
 use drain::drain;
 use mail::Mailer;
-use subscription_worker::{DeliveryPlan, SubscriptionWorker};
+use plan::DeliveryPlan;
+use subscription_worker::SubscriptionWorker;
 
 /// The interval between checks for changes of leadership and of the topology.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest time for which a new subscription waits for the signing key.
+const SIGNING_KEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval for reconciling records with their resources: after a topology change, and otherwise.
 const RECONCILE_INTERVAL_CHANGED: Duration = Duration::from_secs(10);
 const RECONCILE_INTERVAL_IDLE: Duration = Duration::from_secs(3600);
@@ -71,7 +80,9 @@ pub struct PushOptions {
     pub authorities: Option<PathBuf>,
     /// The SMTP settings.
     pub mail: MailOptions,
-    /// The region used in ARNs.
+    /// The SMS gateway.
+    pub sms: SmsOptions,
+    /// The region in the ARNs of topics that have none of their own.
     pub region: String,
 }
 
@@ -91,6 +102,21 @@ pub struct PushService {
 type SubscriptionKey = (String, String);
 /// The parameter values of a subscription and of its topic.
 type RecordValues = (AMQPValue, AMQPValue);
+
+/// The reason why a subscription's records cannot be used.
+type PlanError = Box<dyn std::error::Error + Send + Sync>;
+
+fn record_values<'a>(
+    topology: &'a Topology,
+    vhost: &str,
+    key: &str,
+) -> Option<(&'a AMQPValue, &'a AMQPValue)> {
+    let (topic, _) = key.split_once('/')?;
+    Some((
+        topology.parameter(SUBSCRIPTIONS, vhost, key)?,
+        topology.parameter(TOPICS, vhost, topic)?,
+    ))
+}
 
 struct RunningSubscription {
     records: RecordValues,
@@ -122,6 +148,28 @@ impl PushService {
         self.mailer.is_some()
     }
 
+    /// Creates the cluster's signing key if there is none, so that a new subscription's first message need not wait for it.
+    pub async fn prepare_signing_key(self: &Arc<Self>) {
+        let (shared, (created, finished)) = (Arc::clone(self), oneshot::channel::<()>());
+        self.node
+            .supervisor
+            .spawn_cancellable("signing key", async move {
+                // A failure is reported by the first delivery, which tries again.
+                drop((shared.signer.key().await, created));
+            });
+        drop(tokio::time::timeout(SIGNING_KEY_TIMEOUT, finished).await);
+    }
+
+    /// Checks that text messages can be sent to a new subscription's endpoint.
+    ///
+    /// # Errors
+    /// [`SmsRefused`].
+    pub fn check_sms_endpoint(&self, endpoint: &str) -> Result<(), SmsRefused> {
+        self.options
+            .sms
+            .check_endpoint(&self.options.guard, endpoint)
+    }
+
     /// Returns the subscriptions whose queue this node leads. Each comes with its records, unless it is already running with the same ones.
     fn desired(
         &self,
@@ -149,11 +197,12 @@ impl PushService {
         })
     }
 
-    fn start(
-        self: &Arc<Self>,
-        (vhost, key): &SubscriptionKey,
+    fn plan(
+        &self,
+        vhost: &str,
+        key: &str,
         records: &RecordValues,
-    ) -> Result<CancellationToken, Box<dyn std::error::Error + Send + Sync>> {
+    ) -> Result<DeliveryPlan, PlanError> {
         let subscription = Subscription::read(key, &records.0)?;
         let topic = Topic::read(&subscription.topic, &records.1)?;
         let account = self.node.topology().read(|topology| {
@@ -161,9 +210,23 @@ impl PushService {
             settings.and_then(|settings| settings.account)
         });
         let account = format_account(account.unwrap_or_default());
-        let region = self.options.region.clone();
-        let stats = self.stats.serve(vhost, &subscription);
-        let plan = DeliveryPlan::new(&topic, subscription, region, account);
+        Ok(DeliveryPlan::new(
+            &topic,
+            subscription,
+            &self.options.region,
+            account,
+        )?)
+    }
+
+    fn start(
+        self: &Arc<Self>,
+        (vhost, key): &SubscriptionKey,
+        records: &RecordValues,
+    ) -> Result<CancellationToken, PlanError> {
+        let stats = self
+            .stats
+            .serve(vhost, &Subscription::read(key, &records.0)?);
+        let plan = self.plan(vhost, key, records);
         if let Err(error) = &plan {
             stats
                 .lock()
@@ -171,6 +234,7 @@ impl PushService {
         }
         let worker = SubscriptionWorker {
             plan: plan?,
+            records: records.clone(),
             stats,
             shared: Arc::clone(self),
             vhost: vhost.clone(),

@@ -1,33 +1,24 @@
-//! Delivers one subscription's messages from its queue to its endpoint: a queue, a URL or an e-mail address.
+//! Connects one subscription's queue to its endpoint: receives and filters messages, records each attempt, and dead-letters what fails.
 //!
-//! The subscription's and topic's records are parsed once into a [`DeliveryPlan`], which is replaced when either changes. A forwarded
-//! message is published as the operator, to exactly one queue: its headers cannot send copies elsewhere or delay it again. A message is
-//! retried for a day, or for two weeks if its endpoint is a queue.
+//! A message is retried for a day, or for two weeks if its endpoint is a queue.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::StatusCode;
 use parking_lot::Mutex;
-use serde_json::Value;
 use tokio::time::Instant;
 
-use super::PushService;
-use super::drain::{DeliveryResult, DrainLimits, PushItem, PushTarget};
-use super::filter::{FilterPolicy, InvalidFilterPolicy};
-use super::format::MessageFormatter;
-use super::mail::Email;
+use super::delivery::{DeliveryAttempt, publish_result};
+use super::drain::{DeliveryResult, PushItem, PushTarget};
 use super::message::PushMessage;
-use super::order::forward_in_order;
-use super::retry::{RetryPhases, RetryPolicyError, RetrySchedule};
+use super::plan::DeliveryPlan;
 use super::stats::DeliveryStats;
-use crate::topics::{DeliveryFormat, RetryStrategy, Subscription, SubscriptionProtocol, Topic};
-use leveret_amqp::{AMQPValue, PERSISTENT, Properties, RawProperties};
+use super::{PushService, RecordValues, record_values};
+use crate::topics::{Subscription, SubscriptionProtocol};
+use leveret_amqp::AMQPValue;
 use leveret_base::{Clock, Millis, WallClock};
 use leveret_core::{
-    DirectClient, LONG_CONFIRM_TIMEOUT, MessageOrigin, Publication, PublishFailure, ReceiveRequest,
-    ReceivedMessage, fifo,
+    DirectClient, LONG_CONFIRM_TIMEOUT, MessageOrigin, ReceiveRequest, ReceivedMessage,
 };
 use leveret_queue::set::Outcome;
 
@@ -45,187 +36,12 @@ const FAILURE_HEADER: &str = "x-push-failure";
 /// The minimum interval between warnings about one failing endpoint.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A parsed SNS delivery policy. A subscription's settings take precedence over its topic's.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct DeliveryPolicy {
-    /// The retry schedule.
-    pub retries: Option<RetryPhases>,
-    /// The maximum number of deliveries per second.
-    pub rate: Option<u32>,
-    /// The content type of requests.
-    pub content_type: Option<String>,
-    /// Whether a topic's policy forbids overrides by its subscriptions.
-    pub disables_overrides: bool,
-}
-
-/// The reason why a delivery policy is invalid.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum DeliveryPolicyError {
-    /// The text is not a JSON object.
-    #[error("DeliveryPolicy: not a JSON object")]
-    NotJson,
-    /// The field with this name is not an object.
-    #[error("DeliveryPolicy: {0} must be an object")]
-    NotAnObject(String),
-    /// The rate is not a positive number.
-    #[error("DeliveryPolicy: maxReceivesPerSecond must be a whole number above 0")]
-    Rate,
-    /// The retry policy is invalid.
-    #[error("DeliveryPolicy: {0}")]
-    Retries(#[from] RetryPolicyError),
-}
-
-impl DeliveryPolicy {
-    /// Parses the `DeliveryPolicy` attribute of a subscription or topic. A topic's fields are nested under `http`, and their names start
-    /// with `default`.
-    ///
-    /// # Errors
-    /// The policy is invalid.
-    pub fn read(text: &str, is_topic_policy: bool) -> Result<Self, DeliveryPolicyError> {
-        let Ok(Value::Object(policy)) = serde_json::from_str(text) else {
-            return Err(DeliveryPolicyError::NotJson);
-        };
-        let members = match is_topic_policy {
-            true => policy.get("http").and_then(Value::as_object).cloned(),
-            false => Some(policy),
-        };
-        let members = members.unwrap_or_default();
-        let object = |name: &str, topic_name: &str| {
-            let name = if is_topic_policy { topic_name } else { name };
-            match members.get(name) {
-                None | Some(Value::Null) => Ok(None),
-                Some(Value::Object(object)) => Ok(Some(object.clone())),
-                Some(_) => Err(DeliveryPolicyError::NotAnObject(name.to_owned())),
-            }
-        };
-        let retries = object("healthyRetryPolicy", "defaultHealthyRetryPolicy")?;
-        let retries = retries.map(|policy| RetryPhases::read(&policy)).transpose();
-        let throttle = object("throttlePolicy", "defaultThrottlePolicy")?;
-        let rate = match throttle.and_then(|policy| policy.get("maxReceivesPerSecond").cloned()) {
-            None | Some(Value::Null) => None,
-            Some(rate) => {
-                let rate = rate.as_u64().and_then(|rate| u32::try_from(rate).ok());
-                let rate = rate.filter(|rate| *rate > 0);
-                Some(rate.ok_or(DeliveryPolicyError::Rate)?)
-            }
-        };
-        let request = object("requestPolicy", "defaultRequestPolicy")?.unwrap_or_default();
-        let content_type = request.get("headerContentType").and_then(Value::as_str);
-        Ok(Self {
-            retries: retries?,
-            rate,
-            content_type: content_type.map(str::to_owned),
-            disables_overrides: members.get("disableSubscriptionOverrides")
-                == Some(&Value::Bool(true)),
-        })
-    }
-
-    /// Returns the policy in effect for a subscription.
-    #[must_use]
-    pub fn effective(topic: &Topic, subscription: &Subscription) -> Self {
-        let read = |text: Option<&String>, is_topic_policy| {
-            let read = text.and_then(|text| Self::read(text, is_topic_policy).ok());
-            read.unwrap_or_default()
-        };
-        let topic_policy = read(topic.attributes.get("DeliveryPolicy"), true);
-        if topic_policy.disables_overrides {
-            return topic_policy;
-        }
-        let subscription_policy = read(subscription.attributes.get("DeliveryPolicy"), false);
-        Self {
-            retries: subscription_policy.retries.or(topic_policy.retries),
-            rate: subscription_policy.rate.or(topic_policy.rate),
-            content_type: subscription_policy
-                .content_type
-                .or(topic_policy.content_type),
-            disables_overrides: false,
-        }
-    }
-}
-
-/// The format, filter, retry schedule and limits of one subscription, parsed from its records.
-pub struct DeliveryPlan {
-    pub form: MessageFormatter,
-    pub schedule: RetrySchedule,
-    pub limits: DrainLimits,
-    filter: Option<FilterPolicy>,
-}
-
-impl DeliveryPlan {
-    /// # Errors
-    /// The filter policy is invalid, because it was stored without validation.
-    pub fn new(
-        topic: &Topic,
-        subscription: Subscription,
-        region: String,
-        account: String,
-    ) -> Result<Self, InvalidFilterPolicy> {
-        let policy = DeliveryPolicy::effective(topic, &subscription);
-        let to_queue = subscription.protocol == SubscriptionProtocol::Queue;
-        let schedule = match subscription.retry {
-            _ if to_queue => RetrySchedule::Queue,
-            _ if subscription.protocol == SubscriptionProtocol::Mail => {
-                RetrySchedule::RetryPhases(RetryPhases::MAIL)
-            }
-            RetryStrategy::Backoff => RetrySchedule::Backoff,
-            RetryStrategy::Decay => RetrySchedule::Decay,
-            RetryStrategy::Policy => RetrySchedule::RetryPhases(policy.retries.unwrap_or_default()),
-        };
-        let filter = subscription.filter_policy.as_deref();
-        let filter = filter.map(|text| FilterPolicy::read(text, subscription.filters_body));
-        let version = topic.attributes.get("SignatureVersion");
-        let version = version.filter(|_| subscription.is_sns());
-        Ok(Self {
-            schedule,
-            limits: match to_queue {
-                // One delivery at a time, so that no group is split across concurrent deliveries.
-                true if subscription.is_fifo() => DrainLimits {
-                    in_flight_max: 100,
-                    batch_size: 100,
-                    rate: None,
-                },
-                true => DrainLimits {
-                    in_flight_max: 400,
-                    batch_size: 100,
-                    rate: None,
-                },
-                false => DrainLimits {
-                    in_flight_max: 20,
-                    batch_size: 1,
-                    rate: policy.rate,
-                },
-            },
-            filter: filter.transpose()?,
-            form: MessageFormatter {
-                signature_version: if version.is_some_and(|version| version == "2") {
-                    2
-                } else {
-                    1
-                },
-                content_type: policy.content_type,
-                region,
-                account,
-                subscription,
-            },
-        })
-    }
-
-    fn accepts(&self, message: &PushMessage) -> bool {
-        let filter_tags = &self.form.subscription.filter_tags;
-        let tagged =
-            filter_tags.is_empty() || message.tags().iter().any(|tag| filter_tags.contains(tag));
-        let filter = self.filter.as_ref();
-        message.token.is_some()
-            || tagged
-                && filter
-                    .is_none_or(|filter| filter.accepts(|| message.attributes(), &message.body))
-    }
-}
-
 /// Connects one subscription's queue to its endpoint, for the drain loop.
 pub struct SubscriptionWorker {
     pub shared: Arc<PushService>,
     pub vhost: String,
+    /// The records that the worker was started with, and their plan.
+    pub records: RecordValues,
     pub plan: DeliveryPlan,
     pub stats: Arc<Mutex<DeliveryStats>>,
     /// The time of the last warning about a failed attempt.
@@ -239,6 +55,25 @@ impl SubscriptionWorker {
 
     fn direct(&self) -> DirectClient {
         DirectClient::operator(&self.shared.node, &self.vhost)
+    }
+
+    /// Returns a new plan if the records have changed. The worker is replaced shortly afterwards, but a change applies at once.
+    fn changed_plan(&self) -> Option<DeliveryPlan> {
+        let key = self.subscription().key();
+        let records = self.shared.node.topology().read(|topology| {
+            let (subscription, topic) = record_values(topology, &self.vhost, &key)?;
+            let changed = *subscription != self.records.0 || *topic != self.records.1;
+            changed.then(|| (subscription.clone(), topic.clone()))
+        })?;
+        self.shared.plan(&self.vhost, &key, &records).ok()
+    }
+
+    fn attempt<'a>(&'a self, changed_plan: Option<&'a DeliveryPlan>) -> DeliveryAttempt<'a> {
+        DeliveryAttempt {
+            shared: &self.shared,
+            direct: self.direct(),
+            plan: changed_plan.unwrap_or(&self.plan),
+        }
     }
 
     fn count(&self, outcome: &str) {
@@ -285,125 +120,6 @@ impl SubscriptionWorker {
             tracing::debug!(vhost, subscription, why, "a message was not delivered");
         }
     }
-
-    /// Builds the publication that forwards a message to a queue.
-    async fn publication(&self, message: &PushMessage, queue: &str) -> Result<Publication, String> {
-        let body = self.plan.form.body(message, &self.shared.signer).await;
-        let body = body.map_err(|error| error.to_string())?;
-        let properties = match self.subscription().format {
-            DeliveryFormat::Plain => forwarded_properties(&message.properties),
-            DeliveryFormat::Cmq | DeliveryFormat::Sns => Properties {
-                headers: Some(message.fifo_headers()),
-                delivery_mode: Some(PERSISTENT),
-                message_id: Some(message.id.clone().into()),
-                ..Properties::default()
-            }
-            .encode(),
-        };
-        let properties = match self.subscription().is_fifo() {
-            true => self.with_queue_deduplication_scope(&properties, queue),
-            false => properties,
-        };
-        Ok(Publication {
-            exchange: Bytes::new(),
-            routing_key: Bytes::copy_from_slice(queue.as_bytes()),
-            properties,
-            body,
-        })
-    }
-
-    /// Applies the destination queue's deduplication scope instead of the topic's.
-    fn with_queue_deduplication_scope(
-        &self,
-        properties: &RawProperties,
-        queue: &str,
-    ) -> RawProperties {
-        let scope = self.direct().queue(queue);
-        let scope = scope.and_then(|(_, queue)| queue.setting("text.DeduplicationScope").cloned());
-        match scope {
-            Some(scope) => properties.with_headers_set(&[(fifo::SCOPE, scope)]),
-            None => properties.without_header(fifo::SCOPE.as_bytes()),
-        }
-    }
-
-    async fn forward(&self, messages: Vec<&PushMessage>) -> Vec<DeliveryResult> {
-        let queue = &self.subscription().endpoint;
-        let count = messages.len();
-        let mut publications = Vec::with_capacity(count);
-        for message in messages {
-            match self.publication(message, queue).await {
-                Ok(publication) => publications.push(publication),
-                Err(why) => return vec![DeliveryResult::Failed(why); count],
-            }
-        }
-        let direct = self.direct();
-        let answers = direct
-            .publish_all(MessageOrigin::Broker, &publications, LONG_CONFIRM_TIMEOUT)
-            .await;
-        let answers = answers.into_iter().map(|answer| match answer {
-            Ok(true) => DeliveryResult::Delivered,
-            Ok(false) => DeliveryResult::PermanentFailure(format!("there is no queue '{queue}'")),
-            Err(failure) => DeliveryResult::Failed(failure_text(&failure)),
-        });
-        answers.collect()
-    }
-
-    async fn mail(&self, message: &PushMessage) -> DeliveryResult {
-        let Some(mailer) = &self.shared.mailer else {
-            return DeliveryResult::Failed("leveret.smtp.url is not set".to_owned());
-        };
-        let (subject, mut text) = self.plan.form.email_content(message);
-        if self.subscription().format != DeliveryFormat::Plain {
-            match self.plan.form.body(message, &self.shared.signer).await {
-                Ok(body) => text = String::from_utf8_lossy(&body).into_owned(),
-                Err(error) => return DeliveryResult::Failed(error.to_string()),
-            }
-        }
-        let letter = Email {
-            to: &self.subscription().endpoint,
-            subject,
-            text,
-            id: &message.id,
-        };
-        mailer.send(letter).await
-    }
-
-    async fn push(&self, message: &PushMessage) -> DeliveryResult {
-        let body = match self.plan.form.body(message, &self.shared.signer).await {
-            Ok(body) => body,
-            Err(error) => return DeliveryResult::Failed(error.to_string()),
-        };
-        let (url, headers) = (
-            &self.subscription().endpoint,
-            self.plan.form.headers(message),
-        );
-        match self.shared.client.post(url, headers, body).await {
-            Ok(status) if status.is_success() => DeliveryResult::Delivered,
-            Ok(status) => {
-                let why = format!("the endpoint answered {}", status.as_u16());
-                // SNS treats a 4xx response other than 429 as a permanent failure.
-                let permanent = status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS;
-                match permanent && self.subscription().is_sns() {
-                    true => DeliveryResult::PermanentFailure(why),
-                    false => DeliveryResult::Failed(why),
-                }
-            }
-            Err(error) => DeliveryResult::Failed(error.to_string()),
-        }
-    }
-}
-
-/// Removes the headers that would copy or delay a forwarded message.
-fn forwarded_properties(properties: &RawProperties) -> RawProperties {
-    properties.without_header(b"CC").without_header(b"x-delay")
-}
-
-fn failure_text(failure: &PublishFailure) -> String {
-    match failure {
-        PublishFailure::Error(error) => error.text.clone(),
-        PublishFailure::Nack => "the queue is full".to_owned(),
-        PublishFailure::Timeout(text) => text.clone(),
-    }
 }
 
 impl PushTarget for SubscriptionWorker {
@@ -426,7 +142,9 @@ impl PushTarget for SubscriptionWorker {
         };
         let max_age = match self.subscription().protocol {
             SubscriptionProtocol::Queue => 14 * 24 * HOUR,
-            SubscriptionProtocol::Http | SubscriptionProtocol::Mail => 25 * HOUR,
+            SubscriptionProtocol::Http | SubscriptionProtocol::Mail | SubscriptionProtocol::Sms => {
+                25 * HOUR
+            }
         };
         let now = WallClock.now().0;
         let item = |received: ReceivedMessage| PushItem {
@@ -439,33 +157,18 @@ impl PushTarget for SubscriptionWorker {
     }
 
     async fn deliver(&self, items: &[PushItem]) -> Vec<DeliveryResult> {
+        let changed_plan = self.changed_plan();
+        let attempt = self.attempt(changed_plan.as_ref());
         let accepted: Vec<bool> = items
             .iter()
-            .map(|item| self.plan.accepts(&item.message))
+            .map(|item| attempt.plan.accepts(&item.message))
             .collect();
         let selected = items
             .iter()
             .zip(&accepted)
             .filter(|(_, accepted)| **accepted);
         let selected: Vec<&PushMessage> = selected.map(|(item, _)| &item.message).collect();
-        let attempts = match (self.subscription().protocol, selected.as_slice()) {
-            (_, []) => Vec::new(),
-            (SubscriptionProtocol::Queue, _) if self.subscription().is_fifo() => {
-                forward_in_order(selected, |round| self.forward(round)).await
-            }
-            (SubscriptionProtocol::Queue, _) => self.forward(selected).await,
-            (protocol, _) => {
-                let mut attempts = Vec::with_capacity(selected.len());
-                for message in selected {
-                    attempts.push(match protocol {
-                        SubscriptionProtocol::Mail => self.mail(message).await,
-                        _ => self.push(message).await,
-                    });
-                }
-                attempts
-            }
-        };
-        let mut attempts = attempts.into_iter();
+        let mut attempts = attempt.deliver(selected).await.into_iter();
         let result = |accepted: bool| match accepted {
             true => attempts
                 .next()
@@ -481,7 +184,9 @@ impl PushTarget for SubscriptionWorker {
     }
 
     async fn give_up(&self, item: &PushItem, why: &str) -> bool {
-        let subscription = self.subscription();
+        let changed_plan = self.changed_plan();
+        let attempt = self.attempt(changed_plan.as_ref());
+        let subscription = &attempt.plan.form.subscription;
         let (vhost, name) = (&self.vhost, subscription.key());
         let Some(queue) = subscription.dead_letter_queue.as_deref() else {
             tracing::warn!(
@@ -493,34 +198,35 @@ impl PushTarget for SubscriptionWorker {
             self.record_dropped();
             return true;
         };
-        let sent = match self.publication(&item.message, queue).await {
+        let sent = match attempt.publication(&item.message, queue).await {
             Ok(mut publication) => {
-                let why = AMQPValue::LongString(why.into());
-                publication.properties = publication
-                    .properties
-                    .with_headers_set(&[(FAILURE_HEADER, why)]);
-                let direct = self.direct();
-                let sent =
-                    direct.publish_one(MessageOrigin::Broker, publication, LONG_CONFIRM_TIMEOUT);
-                sent.await.map_err(|failure| failure_text(&failure))
+                let header = [(FAILURE_HEADER, AMQPValue::LongString(why.into()))];
+                publication.properties = publication.properties.with_headers_set(&header);
+                let sent = attempt.direct.publish_one(
+                    MessageOrigin::Broker,
+                    publication,
+                    LONG_CONFIRM_TIMEOUT,
+                );
+                publish_result(queue, sent.await)
             }
-            Err(why) => Err(why),
+            Err(why) => DeliveryResult::Failed(why),
         };
         match sent {
-            Ok(true) => {
+            DeliveryResult::Delivered | DeliveryResult::Filtered => {
                 self.count("dead-lettered");
                 self.stats.lock().dead_lettered += 1;
             }
-            Ok(false) => {
+            DeliveryResult::PermanentFailure(why) => {
                 tracing::warn!(
                     vhost,
                     subscription = name,
                     queue,
-                    "dropped an undeliverable message because its dead-letter queue does not exist"
+                    why,
+                    "dropped an undeliverable message that cannot be dead-lettered"
                 );
                 self.record_dropped();
             }
-            Err(why) => {
+            DeliveryResult::Failed(why) => {
                 tracing::warn!(
                     vhost,
                     subscription = name,

@@ -1,8 +1,9 @@
-//! The form in which a subscription's endpoint is shown to operators.
+//! The forms in which a subscription's endpoint is shown to operators and to clients.
 
 use super::record::{Subscription, SubscriptionProtocol};
 
 const HIDDEN: &str = "****";
+const INVALID: &str = "(invalid URL)";
 
 impl Subscription {
     /// Returns its endpoint. A URL's user name, password and query are hidden, because they can hold credentials.
@@ -11,8 +12,29 @@ impl Subscription {
         if self.protocol != SubscriptionProtocol::Http {
             return self.endpoint.clone();
         }
-        redact_url(&self.endpoint).unwrap_or_else(|| "(invalid URL)".to_owned())
+        redact_url(&self.endpoint).unwrap_or_else(|| INVALID.to_owned())
     }
+
+    /// Returns its endpoint as SNS shows it. Only a URL's password is hidden, so that clients can recognise their endpoints.
+    #[must_use]
+    pub fn endpoint_without_password(&self) -> String {
+        if self.protocol != SubscriptionProtocol::Http {
+            return self.endpoint.clone();
+        }
+        hide_password(&self.endpoint).unwrap_or_else(|| INVALID.to_owned())
+    }
+}
+
+/// Returns `None` if the URL is malformed.
+fn hide_password(url: &str) -> Option<String> {
+    redact_url(url)?;
+    let (scheme, rest) = url.split_once("://")?;
+    let authority = rest.split(['/', '?', '#']).next()?;
+    let login = authority.rsplit_once('@').map_or("", |(login, _)| login);
+    Some(match login.split_once(':') {
+        Some((user, _)) => format!("{scheme}://{user}:{HIDDEN}{}", &rest[login.len()..]),
+        None => url.to_owned(),
+    })
 }
 
 /// Returns `None` if the URL is malformed, because its credentials could then be anywhere.
@@ -37,6 +59,24 @@ fn redact_url(url: &str) -> Option<String> {
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn clients_see_everything_but_the_password() {
+        for (url, shown) in [
+            (
+                "https://example.com:81/a:b@c?d=e",
+                Some("https://example.com:81/a:b@c?d=e"),
+            ),
+            ("http://ann@example.com", Some("http://ann@example.com")),
+            (
+                "http://ann:se@cret@[::1]:81/a?b",
+                Some("http://ann:****@[::1]:81/a?b"),
+            ),
+            ("http://ann:se/cret@example.com/", None),
+        ] {
+            assert_eq!(hide_password(url).as_deref(), shown, "{url}");
+        }
+    }
 
     #[test]
     fn credentials_in_a_url_are_hidden() {

@@ -7,7 +7,7 @@
 //! A topic whose name ends with [`record::FIFO_SUFFIX`] keeps the order within each message group, and its subscription queues drop
 //! duplicates. Records are runtime parameters of the components [`TOPICS`] and [`SUBSCRIPTIONS`].
 //!
-//! - `record`: the records and their encoding; `endpoint`: endpoints without their credentials.
+//! - `record`, `table`: the records and their encoding; `endpoint`: endpoints without their credentials.
 //! - `service`: a user's operations on topics; `subscribe`: on subscriptions; `confirmation`: confirming and restoring subscriptions.
 //! - `wiring`: keeps exchanges, bindings and queues consistent with the records.
 //!
@@ -19,8 +19,10 @@ mod endpoint;
 mod record;
 mod service;
 mod subscribe;
+mod table;
 mod wiring;
 
+use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
@@ -93,14 +95,16 @@ pub enum TopicError {
 pub struct Topics {
     node: Arc<Broker>,
     locks: [Mutex<()>; LOCK_STRIPES],
+    /// A topology version, and the hashes of the topics whose bindings were found complete in it.
+    bound: parking_lot::Mutex<(u64, BTreeSet<u64>)>,
 }
 
 impl Topics {
     /// Creates the topic state for a started node.
     #[must_use]
     pub fn new(node: Arc<Broker>) -> Arc<Self> {
-        let locks = Default::default();
-        Arc::new(Self { node, locks })
+        let (locks, bound) = Default::default();
+        Arc::new(Self { node, locks, bound })
     }
 
     /// Returns a service that acts as `user` in `vhost`.
@@ -119,10 +123,40 @@ impl Topics {
         format!("arn:aws:sns:{region}:{account}:{topic}")
     }
 
-    async fn lock_topic(&self, vhost: &str, topic: &str) -> MutexGuard<'_, ()> {
-        let mut hasher = DefaultHasher::new();
-        (vhost, topic).hash(&mut hasher);
-        let lock_topic = hasher.finish() as usize % LOCK_STRIPES;
-        self.locks[lock_topic].lock().await
+    /// Binds a new queue to the topics that it was subscribed to before it was deleted.
+    ///
+    /// # Errors
+    /// The topology refused a binding.
+    pub async fn bind_new_queue(&self, vhost: &str, queue: &str) -> Result<(), BrokerError> {
+        let is_endpoint = |subscription: &Subscription| subscription.endpoint == queue;
+        wiring::restore_bindings(&self.node, vhost, "", is_endpoint).await
     }
+
+    /// Binds those of a topic's endpoint queues that were declared again by any other means. Checks once per topology version.
+    async fn bind_endpoint_queues(&self, vhost: &str, topic: &str) -> Result<(), BrokerError> {
+        let (version, hash) = (self.node.topology().version(), topic_hash(vhost, topic));
+        let is_checked =
+            |bound: &(u64, BTreeSet<u64>)| bound.0 == version && bound.1.contains(&hash);
+        if is_checked(&self.bound.lock()) {
+            return Ok(());
+        }
+        wiring::restore_bindings(&self.node, vhost, &format!("{topic}/"), |_| true).await?;
+        let mut bound = self.bound.lock();
+        if bound.0 != version {
+            *bound = (version, BTreeSet::new());
+        }
+        bound.1.insert(hash);
+        Ok(())
+    }
+
+    async fn lock_topic(&self, vhost: &str, topic: &str) -> MutexGuard<'_, ()> {
+        let stripe = topic_hash(vhost, topic) as usize % LOCK_STRIPES;
+        self.locks[stripe].lock().await
+    }
+}
+
+fn topic_hash(vhost: &str, topic: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (vhost, topic).hash(&mut hasher);
+    hasher.finish()
 }

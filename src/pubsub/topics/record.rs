@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use leveret_amqp::value::as_int;
-use leveret_amqp::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
+use super::table::{TableReader, TableWriter};
+use leveret_amqp::AMQPValue;
 use leveret_base::{Digest, Millis};
 use leveret_topology::Topology;
 
@@ -59,12 +59,15 @@ pub enum SubscriptionProtocol {
     Http,
     /// By e-mail to an address: as text if the format is plain, and otherwise as JSON.
     Mail,
+    /// As a text message to a phone number, through the configured gateway. Available from feature level 6.
+    Sms,
 }
 words!(
     SubscriptionProtocol,
     Queue = "queue",
     Http = "http",
-    Mail = "mail"
+    Mail = "mail",
+    Sms = "sms"
 );
 
 /// The format of delivered messages.
@@ -122,6 +125,8 @@ pub struct Topic {
     pub name: String,
     /// See [`TopicRouting`].
     pub routing: TopicRouting,
+    /// The region in its ARN and in those of its subscriptions. `None` means the configured region.
+    pub region: Option<String>,
     /// The user who created it.
     pub owner: String,
     /// Its creation time.
@@ -145,8 +150,10 @@ pub struct Subscription {
     pub name: String,
     /// See [`SubscriptionProtocol`].
     pub protocol: SubscriptionProtocol,
-    /// A queue name, a URL or an e-mail address.
+    /// A queue name, a URL, an e-mail address or a phone number.
     pub endpoint: String,
+    /// The ARN of the endpoint queue, as an SNS client gave it.
+    pub endpoint_arn: Option<String>,
     /// See [`DeliveryFormat`].
     pub format: DeliveryFormat,
     /// See [`RetryStrategy`].
@@ -252,6 +259,7 @@ impl Subscription {
             SubscriptionProtocol::Http => "http",
             SubscriptionProtocol::Mail if self.format == DeliveryFormat::Plain => "email",
             SubscriptionProtocol::Mail => "email-json",
+            SubscriptionProtocol::Sms => "sms",
         }
     }
 
@@ -278,6 +286,10 @@ impl Subscription {
         let mut table = TableWriter::default();
         table.text("protocol", self.protocol.word());
         table.text("endpoint", &self.endpoint);
+        table.text(
+            "endpoint-arn",
+            self.endpoint_arn.as_deref().unwrap_or_default(),
+        );
         table.text("format", self.format.word());
         table.text("retry", self.retry.word());
         table.list("filter-tags", &self.filter_tags);
@@ -311,12 +323,12 @@ impl Subscription {
             .filter(|(topic, name)| !topic.is_empty() && !name.is_empty())
             .ok_or_else(|| RecordError::SubscriptionName(key.to_owned()))?;
         let table = TableReader::new(value)?;
-        let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
         Ok(Self {
             topic: topic.to_owned(),
             name: name.to_owned(),
             protocol: table.word("protocol", SubscriptionProtocol::read)?,
             endpoint: table.text("endpoint")?,
+            endpoint_arn: non_empty(table.text("endpoint-arn")?),
             format: table.word("format", DeliveryFormat::read)?,
             retry: table.word("retry", RetryStrategy::read)?,
             filter_tags: table.list("filter-tags")?,
@@ -349,6 +361,7 @@ impl Topic {
     pub fn value(&self) -> AMQPValue {
         let mut table = TableWriter::default();
         table.text("routing", self.routing.word());
+        table.text("region", self.region.as_deref().unwrap_or_default());
         table.text("owner", &self.owner);
         table.number("created", self.created.0);
         table.number("modified", self.modified.0);
@@ -370,6 +383,7 @@ impl Topic {
         Ok(Self {
             name: name.to_owned(),
             routing: table.word("routing", TopicRouting::read)?,
+            region: non_empty(table.text("region")?),
             owner: table.text("owner")?,
             created: Millis(table.number("created")?),
             modified: Millis(table.number("modified")?),
@@ -380,127 +394,14 @@ impl Topic {
     }
 }
 
-fn long_string(text: &str) -> AMQPValue {
-    AMQPValue::LongString(LongString::from(text))
-}
-
-/// Builds a field table, leaving out empty values.
-#[derive(Default)]
-struct TableWriter(FieldTable);
-
-impl TableWriter {
-    fn put(&mut self, name: &str, value: AMQPValue) {
-        if let Ok(name) = ShortString::try_new(name.to_owned()) {
-            self.0.insert(name, value);
-        }
-    }
-
-    fn text(&mut self, name: &str, text: &str) {
-        if !text.is_empty() {
-            self.put(name, long_string(text));
-        }
-    }
-
-    fn number(&mut self, name: &str, number: u64) {
-        if number > 0 {
-            let number = i64::try_from(number).unwrap_or(i64::MAX);
-            self.put(name, AMQPValue::LongLongInt(number));
-        }
-    }
-
-    fn flag(&mut self, name: &str, flag: bool) {
-        if flag {
-            self.put(name, AMQPValue::Boolean(true));
-        }
-    }
-
-    fn list(&mut self, name: &str, values: &[String]) {
-        if !values.is_empty() {
-            let mut items = FieldArray::default();
-            values.iter().for_each(|text| items.push(long_string(text)));
-            self.put(name, AMQPValue::FieldArray(items));
-        }
-    }
-
-    fn map(&mut self, name: &str, entries: &BTreeMap<String, String>) {
-        if !entries.is_empty() {
-            // Stored as a list of pairs, because names may be too long for table keys.
-            let mut items = FieldArray::default();
-            for text in entries.iter().flat_map(|(name, text)| [name, text]) {
-                items.push(long_string(text));
-            }
-            self.put(name, AMQPValue::FieldArray(items));
-        }
-    }
-}
-
-/// Reads a field table. A missing field has its default value.
-struct TableReader<'a>(&'a FieldTable);
-
-impl<'a> TableReader<'a> {
-    fn new(value: &'a AMQPValue) -> Result<Self, RecordError> {
-        match value {
-            AMQPValue::FieldTable(table) => Ok(Self(table)),
-            _ => Err(RecordError::NotATable),
-        }
-    }
-
-    fn read<T: Default>(
-        &self,
-        name: &str,
-        read: impl FnOnce(&AMQPValue) -> Option<T>,
-    ) -> Result<T, RecordError> {
-        match self.0.inner().get(name) {
-            None | Some(AMQPValue::Void) => Ok(T::default()),
-            Some(value) => read(value).ok_or_else(|| RecordError::Field(name.to_owned())),
-        }
-    }
-
-    fn text(&self, name: &str) -> Result<String, RecordError> {
-        self.read(name, text)
-    }
-
-    fn word<T: Default>(&self, name: &str, read: fn(&str) -> Option<T>) -> Result<T, RecordError> {
-        self.read(name, |value| read(&text(value)?))
-    }
-
-    fn number(&self, name: &str) -> Result<u64, RecordError> {
-        self.read(name, |value| u64::try_from(as_int(value)?).ok())
-    }
-
-    fn flag(&self, name: &str) -> Result<bool, RecordError> {
-        self.read(name, |value| match value {
-            AMQPValue::Boolean(flag) => Some(*flag),
-            _ => None,
-        })
-    }
-
-    fn list(&self, name: &str) -> Result<Vec<String>, RecordError> {
-        self.read(name, |value| match value {
-            AMQPValue::FieldArray(items) => items.as_slice().iter().map(text).collect(),
-            _ => None,
-        })
-    }
-
-    fn map(&self, name: &str) -> Result<BTreeMap<String, String>, RecordError> {
-        let values = self.list(name)?;
-        let pairs = values.chunks_exact(2);
-        Ok(pairs
-            .map(|pair| (pair[0].clone(), pair[1].clone()))
-            .collect())
-    }
-}
-
-fn text(value: &AMQPValue) -> Option<String> {
-    match value {
-        AMQPValue::LongString(text) => String::from_utf8(text.as_bytes().to_vec()).ok(),
-        _ => None,
-    }
+fn non_empty(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
 }
 
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::topics::table::long_string;
 
     fn string_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         let owned = |(name, text): &(&str, &str)| ((*name).to_owned(), (*text).to_owned());
@@ -512,6 +413,7 @@ mod test {
         let topic = Topic {
             name: "news".to_owned(),
             routing: TopicRouting::Keys,
+            region: Some("eu-central-1".to_owned()),
             owner: "guest".to_owned(),
             created: Millis(5),
             modified: Millis(6),
@@ -538,6 +440,7 @@ mod test {
         let full = Subscription {
             protocol: SubscriptionProtocol::Http,
             endpoint: "http://127.0.0.1/".to_owned(),
+            endpoint_arn: Some("arn".to_owned()),
             format: DeliveryFormat::Sns,
             retry: RetryStrategy::Policy,
             filter_tags: vec!["a".to_owned()],

@@ -103,7 +103,7 @@ impl TopicService {
         done.map(drop)
     }
 
-    /// Creates a topic. The caller sets its name, routing, size limit, attributes and tags, and the rest is filled in.
+    /// Creates a topic. The caller sets its name, routing, region, size limit, attributes and tags, and the rest is filled in.
     ///
     /// # Errors
     /// [`TopicError::TopicExists`], or a broker error if a different exchange has the name or the user lacks permission.
@@ -217,6 +217,9 @@ impl TopicService {
         on_duplicate: impl FnMut(usize, OriginalPublish) + Send,
     ) -> Result<Vec<Result<bool, PublishFailure>>, TopicError> {
         let topic = self.topic(topic)?;
+        self.topics
+            .bind_endpoint_queues(&self.vhost, &topic.name)
+            .await?;
         let exchange = Bytes::from(topic.name);
         let publications = messages.into_iter().map(|message| {
             let properties = Properties {

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use super::record::{
     SUBSCRIPTIONS, Subscription, TOPICS, Topic, TopicRouting, is_subscription_queue,
 };
-use leveret_amqp::{AMQPValue, FieldTable, LongString};
-use leveret_base::{BrokerError, Clock, Millis, SessionId, WallClock};
+use super::table::long_string;
+use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_base::{BrokerError, Clock, ErrorCode, Millis, SessionId, WallClock};
 use leveret_core::{Broker, DirectClient};
 use leveret_topology::{
     Bind, Destination, ExchangeKind, SettingsCommand, Topology, TopologyCommand,
@@ -22,10 +23,6 @@ const CONFIRMATION_TIMEOUT: Millis = Millis(3 * 24 * 3_600_000);
 const DEDUPLICATION_MS: i32 = 300_000;
 /// The binding argument that distinguishes a subscription's bindings from others.
 const SUBSCRIPTION_ARGUMENT: &str = "x-subscription";
-
-fn long_string(text: &str) -> AMQPValue {
-    AMQPValue::LongString(LongString::from(text))
-}
 
 fn kind(topic: &Topic) -> ExchangeKind {
     match topic.routing {
@@ -155,6 +152,50 @@ pub(super) async fn delete_resources(
         // The exchange or queue may have been deleted, and the binding with it.
         if let Err(error) = bind(&direct, subscription, binding, false).await {
             tracing::debug!(vhost, subscription = subscription.key(), %error, "nothing to unbind");
+        }
+    }
+    Ok(())
+}
+
+/// Binds the endpoint queues that lost their bindings because they were deleted and declared again. Covers the selected subscriptions whose
+/// parameter name starts with `prefix`.
+pub(super) async fn restore_bindings(
+    node: &Arc<Broker>,
+    vhost: &str,
+    prefix: &str,
+    is_selected: impl Fn(&Subscription) -> bool + Send,
+) -> Result<(), BrokerError> {
+    let session = node.new_session_id();
+    let unbound: Vec<(Topic, Subscription)> = node.topology().read(|topology| {
+        let all = topology.parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
+        let all = all.filter_map(|(key, value)| Subscription::read(key, value).ok());
+        let plain = all.filter(|subscription| !subscription.has_queue && is_selected(subscription));
+        let unbound = plain.filter_map(|subscription| {
+            let topic = topology.parameter(TOPICS, vhost, &subscription.topic)?;
+            let topic = Topic::read(&subscription.topic, topic).ok()?;
+            let is_bound = has_resources(topology, vhost, &topic, &subscription, session);
+            (!is_bound).then_some((topic, subscription))
+        });
+        unbound.collect()
+    });
+    for (topic, subscription) in unbound {
+        match create_resources(node, vhost, &topic, &subscription).await {
+            // The queue or topic has been deleted meanwhile, or the queue is exclusive to a connection.
+            Err(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::ResourceLocked) => {
+                continue;
+            }
+            bound => bound?,
+        }
+        // Another request may have changed the record and removed its bindings before these were added.
+        let current = node.topology().read(|topology| {
+            let key = subscription.key();
+            Subscription::read(&key, topology.parameter(SUBSCRIPTIONS, vhost, &key)?).ok()
+        });
+        match current {
+            Some(current) => {
+                remove_stale_bindings(node, vhost, &topic, (&subscription, &current)).await?
+            }
+            None => delete_resources(node, vhost, &subscription).await?,
         }
     }
     Ok(())

@@ -103,10 +103,14 @@ impl CmqCall {
             _ => error,
         })?;
         let delay = delay.map(|seconds| seconds * 1000);
-        let delay = delay.or_else(|| number_setting(queue, "delay"));
+        let queue_delay = number_setting(queue, "delay");
         let size_max = number_setting(queue, MAX_SIZE).unwrap_or(SIZE_BYTES);
         let mut headers = self.headers();
-        if let Some(delay) = delay.filter(|delay| *delay > 0) {
+        // A delay of 0 is sent only to override the queue's.
+        if let Some(delay) = delay
+            .or(queue_delay)
+            .filter(|delay| *delay > 0 || queue_delay > Some(0))
+        {
             let delay = i64::try_from(delay).unwrap_or(i64::MAX);
             headers.insert("x-delay".into(), AMQPValue::LongLongInt(delay));
         }

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::error::{self, CmqError};
 use super::topics::id;
 use super::{ActionResult, CmqCall, empty_response, respond_with};
+use leveret_pubsub::push::SmsRefused;
 use leveret_pubsub::topics::{
     DeliveryFormat, RetryStrategy, Subscription, SubscriptionProtocol, Topic, TopicRouting,
 };
@@ -120,8 +121,9 @@ impl CmqCall {
         let protocol = match self.parameters.require("protocol")? {
             "queue" => SubscriptionProtocol::Queue,
             "http" | "https" => SubscriptionProtocol::Http,
+            "sms" => SubscriptionProtocol::Sms,
             _ => {
-                let text = "undefined protocol: it must be http or queue";
+                let text = "undefined protocol: it must be http, queue or sms";
                 return Err(CmqError::new(error::PROTOCOL, text));
             }
         };
@@ -130,6 +132,15 @@ impl CmqCall {
             let text =
                 "endpoint format error: it must be a URL that begins with http:// or https://";
             return Err(CmqError::new(error::ENDPOINT, text));
+        }
+        if protocol == SubscriptionProtocol::Sms {
+            let checked = self.queues.pushes.check_sms_endpoint(endpoint);
+            checked.map_err(|reason| match reason {
+                SmsRefused::Number => {
+                    CmqError::new(error::ENDPOINT, format!("endpoint format error: {reason}"))
+                }
+                _ => CmqError::new(error::PROTOCOL, reason.to_string()),
+            })?;
         }
         let changes = self.changes(&topic)?;
         if topic.routing == TopicRouting::Keys && changes.keys.is_empty() {
@@ -204,7 +215,7 @@ impl CmqCall {
             "protocol": protocol,
             // One SDK reads this misspelling.
             "protocal": protocol,
-            "endpoint": subscription.endpoint,
+            "endpoint": subscription.endpoint_without_password(),
             "notifyStrategy": match subscription.retry {
                 RetryStrategy::Decay => DECAY,
                 _ => BACKOFF,
@@ -230,7 +241,7 @@ impl CmqCall {
                 "subscriptionId": id("subsc", &self.vhost, &subscription.key()),
                 "subscriptionName": subscription.name,
                 "protocol": protocol(subscription),
-                "endpoint": subscription.endpoint,
+                "endpoint": subscription.endpoint_without_password(),
             })
         });
         respond_with(json!({"totalCount": all.len(), "subscriptionList": rows.collect::<Value>()}))

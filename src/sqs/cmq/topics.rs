@@ -175,6 +175,10 @@ impl CmqCall {
             if !sent? {
                 return Err(match topic_service.subscriptions(&topic.name)?.is_empty() {
                     true => CmqError::new(error::NO_SUBSCRIBERS, "topic has no subscription"),
+                    false if topic.routing == TopicRouting::Tags => CmqError::new(
+                        error::NO_MATCH,
+                        "every subscribed queue is missing or has a smaller maxMsgSize",
+                    ),
                     false => CmqError::new(error::NO_MATCH, "no bindingKey matches routingKey"),
                 });
             }

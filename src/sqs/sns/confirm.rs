@@ -9,13 +9,13 @@ use data_encoding::HEXLOWER;
 use serde_json::json;
 
 use super::error::SnsError;
-use super::subscriptions::AUTHENTICATED;
+use super::subscription_attributes::AUTHENTICATED;
 use super::{ActionResult, SnsCall, respond_with};
 use crate::error::uuid;
 use leveret_amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties};
 use leveret_base::{Clock, WallClock};
 use leveret_core::{DirectClient, LONG_CONFIRM_TIMEOUT, MessageOrigin, Publication};
-use leveret_pubsub::topics::{Subscription, header};
+use leveret_pubsub::topics::{Subscription, Topic, header};
 
 const TOKEN_LIFETIME_MS: u64 = 2 * 24 * 3_600_000;
 
@@ -23,7 +23,7 @@ const TOKEN_LIFETIME_MS: u64 = 2 * 24 * 3_600_000;
 const SEAL_DIGITS: usize = 32;
 
 /// Extracts the subscription's name from a token.
-fn subscription_name_in(token: &str) -> Option<String> {
+pub fn subscription_name_in(token: &str) -> Option<String> {
     let digits = token.get(SEAL_DIGITS..)?;
     let valid = digits.len() == 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
     let parts = [0..8, 8..12, 12..16, 16..20, 20..32];
@@ -45,6 +45,7 @@ impl SnsCall {
     pub async fn send_confirmation(
         &self,
         vhost: &str,
+        topic: &Topic,
         subscription: &Subscription,
     ) -> Result<(), SnsError> {
         let token = self.token(vhost, subscription);
@@ -55,14 +56,14 @@ impl SnsCall {
             false => format!(
                 "You have chosen to subscribe to the topic {}.\nTo confirm the subscription, visit the SubscribeURL \
                  included in this message.",
-                self.topic_arn(vhost, &subscription.topic)
+                self.topic_arn(vhost, topic)
             ),
             true => {
                 headers.insert(header::UNSUBSCRIBED.into(), AMQPValue::Boolean(true));
                 format!(
                     "You have chosen to deactivate subscription {}.\nTo cancel this operation and restore the subscription, visit the \
                      SubscribeURL included in this message.",
-                    self.subscription_arn(vhost, subscription)
+                    self.subscription_arn(vhost, topic, subscription)
                 )
             }
         };
@@ -91,9 +92,9 @@ impl SnsCall {
         let invalid = || SnsError::invalid("Token");
         let name = subscription_name_in(token).ok_or_else(invalid)?;
         let service = self.topic_service(&vhost);
-        service.topic(&topic)?;
+        let topic = service.topic(&topic)?;
         let subscription = service
-            .any_subscription(&topic, &name)
+            .any_subscription(&topic.name, &name)
             .map_err(|_| invalid())?;
         if self.token(&vhost, &subscription) != token {
             return Err(invalid());
@@ -104,7 +105,7 @@ impl SnsCall {
                     "Token Reason: the token expired after two days",
                 ));
             }
-            let require_authentication = self.text(AUTHENTICATED) == Some("true") && !self.via_link;
+            let require_authentication = self.is_set(AUTHENTICATED) && !self.via_link;
             let change = |existing: &mut Subscription| {
                 if require_authentication {
                     existing
@@ -112,9 +113,13 @@ impl SnsCall {
                         .insert(AUTHENTICATED.to_owned(), "true".to_owned());
                 }
             };
-            service.confirm_subscription(&topic, &name, change).await?;
+            service
+                .confirm_subscription(&topic.name, &name, change)
+                .await?;
         }
-        respond_with(json!({"SubscriptionArn": self.subscription_arn(&vhost, &subscription)}))
+        respond_with(
+            json!({"SubscriptionArn": self.subscription_arn(&vhost, &topic, &subscription)}),
+        )
     }
 }
 

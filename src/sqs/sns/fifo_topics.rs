@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use super::SnsCall;
 use super::error::SnsError;
 use crate::error::uuid_from_bytes;
+use crate::settings::parse_switch;
 use crate::sqs;
 use leveret_amqp::attributes::string_header;
 use leveret_amqp::{AMQPValue, FieldTable, LongString};
@@ -30,6 +31,11 @@ const NO_DEDUPLICATION_ID: &str = "The topic should either have ContentBasedDedu
 /// Sets one of a topic's FIFO attributes.
 pub fn set_attribute(topic: &mut Topic, name: &str, value: &str) -> Result<(), SnsError> {
     let invalid = |reason: &str| Err(SnsError::invalid(format!("{name} Reason: {reason}")));
+    let value = match parse_switch(value) {
+        Some(true) => "true",
+        Some(false) => "false",
+        None => value,
+    };
     let store = match (name, value) {
         (FIFO_TOPIC, _) if value == topic.is_fifo().to_string() => return Ok(()),
         (FIFO_TOPIC, _) => {
@@ -196,6 +202,8 @@ mod test {
     fn only_the_name_makes_a_topic_fifo() {
         for (name, attribute, valid) in [
             ("a.fifo", (FIFO_TOPIC, "true"), true),
+            ("a.fifo", (FIFO_TOPIC, "True"), true),
+            ("a.fifo", (BY_CONTENT, "FALSE"), true),
             ("a.fifo", (FIFO_TOPIC, "false"), false),
             ("a", (FIFO_TOPIC, "false"), true),
             ("a", (FIFO_TOPIC, "true"), false),

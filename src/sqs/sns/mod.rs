@@ -4,14 +4,16 @@
 //! the two. SNS-only attributes of a topic or subscription are stored in its `texts`, as the client sent them.
 //!
 //! The confirm and unsubscribe links work without a signature, because they contain values that only the subscriber was sent. Delivery to
-//! endpoints is in [`leveret_pubsub::push`]. SMS, mobile push and Lambda are refused.
+//! endpoints is in [`leveret_pubsub::push`]. Mobile push and Lambda are refused.
 
 mod confirm;
+mod email_links;
 mod error;
 mod fifo_topics;
 mod names;
 mod policy;
 mod publish;
+mod subscription_attributes;
 mod subscriptions;
 mod topics;
 mod wire_format;
@@ -23,6 +25,7 @@ use axum::body::Body;
 use axum::http::{Method, Response, header};
 use serde_json::{Map, Value};
 
+use self::email_links::EmailLink;
 use self::error::SnsError;
 use super::error::uuid;
 use super::{QueueApi, QueueRequest};
@@ -67,6 +70,10 @@ struct SnsCall {
     user: Principal,
     /// The access key's virtual host. An ARN may name another one by its account ID.
     vhost: String,
+    /// The region that the request was signed for.
+    region: Arc<str>,
+    /// The X-Ray trace that published messages get.
+    trace: Option<String>,
     /// The request came from a confirm or unsubscribe link, and has no signature.
     via_link: bool,
 }
@@ -86,9 +93,23 @@ pub async fn sns_response(queues: Arc<QueueApi>, request: QueueRequest) -> Respo
     let action = ACTIONS
         .into_iter()
         .find(|known| action_name == Some(*known));
-    let sns_response = perform(&queues, &request, action).await;
+    let call = SnsCall::from_request(&queues, &request, action);
+    let email_link = call.as_ref().ok().and_then(EmailLink::of);
+    if let Some(link) = email_link
+        .as_ref()
+        .filter(|_| request.method != Method::POST)
+    {
+        return link.question_page(&id);
+    }
+    let sns_response = match call {
+        Ok(call) => perform(call).await,
+        Err(error) => Err(error),
+    };
     let stats = &queues.node.stats;
     stats.record_queue_request("sns", action, sns_response.is_ok(), started.elapsed());
+    if let Some(link) = email_link {
+        return link.result_page(&sns_response, &id);
+    }
     let (status, body) = match &sns_response {
         Ok(members) => (
             200,
@@ -137,36 +158,9 @@ async fn certificate(queues: &Arc<QueueApi>, path: &str) -> Response<Body> {
     }
 }
 
-async fn perform(
-    queues: &Arc<QueueApi>,
-    request: &QueueRequest,
-    action: Option<&'static str>,
-) -> ActionResult {
-    let Some(action) = action else {
-        let action_name = request.parameter("Action").unwrap_or_default();
-        let action_name: String = action_name.chars().take(80).collect();
-        let text = format!("The action {action_name} is not valid for this web service.");
-        return Err(SnsError::new("InvalidAction", 400, text));
-    };
-    let via_link = request.is_unsigned() && [CONFIRM, UNSUBSCRIBE].contains(&action);
-    let (user, vhost) = match via_link {
-        true => (Principal::operator(), "/".to_owned()),
-        false => queues.signer(request).map(|key| (key.user, key.vhost))?,
-    };
-    if request.malformed {
-        let text = "The parameters are not URL-encoded UTF-8.";
-        return Err(SnsError::new("MalformedInput", 400, text));
-    }
-    let call = SnsCall {
-        queues: Arc::clone(queues),
-        action,
-        members: wire_format::parameter_fields(&request.parameters),
-        base_url: queues.base_url(request),
-        user,
-        vhost,
-        via_link,
-    };
-    let result = queues.run_action(action, async move { call.dispatch().await });
+async fn perform(call: SnsCall) -> ActionResult {
+    let queues = Arc::clone(&call.queues);
+    let result = queues.run_action(call.action, async move { call.dispatch().await });
     result
         .await
         .unwrap_or_else(|timeout| Err(SnsError::unavailable(timeout.0)))
@@ -181,6 +175,46 @@ fn respond_with(members: Value) -> ActionResult {
 }
 
 impl SnsCall {
+    /// Validates and authenticates a request.
+    fn from_request(
+        queues: &Arc<QueueApi>,
+        request: &QueueRequest,
+        action: Option<&'static str>,
+    ) -> Result<Self, SnsError> {
+        let Some(action) = action else {
+            let action_name = request.parameter("Action").unwrap_or_default();
+            let action_name: String = action_name.chars().take(80).collect();
+            let text = format!("The action {action_name} is not valid for this web service.");
+            return Err(SnsError::new("InvalidAction", 400, text));
+        };
+        let via_link = request.is_unsigned() && [CONFIRM, UNSUBSCRIBE].contains(&action);
+        let (user, vhost, region) = match via_link {
+            true => (
+                Principal::operator(),
+                "/".to_owned(),
+                queues.options.region.as_str().into(),
+            ),
+            false => queues
+                .signer(request)
+                .map(|key| (key.user, key.vhost, key.region))?,
+        };
+        if request.malformed {
+            let text = "The parameters are not URL-encoded UTF-8.";
+            return Err(SnsError::new("MalformedInput", 400, text));
+        }
+        Ok(Self {
+            queues: Arc::clone(queues),
+            action,
+            members: wire_format::parameter_fields(&request.parameters),
+            base_url: queues.base_url(request),
+            user,
+            vhost,
+            region,
+            trace: request.trace_header().map(str::to_owned),
+            via_link,
+        })
+    }
+
     fn topic_service(&self, vhost: &str) -> TopicService {
         self.queues.topics.service(&self.user, vhost)
     }

@@ -1,12 +1,16 @@
 //! Access to parameters, and to the ARNs among them: `arn:aws:sns:REGION:ACCOUNT:TOPIC`, followed by `:SUBSCRIPTION` for a subscription.
 //!
-//! The region in an ARN is ignored. An account ID that belongs to no virtual host means the access key's virtual host.
+//! A topic keeps the region that it was created in, but is found by an ARN with any region. An account ID that belongs to no virtual host
+//! means the access key's virtual host.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Map, Value};
 
 use super::SnsCall;
 use super::error::SnsError;
-use leveret_pubsub::topics::{Subscription, Topic, Topics};
+use crate::settings::parse_switch;
+use leveret_pubsub::topics::{Subscription, SubscriptionProtocol, Topic, Topics};
 
 /// The maximum number of items in one response.
 const PAGE_SIZE: usize = 100;
@@ -28,6 +32,11 @@ impl SnsCall {
     pub fn require(&self, name: &str) -> Result<&str, SnsError> {
         let text = self.text(name).filter(|text| !text.is_empty());
         text.ok_or_else(|| SnsError::missing(name))
+    }
+
+    /// Returns whether a boolean parameter is true.
+    pub fn is_set(&self, name: &str) -> bool {
+        self.text(name).and_then(parse_switch) == Some(true)
     }
 
     pub fn list(&self, name: &str) -> &[Value] {
@@ -98,48 +107,53 @@ impl SnsCall {
         }
     }
 
-    pub fn topic_arn(&self, vhost: &str, topic: &str) -> String {
-        let region = &self.queues.options.region;
-        Topics::arn(region, &self.queues.account(vhost), topic)
+    pub fn topic_arn(&self, vhost: &str, topic: &Topic) -> String {
+        let region = topic.region.as_ref().unwrap_or(&self.queues.options.region);
+        Topics::arn(region, &self.queues.account(vhost), &topic.name)
     }
 
-    pub fn subscription_arn(&self, vhost: &str, subscription: &Subscription) -> String {
-        format!(
-            "{}:{}",
-            self.topic_arn(vhost, &subscription.topic),
-            subscription.name
-        )
+    pub fn subscription_arn(
+        &self,
+        vhost: &str,
+        topic: &Topic,
+        subscription: &Subscription,
+    ) -> String {
+        format!("{}:{}", self.topic_arn(vhost, topic), subscription.name)
     }
 
-    pub fn queue_arn(&self, vhost: &str, queue: &str) -> String {
-        let region = &self.queues.options.region;
-        format!(
-            "arn:aws:sqs:{region}:{}:{queue}",
-            self.queues.account(vhost)
-        )
+    /// Returns a subscription's endpoint as clients see it.
+    pub fn endpoint(&self, vhost: &str, subscription: &Subscription) -> String {
+        if subscription.protocol != SubscriptionProtocol::Queue {
+            return subscription.endpoint_without_password();
+        }
+        subscription.endpoint_arn.clone().unwrap_or_else(|| {
+            let (region, account) = (&self.queues.options.region, self.queues.account(vhost));
+            format!("arn:aws:sqs:{region}:{account}:{}", subscription.endpoint)
+        })
     }
 
-    /// Returns the page of a list that `NextToken` selects, as the field `name`.
+    /// Returns the page of a list that `NextToken` selects, as the field `name`. A token is the key of the previous page's last item, so
+    /// items that are added or removed between two requests do not shift the others.
     pub fn page<T>(
         &self,
         name: &str,
-        all: Vec<T>,
+        all: impl Iterator<Item = (String, T)>,
         row: impl Fn(T) -> Value,
     ) -> Result<Map<String, Value>, SnsError> {
-        let from = match self.text("NextToken").filter(|token| !token.is_empty()) {
-            Some(token) => token
-                .parse::<usize>()
-                .map_err(|_| SnsError::invalid("NextToken"))?,
-            None => 0,
-        };
-        let remaining = all.len().saturating_sub(from);
-        let rows = all.into_iter().skip(from).take(PAGE_SIZE).map(row);
+        let after = URL_SAFE_NO_PAD
+            .decode(self.text("NextToken").unwrap_or_default())
+            .ok();
+        let after = after.and_then(|key| String::from_utf8(key).ok());
+        let after = after.ok_or_else(|| SnsError::invalid("NextToken"))?;
+        let mut items: Vec<(String, T)> = all.filter(|(key, _)| *key > after).collect();
+        items.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         let mut members = Map::new();
-        members.insert(name.to_owned(), rows.collect());
-        if remaining > PAGE_SIZE {
-            let next = (from + PAGE_SIZE).to_string();
+        if items.len() > PAGE_SIZE {
+            let next = URL_SAFE_NO_PAD.encode(&items[PAGE_SIZE - 1].0);
             members.insert("NextToken".to_owned(), next.into());
         }
+        let rows = items.into_iter().take(PAGE_SIZE).map(|(_, item)| row(item));
+        members.insert(name.to_owned(), rows.collect());
         Ok(members)
     }
 }

@@ -43,7 +43,7 @@ impl SnsCall {
                     "Sid": "__default_statement_ID",
                     "Principal": {"AWS": "*"},
                     "Action": actions,
-                    "Resource": self.topic_arn(vhost, &topic.name),
+                    "Resource": self.topic_arn(vhost, topic),
                     "Condition": {"StringEquals": {"AWS:SourceOwner": self.queues.account(vhost)}},
                 }],
             })
@@ -87,7 +87,7 @@ impl SnsCall {
             "Effect": "Allow",
             "Principal": {"AWS": one_or_many(accounts.collect())},
             "Action": one_or_many(actions.collect()),
-            "Resource": self.topic_arn(&vhost, &topic.name),
+            "Resource": self.topic_arn(&vhost, &topic),
         }));
         self.store_policy(&vhost, &topic, &policy).await
     }

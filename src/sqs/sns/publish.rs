@@ -1,8 +1,9 @@
 //! Publishing single messages and batches.
 //!
 //! A message is stored in the same format as an SQS message, so consumers bound to the topic's exchange see the same thing. Bodies for
-//! other protocols are stored in a header. A message is limited to [`DEFAULT_SIZE_MAX`] unless the topic has its own limit. The other
-//! protocols' bodies are limited to [`PROTOCOL_BODIES_BYTES_MAX`] in total, because headers must fit in one AMQP frame.
+//! other protocols are stored in a header. A message is limited to [`DEFAULT_SIZE_MAX`] unless the topic has its own limit, and always
+//! to the node's `max_message_size`. The other protocols' bodies are limited to [`PROTOCOL_BODIES_BYTES_MAX`] in total, because headers
+//! must fit in one AMQP frame.
 
 use serde_json::{Map, Value, json};
 
@@ -11,7 +12,7 @@ use super::fifo_topics::{self, PublishedIds};
 use super::{ActionResult, SnsCall, respond_with};
 use crate::error::uuid;
 use crate::sqs::{self, SENDER};
-use leveret_amqp::attributes::{self, Attributes};
+use leveret_amqp::attributes::{self, Attributes, TRACE};
 use leveret_amqp::{AMQPValue, FieldTable, LongString, ShortString};
 use leveret_pubsub::topics::{Topic, TopicMessage, header};
 
@@ -37,15 +38,16 @@ fn protocol_bodies(message: &str) -> Result<(String, FieldTable), SnsError> {
     let body = body_for("sqs").unwrap_or(default).to_owned();
     let mut others = FieldTable::default();
     let mut size = 0;
-    for name in ["default", "http", "https"] {
-        if let Some(other) = body_for(name).filter(|other| *other != body || name != "default") {
+    for name in ["default", "http", "https", "email", "email-json", "sms"] {
+        let fallback = if name == "default" { &body } else { default };
+        if let Some(other) = body_for(name).filter(|other| *other != fallback) {
             size += other.len();
             others.insert(ShortString::from(name), text(other));
         }
     }
     if size > PROTOCOL_BODIES_BYTES_MAX {
         return Err(invalid(
-            "the messages for http and https are longer than 64 KiB",
+            "the messages for protocols other than sqs are longer than 64 KiB",
         ));
     }
     Ok((body, others))
@@ -57,6 +59,13 @@ fn check_subject(subject: &str) -> Result<(), SnsError> {
         true => Ok(()),
         false => Err(SnsError::invalid("Subject")),
     }
+}
+
+fn attributes_size(attributes: &Attributes) -> usize {
+    let sizes = attributes
+        .iter()
+        .map(|(name, attribute)| name.len() + attribute.size());
+    sizes.sum()
 }
 
 impl SnsCall {
@@ -94,16 +103,16 @@ impl SnsCall {
             Some(_) => return Err(SnsError::invalid("MessageStructure")),
         };
         let supplied = Self::attributes(members)?;
-        let sizes = supplied.iter();
-        let size: usize = sizes
-            .map(|(name, attribute)| name.len() + attribute.size())
-            .sum();
         let size_max = topic.size_max.unwrap_or(DEFAULT_SIZE_MAX);
-        if (message.len() + size) as u64 > size_max {
+        let size_max = size_max.min(self.queues.node.access.load().max_message_size);
+        if (message.len() + attributes_size(&supplied)) as u64 > size_max {
             return Err(SnsError::invalid("Message too long"));
         }
         headers.insert(SENDER.into(), text(self.user.name()));
         attributes::add_to_headers(&mut headers, &supplied);
+        if let Some(trace) = &self.trace {
+            headers.insert(TRACE.into(), text(trace));
+        }
         if let Some(subject) = member("Subject") {
             check_subject(subject)?;
             headers.insert(header::SUBJECT.into(), text(subject));
@@ -120,7 +129,7 @@ impl SnsCall {
     pub async fn publish(&self) -> ActionResult {
         if self.text("PhoneNumber").is_some() {
             return Err(SnsError::invalid(
-                "PhoneNumber Reason: SMS is not supported",
+                "PhoneNumber Reason: not supported; subscribe the number to a topic with the protocol sms",
             ));
         }
         let arn_parameter = match self.text("TopicArn") {
@@ -172,8 +181,15 @@ impl SnsCall {
     pub async fn publish_batch(&self) -> ActionResult {
         let (vhost, topic) = self.topic("TopicArn")?;
         let entries = self.entries()?;
-        let sizes = entries.iter().filter_map(|(_, entry)| entry.get("Message"));
-        let size: usize = sizes.filter_map(Value::as_str).map(str::len).sum();
+        let sizes = entries.iter().map(|(_, entry)| {
+            let message = entry
+                .get("Message")
+                .and_then(Value::as_str)
+                .unwrap_or_default();
+            message.len()
+                + Self::attributes(entry).map_or(0, |attributes| attributes_size(&attributes))
+        });
+        let size: usize = sizes.sum();
         if size as u64 > topic.size_max.unwrap_or(DEFAULT_SIZE_MAX) {
             let text = "The length of all the batch messages put together is more than the limit.";
             return Err(SnsError::new("BatchRequestTooLong", 400, text));
@@ -230,7 +246,7 @@ mod test {
         let (body, others) =
             protocol_bodies(r#"{"default": "d", "sqs": "s", "sms": "x"}"#).unwrap();
         assert_eq!(body, "s");
-        assert_eq!(others.inner().len(), 1);
+        assert_eq!(others.inner().len(), 2);
         assert_eq!(
             attributes::string_header(&others, "default").as_deref(),
             Some("d")

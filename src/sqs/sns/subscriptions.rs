@@ -1,15 +1,17 @@
-//! Creating, listing, updating and deleting subscriptions.
+//! Creating, listing and deleting subscriptions.
 //!
-//! Subscribing the same endpoint again returns the existing subscription, provided that the attributes match.
+//! Subscribing the same endpoint again returns the existing subscription, provided that it has the attributes that the request gives.
 
 use axum::http::Uri;
 use serde_json::{Value, json};
 
 use super::error::SnsError;
-use super::topics::{DELIVERY_POLICY, effective_policy};
+use super::subscription_attributes::{
+    AUTHENTICATED, check_dead_letters, check_filter, has_same_attribute,
+};
 use super::{ActionResult, SnsCall, respond_with};
 use crate::error::uuid;
-use leveret_pubsub::push::{DeliveryPolicy, FilterPolicy, is_email_address};
+use leveret_pubsub::push::{SmsRefused, is_email_address};
 use leveret_pubsub::topics::{
     DeliveryFormat, FIFO_SUFFIX, RetryStrategy, Subscription, SubscriptionProtocol, Topic,
     TopicError,
@@ -17,25 +19,8 @@ use leveret_pubsub::topics::{
 
 const URL_BYTES_MAX: usize = 2048;
 const PENDING: &str = "pending confirmation";
-const RAW: &str = "RawMessageDelivery";
-const FILTER: &str = "FilterPolicy";
-const SCOPE: &str = "FilterPolicyScope";
-const REDRIVE: &str = "RedrivePolicy";
-/// Stored, but has no effect.
-const ROLE: &str = "SubscriptionRoleArn";
-/// If this is true, the unsigned unsubscribe link does not work.
-pub const AUTHENTICATED: &str = "AuthenticateOnUnsubscribe";
 
 impl SnsCall {
-    fn endpoint(&self, vhost: &str, subscription: &Subscription) -> String {
-        match subscription.protocol {
-            SubscriptionProtocol::Queue => self.queue_arn(vhost, &subscription.endpoint),
-            SubscriptionProtocol::Http | SubscriptionProtocol::Mail => {
-                subscription.endpoint.clone()
-            }
-        }
-    }
-
     /// Validates and returns the requested protocol and endpoint.
     fn requested_endpoint(
         &self,
@@ -47,7 +32,8 @@ impl SnsCall {
         match protocol {
             "sqs" => match self.queue_in_arn(vhost, endpoint) {
                 Some(queue) if queue.ends_with(FIFO_SUFFIX) && !topic.is_fifo() => {
-                    let text = "Endpoint Reason: FIFO SQS Queues can not be subscribed to standard SNS topics";
+                    // SNS repeats the prefix in this message.
+                    let text = "Invalid parameter: Endpoint Reason: FIFO SQS Queues can not be subscribed to standard SNS topics";
                     Err(SnsError::invalid(text))
                 }
                 Some(queue) => Ok((SubscriptionProtocol::Queue, queue)),
@@ -80,90 +66,26 @@ impl SnsCall {
                 true => Ok((SubscriptionProtocol::Mail, endpoint.to_owned())),
                 false => Err(SnsError::invalid("Email address")),
             },
+            "sms" => match self.queues.pushes.check_sms_endpoint(endpoint) {
+                Ok(()) => Ok((SubscriptionProtocol::Sms, endpoint.to_owned())),
+                Err(SmsRefused::Number) => {
+                    let endpoint: String = endpoint.chars().take(40).collect();
+                    Err(SnsError::new(
+                        "InvalidParameter",
+                        400,
+                        format!("Invalid SMS endpoint: {endpoint}"),
+                    ))
+                }
+                Err(reason) => Err(SnsError::invalid(format!("Protocol Reason: {reason}"))),
+            },
             other => {
                 let other: String = other.chars().take(40).collect();
                 let text = format!(
-                    "Protocol Reason: {other} is not supported; use http, https, sqs or email"
+                    "Protocol Reason: {other} is not supported; use http, https, sqs, email or sms"
                 );
                 Err(SnsError::invalid(text))
             }
         }
-    }
-
-    /// Sets a subscription's attribute. An empty value removes it.
-    fn set_attribute(
-        &self,
-        vhost: &str,
-        subscription: &mut Subscription,
-        name: &str,
-        value: &str,
-    ) -> Result<(), SnsError> {
-        let flag = |value: &str| match value.to_ascii_lowercase().as_str() {
-            "true" => Ok(true),
-            "false" | "" => Ok(false),
-            _ => Err(SnsError::invalid(format!(
-                "{name} Reason: must be true or false"
-            ))),
-        };
-        match name {
-            RAW if subscription.protocol == SubscriptionProtocol::Mail => {
-                if flag(value)? {
-                    let text =
-                        format!("{RAW} Reason: e-mail does not support raw message delivery");
-                    return Err(SnsError::invalid(text));
-                }
-            }
-            RAW => {
-                subscription.format = match flag(value)? {
-                    true => DeliveryFormat::Plain,
-                    false => DeliveryFormat::Sns,
-                };
-            }
-            FILTER => {
-                let policy = Some(value).filter(|value| !matches!(value.trim(), "" | "{}"));
-                subscription.filter_policy = policy.map(str::to_owned);
-            }
-            SCOPE => {
-                subscription.filters_body = match value {
-                    "MessageBody" => true,
-                    "MessageAttributes" => false,
-                    _ => return Err(SnsError::invalid("FilterPolicyScope: Invalid value")),
-                };
-            }
-            REDRIVE => {
-                subscription.dead_letter_queue = match value.trim() {
-                    "" | "{}" => None,
-                    value => Some(self.parse_redrive_policy(vhost, value)?),
-                };
-            }
-            DELIVERY_POLICY if !value.is_empty() => {
-                DeliveryPolicy::read(value, false).map_err(SnsError::invalid)?;
-            }
-            DELIVERY_POLICY | ROLE => {}
-            _ => return Err(SnsError::invalid("AttributeName")),
-        }
-        if matches!(name, DELIVERY_POLICY | ROLE | REDRIVE) {
-            match value {
-                "" => drop(subscription.attributes.remove(name)),
-                value => drop(
-                    subscription
-                        .attributes
-                        .insert(name.to_owned(), value.to_owned()),
-                ),
-            }
-        }
-        Ok(())
-    }
-
-    fn parse_redrive_policy(&self, vhost: &str, policy: &str) -> Result<String, SnsError> {
-        let policy: Value = serde_json::from_str(policy).unwrap_or_default();
-        let queue = policy["deadLetterTargetArn"].as_str();
-        let queue = queue.and_then(|arn| self.queue_in_arn(vhost, arn));
-        queue.ok_or_else(|| {
-            SnsError::invalid(
-                "RedrivePolicy: deadLetterTargetArn must be the ARN of a queue of this account",
-            )
-        })
     }
 
     pub async fn subscribe(&self) -> ActionResult {
@@ -174,20 +96,23 @@ impl SnsCall {
             name: uuid(),
             protocol,
             endpoint,
+            endpoint_arn: self
+                .text("Endpoint")
+                .filter(|_| protocol == SubscriptionProtocol::Queue)
+                .map(str::to_owned),
             format: match self.require("Protocol")? {
-                "email" => DeliveryFormat::Plain,
+                "email" | "sms" => DeliveryFormat::Plain,
                 _ => DeliveryFormat::Sns,
             },
             retry: RetryStrategy::Policy,
-            pending: protocol != SubscriptionProtocol::Queue,
+            pending: needs_confirmation(protocol),
             base_url: self.base_url.clone(),
             ..Subscription::default()
         };
-        for (name, value) in &self.map("Attributes") {
+        let attributes = self.map("Attributes");
+        for (name, value) in &attributes {
             self.set_attribute(&vhost, &mut requested, name, value)?;
         }
-        check_filter(&requested)?;
-        check_dead_letters(&requested)?;
         let service = self.topic_service(&vhost);
         // Serialise concurrent requests for the same endpoint, so that they get one subscription.
         let _guard = self
@@ -201,7 +126,9 @@ impl SnsCall {
         });
         let subscription = match existing {
             Some(existing)
-                if self.map("Attributes").is_empty() || same_attributes(&existing, &requested) =>
+                if attributes
+                    .iter()
+                    .all(|(name, _)| has_same_attribute(&existing, &requested, name)) =>
             {
                 existing
             }
@@ -211,6 +138,8 @@ impl SnsCall {
                 return Err(SnsError::invalid(text));
             }
             None => {
+                check_filter(&requested)?;
+                check_dead_letters(&requested)?;
                 // The queue may be created later.
                 let missing = |error: &TopicError| matches!(error, TopicError::NoQueue(queue) if *queue == requested.endpoint);
                 match service.subscribe(requested.clone()).await {
@@ -222,13 +151,16 @@ impl SnsCall {
                 }
             }
         };
-        if subscription.pending {
-            self.send_confirmation(&vhost, &subscription).await?;
+        if subscription.format == DeliveryFormat::Sns && !topic.is_fifo() {
+            self.queues.pushes.prepare_signing_key().await;
         }
-        let return_arn =
-            self.text("ReturnSubscriptionArn") == Some("true") || !subscription.pending;
+        if subscription.pending {
+            self.send_confirmation(&vhost, &topic, &subscription)
+                .await?;
+        }
+        let return_arn = self.is_set("ReturnSubscriptionArn") || !subscription.pending;
         let arn = match return_arn {
-            true => self.subscription_arn(&vhost, &subscription),
+            true => self.subscription_arn(&vhost, &topic, &subscription),
             false => PENDING.to_owned(),
         };
         respond_with(json!({"SubscriptionArn": arn}))
@@ -255,9 +187,9 @@ impl SnsCall {
             }
         }
         // Notify a confirmed endpoint, so that it can resubscribe if this was a mistake.
-        let notify = existing.protocol != SubscriptionProtocol::Queue
-            && existing.is_sns()
-            && !existing.pending;
+        let notify =
+            needs_confirmation(existing.protocol) && existing.is_sns() && !existing.pending;
+        let record = service.topic(&topic)?;
         let ended = match notify {
             true => service
                 .unsubscribe_restorably(&topic, &name)
@@ -268,7 +200,9 @@ impl SnsCall {
         match ended {
             Ok(None) | Err(TopicError::NoTopic | TopicError::NoSubscription) => {}
             Ok(Some(unsubscribed)) => {
-                if let Err(send_error) = self.send_confirmation(&vhost, &unsubscribed).await {
+                if let Err(send_error) =
+                    self.send_confirmation(&vhost, &record, &unsubscribed).await
+                {
                     // The unsubscription has still taken effect.
                     tracing::warn!(
                         vhost,
@@ -283,102 +217,50 @@ impl SnsCall {
         respond_with(Value::Null)
     }
 
-    fn row(&self, vhost: &str, subscription: &Subscription) -> Value {
+    fn row(&self, vhost: &str, topic: &Topic, subscription: &Subscription) -> Value {
         let arn = match subscription.pending {
             true => "PendingConfirmation".to_owned(),
-            false => self.subscription_arn(vhost, subscription),
+            false => self.subscription_arn(vhost, topic, subscription),
         };
         json!({
             "SubscriptionArn": arn,
             "Owner": self.queues.account(vhost),
             "Protocol": subscription.sns_protocol(),
             "Endpoint": self.endpoint(vhost, subscription),
-            "TopicArn": self.topic_arn(vhost, &subscription.topic),
+            "TopicArn": self.topic_arn(vhost, topic),
+        })
+    }
+
+    /// Returns one page of these topics' subscriptions.
+    fn subscription_page(&self, vhost: &str, topics: &[Topic]) -> ActionResult {
+        let service = self.topic_service(vhost);
+        let all = topics.iter().flat_map(|topic| {
+            let subscriptions = service.subscriptions(&topic.name).unwrap_or_default();
+            subscriptions
+                .into_iter()
+                .map(move |one| (one.key(), (topic, one)))
+        });
+        self.page("Subscriptions", all, |(topic, one)| {
+            self.row(vhost, topic, &one)
         })
     }
 
     pub fn list_subscriptions(&self) -> ActionResult {
-        let service = self.topic_service(&self.vhost);
-        let topics = service.topics().into_iter();
-        let all = topics.filter_map(|topic| service.subscriptions(&topic.name).ok());
-        let all = all.flatten().collect();
-        self.page("Subscriptions", all, |one| self.row(&self.vhost, &one))
+        self.subscription_page(&self.vhost, &self.topic_service(&self.vhost).topics())
     }
 
     pub fn list_by_topic(&self) -> ActionResult {
         let (vhost, topic) = self.topic("TopicArn")?;
-        let all = self.topic_service(&vhost).subscriptions(&topic.name)?;
-        self.page("Subscriptions", all, |one| self.row(&vhost, &one))
+        self.subscription_page(&vhost, &[topic])
     }
+}
 
-    pub fn subscription_attributes(&self) -> ActionResult {
-        let (vhost, topic, name) = self.parse_subscription_arn()?;
-        let service = self.topic_service(&vhost);
-        let missing = |error| match error {
-            TopicError::NoTopic => TopicError::NoSubscription,
-            error => error,
-        };
-        let subscription = service.subscription(&topic, &name).map_err(missing)?;
-        let mut attributes = json!({
-            "SubscriptionArn": self.subscription_arn(&vhost, &subscription),
-            "TopicArn": self.topic_arn(&vhost, &topic),
-            "Owner": self.queues.account(&vhost),
-            "Protocol": subscription.sns_protocol(),
-            "Endpoint": self.endpoint(&vhost, &subscription),
-            "PendingConfirmation": subscription.pending.to_string(),
-            "ConfirmationWasAuthenticated": (subscription.protocol == SubscriptionProtocol::Queue
-                || subscription.attributes.contains_key(AUTHENTICATED)).to_string(),
-            RAW: (subscription.format == DeliveryFormat::Plain && subscription.protocol != SubscriptionProtocol::Mail).to_string(),
-        });
-        if let Some(policy) = &subscription.filter_policy {
-            attributes[FILTER] = json!(policy);
-            attributes[SCOPE] = json!(match subscription.filters_body {
-                true => "MessageBody",
-                false => "MessageAttributes",
-            });
-        }
-        if subscription.protocol == SubscriptionProtocol::Http {
-            let topic = service.topic(&topic)?;
-            attributes["EffectiveDeliveryPolicy"] =
-                json!(effective_policy(topic.attributes.get(DELIVERY_POLICY)));
-        }
-        for name in [DELIVERY_POLICY, REDRIVE, ROLE] {
-            if let Some(text) = subscription.attributes.get(name) {
-                attributes[name] = json!(text);
-            }
-        }
-        respond_with(json!({"Attributes": attributes}))
-    }
-
-    pub async fn set_subscription(&self) -> ActionResult {
-        let (vhost, topic, name) = self.parse_subscription_arn()?;
-        let service = self.topic_service(&vhost);
-        let mut requested = service.subscription(&topic, &name)?;
-        let attribute = self.require("AttributeName")?;
-        let value = self.text("AttributeValue").unwrap_or_default();
-        self.set_attribute(&vhost, &mut requested, attribute, value)?;
-        check_filter(&requested)?;
-        check_dead_letters(&requested)?;
-        service
-            .update_subscription(&topic, &name, |existing| {
-                // Update only this attribute, because other requests may be changing the others.
-                match attribute {
-                    RAW => existing.format = requested.format,
-                    FILTER => existing.filter_policy = requested.filter_policy,
-                    SCOPE => existing.filters_body = requested.filters_body,
-                    _ => {}
-                }
-                if attribute == REDRIVE {
-                    existing.dead_letter_queue = requested.dead_letter_queue;
-                }
-                match requested.attributes.remove(attribute) {
-                    Some(text) => drop(existing.attributes.insert(attribute.to_owned(), text)),
-                    None => drop(existing.attributes.remove(attribute)),
-                }
-            })
-            .await?;
-        respond_with(Value::Null)
-    }
+/// Whether an endpoint must confirm its subscription before it gets messages.
+pub fn needs_confirmation(protocol: SubscriptionProtocol) -> bool {
+    matches!(
+        protocol,
+        SubscriptionProtocol::Http | SubscriptionProtocol::Mail
+    )
 }
 
 /// Whether two subscriptions use the same protocol. `email` and `email-json` count as different protocols.
@@ -386,44 +268,4 @@ fn same_protocol(existing: &Subscription, requested: &Subscription) -> bool {
     let same_format =
         existing.protocol != SubscriptionProtocol::Mail || existing.format == requested.format;
     existing.protocol == requested.protocol && same_format
-}
-
-fn check_filter(subscription: &Subscription) -> Result<(), SnsError> {
-    let Some(policy) = &subscription.filter_policy else {
-        return Ok(());
-    };
-    let read = FilterPolicy::read(policy, subscription.filters_body);
-    read.map(drop).map_err(SnsError::invalid)
-}
-
-/// Checks that a FIFO queue's subscription has a FIFO dead-letter queue, because a standard queue would lose the order.
-fn check_dead_letters(subscription: &Subscription) -> Result<(), SnsError> {
-    let loses_order = |queue: &String| {
-        subscription.endpoint.ends_with(FIFO_SUFFIX) && !queue.ends_with(FIFO_SUFFIX)
-    };
-    let to_queue = subscription.protocol == SubscriptionProtocol::Queue;
-    match to_queue
-        && subscription
-            .dead_letter_queue
-            .as_ref()
-            .is_some_and(loses_order)
-    {
-        true => Err(SnsError::invalid(
-            "RedrivePolicy: must use a FIFO queue as DLQ for a FIFO Subscription to a FIFO Topic.",
-        )),
-        false => Ok(()),
-    }
-}
-
-fn same_attributes(existing: &Subscription, requested: &Subscription) -> bool {
-    let attributes = |one: &Subscription| {
-        let texts = [DELIVERY_POLICY, REDRIVE, ROLE].map(|name| one.attributes.get(name).cloned());
-        (
-            one.format,
-            one.filter_policy.clone(),
-            one.filters_body,
-            texts,
-        )
-    };
-    attributes(existing) == attributes(requested)
 }

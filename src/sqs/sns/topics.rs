@@ -48,6 +48,12 @@ fn set_attribute(topic: &mut Topic, name: &str, value: &str) -> Result<(), SnsEr
         DELIVERY_POLICY if !value.is_empty() => {
             DeliveryPolicy::read(value, true).map_err(SnsError::invalid)?;
         }
+        POLICY
+            if !value.is_empty()
+                && !serde_json::from_str::<Value>(value).is_ok_and(|policy| policy.is_object()) =>
+        {
+            return Err(SnsError::invalid("Policy Reason: not a JSON object"));
+        }
         "SignatureVersion" | DELIVERY_POLICY => {}
         FIFO_TOPIC | BY_CONTENT | SCOPE => return fifo_topics::set_attribute(topic, name, value),
         name if is_stored_only(name) => {}
@@ -119,6 +125,7 @@ impl SnsCall {
         check_name(name)?;
         let mut topic = Topic {
             name: name.to_owned(),
+            region: Some(self.region.to_string()),
             tags: self.tags()?,
             ..Topic::default()
         };
@@ -131,8 +138,8 @@ impl SnsCall {
         }
         self.check_fifo(&topic, &attributes).await?;
         let requested = topic.clone();
-        match self.topic_service(&self.vhost).create(topic).await {
-            Ok(_) => {}
+        let topic = match self.topic_service(&self.vhost).create(topic).await {
+            Ok(created) => created,
             Err(TopicError::TopicExists(existing)) => {
                 let same = |(name, _): &(String, String)| match name.as_str() {
                     SIZE => existing.size_max == requested.size_max,
@@ -151,10 +158,11 @@ impl SnsCall {
                 if !requested.tags.is_empty() && requested.tags != existing.tags {
                     return differs("Tags");
                 }
+                *existing
             }
             Err(error) => return Err(error.into()),
-        }
-        respond_with(json!({"TopicArn": self.topic_arn(&self.vhost, name)}))
+        };
+        respond_with(json!({"TopicArn": self.topic_arn(&self.vhost, &topic)}))
     }
 
     pub async fn delete_topic(&self) -> ActionResult {
@@ -167,7 +175,8 @@ impl SnsCall {
 
     pub fn list_topics(&self) -> ActionResult {
         let topics = self.topic_service(&self.vhost).topics();
-        let arn = |topic: Topic| json!({"TopicArn": self.topic_arn(&self.vhost, &topic.name)});
+        let arn = |topic: Topic| json!({"TopicArn": self.topic_arn(&self.vhost, &topic)});
+        let topics = topics.into_iter().map(|topic| (topic.name.clone(), topic));
         self.page("Topics", topics, arn)
     }
 
@@ -177,7 +186,7 @@ impl SnsCall {
         let pending = subscriptions.iter().filter(|one| one.pending).count();
         let policy = topic.attributes.get(DELIVERY_POLICY);
         let mut attributes = json!({
-            "TopicArn": self.topic_arn(&vhost, &topic.name),
+            "TopicArn": self.topic_arn(&vhost, &topic),
             "Owner": self.queues.account(&vhost),
             "Policy": self.policy_of(&vhost, &topic).to_string(),
             "DisplayName": "",

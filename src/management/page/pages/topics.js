@@ -29,7 +29,7 @@ export default {
 };
 
 /** @type {Record<string, string>} */
-const PROTOCOLS = { queue: 'Queue', http: 'HTTP', mail: 'E-mail' };
+const PROTOCOLS = { queue: 'Queue', http: 'HTTP', mail: 'E-mail', sms: 'SMS' };
 /** @type {Record<string, string>} */
 const FORMATS = { plain: 'Unchanged message', cmq: 'CMQ JSON', sns: 'SNS JSON' };
 /** @type {Record<string, string>} */

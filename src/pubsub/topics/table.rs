@@ -1,0 +1,129 @@
+//! Writes and reads the field tables in which topic and subscription records are stored.
+
+use std::collections::BTreeMap;
+
+use super::record::RecordError;
+use leveret_amqp::value::as_int;
+use leveret_amqp::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
+
+pub(super) fn long_string(text: &str) -> AMQPValue {
+    AMQPValue::LongString(LongString::from(text))
+}
+
+/// Builds a field table, leaving out empty values.
+#[derive(Default)]
+pub(super) struct TableWriter(pub(super) FieldTable);
+
+impl TableWriter {
+    pub(super) fn put(&mut self, name: &str, value: AMQPValue) {
+        if let Ok(name) = ShortString::try_new(name.to_owned()) {
+            self.0.insert(name, value);
+        }
+    }
+
+    pub(super) fn text(&mut self, name: &str, text: &str) {
+        if !text.is_empty() {
+            self.put(name, long_string(text));
+        }
+    }
+
+    pub(super) fn number(&mut self, name: &str, number: u64) {
+        if number > 0 {
+            let number = i64::try_from(number).unwrap_or(i64::MAX);
+            self.put(name, AMQPValue::LongLongInt(number));
+        }
+    }
+
+    pub(super) fn flag(&mut self, name: &str, flag: bool) {
+        if flag {
+            self.put(name, AMQPValue::Boolean(true));
+        }
+    }
+
+    pub(super) fn list(&mut self, name: &str, values: &[String]) {
+        if !values.is_empty() {
+            let mut items = FieldArray::default();
+            values.iter().for_each(|text| items.push(long_string(text)));
+            self.put(name, AMQPValue::FieldArray(items));
+        }
+    }
+
+    pub(super) fn map(&mut self, name: &str, entries: &BTreeMap<String, String>) {
+        if !entries.is_empty() {
+            // Stored as a list of pairs, because names may be too long for table keys.
+            let mut items = FieldArray::default();
+            for text in entries.iter().flat_map(|(name, text)| [name, text]) {
+                items.push(long_string(text));
+            }
+            self.put(name, AMQPValue::FieldArray(items));
+        }
+    }
+}
+
+/// Reads a field table. A missing field has its default value.
+pub(super) struct TableReader<'a>(&'a FieldTable);
+
+impl<'a> TableReader<'a> {
+    pub(super) fn new(value: &'a AMQPValue) -> Result<Self, RecordError> {
+        match value {
+            AMQPValue::FieldTable(table) => Ok(Self(table)),
+            _ => Err(RecordError::NotATable),
+        }
+    }
+
+    fn read<T: Default>(
+        &self,
+        name: &str,
+        read: impl FnOnce(&AMQPValue) -> Option<T>,
+    ) -> Result<T, RecordError> {
+        match self.0.inner().get(name) {
+            None | Some(AMQPValue::Void) => Ok(T::default()),
+            Some(value) => read(value).ok_or_else(|| RecordError::Field(name.to_owned())),
+        }
+    }
+
+    pub(super) fn text(&self, name: &str) -> Result<String, RecordError> {
+        self.read(name, text)
+    }
+
+    pub(super) fn word<T: Default>(
+        &self,
+        name: &str,
+        read: fn(&str) -> Option<T>,
+    ) -> Result<T, RecordError> {
+        self.read(name, |value| read(&text(value)?))
+    }
+
+    pub(super) fn number(&self, name: &str) -> Result<u64, RecordError> {
+        self.read(name, |value| u64::try_from(as_int(value)?).ok())
+    }
+
+    pub(super) fn flag(&self, name: &str) -> Result<bool, RecordError> {
+        self.read(name, |value| match value {
+            AMQPValue::Boolean(flag) => Some(*flag),
+            _ => None,
+        })
+    }
+
+    pub(super) fn list(&self, name: &str) -> Result<Vec<String>, RecordError> {
+        self.read(name, |value| match value {
+            AMQPValue::FieldArray(items) => items.as_slice().iter().map(text).collect(),
+            _ => None,
+        })
+    }
+
+    pub(super) fn map(&self, name: &str) -> Result<BTreeMap<String, String>, RecordError> {
+        let values = self.list(name)?;
+        let pairs = values.chunks_exact(2);
+        Ok(pairs
+            .map(|pair| (pair[0].clone(), pair[1].clone()))
+            .collect())
+    }
+}
+
+fn text(value: &AMQPValue) -> Option<String> {
+    match value {
+        AMQPValue::LongString(text) => String::from_utf8(text.as_bytes().to_vec()).ok(),
+        _ => None,
+    }
+}
