@@ -63,6 +63,7 @@ mod publish;
 mod publish_options;
 mod published_queues;
 mod publisher;
+mod queue_limits;
 mod queue_move_trace;
 mod queue_settings;
 mod queues;

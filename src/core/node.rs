@@ -120,6 +120,8 @@ pub struct Broker {
     pub(super) back_pressure: BackPressure,
     /// Limits the log lines about requests that time out.
     pub(super) timeouts_logged: LogLimit,
+    /// Limits the log lines about messages that are too large for a bound queue.
+    pub(super) oversized_logged: LogLimit,
     /// Serialises reads of exchange histories, because a reader briefly leases every message in one.
     pub(super) history_lock: tokio::sync::Mutex<()>,
     /// Whether new client connections are refused.
@@ -188,6 +190,7 @@ impl Broker {
             descriptors: DescriptorBudget::default(),
             back_pressure: BackPressure::default(),
             timeouts_logged: LogLimit::default(),
+            oversized_logged: LogLimit::default(),
             history_lock: tokio::sync::Mutex::new(()),
             suspended: watch::Sender::new(false),
         })

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, ChannelId, Clock as _, Millis, QueueId, SetId, WallClock};
@@ -74,6 +75,8 @@ pub(super) struct PublishPlan<'a> {
     route: &'a Route,
     options: PublishOptions,
     properties: Cow<'a, RawProperties>,
+    /// Whether each target gets its queues' own delay. All queues of a target then have the same one.
+    uses_queue_delays: bool,
     pub targets: Cow<'a, [(SetId, Vec<QueueId>)]>,
 }
 
@@ -86,7 +89,8 @@ pub(super) struct ConfirmTicket {
 }
 
 impl ClientContext {
-    /// Checks the permission to publish, and finds the message's queues.
+    /// Checks the permission to publish, and finds the message's queues. A queue for which the message is too large is left out. That is
+    /// an error only if the publisher addressed the queue itself, so that one subscriber's limit does not affect the others.
     #[inline]
     pub(super) fn route<Part>(
         &mut self,
@@ -100,9 +104,34 @@ impl ClientContext {
             routing_key: message.routing_key,
             more_keys: message.extra_keys,
             properties: message.properties,
+            size: message.size,
             meters: &node.meters,
         };
-        self.publisher.routes.find(&node.cluster.topology, &request)
+        let route = self
+            .publisher
+            .routes
+            .find(&node.cluster.topology, &request)?;
+        if let Some(error) = route.limits.size_error(message.size) {
+            if message.exchange.is_empty() {
+                return Err(error);
+            }
+            self.log_oversized(message.exchange, &error.text);
+        }
+        Ok(route)
+    }
+
+    #[cold]
+    fn log_oversized(&self, exchange: &[u8], why: &str) {
+        if let Some(messages) = self.caller.node.oversized_logged.count(Instant::now()) {
+            let (vhost, exchange) = (&*self.caller.vhost, &*String::from_utf8_lossy(exchange));
+            tracing::warn!(
+                vhost,
+                exchange,
+                messages,
+                why,
+                "a message was not routed to a bound queue"
+            );
+        }
     }
 
     /// Derives a message's options and selects its partitions.
@@ -123,11 +152,16 @@ impl ClientContext {
         let rotation = options
             .key
             .map_or(self.publisher.rotation, |key| key.name as u64);
-        let targets = select_partitions(&route.sets, &route.partitioned, rotation);
+        let mut targets = select_partitions(&route.sets, &route.partitioned, rotation);
+        let uses_queue_delays = options.delay.is_none() && route.limits.delays(message.properties);
+        if uses_queue_delays {
+            targets = Cow::Owned(route.limits.split_by_delay(&targets));
+        }
         PublishPlan {
             route,
             options,
             properties,
+            uses_queue_delays,
             targets,
         }
     }
@@ -179,7 +213,13 @@ impl ClientContext {
             let Some(handle) = self.caller.node.cluster.set(*set) else {
                 continue;
             };
-            let pushed = handle.publish(&self.mailbox, queues, plan.options, &parts);
+            let mut options = plan.options;
+            if plan.uses_queue_delays {
+                options.delay = queues
+                    .first()
+                    .and_then(|queue| route.limits.delay_of(*queue));
+            }
+            let pushed = handle.publish(&self.mailbox, queues, options, &parts);
             if let Some(ConfirmTicket { number, tx }) = ticket {
                 self.publisher
                     .confirms

@@ -17,6 +17,7 @@ use leveret_topology::{
 
 use super::meters::{ExchangeMeter, Meters};
 use super::published_queues::PublishedQueues;
+use super::queue_limits::QueueLimits;
 
 /// The maximum number of cached routes per connection. The cache is cleared when it is full.
 const ROUTES_MAX: usize = 4096;
@@ -33,6 +34,8 @@ pub(super) struct Route {
     pub groups: GroupUsage,
     /// Whether the message goes to an exchange of type `x-delayed-message`.
     pub delays: bool,
+    /// The target queues' own delays and size limits.
+    pub limits: QueueLimits,
     /// The number of target queues.
     pub queues: u64,
     /// The exchange's counters.
@@ -56,6 +59,7 @@ impl Route {
         let needs_inspection = self.deduplicates
             || self.groups.ordered
             || self.traces == TraceMode::Always
+            || !self.limits.is_empty()
             || self.switching.is_some();
         match &self.sets[..] {
             [(set, queues)]
@@ -97,6 +101,7 @@ impl Route {
             deduplicates: self.deduplicates,
             groups: self.groups,
             delays: self.delays,
+            limits: self.limits.clone(),
             queues: self.queues,
             meter: Arc::clone(&self.meter),
             unroutable: self.unroutable,
@@ -129,6 +134,8 @@ pub(super) struct RouteRequest<'a> {
     pub routing_key: &'a Bytes,
     pub more_keys: &'a [Bytes],
     pub properties: &'a RawProperties,
+    /// The size of the body in bytes.
+    pub size: usize,
     pub meters: &'a Meters,
 }
 
@@ -214,11 +221,14 @@ impl RouteCache {
             if let Some((exchange, key, route)) = &self.last
                 && exchange == publish.exchange
                 && key == publish.routing_key
+                && route.limits.accepts(publish.size)
             {
                 return Ok(Arc::clone(route));
             }
             let key = (publish.exchange.clone(), publish.routing_key.clone());
-            if let Some((key, route)) = self.cached.get_key_value(&key) {
+            if let Some((key, route)) = self.cached.get_key_value(&key)
+                && route.limits.accepts(publish.size)
+            {
                 let route = Arc::clone(route);
                 // Use the cached names, because those of the publish would keep the socket's read buffer alive.
                 self.last = Some((key.0.clone(), key.1.clone(), Arc::clone(&route)));
@@ -242,6 +252,7 @@ impl RouteCache {
         self.random = rand::random();
         let mut partitioned = Vec::new();
         let mut found = 0;
+        let mut limits = QueueLimits::default();
         let (mut deduplicates, mut groups, mut delays) = (false, GroupUsage::default(), false);
         let mut traces = TraceMode::Never;
         let mut switching = None;
@@ -270,6 +281,7 @@ impl RouteCache {
                 random: self.random,
             };
             let routed = topology.route(&input, &mut self.targets);
+            limits = QueueLimits::apply(topology, &mut self.targets, publish.size);
             found = self.targets.len();
             deduplicates = topology.any_deduplicates(&self.targets);
             groups = topology.group_usage(&self.targets);
@@ -289,7 +301,8 @@ impl RouteCache {
             delays,
             meter: publish.meters.exchange(publish.vhost, publish.exchange),
             unroutable: found <= result.histories,
-            is_cacheable: cacheable && result.cacheable,
+            is_cacheable: cacheable && result.cacheable && limits.is_complete(),
+            limits,
             switching,
             traces,
             traced_queue_names: OnceLock::new(),

@@ -193,7 +193,8 @@ impl SqsCall {
         let delay = delay.filter(|_| !to.fifo);
         let delay = delay.map(|seconds| seconds * 1000);
         let delay = delay.or(to.delay);
-        if let Some(delay) = delay.filter(|delay| *delay > 0) {
+        // A delay of 0 is sent only to override the queue's.
+        if let Some(delay) = delay.filter(|delay| *delay > 0 || to.delay > Some(0)) {
             let delay = i64::try_from(delay).unwrap_or(i64::MAX);
             headers.insert("x-delay".into(), AMQPValue::LongLongInt(delay));
         }
