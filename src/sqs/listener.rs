@@ -33,6 +33,7 @@ impl QueueApi {
     ///
     /// An action on messages is dropped as soon as its client disconnects, so that no message stays leased to a client that has
     /// left. Any other action may have several steps, and gets a task in which it outlives its client for a short time.
+    /// If it changes the topology, its response waits for the other nodes, because the client's next request may go to any of them.
     pub(super) fn run_action<T: Send + 'static>(
         self: &Arc<Self>,
         action: &str,
@@ -42,9 +43,14 @@ impl QueueApi {
         if is_message_action(action) {
             return Either::Left(self.node.run_request(limit, pending(), handler));
         }
-        let (node, (connected, disconnected)) = (Arc::clone(&self.node), client_presence());
+        let (api, (connected, disconnected)) = (Arc::clone(self), client_presence());
         let task = self.node.supervisor.spawn("queue request", async move {
-            node.run_request(limit, disconnected, handler).await
+            let version = api.node.topology().version();
+            let result = api.node.run_request(limit, disconnected, handler).await;
+            if result.is_ok() && api.node.topology().version() != version {
+                api.services.await_topology_on_peers().await;
+            }
+            result
         });
         Either::Right(async move {
             let _connected = connected;

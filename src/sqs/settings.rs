@@ -72,6 +72,8 @@ impl QueueApi {
             // Do not leave a queue that lacks the requested settings.
             direct.delete_queue(name, false, false).await?;
         }
-        configured
+        let queue = configured?;
+        self.topics.bind_new_queue(&queue.vhost, name).await?;
+        Ok(queue)
     }
 }
