@@ -8,6 +8,7 @@ pub mod control;
 pub mod doctor;
 pub mod keys;
 pub mod messages;
+pub mod rabbitmq;
 pub mod sets;
 pub mod shovels;
 #[cfg(test)]

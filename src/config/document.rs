@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::environment::VARIABLES;
+use super::environment::{NO_EFFECT, VARIABLES};
 use super::keys::{CHAPTERS, ConfigKey, Effect};
 
 const HEAD: &str = "# Configuration
@@ -53,6 +53,16 @@ pub fn markdown() -> String {
     out.push_str("\n## Environment\n\n| Variable | Description |\n| --- | --- |\n");
     for (name, about) in VARIABLES {
         append(&mut out, format_args!("| `{name}` | {about} |\n"));
+    }
+    out.push_str(
+        "\nThese variables have no effect. The log and `leveret config check` report them, and any other `RABBITMQ_` variable that is not \
+         read.\n\n| Variable, after `RABBITMQ_` | Reason |\n| --- | --- |\n",
+    );
+    for (why, names) in NO_EFFECT {
+        append(
+            &mut out,
+            format_args!("| `{}` | {why} |\n", names.replace(' ', "`, `")),
+        );
     }
     out.push_str(
         "\nAs with RabbitMQ's Docker images, the node refuses to start if one of these is set:\n\

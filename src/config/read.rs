@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 
 use super::classic::ClassicSettings;
-use super::environment::Env;
+use super::environment::{Env, SERVER_ARGUMENTS};
 use super::file::{Assignment, ConfigError, ConfigLocation, Statement, statements};
 use super::references;
 use super::source::{Note, Sources};
@@ -18,8 +18,9 @@ use leveret_base::text;
 const DEFAULT_FILE: &str = "/etc/rabbitmq/rabbitmq";
 const DEFAULT_ADVANCED_FILE: &str = "/etc/rabbitmq/advanced.config";
 const DEFAULT_CONF_DIR: &str = "/etc/rabbitmq/conf.d";
-/// The variables from which RabbitMQ's scripts take Erlang arguments.
-const ERLANG_ARGUMENT_VARIABLES: [&str; 3] = [
+/// The sources of Erlang arguments. A setting in an earlier one takes precedence.
+pub(super) const ERLANG_ARGUMENT_VARIABLES: [&str; 4] = [
+    SERVER_ARGUMENTS,
     "RABBITMQ_SERVER_ERL_ARGS",
     "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
     "RABBITMQ_SERVER_START_ARGS",

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use super::draft::ConfigDraft;
-use super::environment::{self, Env};
+use super::environment::{self, Env, EnvFile, ProcessOptions};
 use super::file::{Assignment, ConfigError, ConfigErrors, ConfigLocation};
 use super::in_force::EffectiveConfig;
 use super::keys::Effect;
@@ -69,6 +69,8 @@ pub struct Loaded {
     pub files: Vec<PathBuf>,
     /// The effective value and source of each key.
     pub in_force: EffectiveConfig,
+    /// Settings of the server process and the command-line tools.
+    pub process: ProcessOptions,
 }
 
 /// Reads and validates all sources.
@@ -78,8 +80,8 @@ pub struct Loaded {
 pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
     let mut problems = Vec::new();
     let mut notes = Vec::new();
-    let env_file_vars = environment::read_env_file(sources.env, &mut problems);
-    let env = |name: &str| (sources.env)(name).or_else(|| env_file_vars.get(name).cloned());
+    let env_file = EnvFile::read(sources.env, &mut notes, &mut problems);
+    let env = |name: &str| environment::variable(name, sources.env, &env_file);
     let env: &Env<'_> = &env;
     let mut draft = ConfigDraft::new(env("RABBITMQ_NODENAME").unwrap_or_else(|| node_name(env)));
     let mut settings = FileSettings::all(sources, env);
@@ -96,7 +98,7 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
         .partition(|one: &Assignment| one.key.starts_with("config_entry_decoder."));
     assign(&mut draft, decoder, &mut notes, &mut problems);
     assign(&mut draft, settings, &mut notes, &mut problems);
-    environment::apply(&mut draft, env, &mut notes, &mut problems);
+    let process = environment::apply(&mut draft, env, &mut notes, &mut problems);
     draft.otlp.apply_environment(env, &mut notes, &mut problems);
     for (name, expected) in draft.declarations.apply_environment(env) {
         let place = ConfigLocation {
@@ -109,6 +111,7 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
             expected,
         });
     }
+    env_file.report(&mut notes, &mut problems);
     if !problems.is_empty() {
         return Err(ConfigErrors(problems));
     }
@@ -152,10 +155,11 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
         warnings,
         files,
         in_force,
+        process,
     })
 }
 
-fn host_name() -> Option<String> {
+pub(super) fn host_name() -> Option<String> {
     if cfg!(target_os = "linux") {
         return fs::read_to_string("/proc/sys/kernel/hostname").ok();
     }
@@ -164,8 +168,8 @@ fn host_name() -> Option<String> {
 }
 
 fn node_name(env: &dyn Fn(&str) -> Option<String>) -> String {
-    let host = env("HOSTNAME").or_else(host_name).unwrap_or_default();
-    let long = env("RABBITMQ_USE_LONGNAME").is_some_and(|word| word == "true");
+    let host = environment::host_name(env);
+    let long = environment::is_true(env("RABBITMQ_USE_LONGNAME"));
     let host = host.trim();
     let short = match long {
         true => host,

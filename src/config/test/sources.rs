@@ -95,11 +95,52 @@ fn environment_overrides_the_env_file() {
     let config = case.load("").unwrap().config;
     assert_eq!(config.node_name, "rabbit@a");
     assert_eq!(listeners(&config), ["[::]:8"]);
-    fs::write(&file, "\nNODENAME=$(hostname)\n").unwrap();
+    fs::write(&file, "\nNODENAME=$(cat name)\n").unwrap();
     let problems = case.load("").unwrap_err().to_string();
     assert!(
-        problems.contains("env.conf:2: only a plain value"),
+        problems.contains("env.conf:2: only a shell can compute the value of NODENAME"),
         "{problems}"
+    );
+}
+
+#[test]
+fn env_file_reports_each_line_without_effect() {
+    let case = Case::new();
+    let file = case.directory.path().join("env.conf");
+    let case = case
+        .env("RABBITMQ_CONF_ENV_FILE", &file.display().to_string())
+        .env("HOSTNAME", "mq1.example.org")
+        .env("RABBITMQ_NODENAME", "");
+    let text = "\u{feff}#!/bin/sh
+        export NODENAME=hare@$(hostname -s) # the short name
+        ERL_SSL_PATH=`erl -noinput -eval 'code:lib_dir(ssl, ebin)'`
+        SERVER_ADDITIONAL_ERL_ARGS=\"-pa $ERL_SSL_PATH
+          -proto_dist inet_tls\"
+        RABBITMQ_CTL_ERL_ARGS=\"$SERVER_ADDITIONAL_ERL_ARGS\"
+        ulimit -S -n 4096
+        NODE_PROT=1
+        NODE_PORT=2; RABBITMQ_NODE_PORT=${PORT:-3}
+        export BEAT=7";
+    fs::write(&file, text.replace('\n', "\r\n")).unwrap();
+    let loaded = case.load("heartbeat = $(BEAT)").unwrap();
+    assert_eq!(loaded.config.node_name, "hare@mq1");
+    assert_eq!(listeners(&loaded.config), ["[::]:3"]);
+    assert_eq!(loaded.config.session.heartbeat_s, 7);
+    let in_file = loaded
+        .notes
+        .iter()
+        .filter(|note| note.place.source.ends_with("env.conf"));
+    let mut lines: Vec<usize> = in_file.map(|note| note.place.line).collect();
+    lines.sort_unstable();
+    assert_eq!(lines, [4, 6, 7, 8, 9], "{:?}", loaded.notes);
+    assert!(loaded.notes.iter().any(|note| note.key == "-proto_dist"));
+
+    fs::write(&file, "SERVER_START_ARGS=\"-setcookie $(cat cookie)\"").unwrap();
+    assert!(
+        case.load("")
+            .unwrap_err()
+            .to_string()
+            .contains("env.conf:1: only a shell")
     );
 }
 

@@ -1,0 +1,57 @@
+//! What a node reports about RabbitMQ's plugins and runtime. The configuration, the command line and the management API share these lists.
+
+/// The Erlang/OTP version that a node reports, for tools that require one.
+pub const ERLANG_VERSION: &str = "27.0";
+/// The description of the runtime that a node reports.
+pub const ERLANG_FULL_VERSION: &str = "none: Leveret is written in Rust";
+
+/// A listener that starts only if its plugin is enabled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PluginListener {
+    /// The management API and the web UI.
+    Management,
+    /// The metrics endpoint.
+    Prometheus,
+}
+
+/// The plugins whose features are built in, each with the listener that it needs. A plugin without a listener is always enabled.
+pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 15] = [
+    ("rabbitmq_auth_mechanism_ssl", None),
+    ("rabbitmq_consistent_hash_exchange", None),
+    ("rabbitmq_delayed_message_exchange", None),
+    ("rabbitmq_management", Some(PluginListener::Management)),
+    ("rabbitmq_management_agent", None),
+    ("rabbitmq_peer_discovery_common", None),
+    ("rabbitmq_peer_discovery_dns", None),
+    ("rabbitmq_peer_discovery_k8s", None),
+    ("rabbitmq_prometheus", Some(PluginListener::Prometheus)),
+    ("rabbitmq_random_exchange", None),
+    ("rabbitmq_recent_history_exchange", None),
+    ("rabbitmq_shovel", None),
+    (
+        "rabbitmq_shovel_management",
+        Some(PluginListener::Management),
+    ),
+    (
+        "rabbitmq_shovel_prometheus",
+        Some(PluginListener::Prometheus),
+    ),
+    ("rabbitmq_web_dispatch", None),
+];
+
+/// Unsupported plugins that implicitly enable a listener's plugin in RabbitMQ. Listing one of them starts that listener.
+pub const DEPENDENT_PLUGINS: [(&str, PluginListener); 5] = [
+    ("rabbitmq_federation_management", PluginListener::Management),
+    ("rabbitmq_federation_prometheus", PluginListener::Prometheus),
+    ("rabbitmq_stream_management", PluginListener::Management),
+    ("rabbitmq_top", PluginListener::Management),
+    ("rabbitmq_tracing", PluginListener::Management),
+];
+
+/// Unsupported plugins that images often enable without using them. `rabbitmq-plugins enable` warns about them instead of failing.
+pub const TOLERATED_PLUGINS: [&str; 4] = [
+    "rabbitmq_peer_discovery_aws",
+    "rabbitmq_peer_discovery_consul",
+    "rabbitmq_peer_discovery_etcd",
+    "rabbitmq_sharding",
+];
