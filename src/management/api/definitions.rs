@@ -25,7 +25,8 @@ pub async fn export(context: &Context) -> HandlerResult {
         "rabbit_version": names.version,
         "rabbitmq_version": names.version,
         "product_name": names.product,
-        "product_version": env!("CARGO_PKG_VERSION"),
+        "product_version": names.version,
+        "leveret_version": env!("CARGO_PKG_VERSION"),
         "rabbitmq_definition_format": if vhost.is_some() { "single_virtual_host" } else { "cluster" },
     });
     document.extend(head.as_object().cloned().unwrap_or_default());

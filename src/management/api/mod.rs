@@ -68,6 +68,7 @@ mod vhosts;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use axum::Router;
@@ -175,6 +176,8 @@ pub struct Api {
     host: Arc<ProcessHandle>,
     events: ClusterEvents,
     push_stats: Arc<PushStats>,
+    /// Whether the node is in maintenance mode, from `drain` until `revive`.
+    drained: AtomicBool,
 }
 
 /// The state of one request.
@@ -217,6 +220,7 @@ impl Api {
             host,
             events: ClusterEvents::default(),
             push_stats: Arc::default(),
+            drained: AtomicBool::new(false),
         })
     }
 

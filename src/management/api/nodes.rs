@@ -1,6 +1,10 @@
 //! Cluster members. Each node reports on itself, and a node that does not respond is shown as not running.
 
+use leveret_api_types::rabbitmq::{
+    BUILT_IN_PLUGINS, ERLANG_FULL_VERSION, ERLANG_VERSION, PluginListener,
+};
 use serde_json::{Map, Value, json};
+use std::sync::atomic::Ordering;
 
 use super::error::ApiError;
 use super::history::SampleRanges;
@@ -129,7 +133,7 @@ async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<Va
             "type": "disc",
             "running": running,
             "being_drained": record.state != NodeState::Active
-                || (record.id == local_id && context.node().is_suspended()),
+                || (record.id == local_id && context.api.drained.load(Ordering::Relaxed)),
         });
         match (row.as_object_mut(), details) {
             (Some(row), Some(Value::Object(extra))) => row.extend(extra),
@@ -224,13 +228,14 @@ fn plugins(api: &Api) -> Vec<&'static str> {
             .iter()
             .any(|one| one.protocol.ends_with(suffix))
     };
-    let mut names = Vec::new();
-    if serves("http") || serves("https") {
-        names.extend(["rabbitmq_management", "rabbitmq_management_agent"]);
-    }
-    names.extend(serves("prometheus").then_some("rabbitmq_prometheus"));
-    names.extend(["rabbitmq_shovel", "rabbitmq_shovel_management"]);
-    names
+    let is_running = |listener| match listener {
+        PluginListener::Management => serves("http") || serves("https"),
+        PluginListener::Prometheus => serves("prometheus"),
+    };
+    let running = BUILT_IN_PLUGINS
+        .iter()
+        .filter(|(_, listener)| listener.is_none_or(is_running));
+    running.map(|(name, _)| *name).collect()
 }
 
 fn static_fields(api: &Api) -> Value {
@@ -259,8 +264,9 @@ fn static_fields(api: &Api) -> Value {
         "metrics_gc_queue_length": {},
         "ra_open_file_metrics": {},
         "rabbitmq_version": names.version,
-        "erlang_version": "27.0",
-        "erlang_full_version": "none: Leveret is written in Rust",
+        "leveret_version": env!("CARGO_PKG_VERSION"),
+        "erlang_version": ERLANG_VERSION,
+        "erlang_full_version": ERLANG_FULL_VERSION,
         "crypto_lib_version": "",
     })
 }

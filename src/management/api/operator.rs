@@ -1,6 +1,7 @@
 //! Control socket operations that are not part of the API: certificates, message sizes, membership and maintenance mode.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{Api, certificates};
@@ -39,10 +40,11 @@ pub(crate) async fn send_cluster_request(
     result.unwrap_or_else(|timeout| PeerResponse::Refused(timeout.0))
 }
 
-/// Takes the node out of service or returns it to service. `action` is `drain`, `suspend` or `revive`.
+/// Takes the node out of service or returns it to service. `action` is `drain`, `revive`, `suspend` or `resume`.
 pub(crate) async fn run_maintenance(api: &Api, action: &str) -> Result<(), String> {
     match action {
         "drain" => {
+            api.drained.store(true, Ordering::Relaxed);
             api.node.suspend(true);
             tracing::info!("entering maintenance mode: closing all client connections");
             for client in api.node.clients.all() {
@@ -51,10 +53,18 @@ pub(crate) async fn run_maintenance(api: &Api, action: &str) -> Result<(), Strin
             api.node.cluster.yield_leaderships().await;
         }
         "suspend" => api.node.suspend(true),
-        "revive" => api.node.suspend(false),
+        "resume" if api.drained.load(Ordering::Relaxed) => {
+            return Err(
+                "the node is in maintenance mode; end it with 'rabbitmq-upgrade revive'".to_owned(),
+            );
+        }
+        "resume" | "revive" => {
+            api.drained.store(false, Ordering::Relaxed);
+            api.node.suspend(false);
+        }
         _ => {
             return Err(format!(
-                "unknown maintenance action '{action}'; use drain, suspend or revive"
+                "unknown maintenance action '{action}'; use drain, revive, suspend or resume"
             ));
         }
     }

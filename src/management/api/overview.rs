@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use leveret_api_types::rabbitmq::{ERLANG_FULL_VERSION, ERLANG_VERSION};
 use prometheus::IntCounter;
 use serde_json::{Value, json};
 
@@ -423,9 +424,10 @@ pub async fn overview(context: &Context) -> HandlerResult {
         "management_version": names.version,
         "rabbitmq_version": names.version,
         "product_name": names.product,
-        "product_version": env!("CARGO_PKG_VERSION"),
-        "erlang_version": "27.0",
-        "erlang_full_version": "none: Leveret is written in Rust",
+        "product_version": names.version,
+        "leveret_version": env!("CARGO_PKG_VERSION"),
+        "erlang_version": ERLANG_VERSION,
+        "erlang_full_version": ERLANG_FULL_VERSION,
         "crypto_lib_version": "",
         "cluster_name": context.node().cluster_name(),
         "cluster_tags": tags(&names.cluster_tags),

@@ -27,7 +27,8 @@ pub fn identity(text: &mut MetricsWriter, state: &MetricsState, endpoint: &str) 
         ("prometheus_plugin_version", &names.version),
         ("prometheus_client_version", env!("CARGO_PKG_VERSION")),
         ("erlang_version", "none"),
-        ("product_version", env!("CARGO_PKG_VERSION")),
+        ("product_version", &names.version),
+        ("leveret_version", env!("CARGO_PKG_VERSION")),
         ("product_name", &names.product),
     ]);
     text.sample(&build, 1);

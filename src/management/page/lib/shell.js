@@ -289,7 +289,8 @@ function drawShell() {
     h(
       'p',
       { class: 'version' },
-      `${session.leveret ? 'Leveret' : overview.product_name} ${overview.product_version ?? overview.rabbitmq_version}`,
+      `${session.leveret ? 'Leveret' : overview.product_name} ` +
+        `${overview.leveret_version ?? overview.product_version ?? overview.rabbitmq_version}`,
     ),
   );
 }
