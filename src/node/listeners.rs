@@ -288,7 +288,7 @@ impl BoundListeners {
         }
         if let Some(command) = first_access_key_hint(node) {
             tracing::info!(
-                "SQS, SNS and CMQ clients need an access key; create one with: {command}"
+                "SQS, SNS and CMQ clients need an access key; to create the first access key: {command}"
             );
         }
     }
@@ -296,7 +296,7 @@ impl BoundListeners {
 
 /// Returns the command that creates an access key, if none exists yet.
 fn first_access_key_hint(node: &Broker) -> Option<String> {
-    let program = std::env::args().next().unwrap_or_default();
+    let program = own_command();
     node.cluster.topology.read(|topology| {
         let mut users = topology.users().map(|user| user.name.as_str());
         let user = match (users.next(), users.next()) {
@@ -304,8 +304,39 @@ fn first_access_key_hint(node: &Broker) -> Option<String> {
             _ => "USER",
         };
         let none = topology.keys().next().is_none();
-        none.then(|| format!("{program} keys create {user}"))
+        none.then(|| format!("{program} keys create {}", shell_word(user)))
     })
+}
+
+/// Returns the start of a `leveret` command line that reaches this node.
+fn own_command() -> String {
+    let mut args = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());
+    let mut program = args.next().unwrap_or_default();
+    // Under this name, the binary has no subcommands. The name is a link to `leveret`.
+    if program.ends_with("rabbitmq-server") {
+        let target = std::env::current_exe().and_then(std::fs::canonicalize);
+        program = target.map_or_else(|_| "leveret".to_owned(), |path| path.display().to_string());
+    }
+    let mut words = vec![program];
+    while let Some(arg) = args.next() {
+        if matches!(arg.split('=').next(), Some("--data-dir" | "--config")) {
+            let value = if arg.contains('=') { None } else { args.next() };
+            words.extend(std::iter::once(arg).chain(value));
+        }
+    }
+    let words: Vec<String> = words.iter().map(|word| shell_word(word)).collect();
+    words.join(" ")
+}
+
+/// Quotes a word if a shell would not take it literally.
+fn shell_word(word: &str) -> String {
+    match word
+        .chars()
+        .all(|c| c.is_alphanumeric() || "/._-=@:+,".contains(c))
+    {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', "'\\''")),
+    }
 }
 
 type Tls = Option<Arc<TlsServer>>;
