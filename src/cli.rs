@@ -10,13 +10,17 @@ mod message;
 mod operator;
 mod pause;
 mod peek_rewind;
+mod pid_file;
 pub mod probe;
 pub mod process;
 mod redrive;
 mod rescue;
+pub mod server;
 mod settle;
 mod trace;
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -26,8 +30,10 @@ pub use cluster::{ClusterCommand, run_cluster_command};
 pub use config_show::{ConfigShowArgs, show};
 pub use keys::{KeysCommand, keys};
 use leveret::broker::tls;
+use leveret::config::environment::{SERVER_ARGUMENTS, unread_variable_note};
 use leveret::config::{
-    Config, ConfigErrors, ListenerOverride, Loaded, LogLevel, Sources, load, value,
+    Config, ConfigErrors, ConfigLocation, ListenerOverride, Loaded, LogLevel, Note, Sources, load,
+    value,
 };
 use leveret::http::api::definition_files;
 pub use message::{get, publish};
@@ -49,7 +55,7 @@ pub struct Cli {
 }
 
 /// Options of every subcommand.
-#[derive(Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub struct Options {
     /// Data directory [default: ./data]
     #[arg(long, global = true, value_name = "DIR")]
@@ -73,6 +79,12 @@ pub struct Options {
     /// Log level: debug, info, warning, error or none [default: info]
     #[arg(long, global = true, value_name = "LEVEL", value_parser = value::level)]
     pub log_level: Option<LogLevel>,
+    /// The Erlang arguments, if the program runs as `rabbitmq-server`.
+    #[arg(skip)]
+    pub server_arguments: Option<String>,
+    /// The enabled plugins file, if a tool's command line specifies it.
+    #[arg(skip)]
+    pub enabled_plugins_file: Option<String>,
 }
 
 /// The subcommands. The default is `serve`.
@@ -274,7 +286,47 @@ impl Options {
     /// # Errors
     /// All errors in the configuration.
     pub fn load(&self) -> Result<Loaded, ConfigErrors> {
-        self.load_in(self.config.clone(), &|name| std::env::var(name).ok())
+        self.load_file(self.config.clone())
+    }
+
+    /// Loads the configuration with this main file, and notes the variables and arguments that it does not use.
+    fn load_file(&self, file: Option<PathBuf>) -> Result<Loaded, ConfigErrors> {
+        let read = RefCell::new(BTreeSet::new());
+        let mut loaded = self.load_in(file, &|name| {
+            read.borrow_mut().insert(name.to_owned());
+            let option = match name {
+                SERVER_ARGUMENTS => self.server_arguments.clone(),
+                "RABBITMQ_ENABLED_PLUGINS_FILE" => self.enabled_plugins_file.clone(),
+                _ => None,
+            };
+            option.or_else(|| std::env::var(name).ok())
+        })?;
+        for (name, value) in std::env::vars_os() {
+            let name = name.to_string_lossy();
+            if !read.borrow().contains(&*name) {
+                loaded
+                    .notes
+                    .extend(unread_variable_note(&name, &value.to_string_lossy()));
+            }
+        }
+        // Scripts sometimes pass a word such as `start`, which RabbitMQ ignores too.
+        let words = self
+            .server_arguments
+            .iter()
+            .flat_map(|all| all.split_whitespace());
+        loaded.notes.extend(
+            words
+                .take_while(|word| !word.starts_with(['-', '+']))
+                .map(|word| Note {
+                    place: ConfigLocation {
+                        source: SERVER_ARGUMENTS.into(),
+                        line: 0,
+                    },
+                    key: word.to_owned(),
+                    why: "rabbitmq-server has no commands, and always starts the node",
+                }),
+        );
+        Ok(loaded)
     }
 
     fn load_in(
@@ -298,7 +350,7 @@ impl Options {
 /// Runs `config check`. Returns the report, and whether the file is usable.
 #[must_use]
 pub fn check(options: &Options, file: PathBuf) -> (String, bool) {
-    let loaded = match options.load_in(Some(file), &|name| std::env::var(name).ok()) {
+    let loaded = match options.load_file(Some(file)) {
         Ok(loaded) => loaded,
         Err(problems) => return (format!("{problems}\n"), false),
     };

@@ -10,9 +10,11 @@ use clap::Parser;
 use leveret::config::{Config, Loaded, document};
 use leveret::http::LogTail;
 use leveret::node::telemetry;
+use rustix::process::{Resource, Rlimit, setrlimit};
 
 use leveret_allocator as _;
 
+use cli::server::{self, ServerArgs};
 use cli::{Cli, Command, ConfigCommand, Options, ctl, doctor, probe, process};
 
 fn main() -> ExitCode {
@@ -21,7 +23,7 @@ fn main() -> ExitCode {
     }
     let cli = Cli::parse();
     if let Some((tool, args)) = cli.command.as_ref().and_then(Command::tool) {
-        return run_tool(tool, args, &cli.options);
+        return ctl::run(tool, args, &cli.options);
     }
     match cli.command {
         Some(Command::Config { command }) => match command {
@@ -123,23 +125,32 @@ fn run_as_rabbitmq_tool() -> Option<ExitCode> {
         .map(|arg| arg.to_string_lossy().into_owned())
         .collect();
     let name = args.first()?.rsplit('/').next()?;
-    let options = Options::default();
-    if name == "rabbitmq-server" {
-        // Its only option, `-detached`, is meant for manual starts and is ignored.
-        return Some(match options.load() {
-            Ok(loaded) => start(&options, loaded),
-            Err(problems) => fail(&problems),
-        });
+    if name == server::NAME {
+        return Some(run_server(&args[1..]));
     }
     let tool = ctl::Tool::from_name(name)?;
-    Some(run_tool(tool, args, &options))
+    Some(ctl::run(tool, args, &Options::default()))
 }
 
-fn run_tool(tool: ctl::Tool, args: Vec<String>, options: &Options) -> ExitCode {
-    ctl::run(tool, args, || {
-        let loaded = options.load().map_err(|problems| problems.to_string())?;
-        Ok(loaded.config)
-    })
+/// Runs as `rabbitmq-server`. `words` are the arguments after the program's name.
+fn run_server(words: &[String]) -> ExitCode {
+    let args = ServerArgs::from_words(words).unwrap_or_else(|error| error.exit());
+    if args.version {
+        let line = [ctl::Tool::Ctl.name(), "version"].map(str::to_owned);
+        return ctl::run(ctl::Tool::Ctl, line.to_vec(), &args.options);
+    }
+    if args.detached {
+        return run_with_config(&args.options, |loaded| server::detach(words, loaded));
+    }
+    if args.new_session
+        && let Err(error) = rustix::process::setsid()
+    {
+        return fail(&format!("cannot detach from the terminal: {error}"));
+    }
+    match args.options.load() {
+        Ok(loaded) => start(&args.options, loaded),
+        Err(problems) => fail(&problems),
+    }
 }
 
 fn print_output(text: &str) -> ExitCode {
@@ -187,6 +198,14 @@ fn fail(error: &dyn std::fmt::Display) -> ExitCode {
 }
 
 fn start(options: &Options, loaded: Loaded) -> ExitCode {
+    if let Some(limit) = loaded.process.max_open_files {
+        let (current, maximum) = (Some(limit), Some(limit));
+        if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current, maximum }) {
+            return fail(&format!(
+                "RABBITMQ_MAX_OPEN_FILES: cannot set the limit on open files to {limit}: {error}"
+            ));
+        }
+    }
     let tail = Arc::new(LogTail::default());
     if let Err(error) = telemetry::start(&loaded.config, Arc::clone(&tail)) {
         return fail(&error);

@@ -28,6 +28,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::Options;
+use super::pid_file::PidFile;
 use crate::fail;
 
 /// The interval at which systemd is notified that startup is still in progress.
@@ -145,6 +146,13 @@ pub async fn serve(options: &Options, loaded: Loaded, tail: Arc<LogTail>) -> Exi
             return fail(&error);
         }
     };
+    let pid_file = match PidFile::write(&loaded, options.server_arguments.is_some()) {
+        Ok(pid_file) => pid_file,
+        Err(error) => {
+            tracing::error!(%error, "the node cannot start");
+            return fail(&error);
+        }
+    };
     let mut process = Process {
         options,
         data_dir,
@@ -156,6 +164,8 @@ pub async fn serve(options: &Options, loaded: Loaded, tail: Arc<LogTail>) -> Exi
     };
     let code = process.run().await;
     process.control.stop(CONTROL_STOP_LIMIT).await;
+    // Delete the file while the data directory is still locked, so that it cannot be the next process's.
+    drop(pid_file);
     code
 }
 

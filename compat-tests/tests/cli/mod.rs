@@ -72,6 +72,10 @@ impl Tools {
                 "RABBITMQ_CONFIG_FILE",
                 self.broker.data_dir().join("test.conf"),
             )
+            .env(
+                "RABBITMQ_ENABLED_PLUGINS_FILE",
+                self.links.path().join("enabled_plugins"),
+            )
             .stdin(Stdio::null())
             .output()
             .unwrap();

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use leveret::config::Config;
+use leveret::config::environment::plugins::EnabledPlugins;
 use leveret_api_types::control::NodeStatus;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -17,7 +18,7 @@ use super::spec::Tool;
 /// Options that every command accepts.
 #[derive(Clone, Debug)]
 pub struct GlobalOptions {
-    /// `-n`. The default is the configured node.
+    /// `-n`. The default is the node of the data directory.
     pub node: Option<String>,
     /// `-p`.
     pub vhost: String,
@@ -43,18 +44,26 @@ pub struct Invocation {
     pub global: GlobalOptions,
     /// The local node's configuration.
     pub config: Config,
+    /// The plugins that the local node's configuration enables.
+    pub plugins: EnabledPlugins,
     /// The client for the local node's control socket.
     pub client: ControlClient,
     /// This command's own arguments.
     pub matches: ArgMatches,
     /// The node's description, fetched on first use.
     pub about: OnceCell<NodeStatus>,
+    /// The result of [`Self::peek_status`].
+    pub peeked: OnceCell<Option<NodeStatus>>,
     /// Set once the target node is known to be a member of the cluster.
     pub member: OnceCell<()>,
 }
 
 /// The default timeout of a command, in seconds.
 pub const TIMEOUT_S: u64 = 60;
+/// Time limit of [`Invocation::peek_status`].
+const PEEK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest timeout, and the wait for `--timeout infinity`, in seconds: one year.
+pub const LONGEST_WAIT_S: u64 = 365 * 24 * 3600;
 
 impl Invocation {
     /// Returns an optional argument.
@@ -80,15 +89,67 @@ impl Invocation {
         value.ok().flatten().copied().unwrap_or(false)
     }
 
+    /// Returns the value of a numeric option, or `None` if it is absent or `infinity`.
+    ///
+    /// # Errors
+    /// The value is not a whole number.
+    pub fn number(&self, option: &str) -> Result<Option<u32>, CommandFailure> {
+        let value = self
+            .optional_arg(option)
+            .filter(|value| *value != "infinity");
+        let number = value.map(str::parse).transpose();
+        number.map_err(|_| CommandFailure::usage(format!("--{option} must be a whole number")))
+    }
+
     /// The vhost.
     pub fn vhost(&self) -> &str {
         &self.global.vhost
     }
 
-    /// Returns the name of the target node.
+    /// Returns the name of the target node. The node knows it best, because this shell may lack the variables that it was started with.
     pub fn node(&self) -> &str {
-        let own = || self.config.node_name.as_str();
+        let own = || {
+            self.peek_status()
+                .map_or(self.config.node_name.as_str(), |status| &status.node)
+        };
         self.global.node.as_deref().unwrap_or_else(own)
+    }
+
+    /// Returns the node's description if it responds promptly. The time counts towards `--timeout`.
+    pub fn peek_status(&self) -> Option<&NodeStatus> {
+        let fetch = || {
+            let limit = self
+                .global
+                .timeout
+                .map_or(PEEK_TIMEOUT, Duration::from_secs);
+            let client = ControlClient::new(&self.config.data_dir, Some(limit.min(PEEK_TIMEOUT)));
+            let response = client.request("GET", "/control/node", b"").ok()?;
+            decode(&response.value)
+                .ok()
+                .filter(|_| response.is_success())
+        };
+        self.about
+            .get()
+            .or_else(|| self.peeked.get_or_init(fetch).as_ref())
+    }
+
+    /// Returns how long a command waits for a condition, in seconds.
+    pub fn wait_seconds(&self, default: u64) -> u64 {
+        match self.global.no_timeout {
+            true => LONGEST_WAIT_S,
+            false => self.global.timeout.unwrap_or(default),
+        }
+    }
+
+    /// Says on standard error that something has no effect. `--quiet` and `--silent` suppress this, because the tools that pass them often
+    /// parse both streams together.
+    pub fn warn_no_effect(&self, what: &str, reason: &str) {
+        if !self.global.output_options.silent {
+            drop(writeln!(
+                std::io::stderr(),
+                "Warning: {what} has no effect: {reason}"
+            ));
+        }
     }
 
     /// Returns the timeout in seconds, for banners.
@@ -223,7 +284,8 @@ impl Invocation {
         let own = &self.about()?.node;
         // A name without `@host` refers to this host.
         let short = own.split('@').next().unwrap_or_default();
-        if wanted == own || wanted == short {
+        // A node whose own name has no host part is addressed with any.
+        if wanted == own || wanted == short || wanted.split('@').next() == Some(own) {
             return Ok(());
         }
         let wrong_node = std::io::Error::other(format!("the local node is {own}, not {wanted}"));

@@ -280,7 +280,7 @@ fn check_alarms(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 }
 
 /// Runs one of the management API's health checks.
-fn run_api_check(
+pub fn run_api_check(
     call: &Invocation,
     path: &str,
     success: String,

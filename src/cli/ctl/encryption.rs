@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::call::Invocation;
 use super::output::{CommandFailure, CommandOutput, exit};
-use super::spec::{CTL, CommandSpec, spec};
+use super::spec::{BOTH, CTL, CommandSpec, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
     spec(
@@ -41,7 +41,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         decrypt,
     ),
     spec(
-        CTL,
+        BOTH,
         "list_ciphers",
         "",
         "",
@@ -49,7 +49,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         list_ciphers,
     ),
     spec(
-        CTL,
+        BOTH,
         "list_hashes",
         "",
         "",

@@ -54,7 +54,8 @@ fn escaped(text: &str) -> String {
     out
 }
 
-fn quoted(text: &str) -> String {
+/// Formats text as an Erlang string.
+pub fn quoted(text: &str) -> String {
     let text = text.replace('\\', "\\\\").replace('"', "\\\"");
     format!("\"{}\"", escaped(&text))
 }
@@ -87,7 +88,8 @@ fn is_atom(text: &str) -> bool {
         && chars.all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '@')
 }
 
-fn atom(text: &str) -> String {
+/// Formats text as an atom, in quotes if it needs them.
+pub fn atom(text: &str) -> String {
     match is_atom(text) {
         true => text.to_owned(),
         false => format!("'{}'", text.replace('\\', "\\\\").replace('\'', "\\'")),

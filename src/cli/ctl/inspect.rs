@@ -1,13 +1,13 @@
 //! Commands that inspect a node: listeners, alarms, memory, versions and environment.
 
-use leveret_api_types::control::{AuthenticateRequest, Phase};
+use leveret_api_types::rabbitmq::{ERLANG_FULL_VERSION, ERLANG_VERSION};
 use serde_json::{Map, Value, json};
 
-use super::call::{Invocation, api_failure};
+use super::call::Invocation;
 use super::client::api_path;
 use super::erlang;
 use super::output::{CommandFailure, CommandOutput, Rows, exit};
-use super::spec::{BOTH, CTL, CommandSpec, DIAG, EVERY, spec};
+use super::spec::{BOTH, CommandSpec, DIAG, EVERY, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
     spec(
@@ -17,6 +17,14 @@ pub static COMMANDS: &[CommandSpec] = &[
         "",
         "Shows the RabbitMQ version that these tools are compatible with",
         version,
+    ),
+    spec(
+        EVERY,
+        "autocomplete",
+        "prefix?",
+        "",
+        "Lists the commands whose names start with a prefix",
+        autocomplete,
     ),
     spec(
         DIAG,
@@ -79,17 +87,9 @@ pub static COMMANDS: &[CommandSpec] = &[
         DIAG,
         "resolve_hostname",
         "hostname",
-        "address-family=",
+        "address-family= offline",
         "Resolves a name as the node would",
         resolve_hostname,
-    ),
-    spec(
-        CTL,
-        "eval",
-        "expression",
-        "",
-        "Evaluates a few Erlang expressions that scripts commonly use; refuses all others",
-        eval,
     ),
 ];
 
@@ -212,13 +212,26 @@ pub fn describe_alarm((node, resource): &(String, String)) -> String {
     }
 }
 
+/// Returns the RabbitMQ version that the node reports or, if it is unreachable, would report.
+pub fn rabbitmq_version(call: &Invocation) -> String {
+    let running = call.peek_status().map(|status| status.version.clone());
+    running.unwrap_or_else(|| call.config.advertised("version"))
+}
+
 fn version(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    // This is the tools' version, so no node is required. Prefer a running node's, which may be configured differently.
-    let version = match call.client.is_listening() {
-        true => call.about()?.version.clone(),
-        false => call.config.advertised("version"),
-    };
-    Ok(CommandOutput::Text(version))
+    let version = rabbitmq_version(call);
+    let value = json!({"result": "ok", "value": version, "message": version, "leveret_version": env!("CARGO_PKG_VERSION")});
+    Ok(CommandOutput::TextAndJson(version, value))
+}
+
+fn autocomplete(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let commands = super::table::all().filter(|spec| spec.belongs_to(call.tool));
+    let mut names: Vec<&str> = commands
+        .map(|spec| spec.name)
+        .filter(|name| name.starts_with(call.arg("prefix")))
+        .collect();
+    names.sort_unstable();
+    Ok(CommandOutput::Text(names.join("\n")))
 }
 
 fn server_version(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -239,13 +252,15 @@ fn erlang_version(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         "Asking node {} for its Erlang/OTP version...",
         call.node()
     ));
-    let overview = call.get("/api/overview?disable_stats=true")?;
-    let key = if call.is_set("details") {
-        "erlang_full_version"
+    if !call.is_set("offline") {
+        call.about()?;
+    }
+    let text = if call.is_set("details") {
+        ERLANG_FULL_VERSION
     } else {
-        "erlang_version"
-    };
-    let text = overview[key].as_str().unwrap_or_default().to_owned();
+        ERLANG_VERSION
+    }
+    .to_owned();
     Ok(CommandOutput::TextAndJson(
         text.clone(),
         json!({"result": "ok", "value": text}),
@@ -416,70 +431,6 @@ fn resolve_hostname(call: &Invocation) -> Result<CommandOutput, CommandFailure> 
     Ok(CommandOutput::Text(found.join("\n")))
 }
 
-/// Evaluates the few expressions that provisioning scripts and probes send.
-fn eval(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let expression = call.arg("expression").trim().trim_end_matches('.');
-    let text_output = |text: &str| Ok(CommandOutput::Text(text.to_owned()));
-    match expression {
-        "node()" => text_output(&local_node_name(call)?),
-        "rabbit_nodes:reached_target_cluster_size()" => {
-            let path = "/api/health/checks/reached-target-cluster-size";
-            text_output(if call.request("GET", path, None)?.is_success() {
-                "true"
-            } else {
-                "false"
-            })
-        }
-        "rabbit:is_running()" => text_output(&(call.about()?.state == Phase::Running).to_string()),
-        _ => match parse_login_check(expression) {
-            Some((user, password)) => {
-                let body = json!(AuthenticateRequest {
-                    user: user.to_owned(),
-                    password: password.to_owned()
-                });
-                let reply = call.request("POST", "/control/authenticate", Some(&body))?;
-                match reply.status {
-                    200 => text_output(&format!("{{ok,{{user,<<\"{user}\">>}}}}")),
-                    401 => text_output(&format!(
-                        "{{refused,<<\"{user}\">>,\"invalid credentials\",[]}}"
-                    )),
-                    _ => Err(api_failure(&reply)),
-                }
-            }
-            None => Err(CommandFailure::usage(
-                "this node is not written in Erlang and cannot evaluate this expression. `rabbitmqctl help` lists the commands; \
-                 scripts can read data with --formatter json or from the management API.",
-            )),
-        },
-    }
-}
-
-/// Extracts the user and password from the expression with which Puppet checks a login.
-fn parse_login_check(expression: &str) -> Option<(String, String)> {
-    let rest = expression.strip_prefix("rabbit_access_control:check_user_pass_login(")?;
-    let (user, rest) = parse_binary(rest)?;
-    let (password, rest) = parse_binary(rest.strip_prefix(',')?.trim_start())?;
-    (rest == ")").then_some((user, password))
-}
-
-/// The text of `<<"…">>` or `list_to_binary("…")`, and what follows it.
-fn parse_binary(expression: &str) -> Option<(String, &str)> {
-    let (rest, closing) = match expression.strip_prefix("<<\"") {
-        Some(rest) => (rest, "\">>"),
-        None => (expression.strip_prefix("list_to_binary(\"")?, "\")"),
-    };
-    let mut text = String::new();
-    let mut characters = rest.char_indices();
-    while let Some((at, character)) = characters.next() {
-        match character {
-            '"' => return Some((text, rest.get(at..)?.strip_prefix(closing)?)),
-            '\\' => text.push(characters.next()?.1),
-            _ => text.push(character),
-        }
-    }
-    None
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -495,24 +446,5 @@ mod tests {
         ] {
             assert_eq!(format_decimal(number, places), want);
         }
-    }
-
-    #[test]
-    fn a_login_is_read_from_the_expression_puppet_sends() {
-        for (arguments, want) in [
-            (
-                r#"list_to_binary("u"), list_to_binary("p, \"w")"#,
-                Some("p, \"w"),
-            ),
-            (r#"<<"u">>, <<"p\\w">>"#, Some("p\\w")),
-            (r#"list_to_binary("u"), list_to_binary("p "w")"#, None),
-            (r#"list_to_binary("u"), list_to_binary("p"), 1"#, None),
-            (r#"list_to_binary("u")"#, None),
-        ] {
-            let expression = format!("rabbit_access_control:check_user_pass_login({arguments})");
-            let want = want.map(|password| ("u".to_owned(), password.to_owned()));
-            assert_eq!(parse_login_check(&expression), want, "{arguments}");
-        }
-        assert_eq!(parse_login_check("os:cmd(\"id\")"), None);
     }
 }

@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use leveret::config::value;
-use leveret_api_types::control::{ForgetRequest, NodeStatus, Phase};
+use leveret_api_types::control::ForgetRequest;
 use serde_json::json;
 
 use super::call::{Invocation, api_failure};
 use super::checks::is_single_node;
-use super::client::{ControlError, decode};
+use super::no_effect::no_op;
 use super::output::{CommandFailure, CommandOutput, exit};
-use super::spec::{BOTH, CTL, CommandSpec, DIAG, UPGRADE, spec};
+use super::spec::{CTL, CommandSpec, DIAG, UPGRADE, spec};
+use super::startup::STARTUP_TIMEOUT_S;
 
 pub static COMMANDS: &[CommandSpec] = &[
     spec(
@@ -87,28 +88,12 @@ pub static COMMANDS: &[CommandSpec] = &[
         change_type,
     ),
     spec(
-        BOTH,
-        "await_startup",
-        "",
-        "",
-        "Waits until the node is running",
-        await_startup,
-    ),
-    spec(
         CTL,
         "await_online_nodes",
         "count",
         "",
         "Waits until the given number of nodes is online",
         await_online_nodes,
-    ),
-    spec(
-        CTL,
-        "wait",
-        "pidfile?",
-        "pid=",
-        "Waits until the node is running",
-        wait,
     ),
     spec(
         CTL,
@@ -224,10 +209,11 @@ pub static COMMANDS: &[CommandSpec] = &[
     ),
 ];
 
-/// Default time to wait for the process to exit after a stop command.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(90);
+/// Default time to wait for the process to exit after a stop command, in seconds.
+const EXIT_TIMEOUT_S: u64 = 90;
 
-fn is_alive(pid: u64) -> bool {
+/// Whether a process with this ID is running.
+pub fn is_alive(pid: u64) -> bool {
     if !cfg!(target_os = "linux") {
         // Without /proc, ask `ps`. It prints nothing for an unknown process, and `Z` for a zombie.
         let mut ps = std::process::Command::new("ps");
@@ -270,10 +256,7 @@ fn stop(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     if shutdown {
         call.banner(format!("Waiting for PID {pid} to terminate"));
     }
-    let limit = call
-        .global
-        .timeout
-        .map_or(EXIT_TIMEOUT, Duration::from_secs);
+    let limit = Duration::from_secs(call.wait_seconds(EXIT_TIMEOUT_S));
     match call.wait_until(limit, || Ok(!is_alive(pid)))? {
         true if shutdown => Ok(CommandOutput::Text(format!(
             "RabbitMQ node {node} running at PID {pid} successfully shut down"
@@ -359,51 +342,6 @@ fn change_type(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     }
 }
 
-fn is_serving(call: &Invocation) -> Result<bool, CommandFailure> {
-    match call.client.request("GET", "/control/node", b"") {
-        Ok(reply) => {
-            Ok(decode::<NodeStatus>(&reply.value)
-                .is_ok_and(|status| status.state == Phase::Running))
-        }
-        Err(ControlError::Forbidden) => call.about().map(|_| false),
-        // The node has not started yet.
-        Err(_) => Ok(false),
-    }
-}
-
-fn wait_for_startup(call: &Invocation, seconds: u64) -> Result<CommandOutput, CommandFailure> {
-    let limit = Duration::from_secs(call.global.timeout.unwrap_or(seconds));
-    match call.wait_until(limit, || is_serving(call))? {
-        true => Ok(CommandOutput::Nothing),
-        false => Err(CommandFailure::new(
-            exit::TEMPORARY,
-            format!(
-                "Error: operation {} on node {} timed out. Timeout value used: {}",
-                call.name,
-                call.node(),
-                limit.as_millis()
-            ),
-        )),
-    }
-}
-
-const STARTUP_TIMEOUT_S: u64 = 300;
-
-fn await_startup(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    wait_for_startup(call, STARTUP_TIMEOUT_S)
-}
-
-fn wait(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let seconds = call.global.timeout.unwrap_or(10);
-    if let Some(pid) = call.optional_arg("pid") {
-        call.banner(format!("Waiting for pid {pid} ..."));
-    } else if let Some(file) = call.optional_arg("pidfile") {
-        call.banner(format!("Waiting for pid file '{file}' to appear"));
-        // The pid file is ignored. What matters is that the node responds.
-    }
-    wait_for_startup(call, seconds)
-}
-
 fn await_online_nodes(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let count: usize = call
         .arg("count")
@@ -411,7 +349,7 @@ fn await_online_nodes(call: &Invocation) -> Result<CommandOutput, CommandFailure
         .ok()
         .filter(|count| *count > 0)
         .ok_or_else(|| CommandFailure::usage("count must be a positive number"))?;
-    let seconds = call.global.timeout.unwrap_or(STARTUP_TIMEOUT_S);
+    let seconds = call.wait_seconds(STARTUP_TIMEOUT_S);
     call.banner(format!(
         "Will wait for at least {count} nodes to join the cluster of {}. Timeout: {seconds} seconds.",
         call.node()
@@ -448,12 +386,6 @@ fn set_log_level(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     }
     call.check_node()?;
     call.send_process_command("log_level", level)?;
-    Ok(CommandOutput::Nothing)
-}
-
-fn no_op(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    // The command has no effect, but still requires a reachable node.
-    call.about()?;
     Ok(CommandOutput::Nothing)
 }
 
@@ -558,7 +490,13 @@ fn resume_listeners(call: &Invocation) -> Result<CommandOutput, CommandFailure> 
         "Will resume client connection listeners on node {} ...",
         call.node()
     ));
-    maintenance(call, "revive")
+    match maintenance(call, "resume") {
+        // A node of release 0.3.0 or earlier knows only `revive`.
+        Err(failure) if failure.text.contains("unknown maintenance action") => {
+            maintenance(call, "revive")
+        }
+        result => result,
+    }
 }
 
 fn post_upgrade(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -568,7 +506,7 @@ fn post_upgrade(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 }
 
 fn await_quorum(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let seconds = call.global.timeout.unwrap_or(120);
+    let seconds = call.wait_seconds(120);
     call.banner(format!(
         "Will wait for a quorum + 1 of nodes to be online for all quorum queues for {seconds} seconds..."
     ));

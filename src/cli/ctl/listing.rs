@@ -441,7 +441,7 @@ fn list(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 
 fn list_auth_attempts(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.check_node()?;
-    let node = call.node();
+    let node = &call.about()?.node;
     call.banner(format!(
         "Listing authentication attempts for node \"{node}\" ..."
     ));

@@ -20,21 +20,26 @@ mod accounts;
 mod checks;
 mod definitions;
 mod encryption;
+mod eval;
 mod inspect;
 mod lifecycle;
 mod limits;
 mod listing;
+mod no_effect;
 mod observe;
 mod parameters;
 mod plugins;
 mod queues;
 mod shovels;
+mod startup;
 mod status;
 mod tls;
 mod vhosts;
 
 #[cfg(test)]
 mod output_test;
+#[cfg(test)]
+mod rabbitmq_test;
 #[cfg(test)]
 mod test;
 
@@ -45,7 +50,9 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches};
 use leveret::config::Config;
+use leveret::config::environment::plugins::EnabledPlugins;
 
+use super::Options;
 use call::{GlobalOptions, Invocation};
 use client::ControlClient;
 use output::{CommandFailure, OutputFormat, OutputOptions, exit};
@@ -54,18 +61,12 @@ pub use spec::Tool;
 
 /// Builds a tool's clap definition: the global options and all of its commands.
 pub fn command(tool: Tool) -> clap::Command {
-    let value = |name: &'static str| {
-        Arg::new(name)
-            .long(name)
+    let value = |name: &str| {
+        spec::option(&format!("{name}="))
+            .allow_hyphen_values(false)
             .global(true)
-            .action(ArgAction::Set)
     };
-    let flag = |name: &'static str| {
-        Arg::new(name)
-            .long(name)
-            .global(true)
-            .action(ArgAction::SetTrue)
-    };
+    let flag = |name: &str| spec::option(name).global(true);
     let options = [
         value("node")
             .short('n')
@@ -74,9 +75,12 @@ pub fn command(tool: Tool) -> clap::Command {
         value("timeout").short('t').help("Timeout in seconds"),
         value("formatter")
             .help("Output format: table, csv, json, json_stream, pretty_table or erlang"),
-        value("printer").hide(true),
-        value("file").hide(true),
-        value("erlang-cookie").hide(true),
+        value("printer").help("Where to print the result: stdio or file"),
+        value("file").help("Output file of `--printer file`"),
+        value("data-dir")
+            .aliases(["mnesia-dir", "mnesia_dir"])
+            .help("Data directory of the node"),
+        value("enabled-plugins-file").help("File that lists the enabled plugins"),
         flag("quiet")
             .short('q')
             .help("Suppress informational messages"),
@@ -84,19 +88,33 @@ pub fn command(tool: Tool) -> clap::Command {
             .short('s')
             .help("Suppress informational messages and table headers"),
         flag("no-table-headers").help("Do not print table headers"),
-        flag("longnames")
-            .short('l')
-            .help("Has no effect: node names are used as given"),
+        flag("table-headers")
+            .overrides_with("no-table-headers")
+            .help("Print table headers (the default)"),
         flag("dry-run").help("Validate the arguments without running the command"),
+        Arg::new("help")
+            .short('h')
+            .short_alias('?')
+            .long("help")
+            .global(true)
+            .action(ArgAction::Help)
+            .help("Print help"),
     ];
+    let without_effect = no_effect::GLOBAL_OPTIONS.map(|(name, takes_value, reason)| {
+        let arg = if takes_value { value(name) } else { flag(name) };
+        arg.help(no_effect::help(reason))
+    });
     let mut command = clap::Command::new(tool.name())
         .version(env!("CARGO_PKG_VERSION"))
         .about("Manages a Leveret node, like the RabbitMQ tool of the same name")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .disable_version_flag(true)
+        .disable_help_flag(true)
+        .args_override_self(true)
         .next_help_heading("Global options")
-        .args(options);
+        .args(options)
+        .args(without_effect);
     for spec in table::all().filter(|spec| spec.belongs_to(tool)) {
         command = command.subcommand(spec.command());
     }
@@ -104,13 +122,9 @@ pub fn command(tool: Tool) -> clap::Command {
 }
 
 /// Runs a tool. The first element of `args` is the tool's name.
-pub fn run(
-    tool: Tool,
-    args: Vec<String>,
-    config: impl FnOnce() -> Result<Config, String>,
-) -> ExitCode {
-    let outcome = match command(tool).try_get_matches_from(args) {
-        Ok(matches) => execute(tool, &matches, config),
+pub fn run(tool: Tool, args: Vec<String>, options: &Options) -> ExitCode {
+    let outcome = match command(tool).try_get_matches_from(with_command_for_option(args)) {
+        Ok(matches) => execute(tool, &matches, options),
         Err(error) => return report_usage_error(&error),
     };
     match outcome {
@@ -123,6 +137,55 @@ pub fn run(
             ExitCode::from(failure.code)
         }
     }
+}
+
+/// Replaces the options that stand for a command: `--version`, `--auto-complete` and `help --list-commands`.
+fn with_command_for_option(mut args: Vec<String>) -> Vec<String> {
+    if args.get(1).is_some_and(|first| first == "help") {
+        args.retain(|arg| arg != "--list-commands" && arg != "--list_commands");
+    }
+    let is_output_flag =
+        |arg: &&mut String| matches!(arg.as_str(), "-q" | "--quiet" | "-s" | "--silent");
+    match args.iter_mut().skip(1).find(|arg| !is_output_flag(arg)) {
+        Some(first) if first == "--version" => "version".clone_into(first),
+        Some(first) if first == "--auto-complete" => "autocomplete".clone_into(first),
+        _ => {}
+    }
+    args
+}
+
+/// Loads the configuration, with the tool's own options taking precedence.
+fn load_config(
+    name: &str,
+    matches: &ArgMatches,
+    options: &Options,
+) -> Result<(Config, EnabledPlugins), CommandFailure> {
+    let text = |name: &str| matches.get_one::<String>(name).cloned();
+    let options = Options {
+        data_dir: text("data-dir")
+            .map(Into::into)
+            .or_else(|| options.data_dir.clone()),
+        enabled_plugins_file: text("enabled-plugins-file"),
+        ..options.clone()
+    };
+    match options.load() {
+        Ok(loaded) => Ok((loaded.config, loaded.process.plugins)),
+        // Tools check the version before they write the configuration, or as a user who cannot read it.
+        Err(_) if matches!(name, "version" | "autocomplete") => Ok(Default::default()),
+        Err(problems) => Err(CommandFailure::new(exit::CONFIG, problems.to_string())),
+    }
+}
+
+/// Returns the text for standard output. With `--printer file`, it writes the text to `--file` instead.
+fn print(call: &Invocation, text: String) -> Result<String, CommandFailure> {
+    let Some(path) = call
+        .optional_arg("file")
+        .filter(|_| call.optional_arg("printer") == Some("file"))
+    else {
+        return Ok(text);
+    };
+    let written = std::fs::write(path, text).map(|()| String::new());
+    written.map_err(|error| CommandFailure::error(exit::SOFTWARE, format!("{path}: {error}")))
 }
 
 /// Reports a clap error. Help goes to standard output and exits with success; anything else is a usage error.
@@ -153,11 +216,7 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
     }
 }
 
-fn execute(
-    tool: Tool,
-    matches: &ArgMatches,
-    config: impl FnOnce() -> Result<Config, String>,
-) -> Result<String, CommandFailure> {
+fn execute(tool: Tool, matches: &ArgMatches, options: &Options) -> Result<String, CommandFailure> {
     let Some((name, command_matches)) = matches.subcommand() else {
         return Err(CommandFailure::usage("a command is missing"));
     };
@@ -165,23 +224,26 @@ fn execute(
     let spec = spec.ok_or_else(|| CommandFailure::usage(format!("Command '{name}' not found.")))?;
     let global = global(command_matches)?;
     let output_options = global.output_options;
-    let config = config().map_err(|reason| CommandFailure::new(exit::CONFIG, reason))?;
+    let (config, plugins) = load_config(name, command_matches, options)?;
     let limit = timeout_seconds(spec.name, &global).map(Duration::from_secs);
     let call = Invocation {
         tool,
         name: spec.name,
         client: ControlClient::new(&config.data_dir, limit),
         config,
+        plugins,
         global,
         matches: command_matches.clone(),
         about: OnceCell::new(),
+        peeked: OnceCell::new(),
         member: OnceCell::new(),
     };
+    no_effect::warn(&call, spec);
     if call.global.dry_run {
         return Ok(String::new());
     }
     match (spec.run)(&call) {
-        Ok(output) => Ok(output::render(&output, output_options)),
+        Ok(output) => print(&call, output::render(&output, output_options)),
         Err(mut failure) => {
             if let Some(json) = failure.json.take().filter(|_| call.is_json()) {
                 failure.text = json.to_string();
@@ -193,7 +255,9 @@ fn execute(
 
 /// Returns a command's timeout in seconds. As in RabbitMQ, queries default to one minute, and other commands have no default.
 fn timeout_seconds(name: &str, global: &GlobalOptions) -> Option<u64> {
-    const QUERY_COMMANDS: [&str; 9] = [
+    const QUERY_COMMANDS: [&str; 11] = [
+        "list",
+        "has_reached_target_cluster_size",
         "ping",
         "status",
         "cluster_status",
@@ -229,9 +293,12 @@ fn global(matches: &ArgMatches) -> Result<GlobalOptions, CommandFailure> {
             };
             // Round up to whole seconds, and to at least one.
             #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-            Some(number.ok_or_else(invalid)?.ceil().max(1.0) as u64)
+            Some((number.ok_or_else(invalid)?.ceil() as u64).clamp(1, call::LONGEST_WAIT_S))
         }
     };
+    if text("printer").as_deref() == Some("file") && text("file").is_none() {
+        return Err(CommandFailure::usage("--printer file needs --file"));
+    }
     let silent = matches.get_flag("silent");
     Ok(GlobalOptions {
         node: text("node"),

@@ -62,14 +62,6 @@ fn log_location(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     Ok(CommandOutput::Text(call.about()?.log_files.join("\n")))
 }
 
-fn number(call: &Invocation, option: &str) -> Result<Option<u32>, CommandFailure> {
-    let value = call
-        .optional_arg(option)
-        .filter(|value| *value != "infinity");
-    let number = value.map(str::parse).transpose();
-    number.map_err(|_| CommandFailure::usage(format!("--{option} must be a whole number")))
-}
-
 /// Copies lines of the log to standard output.
 fn print_log(call: &Invocation, path: &str) -> Result<CommandOutput, CommandFailure> {
     call.check_node()?;
@@ -82,7 +74,7 @@ fn print_log(call: &Invocation, path: &str) -> Result<CommandOutput, CommandFail
 }
 
 fn log_tail(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let count = number(call, "number")?.unwrap_or(DEFAULT_TAIL_LINES);
+    let count = call.number("number")?.unwrap_or(DEFAULT_TAIL_LINES);
     call.banner(format!(
         "Last {count} log lines on node {} ...",
         call.node()
@@ -91,7 +83,7 @@ fn log_tail(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 }
 
 fn log_tail_stream(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let seconds = number(call, "duration")?;
+    let seconds = call.number("duration")?;
     call.banner(match seconds {
         Some(seconds) => format!(
             "Streaming logs from node {} for {seconds} seconds ...",

@@ -226,8 +226,12 @@ fn delete_queue(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 
 /// Closes connections by name, and returns how many were closed.
 fn close(call: &Invocation, names: &[String], reason: &str) -> Result<usize, CommandFailure> {
+    let delay_ms = call.number("per-connection-delay")?.unwrap_or(0);
     let mut closed = 0;
     for name in names {
+        if closed > 0 {
+            std::thread::sleep(std::time::Duration::from_millis(delay_ms.into()));
+        }
         let path = api_path(&["connections", name]);
         let response = call
             .client
@@ -272,11 +276,8 @@ fn close_all_connections(call: &Invocation) -> Result<CommandOutput, CommandFail
     }
     let rows = connections(call)?;
     let mut chosen = names(&rows, |row| global || row["vhost"] == vhost);
-    let limit = call
-        .optional_arg("limit")
-        .and_then(|text| text.parse::<usize>().ok());
-    if let Some(limit) = limit.filter(|limit| *limit > 0) {
-        chosen.truncate(limit);
+    if let Some(limit) = call.number("limit")?.filter(|limit| *limit > 0) {
+        chosen.truncate(limit as usize);
     }
     let closed = close(call, &chosen, reason)?;
     Ok(CommandOutput::Text(format!("Closed {closed} connections")))

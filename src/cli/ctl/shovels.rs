@@ -5,11 +5,11 @@ use serde_json::Value;
 use super::call::{Invocation, api_failure};
 use super::client::api_path;
 use super::output::{CommandFailure, CommandOutput, Rows, exit};
-use super::spec::{CTL, CommandSpec, spec};
+use super::spec::{BOTH, CTL, CommandSpec, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
     spec(
-        CTL,
+        BOTH,
         "shovel_status",
         "",
         "",
@@ -28,7 +28,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         CTL,
         "delete_shovel",
         "name",
-        "",
+        "force",
         "Deletes a shovel",
         delete_shovel,
     ),

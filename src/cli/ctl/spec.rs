@@ -3,6 +3,7 @@
 use clap::{Arg, ArgAction};
 
 use super::call::Invocation;
+use super::no_effect;
 use super::output::{CommandFailure, CommandOutput};
 
 /// The RabbitMQ tools that this program can act as.
@@ -124,7 +125,14 @@ impl CommandSpec {
             command = command.arg(positional(word, at + 1));
         }
         for word in self.options.split_whitespace() {
-            command = command.arg(option(word));
+            let arg = option(word);
+            let mut without_effect = no_effect::COMMAND_OPTIONS.iter();
+            let row = without_effect
+                .find(|(name, option, _)| *name == self.name && arg.get_id() == option);
+            command = command.arg(match row {
+                Some((.., reason)) => arg.help(no_effect::help(reason)),
+                None => arg,
+            });
         }
         command
     }
@@ -141,19 +149,26 @@ fn positional(word: &'static str, index: usize) -> Arg {
     }
 }
 
-fn option(word: &'static str) -> Arg {
+/// Builds an option from its name, which ends with `=` if the option takes a value.
+pub fn option(word: &str) -> Arg {
     let (name, takes_value) = match word.strip_suffix('=') {
         Some(name) => (name, true),
         None => (word, false),
     };
-    let arg = Arg::new(name).long(name);
+    let arg = Arg::new(name.to_owned()).long(name.to_owned());
     let arg = match name {
         "minimal" => arg.short('m'),
         "enabled" => arg.short('E'),
-        "implicitly-enabled" => arg.short('e'),
+        "implicitly-enabled" | "if-empty" | "experimental" => arg.short('e'),
         "verbose" => arg.short('v'),
         "number" => arg.short('N'),
-        "duration" => arg.short('d'),
+        "duration" | "description" => arg.short('d'),
+        "address" | "address-family" | "all" => arg.short('a'),
+        "interval" | "sample-interval" => arg.short('i'),
+        "if-unused" => arg.short('u'),
+        "opt-in" => arg.short('o'),
+        "pid" => arg.short('P'),
+        "longnames" => arg.short('l'),
         _ => arg,
     };
     // RabbitMQ's tools take `--apply-to` and `--apply_to` alike.
@@ -162,6 +177,10 @@ fn option(word: &'static str) -> Arg {
         false => arg,
     };
     match takes_value {
+        // RabbitMQ's option is a flag, which scripts write both with and without `true`.
+        true if name == "protected-from-deletion" => {
+            arg.num_args(0..=1).default_missing_value("true")
+        }
         true => arg.action(ArgAction::Set).allow_hyphen_values(true),
         false => arg.action(ArgAction::SetTrue),
     }

@@ -119,7 +119,8 @@ fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure
         "os": "Linux",
         "pid": about.pid,
         "product_name": overview["product_name"],
-        "product_version": overview["product_version"],
+        "product_version": overview["rabbitmq_version"],
+        "leveret_version": about.product_version,
         "rabbitmq_version": overview["rabbitmq_version"],
         "erlang_version": overview["erlang_full_version"],
         "crypto_lib_version": "rustls",
@@ -149,7 +150,7 @@ fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure
         "config_files": about.config_files,
         "log_files": about.log_files,
         "active_plugins": node["enabled_plugins"],
-        "enabled_plugin_file": "/etc/rabbitmq/enabled_plugins",
+        "enabled_plugin_file": call.plugins.file.to_string_lossy(),
         "totals": {
             "connection_count": overview["object_totals"]["connections"],
             "queue_count": overview["object_totals"]["queues"],
@@ -202,6 +203,7 @@ fn runtime(out: &mut TextReport, facts: &Value, own: &str) {
             text(&facts["product_version"])
         ),
     );
+    out.field("Leveret version", text(&facts["leveret_version"]));
     out.field("Node name", own);
     out.field("Erlang configuration", text(&facts["erlang_version"]));
     out.field("Crypto library", text(&facts["crypto_lib_version"]));
@@ -311,12 +313,15 @@ fn cluster_facts(
     let own = local_node_name(call)?;
     let running = nodes.iter().filter(|row| row["running"] == true);
     let running: Vec<String> = running.map(name).collect();
-    let version = json!({
-        "rabbitmq_name": "RabbitMQ",
-        "rabbitmq_version": overview["rabbitmq_version"],
-        "erlang_version": overview["erlang_version"],
+    let versions = nodes.iter().filter(|row| row["running"] == true).map(|row| {
+        let versions = json!({
+            "rabbitmq_name": "RabbitMQ",
+            "rabbitmq_version": row.get("rabbitmq_version").unwrap_or(&overview["rabbitmq_version"]),
+            "erlang_version": overview["erlang_version"],
+            "leveret_version": row["leveret_version"],
+        });
+        (name(row), versions)
     });
-    let versions = running.iter().map(|node| (node.clone(), version.clone()));
     let maintenance = nodes
         .iter()
         .map(|row| (name(row), json!(maintenance_status(row))));

@@ -2,14 +2,15 @@
 
 use super::spec::{CommandSpec, Tool};
 use super::{
-    accounts, checks, definitions, encryption, inspect, lifecycle, limits, listing, observe,
-    parameters, plugins, queues, shovels, status, tls, vhosts,
+    accounts, checks, definitions, encryption, eval, inspect, lifecycle, limits, listing,
+    no_effect, observe, parameters, plugins, queues, shovels, startup, status, tls, vhosts,
 };
 
 /// Every command of every tool.
 pub fn all() -> impl Iterator<Item = &'static CommandSpec> {
     let tables = [
         lifecycle::COMMANDS,
+        startup::COMMANDS,
         accounts::COMMANDS,
         vhosts::COMMANDS,
         limits::COMMANDS,
@@ -20,11 +21,13 @@ pub fn all() -> impl Iterator<Item = &'static CommandSpec> {
         definitions::COMMANDS,
         status::COMMANDS,
         inspect::COMMANDS,
+        eval::COMMANDS,
         observe::COMMANDS,
         tls::COMMANDS,
         checks::COMMANDS,
         encryption::COMMANDS,
         plugins::COMMANDS,
+        no_effect::COMMANDS,
     ];
     tables.into_iter().flatten()
 }
