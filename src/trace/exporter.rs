@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use http::Response;
@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use leveret_base::{Clock, Millis, SystemClock};
 use leveret_net::http_client::HttpClient;
 use leveret_runtime::Supervisor;
 
@@ -124,7 +125,7 @@ enum Outcome {
 }
 
 impl Outcome {
-    fn from_response(response: &Response<Bytes>, now: SystemTime) -> Self {
+    fn from_response(response: &Response<Bytes>, now: Millis) -> Self {
         let status = response.status();
         if status.is_success() {
             let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
@@ -154,8 +155,9 @@ impl Outcome {
 }
 
 /// Reads `Retry-After`, which is a number of seconds or a date.
-fn retry_after(response: &Response<Bytes>, now: SystemTime) -> Option<Duration> {
+fn retry_after(response: &Response<Bytes>, now: Millis) -> Option<Duration> {
     let text = response.headers().get(RETRY_AFTER)?.to_str().ok()?;
+    let now = UNIX_EPOCH + Duration::from_millis(now.0);
     match text.parse() {
         Ok(seconds) => Some(Duration::from_secs(seconds)),
         Err(_) => httpdate::parse_http_date(text)
@@ -264,7 +266,7 @@ impl ExportTask {
         let endpoint = &self.spans.endpoint;
         let (url, headers) = (endpoint.url(), endpoint.request_headers());
         match self.client.post_for_response(url, headers, body).await {
-            Ok(response) => Outcome::from_response(&response, SystemTime::now()),
+            Ok(response) => Outcome::from_response(&response, SystemClock.now()),
             Err(error) => Outcome::Retry {
                 error: error.to_string(),
                 after: Duration::ZERO,
@@ -302,7 +304,6 @@ impl ExportTask {
 mod test {
     use std::io;
 
-    use leveret_base::Millis;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
     use tokio::net::TcpListener;
 
@@ -362,7 +363,7 @@ mod test {
     fn outcome(status: u16, retry_after: &str, body: &'static str) -> Outcome {
         let response = Response::builder().status(status);
         let response = response.header(RETRY_AFTER, retry_after);
-        Outcome::from_response(&response.body(body.into()).unwrap(), SystemTime::UNIX_EPOCH)
+        Outcome::from_response(&response.body(body.into()).unwrap(), Millis(0))
     }
 
     #[test]

@@ -66,6 +66,9 @@ pub fn describe_error(error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 fn readable_error(error: &io::Error, presented: Option<&CertificateDer<'_>>) -> Option<io::Error> {
+    if let Some(text) = alert_text(error) {
+        return Some(io::Error::new(error.kind(), text));
+    }
     let refused = match error.get_ref()?.downcast_ref()? {
         Error::InvalidCertificate(cause) => CertificateRefused::new(cause, presented),
         Error::NoCertificatesPresented => CertificateRefused {
@@ -73,30 +76,35 @@ fn readable_error(error: &io::Error, presented: Option<&CertificateDer<'_>>) -> 
             cause: "it sent no certificate".to_owned(),
             unknown_issuer: false,
         },
-        Error::AlertReceived(alert) => {
-            return Some(io::Error::new(error.kind(), alert_text(*alert)?));
-        }
         _ => return None,
     };
     Some(io::Error::new(error.kind(), refused))
 }
 
 /// Describes the alerts with which a peer refuses this node's certificate.
-fn alert_text(alert: AlertDescription) -> Option<&'static str> {
+fn alert_text(error: &io::Error) -> Option<String> {
     use AlertDescription::*;
-    Some(match alert {
-        UnknownCA => "the peer refused this node's certificate, because it does not trust the CA",
-        CertificateExpired => {
-            "the peer refused this node's certificate, because it has expired or is not valid yet"
-        }
-        CertificateRevoked => "the peer refused this node's certificate, because it is revoked",
-        CertificateRequired => "the peer requires a certificate, and this node has none for it",
-        BadCertificate | UnsupportedCertificate | CertificateUnknown => {
-            "the peer refused this node's certificate"
-        }
-        DecryptError => "the peer could not verify a signature of this node or of its CA",
-        _ => return None,
-    })
+    let alerts = [
+        (UnknownCA, "it does not trust the CA"),
+        (
+            CertificateExpired,
+            "the certificate has expired or is not valid yet",
+        ),
+        (CertificateRevoked, "the certificate is revoked"),
+        (CertificateRequired, "this node sent none"),
+        (DecryptError, "a signature is invalid"),
+        (
+            UnsupportedCertificate,
+            "the certificate's type or key usage is unsuitable",
+        ),
+        (BadCertificate, "its log may give the cause"),
+        (CertificateUnknown, "its log may give the cause"),
+    ];
+    // The texts are compared, because the HTTP/2 library keeps only the text of an I/O error.
+    let text = error.to_string();
+    let is_received = |alert| Error::AlertReceived(alert).to_string() == text;
+    let (_, cause) = alerts.into_iter().find(|(alert, _)| is_received(*alert))?;
+    Some(format!("the peer refused this node's certificate: {cause}"))
 }
 
 fn cause(error: &CertificateError) -> String {
@@ -165,5 +173,20 @@ fn webpki_cause(error: Option<&webpki::Error>) -> &'static str {
             | MaximumSignatureChecksExceeded,
         ) => "its chain has too many certificates",
         _ => "it or a CA in its chain is invalid; `openssl verify` may show why",
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn alerts_about_certificates_are_described_and_other_errors_are_unchanged() {
+        let alert = Error::AlertReceived(AlertDescription::UnknownCA);
+        for error in [io::Error::other(alert.to_string()), io::Error::other(alert)] {
+            let expected = "the peer refused this node's certificate: it does not trust the CA";
+            assert_eq!(describe_error(&error), expected);
+        }
+        assert_eq!(describe_error(&io::Error::other("reset")), "reset");
     }
 }
