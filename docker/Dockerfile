@@ -12,11 +12,15 @@ RUN cargo build --profile dist --locked --package leveret --bin leveret \
     && rm -rf target
 
 FROM ${RUN_IMAGE}
+# HTTPS pushes, TLS mail and other outgoing TLS connections verify their servers with these certificates.
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends ca-certificates \
+    && rm -rf /var/lib/apt/lists/*
 # The user, group and directories match RabbitMQ's image, so its volumes and mounts work. Any user can create the data directory,
 # which supports `--user` and platforms that assign a user. Derived images can add configuration files without root.
 RUN groupadd --system --gid 999 rabbitmq \
     && useradd --system --uid 999 --gid rabbitmq --home-dir /var/lib/rabbitmq --shell /usr/sbin/nologin rabbitmq \
-    && install -d -o rabbitmq -g rabbitmq -m 0777 /var/lib/rabbitmq \
+    && install -d -o rabbitmq -g rabbitmq -m 0777 /var/lib/rabbitmq /var/lib/rabbitmq/mnesia \
     && install -d -o rabbitmq -g rabbitmq -m 0755 /etc/rabbitmq /etc/rabbitmq/conf.d
 COPY --from=build /usr/local/bin/leveret /usr/local/bin/leveret
 # Link RabbitMQ's command names for scripts and probes, then install shell completions and man pages.
@@ -31,13 +35,14 @@ RUN for name in rabbitmq-server rabbitmqctl rabbitmq-diagnostics rabbitmq-queues
 COPY docker/docker-entrypoint.sh /usr/local/bin/
 COPY --chown=rabbitmq:rabbitmq docker/10-defaults.conf /etc/rabbitmq/conf.d/
 COPY --chown=rabbitmq:rabbitmq docker/enabled_plugins /etc/rabbitmq/
-# The data directory is /var/lib/rabbitmq/leveret, independent of the host name.
-ENV RABBITMQ_MNESIA_BASE=/var/lib/rabbitmq HOME=/var/lib/rabbitmq
+# The data directory is /var/lib/rabbitmq/mnesia/leveret, independent of the host name. RabbitMQ's cluster operator mounts its persistent
+# volume at mnesia. If a volume already has /var/lib/rabbitmq/leveret, the broker uses that directory.
+ENV RABBITMQ_MNESIA_BASE=/var/lib/rabbitmq/mnesia HOME=/var/lib/rabbitmq
 WORKDIR /var/lib/rabbitmq
 VOLUME /var/lib/rabbitmq
 USER rabbitmq
 # AMQP, SQS/SNS/CMQ, the HTTP API, metrics and inter-node traffic.
-EXPOSE 5671 5672 9324 15671 15672 15691 15692 25672
+EXPOSE 5671 5672 9324 9325 15671 15672 15691 15692 25672
 HEALTHCHECK --interval=10s --timeout=10s --start-period=60s --retries=3 CMD ["leveret", "check"]
 ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["rabbitmq-server"]

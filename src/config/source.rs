@@ -111,6 +111,15 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
             expected,
         });
     }
+    if let (Some(base), None, None) = (
+        env("RABBITMQ_MNESIA_BASE"),
+        env("RABBITMQ_MNESIA_DIR"),
+        &sources.data_dir,
+    ) && let Err(expected) = super::data_dir::check_unambiguous(base.as_ref())
+    {
+        let name = "RABBITMQ_MNESIA_BASE".to_owned();
+        problems.push(ConfigError::Environment { name, expected });
+    }
     env_file.report(&mut notes, &mut problems);
     if !problems.is_empty() {
         return Err(ConfigErrors(problems));
