@@ -29,6 +29,7 @@ pub use run::formation::{
 };
 pub use run::keys::DecryptedAccessKey;
 pub use run::level::{LevelError, UpgradeOptions};
+pub use run::other_clusters::find_member;
 pub use run::pause::PauseError;
 pub use run::planner::voters_needed;
 pub use run::rejoin::{

@@ -30,6 +30,10 @@ const RENAMED: &[(&str, &str)] = &[
         "rabbit.cluster_formation.peer_discovery_dns",
         "cluster_formation.dns",
     ),
+    (
+        "rabbit.cluster_formation.peer_discovery_k8s",
+        "cluster_formation.k8s",
+    ),
     ("rabbit.writer_gc_threshold", "socket_writer.gc_threshold"),
     ("rabbit.definitions.local_path", "definitions.local.path"),
     ("rabbit.definitions.url", "definitions.https.url"),

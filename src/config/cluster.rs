@@ -3,6 +3,8 @@
 //! RabbitMQ's keys are used where they exist (`cluster_formation.*`, node names `rabbit@host`). The listener, the secret and TLS have
 //! Leveret keys. A node listens for peers only if peers or a listener are configured.
 
+mod kubernetes;
+
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,6 +12,7 @@ use std::time::Duration;
 use super::ANY;
 use super::keys::{ConfigKey, ignored, set, text};
 use super::value::{self, Expected};
+use kubernetes::KubernetesDraft;
 
 /// A node's clustering options.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,6 +25,10 @@ pub struct ClusterConfig {
     pub peers: Vec<String>,
     /// A DNS name that resolves to the addresses of all nodes.
     pub dns: Option<String>,
+    /// With Kubernetes peer discovery, the addresses of the pods that follow `peers`. They exist if the configured size is out of date.
+    pub extra_pods: Option<Vec<String>>,
+    /// The reason why the configured peer discovery cannot work. A node that is not yet a member of a cluster then refuses to start.
+    pub discovery_error: Option<String>,
     /// The `host:port` of a member of an existing cluster. If set, this node never forms a new cluster.
     pub join: Option<String>,
     /// The cluster's shared secret.
@@ -43,6 +50,8 @@ impl Default for ClusterConfig {
             address: None,
             peers: Vec::new(),
             dns: None,
+            extra_pods: None,
+            discovery_error: None,
             join: None,
             secret: String::new(),
             former_secret: String::new(),
@@ -56,21 +65,38 @@ impl Default for ClusterConfig {
 /// Each broker set costs every member a heartbeat and a separate log.
 const SETS_PER_NODE_MAX: u64 = 64;
 
-const UNSUPPORTED_DISCOVERY: &str = "only classic_config and DNS peer discovery are supported";
+pub(super) const UNSUPPORTED_DISCOVERY: &str =
+    "only classic_config, DNS and Kubernetes peer discovery are supported";
+const SECRET_EXPECTED: &str = "a secret that all nodes share (or RABBITMQ_ERLANG_COOKIE, or ~/.erlang.cookie), to talk to peers";
+
+/// The way in which a new node finds its peers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum DiscoveryBackend {
+    #[default]
+    NodeList,
+    Dns,
+    Kubernetes,
+}
 
 /// The clustering keys.
 pub(super) static KEYS: &[ConfigKey] = &[
     set(
         "cluster_formation.peer_discovery_backend",
-        "classic_config or dns",
+        "classic_config, dns or k8s",
         "classic_config",
         "peer discovery mechanism",
         |d, _, v| {
-            let name = v.trim_start_matches("rabbit_peer_discovery_");
-            d.cluster.by_dns = name == "dns";
-            let list = ["classic_config", "classic", "config", "local"];
-            let known = list.contains(&name) || d.cluster.by_dns;
-            Ok((!known).then_some(UNSUPPORTED_DISCOVERY))
+            d.cluster.backend = match v.trim_start_matches("rabbit_peer_discovery_") {
+                "classic_config" | "classic" | "config" | "local" => DiscoveryBackend::NodeList,
+                "dns" => DiscoveryBackend::Dns,
+                "k8s" | "kubernetes" => DiscoveryBackend::Kubernetes,
+                _ => {
+                    let expected = "classic_config (a list of nodes), dns (one name for all nodes) or k8s (the pods of a StatefulSet); \
+                                    other backends are not supported";
+                    return Err(expected.to_owned());
+                }
+            };
+            Ok(None)
         },
     ),
     set(
@@ -98,12 +124,34 @@ pub(super) static KEYS: &[ConfigKey] = &[
         },
     ),
     set(
+        "cluster_formation.k8s.ordinal_start",
+        "number",
+        "0",
+        "lowest ordinal of the StatefulSet's pods",
+        |d, _, v| {
+            d.cluster.kubernetes.ordinal_start = value::number(v, 0, u32::MAX.into())?;
+            Ok(None)
+        },
+    ),
+    set(
+        "cluster_formation.k8s.seed_node",
+        "node name",
+        "",
+        "node whose cluster the pods join; if it is outside their StatefulSet, they never form a cluster themselves",
+        |d, _, v| {
+            host(v)?;
+            d.cluster.kubernetes.seed_node = Some(v.to_owned());
+            Ok(None)
+        },
+    ),
+    set(
         "cluster_formation.target_cluster_size_hint",
         "count",
         "1",
-        "number of running nodes at which `reached-target-cluster-size` becomes true",
+        "number of running nodes at which `reached-target-cluster-size` becomes true; with `k8s`, the number of pods, which must be set",
         |d, _, v| {
             let size = value::number(v, 0, 1_023)?;
+            d.cluster.target_size = Some(size);
             d.config.api.target_size = usize::try_from(size).unwrap_or(1);
             Ok(None)
         },
@@ -120,7 +168,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
     ignored("cluster_formation.aws.*", UNSUPPORTED_DISCOVERY),
     ignored("cluster_formation.consul.*", UNSUPPORTED_DISCOVERY),
     ignored("cluster_formation.etcd.*", UNSUPPORTED_DISCOVERY),
-    ignored("cluster_formation.k8s.*", UNSUPPORTED_DISCOVERY),
+    ignored("cluster_formation.k8s.*", "peers are derived from the node name, without the Kubernetes API"),
     ignored("cluster_formation.proxy.*", UNSUPPORTED_DISCOVERY),
     set(
         "leveret.cluster.listener",
@@ -237,8 +285,10 @@ pub(super) struct ClusterDraft {
     /// Node names by the last part of their key.
     pub(super) nodes: Vec<(String, String)>,
     pub(super) port: Option<u16>,
-    /// Whether peer discovery uses DNS instead of `classic_config`.
-    pub(super) by_dns: bool,
+    backend: DiscoveryBackend,
+    kubernetes: KubernetesDraft,
+    /// `target_cluster_size_hint`, if it is set.
+    target_size: Option<u64>,
     pub(super) dns: Option<String>,
     /// The Erlang cookie, which is the shared secret if no other is configured.
     pub(super) cookie: Option<String>,
@@ -289,18 +339,10 @@ impl ClusterDraft {
         any: IpAddr,
         node_port: u16,
     ) -> Result<ClusterConfig, Expected> {
-        let mut config = self.config;
         let derived_port = node_port.checked_add(PORT_OFFSET);
         let port = self.port.or(derived_port).unwrap_or(25_672);
-        if self.by_dns {
-            config.dns = self.dns.map(|name| with_port(&name, port));
-        } else {
-            for (_, node) in &self.nodes {
-                config.peers.push(with_port(host(node)?, port));
-            }
-            config.peers.sort();
-            config.peers.dedup();
-        }
+        let mut config = self.config.clone();
+        self.add_peers(&mut config, node_name, port)?;
         config.join = config.join.map(|address| {
             let bare = !address.contains(':') || address.parse::<IpAddr>().is_ok();
             if bare {
@@ -327,10 +369,7 @@ impl ClusterDraft {
             config.secret = self.cookie.unwrap_or_default();
         }
         if config.secret.is_empty() {
-            return Err(
-                "a secret that all nodes share (or RABBITMQ_ERLANG_COOKIE, or ~/.erlang.cookie), to talk to peers"
-                    .into(),
-            );
+            return Err(SECRET_EXPECTED.to_owned());
         }
         let tls_file_count = config.tls.iter().flatten().count();
         if tls_file_count != 0 && tls_file_count != config.tls.len() {
@@ -340,6 +379,55 @@ impl ClusterDraft {
             );
         }
         Ok(config)
+    }
+
+    /// Fills in the peers that the discovery backend yields. `port` is their default inter-node port.
+    fn add_peers(
+        &self,
+        config: &mut ClusterConfig,
+        node_name: &str,
+        port: u16,
+    ) -> Result<(), Expected> {
+        match self.backend {
+            DiscoveryBackend::NodeList => {
+                for (_, node) in &self.nodes {
+                    config.peers.push(with_port(host(node)?, port));
+                }
+            }
+            DiscoveryBackend::Dns => match &self.dns {
+                Some(name) => config.dns = Some(with_port(name, port)),
+                None => {
+                    config.discovery_error =
+                        Some("DNS peer discovery needs cluster_formation.dns.hostname".to_owned())
+                }
+            },
+            DiscoveryBackend::Kubernetes => {
+                // All pods have the same configuration, and so the same port.
+                let port = config.listener.map_or(port, |listener| listener.port());
+                let addresses =
+                    |hosts: Vec<String>| hosts.iter().map(|host| with_port(host, port)).collect();
+                let has_secret = !config.secret.is_empty()
+                    || self
+                        .cookie
+                        .as_ref()
+                        .is_some_and(|cookie| !cookie.is_empty());
+                match self.kubernetes.peer_hosts(node_name, self.target_size) {
+                    Ok(hosts) if has_secret => {
+                        config.peers = addresses(hosts.peers);
+                        config.extra_pods = Some(addresses(hosts.extra));
+                    }
+                    Ok(_) => {
+                        config.discovery_error = Some(format!(
+                            "`leveret.cluster.secret` expects {SECRET_EXPECTED}"
+                        ))
+                    }
+                    Err(reason) => config.discovery_error = Some(reason),
+                }
+            }
+        }
+        config.peers.sort();
+        config.peers.dedup();
+        Ok(())
     }
 }
 

@@ -29,6 +29,8 @@ use leveret_topology::{Formation, NodeRecord, NodeState};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A member without a quorum never responds to a join request. The node then asks the next one.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node that is not yet a member of a cluster.
@@ -290,7 +292,8 @@ async fn join(
             address: candidate.address.clone(),
             token: candidate.token,
         };
-        let Ok(result) = links.control(&peer.address, request.encode()).await else {
+        let response = links.control(&peer.address, request.encode());
+        let Ok(Ok(result)) = tokio::time::timeout(JOIN_TIMEOUT, response).await else {
             continue;
         };
         match PeerResponse::decode(&result) {

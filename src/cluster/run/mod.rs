@@ -15,6 +15,7 @@ pub(super) mod leftovers;
 pub(super) mod level;
 pub(super) mod moves;
 pub(super) mod neighbours;
+pub(super) mod other_clusters;
 pub(super) mod pause;
 pub(super) mod placement;
 pub(super) mod planner;

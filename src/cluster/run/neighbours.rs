@@ -44,7 +44,8 @@ const ADVICE: &[(&str, &str)] = &[
     ),
     (
         "failed to lookup address",
-        "its host name does not resolve here; restore the name until that node has started and announced its new address",
+        "its host name does not resolve here. That is normal while its pod or container is down. If its host was renamed, \
+         restore the old name until that node has started and announced its new address",
     ),
 ];
 

@@ -143,7 +143,7 @@ pub enum MembershipError {
 }
 
 /// Fetches the ID and members of the cluster that the node at `address` belongs to.
-async fn fetch_formation(links: &PeerLinks, address: &str) -> Result<Formation, String> {
+pub(super) async fn fetch_formation(links: &PeerLinks, address: &str) -> Result<Formation, String> {
     let request = links.control(address, PeerRequest::Hello.encode());
     let decoded = match tokio::time::timeout(RESPONSE_TIMEOUT, request).await {
         Ok(Ok(response)) => PeerResponse::decode(&response),

@@ -106,7 +106,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
     ignored("runtime_parameters.limits.*", "the number of runtime parameters is not limited"),
     ignored(
         "aws.*",
-        "only classic_config and DNS peer discovery are supported",
+        crate::config::cluster::UNSUPPORTED_DISCOVERY,
     ),
     ignored("event_exchange.*", NO_PLUGIN),
     ignored("tracing.*", NO_PLUGIN),

@@ -88,6 +88,14 @@ fn error_names_the_key_line_and_expected_value() {
         ("ssl_cert_login_from = serial", "common_name"),
         ("definitions.https.url = https://x", "from files only"),
         (
+            "cluster_formation.peer_discovery_backend = rabbit_peer_discovery_consul",
+            "expects classic_config (a list of nodes), dns (one name for all nodes) or k8s",
+        ),
+        (
+            "cluster_formation.k8s.seed_node = pod-0",
+            "expects a node name",
+        ),
+        (
             "cluster_formation.classic_config.nodes.1 = rabbit@a:25673",
             "a node name without a port",
         ),
