@@ -19,6 +19,7 @@ services:
     security_opt: ["no-new-privileges:true"]
     ports:
       - "${AMQP_PORT:-5672}:5672"
+      - "${SQS_PORT:-9324}:9324"
       - "127.0.0.1:${API_PORT:-15672}:15672"
       - "127.0.0.1:15692:15692"
     volumes:

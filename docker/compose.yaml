@@ -21,6 +21,7 @@ services:
       RABBITMQ_NODENAME: rabbit@node1
     ports:
       - "${AMQP_PORT_1:-5672}:5672"
+      - "${SQS_PORT_1:-9324}:9324"
       - "127.0.0.1:${API_PORT_1:-15672}:15672"
     volumes:
       - ./cluster.conf:/etc/rabbitmq/conf.d/20-cluster.conf:ro
@@ -33,6 +34,7 @@ services:
       RABBITMQ_NODENAME: rabbit@node2
     ports:
       - "${AMQP_PORT_2:-5673}:5672"
+      - "${SQS_PORT_2:-9334}:9324"
       - "127.0.0.1:${API_PORT_2:-15673}:15672"
     volumes:
       - ./cluster.conf:/etc/rabbitmq/conf.d/20-cluster.conf:ro
@@ -45,6 +47,7 @@ services:
       RABBITMQ_NODENAME: rabbit@node3
     ports:
       - "${AMQP_PORT_3:-5674}:5672"
+      - "${SQS_PORT_3:-9344}:9324"
       - "127.0.0.1:${API_PORT_3:-15674}:15672"
     volumes:
       - ./cluster.conf:/etc/rabbitmq/conf.d/20-cluster.conf:ro

@@ -23,4 +23,5 @@ spec:
     app.kubernetes.io/name: leveret
   ports:
     - { name: amqp, port: 5672 }
+    - { name: sqs, port: 9324 }
     - { name: management, port: 15672 }

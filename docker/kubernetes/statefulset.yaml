@@ -52,6 +52,7 @@ spec:
               valueFrom: { secretKeyRef: { name: leveret, key: cookie } }
           ports:
             - { name: amqp, containerPort: 5672 }
+            - { name: sqs, containerPort: 9324 }
             - { name: management, containerPort: 15672 }
             - { name: metrics, containerPort: 15692 }
             - { name: peers, containerPort: 25672 }
