@@ -144,7 +144,8 @@ impl Net {
     }
 
     /// The command prefix that runs a program in a node's namespace.
-    pub(super) fn command(&self, node: usize) -> Vec<String> {
+    #[must_use]
+    pub fn command(&self, node: usize) -> Vec<String> {
         let namespace = self.namespaces.get(node);
         let args = |namespace: &String| {
             ["ip", "netns", "exec", namespace]
