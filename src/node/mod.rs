@@ -1,7 +1,8 @@
 //! Starts a node's components in order, and stops them in reverse, as specified by a [`Config`].
 //!
-//! The submodules are `identity` (the data directory), `store` (initial data and replica options), `listeners`, `definitions`,
-//! `about` (static node information), `telemetry` (logging) and `systemd`. Signals and the command line are in `cli`.
+//! The submodules are `identity` (the data directory), `discovery` (finding the cluster), `store` (initial data and replica options),
+//! `listeners`, `definitions`, `about` (static node information), `telemetry` (logging) and `systemd`. Signals and the command line are
+//! in `cli`.
 
 mod about;
 #[cfg(test)]
@@ -9,6 +10,7 @@ mod client_api_test;
 #[cfg(test)]
 mod deadline_test;
 mod definitions;
+mod discovery;
 pub mod identity;
 #[cfg(test)]
 mod limits_test;
@@ -27,13 +29,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::{self, Config};
+use crate::config::Config;
 use leveret_amqp_server::AmqpServer;
 use leveret_base::Millis;
 use leveret_cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, PeerTls};
 use leveret_cluster::{
-    self as cluster, Candidate, Cluster, ClusterOptions, FormationError, JoinRequest, KnownToPeers,
-    LeaveReason, MembershipStatus, StartError, UpgradeOptions, form_or_join, single_node_cluster,
+    self as cluster, Cluster, ClusterOptions, FormationError, JoinRequest, KnownToPeers,
+    LeaveReason, MembershipStatus, StartError, UpgradeOptions,
 };
 use leveret_core::{self as broker, Broker, NodeOptions, Stats, alarm};
 use leveret_log::OsDisk;
@@ -70,6 +72,9 @@ pub enum NodeError {
     /// The node could not form or join a cluster.
     #[error(transparent)]
     Formation(#[from] FormationError),
+    /// The configured peer discovery cannot work, for this reason.
+    #[error("the node cannot find its cluster: {0}")]
+    Discovery(String),
     /// A listener's certificate or key is unusable.
     #[error("{what}: {error}")]
     Tls {
@@ -167,6 +172,8 @@ impl Running {
             "feature level",
             persist_feature_level(identity, Arc::clone(&cluster), core.clone()),
         );
+        let separate = Arc::clone(&cluster).warn_of_separate_clusters(config.cluster.peers.clone());
+        core.spawn_cancellable("separate clusters", separate);
         let alarms = Arc::new(alarm::Alarms::default());
         let [memory, disk] = config.watermarks();
         let limits = alarm::AlarmLimits::new(memory, disk, config.data_dir.clone());
@@ -498,24 +505,19 @@ async fn enter_cluster(
             }
         });
     }
-    let candidate = Candidate {
-        name: config.node_name.clone(),
-        address: config.cluster.address.clone().unwrap_or_default(),
-        token: identity.token,
-        peers: discovery_peers(&config.cluster),
-        dns: config
-            .cluster
-            .dns
-            .clone()
-            .filter(|_| config.cluster.join.is_none()),
-    };
-    let no_peers_configured = candidate.peers.is_empty() && candidate.dns.is_none();
+    let candidate = discovery::candidate(&config.node_name, &config.cluster, identity.token);
     let membership = match identity.membership.clone() {
-        Some(membership) => membership,
-        None if config.cluster.listener.is_none() || no_peers_configured => {
-            single_node_cluster(&candidate, rand::random::<u64>().max(1))
+        Some(membership) => {
+            if let Some(reason) = &config.cluster.discovery_error {
+                tracing::warn!(
+                    "peer discovery is off, and the node stays in the cluster of its data directory: {reason}"
+                );
+            }
+            membership
         }
-        None => form_or_join(candidate.clone(), &links, &hub, core).await?,
+        None => {
+            discovery::find_cluster(&config.cluster, candidate.clone(), &links, &hub, core).await?
+        }
     };
     let mut known = KnownToPeers::default();
     if identity.membership.is_some() {
@@ -548,14 +550,6 @@ async fn enter_cluster(
         sets_per_node: config.cluster.sets_per_node,
         upgrades: UpgradeOptions::default(),
     })
-}
-
-/// Returns the configured peers to contact for discovery, in addition to any found through DNS.
-fn discovery_peers(cluster: &config::cluster::ClusterConfig) -> Vec<String> {
-    match &cluster.join {
-        Some(join) => vec![join.clone()],
-        None => cluster.peers.clone(),
-    }
 }
 
 /// Reads the inter-node TLS files, if they are configured.
