@@ -13,6 +13,7 @@ use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executo
 use sha2::{Digest as _, Sha256};
 
 use super::drain::DeliveryResult;
+use leveret_net::tls::describe_error;
 
 type Transport = AsyncSmtpTransport<Tokio1Executor>;
 
@@ -129,7 +130,7 @@ impl Mailer {
         let Err(error) = self.transport.send(message).await else {
             return DeliveryResult::Delivered;
         };
-        let reason = format!("the mail server: {error}");
+        let reason = format!("the mail server: {}", describe_error(&error));
         let code = error.status().map(u16::from);
         let permanent = code.is_some_and(|code| may_concern_message(code, &reason));
         // The same codes can refuse the greeting or the login. A connection without a message shows whether they did.
