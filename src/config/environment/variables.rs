@@ -67,7 +67,14 @@ pub static VARIABLES: &[(&str, &str)] = &[
         "LEVERET_DEFAULT_SECRET_ACCESS_KEY",
         "secret of that access key",
     ),
-    ("LEVERET_DEFAULT_QUEUES", "queues to create at start-up"),
+    (
+        "LEVERET_DEFAULT_QUEUES",
+        "SQS queues to create at startup, separated by commas",
+    ),
+    (
+        "LEVERET_DEFAULT_TOPICS",
+        "SNS topics to create at startup, each with its subscribed queues: `news:orders+audit,alerts`",
+    ),
     ("RABBITMQ_MNESIA_DIR", "data directory"),
     (
         "RABBITMQ_MNESIA_BASE",
