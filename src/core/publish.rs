@@ -73,17 +73,23 @@ impl Connection {
             .filter(|_| !self.node.supervisor.is_stopping())
     }
 
-    /// Appends a routed message. If no queue takes it, returns it to the publisher or drops it, and confirms it at once.
+    /// Appends a routed message. If no queue takes it, returns it to the publisher or drops it, and confirms it at once. A
+    /// message that is too large for one of its queues is nacked, like one that a full queue refuses.
     pub(super) fn send(
         &mut self,
         channel: ChannelId,
         publish: &PublishRequest,
         route: &Route,
-        ticket: Option<ConfirmTicket>,
+        mut ticket: Option<ConfirmTicket>,
     ) {
+        match ticket.take_if(|_| !route.limits.is_complete()) {
+            Some(ConfirmTicket { tx: true, .. }) => self.transactions.mark_refused(channel),
+            Some(ConfirmTicket { number, .. }) => self.frontend.nack_publish(channel, number),
+            None => {}
+        }
         let message = MessageRef::from(publish);
         let plan = self.context.plan(&message, route);
-        if !self.context.append(channel, &message, &plan, ticket) {
+        if !self.context.append(channel, &message, &plan, ticket) && route.limits.is_complete() {
             self.handle_unroutable(channel, publish);
         }
         if let Some(ConfirmTicket { number, tx: false }) = ticket

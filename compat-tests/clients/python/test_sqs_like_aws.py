@@ -2,6 +2,7 @@
 import json
 
 import boto3
+import pika
 import pytest
 
 import sqs
@@ -201,3 +202,20 @@ def test_remote_shovel_leaves_a_message_whose_headers_exceed_a_frame_and_moves_t
     finally:
         call("DELETE", f"parameters/shovel/%2F/{name}")
     assert len(receive(aws, source)["MessageAttributes"]["value"]["StringValue"]) == 200_000
+
+
+def test_publisher_gets_no_confirm_if_a_bound_queue_finds_the_message_too_large(aws, create, connection, channel, name):
+    small, large = create("-small", MaximumMessageSize="1024"), create("-large")
+    for suffix in ["-small", "-large"]:
+        channel.queue_bind(name + suffix, "amq.direct", name)
+    channel.confirm_delivery()
+    with pytest.raises(pika.exceptions.NackError):
+        channel.basic_publish("amq.direct", name, b"x" * 1025)
+    channel.basic_publish("amq.direct", name, b"fits")
+    assert (receive(aws, small)["Body"], len(receive(aws, large)["Body"])) == ("fits", 1025)
+
+    transactional = connection.channel()
+    transactional.tx_select()
+    transactional.basic_publish("amq.direct", name, b"x" * 1025)
+    with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="partial tx completion"):
+        transactional.tx_commit()
