@@ -9,9 +9,9 @@ use crate::common::{channel_with_queue, connect, persistent, publish_confirmed};
 use compat_tests::cluster::{ClusterSpec, TestCluster};
 use compat_tests::{eventually, skip_on_external_broker};
 use futures_util::StreamExt;
-use lapin::Channel;
 use lapin::options::{BasicConsumeOptions, BasicGetOptions, BasicPublishOptions};
 use lapin::types::{AMQPValue, FieldTable};
+use lapin::{Channel, Connection, Consumer};
 use serde_json::{Value, json};
 
 /// The timeout for every condition. It allows for a busy host.
@@ -257,4 +257,103 @@ async fn the_first_queue_of_a_new_node_or_cluster_obeys_its_arguments() {
         assert!(get_body(&channel, "once").await.is_some());
         assert_eq!(get_body(&channel, "once").await, None, "{nodes} nodes");
     }
+}
+
+const TRANSIENT: &str = "transient";
+
+/// Declares a non-durable queue with one message on node 0. Returns the connection, and its channel with confirms.
+async fn fill_transient(cluster: &TestCluster, other: usize) -> (Connection, Channel) {
+    let connection = connect(&cluster.url(0)).await;
+    let channel = connection.create_channel().await.unwrap();
+    with_timeout(channel.confirm_select(Default::default()))
+        .await
+        .unwrap();
+    let declared =
+        channel.queue_declare(TRANSIENT.into(), Default::default(), FieldTable::default());
+    with_timeout(declared).await.unwrap();
+    assert!(
+        with_timeout(publish_confirmed(&channel, TRANSIENT, b"m"))
+            .await
+            .unwrap()
+    );
+    eventually(TIMEOUT, || {
+        api(cluster, other, "/api/queues")
+            .to_string()
+            .contains(TRANSIENT)
+            .then_some(())
+    });
+    (connection, channel)
+}
+
+/// Starts a consumer and waits for its first message. Returns whether that was redelivered, and the consumer, which keeps holding it.
+async fn hold_first(channel: &Channel, queue: &str) -> (bool, Consumer) {
+    let consume = channel.basic_consume(
+        queue.into(),
+        "".into(),
+        BasicConsumeOptions::default(),
+        FieldTable::default(),
+    );
+    let mut consumer = with_timeout(consume).await.unwrap();
+    let delivery = with_timeout(consumer.next()).await.unwrap().unwrap();
+    (delivery.redelivered, consumer)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_node_loses_its_leases_in_sets_that_it_does_not_use_again() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    // The node is back long before it would count as lost.
+    let mut cluster = start(4, &[("consumer_disconnected_timeout", "3600000")]);
+    cluster.wait_balanced();
+    let queues = fill(&cluster.url(0), "held", 8).await;
+    let replicated = queue_on(&cluster, &queues, [0, 1, 2]);
+    let (_connection, channel) = fill_transient(&cluster, 3).await;
+    let doomed = connect(&cluster.url(3)).await;
+    let holder = doomed.create_channel().await.unwrap();
+    let _held = [
+        hold_first(&holder, &replicated).await,
+        hold_first(&holder, TRANSIENT).await,
+    ];
+    cluster.kill(3);
+    cluster.spawn(3);
+    cluster.wait_ready(3);
+    for queue in [&replicated, TRANSIENT] {
+        assert!(hold_first(&channel, queue).await.0, "{queue}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unreachable_node_loses_its_leases_in_a_non_durable_queue_and_can_use_it_when_it_returns()
+ {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let cluster = start(3, &[("consumer_disconnected_timeout", "5000")]);
+    cluster.wait_balanced();
+    let (_connection, channel) = fill_transient(&cluster, 2).await;
+    let frozen = connect(&cluster.url(2)).await;
+    let holder = frozen.create_channel().await.unwrap();
+    let _held = hold_first(&holder, TRANSIENT).await;
+    cluster.pause(2);
+    let (redelivered, mut consumer) = hold_first(&channel, TRANSIENT).await;
+    assert!(redelivered);
+
+    cluster.unpause(2);
+    let returned = connect(&cluster.url(2)).await;
+    let publisher = returned.create_channel().await.unwrap();
+    with_timeout(publisher.confirm_select(Default::default()))
+        .await
+        .unwrap();
+    with_timeout(async {
+        while !publish_confirmed(&publisher, TRANSIENT, b"later")
+            .await
+            .unwrap()
+        {}
+    })
+    .await;
+    assert_eq!(
+        with_timeout(consumer.next()).await.unwrap().unwrap().data,
+        b"later"
+    );
 }

@@ -1,11 +1,15 @@
-//! Ends the leases of nodes that have left the cluster, and prunes the broker sets' records of deleted queues.
+//! Ends the leases of nodes that have restarted or left the cluster, and prunes the broker sets' records of deleted queues.
 //!
 //! A node that was forgotten, or that rejoined with an empty data directory and a new ID, cannot return its messages, and the controller no
 //! longer tracks it. So each broker set's leader compares its lease holders with the topology. It ends a former member's leases after
 //! `consumer_disconnected_timeout`, by which time a node that was removed during a network partition no longer relies on them
 //! ([`super::presence`]).
 //!
-//! [`super::controller`] handles members that are unreachable.
+//! A restarted node releases its earlier incarnation's leases when it opens its pipe to a broker set. It may never do that for a set of
+//! which it has no replica, so the leader releases them as soon as the topology records the new incarnation.
+//!
+//! [`super::controller`] handles members that are unreachable, except in local sets. Only its owner can reach a local set reliably, so
+//! the owner does that here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,26 +70,42 @@ impl Cluster {
     fn end_departed_leases(&self, departed: &mut DepartedHolders, lease_timeout: Duration) {
         let mut current = Vec::new();
         for (set, handle) in self.sets() {
-            let leads = handle.group().is_some_and(|group| group.is_leader());
+            let leads = set == SetId::local(self.pipe.node)
+                || handle.group().is_some_and(|group| group.is_leader());
             if !leads || self.set_level_lags(handle) {
                 continue;
             }
             let holders = handle.with(|replica| replica.machine().holders());
             for (node, incarnation) in holders.unwrap_or_default() {
-                let gone = self.topology.read(|topology| topology.has_left(node));
-                if !gone {
+                let (gone, restarted) = self.topology.read(|topology| {
+                    let restarted = topology
+                        .node(node)
+                        .is_some_and(|record| record.incarnation > incarnation);
+                    (topology.has_left(node), restarted)
+                });
+                if gone {
+                    current.push((set, node));
+                    let since = departed.entry((set, node)).or_insert_with(Instant::now);
+                    if since.elapsed() < lease_timeout {
+                        continue;
+                    }
+                    tracing::info!(%set, %node, "requeueing the messages that a removed node held");
+                } else if restarted {
+                    tracing::info!(%set, %node, "requeueing the messages that a node held before its restart");
+                } else if set.is_local()
+                    && self
+                        .unreachable_nodes()
+                        .get(&node)
+                        .is_some_and(|age| *age >= lease_timeout)
+                {
+                    tracing::info!(%node, "requeueing the messages of non-durable queues that an unreachable node held");
+                } else {
                     continue;
                 }
-                current.push((set, node));
-                let since = departed.entry((set, node)).or_insert_with(Instant::now);
-                if since.elapsed() < lease_timeout {
-                    continue;
-                }
-                tracing::info!(%set, %node, "requeueing the messages that a removed node held");
                 handle.push(&Command::CloseNode {
                     node,
                     incarnation,
-                    // The node has been removed, so its presence renewals do not count.
+                    // Presence renewals do not count: the incarnation has ended, or the set is local and has none.
                     returns: u64::MAX,
                 });
                 handle.kick();
