@@ -87,11 +87,17 @@ impl Backup {
         Ok(())
     }
 
+    /// Adds the messages that this backup must contain to the run's counts.
+    pub fn count_restored(&self, world: &World) {
+        world.with(|state| {
+            state.counts.restored += state.history.outstanding(self.began, self.ended).len() as u64
+        });
+    }
+
     /// Checks what the restored node has delivered.
     pub fn check(&self, world: &World) -> Result<(), String> {
         world.with(|state| {
             let mut expected = state.history.outstanding(self.began, self.ended);
-            state.counts.restored += expected.len() as u64;
             expected.retain(|id| !state.restored.contains(id));
             expected.first().map_or(Ok(()), |first| {
                 Err(format!(

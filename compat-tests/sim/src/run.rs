@@ -186,7 +186,10 @@ impl Run<'_> {
             self.faults.recover(&mut self.sim, Recovery::Start(at));
             let drained = self.run_until(DEADLINE, invariants::drained);
             drained.map_err(|reason| format!("the restored node does not drain: {reason}"))?;
-            backup.check(&world)?;
+            // Messages that were on their way to a consumer without acks count as neither ready nor unsettled. They return once the
+            // restored node has given up on that consumer's node.
+            self.run_until(LOSS_DEADLINE, |world| backup.check(world))?;
+            backup.count_restored(&world);
         }
         Ok(())
     }

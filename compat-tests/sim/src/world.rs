@@ -21,6 +21,7 @@ use crate::backup::Backup;
 use crate::history::{Attempt, Delivery, History, Message, MessageId, Placement};
 use crate::node::{self, NodeRequest};
 use crate::plan::Plan;
+use crate::queues::DEAD;
 
 /// One node, whether it runs or not.
 pub struct Node {
@@ -344,8 +345,12 @@ impl World {
             let sets = cluster.topology.read(all);
             self.with(|state| sets.iter().all(|set| state.keeping_sets.contains(set)))
         };
+        // A dead letter is dropped while its target queue does not exist.
+        let is_declared = |queue| self.with(|state| state.history.declared.contains(&queue));
+        let has_target = !self.plan.queues[id.queue].dead_letters()
+            || self.queue_id(at, DEAD).is_some_and(is_declared);
         let attempt = Attempt {
-            queue: self.queue_id(at, id.queue),
+            queue: self.queue_id(at, id.queue).filter(|_| has_target),
             placement: self.place(at, id.queue),
             protected: !self.plan.upgrades() || self.cluster(at).is_some_and(all_sets_keep),
         };
