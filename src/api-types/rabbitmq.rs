@@ -1,4 +1,4 @@
-//! What a node reports about RabbitMQ's plugins and runtime. The configuration, the command line and the management API share these lists.
+//! The plugins and runtime versions that a node reports. The configuration, the command line and the management API share these lists.
 
 /// The Erlang/OTP version that a node reports, for tools that require one.
 pub const ERLANG_VERSION: &str = "27.0";

@@ -1,6 +1,6 @@
 //! A watch channel for openraft that is cheap to update.
 //!
-//! openraft updates about a dozen watch channels for every log entry, and nobody waits on most of them. tokio's channel notifies eight
+//! openraft updates about a dozen watch channels for every log entry, and most of them have no waiter. tokio's channel notifies eight
 //! lists of waiters for each update, which took a tenth of the broker's instructions at low message rates. This one has a single list.
 
 use std::future::poll_fn;
