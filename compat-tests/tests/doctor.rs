@@ -350,6 +350,7 @@ fn metric_names(text: &str) -> BTreeSet<String> {
         "rabbitmq_cluster",
         "rabbitmq_endpoint",
         "rabbitmq_version",
+        "leveret_version",
     ];
     let ours = ours.filter(|word| !labels.contains(word));
     ours.map(str::to_owned).collect()

@@ -104,7 +104,6 @@ impl SnsCall {
         };
         let supplied = Self::attributes(members)?;
         let size_max = topic.size_max.unwrap_or(DEFAULT_SIZE_MAX);
-        let size_max = size_max.min(self.queues.node.access.load().max_message_size);
         if (message.len() + attributes_size(&supplied)) as u64 > size_max {
             return Err(SnsError::invalid("Message too long"));
         }
