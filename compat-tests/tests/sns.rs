@@ -186,7 +186,10 @@ fn sms_without_a_gateway_and_messages_above_max_message_size_are_refused() {
         "Publish",
         &[("TopicArn", &topic), ("Message", &"x".repeat(2001))],
     );
-    assert!(refused.contains("Message too long"), "{refused}");
+    assert!(
+        refused.contains("larger than configured max size 2000"),
+        "{refused}"
+    );
 }
 
 #[test]
