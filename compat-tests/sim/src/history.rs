@@ -17,6 +17,8 @@ const CLOCK_TOLERANCE: Duration = Duration::from_millis(5);
 
 /// Maximum number of confirms that a node may send for a queue while its own consumer of that queue receives nothing.
 const CONFIRMS_WITHOUT_DELIVERY: u32 = 50;
+/// Minimum duration of such a stall. When a quorum returns, the publishes that waited for it are confirmed in one burst.
+const STALL_DURATION_MIN: Duration = Duration::from_secs(1);
 
 /// Identifies a message. Its text form is the message id and the start of the body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -135,8 +137,9 @@ pub struct History {
     /// Overlapping deliveries, by the consumer that was first. An overlap is legal if the broker had ended that consumer, so it
     /// becomes a violation when that consumer receives another message.
     overlaps: BTreeMap<u64, String>,
-    /// Consumers that must keep receiving: their node and queue, and the node's confirms for it since their last delivery.
-    watched: BTreeMap<u64, ((usize, usize), u32)>,
+    /// Consumers that must keep receiving: their node and queue, the node's confirms for it since their last delivery, and
+    /// the time of the first of those.
+    watched: BTreeMap<u64, ((usize, usize), u32, Duration)>,
     removals: Vec<Removal>,
     /// Queues for which a client has received `declare-ok`.
     pub declared: BTreeSet<QueueId>,
@@ -190,9 +193,13 @@ impl History {
             record.confirmed.get_or_insert(now);
         }
         let watched = self.watched.iter_mut();
-        for (consumer, (_, confirms)) in watched.filter(|(_, one)| one.0 == (at, id.queue)) {
+        for (consumer, (_, confirms, since)) in watched.filter(|(_, one)| one.0 == (at, id.queue)) {
+            if *confirms == 0 {
+                *since = now;
+            }
             *confirms += 1;
-            if *confirms == CONFIRMS_WITHOUT_DELIVERY {
+            if *confirms >= CONFIRMS_WITHOUT_DELIVERY && now >= *since + STALL_DURATION_MIN {
+                *confirms = 0;
                 return Err(format!(
                     "stall: n{} confirms {id} but delivers nothing to consumer {consumer}",
                     at + 1
@@ -204,7 +211,8 @@ impl History {
 
     pub fn consumer_starts(&mut self, consumer: u64, at: usize, queue: usize) {
         if self.plan.only_outage && self.plan.queues[queue].serves_all() {
-            self.watched.insert(consumer, ((at, queue), 0));
+            self.watched
+                .insert(consumer, ((at, queue), 0, Duration::ZERO));
         }
     }
 
@@ -258,7 +266,7 @@ impl History {
             return Err(format!("{id} was delivered but never published"));
         };
         record.deliveries += 1;
-        if let Some((_, confirms)) = self.watched.get_mut(&delivery.consumer) {
+        if let Some((_, confirms, _)) = self.watched.get_mut(&delivery.consumer) {
             *confirms = 0;
         }
         let queue = &plan.queues[id.queue];
