@@ -17,7 +17,7 @@ const CLOCK_TOLERANCE: Duration = Duration::from_millis(5);
 
 /// Maximum number of confirms that a node may send for a queue while its own consumer of that queue receives nothing.
 const CONFIRMS_WITHOUT_DELIVERY: u32 = 50;
-/// Minimum duration of such a stall. When a quorum returns, the publishes that waited for it are confirmed in one burst.
+/// Time for which the confirms must go on after that. When a quorum returns, the publishes that waited for it are confirmed in one burst.
 const STALL_DURATION_MIN: Duration = Duration::from_secs(1);
 
 /// Identifies a message. Its text form is the message id and the start of the body.
@@ -138,7 +138,7 @@ pub struct History {
     /// becomes a violation when that consumer receives another message.
     overlaps: BTreeMap<u64, String>,
     /// Consumers that must keep receiving: their node and queue, the node's confirms for it since their last delivery, and
-    /// the time of the first of those.
+    /// the time at which those reached the maximum.
     watched: BTreeMap<u64, ((usize, usize), u32, Duration)>,
     removals: Vec<Removal>,
     /// Queues for which a client has received `declare-ok`.
@@ -194,10 +194,10 @@ impl History {
         }
         let watched = self.watched.iter_mut();
         for (consumer, (_, confirms, since)) in watched.filter(|(_, one)| one.0 == (at, id.queue)) {
-            if *confirms == 0 {
+            *confirms += 1;
+            if *confirms == CONFIRMS_WITHOUT_DELIVERY {
                 *since = now;
             }
-            *confirms += 1;
             if *confirms >= CONFIRMS_WITHOUT_DELIVERY && now >= *since + STALL_DURATION_MIN {
                 *confirms = 0;
                 return Err(format!(
