@@ -228,7 +228,14 @@ impl RaftLogReader<RaftTypes> for LogStore {
         if start >= end {
             return Ok(Vec::new());
         }
-        self.read_available(start, end).await
+        let entries = self.read_available(start, end).await;
+        // A replication stream can still ask for entries that were purged after openraft had abandoned its request. An error would stop
+        // the node, whereas an empty result makes the stream send a heartbeat.
+        let is_purged = || self.0.log.purged().is_some_and(|(index, _)| start <= index);
+        match entries {
+            Err(_) if is_purged() && !self.0.log.poisoned() => Ok(Vec::new()),
+            entries => entries,
+        }
     }
 }
 

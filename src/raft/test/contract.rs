@@ -65,6 +65,16 @@ async fn reading_truncated_entries_returns_empty() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replication_that_reads_purged_entries_gets_none_instead_of_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = LogStore::new(opened(dir.path()).await);
+    store.purge(log_id(1, 4)).await.unwrap();
+    let purged = store.limited_get_log_entries(4, 10).await.unwrap();
+    let kept = store.limited_get_log_entries(5, 10).await.unwrap();
+    assert_eq!((purged.len(), kept.len()), (0, 5));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_snapshot_does_not_replace_a_newer_one() {
     let dir = tempfile::tempdir().unwrap();
     let mut applier = Applier::new(opened(dir.path()).await);
