@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
+use tokio::sync::Notify;
 
 use crate::flow::clock::SharedLeaderClock;
 use crate::flow::ring::EventRing;
@@ -34,6 +35,8 @@ pub type ControlHandler = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
 pub struct PeerHub {
     sets: RwLock<HashMap<SetId, HostedSet>>,
     control: RwLock<Option<ControlHandler>>,
+    /// Notified when a peer reports that a member has stopped responding to it.
+    pub(crate) node_suspected: Notify,
 }
 
 impl PeerHub {
@@ -46,6 +49,11 @@ impl PeerHub {
     #[must_use]
     pub fn hosted(&self, set: SetId) -> Option<HostedSet> {
         self.sets.read().get(&set).cloned()
+    }
+
+    /// Returns this node's replica of a set, if it has one.
+    pub(super) fn group(&self, set: SetId) -> Option<Group> {
+        self.sets.read().get(&set)?.group.clone()
     }
 
     /// Installs the handler for control requests.
