@@ -66,8 +66,10 @@ impl SetId {
 }
 
 impl NodeId {
-    /// The highest node ID. Consumer and session IDs store it in ten bits.
-    pub const MAX: Self = Self(1023);
+    /// The highest node ID, which is limited by its bits in consumer and session IDs.
+    pub const MAX: Self = Self(130_000);
+    /// The highest node ID that fits into ten bits. Higher ones are assigned from feature level 6 on.
+    pub const NARROW_MAX: Self = Self(1023);
 }
 
 /// Identifies the ordered stream of commands from one node to one broker set. A restarted node uses a new incarnation.

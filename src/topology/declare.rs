@@ -41,7 +41,7 @@ impl Topology {
     pub(super) fn declare_queue(
         &mut self,
         now: Millis,
-        declare: DeclareQueue,
+        mut declare: DeclareQueue,
     ) -> Result<TopologyReply, BrokerError> {
         let vhost = self
             .vhosts
@@ -84,6 +84,7 @@ impl Topology {
             let text = "the declaring node has been restarted";
             return Err(BrokerError::new(ErrorCode::InternalError, text));
         }
+        self.replace_retired(&mut declare.sets);
         let parts = parts_of(&declare);
         let mut record = QueueRecord {
             id: QueueId(self.next_queue),

@@ -37,7 +37,9 @@ mod queue_settings;
 #[cfg(test)]
 mod queue_settings_test;
 mod record;
+mod retirement;
 pub mod route;
+mod runners;
 mod settings;
 mod settings_codec;
 #[cfg(test)]
@@ -78,6 +80,8 @@ pub use record::{
     BindingRef, DeadLetterTarget, ExchangeName, Part, PartState, QueueDefaults, QueueKind,
     QueueRecord,
 };
+pub use retirement::{RetireSet, RetirementStep};
+pub use runners::{ParameterKey, Runners};
 
 pub use settings::{LimitKind, Parameter, SettingsCommand, VhostSettings};
 pub use traces::TraceMode;
@@ -101,6 +105,8 @@ pub struct Topology {
     cluster: u64,
     level: ClusterLevel,
     sets: BTreeMap<SetId, SetRecord>,
+    retirements: retirement::Retirements,
+    runners: Runners,
     users: BTreeMap<String, User>,
     /// Access keys by id.
     keys: BTreeMap<String, AccessKey>,
@@ -184,6 +190,8 @@ impl Topology {
             cluster: 0,
             level: ClusterLevel::FIRST,
             sets: BTreeMap::new(),
+            retirements: retirement::Retirements::default(),
+            runners: Runners::default(),
             users: BTreeMap::new(),
             keys: BTreeMap::new(),
             vhosts: BTreeMap::new(),

@@ -11,7 +11,7 @@ use bytes::BufMut;
 use super::command::{CodecError, Removed, TopologyReply};
 use super::parts::{get_parts, put_parts};
 use super::record::Part;
-use super::{Topology, precondition};
+use super::{RetireSet, Runners, Topology, precondition};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, ClusterLevel, NodeId, QueueId, SetId};
 
@@ -154,7 +154,11 @@ impl Topology {
             }
             return Ok(TopologyReply::Node(id));
         }
-        if self.last_node >= NodeId::MAX {
+        let id_max = match self.level >= ClusterLevel::SIXTH {
+            true => NodeId::MAX,
+            false => NodeId::NARROW_MAX,
+        };
+        if self.last_node >= id_max {
             return Err(precondition("no node id is left".to_owned()));
         }
         let id = NodeId(self.last_node.0 + 1);
@@ -237,11 +241,17 @@ impl Topology {
             return Err(precondition("a set of unknown nodes".to_owned()));
         }
         if set.id == SetId::TOPOLOGY {
-            let last = self.sets.last_key_value().map_or(0, |(id, _)| id.0);
-            set.id = SetId(last + 1);
+            set.id = self.next_set_id();
         }
-        if set.id.0 > SetRecord::ID_MAX {
+        let id_max = match self.level >= ClusterLevel::SIXTH {
+            true => SetRecord::ID_MAX,
+            false => SetRecord::COUNT_MAX as u32,
+        };
+        if set.id.0 > id_max {
             return Err(precondition("no set id is left".to_owned()));
+        }
+        if self.was_retired(set.id) {
+            return Err(precondition(format!("set {} was removed", set.id)));
         }
         let id = set.id;
         let known = self.sets.get(&id);
@@ -280,8 +290,10 @@ impl Topology {
 }
 
 impl SetRecord {
-    /// The highest ID of a broker set.
-    pub const ID_MAX: u32 = 1023;
+    /// The highest ID of a broker set. IDs are never reused.
+    pub const ID_MAX: u32 = 1_000_000;
+    /// The maximum number of broker sets that the controller creates. Below feature level 6, this is also the highest ID.
+    pub const COUNT_MAX: usize = 1023;
     /// Number of replicas of a broker set, if there are enough nodes.
     pub const REPLICAS: usize = 3;
 
@@ -416,6 +428,10 @@ pub enum MembersCommand {
     },
     /// Enables a feature level that all members support. Reply: `Done`.
     EnableLevel { level: ClusterLevel },
+    /// Takes a step in the retirement of a broker set (from feature level 6 on).
+    RetireSet(RetireSet),
+    /// Assigns runtime parameters to the nodes that run them (from feature level 6 on). Reply: `Done`.
+    AssignRunners(Runners),
 }
 
 impl MembersCommand {
@@ -472,6 +488,14 @@ impl MembersCommand {
                 out.put_u8(8);
                 out.put_u8(level.0);
             }
+            Self::RetireSet(request) => {
+                out.put_u8(70);
+                request.encode(out);
+            }
+            Self::AssignRunners(runners) => {
+                out.put_u8(71);
+                runners.encode(out);
+            }
         }
     }
 
@@ -507,6 +531,8 @@ impl MembersCommand {
             8 => Self::EnableLevel {
                 level: ClusterLevel(reader.u8()?),
             },
+            70 => Self::RetireSet(RetireSet::decode(reader)?),
+            71 => Self::AssignRunners(Runners::decode(reader)?),
             other => return Err(CodecError::UnknownTag(other)),
         })
     }
@@ -533,6 +559,8 @@ impl Topology {
                 Ok(TopologyReply::Removed(self.close_node(node, incarnation)))
             }
             MembersCommand::PutSet(set) => self.put_set(set),
+            MembersCommand::RetireSet(request) => self.retire_set(request),
+            MembersCommand::AssignRunners(runners) => Ok(self.assign_runners(runners)),
             MembersCommand::SetParts { queue, parts } => self.set_parts(queue, None, parts),
             MembersCommand::ReplaceParts {
                 queue,

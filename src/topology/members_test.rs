@@ -57,3 +57,20 @@ fn below_level_six_the_record_returns_and_counts_as_leaving() {
     let leaving: Vec<bool> = topology.nodes().map(NodeRecord::is_leaving).collect();
     assert_eq!(leaving, [false, true]);
 }
+
+#[test]
+fn node_ids_continue_beyond_1023_from_level_six_on() {
+    for (level, highest) in [(ClusterLevel::FIFTH, 1023), (ClusterLevel::SIXTH, 1102)] {
+        let mut topology = after_removed_node_starts(level);
+        for token in 10..1110 {
+            let (name, address) = ("rabbit@c".to_owned(), "c:1".to_owned());
+            let add = MembersCommand::AddNode {
+                name,
+                address,
+                token,
+            };
+            topology.apply(META, TopologyCommand::Members(add));
+        }
+        assert_eq!(topology.nodes().last().unwrap().id, NodeId(highest));
+    }
+}

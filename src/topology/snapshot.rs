@@ -117,6 +117,8 @@ impl Topology {
         }
         if self.level >= ClusterLevel::SIXTH {
             self.put_pauses(&mut out);
+            self.retirements.encode(&mut out);
+            self.runners.encode(&mut out);
         }
         out
     }
@@ -203,6 +205,8 @@ impl Topology {
         }
         if version == VERSION {
             topology.get_pauses(reader)?;
+            topology.retirements = super::retirement::Retirements::decode(reader)?;
+            topology.runners = super::Runners::decode(reader)?;
         }
         topology.assign_missing_accounts();
         topology.match_all_policies();

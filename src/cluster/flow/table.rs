@@ -2,16 +2,18 @@
 //!
 //! A set that was added stays for the life of the process, so references to it live as long as the table.
 
+pub mod slots;
+
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
-use parking_lot::Mutex;
 
 use leveret_base::{NodeId, SetId};
 use leveret_queue::set::Reply;
 use leveret_topology::SetRecord;
 
+use self::slots::Slots;
 use super::mailbox::Mailbox;
 use super::outbox::Outbox;
 use super::remote::RemoteSet;
@@ -20,74 +22,99 @@ use crate::run::start::Cluster;
 
 /// The handles of all sets that this node uses, indexed by set ID.
 pub struct SetTable {
-    broker: Box<[OnceLock<SetHandle>]>,
-    local: Box<[OnceLock<SetHandle>]>,
-    /// The sets with a replica on this node, and its local set, in the order in which they were added.
-    list: ArcSwap<Vec<SetId>>,
-    adding: Mutex<()>,
+    broker: Slots<OnceLock<SetHandle>>,
+    local: Slots<OnceLock<SetHandle>>,
+    /// The sets whose replica serves this node's clients, and its local set, in the order in which they were added.
+    hosted: IdList,
+    /// The broker sets to which this node has a pipe, in ascending order.
+    used: IdList,
+}
+
+/// A list that is read often and without a lock.
+#[derive(Default)]
+struct IdList(ArcSwap<Vec<SetId>>);
+
+impl IdList {
+    fn change(&self, change: impl Fn(&mut Vec<SetId>)) {
+        self.0.rcu(|list| {
+            let mut list = Vec::clone(list);
+            change(&mut list);
+            list
+        });
+    }
+
+    fn iter(&self) -> impl Iterator<Item = SetId> + use<> {
+        let list = self.0.load_full();
+        (0..list.len()).filter_map(move |at| list.get(at).copied())
+    }
 }
 
 impl Default for SetTable {
     fn default() -> Self {
-        let slots = |count: u64| (0..=count).map(|_| OnceLock::new()).collect();
         Self {
-            broker: slots(u64::from(SetRecord::ID_MAX)),
-            local: slots(NodeId::MAX.0),
-            list: ArcSwap::default(),
-            adding: Mutex::default(),
+            broker: Slots::new(SetRecord::ID_MAX as usize),
+            local: Slots::new(NodeId::MAX.0 as usize),
+            hosted: IdList::default(),
+            used: IdList::default(),
         }
     }
 }
 
 impl SetTable {
-    fn slot(&self, set: SetId) -> Option<&OnceLock<SetHandle>> {
+    #[inline]
+    fn locate(&self, set: SetId) -> (&Slots<OnceLock<SetHandle>>, usize) {
         match set.local_node() {
-            Some(node) => self.local.get(node.0 as usize),
-            None => self.broker.get(set.0 as usize),
+            Some(node) => (&self.local, node.0 as usize),
+            None => (&self.broker, set.0 as usize),
         }
     }
 
     /// A set, if it was added.
+    #[inline]
     pub fn get(&self, set: SetId) -> Option<&SetHandle> {
-        self.slot(set)?.get()
+        let (slots, id) = self.locate(set);
+        slots.get(id)?.get()
     }
 
     /// Adds a set, unless one with this ID is already present.
     pub fn insert(&self, set: SetId, handle: SetHandle) {
-        let is_hosted = handle.is_on_this_node();
-        if self.slot(set).is_some_and(|slot| slot.set(handle).is_ok()) && is_hosted {
+        let added = self.insert_with(set, || handle);
+        if added.is_some_and(SetHandle::is_on_this_node) {
             self.mark_hosted(set);
         }
     }
 
     /// Records that the set's state is now on this node.
     pub fn mark_hosted(&self, set: SetId) {
-        let _guard = self.adding.lock();
-        let mut list = Vec::clone(&self.list.load());
-        if !list.contains(&set) {
-            list.push(set);
-            self.list.store(Arc::new(list));
-        }
+        self.hosted.change(|list| {
+            if !list.contains(&set) {
+                list.push(set);
+            }
+        });
     }
 
     /// Returns a set, and creates it with `make` if it is missing.
     pub fn insert_with(&self, set: SetId, make: impl FnOnce() -> SetHandle) -> Option<&SetHandle> {
-        Some(self.slot(set)?.get_or_init(make))
+        let (slots, id) = self.locate(set);
+        Some(slots.get_or_allocate(id)?.get_or_init(|| {
+            if !set.is_local() {
+                self.used
+                    .change(|list| list.insert(list.partition_point(|id| *id < set), set));
+            }
+            make()
+        }))
     }
 
     /// The pipes to all broker sets that this node uses, here or elsewhere.
     pub fn outboxes(&self) -> impl Iterator<Item = (SetId, &Arc<Outbox<Reply>>)> {
-        let used = self.broker.iter().filter_map(OnceLock::get);
-        used.map(|handle| (handle.outbox().set(), handle.outbox()))
+        let used = self.used.iter();
+        used.filter_map(|set| Some((set, self.get(set)?.outbox())))
     }
 
     /// Returns the sets with a replica on this node, and its local set.
     pub fn iter(&self) -> impl Iterator<Item = (SetId, &SetHandle)> {
-        let list = self.list.load_full();
-        (0..list.len()).filter_map(move |at| {
-            let set = *list.get(at)?;
-            Some((set, self.get(set)?))
-        })
+        let hosted = self.hosted.iter();
+        hosted.filter_map(|set| Some((set, self.get(set)?)))
     }
 }
 

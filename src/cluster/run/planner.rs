@@ -261,7 +261,7 @@ impl<'a> Planner<'a> {
     fn new_sets(&mut self, existing: usize, sets_per_node: usize) -> Vec<SetRecord> {
         let wanted = self.candidates(Fitness::Active).len() * sets_per_node;
         let mut sets = Vec::new();
-        for _ in existing..wanted.min(SetRecord::ID_MAX as usize) {
+        for _ in existing..wanted.min(SetRecord::COUNT_MAX) {
             // Every broker set has the same size, so any id but the topology's serves here.
             let members = self.choose_voters(SetId(1), &[]);
             let Some(leader) = self.best_leader(&members) else {

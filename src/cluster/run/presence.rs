@@ -25,6 +25,7 @@ use tokio::time::Instant;
 use super::start::Cluster;
 use crate::flow::outbox::Outbox;
 use crate::flow::peer::control::{PeerRequest, PeerResponse};
+use crate::flow::table::slots::Slots;
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::SetRecord;
@@ -53,7 +54,7 @@ pub struct Presence {
     /// The number of times that the validity has lapsed.
     lapses: AtomicU64,
     /// Renewals in the broker sets, indexed by set id.
-    sets: Box<[SetPresence]>,
+    sets: Slots<SetPresence>,
     /// On the controller, the time of each node's last check-in.
     check_ins: Mutex<BTreeMap<NodeId, Instant>>,
 }
@@ -68,9 +69,7 @@ impl Presence {
             validity,
             controller_valid_until: AtomicU64::new(millis(validity)),
             lapses: AtomicU64::new(0),
-            sets: (0..=SetRecord::ID_MAX)
-                .map(|_| SetPresence::default())
-                .collect(),
+            sets: Slots::new(SetRecord::ID_MAX as usize),
             check_ins: Mutex::default(),
         }
     }
@@ -97,7 +96,7 @@ impl Presence {
     }
 
     fn in_set(&self, set: SetId) -> Option<&SetPresence> {
-        self.sets.get(set.0 as usize)
+        self.sets.get_or_allocate(set.0 as usize)
     }
 
     /// Returns true if the caller is to renew this node's presence in a set, and then to call [`Self::end_renewal`].

@@ -1,0 +1,243 @@
+//! The retirement of surplus broker sets (feature level 6).
+//!
+//! A retiring set takes no new queues, and is removed once it has none. The ID of a removed set is never used again.
+//!
+//! Invariant: no queue has a partition in a removed set. A removal fails while the set has a queue, a declaration that names a removed set
+//! is placed in another one, and a move to a removed set fails.
+
+use std::collections::BTreeSet;
+
+use bytes::BufMut;
+
+use super::command::{CodecError, TopologyReply};
+use super::{Topology, precondition};
+use leveret_base::coding::{Reader, Writer};
+use leveret_base::{BrokerError, SetId};
+
+/// A step in the retirement of a broker set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetirementStep {
+    /// The set stops taking new queues. Fails for the last set that takes them.
+    Begin,
+    /// The set takes new queues again.
+    Cancel,
+    /// The set is removed. Fails unless it is retiring and has no queue.
+    Remove,
+}
+
+/// A request to take a step in the retirement of a broker set. The reply is `Done` or `Failed`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RetireSet {
+    /// The set.
+    pub set: SetId,
+    /// The step.
+    pub step: RetirementStep,
+}
+
+impl RetireSet {
+    pub(super) fn encode(self, out: &mut impl BufMut) {
+        out.put_u32_le(self.set.0);
+        out.put_u8(match self.step {
+            RetirementStep::Begin => 0,
+            RetirementStep::Cancel => 1,
+            RetirementStep::Remove => 2,
+        });
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        let set = SetId(reader.u32()?);
+        let step = match reader.u8()? {
+            0 => RetirementStep::Begin,
+            1 => RetirementStep::Cancel,
+            2 => RetirementStep::Remove,
+            other => return Err(CodecError::UnknownTag(other)),
+        };
+        Ok(Self { set, step })
+    }
+}
+
+/// The sets that are retiring or were removed.
+#[derive(Debug, Default)]
+pub(super) struct Retirements {
+    retiring: BTreeSet<SetId>,
+    /// The highest ID of a removed set, or 0.
+    highest_removed: SetId,
+}
+
+impl Retirements {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u32_le(self.highest_removed.0);
+        out.put_varint(self.retiring.len() as u64);
+        for set in &self.retiring {
+            out.put_u32_le(set.0);
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        let highest_removed = SetId(reader.u32()?);
+        let mut retiring = BTreeSet::new();
+        for _ in 0..reader.varint()? {
+            retiring.insert(SetId(reader.u32()?));
+        }
+        Ok(Self {
+            retiring,
+            highest_removed,
+        })
+    }
+}
+
+impl Topology {
+    /// Whether a broker set takes no new queues, and will be removed once it has none.
+    #[must_use]
+    pub fn is_retiring(&self, set: SetId) -> bool {
+        self.retirements.retiring.contains(&set)
+    }
+
+    /// Whether a set no longer exists: it was retired, or it is the local set of a node that has left. This never becomes false again.
+    #[must_use]
+    pub fn is_removed(&self, set: SetId) -> bool {
+        match set.local_node() {
+            Some(node) => self.has_left(node),
+            None => self.was_retired(set),
+        }
+    }
+
+    pub(super) fn was_retired(&self, set: SetId) -> bool {
+        (SetId(1)..=self.retirements.highest_removed).contains(&set)
+            && !self.sets.contains_key(&set)
+    }
+
+    /// Returns the ID for a new broker set.
+    pub(super) fn next_set_id(&self) -> SetId {
+        let last = self.sets.last_key_value().map_or(0, |(id, _)| id.0);
+        SetId(last.max(self.retirements.highest_removed.0) + 1)
+    }
+
+    fn open_sets(&self) -> impl Iterator<Item = SetId> {
+        let sets = self.sets.keys().copied();
+        sets.filter(|set| !self.is_retiring(*set))
+    }
+
+    /// Drops the retired sets from those that a node chose for a new queue. If none is left, chooses the set with the fewest queues.
+    pub(super) fn replace_retired(&self, sets: &mut Vec<SetId>) {
+        let count = sets.len();
+        sets.retain(|set| !self.was_retired(*set));
+        if sets.is_empty() && count > 0 {
+            sets.extend(self.open_sets().min_by_key(|set| self.queues_in(*set)));
+        }
+    }
+
+    pub(super) fn retire_set(&mut self, request: RetireSet) -> Result<TopologyReply, BrokerError> {
+        let set = request.set;
+        if !self.sets.contains_key(&set) {
+            return match request.step == RetirementStep::Remove && self.was_retired(set) {
+                true => Ok(TopologyReply::Done),
+                false => Err(precondition(format!("no set {set}"))),
+            };
+        }
+        match request.step {
+            RetirementStep::Begin if self.open_sets().all(|open| open == set) => {
+                return Err(precondition(format!("no set besides {set} takes queues")));
+            }
+            RetirementStep::Begin => drop(self.retirements.retiring.insert(set)),
+            RetirementStep::Cancel => drop(self.retirements.retiring.remove(&set)),
+            RetirementStep::Remove if !self.is_retiring(set) => {
+                return Err(precondition(format!("set {set} is not retiring")));
+            }
+            RetirementStep::Remove if self.queues_in(set) > 0 => {
+                return Err(precondition(format!("set {set} still has queues")));
+            }
+            RetirementStep::Remove => {
+                self.sets.remove(&set);
+                self.loads.remove(&set);
+                self.retirements.retiring.remove(&set);
+                self.retirements.highest_removed = set.max(self.retirements.highest_removed);
+            }
+        }
+        self.bump_version();
+        Ok(TopologyReply::Done)
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::RetirementStep::{Begin, Cancel, Remove};
+    use super::*;
+    use crate::test::{declare, none, open, queue, run};
+    use crate::{MembersCommand, Part, PartState, SetRecord, TopologyCommand};
+    use leveret_base::{ClusterLevel, NodeId};
+
+    /// Applies a command after encoding and decoding it, and continues from a snapshot. Returns whether the command succeeded.
+    fn change(topology: &mut Topology, command: MembersCommand) -> bool {
+        let mut bytes = Vec::new();
+        TopologyCommand::Members(command).encode(&mut bytes);
+        let decoded = TopologyCommand::decode(&mut Reader::new(&bytes)).unwrap();
+        let succeeded = run(topology, decoded).is_ok();
+        let snapshot = topology.snapshot();
+        topology.restore(&snapshot).unwrap();
+        succeeded
+    }
+
+    fn put_set(topology: &mut Topology, id: u32) -> bool {
+        let record = SetRecord {
+            id: SetId(id),
+            members: vec![NodeId(1)],
+            leader: NodeId(1),
+            generation: 0,
+        };
+        change(topology, MembersCommand::PutSet(record))
+    }
+
+    fn retire(topology: &mut Topology, set: u32, step: RetirementStep) -> bool {
+        let set = SetId(set);
+        change(topology, MembersCommand::RetireSet(RetireSet { set, step }))
+    }
+
+    fn with_two_sets() -> Topology {
+        let (mut topology, level) = (open(), ClusterLevel::SIXTH);
+        assert!(change(&mut topology, MembersCommand::EnableLevel { level }));
+        assert!(put_set(&mut topology, 0) && put_set(&mut topology, 0));
+        topology
+    }
+
+    #[test]
+    fn only_a_retiring_set_without_queues_is_removed() {
+        let topology = &mut with_two_sets();
+        assert!(!retire(topology, 1, Remove));
+        assert!(retire(topology, 1, Begin) && topology.is_retiring(SetId(1)));
+        assert!(!retire(topology, 2, Begin), "one set must take queues");
+        assert!(retire(topology, 1, Cancel) && !retire(topology, 1, Remove));
+        assert!(retire(topology, 1, Begin));
+        let id = declare(topology, queue("late", none())).unwrap();
+        assert!(!retire(topology, 1, Remove));
+        run(topology, TopologyCommand::DeleteQueue { id }).unwrap();
+        assert!(retire(topology, 1, Remove) && retire(topology, 1, Remove));
+        assert!(topology.is_removed(SetId(1)) && !topology.is_retiring(SetId(1)));
+        assert!(![0, 2, 3].iter().any(|id| topology.is_removed(SetId(*id))));
+    }
+
+    #[test]
+    fn a_declaration_or_move_that_comes_after_the_removal_does_not_use_the_set() {
+        let topology = &mut with_two_sets();
+        assert!(retire(topology, 1, Begin) && retire(topology, 1, Remove));
+        let queue = declare(topology, queue("late", none())).unwrap();
+        assert_eq!(topology.queue_by_id(queue).unwrap().set(), SetId(2));
+        let parts = vec![Part {
+            set: SetId(1),
+            state: PartState::Active,
+        }];
+        assert!(!change(topology, MembersCommand::SetParts { queue, parts }));
+    }
+
+    #[test]
+    fn set_ids_continue_beyond_1023_and_are_never_reused() {
+        let topology = &mut with_two_sets();
+        for id in 2..1100 {
+            assert!(retire(topology, id, Begin) && retire(topology, id, Remove));
+            assert!(!put_set(topology, id) && put_set(topology, 0));
+        }
+        let ids: Vec<u32> = topology.sets().map(|set| set.id.0).collect();
+        assert_eq!(ids, [1, 1100]);
+        assert!(!put_set(&mut open(), 1024), "this needs feature level 6");
+    }
+}
