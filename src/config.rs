@@ -34,7 +34,7 @@ use std::sync::Arc;
 
 use leveret_amqp::AMQPValue;
 use leveret_amqp_server::AmqpSettings;
-use leveret_cluster::FailureTimeouts;
+use leveret_cluster::{BalanceOptions, FailureTimeouts};
 use leveret_core::alarm::total_memory_bytes;
 use leveret_core::{AccessConfig, ObjectLimits};
 use leveret_management::api::ConfiguredAccessKey;
@@ -208,6 +208,8 @@ pub struct Config {
     pub tags: [Vec<(String, String)>; 2],
     /// Clustering options. Default no peers.
     pub cluster: cluster::ClusterConfig,
+    /// Load-based scheduling and failover. Default on.
+    pub balance: BalanceOptions,
     /// Least severe line logged. Default info.
     pub log_level: LogLevel,
     /// Log levels per category (`connection`, `channel`, `queue`…). Default none.
@@ -369,6 +371,7 @@ impl Default for Config {
             shovels_predeclared: false,
             tags: [Vec::new(), Vec::new()],
             cluster: cluster::ClusterConfig::default(),
+            balance: BalanceOptions::default(),
             log_level: LogLevel::Info,
             log_categories: Vec::new(),
             log_format: LogFormat::Plain,

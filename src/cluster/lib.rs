@@ -23,12 +23,14 @@ pub use flow::replica::{SetEffect, SetEffects, SetReplica};
 pub use flow::set_handle::{PendingReply, ReadError, SetHandle};
 pub use flow::topology_replica::SharedTopology;
 pub use run::backup::BACKUP_END;
+pub use run::balance::{BalanceMode, BalanceOptions};
 pub use run::controller::FailureTimeouts;
 pub use run::formation::{
     Candidate, FormationError, Membership, form_or_join, initial_formation, single_node_cluster,
 };
 pub use run::keys::DecryptedAccessKey;
 pub use run::level::{LevelError, UpgradeOptions};
+pub use run::load::report::{ClusterLoad, Decision, NodeResources, SetLoad};
 pub use run::other_clusters::find_member;
 pub use run::pause::PauseError;
 pub use run::planner::voters_needed;

@@ -236,9 +236,7 @@ impl Broker {
     /// Returns the broker sets that this node leads.
     #[must_use]
     pub fn led_sets(&self) -> Vec<SetId> {
-        let sets = self.cluster.sets();
-        let led = sets.filter(|(_, handle)| handle.group().is_some_and(|group| group.is_leader()));
-        led.map(|(set, _)| set).collect()
+        self.cluster.led_sets()
     }
 
     /// Returns a session ID that is unique in the cluster.

@@ -22,6 +22,8 @@ pub struct LogStats {
     pub sync_micros: [u64; 10],
     /// Sum of these times, microseconds.
     pub sync_micros_sum: u64,
+    /// The time that the writer has spent preparing group commits, without the final write and sync, in microseconds.
+    pub write_micros: u64,
     /// Records found in the tail cache.
     pub tail_hits: u64,
     /// Records found in the read cache.
@@ -47,6 +49,7 @@ pub(super) struct Counters {
     syncs: AtomicU64,
     sync_micros: [AtomicU64; 10],
     sync_micros_sum: AtomicU64,
+    pub(super) write_micros: AtomicU64,
     pub(super) tail_hits: AtomicU64,
     pub(super) read_hits: AtomicU64,
     pub(super) disk_reads: AtomicU64,
@@ -72,6 +75,7 @@ impl Counters {
             syncs: self.syncs.load(Relaxed),
             sync_micros: self.sync_micros.each_ref().map(|count| count.load(Relaxed)),
             sync_micros_sum: self.sync_micros_sum.load(Relaxed),
+            write_micros: self.write_micros.load(Relaxed),
             tail_hits: self.tail_hits.load(Relaxed),
             read_hits: self.read_hits.load(Relaxed),
             disk_reads: self.disk_reads.load(Relaxed),

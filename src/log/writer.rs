@@ -152,7 +152,8 @@ impl LogWriter {
         jobs: &Receiver<WriterJob>,
         callbacks: &mut Vec<WriteCallback>,
     ) -> bool {
-        *self.shared.counters.busy_since.lock() = Some(Instant::now());
+        let started = Instant::now();
+        *self.shared.counters.busy_since.lock() = Some(started);
         let (mut weight, mut closing) = (0, false);
         let mut result = self.poison_check();
         let mut job = Some(first);
@@ -168,6 +169,8 @@ impl LogWriter {
                 None
             };
         }
+        let micros = u64::try_from(started.elapsed().as_micros()).unwrap_or(0);
+        self.shared.counters.write_micros.fetch_add(micros, Relaxed);
         if result.is_ok() {
             result = self.commit();
         }

@@ -548,6 +548,7 @@ async fn enter_cluster(
         queue_defaults: config.queue_defaults,
         timeouts: config.patience,
         sets_per_node: config.cluster.sets_per_node,
+        balance: config.balance,
         upgrades: UpgradeOptions::default(),
     })
 }

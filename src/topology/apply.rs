@@ -72,6 +72,7 @@ impl Topology {
             TopologyCommand::Keys(command) => self.change_keys(now, command),
             TopologyCommand::UpdateQueue(command) => self.update_queue(now, command),
             TopologyCommand::PauseQueue(command) => Ok(self.pause_queue(command)),
+            TopologyCommand::Scheduling(command) => Ok(self.change_scheduling(command)),
             TopologyCommand::SetAccount { vhost, account } => self.set_account(vhost, account),
             TopologyCommand::SetPermissions {
                 user,
@@ -86,6 +87,7 @@ impl Topology {
                 if before < ClusterLevel::SIXTH && self.level >= ClusterLevel::SIXTH {
                     // Patterns that needed too many steps match from this level on, as they do on a replica that loads a snapshot.
                     self.match_all_policies();
+                    self.pin_spread_queues();
                 }
                 reply
             }

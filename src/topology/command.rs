@@ -11,6 +11,7 @@ use super::members::MembersCommand;
 use super::pause::PauseQueue;
 use super::queue_settings::UpdateQueue;
 use super::record::{ExchangeName, QueueRecord};
+use super::scheduling::SchedulingCommand;
 use super::settings::SettingsCommand;
 use super::table::{get_table, put_table};
 use leveret_amqp::FieldTable;
@@ -203,6 +204,8 @@ pub enum TopologyCommand {
     UpdateQueue(UpdateQueue),
     /// Pauses or resumes a queue's deliveries.
     PauseQueue(PauseQueue),
+    /// Changes the state that the controller schedules by.
+    Scheduling(SchedulingCommand),
     /// Sets a vhost's account number. Reply: `Done` or `Failed`.
     SetAccount { vhost: String, account: u64 },
 }
@@ -482,6 +485,7 @@ impl TopologyCommand {
             }
             Self::Keys(command) => command.encode(out),
             Self::PauseQueue(command) => command.encode(out),
+            Self::Scheduling(command) => command.encode(out),
             Self::UpdateQueue(command) => command.encode(out),
             Self::SetAccount { vhost, account } => {
                 put_text(out, vhost);
@@ -511,6 +515,7 @@ impl TopologyCommand {
             Self::UpdateQueue(_) => 18,
             Self::SetAccount { .. } => 19,
             Self::PauseQueue(_) => 20,
+            Self::Scheduling(_) => 80,
         }
     }
 
@@ -519,7 +524,7 @@ impl TopologyCommand {
     pub fn required_level(&self) -> ClusterLevel {
         match self {
             Self::Keys(_) | Self::UpdateQueue(_) | Self::SetAccount { .. } => ClusterLevel::FOURTH,
-            Self::PauseQueue(_) => ClusterLevel::SIXTH,
+            Self::PauseQueue(_) | Self::Scheduling(_) => ClusterLevel::SIXTH,
             _ => ClusterLevel::FIRST,
         }
     }
@@ -590,6 +595,7 @@ impl TopologyCommand {
                 account: reader.varint()?,
             },
             20 => Self::PauseQueue(PauseQueue::decode(reader)?),
+            80 => Self::Scheduling(SchedulingCommand::decode(reader)?),
             other => return Err(CodecError::UnknownTag(other)),
         })
     }

@@ -255,6 +255,7 @@ impl Topology {
         self.fair.remove(&id);
         self.traced.remove(&id);
         self.draining.remove(&id);
+        self.scheduling.pinned.remove(&id);
         self.decrement_loads(&record.parts);
         if let Some(vhost) = self.vhosts.get_mut(&*record.vhost) {
             vhost.names.remove(record.name.as_bytes());

@@ -40,6 +40,7 @@ mod record;
 mod retirement;
 pub mod route;
 mod runners;
+mod scheduling;
 mod settings;
 mod settings_codec;
 #[cfg(test)]
@@ -83,6 +84,7 @@ pub use record::{
 pub use retirement::{RetireSet, RetirementStep};
 pub use runners::{ParameterKey, Runners};
 
+pub use scheduling::{FailoverMode, SchedulingCommand};
 pub use settings::{LimitKind, Parameter, SettingsCommand, VhostSettings};
 pub use traces::TraceMode;
 
@@ -107,6 +109,7 @@ pub struct Topology {
     sets: BTreeMap<SetId, SetRecord>,
     retirements: retirement::Retirements,
     runners: Runners,
+    scheduling: scheduling::Scheduling,
     users: BTreeMap<String, User>,
     /// Access keys by id.
     keys: BTreeMap<String, AccessKey>,
@@ -192,6 +195,7 @@ impl Topology {
             sets: BTreeMap::new(),
             retirements: retirement::Retirements::default(),
             runners: Runners::default(),
+            scheduling: scheduling::Scheduling::default(),
             users: BTreeMap::new(),
             keys: BTreeMap::new(),
             vhosts: BTreeMap::new(),

@@ -4,7 +4,7 @@
 use super::table::{Value, erlang_binary, integer, text, view};
 use leveret_amqp::AMQPValue;
 use leveret_base::ClusterLevel;
-use leveret_base::limits::{RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN};
+use leveret_base::limits::{PARTS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN};
 
 #[derive(Clone, Copy)]
 pub(super) enum ValueRule {
@@ -46,7 +46,7 @@ pub(super) fn required_level(key: &str) -> ClusterLevel {
         "retention" | "rewind" | "deduplication" => ClusterLevel::SECOND,
         "trace" => ClusterLevel::THIRD,
         "receive-limit" => ClusterLevel::FOURTH,
-        "fair-queuing" => ClusterLevel::SIXTH,
+        "fair-queuing" | "max-parts" | "failover" => ClusterLevel::SIXTH,
         _ => ClusterLevel::FIRST,
     }
 }
@@ -261,6 +261,20 @@ const KEYS: &[(&str, u8, ValueRule, MergeRule, &str)] = {
             Flag,
             UserOnly,
             "fair queuing value",
+        ),
+        (
+            "max-parts",
+            ALL,
+            Between(1, PARTS_MAX as i64),
+            Min,
+            "maximum number of partitions",
+        ),
+        (
+            "failover",
+            ALL,
+            OneOf(&["ordered", "available", "wait"]),
+            Operator,
+            "failover value",
         ),
         ("trace", ALL, Flag, UserOnly, "trace value"),
         (

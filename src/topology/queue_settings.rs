@@ -19,8 +19,8 @@ use super::{Topology, precondition};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::limits::{
-    BODY_SIZE_CEILING_BYTES, DELAY_MS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN,
-    VISIBILITY_TIMEOUT_MS_MAX,
+    BODY_SIZE_CEILING_BYTES, DELAY_MS_MAX, PARTS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX,
+    RETENTION_MS_MIN, VISIBILITY_TIMEOUT_MS_MAX,
 };
 use leveret_base::{BrokerError, ErrorCode, Millis, QueueId};
 use leveret_queue::set::DeathReason;
@@ -75,6 +75,8 @@ const KEYS: &[(&str, SettingRule)] = &[
     ("receive-limit", SettingRule::Between(1, RECEIVE_LIMIT_MAX)),
     ("deduplication", SettingRule::Between(1, RETENTION_MS_MAX)),
     ("content-based-deduplication", SettingRule::Flag),
+    // From feature level 6 on.
+    ("max-parts", SettingRule::Between(1, PARTS_MAX)),
 ];
 
 /// The changeable settings, tags and timestamps of a queue.

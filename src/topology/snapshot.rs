@@ -7,7 +7,7 @@
 //! - Version 3 is written at feature level 1.
 //! - Version 4 is written at feature levels 2 and 3, and appends the level.
 //! - Version 5 is written at feature levels 4 and 5, and also appends access keys, queue settings and account numbers.
-//! - Version 6 is written from feature level 6 on, and also appends the pause states of queues.
+//! - Version 6 is written from feature level 6 on, and also appends the pause states of queues and the scheduling state.
 
 use std::sync::Arc;
 
@@ -119,6 +119,7 @@ impl Topology {
             self.put_pauses(&mut out);
             self.retirements.encode(&mut out);
             self.runners.encode(&mut out);
+            self.put_scheduling(&mut out);
         }
         out
     }
@@ -207,6 +208,7 @@ impl Topology {
             topology.get_pauses(reader)?;
             topology.retirements = super::retirement::Retirements::decode(reader)?;
             topology.runners = super::Runners::decode(reader)?;
+            topology.get_scheduling(reader)?;
         }
         topology.assign_missing_accounts();
         topology.match_all_policies();

@@ -287,6 +287,7 @@ async fn enter_cluster(
             replicas: world.plan.replace_after,
         },
         sets_per_node: 1,
+        balance: cluster::BalanceOptions::default(),
         upgrades: UpgradeOptions {
             supported: knows,
             delay: Duration::from_secs(3),

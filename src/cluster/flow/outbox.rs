@@ -483,6 +483,12 @@ impl<R> Outbox<R> {
         self.inner.lock().latency
     }
 
+    /// Returns the total size of the batches sent, not counting resends.
+    #[must_use]
+    pub fn sent_bytes(&self) -> u64 {
+        self.inner.lock().sent_bytes
+    }
+
     /// Bytes waiting and batches in flight, for metrics.
     #[must_use]
     pub fn depth(&self) -> (usize, usize) {

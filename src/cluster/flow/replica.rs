@@ -9,9 +9,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc};
+use tokio::time::Instant;
 
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SetId};
 use leveret_queue::Meta;
@@ -128,6 +130,7 @@ pub struct SetReplica {
     gaps: BTreeMap<NodeId, (u64, u64)>,
     /// While set, this node gets its results from a watch, and the replica does not report them.
     is_muted: bool,
+    time_applying: Duration,
 }
 
 impl SetReplica {
@@ -143,6 +146,7 @@ impl SetReplica {
             ring,
             gaps: BTreeMap::new(),
             is_muted: false,
+            time_applying: Duration::ZERO,
             set: outbox.set(),
             machine,
             outbox,
@@ -211,6 +215,12 @@ impl SetReplica {
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.leading
+    }
+
+    /// Returns the total time that this replica has spent applying entries.
+    #[must_use]
+    pub fn time_applying(&self) -> Duration {
+        self.time_applying
     }
 
     /// Returns the state machine.
@@ -478,7 +488,9 @@ impl SetReplica {
 
 impl Machine for SetReplica {
     fn apply(&mut self, index: u64, _term: u64, payload: &Bytes) {
+        let started = Instant::now();
         self.apply_entry(index, payload);
+        self.time_applying += started.elapsed();
     }
 
     fn snapshot(&mut self) -> Vec<u8> {

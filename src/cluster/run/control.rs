@@ -73,6 +73,8 @@ impl Cluster {
             }
             PeerRequest::Forget { node } => self.set_node_state(&node, NodeState::Leaving).await,
             PeerRequest::Place { .. } => Ok(self.place_queue(request).await),
+            PeerRequest::Release { vhost, queue } => self.unpin_queue(&vhost, &queue).await,
+            PeerRequest::Load(report) => Ok(self.handle_load_report(*report)),
             PeerRequest::Flush { set } => {
                 self.flush(set).await.map(|()| PeerResponse::Acknowledged)
             }

@@ -5,6 +5,7 @@
 
 pub(super) mod addresses;
 pub(super) mod backup;
+pub(super) mod balance;
 pub(super) mod control;
 pub(super) mod controller;
 pub(super) mod departed;
@@ -13,6 +14,7 @@ pub(super) mod formation;
 pub(super) mod keys;
 pub(super) mod leftovers;
 pub(super) mod level;
+pub(super) mod load;
 pub(super) mod moves;
 pub(super) mod neighbours;
 pub(super) mod other_clusters;

@@ -26,12 +26,14 @@ use leveret_topology::{
 };
 
 use super::addresses;
+use super::balance::BalanceOptions;
 use super::controller::{self, FailureTimeouts};
 use super::departed;
 use super::elections;
 use super::formation::{self, Membership};
 use super::keys;
 use super::level::{self, UpgradeOptions};
+use super::load::{self, LoadState};
 use super::moves::{self, MoveLocks};
 use super::neighbours::Neighbours;
 use super::placement::Placement;
@@ -110,6 +112,8 @@ pub struct ClusterOptions {
     pub timeouts: FailureTimeouts,
     /// Broker sets for each node.
     pub sets_per_node: usize,
+    /// Load-based scheduling and failover.
+    pub balance: BalanceOptions,
     /// The supported feature level, and the delay before raising the cluster's.
     pub upgrades: UpgradeOptions,
 }
@@ -140,6 +144,7 @@ pub struct Cluster {
     /// Set once the replicas that this node had at startup are running.
     pub(crate) is_serving: AtomicBool,
     pub(super) placement: Placement,
+    pub(super) load: LoadState,
     /// The nodes that the controller may replace. Empty unless this node leads the topology.
     pub(super) lost_nodes: Mutex<BTreeSet<NodeId>>,
     pub(super) follow_requests: FollowRequests,
@@ -221,6 +226,7 @@ impl Cluster {
             seeded: AtomicBool::new(false),
             is_serving: AtomicBool::new(false),
             placement: Placement::new(pipe.node),
+            load: LoadState::default(),
             lost_nodes: Mutex::default(),
             follow_requests: FollowRequests::default(),
             joining_other: CancellationToken::new(),
@@ -255,6 +261,7 @@ impl Cluster {
         supervisor.spawn_cancellable("access keys", keys::reseal(shared()));
         supervisor.spawn_cancellable("watch nodes", controller::watch_nodes(shared(), timeouts));
         supervisor.spawn_cancellable("controller", controller::change_records(shared()));
+        supervisor.spawn_cancellable("load reports", load::run(shared()));
         supervisor.spawn_cancellable("presence", presence::run(shared()));
         supervisor.spawn_cancellable("confirm leases", presence::renew_in_sets(shared()));
         supervisor.spawn_cancellable("elections", elections::run(shared()));

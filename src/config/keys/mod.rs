@@ -7,6 +7,7 @@
 //! Each subject has one file of rows, whose setters write to a [`super::draft`]. docs/configuration.md is generated from these rows.
 
 mod accepted;
+mod balance;
 pub(super) mod declarations;
 pub(super) mod defaults;
 mod http;
@@ -130,7 +131,7 @@ const HTTP_SERVER: &str = "backlog compress idle_timeout inactivity_timeout max_
 pub type Chapter = (&'static str, &'static [ConfigKey]);
 
 /// Every key by subject, in the order in which patterns are tried.
-pub static CHAPTERS: [Chapter; 19] = [
+pub static CHAPTERS: [Chapter; 20] = [
     ("AMQP listeners", network::KEYS),
     ("TLS for AMQP", network::AMQP_TLS),
     ("Users and logins", users::KEYS),
@@ -154,6 +155,7 @@ pub static CHAPTERS: [Chapter; 19] = [
     ("Time limits for HTTP", http::TIME_LIMITS),
     ("Logging", logs::KEYS),
     ("Clustering", cluster::KEYS),
+    ("Scheduling and failover", balance::KEYS),
     ("Definitions, storage and tracing", own::KEYS),
     ("Other RabbitMQ keys", accepted::KEYS),
 ];

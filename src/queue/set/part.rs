@@ -72,6 +72,14 @@ impl SetMachine {
         Some(self.queues.get(&queue)?.part_status(&self.context))
     }
 
+    /// Returns whether a consumer has exclusive use of a queue's partition.
+    #[must_use]
+    pub fn has_exclusive_consumer(&self, queue: QueueId) -> bool {
+        self.queues
+            .get(&queue)
+            .is_some_and(|queue| queue.exclusive.is_some())
+    }
+
     /// For every queue in this broker set, whether its partition is sealed and whether it is held.
     pub fn part_flags(&self) -> impl Iterator<Item = (QueueId, (bool, bool))> + '_ {
         let queues = self.queues.iter();

@@ -30,6 +30,7 @@ pub(super) struct Batches<R> {
     /// Callers that wait for a reply, by rising sequence number.
     pub replies: VecDeque<(u64, oneshot::Sender<R>)>,
     pub latency: Latency,
+    pub sent_bytes: u64,
     pub withdrawals: Withdrawals,
 }
 
@@ -65,6 +66,7 @@ impl<R> Default for Batches<R> {
             sent: VecDeque::new(),
             replies: VecDeque::new(),
             latency: Latency::default(),
+            sent_bytes: 0,
             withdrawals: Withdrawals::default(),
         }
     }
@@ -104,6 +106,7 @@ impl<R> Batches<R> {
     pub fn send(&mut self, set: SetId, stamp: Millis, sent_at: Option<Instant>) -> Option<Bytes> {
         let mut batch = self.closed.pop_front()?;
         self.closed_bytes -= batch.payload.len();
+        self.sent_bytes += batch.payload.len() as u64;
         self.withdrawals
             .apply(set, batch.seqs.clone(), &mut batch.payload);
         let is_valid = restamp(&mut batch.payload, stamp);

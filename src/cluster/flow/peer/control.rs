@@ -2,6 +2,7 @@
 
 use bytes::{BufMut, Bytes};
 
+use crate::run::load::report::{ClusterLoad, Decision, LoadReport, Wire};
 use crate::run::neighbours::NodeIdentity;
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, NodeId, SetId};
@@ -82,6 +83,15 @@ pub enum PeerRequest {
         /// The set that the queue leaves.
         set: SetId,
     },
+    /// Lets the controller schedule a queue again that an operator has placed.
+    Release {
+        /// Vhost.
+        vhost: String,
+        /// Queue.
+        queue: String,
+    },
+    /// A node's periodic load report to the controller. See `run::load`.
+    Load(Box<LoadReport>),
     /// Requests this node's statistics. The payload is opaque to this layer.
     Stats(Bytes),
 }
@@ -117,6 +127,8 @@ pub enum PeerResponse {
     Text(String),
     /// The request was rejected for this reason.
     Refused(String),
+    /// The response to `Load`: the controller's summary, and the decisions that the sender does not know yet.
+    Load(Box<ClusterLoad>, Vec<Decision>),
     /// The response to `Stats`.
     Stats(Bytes),
 }
@@ -208,6 +220,15 @@ impl PeerRequest {
                 out.put_u8(40);
                 out.put_u32_le(set.0);
             }
+            Self::Load(report) => {
+                out.put_u8(80);
+                report.put(&mut out);
+            }
+            Self::Release { vhost, queue } => {
+                out.put_u8(81);
+                put_text(&mut out, vhost);
+                put_text(&mut out, queue);
+            }
             Self::Stats(request) => {
                 out.put_u8(32);
                 out.put_blob(request);
@@ -276,6 +297,11 @@ impl PeerRequest {
                 }
             }
             32 => Self::Stats(Bytes::copy_from_slice(reader.blob()?)),
+            80 => Self::Load(Box::new(Wire::get(&mut reader)?)),
+            81 => Self::Release {
+                vhost: reader.text()?,
+                queue: reader.text()?,
+            },
             40 => Self::Flush {
                 set: SetId(reader.u32()?),
             },
@@ -335,6 +361,11 @@ impl PeerResponse {
                 out.put_u8(4);
                 put_text(&mut out, reason);
             }
+            Self::Load(summary, decisions) => {
+                out.put_u8(80);
+                summary.put(&mut out);
+                decisions.put(&mut out);
+            }
             Self::Stats(stats) => {
                 out.put_u8(32);
                 out.put_blob(stats);
@@ -374,6 +405,7 @@ impl PeerResponse {
             3 => Self::Text(reader.text()?),
             4 => Self::Refused(reader.text()?),
             32 => Self::Stats(Bytes::copy_from_slice(reader.blob()?)),
+            80 => Self::Load(Box::new(Wire::get(&mut reader)?), Wire::get(&mut reader)?),
             5 => Self::Acknowledged,
             6 => Self::Level(ClusterLevel(reader.u8()?)),
             7 => {
@@ -401,6 +433,9 @@ fn describe_change(request: &PeerRequest) -> Option<String> {
         PeerRequest::Forget { node } => format!("forget node {}", Name(node)),
         PeerRequest::Place { vhost, queue, .. } => {
             format!("move queue {} in vhost {}", Name(queue), Name(vhost))
+        }
+        PeerRequest::Release { vhost, queue } => {
+            format!("release queue {} in vhost {}", Name(queue), Name(vhost))
         }
         _ => return None,
     })

@@ -6,11 +6,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Cluster, MoveError};
+use crate::flow::outbox::SetUnavailable;
 use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use crate::run::placement::has_quorum;
-use leveret_base::SetId;
+use leveret_base::{QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, PartStatus, QueueConfig};
-use leveret_topology::{Part, PartState, QueueKind, QueueRecord, SetRecord};
+use leveret_topology::{
+    Part, PartState, QueueKind, QueueRecord, SchedulingCommand, SetRecord, TopologyCommand,
+};
 
 /// Time limit for a whole request. A move that has begun by then is completed in the background.
 const PLACE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -99,6 +102,37 @@ impl Cluster {
             Ok(Err(error)) => refused(error),
             Err(_) => refused(MoveError::TimedOut),
         }
+    }
+
+    /// Handles [`PeerRequest::Release`].
+    pub(in crate::run) async fn unpin_queue(
+        &self,
+        vhost: &str,
+        name: &str,
+    ) -> Result<PeerResponse, SetUnavailable> {
+        self.topology_barrier().await?;
+        let title = format!("queue '{name}' in vhost '{vhost}'");
+        let found = self
+            .topology
+            .read(|topology| Some(topology.queue(vhost, name)?.id));
+        let Some(queue) = found else {
+            return Ok(PeerResponse::Refused(format!(
+                "cannot release {title}: {}",
+                MoveError::NoSuchQueue
+            )));
+        };
+        self.pin(queue, false).await?;
+        Ok(PeerResponse::Text(format!(
+            "the controller may move {title}"
+        )))
+    }
+
+    async fn pin(&self, queue: QueueId, pinned: bool) -> Result<(), SetUnavailable> {
+        if self.supports_ordered_moves() {
+            let command = TopologyCommand::Scheduling(SchedulingCommand::Pin { queue, pinned });
+            self.submit_topology_command(&command).await?;
+        }
+        Ok(())
     }
 
     /// Returns the response of the topology's leader, or `None` if that is this node or cannot be reached.

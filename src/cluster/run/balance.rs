@@ -1,0 +1,5 @@
+//! Load-based scheduling of queues.
+
+mod options;
+
+pub use self::options::{BalanceMode, BalanceOptions};

@@ -1,0 +1,256 @@
+//! Load reports. Each node reports its resources and the load of the sets that it leads to the controller, and gets a summary of the whole
+//! cluster in return. Reports bypass the topology's log, and are sent from feature level 6 on.
+//!
+//! The controller schedules by the reports ([`super::balance`], [`super::planner`]). Every node places new queues by the summary, learns
+//! the other nodes' alarms from it, and keeps a copy of the controller's recent decisions.
+
+pub(crate) mod history;
+pub(crate) mod report;
+mod sampler;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout};
+
+use self::history::{LoadHistory, REPORT_VALID};
+use self::report::{ClusterLoad, Decision, LoadReport, NodeResources};
+use self::sampler::Sampler;
+use super::balance::BalanceMode;
+use super::start::Cluster;
+use crate::flow::peer::control::{PeerRequest, PeerResponse};
+use leveret_base::{Clock, ClusterLevel, Millis, NodeId, SetId, WallClock};
+use leveret_raft::Group;
+
+const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(1);
+const SAMPLES_PER_WINDOW: u32 = 12;
+/// The number of decisions that each node remembers.
+const DECISIONS_MAX: usize = 100;
+
+/// The load figures that [`super::planner`] uses. Shares are in percent, and unknown values are absent.
+#[derive(Clone, Debug, Default)]
+pub struct PlannerInput {
+    pub disk_used: BTreeMap<NodeId, u8>,
+    pub disk_free: BTreeMap<NodeId, u64>,
+    /// The average CPU use of each node.
+    pub cpu: BTreeMap<NodeId, u8>,
+    /// The disk space of one replica of each broker set.
+    pub set_bytes: BTreeMap<SetId, u64>,
+    pub utilisation: BTreeMap<SetId, u8>,
+    /// The bytes per second that each node's clients send to each broker set.
+    pub sent: BTreeMap<SetId, BTreeMap<NodeId, u64>>,
+    /// Whether `leveret.cluster.balance` is `on`, and the reports are complete.
+    pub may_balance: bool,
+}
+
+/// This node's part in load reporting.
+#[derive(Default)]
+pub(super) struct LoadState {
+    resources: Mutex<NodeResources>,
+    alarms_changed: Notify,
+    /// The last summary, and the time at which it arrived.
+    summary: watch::Sender<Option<(Instant, Arc<ClusterLoad>)>>,
+    decisions: Mutex<VecDeque<Decision>>,
+    /// Present while this node is the controller.
+    history: Mutex<Option<LoadHistory>>,
+}
+
+impl LoadState {
+    fn last_decision(&self) -> Millis {
+        self.decisions
+            .lock()
+            .back()
+            .map_or(Millis(0), |last| last.at)
+    }
+
+    fn remember(&self, decision: Decision) {
+        let mut decisions = self.decisions.lock();
+        if decisions.back().is_none_or(|last| last.at < decision.at) {
+            decisions.push_back(decision);
+        }
+        if decisions.len() > DECISIONS_MAX {
+            decisions.pop_front();
+        }
+    }
+}
+
+/// Reports to the controller until the node stops.
+pub async fn run(cluster: Arc<Cluster>) {
+    let mut sampler = Sampler::new(Instant::now());
+    let sample_interval = cluster.options.balance.window / SAMPLES_PER_WINDOW;
+    loop {
+        let next = Instant::now() + cluster.report_interval();
+        cluster.advance_history();
+        if cluster.topology.read(|topology| topology.level()) >= ClusterLevel::SIXTH {
+            let report = LoadReport {
+                node: cluster.node(),
+                resources: *cluster.load.resources.lock(),
+                leads: cluster.led_sets(),
+                sample: sampler.sample_if_due(&cluster, sample_interval),
+                last_decision: cluster.load.last_decision(),
+            };
+            cluster.send_report(report).await;
+        }
+        drop(tokio::time::timeout_at(next, cluster.load.alarms_changed.notified()).await);
+    }
+}
+
+impl Cluster {
+    /// Sets the resources that this node reports. A change of an alarm is reported at once.
+    pub fn set_resources(&self, now: NodeResources) {
+        let before = std::mem::replace(&mut *self.load.resources.lock(), now);
+        if (before.memory_alarm, before.disk_alarm) != (now.memory_alarm, now.disk_alarm) {
+            self.load.alarms_changed.notify_one();
+        }
+    }
+
+    /// Returns the controller's view of the cluster, unless the controller has not responded recently.
+    #[must_use]
+    pub fn load(&self) -> Option<Arc<ClusterLoad>> {
+        let (at, summary) = self.load.summary.borrow().clone()?;
+        (at.elapsed() < REPORT_VALID).then_some(summary)
+    }
+
+    /// Completes when the next summary has arrived.
+    pub async fn load_updated(&self) {
+        // The sender lives as long as `self`.
+        drop(self.load.summary.subscribe().changed().await);
+    }
+
+    /// Returns the controller's recent decisions, oldest first.
+    #[must_use]
+    pub fn decisions(&self) -> Vec<Decision> {
+        self.load.decisions.lock().iter().cloned().collect()
+    }
+
+    /// Returns the broker sets that this node leads.
+    #[must_use]
+    pub fn led_sets(&self) -> Vec<SetId> {
+        let led = self
+            .sets()
+            .filter(|(_, handle)| handle.group().is_some_and(Group::is_leader));
+        led.map(|(set, _)| set).collect()
+    }
+
+    /// Remembers a decision of this node's controller for `leveret cluster status` and the API. The caller logs it.
+    pub(super) fn record_decision(&self, text: String) {
+        let at = WallClock.now().max(Millis(self.load.last_decision().0 + 1));
+        self.load.remember(Decision { at, text });
+    }
+
+    pub(super) fn report_interval(&self) -> Duration {
+        (self.options.balance.window / SAMPLES_PER_WINDOW).min(REPORT_INTERVAL_MAX)
+    }
+
+    /// Reads the reports. Returns `None` unless this node is the controller.
+    pub(super) fn with_history<T>(&self, read: impl FnOnce(&LoadHistory) -> T) -> Option<T> {
+        self.load.history.lock().as_ref().map(read)
+    }
+
+    /// Returns the load figures for the planner. They are empty unless this node is the controller.
+    pub(super) fn planner_input(&self) -> PlannerInput {
+        let input = self.with_history(|history| {
+            let summary = self.summarise(history);
+            let mut input = PlannerInput {
+                sent: history.sent(),
+                may_balance: summary.waiting.is_empty()
+                    && self.options.balance.mode == BalanceMode::On,
+                ..PlannerInput::default()
+            };
+            for (node, resources) in &summary.nodes {
+                input.disk_used.insert(*node, summary.disk_used(&[*node]));
+                input.disk_free.insert(*node, resources.disk_free);
+                input.cpu.insert(*node, resources.cpu);
+            }
+            for load in &summary.sets {
+                input.set_bytes.insert(load.set, load.log_bytes);
+                input
+                    .utilisation
+                    .insert(load.set, u8::try_from(load.utilisation).unwrap_or(u8::MAX));
+            }
+            input
+        });
+        input.unwrap_or_default()
+    }
+
+    /// Starts, trims or drops the history, depending on whether this node is the controller.
+    fn advance_history(&self) {
+        let sets: Vec<SetId> = self
+            .topology
+            .read(|topology| topology.sets().map(|set| set.id).collect());
+        let supported = self.topology.read(|topology| topology.level()) >= ClusterLevel::SIXTH;
+        let (mut history, now) = (self.load.history.lock(), Instant::now());
+        if !supported || !self.topology_group.is_leader() {
+            *history = None;
+            return;
+        }
+        let window = self.options.balance.window;
+        history
+            .get_or_insert_with(|| LoadHistory::new(now, window))
+            .advance(&sets, now);
+    }
+
+    pub(super) fn summarise(&self, history: &LoadHistory) -> ClusterLoad {
+        let nodes = history.nodes(Instant::now());
+        let (members, level) = self.topology.read(|topology| {
+            let members = topology.nodes().filter(|node| !node.is_leaving());
+            (members.count(), topology.level())
+        });
+        let missing = members.saturating_sub(nodes.len());
+        let waiting = if history.since.elapsed() < self.options.balance.window {
+            "the controller is collecting its first load reports".to_owned()
+        } else if level < self.options.upgrades.supported {
+            "an upgrade is in progress".to_owned()
+        } else if missing * 10 > members {
+            format!("{missing} of {members} nodes send no load reports")
+        } else {
+            String::new()
+        };
+        ClusterLoad {
+            mode: self.options.balance.mode.name().to_owned(),
+            waiting,
+            nodes,
+            sets: history.sets().map(|set| set.load).collect(),
+        }
+    }
+
+    async fn send_report(&self, report: LoadReport) -> Option<()> {
+        let leader = self.topology_group.leader()?;
+        let response = if leader == self.node() {
+            self.handle_load_report(report)
+        } else {
+            let links = &self.options.links;
+            let address = links.address(leader)?;
+            let request = links.control(&address, PeerRequest::Load(Box::new(report)).encode());
+            PeerResponse::decode(&timeout(REPORT_INTERVAL_MAX, request).await.ok()?.ok()?).ok()?
+        };
+        if let PeerResponse::Load(summary, decisions) = response {
+            decisions
+                .into_iter()
+                .for_each(|decision| self.load.remember(decision));
+            self.load
+                .summary
+                .send_replace(Some((Instant::now(), Arc::new(*summary))));
+        }
+        Some(())
+    }
+
+    /// Handles [`PeerRequest::Load`]. A new controller sends no summary until all nodes have had time to report their alarms.
+    pub(super) fn handle_load_report(&self, report: LoadReport) -> PeerResponse {
+        let mut history = self.load.history.lock();
+        let Some(history) = history.as_mut() else {
+            return PeerResponse::Refused("this node does not lead the topology".to_owned());
+        };
+        let mut decisions = self.decisions();
+        decisions.retain(|decision| decision.at > report.last_decision);
+        history.record(report, Instant::now());
+        let members = self.topology.read(|topology| topology.nodes().count());
+        if history.since.elapsed() < REPORT_VALID && history.nodes(Instant::now()).len() < members {
+            return PeerResponse::Acknowledged;
+        }
+        PeerResponse::Load(Box::new(self.summarise(history)), decisions)
+    }
+}

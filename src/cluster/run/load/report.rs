@@ -1,0 +1,275 @@
+//! The load report that each node sends to the controller, and the summary that it gets in return.
+
+use bytes::BufMut;
+
+use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::{Millis, NodeId, QueueId, SetId};
+
+/// The state of a node's CPU, disk and alarms.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeResources {
+    /// The process's CPU time, in percent of its cores.
+    pub cpu: u8,
+    /// The used share of the disk, in percent. The disk alarm is raised at 100.
+    pub disk_used: u8,
+    /// The bytes that can be written before the disk alarm is raised.
+    pub disk_free: u64,
+    /// Whether the memory alarm is raised.
+    pub memory_alarm: bool,
+    /// Whether the disk alarm is raised.
+    pub disk_alarm: bool,
+}
+
+/// The load of a broker set, as its leader measures it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SetLoad {
+    /// The broker set.
+    pub set: SetId,
+    /// The largest of three shares, in percent: time spent applying, time spent writing, and the rate against `set_capacity`.
+    pub utilisation: u64,
+    /// Publishes and deliveries per second.
+    pub rate: u64,
+    /// The mean time to write and sync entries, in microseconds.
+    pub commit_micros: u64,
+    /// The body bytes of its ready and leased messages.
+    pub live_bytes: u64,
+    /// The disk space that one replica's log uses.
+    pub log_bytes: u64,
+}
+
+/// The load of one partition of a queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueLoad {
+    pub queue: QueueId,
+    /// Publishes and deliveries per second, rounded up.
+    pub rate: u64,
+    pub has_publishes: bool,
+    pub has_exclusive_consumer: bool,
+    pub is_empty: bool,
+}
+
+/// A node's measurements over one sampling interval.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LoadSample {
+    /// The sets that it leads, each with its busiest queues.
+    pub sets: Vec<(SetLoad, Vec<QueueLoad>)>,
+    /// The bytes per second that its clients sent to each set.
+    pub sent: Vec<(SetId, u64)>,
+}
+
+/// A node's report to the controller.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LoadReport {
+    /// The sender.
+    pub node: NodeId,
+    /// Its resources.
+    pub resources: NodeResources,
+    /// The broker sets that it leads now.
+    pub leads: Vec<SetId>,
+    /// A new sample, if one is due.
+    pub sample: Option<LoadSample>,
+    /// The time of the newest decision that the sender knows.
+    pub last_decision: Millis,
+}
+
+/// A decision of the controller, with the figures that led to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Decision {
+    /// The time of the decision. No two decisions have the same.
+    pub at: Millis,
+    /// The description that was logged.
+    pub text: String,
+}
+
+/// The controller's view of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterLoad {
+    /// The controller's `leveret.cluster.balance`.
+    pub mode: String,
+    /// The reason why the controller makes no load decisions at present. Empty if there is none.
+    pub waiting: String,
+    /// The nodes that have reported recently.
+    pub nodes: Vec<(NodeId, NodeResources)>,
+    /// The average load of the broker sets for which there are samples.
+    pub sets: Vec<SetLoad>,
+}
+
+impl ClusterLoad {
+    /// Returns the resources of a node that has reported recently.
+    #[must_use]
+    pub fn node(&self, node: NodeId) -> Option<&NodeResources> {
+        let found = self.nodes.iter().find(|(id, _)| *id == node);
+        found.map(|(_, resources)| resources)
+    }
+
+    /// Returns the load of a broker set.
+    #[must_use]
+    pub fn set(&self, set: SetId) -> Option<&SetLoad> {
+        self.sets.iter().find(|load| load.set == set)
+    }
+
+    /// Returns the used share of the fullest disk among `members`. It is 100 exactly if one of them has a disk alarm.
+    #[must_use]
+    pub fn disk_used(&self, members: &[NodeId]) -> u8 {
+        let used = |node: &NodeResources| match node.disk_alarm {
+            true => 100,
+            false => node.disk_used.min(99),
+        };
+        let members = members.iter().filter_map(|node| self.node(*node));
+        members.map(used).max().unwrap_or(0)
+    }
+}
+
+/// A value in a load report or a summary.
+pub trait Wire: Sized {
+    fn put(&self, out: &mut Vec<u8>);
+    fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated>;
+}
+
+/// Implements [`Wire`] for a type that is written as one varint.
+macro_rules! wire_number {
+    ($($type:ty: $to:expr, $from:expr;)*) => {$(
+        impl Wire for $type {
+            fn put(&self, out: &mut Vec<u8>) {
+                let to: fn(Self) -> u64 = $to;
+                out.put_varint(to(*self));
+            }
+
+            fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+                let from: fn(u64) -> Option<Self> = $from;
+                from(reader.varint()?).ok_or(Truncated)
+            }
+        }
+    )*};
+}
+
+wire_number! {
+    u64: |value| value, Some;
+    u8: u64::from, |value| value.try_into().ok();
+    bool: u64::from, |value| Some(value != 0);
+    Millis: |time| time.0, |value| Some(Millis(value));
+    NodeId: |id| id.0, |value| Some(NodeId(value));
+    QueueId: |id| id.0, |value| Some(QueueId(value));
+    SetId: |id| id.0.into(), |value| value.try_into().ok().map(SetId);
+}
+
+/// Implements [`Wire`] for structures, which are written as their fields in this order.
+macro_rules! wire_fields {
+    ($($type:ty: $($field:ident),*;)*) => {$(
+        impl Wire for $type {
+            fn put(&self, out: &mut Vec<u8>) {
+                $(self.$field.put(out);)*
+            }
+
+            fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+                Ok(Self { $($field: Wire::get(reader)?),* })
+            }
+        }
+    )*};
+}
+
+wire_fields! {
+    NodeResources: cpu, disk_used, disk_free, memory_alarm, disk_alarm;
+    SetLoad: set, utilisation, rate, commit_micros, live_bytes, log_bytes;
+    QueueLoad: queue, rate, has_publishes, has_exclusive_consumer, is_empty;
+    LoadSample: sets, sent;
+    LoadReport: node, resources, leads, sample, last_decision;
+    Decision: at, text;
+    ClusterLoad: mode, waiting, nodes, sets;
+}
+
+impl Wire for String {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_blob(self.as_bytes());
+    }
+
+    fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+        reader.text()
+    }
+}
+
+impl<A: Wire, B: Wire> Wire for (A, B) {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.put(out);
+        self.1.put(out);
+    }
+
+    fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+        Ok((A::get(reader)?, B::get(reader)?))
+    }
+}
+
+impl<T: Wire> Wire for Option<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_u8(u8::from(self.is_some()));
+        if let Some(value) = self {
+            value.put(out);
+        }
+    }
+
+    fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+        reader.flag()?.then(|| T::get(reader)).transpose()
+    }
+}
+
+impl<T: Wire> Wire for Vec<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_varint(self.len() as u64);
+        for item in self {
+            item.put(out);
+        }
+    }
+
+    fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+        let mut items = Self::new();
+        for _ in 0..reader.varint()? {
+            items.push(T::get(reader)?);
+        }
+        Ok(items)
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_report_survives_encoding_and_a_truncated_one_is_an_error() {
+        let set = SetLoad {
+            set: SetId(7),
+            utilisation: 180,
+            rate: 9_000,
+            commit_micros: 400,
+            live_bytes: 1 << 40,
+            log_bytes: 1 << 41,
+        };
+        let queue = QueueLoad {
+            queue: QueueId(300),
+            rate: 8_000,
+            has_publishes: true,
+            ..QueueLoad::default()
+        };
+        let report = LoadReport {
+            node: NodeId(2_000),
+            resources: NodeResources {
+                cpu: 3,
+                disk_used: 99,
+                disk_free: 5,
+                memory_alarm: false,
+                disk_alarm: true,
+            },
+            leads: vec![SetId(7)],
+            sample: Some(LoadSample {
+                sets: vec![(set, vec![queue])],
+                sent: vec![(SetId(1), 77)],
+            }),
+            last_decision: Millis(1 << 42),
+        };
+        let mut bytes = Vec::new();
+        report.put(&mut bytes);
+        assert_eq!(LoadReport::get(&mut Reader::new(&bytes)), Ok(report));
+        for length in 0..bytes.len() {
+            assert!(LoadReport::get(&mut Reader::new(&bytes[..length])).is_err());
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! The state and the queue options that the controller's scheduling depends on (feature level 6).
+
+use std::collections::BTreeSet;
+
+use bytes::BufMut;
+
+use super::Topology;
+use super::command::{CodecError, TopologyReply};
+use super::record::QueueRecord;
+use super::table::text;
+use leveret_base::coding::{Reader, Writer};
+use leveret_base::{QueueId, SetId};
+
+/// A change to the scheduling state. The reply is `Done`, also if the subject no longer exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SchedulingCommand {
+    /// Marks a broker set as having lost its quorum, or as having regained it.
+    MarkUnavailable { set: SetId, unavailable: bool },
+    /// Keeps a queue in the broker sets that an operator chose, or releases it to the controller.
+    Pin { queue: QueueId, pinned: bool },
+}
+
+/// What happens to a queue whose broker set has lost its quorum: the policy key `failover`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailoverMode {
+    /// A new partition takes the publishes, and delivers after the old one.
+    Ordered,
+    /// A new partition takes the publishes, and delivers at once.
+    Available,
+    /// Publishers wait until the set returns.
+    Wait,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Scheduling {
+    pub unavailable: BTreeSet<SetId>,
+    pub pinned: BTreeSet<QueueId>,
+}
+
+impl SchedulingCommand {
+    pub(super) fn encode(self, out: &mut impl BufMut) {
+        let (tag, id, flag) = match self {
+            Self::MarkUnavailable { set, unavailable } => (1, u64::from(set.0), unavailable),
+            Self::Pin { queue, pinned } => (2, queue.0, pinned),
+        };
+        out.put_u8(tag);
+        out.put_varint(id);
+        out.put_flag(flag);
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Ok(match reader.u8()? {
+            1 => Self::MarkUnavailable {
+                set: get_set(reader)?,
+                unavailable: reader.flag()?,
+            },
+            2 => Self::Pin {
+                queue: QueueId(reader.varint()?),
+                pinned: reader.flag()?,
+            },
+            other => return Err(CodecError::UnknownTag(other)),
+        })
+    }
+}
+
+fn get_set(reader: &mut Reader<'_>) -> Result<SetId, CodecError> {
+    let id = u32::try_from(reader.varint()?);
+    id.map(SetId).map_err(|_| CodecError::Inconsistent)
+}
+
+fn set_membership<T: Ord>(all: &mut BTreeSet<T>, value: T, is_member: bool) -> bool {
+    match is_member {
+        true => all.insert(value),
+        false => all.remove(&value),
+    }
+}
+
+impl QueueRecord {
+    /// Returns the number of partitions over which the controller may spread the queue. It is at least what `x-parts` requests.
+    #[must_use]
+    pub fn max_parts(&self) -> usize {
+        let allowed = self.min_of_argument_and_policy("max-parts");
+        let allowed = allowed.and_then(|parts| usize::try_from(parts).ok());
+        allowed
+            .unwrap_or(1)
+            .max(Self::requested_parts(&self.arguments))
+    }
+
+    /// Returns the queue's `failover` policy. By default, only a queue that may be spread gives up its order.
+    #[must_use]
+    pub fn failover_mode(&self) -> FailoverMode {
+        match self.policy("failover").and_then(text) {
+            Some(b"wait") => FailoverMode::Wait,
+            Some(b"available") => FailoverMode::Available,
+            None if self.max_parts() > 1 => FailoverMode::Available,
+            _ => FailoverMode::Ordered,
+        }
+    }
+}
+
+impl Topology {
+    /// Returns whether the controller has found that a broker set has no quorum.
+    #[must_use]
+    pub fn is_unavailable(&self, set: SetId) -> bool {
+        self.scheduling.unavailable.contains(&set)
+    }
+
+    /// Returns the broker sets that have no quorum, in the controller's view.
+    #[must_use]
+    pub fn unavailable_sets(&self) -> &BTreeSet<SetId> {
+        &self.scheduling.unavailable
+    }
+
+    /// Returns whether clients go on without the partition of `queue` in `set`: that set is unavailable, and another partition is not.
+    #[must_use]
+    pub fn skips_part(&self, queue: QueueId, set: SetId) -> bool {
+        let has_other = |record: &QueueRecord| record.sets().any(|set| !self.is_unavailable(set));
+        self.is_unavailable(set) && self.queue_by_id(queue).is_none_or(has_other)
+    }
+
+    /// Returns whether an operator has placed the queue.
+    #[must_use]
+    pub fn is_pinned(&self, queue: QueueId) -> bool {
+        self.scheduling.pinned.contains(&queue)
+    }
+
+    /// Returns the queues that an operator has placed.
+    pub fn pinned_queues(&self) -> impl Iterator<Item = &QueueRecord> {
+        let pinned = self.scheduling.pinned.iter();
+        pinned.filter_map(|id| self.queue_by_id(*id))
+    }
+
+    pub(super) fn change_scheduling(&mut self, command: SchedulingCommand) -> TopologyReply {
+        let changed = match command {
+            SchedulingCommand::MarkUnavailable { set, unavailable } => {
+                let unavailable = unavailable && self.sets.contains_key(&set);
+                let changed = set_membership(&mut self.scheduling.unavailable, set, unavailable);
+                // Consumers attach to the partitions that they skipped.
+                self.parts_version += u64::from(changed);
+                changed
+            }
+            SchedulingCommand::Pin { queue, pinned } => {
+                let pinned = pinned && self.queues.contains_key(&queue);
+                set_membership(&mut self.scheduling.pinned, queue, pinned)
+            }
+        };
+        if changed {
+            self.bump_version();
+        }
+        TopologyReply::Done
+    }
+
+    /// Pins the queues that an operator spread below feature level 6, so that the controller does not gather them.
+    pub(super) fn pin_spread_queues(&mut self) {
+        let spread = self.queues.values();
+        let spread = spread.filter(|queue| queue.active_sets().count() > queue.max_parts());
+        self.scheduling.pinned.extend(spread.map(|queue| queue.id));
+    }
+
+    pub(super) fn put_scheduling(&self, out: &mut Vec<u8>) {
+        out.put_varint(self.scheduling.unavailable.len() as u64);
+        for set in &self.scheduling.unavailable {
+            out.put_varint(u64::from(set.0));
+        }
+        out.put_varint(self.scheduling.pinned.len() as u64);
+        for queue in &self.scheduling.pinned {
+            out.put_varint(queue.0);
+        }
+    }
+
+    pub(super) fn get_scheduling(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
+        for _ in 0..reader.varint()? {
+            self.scheduling.unavailable.insert(get_set(reader)?);
+        }
+        for _ in 0..reader.varint()? {
+            self.scheduling.pinned.insert(QueueId(reader.varint()?));
+        }
+        Ok(())
+    }
+}
