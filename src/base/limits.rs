@@ -69,5 +69,5 @@ pub const RETAINED_IN_FLIGHT_MAX: usize = 32;
 /// Bytes read ahead when a delivery misses the tail cache.
 pub const READ_AHEAD_BYTES: usize = 1024 * 1024;
 
-/// The largest `max-parts`: the number of partitions over which the controller may spread a queue.
+/// Maximum number of partitions of one queue.
 pub const PARTS_MAX: u64 = 64;

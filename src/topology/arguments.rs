@@ -14,8 +14,8 @@ use super::table::{format_value, integer, lookup, text, view};
 use leveret_amqp::value::type_name;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::{
-    RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN, TTL_MS_MAX, VISIBILITY_TIMEOUT_MS_MAX,
-    VISIBILITY_TIMEOUT_MS_MIN,
+    PARTS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN, TTL_MS_MAX,
+    VISIBILITY_TIMEOUT_MS_MAX, VISIBILITY_TIMEOUT_MS_MIN,
 };
 use leveret_base::{BrokerError, ClusterLevel, Millis};
 
@@ -48,8 +48,6 @@ const LOCATORS: &[&[u8]] = &[b"client-local", b"balanced", b"random", b"least-le
 const OVERFLOWS: &[&[u8]] = &[b"drop-head", b"reject-publish", b"reject-publish-dlx"];
 const STRATEGIES: &[&[u8]] = &[b"at-most-once", b"at-least-once"];
 const TEN_YEARS: u64 = TTL_MS_MAX;
-/// Maximum number of partitions of one queue.
-const PARTS_MAX: u64 = 64;
 
 /// A queue argument, the queue types that support it, and the rule for its value.
 type KnownArgument = (&'static str, u8, ArgumentRule);
