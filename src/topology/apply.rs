@@ -84,6 +84,7 @@ impl Topology {
             TopologyCommand::Members(command) => {
                 let before = self.level;
                 let reply = self.change_members(command);
+                self.update_layout();
                 if before < ClusterLevel::SIXTH && self.level >= ClusterLevel::SIXTH {
                     // Patterns that needed too many steps match from this level on, as they do on a replica that loads a snapshot.
                     self.match_all_policies();

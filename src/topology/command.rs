@@ -524,6 +524,7 @@ impl TopologyCommand {
     pub fn required_level(&self) -> ClusterLevel {
         match self {
             Self::Keys(_) | Self::UpdateQueue(_) | Self::SetAccount { .. } => ClusterLevel::FOURTH,
+            Self::Members(MembersCommand::SetProfile { .. }) => ClusterLevel::SIXTH,
             Self::PauseQueue(_) | Self::Scheduling(_) => ClusterLevel::SIXTH,
             _ => ClusterLevel::FIRST,
         }

@@ -23,6 +23,7 @@ mod exchange;
 mod exchange_record;
 mod groups;
 mod keys;
+mod layout;
 mod members;
 #[cfg(test)]
 mod members_test;
@@ -69,6 +70,7 @@ pub use exchange_record::history_queue;
 pub use exchange_record::{Exchange, ExchangeKind};
 pub use groups::GroupUsage;
 pub use keys::{AccessKey, KeyCommand};
+pub use layout::{Layout, NodeProfile, NodeRole, TOPOLOGY_VOTERS, ZONES_MIN, without_even_voter};
 pub use members::{Formation, MembersCommand, NodeRecord, NodeState, SetRecord};
 pub use password::{Hashing, hash_password};
 pub use pattern::{Pattern, PatternError};
@@ -101,6 +103,7 @@ pub struct Topology {
     version: u64,
     next_queue: u64,
     nodes: BTreeMap<NodeId, NodeRecord>,
+    layout: Layout,
     /// The highest node ID ever assigned.
     last_node: NodeId,
     /// The cluster's id; 0 until it is formed.
@@ -189,6 +192,7 @@ impl Topology {
             version: 0,
             next_queue: 1,
             nodes: BTreeMap::new(),
+            layout: Layout::default(),
             last_node: NodeId(0),
             cluster: 0,
             level: ClusterLevel::FIRST,

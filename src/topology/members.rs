@@ -9,6 +9,7 @@
 use bytes::BufMut;
 
 use super::command::{CodecError, Removed, TopologyReply};
+use super::layout::NodeProfile;
 use super::parts::{get_parts, put_parts};
 use super::record::Part;
 use super::{RetireSet, Runners, Topology, precondition};
@@ -203,6 +204,7 @@ impl Topology {
         for node in others {
             self.remove_node(node)?;
         }
+        self.update_layout();
         self.bump_version();
         Ok(founder)
     }
@@ -414,6 +416,8 @@ pub enum MembersCommand {
     RemoveNode { node: NodeId },
     /// Reply: `Done` or `Failed`.
     SetState { node: NodeId, state: NodeState },
+    /// Stores a node's zone, role and other placement settings (from feature level 6 on). Reply: `Done`.
+    SetProfile { node: NodeId, profile: NodeProfile },
     /// Declares a node lost, and deletes the objects owned by its incarnations up to this one. Reply: `Removed`.
     CloseNode { node: NodeId, incarnation: u64 },
     /// Creates (ID 0) or replaces a broker set. Reply: `Set` or `Failed`.
@@ -459,6 +463,11 @@ impl MembersCommand {
                 out.put_u8(4);
                 out.put_varint(node.0);
                 out.put_u8(state.encode());
+            }
+            Self::SetProfile { node, profile } => {
+                out.put_u8(50);
+                out.put_varint(node.0);
+                profile.encode(out);
             }
             Self::CloseNode { node, incarnation } => {
                 out.put_u8(5);
@@ -514,6 +523,10 @@ impl MembersCommand {
                 node: NodeId(reader.varint()?),
                 state: NodeState::decode(reader.u8()?)?,
             },
+            50 => Self::SetProfile {
+                node: NodeId(reader.varint()?),
+                profile: NodeProfile::decode(reader)?,
+            },
             5 => Self::CloseNode {
                 node: NodeId(reader.varint()?),
                 incarnation: reader.varint()?,
@@ -555,6 +568,7 @@ impl Topology {
             } => self.add_node(name, address, token),
             MembersCommand::RemoveNode { node } => self.remove_node(node),
             MembersCommand::SetState { node, state } => self.set_node_state(node, state),
+            MembersCommand::SetProfile { node, profile } => Ok(self.set_profile(node, profile)),
             MembersCommand::CloseNode { node, incarnation } => {
                 Ok(TopologyReply::Removed(self.close_node(node, incarnation)))
             }

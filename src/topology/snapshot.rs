@@ -116,6 +116,7 @@ impl Topology {
             }
         }
         if self.level >= ClusterLevel::SIXTH {
+            self.layout.encode(&mut out);
             self.put_pauses(&mut out);
             self.retirements.encode(&mut out);
             self.runners.encode(&mut out);
@@ -205,6 +206,7 @@ impl Topology {
             }
         }
         if version == VERSION {
+            topology.layout = super::Layout::decode(reader)?;
             topology.get_pauses(reader)?;
             topology.retirements = super::retirement::Retirements::decode(reader)?;
             topology.runners = super::Runners::decode(reader)?;

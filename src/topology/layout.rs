@@ -1,0 +1,309 @@
+//! The zones and roles of the nodes, and the size and number of the broker sets (feature level 6).
+//!
+//! Each node stores its own settings here as a [`NodeProfile`]. The values that apply to the whole cluster are derived from all profiles,
+//! so they do not depend on which node leads the topology:
+//!
+//! - The number of replicas changes only when all nodes have the same new value.
+//! - The number of sets per node is the largest that any node has configured. If none has, it is the cluster's default.
+//! - The default is fixed once. It follows the core count in a new cluster, and is 1 in a cluster that was upgraded.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::BufMut;
+
+use super::Topology;
+use super::command::{CodecError, TopologyReply};
+use super::members::{NodeRecord, SetRecord};
+use super::record::{QueueKind, QueueRecord};
+use super::table::{integer, lookup};
+use leveret_base::coding::{Reader, Writer};
+use leveret_base::{NodeId, QueueId, SetId};
+
+/// The number of voters in the topology, if there are enough nodes and the broker sets are no larger. Further nodes are learners.
+pub const TOPOLOGY_VOTERS: usize = 5;
+/// With fewer zones, one of them always holds half of a group's voters or more.
+pub const ZONES_MIN: usize = 3;
+const CORES_PER_SET: usize = 4;
+const DEFAULT_SETS_PER_NODE_MAX: usize = 8;
+
+/// Whether a node stores messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum NodeRole {
+    /// Serves clients, holds replicas and may vote in the topology.
+    #[default]
+    Storage,
+    /// Only serves clients.
+    Access,
+}
+
+impl NodeRole {
+    /// Its name in the configuration and the API.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Storage => "storage",
+            Self::Access => "access",
+        }
+    }
+}
+
+/// The settings of one node that affect the placement of replicas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeProfile {
+    /// `node_tags.zone`
+    pub zone: Option<String>,
+    /// `leveret.cluster.role`
+    pub role: NodeRole,
+    /// `leveret.cluster.replicas`
+    pub replicas: usize,
+    /// `leveret.cluster.sets_per_node`, if it is configured.
+    pub sets_per_node: Option<usize>,
+    /// The number of cores that the node may use.
+    pub cores: usize,
+}
+
+impl Default for NodeProfile {
+    fn default() -> Self {
+        Self {
+            zone: None,
+            role: NodeRole::Storage,
+            replicas: SetRecord::REPLICAS,
+            sets_per_node: None,
+            cores: 1,
+        }
+    }
+}
+
+fn get_count(reader: &mut Reader<'_>) -> Result<usize, CodecError> {
+    usize::try_from(reader.varint()?).map_err(|_| CodecError::Inconsistent)
+}
+
+impl NodeProfile {
+    pub(super) fn encode(&self, out: &mut impl BufMut) {
+        out.put_blob(self.zone.as_deref().unwrap_or_default().as_bytes());
+        out.put_flag(self.role == NodeRole::Access);
+        for count in [self.replicas, self.sets_per_node.unwrap_or(0), self.cores] {
+            out.put_varint(count as u64);
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Ok(Self {
+            zone: Some(reader.text()?).filter(|zone| !zone.is_empty()),
+            role: match reader.flag()? {
+                true => NodeRole::Access,
+                false => NodeRole::Storage,
+            },
+            replicas: get_count(reader)?,
+            sets_per_node: Some(get_count(reader)?).filter(|count| *count > 0),
+            cores: get_count(reader)?,
+        })
+    }
+}
+
+/// The profiles of the nodes, and the values that are in force for the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Layout {
+    /// The profile of each node that has stored one. Empty below feature level 6.
+    pub profiles: BTreeMap<NodeId, NodeProfile>,
+    /// The number of replicas of each broker set, if there are enough storage nodes.
+    pub replicas: usize,
+    /// The number of sets per node that applies if no node configures one. `None` until every node has stored its profile.
+    pub default_sets_per_node: Option<usize>,
+}
+
+impl Default for Layout {
+    fn default() -> Self {
+        Self {
+            profiles: BTreeMap::new(),
+            replicas: SetRecord::REPLICAS,
+            default_sets_per_node: None,
+        }
+    }
+}
+
+/// Returns the most voters that one zone may hold, so that the others are still a majority of `voters`.
+fn zone_limit(voters: usize) -> usize {
+    (voters.saturating_sub(1) / 2).max(1)
+}
+
+/// Returns `voters` without a last even voter, which adds no fault tolerance. Two voters stay, because the second holds a copy.
+#[must_use]
+pub fn without_even_voter(voters: usize) -> usize {
+    voters - usize::from(voters > 2 && voters.is_multiple_of(2))
+}
+
+impl Layout {
+    /// Returns a node's zone.
+    #[must_use]
+    pub fn zone(&self, node: NodeId) -> Option<&str> {
+        self.profiles.get(&node)?.zone.as_deref()
+    }
+
+    /// Returns a node's configured role.
+    #[must_use]
+    pub fn role(&self, node: NodeId) -> NodeRole {
+        let profile = self.profiles.get(&node);
+        profile.map_or(NodeRole::Storage, |profile| profile.role)
+    }
+
+    /// Returns true if a node has yet to store its profile, so that its zone and role are unknown.
+    #[must_use]
+    pub fn awaits_profile(&self, node: NodeId) -> bool {
+        !self.profiles.is_empty() && !self.profiles.contains_key(&node)
+    }
+
+    /// Returns the number of broker sets that the cluster should have for each active storage node.
+    #[must_use]
+    pub fn sets_per_node(&self) -> usize {
+        let configured = self.profiles.values().filter_map(|one| one.sets_per_node);
+        configured.max().or(self.default_sets_per_node).unwrap_or(1)
+    }
+
+    /// Returns the nodes that may hold replicas, without forgotten ones. If all nodes are access nodes, they must hold the replicas.
+    #[must_use]
+    pub fn storage_nodes(&self, nodes: &[NodeRecord]) -> Vec<NodeId> {
+        let staying = nodes.iter().filter(|node| !node.is_leaving());
+        let (storage, access): (Vec<_>, Vec<_>) = staying
+            .map(|node| node.id)
+            .partition(|node| self.role(*node) == NodeRole::Storage);
+        if storage.is_empty() { access } else { storage }
+    }
+
+    /// Returns how many of `nodes` each zone has. Nodes without a zone are left out.
+    #[must_use]
+    pub fn count_by_zone(&self, nodes: &[NodeId]) -> BTreeMap<&str, usize> {
+        let mut counts = BTreeMap::new();
+        for zone in nodes.iter().filter_map(|node| self.zone(*node)) {
+            *counts.entry(zone).or_default() += 1;
+        }
+        counts
+    }
+
+    /// Returns the zones whose loss would leave `voters` without a majority, each with the number of voters that it holds.
+    pub fn crowded_zones(&self, voters: &[NodeId]) -> impl Iterator<Item = (&str, usize)> {
+        let limit = zone_limit(voters.len());
+        let counts = self.count_by_zone(voters).into_iter();
+        counts.filter(move |(_, count)| *count > limit)
+    }
+
+    /// Returns the number of voters that would have to change zones for a group of `size` voters to survive the loss of any zone.
+    /// A node without a zone counts as a zone of its own.
+    #[must_use]
+    pub fn zone_excess(&self, voters: &[NodeId], size: usize) -> usize {
+        let counts = self.count_by_zone(voters).into_values();
+        counts
+            .map(|count| count.saturating_sub(zone_limit(size)))
+            .sum()
+    }
+
+    /// Returns the number of voters that a group should have when all `storage` nodes are available.
+    #[must_use]
+    pub fn voters_wanted(&self, set: SetId, storage: &[NodeId]) -> usize {
+        let limit = match set {
+            SetId::TOPOLOGY => TOPOLOGY_VOTERS.max(self.replicas),
+            _ => self.replicas,
+        };
+        let size = limit.min(storage.len());
+        if self.count_by_zone(storage).len() < ZONES_MIN {
+            return size;
+        }
+        // Four voters in three zones cannot survive the loss of every zone, but three can.
+        let size = without_even_voter(size);
+        let fits = storage.len() - self.zone_excess(storage, size) >= size;
+        // If two zones have one node each, the topology survives the loss of the third only with three voters.
+        if fits { size } else { size.min(self.replicas) }
+    }
+
+    /// Returns the number of voters below which a group tolerates fewer failures than it should.
+    #[must_use]
+    pub fn voters_needed(&self, set: SetId, storage: &[NodeId]) -> usize {
+        without_even_voter(self.voters_wanted(set, storage))
+    }
+
+    pub(super) fn encode(&self, out: &mut impl BufMut) {
+        out.put_varint(self.replicas as u64);
+        out.put_varint(self.default_sets_per_node.unwrap_or(0) as u64);
+        out.put_varint(self.profiles.len() as u64);
+        for (node, profile) in &self.profiles {
+            out.put_varint(node.0);
+            profile.encode(out);
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        let mut layout = Self {
+            replicas: get_count(reader)?,
+            default_sets_per_node: Some(get_count(reader)?).filter(|count| *count > 0),
+            profiles: BTreeMap::new(),
+        };
+        for _ in 0..reader.varint()? {
+            let node = NodeId(reader.varint()?);
+            layout.profiles.insert(node, NodeProfile::decode(reader)?);
+        }
+        Ok(layout)
+    }
+}
+
+impl Topology {
+    /// The zones and roles of the nodes, and the size and number of the broker sets.
+    #[must_use]
+    pub fn layout(&self) -> &Layout {
+        &self.layout
+    }
+
+    /// Returns the queues from this id on, for a scan that must not hold the topology for long.
+    pub fn queues_from(&self, first: QueueId) -> impl Iterator<Item = &QueueRecord> {
+        self.queues
+            .range(first..)
+            .map(|(_, queue)| Arc::as_ref(queue))
+    }
+
+    pub(super) fn set_profile(&mut self, node: NodeId, profile: NodeProfile) -> TopologyReply {
+        if self.nodes.contains_key(&node) {
+            self.layout.profiles.insert(node, profile);
+            self.bump_version();
+        }
+        TopologyReply::Done
+    }
+
+    /// Derives the cluster's values again, after a change of the members or their profiles.
+    pub(super) fn update_layout(&mut self) {
+        let (nodes, layout) = (&self.nodes, &mut self.layout);
+        layout.profiles.retain(|node, _| nodes.contains_key(node));
+        let staying = nodes.values().filter(|node| !node.is_leaving());
+        let profiles: Option<Vec<_>> = staying.map(|node| layout.profiles.get(&node.id)).collect();
+        let Some(profiles @ [first, ..]) = profiles.as_deref() else {
+            return;
+        };
+        if profiles.iter().all(|one| one.replicas == first.replicas) {
+            layout.replicas = first.replicas;
+        }
+        // An upgrade restarts or replaces every node, including the first.
+        let is_new =
+            nodes.contains_key(&NodeId(1)) && nodes.values().all(|node| node.incarnation <= 1);
+        let storage = profiles.iter().filter(|one| one.role == NodeRole::Storage);
+        let cores = storage.map(|one| one.cores).min().filter(|_| is_new);
+        let sets = (cores.unwrap_or(1) / CORES_PER_SET).clamp(1, DEFAULT_SETS_PER_NODE_MAX);
+        layout.default_sets_per_node.get_or_insert(sets);
+    }
+}
+
+impl QueueRecord {
+    /// Returns the number of replicas that the queue's arguments or policy ask for. If both do, the larger number applies.
+    #[must_use]
+    pub fn requested_replicas(&self) -> Option<usize> {
+        let (argument, policy_key) = match self.kind {
+            QueueKind::Quorum => ("x-quorum-initial-group-size", "target-group-size"),
+            QueueKind::Stream => ("x-initial-cluster-size", "initial-cluster-size"),
+            _ => return None,
+        };
+        let values = [lookup(&self.arguments, argument), self.policy(policy_key)];
+        let counts = values.into_iter().flatten().filter_map(integer);
+        usize::try_from(counts.max()?).ok()
+    }
+}
+
+#[cfg(test)]
+mod test;
