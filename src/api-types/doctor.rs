@@ -81,6 +81,8 @@ pub enum FindingKind {
     Shovel,
     /// Deliveries to a subscription's endpoint keep failing.
     Subscription,
+    /// Zones, roles or numbers of replicas give less protection than was configured.
+    Placement,
     /// A kind that only a newer release knows.
     #[serde(other)]
     Other,
@@ -101,7 +103,7 @@ impl Severity {
 
 impl FindingKind {
     /// All kinds.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Majority,
         Self::Node,
         Self::Disk,
@@ -114,6 +116,7 @@ impl FindingKind {
         Self::Voters,
         Self::Shovel,
         Self::Subscription,
+        Self::Placement,
         Self::Other,
     ];
 
@@ -132,6 +135,7 @@ impl FindingKind {
             Self::Voters => "voters",
             Self::Shovel => "shovel",
             Self::Subscription => "subscription",
+            Self::Placement => "placement",
             Self::Other => "other",
         }
     }

@@ -33,7 +33,6 @@ pub use run::level::{LevelError, UpgradeOptions};
 pub use run::load::report::{ClusterLoad, Decision, NodeResources, SetLoad};
 pub use run::other_clusters::find_member;
 pub use run::pause::PauseError;
-pub use run::planner::voters_needed;
 pub use run::rejoin::{
     JoinRequest, LeaveReason, MembershipError, MembershipStatus, leave, request_join,
 };

@@ -9,6 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use leveret_topology::{NodeProfile, NodeRole, SetRecord};
+
 use super::ANY;
 use super::keys::{ConfigKey, ignored, set, text};
 use super::value::{self, Expected};
@@ -39,8 +41,14 @@ pub struct ClusterConfig {
     pub tls: [Option<PathBuf>; 3],
     /// Interval and timeout of Raft heartbeats, in milliseconds. Default 100.
     pub heartbeat_ms: u64,
-    /// Broker sets per node. The controller creates missing sets but never removes any. Default 1.
+    /// Broker sets per node. The controller creates missing sets for this number. Default 1.
     pub sets_per_node: usize,
+    /// While this is true and `sets_per_node` is 1, a new cluster derives the number from its nodes' cores. Default true.
+    pub sets_follow_cores: bool,
+    /// Replicas of each broker set: 3, 5 or 7. A new value takes effect when all nodes have it. Default 3.
+    pub replicas: usize,
+    /// Whether this node holds replicas. Default storage.
+    pub role: NodeRole,
 }
 
 impl Default for ClusterConfig {
@@ -58,12 +66,17 @@ impl Default for ClusterConfig {
             tls: [None, None, None],
             heartbeat_ms: 100,
             sets_per_node: 1,
+            sets_follow_cores: true,
+            replicas: SetRecord::REPLICAS,
+            role: NodeRole::Storage,
         }
     }
 }
 
 /// Each broker set costs every member a heartbeat and a separate log.
 const SETS_PER_NODE_MAX: u64 = 64;
+/// Characters of `node_tags.zone` that identify the zone.
+const ZONE_LENGTH_MAX: usize = 255;
 
 pub(super) const UNSUPPORTED_DISCOVERY: &str =
     "only classic_config, DNS and Kubernetes peer discovery are supported";
@@ -203,12 +216,40 @@ pub(super) static KEYS: &[ConfigKey] = &[
     ),
     set(
         "leveret.cluster.sets_per_node",
-        "count",
-        "1",
-        "number of broker sets per active node; raising it creates sets, but lowering it removes none",
+        "count, or auto",
+        "auto",
+        "number of broker sets per active storage node; the largest number on any node applies. With `auto`, a new cluster gets one \
+         for every four cores, at most 8, and an upgraded cluster keeps 1",
         |d, _, v| {
-            let count = value::number(v, 1, SETS_PER_NODE_MAX)?;
-            d.cluster.config.sets_per_node = usize::try_from(count).unwrap_or(1);
+            let config = &mut d.cluster.config;
+            config.sets_follow_cores = v == "auto";
+            let count = match config.sets_follow_cores {
+                true => 1,
+                false => value::number(v, 1, SETS_PER_NODE_MAX).map_err(|number| format!("{number}, or auto"))?,
+            };
+            config.sets_per_node = usize::try_from(count).unwrap_or(1);
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.cluster.replicas",
+        "3, 5 or 7",
+        "3",
+        "number of replicas of each broker set; a new value takes effect when all nodes have it",
+        |d, _, v| {
+            let count = v.parse().ok().filter(|count| [3, 5, 7].contains(count));
+            d.cluster.config.replicas = count.ok_or("3, 5 or 7")?;
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.cluster.role",
+        "storage or access",
+        "storage",
+        "an `access` node serves clients, but holds no replicas of broker sets and does not vote in the topology",
+        |d, _, v| {
+            let mut roles = [NodeRole::Storage, NodeRole::Access].into_iter();
+            d.cluster.config.role = roles.find(|role| role.name() == v).ok_or("storage or access")?;
             Ok(None)
         },
     ),
@@ -313,6 +354,36 @@ fn with_port(host: &str, port: u16) -> String {
 }
 
 impl ClusterConfig {
+    /// Returns the settings that this node stores in the topology. Its zone is the tag `zone` among `node_tags`.
+    #[must_use]
+    pub fn profile(&self, node_tags: &[(String, String)]) -> NodeProfile {
+        let zone = node_tags.iter().find(|(name, _)| name == "zone");
+        let zone = zone.map(|(_, zone)| {
+            // A tab or a line break would corrupt the lines of `leveret cluster status`.
+            let printable = zone.chars().filter(|char| !char.is_control());
+            printable.take(ZONE_LENGTH_MAX).collect::<String>()
+        });
+        let is_configured = !self.sets_follow_cores || self.sets_per_node != 1;
+        NodeProfile {
+            zone: zone.filter(|zone| !zone.is_empty()),
+            role: self.role,
+            replicas: self.replicas,
+            sets_per_node: is_configured.then_some(self.sets_per_node.max(1)),
+            cores: std::thread::available_parallelism().map_or(1, usize::from),
+        }
+    }
+
+    /// Checks that an access node has other nodes to store its messages on.
+    pub(super) fn check_role(&self) -> Result<(), Expected> {
+        let is_alone = self.listener.is_none() && self.discovery_error.is_none();
+        match self.role {
+            NodeRole::Access if is_alone => {
+                Err("storage, because this node runs alone; an access node needs a cluster with storage nodes".to_owned())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the address of a peer named `host:port` or `rabbit@host`. The latter is assumed to use the same port as this node.
     ///
     /// # Errors

@@ -156,6 +156,8 @@ impl ConfigDraft {
         let (ip, port) = (self.node_ip, self.node_port);
         let cluster = self.cluster.finish(&self.config.node_name, ip, port);
         self.config.cluster = cluster.map_err(|expected| ("leveret.cluster.secret", expected))?;
+        let role = self.config.cluster.check_role();
+        role.map_err(|expected| ("leveret.cluster.role", expected))?;
         let addresses = |named: &BTreeMap<String, String>| {
             let named = named.values();
             let mut all: Vec<_> = named.filter_map(|v| value::address(v, ip).ok()).collect();

@@ -547,7 +547,7 @@ async fn enter_cluster(
         seed: seed(config),
         queue_defaults: config.queue_defaults,
         timeouts: config.patience,
-        sets_per_node: config.cluster.sets_per_node,
+        profile: config.cluster.profile(&config.tags[1]),
         balance: config.balance,
         upgrades: UpgradeOptions::default(),
     })

@@ -286,7 +286,7 @@ async fn enter_cluster(
             leases: DISCONNECTED_TIMEOUT,
             replicas: world.plan.replace_after,
         },
-        sets_per_node: 1,
+        profile: leveret::model::topology::NodeProfile::default(),
         balance: cluster::BalanceOptions::default(),
         upgrades: UpgradeOptions {
             supported: knows,

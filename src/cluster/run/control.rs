@@ -11,7 +11,6 @@ use leveret_topology::{
     Formation, MembersCommand, NodeState, PartState, TopologyCommand, TopologyReply,
 };
 
-use super::planner::voters_needed;
 use super::start::Cluster;
 use crate::flow::outbox::SetUnavailable;
 use crate::flow::peer::control::{PeerRequest, PeerResponse};
@@ -199,12 +198,14 @@ impl Cluster {
     /// Returns a warning for the operator if there are too few active nodes to take over the votes of the draining ones.
     fn drain_warning(&self) -> Option<String> {
         let (nodes, _) = self.records();
-        let staying = || nodes.iter().filter(|node| !node.is_leaving());
-        let active = staying().filter(|node| node.state == NodeState::Active);
-        let (active, all) = (active.count(), staying().count());
+        let layout = self.topology.read(|topology| topology.layout().clone());
+        let storage = layout.storage_nodes(&nodes);
+        let active = nodes.iter().filter(|node| node.state == NodeState::Active);
+        let active = active.filter(|node| storage.contains(&node.id)).count();
+        let needed = |set| layout.voters_needed(set, &storage);
         let groups = match active {
-            _ if active < voters_needed(SetId(1), all) => "the broker sets and the topology",
-            _ if active < voters_needed(SetId::TOPOLOGY, all) => "the topology",
+            _ if active < needed(SetId(1)) => "the broker sets and the topology",
+            _ if active < needed(SetId::TOPOLOGY) => "the topology",
             _ => return None,
         };
         Some(format!(
@@ -229,6 +230,7 @@ impl Cluster {
                 node.id, node.name, node.address
             );
         }
+        text += &self.zone_lines();
         self.topology.read(|topology| {
             for set in topology.sets() {
                 let members: Vec<String> = set.members.iter().map(NodeId::to_string).collect();

@@ -3,6 +3,8 @@
 //! Its tasks run on every node but act only on the topology's leader, so there is one controller at a time. Its changes are ordinary
 //! commands, so a leader change loses nothing. [`super::reconcile`] applies the records to the Raft groups.
 
+mod plans;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,17 +17,13 @@ use leveret_base::{NodeId, SetId};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{MembersCommand, NodeRecord, SetRecord, TopologyCommand};
 
-use super::elections;
-use super::planner::{self, NodeHealth};
-use super::report::GroupStatus;
+pub use self::plans::change_records;
+use super::planner::NodeHealth;
 use super::start::Cluster;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const PLAN_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that has not responded to a heartbeat for this long is unreachable.
 pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
-/// The maximum number of broker sets whose new members are listed in one log line.
-const LISTED_MAX: usize = 6;
 
 /// The times for which an unreachable node keeps its leases and its replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,20 +123,6 @@ pub async fn watch_nodes(cluster: Arc<Cluster>, timeouts: FailureTimeouts) {
     }
 }
 
-/// Changes the records as the planner decides, until the node stops.
-pub async fn change_records(cluster: Arc<Cluster>) {
-    let mut led_before = false;
-    loop {
-        let leads = cluster.topology_group().is_leader();
-        // A new leader has heard from no node yet.
-        if leads && led_before {
-            cluster.apply_plan().await;
-        }
-        led_before = leads;
-        tokio::time::sleep(PLAN_INTERVAL).await;
-    }
-}
-
 impl Cluster {
     /// Returns copies of the node records and the set records.
     pub(super) fn records(&self) -> (Vec<NodeRecord>, Vec<SetRecord>) {
@@ -159,69 +143,6 @@ impl Cluster {
         let unreachable: BTreeSet<NodeId> = ids.filter(|node| !is_reachable(node)).collect();
         let lost = &*self.lost_nodes.lock() & &unreachable;
         NodeHealth { unreachable, lost }
-    }
-
-    async fn apply_plan(&self) {
-        let (nodes, sets) = self.records();
-        let health = self.node_health(&nodes);
-        let per_node = self.options.sets_per_node;
-        // The other nodes are asked for the state of their groups only if there may be something to do.
-        let recorded = sets
-            .iter()
-            .map(|set| (set.id, GroupStatus::as_recorded(set)));
-        let due = planner::plan(&nodes, &sets, &recorded.collect(), &health, per_node);
-        if due.is_empty() && health.lost.is_empty() {
-            return;
-        }
-        let groups = self.group_statuses().await;
-        let (nodes, sets) = self.records();
-        let health = self.node_health(&nodes);
-        let changes = planner::plan(&nodes, &sets, &groups, &health, per_node);
-        if changes.is_empty() || !self.topology_group.is_leader() {
-            return;
-        }
-        let described = self.describe(&changes);
-        tracing::info!("the controller is changing the cluster: {described}");
-        for change in changes {
-            let change = TopologyCommand::Members(change);
-            if self.submit_topology_command(&change).await.is_err() {
-                return;
-            }
-        }
-    }
-
-    /// Describes changes in one line of bounded length.
-    fn describe(&self, changes: &[MembersCommand]) -> String {
-        let (mut parts, mut other_sets, mut other_new) = (Vec::new(), Vec::new(), 0);
-        for change in changes {
-            match change {
-                MembersCommand::PutSet(set) if parts.len() < LISTED_MAX => {
-                    let subject = match set.id {
-                        SetId::TOPOLOGY => "a new set".to_owned(),
-                        id => format!("set {id}"),
-                    };
-                    let (members, leader) = (self.names_of(&set.members), self.name_of(set.leader));
-                    parts.push(format!(
-                        "{subject} is assigned to {members} with leader {leader}"
-                    ));
-                }
-                MembersCommand::PutSet(set) if set.id == SetId::TOPOLOGY => other_new += 1,
-                MembersCommand::PutSet(set) => other_sets.push(set.id),
-                MembersCommand::RemoveNode { node } => {
-                    let name = self.name_of(*node);
-                    parts.push(format!("{name} holds no replicas and is removed"));
-                }
-                _ => {}
-            }
-        }
-        if !other_sets.is_empty() {
-            let sets = elections::format_sets(&other_sets);
-            parts.push(format!("sets {sets} are also reassigned"));
-        }
-        if other_new > 0 {
-            parts.push(format!("{other_new} more sets are created"));
-        }
-        parts.join("; ")
     }
 
     async fn check_nodes(

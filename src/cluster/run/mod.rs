@@ -23,6 +23,7 @@ pub(super) mod placement;
 pub(super) mod planner;
 pub(super) mod policies;
 pub(super) mod presence;
+pub(super) mod profile;
 pub(super) mod queue_repair;
 pub(super) mod reconcile;
 #[cfg(test)]

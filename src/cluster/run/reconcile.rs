@@ -21,7 +21,6 @@ use leveret_topology::{NodeRecord, NodeState, SetRecord, Topology};
 
 use super::controller::UNREACHABLE_AFTER;
 use super::leftovers::Leftovers;
-use super::planner;
 use super::start::{Cluster, StartError};
 use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use crate::flow::set_handle::SetHandle;
@@ -176,7 +175,7 @@ impl Cluster {
         // A new leader does not know yet which nodes answer.
         let voters = match led_for < RECENT_CONTACT {
             true => current,
-            false => planner::topology_voters(nodes, &current, &health),
+            false => self.wanted_topology_voters(nodes, &current, &health),
         };
         let may_lead = |node: &&NodeRecord| {
             let is_reachable = !health.unreachable.contains(&node.id);

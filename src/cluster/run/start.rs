@@ -37,7 +37,6 @@ use super::load::{self, LoadState};
 use super::moves::{self, MoveLocks};
 use super::neighbours::Neighbours;
 use super::placement::Placement;
-use super::planner::TOPOLOGY_VOTERS_MAX;
 use super::policies;
 use super::presence::{self, Presence};
 use super::reconcile::{self, FollowRequests};
@@ -110,8 +109,8 @@ pub struct ClusterOptions {
     pub queue_defaults: QueueDefaults,
     /// The times for which an unreachable node keeps its leases and replicas.
     pub timeouts: FailureTimeouts,
-    /// Broker sets for each node.
-    pub sets_per_node: usize,
+    /// This node's zone, role and other placement settings.
+    pub profile: leveret_topology::NodeProfile,
     /// Load-based scheduling and failover.
     pub balance: BalanceOptions,
     /// The supported feature level, and the delay before raising the cluster's.
@@ -235,6 +234,7 @@ impl Cluster {
         let topology = || cluster.topology_status();
         waits::log_slow_wait(topology, cluster.register()).await?;
         waits::log_slow_wait(topology, cluster.raise_new_cluster()).await?;
+        waits::log_slow_wait(topology, super::profile::store(&cluster)).await?;
         cluster.start_local().await?;
         let sets: Vec<SetRecord> = cluster.topology.read(|topology| {
             let own = |set: &&SetRecord| set.members.contains(&pipe.node);
@@ -454,7 +454,10 @@ async fn start_topology(
     let machine = Arc::new(Mutex::new(machine));
     let mut group_options = (options.group)(set, options.set_dir(set));
     let formation = &options.membership.formation;
-    let first = formation.nodes.iter().take(TOPOLOGY_VOTERS_MAX);
+    let first = formation
+        .nodes
+        .iter()
+        .take(leveret_topology::TOPOLOGY_VOTERS);
     group_options.peers = first.map(|node| (node.id, node.address.clone())).collect();
     // A node that joined later learns the voters from the leader. Otherwise two joining nodes could form a quorum of their own.
     group_options.voters = match formation::is_initial_formation(formation) {

@@ -57,6 +57,10 @@ fn error_names_the_key_line_and_expected_value() {
             "max_message_size = 1GiB",
             "`max_message_size` expects a size of 1 to 536870912",
         ),
+        ("leveret.cluster.replicas = 4", "expects 3, 5 or 7"),
+        ("leveret.cluster.role = edge", "expects storage or access"),
+        ("leveret.cluster.role = access", "this node runs alone"),
+        ("leveret.cluster.sets_per_node = 0", "1 to 64, or auto"),
         ("max_message_size = 0", "`max_message_size` expects"),
         ("listeners.ssl.default = 5671", "`ssl_options.certfile`"),
         ("management.ssl.port = 1", "`management.ssl.certfile`"),
@@ -431,4 +435,21 @@ fn values_are_parsed_as_in_rabbitmq() {
     assert_eq!(policy.definition, [("max-length-bytes", 1 << 20)]);
     let noted: Vec<_> = loaded.notes.iter().map(|n| n.key.as_str()).collect();
     assert_eq!(noted, ["loopback_users.app"]);
+}
+
+#[test]
+fn the_profile_has_the_zone_and_only_a_configured_number_of_sets() {
+    let profile = |zone, text| {
+        let loaded = Case::new().env("POD_ZONE", zone).load(text).unwrap();
+        loaded.config.cluster.profile(&loaded.config.tags[1])
+    };
+    for (value, zone) in [("", None), ("a\t1", Some("a1"))] {
+        let profile = profile(value, "node_tags.zone = $(POD_ZONE)");
+        assert_eq!(
+            (profile.zone.as_deref(), profile.sets_per_node),
+            (zone, None)
+        );
+    }
+    let configured = profile("", "leveret.cluster.sets_per_node = 1");
+    assert_eq!(configured.sets_per_node, Some(1));
 }

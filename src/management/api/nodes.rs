@@ -119,6 +119,8 @@ async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<Va
         true => Vec::new(),
         false => peers::query_others(context, &request, Some(&others)).await,
     };
+    let topology = &context.node().cluster.topology;
+    let layout = topology.read(|topology| topology.layout().clone());
     let row = |record: &NodeRecord| {
         let details = match record.id == local_id {
             true => Some(self::local_row(&context.api, memory, context.ranges)),
@@ -132,6 +134,8 @@ async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<Va
             "name": record.name,
             "type": "disc",
             "running": running,
+            "zone": layout.zone(record.id),
+            "role": layout.role(record.id).name(),
             "being_drained": record.state != NodeState::Active
                 || (record.id == local_id && context.api.drained.load(Ordering::Relaxed)),
         });

@@ -1,8 +1,41 @@
-//! Tests of the planner's rules.
+//! Tests of the planner's rules for failures, draining and equal counts.
 
 use super::*;
+use leveret_topology::NodeState;
 
-fn active(count: u64) -> Vec<NodeRecord> {
+/// Plans for a cluster without zones and load reports.
+fn plan(
+    nodes: &[NodeRecord],
+    sets: &[SetRecord],
+    groups: &BTreeMap<SetId, GroupStatus>,
+    health: &NodeHealth,
+    sets_per_node: usize,
+) -> Vec<MembersCommand> {
+    let state = ClusterState {
+        nodes: nodes.to_vec(),
+        sets: sets.to_vec(),
+        health: health.clone(),
+        sets_per_node,
+        ..ClusterState::default()
+    };
+    let changes = super::plan(&state, groups).into_iter();
+    changes.map(|change| change.command).collect()
+}
+
+fn topology_voters(
+    nodes: &[NodeRecord],
+    voters: &BTreeSet<NodeId>,
+    health: &NodeHealth,
+) -> BTreeSet<NodeId> {
+    let state = ClusterState {
+        nodes: nodes.to_vec(),
+        health: health.clone(),
+        ..ClusterState::default()
+    };
+    super::topology_voters(&state, voters)
+}
+
+pub(super) fn active(count: u64) -> Vec<NodeRecord> {
     let node = |id| NodeRecord {
         id: NodeId(id),
         name: format!("n{id}"),
@@ -21,11 +54,11 @@ fn with_last(count: u64, state: NodeState) -> Vec<NodeRecord> {
     nodes
 }
 
-fn ids<C: FromIterator<NodeId>>(ids: &[u64]) -> C {
+pub(super) fn ids<C: FromIterator<NodeId>>(ids: &[u64]) -> C {
     ids.iter().copied().map(NodeId).collect()
 }
 
-fn set(id: u32, members: &[u64], leader: u64) -> SetRecord {
+pub(super) fn set(id: u32, members: &[u64], leader: u64) -> SetRecord {
     SetRecord {
         id: SetId(id),
         members: ids(members),
@@ -35,7 +68,7 @@ fn set(id: u32, members: &[u64], leader: u64) -> SetRecord {
 }
 
 /// Returns the sets of a newly formed cluster: each is on three neighbouring nodes.
-fn ring(nodes: u64) -> Vec<SetRecord> {
+pub(super) fn ring(nodes: u64) -> Vec<SetRecord> {
     let one = |at: u64| {
         let mut members = [0, 1, 2].map(|step| (at + step) % nodes + 1);
         members.sort_unstable();
@@ -44,7 +77,7 @@ fn ring(nodes: u64) -> Vec<SetRecord> {
     (0..nodes).map(one).collect()
 }
 
-fn lost(nodes: &[u64]) -> NodeHealth {
+pub(super) fn lost(nodes: &[u64]) -> NodeHealth {
     NodeHealth {
         unreachable: ids(nodes),
         lost: ids(nodes),
@@ -59,7 +92,7 @@ fn unreachable(nodes: &[u64]) -> NodeHealth {
 }
 
 /// Returns groups that match their records and have a leader if a majority answers.
-fn groups(sets: &[SetRecord], health: &NodeHealth) -> BTreeMap<SetId, GroupStatus> {
+pub(super) fn groups(sets: &[SetRecord], health: &NodeHealth) -> BTreeMap<SetId, GroupStatus> {
     let group = |set: &SetRecord| {
         let members = set.members.iter();
         let up = members.filter(|node| !health.unreachable.contains(node));
@@ -111,7 +144,7 @@ fn plan_one(
     plan(nodes, std::slice::from_ref(set), &groups, health, 0)
 }
 
-fn replicas_on(sets: &[SetRecord], node: u64) -> usize {
+pub(super) fn replicas_on(sets: &[SetRecord], node: u64) -> usize {
     let sets = sets.iter();
     sets.filter(|set| set.members.contains(&NodeId(node)))
         .count()

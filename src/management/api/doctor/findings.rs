@@ -8,12 +8,14 @@
 //! healthy cluster has no findings.
 
 mod cluster;
+mod layout;
 
 use std::time::Duration;
 
 pub use leveret_api_types::doctor::{Finding, FindingKind, Severity};
 
 pub use self::cluster::{ClusterFacts, ClusterMember, MemberFacts, SetFacts, cluster_findings};
+pub use self::layout::{LayoutFacts, UnmetRequest, crowded_zone, layout_findings};
 use leveret_pubsub::push::FailingSubscription;
 
 /// Free disk space below this many bytes is low, whatever the configured limit.

@@ -8,6 +8,7 @@
 //! is locked for only a few rows at a time. The rules are in [`findings`], and tracking over time is in [`trends`].
 
 mod findings;
+mod placement;
 mod trends;
 
 use std::cmp::Reverse;
@@ -60,6 +61,7 @@ struct Report {
 pub struct Doctor {
     /// Queue and channel behaviour over time.
     pub trends: Trends,
+    placement: placement::PlacementWatch,
     last: Mutex<Option<Report>>,
 }
 
@@ -154,7 +156,13 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
         Some(list.iter().filter_map(Value::as_u64).map(NodeId).collect())
     };
     let voters = cluster.topology_group().members().voters;
+    let (nodes, layout) = cluster.topology.read(|topology| {
+        let nodes: Vec<_> = topology.nodes().cloned().collect();
+        (nodes, topology.layout().clone())
+    });
+    let storage = layout.storage_nodes(&nodes);
     let topology = SetFacts {
+        voters_needed: layout.voters_needed(SetId::TOPOLOGY, &storage),
         id: SetId::TOPOLOGY,
         members: voters.into_keys().collect(),
         queues: 0,
@@ -165,7 +173,6 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
             .map(|node| ClusterMember {
                 id: node.id,
                 name: node.name.clone(),
-                leaving: node.is_leaving(),
                 response: member_facts(node.id),
             })
             .collect(),
@@ -174,6 +181,7 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
             .map(|set| SetFacts {
                 id: set.id,
                 members: voters_from_leader(set.id).unwrap_or_else(|| set.members.clone()),
+                voters_needed: layout.voters_needed(set.id, &storage),
                 queues: topology.queues_in(set.id),
             })
             .collect(),
@@ -181,6 +189,8 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     });
     facts.sets.insert(0, topology);
     let mut found = findings::cluster_findings(&facts);
+    let watch = &api.doctor.placement;
+    found.extend(watch.findings(cluster, nodes, layout, &facts.sets, threshold));
     let node_findings = reports
         .values()
         .filter_map(|reports| reports["findings"].as_array());

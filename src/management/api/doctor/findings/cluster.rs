@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::{Finding, FindingKind, Severity, format_duration};
 use leveret_base::{ClusterLevel, NodeId, SetId};
-use leveret_cluster::voters_needed;
 
 /// The result of querying one cluster member.
 #[derive(Clone, Debug)]
@@ -32,8 +31,6 @@ pub struct ClusterMember {
     pub id: NodeId,
     /// Its name.
     pub name: String,
-    /// True if it was forgotten and is about to be removed.
-    pub leaving: bool,
     /// Its response.
     pub response: MemberFacts,
 }
@@ -45,6 +42,8 @@ pub struct SetFacts {
     pub id: SetId,
     /// Its voters.
     pub members: Vec<NodeId>,
+    /// The number of voters that the cluster's nodes and settings call for.
+    pub voters_needed: usize,
     /// The number of queues in it.
     pub queues: u64,
 }
@@ -62,7 +61,7 @@ pub struct ClusterFacts {
 
 /// Returns the findings that concern the whole cluster.
 pub fn cluster_findings(facts: &ClusterFacts) -> Vec<Finding> {
-    let of_set = |set| quorum_finding(facts, set).or_else(|| too_few_voters(facts, set));
+    let of_set = |set| quorum_finding(facts, set).or_else(|| too_few_voters(set));
     let sets = facts.sets.iter().filter_map(of_set);
     let nodes = facts.nodes.iter().filter_map(unreachable);
     sets.chain(nodes).chain(release(facts)).collect()
@@ -175,9 +174,8 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
     Some(Finding::new(Severity::Critical, FindingKind::Majority, about, what).next(next))
 }
 
-fn too_few_voters(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
-    let nodes = facts.nodes.iter().filter(|node| !node.leaving).count();
-    let (voters, needed) = (set.members.len(), voters_needed(set.id, nodes));
+fn too_few_voters(set: &SetFacts) -> Option<Finding> {
+    let (voters, needed) = (set.members.len(), set.voters_needed);
     if voters >= needed {
         return None;
     }

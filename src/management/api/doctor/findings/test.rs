@@ -168,6 +168,7 @@ fn cluster(statuses: Vec<MemberFacts>) -> ClusterFacts {
     let set = |id, queues| SetFacts {
         id,
         members: ids.clone(),
+        voters_needed: leveret_topology::Layout::default().voters_needed(id, &ids),
         queues,
     };
     let nodes = ids
@@ -176,7 +177,6 @@ fn cluster(statuses: Vec<MemberFacts>) -> ClusterFacts {
         .map(|(id, statuses)| ClusterMember {
             id: *id,
             name: format!("n{id}"),
-            leaving: false,
             response: statuses,
         });
     ClusterFacts {
@@ -326,6 +326,6 @@ fn a_set_with_fewer_voters_than_the_cluster_allows_is_reported() {
     let expected = [(Severity::Warning, FindingKind::Voters, "set 1")];
     assert_eq!(summary(&findings), expected);
     assert!(findings[0].what.starts_with("it has 2 of 3 voters"));
-    facts.nodes[2].leaving = true;
+    facts.sets[1].voters_needed = 2;
     assert_eq!(cluster_findings(&facts), []);
 }

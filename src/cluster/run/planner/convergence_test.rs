@@ -1,0 +1,82 @@
+//! Shows on seeded random clusters that constant input leads to a correct placement, after which nothing changes.
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::layout_test::{cluster, set_disks, settle};
+use super::test::{ids, lost};
+use super::*;
+
+/// Returns a cluster with uneven zones, some access nodes, some full disks and random load.
+fn random_cluster(random: &mut StdRng, nodes: u64) -> ClusterState {
+    let zones = &"aaabbcde"[..random.random_range(5..=8)];
+    let zones = (0..nodes).map(|node| {
+        let zone = char::from(zones.as_bytes()[random.random_range(0..zones.len())]);
+        match node >= 3 && random.random_bool(0.15) {
+            true => zone.to_ascii_uppercase(),
+            false => zone,
+        }
+    });
+    let mut state = cluster(&zones.collect::<String>());
+    state.layout.replicas = [3, 3, 5, 7][random.random_range(0..4)];
+    let disks: Vec<u8> = (0..nodes).map(|_| random.random_range(5..100)).collect();
+    set_disks(&mut state, &disks);
+    let load = &mut state.load;
+    load.may_balance = true;
+    for id in 1..=nodes {
+        let set = SetId(id as u32);
+        load.cpu.insert(NodeId(id), random.random_range(0..=100));
+        load.utilisation.insert(set, random.random_range(0..=100));
+        load.set_bytes.insert(set, random.random_range(0..8 << 30));
+        let mut sender = || NodeId(random.random_range(1..=nodes));
+        let sent = [(sender(), 1 << 20), (sender(), (id % 4) << 19)];
+        load.sent.insert(set, sent.into());
+    }
+    state
+}
+
+/// Settles the sets and the topology's voters, and checks the result. Returns the number of changes.
+fn settle_and_check(state: &mut ClusterState, voters: &mut BTreeSet<NodeId>) -> usize {
+    let changes = settle(state).len();
+    *voters = topology_voters(state, voters);
+    assert_eq!(topology_voters(state, voters), *voters);
+    if !state.health.lost.is_empty() {
+        return changes;
+    }
+    let (layout, planner) = (&state.layout, Planner::new(state));
+    let topology = (SetId::TOPOLOGY, voters.iter().copied().collect());
+    let sets = state.sets.iter().map(|set| (set.id, set.members.clone()));
+    for (set, members) in sets.chain([topology]) {
+        let size = layout.voters_wanted(set, &planner.storage);
+        assert_eq!(members.len(), size, "set {set}");
+        assert!(members.iter().all(|node| planner.storage.contains(node)));
+        // The best possible group takes the same number from each zone, from the members and the nodes that have room.
+        let mut usable = planner.storage.clone();
+        usable.retain(|node| {
+            set == SetId::TOPOLOGY || members.contains(node) || planner.has_room(*node, set)
+        });
+        let unavoidable = size.saturating_sub(usable.len() - layout.zone_excess(&usable, size));
+        assert_eq!(layout.zone_excess(&members, size), unavoidable, "set {set}");
+    }
+    changes
+}
+
+#[test]
+fn random_clusters_settle_after_forming_losing_a_zone_and_regaining_it() {
+    let sizes = (5..=12).cycle().take(64).chain([16, 20, 25, 30, 40, 50]);
+    for (seed, nodes) in (0..).zip(sizes) {
+        let mut state = random_cluster(&mut StdRng::seed_from_u64(seed), nodes);
+        let mut voters = ids(&[1, 2, 3, 4, 5]);
+        let mut zone: Vec<u64> = (1..=nodes).collect();
+        zone.retain(|node| state.layout.zone(NodeId(*node)) == Some("b"));
+        let changes = [&[][..], &zone, &[]].map(|down| {
+            state.health = lost(down);
+            settle_and_check(&mut state, &mut voters)
+        });
+        let limit = state.sets.len() * (state.layout.replicas + 3);
+        assert!(
+            changes.iter().all(|count| *count <= limit),
+            "seed {seed}: {changes:?} changes on {nodes} nodes"
+        );
+    }
+}

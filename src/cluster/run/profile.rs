@@ -1,0 +1,77 @@
+//! Stores this node's zone, role and other placement settings in the topology, and shows those of all nodes.
+
+use std::sync::Arc;
+
+use leveret_base::ClusterLevel;
+use leveret_topology::{MembersCommand, NodeProfile, NodeRole, SetRecord, TopologyCommand};
+
+use super::start::Cluster;
+use crate::flow::outbox::SetUnavailable;
+
+/// Stores this node's profile. Below feature level 6, leaves that to a task that waits for the level.
+pub(super) async fn store(cluster: &Arc<Cluster>) -> Result<(), SetUnavailable> {
+    if cluster.supports_profiles() {
+        return cluster.store_profile().await;
+    }
+    let NodeProfile {
+        zone,
+        role,
+        replicas,
+        ..
+    } = &cluster.options.profile;
+    if zone.is_some() || *role != NodeRole::Storage || *replicas != SetRecord::REPLICAS {
+        tracing::warn!(
+            "node_tags.zone, leveret.cluster.role and leveret.cluster.replicas affect placement only from feature level 6 on; \
+             finish the upgrade of all nodes"
+        );
+    }
+    let shared = Arc::clone(cluster);
+    cluster.supervisor.spawn_cancellable("profile", async move {
+        let mut changes = shared.topology.changes();
+        while !shared.supports_profiles() {
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+        let _stopping = shared.store_profile().await;
+    });
+    Ok(())
+}
+
+impl Cluster {
+    fn supports_profiles(&self) -> bool {
+        self.topology.read(|topology| topology.level()) >= ClusterLevel::SIXTH
+    }
+
+    async fn store_profile(&self) -> Result<(), SetUnavailable> {
+        let (node, profile) = (self.node(), self.options.profile.clone());
+        let layout = || self.topology.read(|topology| topology.layout().clone());
+        if layout().profiles.get(&node) != Some(&profile) {
+            let command = TopologyCommand::Members(MembersCommand::SetProfile { node, profile });
+            self.submit_topology_command(&command).await?;
+        }
+        let (layout, (nodes, _)) = (layout(), self.records());
+        if layout.role(node) == NodeRole::Access && layout.storage_nodes(&nodes).contains(&node) {
+            tracing::warn!(
+                "the cluster has only access nodes, so they hold the replicas until a node with leveret.cluster.role = storage joins"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns a line of `leveret cluster status` with each node's zone and role, if any node has a zone or is an access node.
+    pub(super) fn zone_lines(&self) -> String {
+        self.topology.read(|topology| {
+            let profiles = &topology.layout().profiles;
+            let is_plain = |one: &NodeProfile| one.zone.is_none() && one.role == NodeRole::Storage;
+            if profiles.values().all(is_plain) {
+                return String::new();
+            }
+            let lines = profiles.iter().map(|(node, profile)| {
+                let zone = profile.zone.as_deref().unwrap_or_default();
+                format!("zone\t{node}\t{zone}\t{}\n", profile.role.name())
+            });
+            lines.collect()
+        })
+    }
+}

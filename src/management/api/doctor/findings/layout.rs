@@ -1,0 +1,220 @@
+//! Findings about zones, roles and the number of replicas.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Finding, FindingKind, SetFacts, Severity, format_duration};
+use leveret_base::{NodeId, SetId};
+use leveret_topology::{Layout, NodeRecord, NodeRole, SetRecord, ZONES_MIN};
+
+/// A queue that asks for more replicas than the broker sets have.
+#[derive(Clone, Debug)]
+pub struct UnmetRequest {
+    /// `queue 'q' in vhost '/'`
+    pub title: String,
+    /// The number that its arguments or policy ask for.
+    pub requested: usize,
+    /// The number that it has.
+    pub replicas: usize,
+}
+
+/// The nodes and their placement settings.
+#[derive(Clone, Debug)]
+pub struct LayoutFacts {
+    /// Every member.
+    pub nodes: Vec<NodeRecord>,
+    /// Their settings.
+    pub layout: Layout,
+    /// The members that may hold replicas.
+    pub storage: Vec<NodeId>,
+    /// The queues that ask for more replicas than they have.
+    pub unmet: Vec<UnmetRequest>,
+}
+
+fn warning(about: impl Into<String>, what: String, next: impl Into<String>) -> Finding {
+    Finding::new(Severity::Warning, FindingKind::Placement, about, what).next(next)
+}
+
+/// Returns the findings about the nodes' settings, and about queues that have fewer replicas than they ask for.
+pub fn layout_findings(facts: &LayoutFacts) -> Vec<Finding> {
+    let checks = [two_zones, without_zone, disagreement, too_few_storage_nodes];
+    let settings = checks.into_iter().filter_map(|check| check(facts));
+    settings.chain(facts.unmet.iter().map(unmet)).collect()
+}
+
+fn two_zones(facts: &LayoutFacts) -> Option<Finding> {
+    let zones = facts.layout.count_by_zone(&facts.storage);
+    let [first, second] = zones.into_keys().collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let what = format!(
+        "its storage nodes are in only two zones, {first} and {second}, so the loss of either can stop queues or the whole cluster"
+    );
+    let next = "Add a storage node in a third zone";
+    Some(warning("the cluster", what, next))
+}
+
+fn without_zone(facts: &LayoutFacts) -> Option<Finding> {
+    let layout = &facts.layout;
+    let lacks_zone = |node: &&NodeRecord| {
+        facts.storage.contains(&node.id)
+            && layout.zone(node.id).is_none()
+            && !layout.awaits_profile(node.id)
+    };
+    let nodes = facts.nodes.iter().filter(lacks_zone);
+    let names: Vec<&str> = nodes.map(|node| node.name.as_str()).collect();
+    if names.is_empty() || layout.count_by_zone(&facts.storage).is_empty() {
+        return None;
+    }
+    let what = format!(
+        "some storage nodes have no zone, so the loss of one zone may take a majority of a set's replicas: {}",
+        names.join(", ")
+    );
+    let next = "Set node_tags.zone on these nodes, and restart them one at a time";
+    Some(warning("the cluster", what, next))
+}
+
+fn disagreement(facts: &LayoutFacts) -> Option<Finding> {
+    let mut values = BTreeMap::<usize, Vec<&str>>::new();
+    for node in facts.nodes.iter().filter(|node| !node.is_leaving()) {
+        if let Some(profile) = facts.layout.profiles.get(&node.id) {
+            values.entry(profile.replicas).or_default().push(&node.name);
+        }
+    }
+    if values.len() < 2 {
+        return None;
+    }
+    let values = values.iter();
+    let values = values.map(|(value, nodes)| format!("{value} on {}", nodes.join(", ")));
+    let what = format!(
+        "its nodes disagree on leveret.cluster.replicas, so {} stays in force: {}",
+        facts.layout.replicas,
+        values.collect::<Vec<_>>().join("; ")
+    );
+    let next = "Set the same value on every node, and restart the changed nodes one at a time";
+    Some(warning("the cluster", what, next))
+}
+
+fn too_few_storage_nodes(facts: &LayoutFacts) -> Option<Finding> {
+    let (layout, storage) = (&facts.layout, facts.storage.len());
+    let is_access = |node: &NodeId| layout.role(*node) == NodeRole::Access;
+    let has_access_nodes = facts.nodes.iter().any(|node| is_access(&node.id));
+    let wanted = layout.replicas;
+    let what = if facts.storage.iter().any(is_access) {
+        "it has only access nodes, so they hold the replicas".to_owned()
+    } else if storage < wanted && (has_access_nodes || wanted > SetRecord::REPLICAS) {
+        format!(
+            "its broker sets need {wanted} storage nodes for their replicas, but it has {storage}"
+        )
+    } else {
+        return None;
+    };
+    let next = "Add nodes with leveret.cluster.role = storage, or give that role to access nodes";
+    Some(warning("the cluster", what, next))
+}
+
+fn unmet(queue: &UnmetRequest) -> Finding {
+    let (requested, replicas) = (queue.requested, queue.replicas);
+    let what = format!("it asks for {requested} replicas, but its broker set has {replicas}");
+    let next = match requested {
+        ..=3 => "Run at least three storage nodes".to_owned(),
+        4..=7 => format!(
+            "Run at least {0} storage nodes, and set leveret.cluster.replicas = {0} on every node",
+            requested | 1
+        ),
+        _ => {
+            "A broker set has at most 7 replicas. Ask for fewer in the queue's arguments or policy"
+                .to_owned()
+        }
+    };
+    warning(&queue.title, what, next)
+}
+
+/// Reports a group that would not survive the loss of one zone, in a cluster that has enough zones.
+pub fn crowded_zone(facts: &LayoutFacts, set: &SetFacts, duration: Duration) -> Option<Finding> {
+    let (zone, held) = facts.layout.crowded_zones(&set.members).next()?;
+    if facts.layout.count_by_zone(&facts.storage).len() < ZONES_MIN {
+        return None;
+    }
+    let about = match set.id {
+        SetId::TOPOLOGY => "the topology".to_owned(),
+        id => format!("set {id}"),
+    };
+    let what = format!(
+        "zone {zone} has held {held} of its {} voters for {}, so it would not survive the loss of that zone",
+        set.members.len(),
+        format_duration(duration)
+    );
+    let next = "The cluster moves a replica as soon as another zone has a running, undrained storage node with a disk at most 80% full. \
+                Start or add such a node. To follow the progress: leveret cluster status";
+    Some(warning(about, what, next))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use leveret_topology::{NodeProfile, NodeState};
+
+    /// Each word is a node: its zone or `-`, `s` or `a` for its role, and its setting for the replicas.
+    fn facts(nodes: &str) -> LayoutFacts {
+        let (mut records, mut layout) = (Vec::new(), Layout::default());
+        for (id, word) in (1..).zip(nodes.split(' ')) {
+            records.push(NodeRecord {
+                id: NodeId(id),
+                name: format!("n{id}"),
+                address: String::new(),
+                token: id,
+                incarnation: 1,
+                state: NodeState::Active,
+            });
+            let profile = NodeProfile {
+                zone: Some(word[..1].to_owned()).filter(|zone| zone != "-"),
+                role: [NodeRole::Storage, NodeRole::Access][usize::from(&word[1..2] == "a")],
+                replicas: word[2..].parse().unwrap(),
+                ..NodeProfile::default()
+            };
+            layout.profiles.insert(NodeId(id), profile);
+        }
+        LayoutFacts {
+            storage: layout.storage_nodes(&records),
+            nodes: records,
+            layout,
+            unmet: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn each_weak_layout_has_one_finding() {
+        for nodes in ["-s3", "xs3 xs3 xs3", "xs3 ys3 zs3 -a3"] {
+            assert_eq!(layout_findings(&facts(nodes)), [], "{nodes}");
+        }
+        for (nodes, expected) in [
+            ("xs3 xs3 ys3 za3", "only two zones, x and y"),
+            ("xs3 ys3 zs3 -s3", "a set's replicas: n4"),
+            ("-s3 -s5 -s5", "3 stays in force: 3 on n1; 5 on n2, n3"),
+            ("-a3 -a3 -a3", "only access nodes"),
+            ("-s3 -s3 -a3", "need 3 storage nodes"),
+        ] {
+            let found = layout_findings(&facts(nodes));
+            let is_expected = matches!(&found[..], [one] if one.what.contains(expected));
+            assert!(is_expected, "{nodes}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn a_crowded_zone_is_reported_only_if_there_are_three_zones() {
+        let find = |nodes, members: [u64; 3]| {
+            let set = SetFacts {
+                id: SetId(1),
+                members: members.map(NodeId).into(),
+                voters_needed: 3,
+                queues: 0,
+            };
+            crowded_zone(&facts(nodes), &set, Duration::from_secs(180)).map(|one| one.what)
+        };
+        let what = find("xs3 xs3 ys3 zs3", [1, 2, 3]).unwrap();
+        assert!(what.starts_with("zone x has held 2 of its 3 voters for 3 min"));
+        assert_eq!(find("xs3 xs3 ys3 zs3", [1, 3, 4]), None);
+        assert_eq!(find("xs3 xs3 ys3", [1, 2, 3]), None);
+    }
+}
