@@ -53,3 +53,4 @@ mod start_scripts;
 mod startup_config;
 mod stock_clients;
 mod streams;
+mod zones;
