@@ -61,8 +61,9 @@ pub fn render(text: &str, request: &PeerRequest, json: bool) -> String {
 }
 
 /// The kinds of status lines, with their titles and the names of their fields in JSON.
-const SECTIONS: [(&str, &str, &[&str]); 4] = [
+const SECTIONS: [(&str, &str, &[&str]); 5] = [
     ("node", "Nodes", &["id", "name", "address", "state", "here"]),
+    ("zone", "Zones and roles", &["node", "zone", "role"]),
     (
         "set",
         "Broker sets",
@@ -121,7 +122,8 @@ fn json_field(name: &str, field: &str) -> Value {
             let ids: Result<Vec<Value>, _> = field.split(',').map(number).collect();
             ids.map_or(Value::Null, Value::Array)
         }
-        "name" | "vhost" | "address" | "parts" => field.into(),
+        "zone" if field.is_empty() => Value::Null,
+        "name" | "zone" | "vhost" | "address" | "parts" => field.into(),
         _ => number(field).unwrap_or_else(|_| field.into()),
     }
 }
@@ -220,11 +222,12 @@ mod test {
     #[test]
     fn a_status_as_json_has_typed_fields_under_the_names_of_the_columns() {
         let lines = "replica\t1\t2\tleader\t3\t10\t10\t9\t1,2,3\nset\t1\t1,2,3\t2\t14\n\
-                     node\t1\t7\ta:1\tactive\tup\nqueue\t/\t12\t1 active, 2 draining\n";
+                     node\t1\t7\ta:1\tactive\tup\nzone\t1\t2\taccess\nqueue\t/\t12\t1 active, 2 draining\n";
         assert_eq!(
             as_json(lines),
             serde_json::json!({
                 "nodes": [{"id": 1, "name": "7", "address": "a:1", "state": "active", "here": "up"}],
+                "zones": [{"node": 1, "zone": "2", "role": "access"}],
                 "sets": [{"id": 1, "members": [1, 2, 3], "leader_should_be": 2, "queues": 14}],
                 "replicas": [{"set": 1, "node": 2, "role": "leader", "term": 3, "last_entry": 10,
                               "committed": 10, "applied": 9, "group": [1, 2, 3]}],

@@ -42,6 +42,7 @@ impl Node {
             "listeners.tcp.1 = {host}:5672\nprometheus.tcp.ip = {host}\nprometheus.tcp.port = 15692\n\
              management.tcp.ip = {host}\nmanagement.tcp.port = 15672\n\
              leveret.cluster.listener = {host}:25672\nleveret.cluster.secret = {}\nloopback_users = none\n\
+             leveret.cluster.sets_per_node = 1\n\
              cluster_formation.peer_discovery_backend = classic_config\n",
             spec.secret
         );

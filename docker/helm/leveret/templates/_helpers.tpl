@@ -44,6 +44,7 @@ sqs-tls: 9325
 {{- end -}}
 cluster_name = {{ include "leveret.name" . }}
 cluster_formation.peer_discovery_backend = k8s
+node_tags.zone = $(POD_ZONE)
 vm_memory_high_watermark.relative = 0.6
 disk_free_limit.absolute = 1GB
 {{- if $tls.plainListeners }}

@@ -55,6 +55,9 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            # Kubernetes 1.35 and later copy this label from the node to the pod. Without it, the value is empty and the node has no zone.
+            - name: POD_ZONE
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
             - name: RABBITMQ_NODENAME
               value: rabbit@$(POD_NAME).{{ $name }}-nodes.{{ .Release.Namespace }}
             - name: RABBITMQ_DEFAULT_USER

@@ -40,6 +40,7 @@ function cluster(page) {
                 ? badge('maintenance', 'warn')
                 : badge('running', 'good'),
       },
+      { id: 'zone', label: 'Zone', sparse: true },
       { id: 'uptime', label: 'Uptime', number: true, format: age },
       { id: 'mem_used', label: 'Memory', number: true, format: bytes },
       { id: 'disk_free', label: 'Disk free', number: true, format: bytes },

@@ -349,6 +349,15 @@ export const nodeTable = (page) =>
             ? badge(node.being_drained ? 'maintenance' : 'running', node.being_drained ? 'warn' : 'good')
             : badge('not running', 'bad'),
       },
+      { id: 'zone', label: 'Zone', sparse: true },
+      {
+        id: 'role',
+        label: 'Role',
+        title: 'An access node serves clients but holds no replicas',
+        sparse: true,
+        value: (node) => (node.role === 'access' ? node.role : null),
+        show: (node) => node.role,
+      },
       {
         id: 'mem_used',
         label: 'Memory',
