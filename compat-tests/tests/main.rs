@@ -40,6 +40,7 @@ mod prometheus;
 mod purges;
 mod python_clients;
 mod released;
+mod replica_moves;
 mod replies;
 mod rescue;
 mod rewind;

@@ -136,7 +136,7 @@ fn led(world: &World) -> Result<(), String> {
         let groups = cluster
             .sets()
             .filter_map(|(set, handle)| Some((set, handle.group()?)));
-        let groups = groups.chain([(SetId::TOPOLOGY, cluster.topology_group())]);
+        let groups = groups.chain([(SetId::TOPOLOGY, cluster.topology_group().clone())]);
         led.extend(
             groups
                 .filter(|(_, group)| group.is_leader())

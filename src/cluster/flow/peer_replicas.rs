@@ -1,4 +1,4 @@
-//! Reads entries from a broker set's other replicas when the local copy is unreadable.
+//! Reads entries from a broker set's other replicas when the local copy is unreadable or was deleted.
 
 use std::sync::Arc;
 use std::time::Duration;

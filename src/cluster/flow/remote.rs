@@ -6,23 +6,30 @@
 //!
 //! A broken watch resumes where it stopped, on the same member or another. If that is impossible, because a local set ended with its node
 //! or too many events were missed, the commands in flight are failed and the connections are notified.
+//!
+//! Both tasks pause while a replica on this node does their work; see [`handover`].
 
+mod handover;
+
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use leveret_base::{HashMap, NodeId, PipeId, Position, SetId};
+use leveret_base::{HashMap, Millis, NodeId, PipeId, Position, SetId};
 use leveret_queue::set::{Reply, receiver_of};
 use leveret_runtime::Supervisor;
 
+pub use self::handover::AttachedReplica;
 use super::mailbox::Event;
 use super::outbox::Outbox;
 use super::peer::{Messages, PeerLinks, PipeEvents, RunBodies, WatchHeader, WatchRequest};
+use super::peer_replicas::PeerReplicas;
 use super::proposer::{self, ResendTimer};
 use super::registry::Registry;
 use super::ring::PipeEvent;
@@ -33,11 +40,12 @@ const RETRY_MAX: Duration = Duration::from_millis(500);
 /// Commands for another node's local set are failed after that node has been unreachable for this long.
 const OWNER_UNREACHABLE_MAX: Duration = Duration::from_secs(10);
 
-/// The client side of a set whose state is on other nodes.
+/// The client side of a broker set, or of another node's local set.
 pub struct RemoteSet {
     outbox: Arc<Outbox<Reply>>,
     registry: Arc<Registry>,
     links: PeerLinks,
+    peers: PeerReplicas,
     /// Message bodies that arrived with a reply, such as for `basic.get`, until the caller takes them.
     fetched_bodies: Mutex<HashMap<Position, Bytes>>,
     leader: watch::Sender<Option<NodeId>>,
@@ -45,22 +53,24 @@ pub struct RemoteSet {
     last_received: AtomicU64,
     /// Whether a watch is open.
     is_watching: AtomicBool,
-    /// The replica that is starting on this node, and whether it has taken over.
-    pending_replica: OnceLock<SetHandle>,
-    taken_over: AtomicBool,
-    handover: watch::Sender<Handover>,
+    /// The replica that runs on this node.
+    attached: Mutex<Option<AttachedReplica>>,
+    /// The same replica, once it has taken over.
+    serving: ArcSwapOption<SetHandle>,
+    tasks: watch::Sender<Tasks>,
+    /// The watch task holds this lock for as long as it may deliver events.
+    progress: tokio::sync::Mutex<WatchProgress>,
+    /// Held while this node, as the leader, changes the group's members. Raft allows one change at a time.
+    pub(crate) membership_change: tokio::sync::Mutex<()>,
 }
 
-/// The progress of the handover from the two tasks to a replica on this node. It only moves forward.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Handover {
-    NotBegun,
-    /// The replica's proposer now sends the outbox to the leader.
-    StopForwarding,
-    /// The replica has caught up, so the watch must stop.
-    StopWatching,
-    /// The watch has stopped, and delivers no more events.
-    WatchStopped,
+/// The work that the two tasks should do.
+#[derive(Clone, Copy)]
+struct Tasks {
+    watch: bool,
+    forward: bool,
+    /// The set no longer exists, so all commands fail.
+    is_removed: bool,
 }
 
 /// The position of a watch, from which it can resume.
@@ -68,33 +78,54 @@ struct WatchProgress {
     after: Option<u64>,
     owner: u64,
     last_received: Instant,
+    /// The number of times in a row that a member could not resume the watch.
+    refusals: usize,
+}
+
+impl WatchProgress {
+    fn new(after: Option<u64>) -> Self {
+        Self {
+            after,
+            owner: 0,
+            last_received: Instant::now(),
+            refusals: 0,
+        }
+    }
 }
 
 impl RemoteSet {
     /// Creates a remote set for `outbox`. The caller must spawn [`Self::run`] and [`Self::forward_outbox`].
     #[must_use]
-    pub fn new(outbox: Arc<Outbox<Reply>>, registry: Arc<Registry>, links: PeerLinks) -> Self {
+    pub fn new(
+        outbox: Arc<Outbox<Reply>>,
+        registry: Arc<Registry>,
+        links: PeerLinks,
+        peers: PeerReplicas,
+    ) -> Self {
         Self {
             outbox,
             registry,
             links,
+            peers,
             fetched_bodies: Mutex::default(),
             leader: watch::Sender::new(None),
             last_received: AtomicU64::new(0),
             is_watching: AtomicBool::new(false),
-            pending_replica: OnceLock::new(),
-            taken_over: AtomicBool::new(false),
-            handover: watch::Sender::new(Handover::NotBegun),
+            attached: Mutex::default(),
+            serving: ArcSwapOption::empty(),
+            tasks: watch::Sender::new(Tasks {
+                watch: true,
+                forward: true,
+                is_removed: false,
+            }),
+            progress: tokio::sync::Mutex::new(WatchProgress::new(None)),
+            membership_change: tokio::sync::Mutex::default(),
         }
     }
 
-    fn advance_handover(&self, step: Handover) {
-        self.handover.send_modify(|now| *now = step.max(*now));
-    }
-
-    async fn wait_for_handover(&self, step: Handover) {
+    async fn wait_for_tasks(&self, condition: fn(&Tasks) -> bool) {
         // Waiting cannot fail, because `self` owns the sender.
-        drop(self.handover.subscribe().wait_for(|now| *now >= step).await);
+        drop(self.tasks.subscribe().wait_for(condition).await);
     }
 
     /// Removes and returns a body that arrived with a reply.
@@ -103,66 +134,19 @@ impl RemoteSet {
         self.fetched_bodies.lock().remove(&position)
     }
 
-    /// Returns the replica on this node, once it has taken over.
-    #[must_use]
-    pub fn local_replica(&self) -> Option<&SetHandle> {
-        self.pending_replica
-            .get()
-            .filter(|_| self.taken_over.load(Ordering::Acquire))
+    /// Fetches the entry that holds the message at `position` from a member.
+    pub async fn fetch_entry(&self, position: Position) -> Option<Bytes> {
+        self.peers.entry(self.set(), position).await
     }
 
-    /// Returns the replica on this node, whether or not it has taken over.
-    #[must_use]
-    pub fn pending_replica(&self) -> Option<&SetHandle> {
-        self.pending_replica.get()
-    }
-
-    /// Returns whether a replica has been attached.
-    #[must_use]
-    pub fn has_replica(&self) -> bool {
-        self.pending_replica.get().is_some()
-    }
-
-    /// Attaches a new replica on this node. It sends the outbox to the leader from now on, while it catches up.
-    pub fn attach_replica(&self, handle: SetHandle) {
-        self.advance_handover(Handover::StopForwarding);
-        // There is only one caller, and a second value would be ignored.
-        drop(self.pending_replica.set(handle));
-    }
-
-    /// Hands over to the local replica if it has caught up with the watch. Returns whether it has taken over.
-    pub async fn take_over(&self) -> bool {
-        let Some(handle) = self.pending_replica.get() else {
-            return false;
-        };
-        let SetHandle::Replica { replica, .. } = handle else {
-            return false;
-        };
-        if self.taken_over.load(Ordering::Acquire) {
-            return true;
-        }
-        // If the watch has received nothing, the replica has nothing to catch up with.
-        let last_received = self.last_received.load(Ordering::Acquire);
-        if last_received > 0 {
-            let replica = replica.lock();
-            // An open watch may still deliver events that the replica skipped with a snapshot. Once the members know of this replica, they
-            // no longer serve the watch.
-            let has_own_events = !self.is_watching.load(Ordering::Acquire)
-                || replica.has_own_events_after(last_received);
-            if !has_own_events || replica.machine().applied_index() < last_received {
-                return false;
-            }
-        }
-        self.advance_handover(Handover::StopWatching);
-        self.wait_for_handover(Handover::WatchStopped).await;
-        // From here on, deliveries are read from this node's log.
-        self.taken_over.store(true, Ordering::Release);
-        let last_received = self.last_received.load(Ordering::Acquire);
-        let mut replica = replica.lock();
-        for event in replica.unmute(last_received) {
-            self.handle_event(event, None);
-        }
-        true
+    /// Stops watching a set that no longer exists, cancels its consumers, and fails all commands from now on.
+    pub fn mark_removed(&self) {
+        self.tasks.send_replace(Tasks {
+            watch: false,
+            forward: false,
+            is_removed: true,
+        });
+        self.notify_consumers_lost();
     }
 
     fn set(&self) -> SetId {
@@ -173,27 +157,45 @@ impl RemoteSet {
         self.outbox.pipe()
     }
 
-    /// Watches the set until the node stops or a local replica takes over. `members` returns the nodes to try.
+    /// Watches the set whenever no replica here serves the clients, until the node stops or the set is removed. `members` returns the nodes
+    /// to try.
     pub async fn run(
         self: Arc<Self>,
-        members: impl Fn() -> Vec<NodeId> + Send,
+        members: impl Fn() -> Vec<NodeId> + Send + Sync,
         supervisor: Supervisor,
     ) {
-        let mut progress = WatchProgress {
-            after: None,
-            owner: 0,
-            last_received: Instant::now(),
+        let watch_when_needed = async {
+            loop {
+                self.wait_for_tasks(|tasks| tasks.watch).await;
+                let mut progress = self.progress.lock().await;
+                tokio::select! {
+                    biased;
+                    () = self.wait_for_tasks(|tasks| !tasks.watch) => {}
+                    () = self.watch_any_member(&members, &mut progress) => {}
+                }
+                self.is_watching.store(false, Ordering::Release);
+            }
         };
+        tokio::select! {
+            () = watch_when_needed => {}
+            () = self.wait_for_tasks(|tasks| tasks.is_removed) => {}
+            () = supervisor.stopping() => {}
+        }
+    }
+
+    /// Watches the set on one member after another. Never completes.
+    async fn watch_any_member(
+        &self,
+        members: &(impl Fn() -> Vec<NodeId> + Sync),
+        progress: &mut WatchProgress,
+    ) {
         let (mut attempt, mut pause) = (0, RETRY_MIN);
         loop {
             let candidates = members();
-            if let Some(node) = candidates.get(attempt % candidates.len().max(1)) {
-                let watched = self.watch(*node, &mut progress);
-                tokio::select! {
-                    established = watched => if established { pause = RETRY_MIN },
-                    () = self.wait_for_handover(Handover::StopWatching) => return self.advance_handover(Handover::WatchStopped),
-                    () = supervisor.stopping() => return,
-                }
+            if let Some(node) = candidates.get(attempt % candidates.len().max(1))
+                && self.watch(*node, candidates.len(), progress).await
+            {
+                pause = RETRY_MIN;
             }
             attempt += 1;
             self.leader.send_replace(None);
@@ -203,16 +205,13 @@ impl RemoteSet {
                 progress.after = None;
                 progress.last_received = Instant::now();
             }
-            tokio::select! {
-                () = tokio::time::sleep(pause) => pause = (pause * 2).min(RETRY_MAX),
-                () = self.wait_for_handover(Handover::StopWatching) => return self.advance_handover(Handover::WatchStopped),
-                () = supervisor.stopping() => return,
-            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(RETRY_MAX);
         }
     }
 
-    /// Watches the set on one node until the stream ends. Returns whether the watch was established.
-    async fn watch(&self, node: NodeId, progress: &mut WatchProgress) -> bool {
+    /// Watches the set on one of `members` nodes until the stream ends. Returns whether the watch was established.
+    async fn watch(&self, node: NodeId, members: usize, progress: &mut WatchProgress) -> bool {
         let request = WatchRequest {
             pipe: self.pipe(),
             after: progress.after,
@@ -232,10 +231,16 @@ impl RemoteSet {
         else {
             return false;
         };
-        // The local replica may have sent commands to the leader before this first watch began. Only the replica has their results.
-        if progress.after.is_none() && self.has_replica() {
+        // A watch that starts afresh would skip results that the local replica will report.
+        if !head.resumed && self.has_replica() {
             return false;
         }
+        // Another member may still have the events.
+        if !head.resumed && progress.after.is_some() && progress.refusals + 1 < members {
+            progress.refusals += 1;
+            return false;
+        }
+        progress.refusals = 0;
         self.handle_watch_header(head, progress);
         self.is_watching.store(true, Ordering::Release);
         while let Some(message) = next(&mut messages).await {
@@ -257,7 +262,8 @@ impl RemoteSet {
     }
 
     fn handle_watch_header(&self, head: WatchHeader, progress: &mut WatchProgress) {
-        if !head.resumed && progress.after.is_some() {
+        let had_results = head.applied > 0 || self.outbox.applied_seq() > 0 || progress.owner != 0;
+        if !head.resumed && progress.after.is_some() && had_results {
             let new_owner = progress.owner != 0 && head.owner != progress.owner;
             tracing::info!(set = %self.set(), new_owner, "watch could not be resumed; restarting it");
             match new_owner || self.outbox.has_lost_commands(head.applied) {
@@ -372,28 +378,55 @@ impl RemoteSet {
         }
     }
 
-    /// Forwards the outbox to the current leader, until the node stops or a local replica is attached.
+    /// Forwards the outbox to the current leader whenever no replica is attached, until the node stops.
     pub async fn forward_outbox(self: Arc<Self>, supervisor: Supervisor) {
+        let forward_when_needed = async {
+            loop {
+                self.wait_for_tasks(|tasks| tasks.forward || tasks.is_removed)
+                    .await;
+                if self.tasks.borrow().is_removed {
+                    return self.fail_commands().await;
+                }
+                tokio::select! {
+                    biased;
+                    () = self.wait_for_tasks(|tasks| !tasks.forward) => {}
+                    () = self.forward_to_leader() => {}
+                }
+            }
+        };
+        tokio::select! {
+            () = forward_when_needed => {}
+            () = supervisor.stopping() => {}
+        }
+    }
+
+    /// Forwards the outbox to one leader after another. Never completes.
+    async fn forward_to_leader(&self) {
         let mut leader = self.leader.subscribe();
         let mut resend_timer = ResendTimer::new(Instant::now());
         loop {
             let now = *leader.borrow_and_update();
-            let forwarding = async {
-                match now {
-                    Some(node) => {
-                        let changed = async { drop(leader.changed().await) };
-                        let outbox = &self.outbox;
-                        proposer::forward(outbox, &self.links, node, changed, &mut resend_timer)
-                            .await;
-                    }
-                    None => drop(leader.changed().await),
+            let changed = async { drop(leader.changed().await) };
+            match now {
+                Some(node) => {
+                    proposer::forward(&self.outbox, &self.links, node, changed, &mut resend_timer)
+                        .await
                 }
-            };
-            tokio::select! {
-                () = forwarding => {}
-                () = self.wait_for_handover(Handover::StopForwarding) => return,
-                () = supervisor.stopping() => return,
+                None => changed.await,
             }
+        }
+    }
+
+    /// Fails every command that is appended. Never completes.
+    async fn fail_commands(&self) {
+        loop {
+            if self.outbox.is_busy() {
+                // This includes the deferred commands in the next batch.
+                self.outbox.kick();
+                while self.outbox.seal(Millis(0)).is_some() {}
+                self.outbox.fail_up_to(u64::MAX);
+            }
+            self.outbox.kick.notified().await;
         }
     }
 }

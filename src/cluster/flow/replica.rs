@@ -183,12 +183,17 @@ impl SetReplica {
         self
     }
 
-    /// Returns whether the replica has reached entry `received_index`, and has buffered all of this node's events after it.
+    /// Stops reporting this node's events for good, because a watch takes over. Returns the last entry whose events were reported.
+    pub fn stop_reporting(&mut self) -> u64 {
+        self.is_muted = true;
+        self.machine.applied_index()
+    }
+
+    /// Returns whether a muted replica buffers all of this node's events after entry `received_index`.
     #[must_use]
     pub fn has_own_events_after(&self, received_index: u64) -> bool {
-        let pipe = self.outbox.pipe();
-        self.machine.applied_index() >= received_index
-            && self.ring.read(pipe, received_index, 0).is_some()
+        let node = self.outbox.pipe().node;
+        self.ring.has_events_after(node, received_index)
     }
 
     /// Starts reporting this node's events, and returns those buffered after entry `received_index`. If a snapshot replaced some of them,

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -57,7 +57,7 @@ struct NodeBuffer {
     events: VecDeque<BufferedEvent>,
     /// Events of entries up to this index may be missing.
     dropped_through: u64,
-    /// The index of the last applied entry that produced an event.
+    /// The index up to which the node may read: the last applied entry that produced an event or was announced.
     last: watch::Sender<u64>,
 }
 
@@ -75,6 +75,10 @@ pub struct EventRing {
     remote_nodes: ArcSwap<RemoteNodes>,
     /// Whether this node's events are buffered too, because it still gets them from a watch.
     buffers_own: AtomicBool,
+    /// The last applied entry. It is changed under the lock of `nodes`.
+    applied: AtomicU64,
+    /// Whether the replica has stopped.
+    is_closed: AtomicBool,
     nodes: Mutex<BTreeMap<NodeId, NodeBuffer>>,
 }
 
@@ -85,6 +89,8 @@ impl EventRing {
         Self {
             own,
             buffers_own: AtomicBool::new(false),
+            applied: AtomicU64::new(0),
+            is_closed: AtomicBool::new(false),
             remote_nodes: ArcSwap::from_pointee(RemoteNodes::Only(HashSet::default())),
             nodes: Mutex::default(),
         }
@@ -109,13 +115,15 @@ impl EventRing {
         }
     }
 
-    /// Sets the nodes that have no replica. `applied` is the last entry applied here.
+    /// Returns whether events are buffered for exactly these other nodes.
+    #[must_use]
+    pub fn has_remote_nodes(&self, nodes: &HashSet<NodeId>) -> bool {
+        matches!(&**self.remote_nodes.load(), RemoteNodes::Only(current) if current == nodes)
+    }
+
+    /// Sets the nodes that get their results from a watch. `applied` is the last entry applied here. The caller must hold the state
+    /// machine's lock, or a new buffer could lack events of later entries.
     pub fn set_remote_nodes(&self, nodes: HashSet<NodeId>, applied: u64) {
-        if let RemoteNodes::Only(current) = &**self.remote_nodes.load()
-            && *current == nodes
-        {
-            return;
-        }
         let mut buffers = self.nodes.lock();
         buffers.retain(|node, _| nodes.contains(node) || *node == self.own);
         for node in &nodes {
@@ -172,16 +180,63 @@ impl EventRing {
 
     /// Marks the entry at `index` as applied, and wakes the readers of its events.
     pub fn applied(&self, index: u64) {
-        for buffer in self.nodes.lock().values() {
+        let nodes = self.nodes.lock();
+        self.applied.store(index, Ordering::Relaxed);
+        for buffer in nodes.values() {
             if buffer.events.back().is_some_and(|(at, ..)| *at == index) {
                 buffer.last.send_replace(index);
             }
         }
     }
 
+    /// Advances all watches to the last applied entry, including those without events. A watch can then resume at a new member, which has
+    /// no events from before it joined.
+    pub fn announce_progress(&self) {
+        let nodes = self.nodes.lock();
+        let applied = self.applied.load(Ordering::Relaxed);
+        for buffer in nodes.values() {
+            buffer.last.send_modify(|last| *last = applied.max(*last));
+        }
+    }
+
+    /// Ends all watches once they have read their events.
+    pub fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+        self.announce_progress();
+    }
+
+    /// Returns whether the replica has stopped, so that no further events will follow.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
+    }
+
+    /// Returns whether `node` has an open watch here.
+    #[must_use]
+    pub fn is_watched_by(&self, node: NodeId) -> bool {
+        let nodes = self.nodes.lock();
+        let buffer = nodes.get(&node);
+        buffer.is_some_and(|buffer| buffer.last.receiver_count() > 0)
+    }
+
+    /// Returns whether all events for `node` after entry `index` are buffered, or will be.
+    #[must_use]
+    pub fn has_events_after(&self, node: NodeId, index: u64) -> bool {
+        let nodes = self.nodes.lock();
+        let buffer = nodes.get(&node);
+        buffer.is_some_and(|buffer| buffer.dropped_through <= index)
+    }
+
+    /// Drops the buffers of all nodes except those for which `keep` is true.
+    pub fn retain(&self, keep: impl Fn(NodeId) -> bool) {
+        self.nodes.lock().retain(|node, _| keep(*node));
+    }
+
     /// Drops all events after the state machine was restored from a snapshot at `index`.
     pub fn reset(&self, index: u64) {
-        for buffer in self.nodes.lock().values_mut() {
+        let mut nodes = self.nodes.lock();
+        self.applied.store(index, Ordering::Relaxed);
+        for buffer in nodes.values_mut() {
             buffer.events.clear();
             buffer.dropped_through = index;
             buffer.last.send_replace(index);
@@ -204,15 +259,18 @@ impl EventRing {
         let mut end = after;
         let mut events = Vec::new();
         for (index, event_incarnation, event) in buffer.events.range(from..) {
-            if *index > done || (events.len() >= limit && *index != end) {
+            if *index > done {
                 break;
+            }
+            if events.len() >= limit && *index != end {
+                return Some((events, end));
             }
             end = *index;
             if *event_incarnation == 0 || *event_incarnation == pipe.incarnation {
                 events.push(event.clone());
             }
         }
-        Some((events, end))
+        Some((events, end.max(done)))
     }
 
     /// Returns a receiver that is notified of new events for `node`.
@@ -301,6 +359,18 @@ mod test {
         ring.applied(11);
         let expected = vec![PipeEvent::Applied(1), PipeEvent::Cancelled(ConsumerId(1))];
         assert_eq!(ring.read(PIPE, 10, 9), Some((expected, 11)));
+    }
+
+    #[test]
+    fn a_watch_without_events_advances_when_progress_is_announced() {
+        let ring = ring();
+        ring.applied(15);
+        assert_eq!(ring.read(PIPE, 10, 9), Some((vec![], 10)));
+        ring.push(NodeId(9), 16, PipeEvent::Refused(1));
+        ring.announce_progress();
+        assert_eq!(ring.read(PIPE, 10, 9), Some((vec![], 15)));
+        assert!(ring.has_events_after(NodeId(9), 10) && !ring.has_events_after(NodeId(9), 9));
+        assert!(!ring.has_events_after(NodeId(2), 15));
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub enum ReadError {
 /// A set as this node uses it.
 #[derive(Clone)]
 pub enum SetHandle {
-    /// A replica of a broker set.
+    /// A replica of a broker set. Clients reach it through [`Self::Remote`], because it may stop while the node runs.
     Replica {
         /// The replicas on other nodes.
         peers: PeerReplicas,
@@ -60,7 +60,7 @@ pub enum SetHandle {
         /// The set.
         set: Arc<LocalSet>,
     },
-    /// A set without a replica on this node.
+    /// A broker set, or another node's local set. It is reached through other nodes, unless a replica here has taken over.
     Remote {
         /// The node's pipe to it.
         outbox: Arc<Outbox<Reply>>,
@@ -121,11 +121,14 @@ impl PendingReply {
 }
 
 impl SetHandle {
-    /// Returns the handle that is in effect: a remote set may have been taken over by a replica on this node.
-    fn current(&self) -> &Self {
+    /// Calls `read` with the handle that is in effect: a remote set may have been taken over by a replica on this node. Takes no lock.
+    #[inline]
+    fn with_current<T>(&self, read: impl FnOnce(&Self) -> T) -> T {
         match self {
-            Self::Remote { remote, .. } => remote.local_replica().unwrap_or(self),
-            _ => self,
+            Self::Remote { remote, .. } => {
+                read(remote.serving_replica().as_deref().unwrap_or(self))
+            }
+            _ => read(self),
         }
     }
 
@@ -139,20 +142,20 @@ impl SetHandle {
         }
     }
 
-    /// The Raft group of a replicated set.
+    /// The Raft group of the replica that serves this node's clients.
     #[must_use]
-    pub fn group(&self) -> Option<&Group> {
-        match self.current() {
-            Self::Replica { group, .. } => Some(group),
+    pub fn group(&self) -> Option<Group> {
+        self.with_current(|current| match current {
+            Self::Replica { group, .. } => Some(group.clone()),
             Self::Local { .. } | Self::Remote { .. } => None,
-        }
+        })
     }
 
     /// As [`Self::group`], also of a replica that has not taken over yet.
     #[must_use]
-    pub fn any_group(&self) -> Option<&Group> {
+    pub fn any_group(&self) -> Option<Group> {
         match self {
-            Self::Remote { remote, .. } => remote.pending_replica().and_then(Self::group),
+            Self::Remote { remote, .. } => remote.attached_group(),
             _ => self.group(),
         }
     }
@@ -160,7 +163,7 @@ impl SetHandle {
     /// Whether the set's state is on this node.
     #[must_use]
     pub fn is_on_this_node(&self) -> bool {
-        matches!(self.current(), Self::Replica { .. } | Self::Local { .. })
+        self.with_current(|current| !matches!(current, Self::Remote { .. }))
     }
 
     /// Appends a publish; [`Self::kick`] follows.
@@ -213,25 +216,32 @@ impl SetHandle {
     /// An entry's payload if it is in memory.
     #[must_use]
     pub fn cached(&self, index: u64) -> Option<Bytes> {
-        match self.current() {
+        self.with_current(|current| match current {
             Self::Replica { log, .. } => log
                 .cached(index)
                 .or_else(|| log.read_cached(index))
                 .map(|record| record.payload),
             Self::Local { set, .. } => set.payload(index),
             Self::Remote { .. } => None,
-        }
+        })
     }
 
-    /// An entry's payload, from this node only.
+    /// An entry's payload for a peer, from this node only. An entry that is not applied here is refused, because it may be uncommitted.
     ///
     /// # Errors
     /// [`ReadError`].
     pub async fn load_from_this_node(&self, index: u64) -> Result<Bytes, ReadError> {
+        if self.with(|replica| replica.machine().applied_index()) < Some(index) {
+            return Err(ReadError::Gone);
+        }
+        self.read_applied(index).await
+    }
+
+    async fn read_applied(&self, index: u64) -> Result<Bytes, ReadError> {
         if let Some(payload) = self.cached(index) {
             return Ok(payload);
         }
-        let Self::Replica { log, .. } = self.current() else {
+        let Self::Replica { log, .. } = self else {
             return Err(ReadError::Gone);
         };
         let log = log.clone();
@@ -258,14 +268,22 @@ impl SetHandle {
     /// # Errors
     /// [`ReadError`].
     pub async fn load(&self, position: Position) -> Result<Bytes, ReadError> {
-        let index = position.index();
-        if let Self::Remote { remote, .. } = self.current() {
-            let body = remote
-                .take_fetched_body(position)
-                .filter(|body| !body.is_empty());
-            return body.ok_or(ReadError::Gone);
+        let Self::Remote { remote, .. } = self else {
+            return self.load_from_replica(position).await;
+        };
+        let fetched = remote.take_fetched_body(position);
+        let serving = remote.serving_replica().clone();
+        match (serving, fetched.filter(|body| !body.is_empty())) {
+            (Some(replica), _) => replica.load_from_replica(position).await,
+            (None, Some(body)) => Ok(body),
+            // A replica that has stopped since then reported the position without the body.
+            (None, None) => remote.fetch_entry(position).await.ok_or(ReadError::Gone),
         }
-        let local_result = self.load_from_this_node(index).await;
+    }
+
+    async fn load_from_replica(&self, position: Position) -> Result<Bytes, ReadError> {
+        let index = position.index();
+        let local_result = self.read_applied(index).await;
         let (
             Err(error),
             Self::Replica {
@@ -274,7 +292,7 @@ impl SetHandle {
                 group,
                 ..
             },
-        ) = (&local_result, self.current())
+        ) = (&local_result, self)
         else {
             return local_result;
         };
@@ -293,7 +311,7 @@ impl SetHandle {
 
     /// Discards the body at `position` that arrived with a reply from a remote set.
     pub fn discard_fetched_body(&self, position: Position) {
-        if let Self::Remote { remote, .. } = self.current() {
+        if let Self::Remote { remote, .. } = self {
             drop(remote.take_fetched_body(position));
         }
     }
@@ -316,10 +334,10 @@ impl SetHandle {
 
     /// Calls `read` under the state machine's lock. It must be short, and not on a hot path. Returns `None` for a remote set.
     pub fn with<T>(&self, read: impl FnOnce(&SetReplica) -> T) -> Option<T> {
-        match self.current() {
+        self.with_current(|current| match current {
             Self::Replica { replica, .. } => Some(read(&replica.lock())),
             Self::Local { set, .. } => Some(set.with(read)),
             Self::Remote { .. } => None,
-        }
+        })
     }
 }

@@ -1,6 +1,7 @@
 //! The sets a node uses, found by id without a lock.
 //!
-//! A set that was added stays for the life of the process, so references to it live as long as the table.
+//! A handle that was added stays for the life of the process, so references to it live as long as the table. Replicas come and go behind
+//! it. The handle of a removed set is no longer listed, and fails all commands.
 
 pub mod slots;
 
@@ -16,7 +17,8 @@ use leveret_topology::SetRecord;
 use self::slots::Slots;
 use super::mailbox::Mailbox;
 use super::outbox::Outbox;
-use super::remote::RemoteSet;
+use super::peer_replicas::PeerReplicas;
+use super::remote::{AttachedReplica, RemoteSet};
 use super::set_handle::SetHandle;
 use crate::run::start::Cluster;
 
@@ -26,7 +28,7 @@ pub struct SetTable {
     local: Slots<OnceLock<SetHandle>>,
     /// The sets whose replica serves this node's clients, and its local set, in the order in which they were added.
     hosted: IdList,
-    /// The broker sets to which this node has a pipe, in ascending order.
+    /// The sets to which this node has a pipe, in ascending order.
     used: IdList,
 }
 
@@ -93,21 +95,42 @@ impl SetTable {
         });
     }
 
+    /// Records that the set's state is no longer on this node.
+    pub fn mark_not_hosted(&self, set: SetId) {
+        self.hosted.change(|list| list.retain(|id| *id != set));
+    }
+
+    /// Stops listing a set that no longer exists.
+    pub fn mark_removed(&self, set: SetId) {
+        self.used.change(|list| list.retain(|id| *id != set));
+    }
+
+    /// Returns the client side of a broker set or of another node's local set, if this node uses it.
+    pub fn remote(&self, set: SetId) -> Option<&RemoteSet> {
+        match self.get(set)? {
+            SetHandle::Remote { remote, .. } => Some(remote),
+            SetHandle::Replica { .. } | SetHandle::Local { .. } => None,
+        }
+    }
+
+    /// Returns the IDs of all sets that this node uses.
+    pub fn used(&self) -> impl Iterator<Item = SetId> + use<> {
+        self.used.iter()
+    }
+
     /// Returns a set, and creates it with `make` if it is missing.
     pub fn insert_with(&self, set: SetId, make: impl FnOnce() -> SetHandle) -> Option<&SetHandle> {
         let (slots, id) = self.locate(set);
         Some(slots.get_or_allocate(id)?.get_or_init(|| {
-            if !set.is_local() {
-                self.used
-                    .change(|list| list.insert(list.partition_point(|id| *id < set), set));
-            }
+            self.used
+                .change(|list| list.insert(list.partition_point(|id| *id < set), set));
             make()
         }))
     }
 
     /// The pipes to all broker sets that this node uses, here or elsewhere.
     pub fn outboxes(&self) -> impl Iterator<Item = (SetId, &Arc<Outbox<Reply>>)> {
-        let used = self.used.iter();
+        let used = self.used.iter().filter(|set| !set.is_local());
         used.filter_map(|set| Some((set, self.get(set)?.outbox())))
     }
 
@@ -139,25 +162,42 @@ impl Cluster {
         if !exists {
             return None;
         }
-        self.table.insert_with(set, || {
-            let outbox = self.open_pipe(set);
-            let registry = Arc::clone(&self.registry);
-            let links = self.options.links.clone();
-            let remote = Arc::new(RemoteSet::new(Arc::clone(&outbox), registry, links));
-            let topology = Arc::clone(&self.topology);
-            let members = move || match set.local_node() {
-                Some(node) => vec![node],
-                None => topology.read(|topology| {
-                    let members = topology.set(set).into_iter().flat_map(|set| &set.members);
-                    members.copied().filter(|node| *node != own).collect()
-                }),
-            };
-            let run = Arc::clone(&remote).run(members, self.supervisor.clone());
-            self.supervisor.spawn("watch", run);
-            let feed = Arc::clone(&remote).forward_outbox(self.supervisor.clone());
-            self.supervisor.spawn("feed", feed);
-            SetHandle::Remote { outbox, remote }
-        })
+        self.table
+            .insert_with(set, || self.new_handle(self.open_pipe(set), None))
+    }
+
+    /// Creates the handle for the set of `outbox`, and starts its tasks. A `replica` serves the clients from the start.
+    pub(crate) fn new_handle(
+        &self,
+        outbox: Arc<Outbox<Reply>>,
+        replica: Option<AttachedReplica>,
+    ) -> SetHandle {
+        let (set, own) = (outbox.set(), self.pipe.node);
+        let (registry, links) = (Arc::clone(&self.registry), self.options.links.clone());
+        let remote = RemoteSet::new(Arc::clone(&outbox), registry, links, self.peer_replicas());
+        let remote = Arc::new(remote);
+        if let Some(replica) = replica {
+            remote.begin_with_replica(replica);
+        }
+        let topology = Arc::clone(&self.topology);
+        let members = move || match set.local_node() {
+            Some(node) => vec![node],
+            None => topology.read(|topology| {
+                let members = topology.set(set).into_iter().flat_map(|set| &set.members);
+                members.copied().filter(|node| *node != own).collect()
+            }),
+        };
+        let run = Arc::clone(&remote).run(members, self.supervisor.clone());
+        self.supervisor.spawn("watch", run);
+        let feed = Arc::clone(&remote).forward_outbox(self.supervisor.clone());
+        self.supervisor.spawn("feed", feed);
+        SetHandle::Remote { outbox, remote }
+    }
+
+    /// Returns a reader of entries from the replicas on other nodes.
+    pub(crate) fn peer_replicas(&self) -> PeerReplicas {
+        let links = self.options.links.clone();
+        PeerReplicas::new(links, Arc::clone(&self.topology), self.pipe.node)
     }
 
     /// Returns a pipe that this connection has filled. The connection is not read until the pipe has room. Other connections are not

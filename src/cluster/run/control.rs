@@ -60,6 +60,7 @@ impl Cluster {
             PeerRequest::JoinOther { member } => Ok(self.join_other(member).await),
             PeerRequest::CheckIn { node } => Ok(self.handle_check_in(node)),
             PeerRequest::Follow { set, node } => Ok(self.handle_follow(set, node)),
+            PeerRequest::ReleaseReplica(request) => Ok(self.handle_release(request).await),
             PeerRequest::Level => Ok(PeerResponse::Level(self.options.upgrades.supported)),
             PeerRequest::LastSeen { node } => Ok(self.last_seen(node)),
             PeerRequest::Identify(card) => Ok(self.neighbours.handle_identify(&card)),

@@ -125,7 +125,7 @@ impl Cluster {
         };
         let sets = self
             .broker_groups()
-            .map(|(set, group)| (set, leader(group)));
+            .map(|(set, group)| (set, leader(&group)));
         sets.chain([(SetId::TOPOLOGY, leader(self.topology_group()))])
             .collect()
     }

@@ -2,7 +2,7 @@
 //!
 //! Such a replica may still be a voter: the records change first, and the Raft group follows only while it has a quorum.
 //! The node therefore starts the replica unless the set's leader confirms that it does not vote. It deletes the directory
-//! only when the leader confirms that it is not a learner either.
+//! only when the leader confirms that it is not a learner either, or when the set was removed.
 //! The task that starts replicas does this too, so a directory is never deleted while its replica starts.
 
 use std::collections::BTreeMap;
@@ -71,6 +71,9 @@ impl Cluster {
         leftovers.checked = Some(Instant::now());
         let own = self.pipe.node;
         for (set, before) in leftovers.sets.clone() {
+            if self.topology.read(|topology| topology.is_removed(set)) {
+                self.delete_replica(set, leftovers).await;
+            }
             let record = self.topology.read(|topology| topology.set(set).cloned());
             let Some(record) = record.filter(|record| !record.members.contains(&own)) else {
                 continue;
@@ -84,25 +87,36 @@ impl Cluster {
                     self.start_replica(&record).await;
                 }
                 LeftoverAction::Start | LeftoverAction::Keep => {}
-                LeftoverAction::Delete => {
-                    let path = self.options.set_dir(set);
-                    let directory = path.display();
-                    match remove(path.clone()).await {
-                        Ok(()) => {
-                            tracing::info!(%set, %directory, "deleted a replica that was reassigned to another node");
-                            leftovers.sets.remove(&set);
-                        }
-                        Err(error) => {
-                            tracing::warn!(%set, %directory, %error, "cannot delete a replica that was reassigned to another node");
-                        }
-                    }
-                }
+                LeftoverAction::Delete => self.delete_replica(set, leftovers).await,
+            }
+        }
+    }
+
+    /// Deletes the files of a replica that does not run. If that fails, [`Self::check_leftovers`] tries again.
+    pub(super) async fn delete_replica(&self, set: SetId, leftovers: &mut Leftovers) {
+        let path = self.options.set_dir(set);
+        let directory = path.display();
+        let cause = match self.topology.read(|topology| topology.is_removed(set)) {
+            true => "of a set that was removed",
+            false => "that was reassigned to another node",
+        };
+        match remove(path.clone()).await {
+            Ok(()) => {
+                tracing::info!(%set, %directory, "deleted a replica {cause}");
+                leftovers.sets.remove(&set);
+            }
+            Err(error) => {
+                tracing::warn!(%set, %directory, %error, "cannot delete a replica {cause}");
+                leftovers.sets.insert(set, None);
             }
         }
     }
 }
 
 async fn remove(directory: PathBuf) -> std::io::Result<()> {
+    if cfg!(feature = "sim") {
+        return leveret_log::directory::remove(&directory);
+    }
     let removing = tokio::task::spawn_blocking(move || leveret_log::directory::remove(&directory));
     removing.await.map_err(std::io::Error::other)?
 }

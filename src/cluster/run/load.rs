@@ -23,7 +23,6 @@ use super::balance::BalanceMode;
 use super::start::Cluster;
 use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use leveret_base::{Clock, ClusterLevel, Millis, NodeId, SetId, WallClock};
-use leveret_raft::Group;
 
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const SAMPLES_PER_WINDOW: u32 = 12;
@@ -131,7 +130,7 @@ impl Cluster {
     pub fn led_sets(&self) -> Vec<SetId> {
         let led = self
             .sets()
-            .filter(|(_, handle)| handle.group().is_some_and(Group::is_leader));
+            .filter(|(_, handle)| handle.group().is_some_and(|group| group.is_leader()));
         led.map(|(set, _)| set).collect()
     }
 

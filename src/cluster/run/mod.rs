@@ -30,6 +30,7 @@ pub(super) mod reconcile;
 mod recorded_test;
 pub(super) mod recovery;
 pub(super) mod rejoin;
+pub(super) mod release;
 pub(super) mod replicas;
 pub(super) mod report;
 pub(super) mod restore;

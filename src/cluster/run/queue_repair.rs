@@ -12,7 +12,6 @@ use super::start::Cluster;
 use crate::flow::set_handle::SetHandle;
 use leveret_base::{HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange};
-use leveret_raft::Group;
 use leveret_topology::Topology;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -67,7 +66,7 @@ pub async fn run(cluster: Arc<Cluster>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         for (set, handle) in cluster.sets() {
             let before = suspected.remove(&set).unwrap_or_default();
-            if !handle.group().is_some_and(Group::is_leader) {
+            if !handle.group().is_some_and(|group| group.is_leader()) {
                 continue;
             }
             if !before.is_empty() {

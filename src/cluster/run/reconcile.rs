@@ -3,9 +3,9 @@
 //! One task compares the records with the Raft groups whenever the topology changes and every [`CHECK_INTERVAL`], and takes the next step
 //! for each group. A step that fails is repeated, so any leader can finish a change that another one began.
 //!
-//! A replica that was reassigned keeps serving this node's clients as a learner until the node stops. If the leader dropped it while the
-//! node was unreachable, the node asks to become a learner again ([`PeerRequest::Follow`]). [`super::planner`] decides the contents of the
-//! records.
+//! [`super::release`] stops and deletes a replica that was reassigned. Below feature level 6, such a replica instead keeps serving this
+//! node's clients as a learner until the node stops. If the leader dropped it while the node was unreachable, the node then asks to become
+//! a learner again ([`PeerRequest::Follow`]). [`super::planner`] decides the contents of the records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,14 +14,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use leveret_base::{HashMap, NodeId, SetId};
+use leveret_base::{ClusterLevel, HashMap, HashSet, NodeId, SetId};
 use leveret_raft::{Group, RaftError};
 use leveret_runtime::Supervisor;
 use leveret_topology::{NodeRecord, NodeState, SetRecord, Topology};
 
 use super::controller::UNREACHABLE_AFTER;
 use super::leftovers::Leftovers;
+use super::release::Releases;
 use super::start::{Cluster, StartError};
+use crate::flow::peer::HostedSet;
 use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use crate::flow::set_handle::SetHandle;
 
@@ -68,6 +70,7 @@ pub async fn run(cluster: Arc<Cluster>, supervisor: Supervisor) {
     let mut changed = cluster.topology.changes();
     let mut leading = LeadingSince::default();
     let mut leftovers = Leftovers::find(&cluster);
+    let mut releases = Releases::default();
     loop {
         if cluster
             .topology
@@ -77,6 +80,9 @@ pub async fn run(cluster: Arc<Cluster>, supervisor: Supervisor) {
             return cluster.removed.cancel();
         }
         cluster.reconcile(&mut leading).await;
+        cluster
+            .release_replicas(&mut releases, &mut leftovers)
+            .await;
         cluster.check_leftovers(&mut leftovers).await;
         tokio::select! {
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
@@ -86,10 +92,10 @@ pub async fn run(cluster: Arc<Cluster>, supervisor: Supervisor) {
     }
 }
 
-/// Requests learner status for each replica here that was reassigned and has no leader, until the node stops.
+/// Requests learner status for each replica here that was reassigned and has no leader, until the cluster reaches feature level 6.
 pub async fn follow_reassigned(cluster: Arc<Cluster>) {
     let node = cluster.node();
-    loop {
+    while cluster.topology.read(Topology::level) < ClusterLevel::SIXTH {
         tokio::time::sleep(FOLLOW_INTERVAL).await;
         let mut requests = Vec::new();
         for (set, group) in cluster.broker_groups() {
@@ -116,7 +122,7 @@ impl Cluster {
     /// Handles [`PeerRequest::Follow`].
     pub(super) fn handle_follow(&self, set: SetId, node: NodeId) -> PeerResponse {
         let is_member = self.topology.read(|topology| topology.node(node).is_some());
-        if is_member && self.group_of(set).is_some_and(Group::is_leader) {
+        if is_member && self.group_of(set).is_some_and(|group| group.is_leader()) {
             let mut requests = self.follow_requests.0.lock();
             requests.insert((set, node), Instant::now());
         }
@@ -132,29 +138,51 @@ impl Cluster {
             self.serve_from_replica(set.id).await;
         }
         for set in &sets {
-            if let Some(hosted) = self.options.hub.hosted(set.id) {
-                let others = nodes.iter().map(|node| node.id);
-                let without_replica = others.filter(|node| !set.members.contains(node));
-                let applied = self
-                    .group_of(set.id)
-                    .and_then(|group| group.metrics().applied);
-                hosted
-                    .ring
-                    .set_remote_nodes(without_replica.collect(), applied.unwrap_or(0));
-            }
+            self.buffer_for_watchers(set, &nodes);
         }
         for set in &sets {
-            let Some(group) = self.group_of(set.id) else {
+            let (Some(remote), Some(group)) = (self.table.remote(set.id), self.group_of(set.id))
+            else {
                 continue;
             };
+            let _lock = remote.membership_change.lock().await;
             let desired = |_| DesiredMembership {
                 voters: set.members.iter().copied().collect(),
                 learners: self.follow_requests.learners_of(set, &nodes),
                 leader: Some(set.leader),
             };
-            self.align(set.id, group, desired, leading).await;
+            self.align(set.id, &group, desired, leading).await;
         }
         self.align_topology(&nodes, leading).await;
+    }
+
+    /// Makes the replica here buffer results for the nodes that get them from a watch. A new member is one of them until it has caught up.
+    fn buffer_for_watchers(&self, set: &SetRecord, nodes: &[NodeRecord]) {
+        let Some(HostedSet {
+            handle: Some(handle),
+            group: Some(group),
+            ring,
+            ..
+        }) = self.options.hub.hosted(set.id)
+        else {
+            return;
+        };
+        let was_watcher = |node: &NodeId| *node != self.pipe.node && ring.buffers_for(*node);
+        if set.members.iter().any(was_watcher) {
+            ring.announce_progress();
+        }
+        let is_catching_up = |node: &NodeId| {
+            was_watcher(node)
+                && (ring.is_watched_by(*node) || !group.members().voters.contains_key(node))
+        };
+        let ids = nodes.iter().map(|node| node.id);
+        let watchers: HashSet<NodeId> = ids
+            .filter(|node| !set.members.contains(node) || is_catching_up(node))
+            .collect();
+        if !ring.has_remote_nodes(&watchers) {
+            handle
+                .with(|replica| ring.set_remote_nodes(watchers, replica.machine().applied_index()));
+        }
     }
 
     /// Takes the next step towards the topology's wanted members, if this node leads it.
@@ -204,8 +232,7 @@ impl Cluster {
 
     /// Lets a new replica take over the node's pipe to its set, once it has caught up.
     async fn serve_from_replica(&self, set: SetId) {
-        if let Some(SetHandle::Remote { remote, .. }) = self.table.get(set)
-            && remote.local_replica().is_none()
+        if let Some(remote) = self.table.remote(set)
             && remote.take_over().await
         {
             self.table.mark_hosted(set);

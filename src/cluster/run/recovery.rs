@@ -47,6 +47,9 @@ impl Cluster {
                     while cluster.round_trip(set).await.is_err()
                         || cluster.match_records(&[set]).await.is_err()
                     {
+                        if cluster.topology.read(|topology| topology.is_removed(set)) {
+                            return;
+                        }
                         tokio::time::sleep(RETRY_AFTER).await;
                     }
                 });
@@ -135,7 +138,7 @@ impl Cluster {
     /// Describes the state of a set for the log.
     fn set_status(&self, set: SetId) -> String {
         match self.table.get(set) {
-            Some(handle) => waits::describe_set(handle.group(), handle.outbox()),
+            Some(handle) => waits::describe_set(handle.group().as_ref(), handle.outbox()),
             None => format!("set {set} is unknown"),
         }
     }

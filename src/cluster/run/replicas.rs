@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use leveret_base::{Millis, NodeId};
+use leveret_base::{Millis, NodeId, SetId};
 use leveret_log::PageFiles;
 use leveret_queue::set::{Reply, SetMachine};
 use leveret_raft::Group;
@@ -14,20 +14,55 @@ use super::start::{Cluster, StartError};
 use crate::flow::outbox::Outbox;
 use crate::flow::pages::SetPages;
 use crate::flow::peer::HostedSet;
-use crate::flow::peer_replicas::PeerReplicas;
 use crate::flow::proposer::{self, Proposer};
+use crate::flow::remote::AttachedReplica;
 use crate::flow::replica::SetReplica;
 use crate::flow::ring::EventRing;
 use crate::flow::set_handle::SetHandle;
 
+impl Cluster {
+    /// Starts this node's replica of a set, if it does not run yet.
+    pub(super) async fn host(&self, record: &SetRecord) -> Result<(), StartError> {
+        match self.table.get(record.id) {
+            Some(SetHandle::Remote { outbox, remote }) if !remote.has_replica() => {
+                remote.attach_replica(start_set(self, record, Arc::clone(outbox), true).await?);
+            }
+            Some(_) => {}
+            None => {
+                let outbox = self.open_pipe(record.id);
+                let replica = start_set(self, record, Arc::clone(&outbox), false).await?;
+                self.table
+                    .insert(record.id, self.new_handle(outbox, Some(replica)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the Raft group of this node's replica of a broker set, even if the replica is still catching up.
+    pub(super) fn group_of(&self, set: SetId) -> Option<Group> {
+        self.table.get(set).and_then(SetHandle::any_group)
+    }
+
+    /// Returns the Raft groups of all replicas of broker sets that run on this node.
+    pub(super) fn broker_groups(&self) -> impl Iterator<Item = (SetId, Group)> {
+        let sets = self.table.used();
+        sets.filter_map(|set| Some((set, self.group_of(set)?)))
+    }
+
+    /// Returns the Raft groups of all replicas that run on this node, starting with the topology's.
+    pub(super) fn all_groups(&self) -> impl Iterator<Item = (SetId, Group)> {
+        std::iter::once((SetId::TOPOLOGY, self.topology_group.clone())).chain(self.broker_groups())
+    }
+}
+
 /// Starts the replica. Entries after its snapshot are applied as soon as they are known to be committed. A `muted` replica does not report
 /// results to this node's clients yet.
-pub async fn start_set(
+async fn start_set(
     cluster: &Cluster,
     record: &SetRecord,
     outbox: Arc<Outbox<Reply>>,
     muted: bool,
-) -> Result<SetHandle, StartError> {
+) -> Result<AttachedReplica, StartError> {
     let set = record.id;
     let options = &cluster.options;
     let dir = options.set_dir(set);
@@ -62,11 +97,7 @@ pub async fn start_set(
     pages.bind(group.log());
     let stamp = Arc::default();
     let handle = SetHandle::Replica {
-        peers: PeerReplicas::new(
-            options.links.clone(),
-            Arc::clone(&cluster.topology),
-            cluster.pipe.node,
-        ),
+        peers: cluster.peer_replicas(),
         outbox: Arc::clone(&outbox),
         log: group.log().clone(),
         group: group.clone(),
@@ -91,8 +122,10 @@ pub async fn start_set(
     };
     let last_stamp = move || -> Millis { clock.lock().machine().clock() };
     let run = proposer.run(last_stamp, cluster.supervisor.clone());
-    cluster.supervisor.spawn("set proposer", run);
-    Ok(handle)
+    Ok(AttachedReplica {
+        handle: Arc::new(handle),
+        proposer: cluster.supervisor.spawn("set proposer", run),
+    })
 }
 
 /// Returns the voters that a new Raft group starts with. If the membership has ever changed, there are none, and an empty replica learns

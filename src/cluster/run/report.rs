@@ -190,9 +190,8 @@ fn parse(report: &str, sets: &[SetRecord]) -> Vec<(SetId, u64, GroupStatus)> {
 impl Cluster {
     /// Returns a report for each replica that runs here, starting with the topology's.
     pub fn replicas(&self) -> impl Iterator<Item = ReplicaReport> {
-        std::iter::once((SetId::TOPOLOGY, self.topology_group()))
-            .chain(self.broker_groups())
-            .map(|(set, group)| ReplicaReport::from_group(set, group))
+        self.all_groups()
+            .map(|(set, group)| ReplicaReport::from_group(set, &group))
     }
 
     /// Returns a node's report, or `None` if the node does not send it in time.

@@ -78,7 +78,7 @@ impl Cluster {
         let sets = self
             .sets()
             .filter_map(|(set, handle)| Some((set, handle.group()?)));
-        let groups = sets.chain([(SetId::TOPOLOGY, &self.topology_group)]);
+        let groups = sets.chain([(SetId::TOPOLOGY, self.topology_group.clone())]);
         let led = groups.filter(|(_, group)| group.is_leader());
         let held = led.filter_map(|(set, group)| {
             let held = group.replication().get(&node).copied().flatten()?;

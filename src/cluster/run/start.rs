@@ -40,7 +40,6 @@ use super::placement::Placement;
 use super::policies;
 use super::presence::{self, Presence};
 use super::reconcile::{self, FollowRequests};
-use super::replicas;
 use super::stats::StatsService;
 use crate::flow::local_set::LocalSet;
 use crate::flow::outbox::{Outbox, SetUnavailable};
@@ -335,23 +334,6 @@ impl Cluster {
         self.round_trip(own).await
     }
 
-    /// Starts this node's replica of a set, if it does not run yet.
-    pub(super) async fn host(&self, record: &SetRecord) -> Result<(), StartError> {
-        match self.table.get(record.id) {
-            Some(SetHandle::Remote { outbox, remote }) if !remote.has_replica() => {
-                let handle = replicas::start_set(self, record, Arc::clone(outbox), true).await?;
-                remote.attach_replica(handle);
-                return Ok(());
-            }
-            Some(_) => return Ok(()),
-            None => {}
-        }
-        let outbox = self.open_pipe(record.id);
-        let handle = replicas::start_set(self, record, outbox, false).await?;
-        self.table.insert(record.id, handle);
-        Ok(())
-    }
-
     /// Creates this node's pipe to a set. Its first commands open it and raise the set to the topology's feature level,
     /// so that no client's command meets the rules of an earlier level in a new set.
     pub(crate) fn open_pipe(&self, set: SetId) -> Arc<Outbox<Reply>> {
@@ -363,17 +345,6 @@ impl Cluster {
             outbox.push(&Command::EnableLevel { level });
         }
         Arc::new(outbox)
-    }
-
-    /// Returns the Raft group of this node's replica of a broker set, even if the replica is still catching up.
-    pub(super) fn group_of(&self, set: SetId) -> Option<&Group> {
-        self.table.get(set).and_then(SetHandle::any_group)
-    }
-
-    /// Returns the Raft groups of all replicas of broker sets that run on this node.
-    pub(super) fn broker_groups(&self) -> impl Iterator<Item = (SetId, &Group)> {
-        let sets = self.table.outboxes();
-        sets.filter_map(|(set, _)| Some((set, self.group_of(set)?)))
     }
 
     /// Returns the broker sets with a replica on this node, and its local set.
@@ -434,7 +405,7 @@ impl Cluster {
     /// Compacts each replica's log in turn, to free disk space.
     pub async fn reclaim_disk_space(&self) {
         let groups = self.sets().filter_map(|(_, handle)| handle.group());
-        for group in groups.chain([&self.topology_group]) {
+        for group in groups.chain([self.topology_group.clone()]) {
             if let Err(error) = group.reclaim_disk_space().await {
                 tracing::warn!(%error, "cannot compact a replica's log to free disk space");
             }

@@ -19,16 +19,15 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 impl Cluster {
     /// Transfers every leadership of this node to another reachable member.
     pub async fn yield_leaderships(&self) {
-        let groups = self.broker_groups().map(|(_, group)| group);
-        let yields = groups.chain([self.topology_group()]);
-        let yields = yields.map(Group::yield_leadership);
+        let groups: Vec<Group> = self.all_groups().map(|(_, group)| group).collect();
+        let yields = groups.iter().map(Group::yield_leadership);
         futures_util::future::join_all(yields).await;
     }
 
     /// Stops every replica: transfers its leadership, takes a snapshot and closes it.
     pub async fn stop(&self) {
-        let groups = self.broker_groups().map(|(_, group)| group);
-        let stops = groups.chain([self.topology_group()]).map(Group::shutdown);
+        let groups: Vec<Group> = self.all_groups().map(|(_, group)| group).collect();
+        let stops = groups.iter().map(Group::shutdown);
         for stopped in futures_util::future::join_all(stops).await {
             if let Err(error) = stopped {
                 tracing::warn!(%error, "a replica did not stop cleanly");

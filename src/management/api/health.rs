@@ -140,7 +140,7 @@ fn is_out_of_service(context: &Context) -> bool {
 /// because this node can still serve its own sets.
 fn local_leaderless_sets(api: &Api) -> Vec<u32> {
     let cluster = &api.node.cluster;
-    let topology = (SetId::TOPOLOGY, cluster.topology_group());
+    let topology = (SetId::TOPOLOGY, cluster.topology_group().clone());
     let sets = cluster
         .sets()
         .filter_map(|(set, handle)| Some((set, handle.group()?)));

@@ -35,6 +35,7 @@ fn rows(context: &Context, record: &QueueRecord) -> Vec<Value> {
         return Vec::new();
     };
     let group = cluster.set(set.id).and_then(|handle| handle.group());
+    let group = group.as_ref();
     let metrics = group.map(|group| group.metrics()).unwrap_or_default();
     let matched = group.map(|group| group.replication()).unwrap_or_default();
     let unreachable = cluster.unreachable_nodes();

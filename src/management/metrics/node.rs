@@ -180,7 +180,7 @@ fn persister(text: &mut MetricsWriter, state: &MetricsState) {
     let cluster = &state.node.cluster;
     let (mut writes, mut bytes, mut syncs, mut micros, mut reads) = (0, 0, 0, 0, 0);
     let groups = cluster.sets().filter_map(|(_, handle)| handle.group());
-    for group in groups.chain([cluster.topology_group()]) {
+    for group in groups.chain([cluster.topology_group().clone()]) {
         let log = group.metrics().log;
         writes += log.writes;
         bytes += log.bytes_written;

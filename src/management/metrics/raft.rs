@@ -21,7 +21,7 @@ fn replicas(state: &MetricsState) -> Vec<Replica> {
     let cluster = &state.node.cluster;
     let topology = (SetId::TOPOLOGY, cluster.topology_group().clone(), None);
     let sets = cluster.sets().filter_map(|(set, handle)| {
-        let group = handle.group()?.clone();
+        let group = handle.group()?;
         Some((set, group, Some(handle.outbox().latency())))
     });
     std::iter::once(topology)

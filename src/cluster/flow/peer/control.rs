@@ -1,7 +1,10 @@
 //! Control requests and responses between nodes. Each is encoded as a version, a tag and the fields in order.
 
+mod release;
+
 use bytes::{BufMut, Bytes};
 
+pub use self::release::ReleaseRequest;
 use crate::run::load::report::{ClusterLoad, Decision, LoadReport, Wire};
 use crate::run::neighbours::NodeIdentity;
 use leveret_base::coding::{Reader, Truncated, Writer};
@@ -46,6 +49,8 @@ pub enum PeerRequest {
         /// The sender.
         node: NodeId,
     },
+    /// Asks a set's leader to release a replica (from feature level 6 on). The response is `Acknowledged` once it has.
+    ReleaseReplica(ReleaseRequest),
     /// Requests the highest feature level that the node's release supports. The first release rejects this request.
     Level,
     /// Requests the last known state of a node that is starting. See `run::stale_data`.
@@ -179,6 +184,10 @@ impl PeerRequest {
                 out.put_u32_le(set.0);
                 out.put_varint(node.0);
             }
+            Self::ReleaseReplica(request) => {
+                out.put_u8(70);
+                request.encode(&mut out);
+            }
             Self::Level => out.put_u8(10),
             Self::LastSeen { node } => {
                 out.put_u8(12);
@@ -265,6 +274,7 @@ impl PeerRequest {
                 set: SetId(reader.u32()?),
                 node: NodeId(reader.varint()?),
             },
+            70 => Self::ReleaseReplica(ReleaseRequest::decode(&mut reader)?),
             10 => Self::Level,
             12 => Self::LastSeen {
                 node: NodeId(reader.varint()?),

@@ -45,6 +45,13 @@ impl PeerHub {
         self.sets.write().insert(set, hosted);
     }
 
+    /// Stops serving a set to peers, and ends their watches.
+    pub fn remove(&self, set: SetId) {
+        if let Some(hosted) = self.sets.write().remove(&set) {
+            hosted.ring.close();
+        }
+    }
+
     /// Returns a set if this node hosts it.
     #[must_use]
     pub fn hosted(&self, set: SetId) -> Option<HostedSet> {

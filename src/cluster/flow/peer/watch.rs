@@ -45,7 +45,7 @@ pub fn watch(
         ));
     }
     let new_events = hosted.ring.watch(node);
-    let group = handle.group().cloned();
+    let group = handle.group();
     let owner = if group.is_some() { 0 } else { own_incarnation };
     let same_owner = request.owner == 0 || request.owner == owner;
     // Both are read under the state machine's lock, so no entry is applied between them.
@@ -95,6 +95,7 @@ impl Watch {
         }
         loop {
             self.new_events.borrow_and_update();
+            let is_closed = self.hosted.ring.is_closed();
             let found = self
                 .hosted
                 .ring
@@ -102,9 +103,12 @@ impl Watch {
             let Some((found, end)) = found else {
                 return Err(Status::out_of_range("too far behind"));
             };
-            if !found.is_empty() {
+            if end > self.after {
                 self.after = end;
                 return Ok(self.events(found).await);
+            }
+            if is_closed {
+                return Err(Status::unavailable("the replica here has stopped"));
             }
             tokio::select! {
                 new_events = self.new_events.changed() => if new_events.is_err() {

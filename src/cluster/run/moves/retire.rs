@@ -12,7 +12,6 @@ use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use crate::flow::set_handle::SetHandle;
 use leveret_base::{HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply};
-use leveret_raft::Group;
 use leveret_topology::{PartState, QueueRecord};
 
 /// A partition drains for at least this long, so that publishes that were routed to it can arrive.
@@ -75,7 +74,7 @@ impl Cluster {
                 drain.empty_since = now;
                 continue;
             }
-            let leads_set = handle.group().is_some_and(Group::is_leader);
+            let leads_set = handle.group().is_some_and(|group| group.is_leader());
             let overdue = leads_set && drain.empty_since.elapsed() >= EMPTY_MAX;
             let coordinates = self.topology_group.is_leader() || overdue;
             if !coordinates || drain.since.elapsed() < DRAIN_MIN {
