@@ -45,6 +45,7 @@ mod replies;
 mod rescue;
 mod rewind;
 mod safe_commands;
+mod scheduling;
 mod sets;
 mod simulation;
 mod sns;

@@ -64,7 +64,7 @@ pub enum ClusterCommand {
         /// The node name, such as rabbit@host
         name: String,
     },
-    /// Move a queue to another broker set
+    /// Move a queue to another broker set, and keep it there until it is released
     Move {
         /// The queue name
         queue: String,
@@ -74,12 +74,20 @@ pub enum ClusterCommand {
         #[arg(short = 'p', long, default_value = "/")]
         vhost: String,
     },
-    /// Spread a queue over several broker sets, or gather it into one
+    /// Spread a queue over several broker sets, or gather it into one, and keep it there until it is released
     Spread {
         /// The queue name
         queue: String,
         /// The number of broker sets
         sets: u32,
+        /// The queue's virtual host
+        #[arg(short = 'p', long, default_value = "/")]
+        vhost: String,
+    },
+    /// Let the controller schedule a queue again that was moved or spread by hand
+    Release {
+        /// The queue name
+        queue: String,
         /// The queue's virtual host
         #[arg(short = 'p', long, default_value = "/")]
         vhost: String,
@@ -114,6 +122,7 @@ impl ClusterCommand {
                 sets: vec![SetId(set)],
                 parts: 1,
             },
+            Self::Release { queue, vhost } => PeerRequest::Release { vhost, queue },
             Self::Spread { queue, sets, vhost } => PeerRequest::Place {
                 vhost,
                 queue,

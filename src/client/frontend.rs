@@ -68,6 +68,9 @@ pub trait Frontend: Send {
     /// Reports that an alarm or an operator blocks publishers, or with `None` that they may continue.
     fn set_blocked(&mut self, reason: Option<&str>);
 
+    /// Reports that the block from [`Self::set_blocked`] applies to a message that this client has already published.
+    fn block_publisher(&mut self) {}
+
     /// Asks the front end to close the connection, for example because its user was deleted.
     fn shut_down(&mut self, reason: &str);
 

@@ -16,7 +16,7 @@ pub use flow::clock::LeaderClock;
 pub use flow::latency::Latency;
 pub use flow::local_set::LocalSet;
 pub use flow::mailbox::{Event, Mailbox, SkippedEntries};
-pub use flow::outbox::{Outbox, Pushed, SetUnavailable};
+pub use flow::outbox::{Outbox, Pushed, ReroutedPublish, SetUnavailable};
 pub use flow::peer;
 pub use flow::registry::Registry;
 pub use flow::replica::{SetEffect, SetEffects, SetReplica};

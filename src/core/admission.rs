@@ -96,17 +96,19 @@ pub(super) fn admit<'a>(
     Ok((admitted, Cow::Owned(stored)))
 }
 
+pub(super) fn alarm_error(reason: &str) -> BrokerError {
+    let text = format!(
+        "The message was not published: a resource alarm blocks publishers ({reason}). Retry when the alarm has cleared."
+    );
+    BrokerError::new(ErrorCode::ResourceError, text)
+}
+
 impl DirectClient {
-    /// Refuses publishers while any node has a memory or disk alarm.
+    /// Refuses publishers while an alarm blocks them all.
     pub(super) fn check_alarms(&self, origin: MessageOrigin) -> Result<(), BrokerError> {
         let alarm = self.0.node.alarm.borrow().reason();
-        let Some(reason) = alarm.filter(|_| origin != MessageOrigin::Broker) else {
-            return Ok(());
-        };
-        let text = format!(
-            "The message was not published: a resource alarm blocks publishers ({reason}). Retry when the alarm has cleared."
-        );
-        Err(BrokerError::new(ErrorCode::ResourceError, text))
+        let alarm = alarm.filter(|_| origin != MessageOrigin::Broker);
+        alarm.map_or(Ok(()), |reason| Err(alarm_error(reason)))
     }
 
     /// Waits until the outbox of `set` has space for a request that holds `bytes` in memory.

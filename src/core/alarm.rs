@@ -1,19 +1,29 @@
-//! Memory and disk alarms. While one is raised on any node of the cluster, publishing connections are blocked and notified.
+//! Memory and disk alarms. A memory alarm on any node blocks all publishers. A disk alarm blocks the publishers to the broker sets that
+//! its node belongs to. If that is every set, as on three nodes, it blocks all publishers too.
 //!
 //! Log segments are deleted only after a snapshot, and snapshots are normally triggered by publishes. A node with a disk alarm therefore
-//! triggers them itself. Polling other nodes for their alarms is left to the caller of [`Alarms::set_remote`].
+//! triggers them itself. [`follow_cluster`] learns the other nodes' alarms from the controller.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use leveret_cluster::Cluster;
+use leveret_base::SetId;
+use leveret_cluster::{Cluster, NodeResources};
 use leveret_runtime::Supervisor;
+
+pub use super::alarm_scope::follow_cluster;
+use super::resources::{CpuMeter, disk_used};
+pub use super::resources::{ResourceUsage, measure, resident_bytes, total_memory_bytes};
+
+/// The members of each broker set: the name of another node, or `None` for this one.
+pub(super) type SetMembers = Vec<(SetId, Vec<Option<String>>)>;
 
 /// The resource alarms of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,12 +66,15 @@ impl Alarm {
 pub struct Alarms {
     raised: Mutex<(Alarm, BTreeMap<String, Alarm>)>,
     combined: watch::Sender<Alarm>,
-    /// Serialises measurements, so that each uses the limits in effect at that moment.
-    measuring: Mutex<()>,
+    members: Mutex<SetMembers>,
+    full_sets: ArcSwap<BTreeSet<SetId>>,
+    resources: watch::Sender<NodeResources>,
+    /// Also serialises measurements, so that each uses the limits in effect at that moment.
+    cpu: Mutex<CpuMeter>,
 }
 
 impl Alarms {
-    /// Subscribes to the combined alarms of all nodes, which block publishers here.
+    /// Subscribes to the alarms that block all publishers. Receivers are also notified when the set of full broker sets changes.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Alarm> {
         self.combined.subscribe()
@@ -81,13 +94,45 @@ impl Alarms {
 
     /// Measures this node's resources and updates its alarms.
     pub fn measure(&self, limits: &AlarmLimits) {
-        let _guard = self.measuring.lock();
+        let mut cpu = self.cpu.lock();
         let usage = measure(&limits.data_dir);
         let now = alarm_for(usage, limits);
+        log_alarm_changes(self.own(), now, usage, limits);
+        let disk_free = usage
+            .disk_free_bytes
+            .saturating_sub(limits.disk_free_bytes());
+        self.set_own(NodeResources {
+            cpu: cpu.percent(),
+            disk_used: disk_used(&limits.data_dir, usage.disk_free_bytes, disk_free),
+            disk_free,
+            memory_alarm: now.memory,
+            disk_alarm: now.disk,
+        });
+    }
+
+    /// Sets this node's resources and alarms.
+    pub fn set_own(&self, resources: NodeResources) {
         let mut raised = self.raised.lock();
-        log_alarm_changes(raised.0, now, usage, limits);
-        raised.0 = now;
+        let (memory, disk) = (resources.memory_alarm, resources.disk_alarm);
+        raised.0 = Alarm { memory, disk };
         self.update_combined(&raised);
+        self.resources.send_replace(resources);
+    }
+
+    pub(super) fn subscribe_to_resources(&self) -> watch::Receiver<NodeResources> {
+        self.resources.subscribe()
+    }
+
+    pub(super) fn set_members(&self, members: SetMembers) {
+        let raised = self.raised.lock();
+        *self.members.lock() = members;
+        self.update_combined(&raised);
+    }
+
+    /// Returns the broker sets in which a member has a disk alarm, unless that is all of them.
+    #[must_use]
+    pub fn full_sets(&self) -> arc_swap::Guard<Arc<BTreeSet<SetId>>> {
+        self.full_sets.load()
     }
 
     /// Replaces the alarms of the other nodes. A node that is not listed has no alarm or is unreachable.
@@ -98,7 +143,7 @@ impl Alarms {
             return;
         }
         let known = others.keys().chain(raised.1.keys());
-        for node in known.collect::<std::collections::BTreeSet<_>>() {
+        for node in known.collect::<BTreeSet<_>>() {
             let alarm_in =
                 |all: &BTreeMap<String, Alarm>| all.get(node).copied().unwrap_or_default();
             for (resource, was, is) in alarm_in(&raised.1).changes(alarm_in(&others)) {
@@ -117,12 +162,30 @@ impl Alarms {
     }
 
     fn update_combined(&self, (own, others): &(Alarm, BTreeMap<String, Alarm>)) {
-        let all = others.values().fold(*own, |all, one| Alarm {
+        let mut all = others.values().fold(*own, |all, one| Alarm {
             memory: all.memory || one.memory,
             disk: all.disk || one.disk,
         });
+        let (sets, mut full) = (self.members.lock(), BTreeSet::new());
+        if all.disk {
+            let is_full = |node: &Option<String>| match node {
+                Some(name) => others.get(name).is_some_and(|alarm| alarm.disk),
+                None => own.disk,
+            };
+            full.extend(
+                sets.iter()
+                    .filter(|(_, members)| members.iter().any(is_full))
+                    .map(|(set, _)| *set),
+            );
+            all.disk = full.len() == sets.len();
+            full.retain(|_| !all.disk);
+        }
+        let sets_changed = **self.full_sets.load() != full;
+        if sets_changed {
+            self.full_sets.store(Arc::new(full));
+        }
         self.combined.send_if_modified(|combined| {
-            let changed = *combined != all;
+            let changed = *combined != all || sets_changed;
             *combined = all;
             changed
         });
@@ -170,15 +233,6 @@ impl AlarmLimits {
     pub fn set_disk_free_bytes(&self, bytes: u64) {
         self.disk_free_bytes.store(bytes, Ordering::Relaxed);
     }
-}
-
-/// Measured resource usage.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ResourceUsage {
-    /// Resident memory, bytes.
-    pub memory_bytes: u64,
-    /// Free disk space, bytes.
-    pub disk_free_bytes: u64,
 }
 
 const MEASURE_INTERVAL: Duration = Duration::from_millis(1_000);
@@ -240,76 +294,6 @@ fn log_alarm_changes(before: Alarm, now: Alarm, usage: ResourceUsage, limits: &A
         let limit = limits.disk_free_bytes();
         tracing::warn!(disk_free = disk, limit, "disk resource limit alarm {state}");
     }
-}
-
-/// Measures resident memory and free disk space. A value that cannot be read raises no alarm.
-#[must_use]
-pub fn measure(data_dir: &Path) -> ResourceUsage {
-    ResourceUsage {
-        memory_bytes: resident_bytes().unwrap_or(0),
-        disk_free_bytes: fs4::available_space(data_dir).unwrap_or(u64::MAX),
-    }
-}
-
-/// Runs a program that prints one number. This replaces /proc on macOS, whose own interfaces need unsafe code.
-fn number_printed_by(program: &str, arguments: &[&str]) -> Option<u64> {
-    let output = std::process::Command::new(program)
-        .args(arguments)
-        .output()
-        .ok()?;
-    String::from_utf8(output.stdout).ok()?.trim().parse().ok()
-}
-
-/// Returns the size of the process's resident set.
-#[must_use]
-pub fn resident_bytes() -> Option<u64> {
-    if cfg!(target_os = "macos") {
-        let pid = std::process::id().to_string();
-        return number_printed_by("/bin/ps", &["-o", "rss=", "-p", &pid]).map(|kib| kib * 1024);
-    }
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    Some(kib * 1024)
-}
-
-/// Returns the memory available to the process: the host's, or its cgroup's limit if that is lower.
-#[must_use]
-pub fn total_memory_bytes() -> u64 {
-    if cfg!(target_os = "macos")
-        && let Some(bytes) = number_printed_by("/usr/sbin/sysctl", &["-n", "hw.memsize"])
-    {
-        return bytes;
-    }
-    let host = std::fs::read_to_string("/proc/meminfo")
-        .ok()
-        .and_then(|info| {
-            let line = info
-                .lines()
-                .find_map(|line| line.strip_prefix("MemTotal:"))?;
-            line.trim()
-                .strip_suffix("kB")?
-                .trim()
-                .parse::<u64>()
-                .ok()
-                .map(|kib| kib * 1024)
-        });
-    let cgroup = [
-        "/sys/fs/cgroup/memory.max",
-        "/sys/fs/cgroup/memory/memory.limit_in_bytes",
-    ]
-    .iter()
-    .find_map(|path| {
-        std::fs::read_to_string(path)
-            .ok()?
-            .trim()
-            .parse::<u64>()
-            .ok()
-    });
-    let host = host.unwrap_or(1 << 30);
-    cgroup.map_or(host, |cgroup| cgroup.min(host))
 }
 
 #[cfg(test)]

@@ -511,7 +511,9 @@ impl Connection {
     /// Blocks or unblocks publishing according to the alarms and any operator's hold.
     pub(super) fn update_blocked(&mut self) {
         let held = self.client.as_ref().and_then(|client| client.held());
-        let alarm = self.node.alarm.borrow().reason();
+        let mut alarm = *self.node.alarm.borrow();
+        alarm.disk |= self.waits_for_disk;
+        let alarm = alarm.reason();
         self.blocked = held.is_some() || alarm.is_some();
         self.frontend.set_blocked(held.as_deref().or(alarm));
     }

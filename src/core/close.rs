@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use leveret_base::{ChannelId, ConsumerId, QueueId, SetId};
-use leveret_cluster::SetUnavailable;
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::TopologyCommand;
 
@@ -19,10 +18,10 @@ use super::queues::Caller;
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the queues that were auto-deleted by a close or a cancel.
-fn deleted_queues(reply: Result<Reply, SetUnavailable>) -> Vec<QueueId> {
+fn deleted_queues(reply: Option<Reply>) -> Vec<QueueId> {
     match reply {
-        Ok(Reply::Closed { deleted }) => deleted,
-        Ok(Reply::Unsubscribed { deleted }) => deleted.into_iter().collect(),
+        Some(Reply::Closed { deleted }) => deleted,
+        Some(Reply::Unsubscribed { deleted }) => deleted.into_iter().collect(),
         _ => Vec::new(),
     }
 }
@@ -85,7 +84,7 @@ impl Connection {
         self.spawn_task(async move {
             for reply in replies {
                 caller
-                    .forget_queues(deleted_queues(reply.reply().await))
+                    .forget_queues(deleted_queues(caller.node.unless_unavailable(reply).await))
                     .await;
             }
             Some(Posted::ChannelClosed(channel))
@@ -144,7 +143,7 @@ impl Connection {
         async move {
             for reply in replies {
                 caller
-                    .forget_queues(deleted_queues(reply.reply().await))
+                    .forget_queues(deleted_queues(caller.node.unless_unavailable(reply).await))
                     .await;
             }
             for queue in exclusive {

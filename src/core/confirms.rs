@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
 use leveret_base::{ChannelId, HashMap, SetId};
-use leveret_cluster::Pushed;
+use leveret_cluster::{Pushed, ReroutedPublish};
 
 /// The ack or nack of consecutive publishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +47,26 @@ struct PendingInSet {
 pub(super) struct PendingConfirms {
     sets: Vec<PendingInSet>,
     /// For each publish to several sets: the number of outstanding results, and whether all so far were accepted.
-    shared: HashMap<(ChannelId, u64), (usize, bool)>,
+    shared: SharedResults,
+}
+
+type SharedResults = HashMap<(ChannelId, u64), (usize, bool)>;
+
+/// Counts one result of a publish to several sets. If it was the last, returns whether all were accepted.
+fn add_shared_result(
+    shared: &mut SharedResults,
+    publish: (ChannelId, u64),
+    accepted: bool,
+) -> Option<bool> {
+    let (remaining, all_accepted) = shared.get_mut(&publish)?;
+    *remaining -= 1;
+    *all_accepted &= accepted;
+    if *remaining > 0 {
+        return None;
+    }
+    shared
+        .remove(&publish)
+        .map(|(_, all_accepted)| all_accepted)
 }
 
 impl PendingConfirms {
@@ -151,17 +170,12 @@ impl PendingConfirms {
                 let number = item.first_number + offset as u64;
                 let mut accepted = !refused.remove(&at);
                 if item.shared {
-                    let Some((remaining, all_accepted)) = self.shared.get_mut(&(channel, number))
+                    let Some(all_accepted) =
+                        add_shared_result(&mut self.shared, (channel, number), accepted)
                     else {
                         continue;
                     };
-                    *remaining -= 1;
-                    *all_accepted &= accepted;
-                    if *remaining > 0 {
-                        continue;
-                    }
-                    accepted = *all_accepted;
-                    self.shared.remove(&(channel, number));
+                    accepted = all_accepted;
                 }
                 on_outcome(ConfirmOutcome {
                     channel,
@@ -175,6 +189,80 @@ impl PendingConfirms {
         while refused.first().is_some_and(|at| *at <= seq) {
             refused.pop_first();
         }
+    }
+
+    /// Makes publishes to `set` wait for their new positions. Reports those whose outcome is unknown as not accepted, and returns their
+    /// sequence numbers. A transaction cannot follow its publishes, so they count as unknown.
+    pub fn reroute(
+        &mut self,
+        set: SetId,
+        publishes: &[ReroutedPublish],
+        mut on_outcome: impl FnMut(ConfirmOutcome),
+    ) -> Vec<u64> {
+        let items = self
+            .pending_in(set)
+            .map(|waiting| std::mem::take(&mut waiting.items));
+        let mut failed = Vec::new();
+        for item in items.unwrap_or_default() {
+            let Some(channel) = item.channel else {
+                continue;
+            };
+            for (seq, number) in (item.first_seq..=item.last_seq).zip(item.first_number..) {
+                let Ok(at) = publishes.binary_search_by_key(&seq, |publish| publish.seq) else {
+                    self.add(
+                        set,
+                        Pushed {
+                            seq,
+                            batch: item.batch,
+                        },
+                        channel,
+                        number,
+                        item.shared,
+                        item.tx,
+                    );
+                    continue;
+                };
+                let to = &publishes[at].to;
+                if to.is_empty() || item.tx {
+                    failed.push(seq);
+                    // The results from other sets cannot change this outcome.
+                    if !item.shared || self.shared.remove(&(channel, number)).is_some() {
+                        on_outcome(ConfirmOutcome {
+                            channel,
+                            numbers: number..=number,
+                            accepted: false,
+                            tx: item.tx,
+                        });
+                    }
+                    continue;
+                }
+                match self.shared.get_mut(&(channel, number)) {
+                    Some((remaining, _)) if item.shared => *remaining += to.len() - 1,
+                    _ if !item.shared && to.len() > 1 => {
+                        self.expect_sets(channel, number, to.len())
+                    }
+                    _ => {}
+                }
+                for (set, pushed) in to {
+                    self.add(
+                        *set,
+                        *pushed,
+                        channel,
+                        number,
+                        item.shared || to.len() > 1,
+                        false,
+                    );
+                }
+            }
+        }
+        // The connection may have published to the new sets since the publishes were appended there.
+        for waiting in &mut self.sets {
+            waiting
+                .items
+                .make_contiguous()
+                .sort_by_key(|item| item.first_seq);
+        }
+        failed
     }
 
     /// Returns the sequence numbers of the unconfirmed publishes, by set.
@@ -262,6 +350,33 @@ mod test {
         );
         assert_eq!(settle(&mut confirms, SET, 13), []);
         assert_eq!(settle(&mut confirms, SET, 20), [(4, true)]);
+    }
+
+    #[test]
+    fn rerouted_publishes_wait_for_their_new_positions() {
+        let mut confirms = PendingConfirms::default();
+        for number in 1..=4 {
+            confirms.add(SET, pushed(number, 1), ONE, number, false, false);
+        }
+        confirms.add(OTHER, pushed(9, 2), ONE, 5, false, false);
+        let rerouted = [
+            (1, vec![]),
+            (2, vec![(OTHER, pushed(7, 1))]),
+            (3, vec![(OTHER, pushed(8, 1)), (SET, pushed(3, 1))]),
+        ];
+        let mut unknown = Vec::new();
+        let failed = confirms.reroute(
+            SET,
+            &rerouted.map(|(seq, to)| ReroutedPublish { seq, to }),
+            |outcome| {
+                unknown.push((outcome.numbers, outcome.accepted));
+            },
+        );
+        assert_eq!((failed, unknown), (vec![1], vec![(1..=1, false)]));
+        assert_eq!(settle(&mut confirms, OTHER, 8), [(2, true)]);
+        assert_eq!(settle(&mut confirms, OTHER, 9), [(5, true)]);
+        assert_eq!(settle(&mut confirms, SET, 4), [(3, true), (4, true)]);
+        assert!(confirms.is_empty());
     }
 
     #[test]

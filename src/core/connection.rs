@@ -86,6 +86,8 @@ pub(super) struct Connection<F: ?Sized = dyn Frontend> {
     alarm: watch::Receiver<Alarm>,
     /// Whether an alarm or an operator blocks its publishes.
     pub blocked: bool,
+    /// Whether the paused request waits for a queue whose disks are full.
+    pub waits_for_disk: bool,
     /// The outbox that was full when the front end last asked.
     full_outbox: Option<Arc<Outbox<Reply>>>,
     /// The request that is waiting for a queue to be switched to another broker set.
@@ -134,6 +136,7 @@ impl<F> Connection<F> {
             posted,
             alarm,
             blocked: false,
+            waits_for_disk: false,
             full_outbox: None,
             paused: None,
             transactions: Transactions::default(),
@@ -175,7 +178,7 @@ impl Connection {
             }
             () = until(self.consumers.recall_at) => self.recall_overdue(),
             () = until(self.context.pushed.deferred_deadline) => self.context.flush_deferred(),
-            Ok(()) = self.alarm.changed() => self.update_blocked(),
+            Ok(()) = self.alarm.changed() => self.on_alarm_changed(),
         }
     }
 
@@ -213,6 +216,7 @@ impl Connection {
                 Event::OutcomeUnknown(set, seq) => {
                     self.context.publisher.confirms.fail_up_to(set, seq)
                 }
+                Event::Rerouted(set, publishes) => self.on_rerouted(set, &publishes),
                 Event::Lost(set) => self.handle_set_lost(set),
                 Event::SkippedEntries(set, skipped) => self.skipped(set, &skipped),
                 Event::Refused(set, seq) => self.context.on_refused(set, seq),

@@ -118,8 +118,17 @@ impl Connection {
             queue: record.id,
             config,
         });
+        let node = Arc::clone(&self.node);
         self.spawn_task(async move {
-            let answer = match reply.reply().await {
+            let reply = match config.exclusive {
+                true => reply.reply().await,
+                // After a failover, the consumer attaches to the new partition, and to this one when its set returns.
+                false => node
+                    .unless_skipped(record.id, set, reply.reply())
+                    .await
+                    .unwrap_or(Ok(Reply::Subscribed)),
+            };
+            let answer = match reply {
                 Ok(Reply::Subscribed) => ChannelAnswer::Consuming {
                     consumer,
                     tag,
@@ -209,7 +218,9 @@ impl Connection {
         self.spawn_task(async move {
             let mut deleted_queue = None;
             for reply in replies {
-                if let Ok(Reply::Unsubscribed { deleted }) = reply.reply().await {
+                if let Some(Reply::Unsubscribed { deleted }) =
+                    caller.node.unless_unavailable(reply).await
+                {
                     deleted_queue = deleted_queue.or(deleted);
                 }
             }

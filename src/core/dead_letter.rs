@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use leveret_base::limits::RETAINED_IN_FLIGHT_MAX;
 use leveret_base::{HashMap, QueueId, SetId};
-use leveret_cluster::{Event, Mailbox, SetEffect};
+use leveret_cluster::{Event, Mailbox, ReroutedPublish, SetEffect};
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 use leveret_queue::set::{Command, DeadLetter};
 use leveret_runtime::BoxedTask;
@@ -62,7 +62,7 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
 }
 
 /// One publish of a dead letter.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct SentPublish {
     seq: u64,
     key: DeadLetterKey,
@@ -241,6 +241,7 @@ impl Worker {
                 if ready.switching || topology.parts_version() != self.parts_version {
                     return self.paused.push_back((set, letter));
                 }
+                self.node.cluster.reroute_publishes();
                 let full = ready.sets.iter().map(|(to, _)| *to);
                 if let Some(to) = full.into_iter().find(|to| self.is_full(*to)) {
                     self.held.entry(to).or_default().push_back((set, letter));
@@ -330,6 +331,7 @@ impl Worker {
                         sent.outcome_unknown = true;
                     }
                 }
+                Event::Rerouted(set, publishes) => self.rerouted(set, &publishes),
                 Event::Applied(set, seq) => self.applied(set, seq),
                 Event::Deliver(..)
                 | Event::Lost(_)
@@ -345,27 +347,69 @@ impl Worker {
         self.events = events;
     }
 
+    /// Follows publishes whose queues have failed over. Those whose outcome is unknown are withdrawn and repeated.
+    fn rerouted(&mut self, set: SetId, publishes: &[ReroutedPublish]) {
+        for mut sent in self.waiting.remove(&set).unwrap_or_default() {
+            let positions = match publishes.binary_search_by_key(&sent.seq, |publish| publish.seq) {
+                Ok(at) => publishes[at]
+                    .to
+                    .iter()
+                    .map(|(to, pushed)| (*to, pushed.seq))
+                    .collect(),
+                Err(_) => vec![(set, sent.seq)],
+            };
+            if positions.is_empty() {
+                if let Some(handle) = self.node.cluster.set(set) {
+                    handle.outbox().abandon([sent.seq]);
+                }
+                sent.outcome_unknown = true;
+                self.finish_publish(sent);
+                continue;
+            }
+            if let Some(flight) = self.in_flight.get_mut(&sent.key) {
+                flight.remaining += positions.len() - 1;
+            }
+            for (to, seq) in positions {
+                let waiting = self.waiting.entry(to).or_default();
+                waiting.insert(
+                    waiting.partition_point(|other| other.seq < seq),
+                    SentPublish {
+                        seq,
+                        ..sent.clone()
+                    },
+                );
+            }
+        }
+        // The dead letters that waited for room in the set have other targets now.
+        self.ready
+            .extend(self.held.remove(&set).unwrap_or_default());
+    }
+
+    fn finish_publish(&mut self, sent: SentPublish) {
+        let Some(flight) = self.in_flight.get_mut(&sent.key) else {
+            return;
+        };
+        flight.remaining -= 1;
+        flight.refused |= sent.refused;
+        flight.outcome_unknown |= sent.outcome_unknown;
+        if flight.retains && !sent.refused && !sent.outcome_unknown {
+            for queue in sent.to {
+                self.retained.mark_accepted(sent.key, queue);
+            }
+        }
+        if flight.remaining == 0
+            && let Some(flight) = self.in_flight.remove(&sent.key)
+        {
+            self.finish_letter(sent.key, &flight);
+        }
+    }
+
     fn applied(&mut self, set: SetId, seq: u64) {
         while let Some(waiting) = self.waiting.get_mut(&set)
             && waiting.front().is_some_and(|sent| sent.seq <= seq)
             && let Some(sent) = waiting.pop_front()
         {
-            let Some(flight) = self.in_flight.get_mut(&sent.key) else {
-                continue;
-            };
-            flight.remaining -= 1;
-            flight.refused |= sent.refused;
-            flight.outcome_unknown |= sent.outcome_unknown;
-            if flight.retains && !sent.refused && !sent.outcome_unknown {
-                for queue in sent.to {
-                    self.retained.mark_accepted(sent.key, queue);
-                }
-            }
-            if flight.remaining == 0
-                && let Some(flight) = self.in_flight.remove(&sent.key)
-            {
-                self.finish_letter(sent.key, &flight);
-            }
+            self.finish_publish(sent);
         }
         if !self.is_full(set)
             && let Some(held) = self.held.remove(&set)

@@ -348,7 +348,7 @@ impl DirectClient {
     ) -> Result<Vec<FetchedMessage>, BrokerError> {
         let no_ack = settlement == SettleOutcome::Ack;
         let (mut messages, mut bytes, mut holders) = (Vec::new(), 0, Vec::new());
-        for set in record.sets() {
+        for set in self.0.node.usable_sets(record) {
             let mut holder = LeaseHolder::new(&self.0, set)?;
             let mut withheld = WithheldRetry::default();
             while messages.len() < count && bytes < bytes_max {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use leveret_base::{BrokerError, ChannelId, ClusterLevel, ConsumerId, ErrorCode, SetId};
+use leveret_base::{BrokerError, ChannelId, ClusterLevel, ConsumerId, ErrorCode, QueueId, SetId};
 use leveret_client::{ChannelAnswer, Lease};
 use leveret_cluster::{PendingReply, SetHandle};
 use leveret_queue::batch;
@@ -14,6 +14,7 @@ use leveret_topology::{Permission, QueueKind, QueueRecord};
 use super::connection::{Connection, Posted};
 use super::consumer::HolderKind;
 use super::deliver::with_count_headers;
+use super::node::Broker;
 use super::queues::{Caller, channel_error, no_queue, saturating_count};
 use super::requests::answer_or_failure;
 use super::stats::QueueType;
@@ -39,20 +40,28 @@ impl WithheldRetry {
 
 /// Sends each partition its get until one returns a message. `sent` is the first partition's get, if that was already sent. Returns the
 /// last partition tried and its reply, which is `None` if the reply was lost.
-async fn get_from_partitions(
-    requests: &[(SetHandle, Command)],
+async fn get_from_partitions<'a>(
+    (node, queue): (&Broker, QueueId),
+    requests: &'a [(SetHandle, Command)],
     mut sent: Option<PendingReply>,
-) -> Option<(&SetHandle, Option<Reply>)> {
+) -> Option<(&'a SetHandle, Option<Reply>)> {
     let mut withheld = WithheldRetry::default();
     loop {
         let (mut last, mut late) = (None, false);
         for (handle, get) in requests {
             let pending = sent.take().unwrap_or_else(|| handle.send_request(get));
-            let reply = match get {
-                // Without acknowledgements, a repeat would consume a second message.
-                Command::Get { no_ack: true, .. } => pending.reply_without_retry().await.ok(),
-                _ => pending.reply().await.ok(),
+            let set = pending.set();
+            let reply = async {
+                match get {
+                    // Without acknowledgements, a repeat would consume a second message.
+                    Command::Get { no_ack: true, .. } => pending.reply_without_retry().await.ok(),
+                    _ => pending.reply().await.ok(),
+                }
             };
+            let reply = node
+                .unless_skipped(queue, set, reply)
+                .await
+                .unwrap_or(Some(Reply::GotNothing));
             last = Some(match reply {
                 Some(Reply::Late) => {
                     late = true;
@@ -96,7 +105,7 @@ impl Connection {
         }
         // Gets rotate over the partitions of a queue. A queue that is being moved is tried oldest partition first.
         self.context.publisher.rotation += 1;
-        let mut sets: Vec<SetId> = record.sets().collect();
+        let mut sets = self.node.usable_sets(&record);
         if !record.is_moving() {
             let start = self.context.publisher.rotation as usize % sets.len().max(1);
             sets.rotate_left(start);
@@ -125,11 +134,11 @@ impl Connection {
         let queue = record.id;
         let rejected = self.consumers.rejected.recent(channel);
         self.spawn_abandonable_task(async move {
-            let mut taken = get_from_partitions(&requests, first).await;
+            let mut taken = get_from_partitions((&caller.node, queue), &requests, first).await;
             if !rejected.is_empty() && matches!(taken, Some((_, Some(Reply::GotNothing)))) {
                 // The client may be looking for the messages that it has just rejected.
                 rejected.wait_for_dead_letters(&caller.node).await;
-                taken = get_from_partitions(&requests, None).await;
+                taken = get_from_partitions((&caller.node, queue), &requests, None).await;
             }
             let result = match taken {
                 Some((handle, reply)) => {

@@ -20,6 +20,7 @@
 
 mod admission;
 pub mod alarm;
+mod alarm_scope;
 mod answers;
 mod attempts;
 mod audit_events;
@@ -74,6 +75,7 @@ mod rejected;
 mod replies;
 mod reply_relay;
 mod requests;
+mod resources;
 mod routes;
 mod send;
 mod settle;

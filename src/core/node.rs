@@ -130,7 +130,8 @@ pub struct Broker {
 
 impl Broker {
     /// Returns the cluster's feature level.
-    pub(super) fn level(&self) -> ClusterLevel {
+    #[must_use]
+    pub fn level(&self) -> ClusterLevel {
         self.cluster.topology.read(|topology| topology.level())
     }
 

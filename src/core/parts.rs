@@ -2,18 +2,19 @@
 //! those added later.
 //!
 //! A queue that is being moved temporarily has two partitions: one that drains, and one that receives new messages. Its consumers see a
-//! single queue throughout.
+//! single queue throughout. If a queue has failed over, clients go on without its partition in the unavailable broker set.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use leveret_base::{BrokerError, ConsumerId, QueueId, SetId};
-use leveret_cluster::{Cluster, Event};
+use leveret_base::{BrokerError, ConsumerId, ErrorCode, QueueId, SetId};
+use leveret_cluster::{Cluster, Event, PendingReply};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{Part, PartState, QueueRecord};
 
 use super::connection::Connection;
 use super::consumer::HolderKind;
+use super::node::Broker;
 use super::queues::Caller;
 
 /// The time to wait for the topology to show what happened to a missing partition.
@@ -46,26 +47,87 @@ pub(super) fn drop_parts(cluster: &Cluster, queue: QueueId) {
     }
 }
 
+impl Broker {
+    /// Returns the broker sets of a queue's partitions, without those that clients skip because they are unavailable.
+    #[must_use]
+    pub fn usable_sets(&self, record: &QueueRecord) -> Vec<SetId> {
+        let mut sets: Vec<SetId> = record.sets().collect();
+        if sets.len() > 1 {
+            self.topology()
+                .read(|topology| sets.retain(|set| !topology.skips_part(record.id, *set)));
+        }
+        sets
+    }
+
+    /// Waits for `reply` from the partition of `queue` in `set`. Returns `None` if clients go on without that partition first.
+    pub(super) async fn unless_skipped<T>(
+        &self,
+        queue: QueueId,
+        set: SetId,
+        reply: impl Future<Output = T>,
+    ) -> Option<T> {
+        tokio::select! {
+            biased;
+            reply = reply => Some(reply),
+            () = self.topology().until(|topology| topology.skips_part(queue, set)) => None,
+        }
+    }
+
+    /// Waits for the reply to a command that releases something. Returns `None` if the set is unavailable; the command then takes effect
+    /// when the set returns.
+    pub(super) async fn unless_unavailable(&self, pending: PendingReply) -> Option<Reply> {
+        // No queue has the ID 0, and the partitions of a queue that does not exist are skipped in every unavailable set.
+        self.unless_skipped(QueueId(0), pending.set(), pending.reply())
+            .await?
+            .ok()
+    }
+}
+
 impl Caller {
-    /// Sends a command to every partition, and returns the replies in partition order.
+    /// Sends a command to every partition that is not skipped, and returns the replies in partition order.
     pub(super) async fn request_all_parts(
         &self,
         record: &QueueRecord,
         command: &Command,
     ) -> Result<Vec<Reply>, BrokerError> {
         let mut pending = Vec::new();
-        for set in record.sets() {
+        for set in self.node.usable_sets(record) {
             pending.push(self.set(set)?.send_request(command));
         }
         let mut replies = Vec::with_capacity(pending.len());
         for answer in pending {
-            replies.push(answer.reply().await?);
+            replies.extend(
+                self.node
+                    .unless_skipped(record.id, answer.set(), answer.reply())
+                    .await
+                    .transpose()?,
+            );
         }
         Ok(replies)
     }
 
+    /// Like [`Self::request_all_parts`], for a command that must not leave out a partition.
+    pub(super) async fn request_every_part(
+        &self,
+        record: &QueueRecord,
+        command: &Command,
+    ) -> Result<Vec<Reply>, BrokerError> {
+        let replies = match self.node.usable_sets(record).len() == record.parts.len() {
+            true => self.request_all_parts(record, command).await?,
+            false => Vec::new(),
+        };
+        if replies.len() == record.parts.len() {
+            return Ok(replies);
+        }
+        let (title, cause) = (record.title(), self.node.stall_cause());
+        let text = format!(
+            "a partition of {title} is unavailable: {cause}. Retry when the cluster has recovered."
+        );
+        Err(BrokerError::new(ErrorCode::ResourceError, text))
+    }
+
     /// Deletes a queue's partitions. With `if_unused` or `if_empty`, it first checks them all and deletes none if one fails. That check is
-    /// not atomic.
+    /// not atomic. A partition that is skipped is deleted when its broker set returns.
     pub(super) async fn delete_parts(
         &self,
         record: &QueueRecord,
@@ -78,7 +140,7 @@ impl Caller {
                 queue: record.id,
                 touch: false,
             };
-            for reply in self.request_all_parts(record, &inspect).await? {
+            for reply in self.request_every_part(record, &inspect).await? {
                 match reply {
                     Reply::Counts { ready, .. } if if_empty && ready > 0 => {
                         return Ok(Reply::NotEmpty);
@@ -142,7 +204,10 @@ impl Connection {
         };
         let attached = |set: &SetId| entry.parts.iter().any(|(known, _)| known == set);
         let wanted = record.parts.iter().filter(|part| wanted(part));
-        let missing = wanted.map(|part| part.set).filter(|set| !attached(set));
+        let usable = self.node.usable_sets(&record);
+        let missing = wanted
+            .map(|part| part.set)
+            .filter(|set| !attached(set) && usable.contains(set));
         let missing: Vec<SetId> = missing.collect();
         let (channel, no_ack, window) = (entry.channel, entry.no_ack, entry.window);
         let (reads, receipts) = (entry.reads_retained, entry.receipts);
@@ -215,7 +280,13 @@ impl Connection {
         let Some(entry) = self.consumers.all.get_mut(&consumer) else {
             return;
         };
-        if entry.unsettled == 0 {
+        // An unavailable set may still deliver before it applies the cancellation. The entry then requeues those messages.
+        if entry.unsettled == 0
+            && !self
+                .node
+                .topology()
+                .read(|topology| topology.is_unavailable(entry.set))
+        {
             return self.forget_consumer(consumer);
         }
         let counted = entry.kind != HolderKind::Part;

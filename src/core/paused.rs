@@ -1,4 +1,4 @@
-//! Publishes that wait while their queue is switched to another broker set (see `leveret_cluster`).
+//! Publishes that wait while their queue is switched to another broker set (see `leveret_cluster`), or while its set's disks are full.
 //!
 //! The connection keeps the request, and its front end reads nothing further until the topology changes, so publishes stay in order.
 
@@ -39,6 +39,19 @@ impl Connection {
             version,
             later: Vec::new(),
         }));
+        if self.waits_for_disk {
+            self.update_blocked();
+            self.frontend.block_publisher();
+        }
+    }
+
+    /// Routes the paused request and all later ones anew, because other broker sets may be full now.
+    pub(super) fn on_alarm_changed(&mut self) {
+        self.context.publisher.routes.clear();
+        if let Some(paused) = &mut self.paused {
+            paused.version = u64::MAX;
+        }
+        self.update_blocked();
     }
 
     /// Starts a request, or queues it behind the paused one. `node` is passed so that its lock can be held while `self` is borrowed.
@@ -75,6 +88,9 @@ impl Connection {
         drop(publishing);
         for (channel, request) in paused.later {
             self.request(&node, channel, request);
+        }
+        if self.paused.is_none() && std::mem::take(&mut self.waits_for_disk) {
+            self.update_blocked();
         }
     }
 }

@@ -288,7 +288,7 @@ impl DirectClient {
             dry_run,
         };
         let mut total = Rewound::default();
-        for reply in self.0.request_all_parts(&record, &rewind).await? {
+        for reply in self.0.request_every_part(&record, &rewind).await? {
             if let Reply::Rewound(part) = reply {
                 total.messages += part.messages;
                 total.bytes += part.bytes;

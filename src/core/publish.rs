@@ -1,13 +1,17 @@
 //! A connection's publishes: returns, confirms, and the wait for a moving queue. [`super::publisher`] appends the messages.
 
 use leveret_base::{BrokerError, ChannelId, SetId};
-use leveret_client::{FailedOperation, OutgoingMessage, PublishRequest, PublishRun};
+use leveret_client::{FailedOperation, Frontend, OutgoingMessage, PublishRequest, PublishRun};
+use leveret_cluster::ReroutedPublish;
 
+use super::confirms::ConfirmOutcome;
 use super::connection::Connection;
 use super::meters::MessageCounter;
 use super::publisher::{ConfirmTicket, MessageRef};
 use super::receipt::RECEIPTS_EXCHANGE;
 use super::routes::Route;
+use super::tally::Tally;
+use super::transactions::Transactions;
 
 impl Connection {
     /// Publishes messages outside a transaction, stopping at the first one that fails the channel.
@@ -40,7 +44,7 @@ impl Connection {
         }
     }
 
-    /// Publishes one message. If it has to wait instead, returns [`Route::switching`].
+    /// Publishes one message. If it has to wait instead, returns [`Self::pending_switch`].
     fn publish(
         &mut self,
         channel: ChannelId,
@@ -66,11 +70,14 @@ impl Connection {
         Ok(None)
     }
 
-    /// A node that is shutting down does not wait for a switch.
-    pub(super) fn pending_switch(&self, route: &Route) -> Option<u64> {
-        route
+    /// Returns the topology version in which a route is being switched or has no disk space. A node that is shutting down does not wait.
+    pub(super) fn pending_switch(&mut self, route: &Route) -> Option<u64> {
+        let version = route
             .switching
-            .filter(|_| !self.node.supervisor.is_stopping())
+            .or(route.full)
+            .filter(|_| !self.node.supervisor.is_stopping())?;
+        self.waits_for_disk |= route.full.is_some();
+        Some(version)
     }
 
     /// Appends a routed message. If no queue takes it, returns it to the publisher or drops it, and confirms it at once. A
@@ -117,22 +124,38 @@ impl Connection {
 
     /// Sends the confirms that are due now that the pipe to `set` has been applied up to `seq`.
     pub(super) fn on_pipe_applied(&mut self, set: SetId, seq: u64) {
-        let (frontend, transactions) = (&mut self.frontend, &mut self.transactions);
-        self.context.on_applied(set, seq, |tally, outcome| {
-            let (channel, numbers) = (outcome.channel, outcome.numbers);
-            match (outcome.tx, outcome.accepted) {
-                (true, true) => {}
-                (true, false) => transactions.mark_refused(channel),
-                (false, true) => {
-                    let count = numbers.end() - numbers.start() + 1;
-                    tally.count(channel, MessageCounter::Confirm, count);
-                    frontend.confirm(channel, numbers);
-                }
-                (false, false) => {
-                    tally.touch(channel);
-                    numbers.for_each(|number| frontend.nack_publish(channel, number));
-                }
+        let report = outcome_reporter(&mut self.frontend, &mut self.transactions);
+        self.context.on_applied(set, seq, report);
+    }
+
+    /// Follows publishes whose queues have failed over. A commit that one of them belongs to fails.
+    pub(super) fn on_rerouted(&mut self, set: SetId, publishes: &[ReroutedPublish]) {
+        let report = outcome_reporter(&mut self.frontend, &mut self.transactions);
+        self.context.on_rerouted(set, publishes, report);
+        self.transactions.abort_refused_commits();
+    }
+}
+
+/// Returns a function that passes an outcome on to the publisher or to its transaction.
+#[inline]
+fn outcome_reporter(
+    frontend: &mut dyn Frontend,
+    transactions: &mut Transactions,
+) -> impl FnMut(&mut Tally, ConfirmOutcome) {
+    move |tally, outcome| {
+        let (channel, numbers) = (outcome.channel, outcome.numbers);
+        match (outcome.tx, outcome.accepted) {
+            (true, true) => {}
+            (true, false) => transactions.mark_refused(channel),
+            (false, true) => {
+                let count = numbers.end() - numbers.start() + 1;
+                tally.count(channel, MessageCounter::Confirm, count);
+                frontend.confirm(channel, numbers);
             }
-        });
+            (false, false) => {
+                tally.touch(channel);
+                numbers.for_each(|number| frontend.nack_publish(channel, number));
+            }
+        }
     }
 }

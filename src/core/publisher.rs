@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, ChannelId, Clock as _, Millis, QueueId, SetId, WallClock};
 use leveret_client::{PublishRequest, PublishRun};
+use leveret_cluster::ReroutedPublish;
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 
 use super::confirms::{ConfirmOutcome, PendingConfirms};
@@ -105,12 +106,8 @@ impl ClientContext {
             more_keys: message.extra_keys,
             properties: message.properties,
             size: message.size,
-            meters: &node.meters,
         };
-        let route = self
-            .publisher
-            .routes
-            .find(&node.cluster.topology, &request)?;
+        let route = self.publisher.routes.find(node, &request)?;
         if let Some(error) = route.limits.size_error(message.size) {
             if message.exchange.is_empty() {
                 return Err(error);
@@ -316,6 +313,24 @@ impl ClientContext {
     pub(super) fn on_refused(&mut self, set: SetId, seq: u64) {
         self.publisher.confirms.refused(set, seq);
         self.record_refused(set, seq);
+    }
+
+    /// Follows publishes to the partitions that their queues have failed over to. Those whose outcome is unknown are reported as not
+    /// accepted, and withdrawn, because the client will publish them again.
+    pub(super) fn on_rerouted(
+        &mut self,
+        set: SetId,
+        publishes: &[ReroutedPublish],
+        mut report: impl FnMut(&mut Tally, ConfirmOutcome),
+    ) {
+        let tally = &mut self.tally;
+        let failed = self
+            .publisher
+            .confirms
+            .reroute(set, publishes, |outcome| report(tally, outcome));
+        if let Some(handle) = self.caller.node.cluster.set(set) {
+            handle.outbox().abandon(failed);
+        }
     }
 
     /// Reports the outcomes that are known now that the pipe to `set` has been applied up to `seq`.

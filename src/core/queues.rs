@@ -251,7 +251,7 @@ impl Caller {
             touch: true,
         };
         let replies = self.request_all_parts(record, &inspect).await?;
-        if replies.iter().all(|reply| *reply == Reply::NoQueue) {
+        if !replies.is_empty() && replies.iter().all(|reply| *reply == Reply::NoQueue) {
             // An earlier declaration was interrupted between its two steps, so complete the second step here.
             self.create_queue_parts(record).await?;
         }
@@ -306,7 +306,7 @@ impl Caller {
         purge: &Command,
     ) -> Result<ChannelAnswer, BrokerError> {
         check_not_stream(record, "queue.purge")?;
-        let replies = self.request_all_parts(record, purge).await?;
+        let replies = self.request_every_part(record, purge).await?;
         let counts = replies.iter().filter_map(|reply| match reply {
             Reply::Count(messages) => Some(*messages),
             _ => None,

@@ -268,7 +268,7 @@ impl DirectClient {
                 poll = Some(LongPoll::new(node, record.id));
             }
             // Boxed, so that a waiting poll does not hold this future's memory.
-            let round = Box::pin(self.round(record, request, poll.as_ref())).await;
+            let round = Box::pin(self.round(Arc::clone(&record), request, poll.as_ref())).await;
             if let Some(poll) = &poll {
                 let remaining = round.as_ref().map_or(1, |round| round.remaining);
                 poll.wake(remaining.div_ceil(u64::from(request.count.max(1))));
@@ -288,6 +288,8 @@ impl DirectClient {
                 () = poll.wait_for_wakeup() => {}
                 // The topology will show what happened to the missing partition.
                 _ = changes.changed(), if missing => {}
+                // A new partition does not know of this poll yet.
+                () = node.topology().until(|topology| topology.queue_by_id(record.id).is_some_and(|now| now.parts != record.parts)) => {}
                 () = sleep_until(deadline) => return Ok((received, batch)),
                 () = node.supervisor.stopping() => return Ok((received, batch)),
             }
@@ -324,7 +326,7 @@ impl DirectClient {
         let node = &self.0.node;
         let mut round = ReceiveRound::default();
         let mut bytes = request.bytes_max;
-        let mut sets: Vec<SetId> = record.sets().collect();
+        let mut sets = node.usable_sets(&record);
         if sets.len() > 1 {
             // Start at a random partition, because the first one tried is drained first.
             let start = rand::random::<u32>() as usize % sets.len();
@@ -347,7 +349,10 @@ impl DirectClient {
                     wait: poll.is_some(),
                 },
             };
-            let mut reply = PendingReceive::new(node, handle, &receive).answer().await;
+            let reply = PendingReceive::new(node, handle, &receive).answer();
+            let Some(mut reply) = node.unless_skipped(record.id, set, reply).await else {
+                continue;
+            };
             if let Ok(Reply::Late) = reply {
                 node.send_feature_level(handle);
                 reply = PendingReceive::new(node, handle, &receive).answer().await;

@@ -319,7 +319,11 @@ impl Caller {
                 if_unused: false,
                 if_empty: false,
             };
-            handle.request(&delete).await?;
+            // If the set is unavailable, its leader deletes the contents later.
+            self.node
+                .unless_skipped(queue, set, handle.request(&delete))
+                .await
+                .transpose()?;
         }
         Ok(())
     }

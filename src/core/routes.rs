@@ -9,13 +9,13 @@ use bytes::Bytes;
 
 use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, HashMap, QueueId, SetId};
-use leveret_cluster::SharedTopology;
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{
     ExchangeKind, GroupUsage, Permission, Principal, Resource, Topology, TraceMode,
 };
 
-use super::meters::{ExchangeMeter, Meters};
+use super::meters::ExchangeMeter;
+use super::node::Broker;
 use super::published_queues::PublishedQueues;
 use super::queue_limits::QueueLimits;
 
@@ -46,6 +46,8 @@ pub(super) struct Route {
     pub is_cacheable: bool,
     /// A topology version in which a target queue is being switched to another broker set. Publishers wait for the next version.
     pub switching: Option<u64>,
+    /// A topology version in which a target queue has only partitions whose disks are full. Publishers wait for it to move.
+    pub full: Option<u64>,
     /// Whether messages on this route are traced.
     pub traces: TraceMode,
     /// The queue names encoded for the message trace, computed on first use.
@@ -60,7 +62,8 @@ impl Route {
             || self.groups.ordered
             || self.traces == TraceMode::Always
             || !self.limits.is_empty()
-            || self.switching.is_some();
+            || self.switching.is_some()
+            || self.full.is_some();
         match &self.sets[..] {
             [(set, queues)]
                 if self.is_cacheable
@@ -81,7 +84,8 @@ impl Route {
     }
 
     /// Returns a route to the same queues at their current placement, leaving out deleted queues.
-    pub fn with_current_placement(&self, topology: &SharedTopology) -> Self {
+    pub fn with_current_placement(&self, node: &Broker) -> Self {
+        let (topology, version) = (node.topology(), node.topology().version());
         let queues = self.target_queues();
         let mut targets = Vec::new();
         let mut partitioned = Vec::new();
@@ -95,7 +99,9 @@ impl Route {
                 }
             }
         });
+        node.cluster.reroute_publishes();
         Self {
+            full: avoid_full_sets(node, &targets, &mut partitioned).then_some(version),
             sets: group_by_set(&targets),
             partitioned,
             deduplicates: self.deduplicates,
@@ -136,7 +142,6 @@ pub(super) struct RouteRequest<'a> {
     pub properties: &'a RawProperties,
     /// The size of the body in bytes.
     pub size: usize,
-    pub meters: &'a Meters,
 }
 
 /// Groups targets by broker set, in order of first appearance.
@@ -159,6 +164,26 @@ pub(super) fn switching_version(
     queues
         .any(|queue| topology.is_switching(queue))
         .then(|| topology.version())
+}
+
+/// Leaves out the partitions in broker sets that have a disk alarm. Returns whether a queue has no other partition.
+fn avoid_full_sets(
+    node: &Broker,
+    targets: &[QueueTarget],
+    partitioned: &mut [(QueueId, Vec<SetId>)],
+) -> bool {
+    let full = node.alarms.full_sets();
+    if full.is_empty() {
+        return false;
+    }
+    let mut is_blocked = targets.iter().any(|target| full.contains(&target.set));
+    for (_, parts) in partitioned {
+        match parts.iter().all(|set| full.contains(set)) {
+            true => is_blocked = true,
+            false => parts.retain(|set| !full.contains(set)),
+        }
+    }
+    is_blocked
 }
 
 /// The number of consecutive publishes that a connection sends to one partition before it moves to the next. This keeps batches large.
@@ -200,21 +225,26 @@ pub(super) fn extract_partitioned(
 }
 
 impl RouteCache {
+    /// Forgets all routes and permissions.
+    pub fn clear(&mut self) {
+        self.last = None;
+        self.cached.clear();
+        self.allowed.clear();
+    }
+
     /// Checks the permission to publish, and returns the route.
     ///
     /// # Errors
     /// 403 without permission or for an internal exchange, and 404 if the exchange does not exist.
     pub fn find(
         &mut self,
-        topology: &SharedTopology,
+        node: &Broker,
         publish: &RouteRequest<'_>,
     ) -> Result<Arc<Route>, BrokerError> {
-        let version = topology.version();
+        let version = node.topology().version();
         if version != self.version {
             self.version = version;
-            self.last = None;
-            self.cached.clear();
-            self.allowed.clear();
+            self.clear();
         }
         let cacheable = publish.more_keys.is_empty();
         if cacheable {
@@ -235,15 +265,16 @@ impl RouteCache {
                 return Ok(route);
             }
         }
-        self.resolve(topology, publish, cacheable)
+        self.resolve(node, publish, cacheable)
     }
 
     fn resolve(
         &mut self,
-        topology: &SharedTopology,
+        node: &Broker,
         publish: &RouteRequest<'_>,
         cacheable: bool,
     ) -> Result<Arc<Route>, BrokerError> {
+        let topology = node.topology();
         let name = String::from_utf8_lossy(publish.exchange);
         let mut keys: Vec<&[u8]> = vec![publish.routing_key];
         keys.extend(publish.more_keys.iter().map(|key| &key[..]));
@@ -255,7 +286,7 @@ impl RouteCache {
         let mut limits = QueueLimits::default();
         let (mut deduplicates, mut groups, mut delays) = (false, GroupUsage::default(), false);
         let mut traces = TraceMode::Never;
-        let mut switching = None;
+        let (mut switching, mut has_failover) = (None, false);
         let result = topology.read(|topology| {
             if !allowed {
                 topology.check_permission(
@@ -290,16 +321,21 @@ impl RouteCache {
             traces = topology.trace_mode(publish.vhost, &name, &self.targets);
             switching = switching_version(topology, self.targets.iter().map(|to| to.queue));
             partitioned = extract_partitioned(topology, &mut self.targets);
+            has_failover = !topology.unavailable_sets().is_empty();
             routed
         })?;
+        if has_failover {
+            node.cluster.reroute_publishes();
+        }
         let route = Arc::new(Route {
+            full: avoid_full_sets(node, &self.targets, &mut partitioned).then_some(self.version),
             sets: group_by_set(&self.targets),
             queues: found.saturating_sub(result.histories) as u64,
             partitioned,
             deduplicates,
             groups,
             delays,
-            meter: publish.meters.exchange(publish.vhost, publish.exchange),
+            meter: node.meters.exchange(publish.vhost, publish.exchange),
             unroutable: found <= result.histories,
             is_cacheable: cacheable && result.cacheable && limits.is_complete(),
             limits,

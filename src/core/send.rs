@@ -13,7 +13,7 @@ use leveret_base::{BrokerError, ChannelId, ErrorCode, SetId};
 use leveret_cluster::Event;
 use leveret_queue::set::OriginalPublish;
 
-use super::admission::{MessageOrigin, admit};
+use super::admission::{MessageOrigin, admit, alarm_error};
 use super::context::ClientContext;
 use super::direct::{DirectClient, PublishFailure};
 use super::node::Broker;
@@ -54,6 +54,8 @@ enum BlockReason {
     Full(SetId),
     /// In this version of the topology, a target queue is being switched to another broker set.
     Switching(u64),
+    /// A target queue has no partition without a disk alarm.
+    DiskAlarm,
 }
 
 /// Publications that are waiting for their confirms. Dropping this withdraws those that are still unconfirmed.
@@ -105,6 +107,10 @@ impl PendingPublishes {
                             on_duplicate(number as usize, original);
                         }
                     }
+                    Event::Rerouted(set, publishes) => context.on_rerouted(set, &publishes, |_, outcome| {
+                        let text = format!("The message may or may not have been published, because broker set {set} lost its quorum.");
+                        self.results[*outcome.numbers.start() as usize] = Err(PublishFailure::Timeout(text));
+                    }),
                     Event::Applied(set, seq) => context.on_applied(set, seq, |_, outcome| {
                         for number in outcome.numbers.filter(|_| !outcome.accepted) {
                             self.results[number as usize] = Err(PublishFailure::Nack);
@@ -165,6 +171,9 @@ impl PendingPublishes {
         let route = context.route(&message)?;
         if let Some(version) = route.switching {
             return Ok(Appended::Blocked(BlockReason::Switching(version)));
+        }
+        if route.full.is_some() && origin != MessageOrigin::Broker {
+            return Ok(Appended::Blocked(BlockReason::DiskAlarm));
         }
         let plan = context.plan(&message, &route);
         for (set, _) in &*plan.targets {
@@ -276,6 +285,7 @@ impl DirectClient {
                     self.wait_for_space(origin, set, bytes, pending.deadline)
                         .await
                 }
+                BlockReason::DiskAlarm => Err(alarm_error("low on disk")),
                 BlockReason::Switching(version) => {
                     self.wait_for_switch(version, pending.deadline).await
                 }

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use tokio::sync::oneshot;
+
 use leveret_base::{BrokerError, ChannelId, ErrorCode, HashMap, HashSet, QueueId};
 use leveret_client::{ChannelAnswer, PublishRequest, Settlement};
 use leveret_queue::set::Command;
@@ -17,6 +19,8 @@ pub(super) struct Transactions {
     refused: HashSet<ChannelId>,
     /// The routes of the publishes in each channel's transaction, in publish order.
     routes: HashMap<ChannelId, Vec<Arc<Route>>>,
+    /// Ends the wait of each channel's commit.
+    commits: HashMap<ChannelId, oneshot::Sender<()>>,
 }
 
 impl Transactions {
@@ -27,6 +31,19 @@ impl Transactions {
     pub fn forget(&mut self, channel: ChannelId) {
         self.refused.remove(&channel);
         self.routes.remove(&channel);
+        self.commits.remove(&channel);
+    }
+
+    /// Fails the commits that contain a refused publish, without waiting for their broker sets.
+    pub fn abort_refused_commits(&mut self) {
+        for commit in self
+            .refused
+            .iter()
+            .filter_map(|channel| self.commits.remove(channel))
+        {
+            // The commit may have completed already.
+            let _completed = commit.send(());
+        }
     }
 }
 
@@ -62,7 +79,7 @@ impl Connection {
     ) {
         let routes = self.transactions.routes.get(&channel).into_iter().flatten();
         let routes: Vec<Route> = routes
-            .map(|route| route.with_current_placement(&self.node.cluster.topology))
+            .map(|route| route.with_current_placement(&self.node))
             .collect();
         if let Some(version) = routes.iter().find_map(|route| self.pending_switch(route)) {
             return self.pause(channel, publishes, Some(settlements), version);
@@ -89,11 +106,18 @@ impl Connection {
             .filter_map(|set| self.node.cluster.set(set))
             .map(|handle| handle.send_request(&barrier))
             .collect();
+        let (abort, aborted) = oneshot::channel();
+        self.transactions.commits.insert(channel, abort);
         self.spawn_task(async move {
-            for answer in answers {
-                if answer.reply().await.is_err() {
-                    return None;
+            let applied = async {
+                for answer in answers {
+                    answer.reply().await.ok()?;
                 }
+                Some(())
+            };
+            tokio::select! {
+                applied = applied => applied?,
+                Ok(()) = aborted => {}
             }
             Some(Posted::Committed(channel))
         });

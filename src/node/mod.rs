@@ -181,6 +181,10 @@ impl Running {
             "alarms",
             alarm::watch(limits.clone(), Arc::clone(&alarms), core.clone()),
         );
+        core.spawn_cancellable(
+            "cluster alarms",
+            alarm::follow_cluster(Arc::clone(&cluster), Arc::clone(&alarms)),
+        );
         let reclaim_space =
             alarm::reclaim_disk_space(Arc::clone(&cluster), Arc::clone(&alarms), core.clone());
         core.spawn("reclaim disk space", reclaim_space);

@@ -304,7 +304,7 @@ impl Session {
         Err((error(ReplyCode::UnexpectedFrame, text), (0, 0)))
     }
 
-    fn block_if_alarmed(&mut self) {
+    pub(super) fn block_if_alarmed(&mut self) {
         let Some(reason) = &self.alarm else { return };
         self.blocked = true;
         if self.client.blocked_notify && matches!(self.state, SessionState::Running) {

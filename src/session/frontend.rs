@@ -93,6 +93,12 @@ impl Frontend for Session {
         Session::fail_channel(self, channel, error.into(), method);
     }
 
+    fn block_publisher(&mut self) {
+        if !Session::is_blocked(self) {
+            self.block_if_alarmed();
+        }
+    }
+
     fn set_blocked(&mut self, reason: Option<&str>) {
         Session::set_blocked(self, reason);
     }

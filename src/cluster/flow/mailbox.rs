@@ -12,6 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::outbox::ReroutedPublish;
 use leveret_base::{ConsumerId, QueueId, SessionId, SetId};
 use leveret_queue::set::{Delivery, HeldMessages, OriginalPublish, TimedOut};
 
@@ -56,6 +57,8 @@ pub enum Event {
     Applied(SetId, u64),
     /// The results of the commands up to this sequence number will never be reported. An `Applied` event follows.
     OutcomeUnknown(SetId, u64),
+    /// These publishes, in sequence order, were for queues that have failed over to other broker sets. Some may be another connection's.
+    Rerouted(SetId, Arc<[ReroutedPublish]>),
     /// The broker set has dropped this node's consumers.
     Lost(SetId),
     /// This node's replica skipped entries, so consumers here may have missed events.

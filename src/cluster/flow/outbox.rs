@@ -9,6 +9,7 @@
 //! - The state machine ignores duplicates, so a batch may be proposed again whenever its outcome is unknown.
 
 mod batches;
+mod reroute;
 mod withdraw;
 
 use std::sync::Arc;
@@ -25,6 +26,8 @@ use leveret_queue::batch::{BatchBuilder, MessageParts, PublishOptions, restamped
 use leveret_queue::set::{Command, OriginalPublish};
 
 use self::batches::{Batches, SentBatch};
+pub use self::reroute::ReroutedPublish;
+pub(crate) use self::reroute::Reroutes;
 pub use self::withdraw::AbandonOnDrop;
 use super::latency::Latency;
 use super::mailbox::{Event, Mailbox};

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use leveret_base::limits::READ_AHEAD_BYTES;
-use leveret_base::{Position, QueueId};
+use leveret_base::{Position, QueueId, SetId};
 use leveret_log::{Log, LogError};
 use leveret_queue::batch::{MessageParts, PublishOptions};
 use leveret_queue::set::{Command, QueueCounters, QueueStats, Reply};
@@ -78,6 +78,12 @@ pub struct PendingReply {
 }
 
 impl PendingReply {
+    /// Returns the set that the command was sent to.
+    #[must_use]
+    pub fn set(&self) -> SetId {
+        self.handle.outbox().set()
+    }
+
     /// Waits for the reply. If the replica skipped the command's entry, the reply is lost and the command is sent again, so it must be
     /// idempotent.
     ///

@@ -68,6 +68,13 @@ impl SharedTopology {
         while self.version() == version && changes.changed().await.is_ok() {}
     }
 
+    /// Completes when the topology meets a condition.
+    pub async fn until(&self, condition: impl Fn(&Topology) -> bool) {
+        let mut changes = self.changes();
+        // The sender lives as long as `self`.
+        while !self.read(&condition) && changes.changed().await.is_ok() {}
+    }
+
     /// Subscribes to version changes. A slow receiver sees only the latest.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {

@@ -1,5 +1,218 @@
-//! Load-based scheduling of queues.
+//! Load-based scheduling. The controller moves, spreads and gathers queues as the [`planner`] decides from the [load reports](super::load).
+//!
+//! Each step is an ordinary [move](super::moves), with the same checks as one that an operator requests.
 
+mod damping;
 mod options;
+mod planner;
+#[cfg(test)]
+mod test;
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::Instant;
+
+use self::damping::Damping;
 pub use self::options::{BalanceMode, BalanceOptions};
+pub(super) use self::planner::{DISK_ALARM, DISK_FULL};
+use self::planner::{QUEUES_PER_STEP, QueueView, Remedy, SetView, Step, View};
+use super::controller::UNREACHABLE_AFTER;
+use super::load::history::{LoadHistory, SetAverage};
+use super::moves::{Movable, QueueRules};
+use super::start::Cluster;
+use leveret_base::{QueueId, SetId};
+use leveret_topology::{QueueRecord, Topology};
+
+/// The number of queues that a decision names.
+const NAMED_MAX: usize = 3;
+
+/// Schedules while this node is the controller, until the node stops.
+pub async fn run(cluster: Arc<Cluster>) {
+    let BalanceOptions { mode, window, .. } = cluster.options.balance;
+    if mode == BalanceMode::Off {
+        return;
+    }
+    let mut damping = Damping::new(window);
+    let (mut running, mut steps) = (Vec::new(), FuturesUnordered::new());
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(cluster.report_interval()) => {}
+            Some((step, unchanged)) = steps.next() => {
+                let step: Step = step;
+                let unchanged: Vec<QueueId> = unchanged;
+                running.retain(|(from, _)| *from != step.from);
+                damping.finish(&step, &unchanged, Instant::now());
+            }
+        }
+        let Some(view) = cluster.balance_view(&damping) else {
+            continue;
+        };
+        let now = Instant::now();
+        damping.observe(&view.cool_queues(), now);
+        for step in planner::plan(&view, &damping, &running, now) {
+            running.push((step.from, step.to));
+            steps.push(cluster.take_step(step, mode));
+        }
+    }
+}
+
+impl Cluster {
+    /// Returns the planner's input, or `None` if this node must not schedule.
+    fn balance_view(&self, damping: &Damping) -> Option<View> {
+        let (nodes, sets) = self.records();
+        let now = Instant::now();
+        let read = |history: &LoadHistory| {
+            let is_led = |set: &SetId| history.leaderless_for(*set, now) < UNREACHABLE_AFTER;
+            let averages = history.sets().map(|set| (set.load.set, set));
+            let averages: BTreeMap<SetId, SetAverage> =
+                averages.filter(|(set, _)| is_led(set)).collect();
+            (self.summarise(history), averages)
+        };
+        let (summary, mut averages) = self.with_history(read).filter(|_| sets.len() > 1)?;
+        // A move waits for every node that may have publishers.
+        if nodes
+            .iter()
+            .any(|node| summary.node(node.id).is_none() && !self.is_presumed_lost(node.id))
+        {
+            return None;
+        }
+        let mut view = View {
+            knows_load: summary.waiting.is_empty(),
+            ..View::default()
+        };
+        self.topology.read(|topology| {
+            for set in sets.iter().filter(|set| !topology.is_unavailable(set.id)) {
+                view.sets
+                    .extend(averages.remove(&set.id).map(|average| SetView {
+                        id: set.id,
+                        replicas: set.members.len(),
+                        queue_count: topology.queues_in(set.id),
+                        disk_used: summary.disk_used(&set.members),
+                        is_retiring: topology.is_retiring(set.id),
+                        average,
+                        residents: Vec::new(),
+                    }));
+            }
+            self.add_queues(&mut view, topology, |queue| damping.is_paused(queue, now));
+        });
+        Some(view)
+    }
+
+    /// Adds the queues that the planner may choose from.
+    fn add_queues(
+        &self,
+        view: &mut View,
+        topology: &Topology,
+        is_paused: impl Fn(QueueId) -> bool,
+    ) {
+        let busiest = view.sets.iter().flat_map(|set| &set.average.queues);
+        let busiest = busiest.filter_map(|load| topology.queue_by_id(load.queue));
+        for record in busiest.chain(topology.partitioned()) {
+            view.queues.extend(self.queue_view(topology, record));
+        }
+        let must_empty = |set: &SetView| set.is_retiring || set.disk_used == DISK_ALARM;
+        if view.sets.iter().all(must_empty) {
+            return;
+        }
+        for set in view.sets.iter_mut().filter(|set| must_empty(set)) {
+            let residents = topology
+                .queues()
+                .filter(|record| record.active_sets().any(|active| active == set.id));
+            let residents = residents.filter(|record| !is_paused(record.id));
+            let residents = residents.filter_map(|record| self.queue_view(topology, record));
+            let residents = residents.filter(|(_, queue)| queue.movable != Movable::Never);
+            let residents: Vec<_> = residents.take(QUEUES_PER_STEP).collect();
+            set.residents = residents.iter().map(|(id, _)| *id).collect();
+            view.queues.extend(residents);
+        }
+    }
+
+    fn queue_view(
+        &self,
+        topology: &Topology,
+        record: &QueueRecord,
+    ) -> Option<(QueueId, QueueView)> {
+        if topology.is_pinned(record.id) || record.incoming().is_some() {
+            return None;
+        }
+        let rules = QueueRules::of(
+            record,
+            &record.config(&self.options.queue_defaults, topology.level()),
+        );
+        let active: Vec<SetId> = record.active_sets().collect();
+        let min_parts = QueueRecord::requested_parts(&record.arguments);
+        let queue = QueueView {
+            draining: record.sets().filter(|set| !active.contains(set)).collect(),
+            movable: rules.movable(active.len()),
+            min_parts,
+            max_parts: rules.one_part.map_or(record.max_parts(), |_| min_parts),
+            active,
+        };
+        Some((record.id, queue))
+    }
+
+    /// Logs a step and carries it out. Returns it with the queues that stayed where they were.
+    async fn take_step(&self, step: Step, mode: BalanceMode) -> (Step, Vec<QueueId>) {
+        let queues: Vec<QueueId> = step.changes.iter().map(|(queue, _)| *queue).collect();
+        let (
+            names,
+            Step {
+                from, to, reason, ..
+            },
+        ) = (self.describe_queues(&queues), &step);
+        let action = match step.remedy {
+            Remedy::Evacuate | Remedy::Move => {
+                format!("moving {names} from set {from} to set {to}")
+            }
+            Remedy::Spread => format!("spreading {names} to set {to}"),
+            Remedy::Gather => format!("gathering {names} out of set {from}"),
+        };
+        if mode == BalanceMode::Advise {
+            self.log_decision(format!("advises {action}: {reason}"));
+            return (step, queues);
+        }
+        self.log_decision(format!("is {action}: {reason}"));
+        let changes = step.changes.iter().map(|(queue, sets)| async move {
+            let error = self.schedule_queue(*queue, sets).await.err()?;
+            Some((*queue, error))
+        });
+        let failed: Vec<_> = futures_util::future::join_all(changes)
+            .await
+            .into_iter()
+            .flatten()
+            .collect();
+        let unchanged: Vec<QueueId> = failed.iter().map(|(queue, _)| *queue).collect();
+        if let Some((_, error)) = failed.first() {
+            self.log_decision(format!(
+                "could not move {}, and will try again later: {error}",
+                self.describe_queues(&unchanged)
+            ));
+        }
+        (step, unchanged)
+    }
+
+    /// Logs and remembers a decision. The text follows "the controller".
+    pub(super) fn log_decision(&self, text: String) {
+        // A queue's name may contain line breaks and tabs.
+        let text = format!("the controller {text}").replace(char::is_control, " ");
+        tracing::info!("{text}");
+        self.record_decision(text);
+    }
+
+    /// Names queues in a text of bounded length.
+    pub(super) fn describe_queues(&self, queues: &[QueueId]) -> String {
+        let mut names: Vec<String> = self.topology.read(|topology| {
+            let records = queues.iter().filter_map(|id| topology.queue_by_id(*id));
+            records.take(NAMED_MAX).map(QueueRecord::title).collect()
+        });
+        match queues.len() - names.len() {
+            0 => {}
+            1 => names.push("1 other queue".to_owned()),
+            more => names.push(format!("{more} other queues")),
+        }
+        names.join(", ")
+    }
+}

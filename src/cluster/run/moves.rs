@@ -10,12 +10,14 @@
 //! 4. [`retire`] removes the old partition once it is empty.
 //!
 //! Spreading and gathering skip steps 2 and 3, because a spread queue has no order across its partitions. The connections' side of a move
-//! is in `leveret_core`, and a broker set's side in [`leveret_queue::set`].
+//! is in `leveret_core`, and a broker set's side in [`leveret_queue::set`]. [`failover`] moves queues out of a set that has no quorum.
 
 mod error;
+mod failover;
 mod place;
 mod release;
 mod retire;
+mod rules;
 mod switch;
 
 use std::sync::Arc;
@@ -24,7 +26,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
-use self::error::MoveError;
+pub(super) use self::error::MoveError;
+pub use self::rules::Movable;
+pub(super) use self::rules::QueueRules;
 use super::start::Cluster;
 use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, PartStatus, Reply};
@@ -77,7 +81,12 @@ pub async fn run(cluster: Arc<Cluster>) {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     };
-    tokio::join!(retire, release::run(&cluster));
+    tokio::join!(
+        retire,
+        release::run(&cluster),
+        failover::run(&cluster),
+        failover::reroute(&cluster)
+    );
 }
 
 /// A queue's record, and the epoch for the changes that are based on it.
@@ -110,11 +119,12 @@ impl Cluster {
 
     async fn command_set(&self, set: SetId, command: &Command) -> Result<Reply, MoveError> {
         let handle = self.set(set).ok_or(MoveError::NoSuchSet(set))?;
-        let reply = tokio::time::timeout(STEP_TIMEOUT, handle.request(command)).await;
-        reply
-            .ok()
-            .and_then(Result::ok)
-            .ok_or(MoveError::SetUnavailable(set))
+        let reply = tokio::select! {
+            biased;
+            () = self.topology.until(|topology| topology.is_unavailable(set)) => None,
+            reply = tokio::time::timeout(STEP_TIMEOUT, handle.request(command)) => reply.ok().and_then(Result::ok),
+        };
+        reply.ok_or(MoveError::SetUnavailable(set))
     }
 
     /// Returns the state of a queue's partition, or `None` if the broker set does not have the queue.
@@ -140,6 +150,9 @@ impl Cluster {
         set: SetId,
         change: PartChange,
     ) -> Result<PartStatus, MoveError> {
+        if self.topology.read(|topology| topology.is_unavailable(set)) {
+            return Err(MoveError::SetUnavailable(set));
+        }
         if let Some(handle) = self.set(set) {
             // The broker set's leader may not have raised its feature level yet.
             let level = ClusterLevel::SIXTH;

@@ -1,4 +1,5 @@
-//! Chooses the broker sets for a new durable queue: those that have a quorum and the fewest queues.
+//! Chooses the broker sets for a new durable queue: among those with a quorum and disk space, the least utilised, and then
+//! those with the fewest queues.
 //!
 //! A set can lose its quorum while the topology keeps its own only in a cluster with more nodes than a set has replicas.
 //! There a set must answer a probe before the queue's record names it. Once the record exists, clients may publish to the
@@ -11,6 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
+use super::balance::{BalanceMode, DISK_ALARM, DISK_FULL};
 use super::start::Cluster;
 use leveret_base::{NodeId, SetId};
 use leveret_topology::SetRecord;
@@ -58,12 +60,29 @@ impl Cluster {
     #[must_use]
     pub fn place(&self, parts: usize) -> Vec<SetId> {
         let unreachable = self.neighbours.unreachable_ids();
+        let load = self.load().unwrap_or_default();
+        let uses_load = load.waiting.is_empty() && self.options.balance.mode != BalanceMode::Off;
         let sets = self.topology.read(|topology| {
-            let sets = topology.sets().map(|set| Choice {
-                set: set.id,
-                queues: topology.queues_in(set.id),
-                available: has_quorum(&set.members, &unreachable)
-                    && !self.placement.probed_within(set.id, AVOID_FOR, false),
+            let sets = topology.sets().map(|set| {
+                let is_down = topology.is_unavailable(set.id)
+                    || !has_quorum(&set.members, &unreachable)
+                    || self.placement.probed_within(set.id, AVOID_FOR, false);
+                let obstacle = match load.disk_used(&set.members) {
+                    _ if is_down => Obstacle::NoQuorum,
+                    DISK_ALARM.. => Obstacle::DiskAlarm,
+                    _ if topology.is_retiring(set.id) => Obstacle::Retiring,
+                    used if used > DISK_FULL => Obstacle::DiskFull,
+                    _ => Obstacle::None,
+                };
+                Choice {
+                    set: set.id,
+                    obstacle,
+                    utilisation: load
+                        .set(set.id)
+                        .filter(|_| uses_load)
+                        .map_or(0, |load| load.utilisation),
+                    queues: topology.queues_in(set.id),
+                }
             });
             sets.collect()
         });
@@ -106,22 +125,33 @@ impl Cluster {
     }
 }
 
+/// A reason not to place a queue in a set, from the weakest to the strongest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Obstacle {
+    None,
+    DiskFull,
+    Retiring,
+    DiskAlarm,
+    NoQuorum,
+}
+
 /// A set that a queue could be placed in.
 #[derive(Clone, Copy)]
 struct Choice {
     set: SetId,
+    obstacle: Obstacle,
+    utilisation: u64,
     queues: u64,
-    available: bool,
 }
 
-/// Returns the `count` available sets with the fewest queues, and at least one set. Equal sets take turns.
+/// Returns up to `count` of the sets with the weakest obstacle, and at least one set. Utilisation counts in steps of 10 points, and equal
+/// sets take turns.
 fn least_loaded(mut sets: Vec<Choice>, count: usize, rotation: usize) -> Vec<SetId> {
-    if sets.iter().any(|choice| choice.available) {
-        sets.retain(|choice| choice.available);
-    }
+    let weakest = sets.iter().map(|choice| choice.obstacle).min();
+    sets.retain(|choice| Some(choice.obstacle) == weakest);
     let length = sets.len().max(1);
     sets.rotate_left(rotation % length);
-    sets.sort_by_key(|choice| choice.queues);
+    sets.sort_by_key(|choice| (choice.utilisation / 10, choice.queues));
     let chosen = sets.into_iter().take(count.max(1));
     chosen.map(|choice| choice.set).collect()
 }
@@ -135,7 +165,12 @@ mod test {
         let sets = (1..).zip(queues).map(|(id, queues)| Choice {
             set: SetId(id),
             queues: *queues,
-            available: !down.contains(&id),
+            obstacle: if down.contains(&id) {
+                Obstacle::NoQuorum
+            } else {
+                Obstacle::None
+            },
+            utilisation: 0,
         });
         let chosen = least_loaded(sets.collect(), count, rotation);
         chosen.iter().map(|set| set.0).collect()
@@ -157,6 +192,25 @@ mod test {
         assert_eq!(place(&[0, 7, 5], &[1], 1, 0), [3]);
         assert_eq!(place(&[0, 7, 5], &[1], 3, 0), [3, 2]);
         assert_eq!(place(&[0, 7, 5], &[1, 2, 3], 1, 0), [1]);
+    }
+
+    #[test]
+    fn disk_space_comes_before_utilisation_and_that_before_the_number_of_queues() {
+        let sets = [
+            (Obstacle::DiskFull, 0, 0),
+            (Obstacle::None, 21, 0),
+            (Obstacle::None, 10, 9),
+            (Obstacle::None, 19, 8),
+        ];
+        let sets = (1..)
+            .zip(sets)
+            .map(|(id, (obstacle, utilisation, queues))| Choice {
+                set: SetId(id),
+                obstacle,
+                utilisation,
+                queues,
+            });
+        assert_eq!(least_loaded(sets.collect(), 4, 0), [4, 3, 2].map(SetId));
     }
 
     #[test]

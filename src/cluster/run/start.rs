@@ -26,7 +26,7 @@ use leveret_topology::{
 };
 
 use super::addresses;
-use super::balance::BalanceOptions;
+use super::balance::{self, BalanceOptions};
 use super::controller::{self, FailureTimeouts};
 use super::departed;
 use super::elections;
@@ -42,7 +42,7 @@ use super::presence::{self, Presence};
 use super::reconcile::{self, FollowRequests};
 use super::stats::StatsService;
 use crate::flow::local_set::LocalSet;
-use crate::flow::outbox::{Outbox, SetUnavailable};
+use crate::flow::outbox::{Outbox, Reroutes, SetUnavailable};
 use crate::flow::peer::{HostedSet, PeerHub, PeerLinks};
 use crate::flow::proposer::Proposer;
 use crate::flow::registry::Registry;
@@ -143,6 +143,7 @@ pub struct Cluster {
     pub(crate) is_serving: AtomicBool,
     pub(super) placement: Placement,
     pub(super) load: LoadState,
+    pub(crate) reroutes: Reroutes,
     /// The nodes that the controller may replace. Empty unless this node leads the topology.
     pub(super) lost_nodes: Mutex<BTreeSet<NodeId>>,
     pub(super) follow_requests: FollowRequests,
@@ -225,6 +226,7 @@ impl Cluster {
             is_serving: AtomicBool::new(false),
             placement: Placement::new(pipe.node),
             load: LoadState::default(),
+            reroutes: Reroutes::default(),
             lost_nodes: Mutex::default(),
             follow_requests: FollowRequests::default(),
             joining_other: CancellationToken::new(),
@@ -261,6 +263,7 @@ impl Cluster {
         supervisor.spawn_cancellable("watch nodes", controller::watch_nodes(shared(), timeouts));
         supervisor.spawn_cancellable("controller", controller::change_records(shared()));
         supervisor.spawn_cancellable("load reports", load::run(shared()));
+        supervisor.spawn_cancellable("balance", balance::run(shared()));
         supervisor.spawn_cancellable("presence", presence::run(shared()));
         supervisor.spawn_cancellable("confirm leases", presence::renew_in_sets(shared()));
         supervisor.spawn_cancellable("elections", elections::run(shared()));

@@ -158,7 +158,7 @@ pub fn local_alarm_rows(api: &Api) -> Vec<Value> {
         .collect()
 }
 
-/// Polls the other nodes for their alarms until the node stops. An alarm on any node also blocks publishers on this one.
+/// Polls the other nodes for their alarms while the controller does not report them, until the node stops.
 pub async fn watch_alarms(api: &Api) {
     let node = &api.node;
     let request = Bytes::from(json!({"what": "alarms"}).to_string());
@@ -166,6 +166,9 @@ pub async fn watch_alarms(api: &Api) {
         tokio::select! {
             () = tokio::time::sleep(ALARM_POLL_INTERVAL) => {}
             () = node.supervisor.stopping() => return,
+        }
+        if node.cluster.load().is_some() {
+            continue;
         }
         let responses = node.cluster.request_stats(request.clone(), None).await;
         let active = responses.into_iter().filter_map(|peer| {
@@ -177,7 +180,9 @@ pub async fn watch_alarms(api: &Api) {
             };
             Some((peer.name, alarm))
         });
-        node.alarms.set_remote(active.collect());
+        if node.cluster.load().is_none() {
+            node.alarms.set_remote(active.collect());
+        }
     }
 }
 

@@ -39,7 +39,7 @@ pub use message::{
 pub use part::{get_part_status, get_window, put_part_status, put_window};
 pub use reader::{Batch, BatchError, BatchItem, Chunk, ChunkItems, PublishItem};
 pub use writer::{
-    BatchBuilder, PublishOptions, detach_payload, restamp, restamped, set_epoch, withdraw,
+    BatchBuilder, PublishOptions, detach_payload, restamp, restamped, rewrite, set_epoch, withdraw,
 };
 
 const MAGIC_BATCH: u8 = 0xB1;

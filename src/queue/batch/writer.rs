@@ -261,6 +261,24 @@ pub fn withdraw(
     withdrawn: impl Fn(u64) -> bool,
     no_op: impl Fn(&mut BatchBuilder),
 ) -> Result<BytesMut, BatchError> {
+    rewrite(payload, |seq, _, builder| {
+        let is_withdrawn = withdrawn(seq);
+        if is_withdrawn {
+            no_op(builder);
+        }
+        is_withdrawn
+    })
+}
+
+/// Like [`withdraw`], but `replace` sees each command with its sequence number. It either appends one command in its place and returns
+/// true, or returns false to keep it.
+///
+/// # Errors
+/// [`BatchError`] if the payload is not a batch that [`BatchBuilder`] built.
+pub fn rewrite(
+    payload: &[u8],
+    mut replace: impl FnMut(u64, &BatchItem<'_>, &mut BatchBuilder) -> bool,
+) -> Result<BytesMut, BatchError> {
     let mut batch = Batch::new(payload)?;
     let end = batch.directory;
     let mut directory = Reader::new(&payload[end..]);
@@ -273,8 +291,7 @@ pub fn withdraw(
         };
         let is_publish = matches!(item, BatchItem::Publish(_));
         let record = is_publish.then(|| directory.u32()).transpose()?;
-        if withdrawn(seq) {
-            no_op(&mut copy);
+        if replace(seq, &item, &mut copy) {
             continue;
         }
         let (from, to) = ((end - unread.len()) as u32, copy.buffer.len() as u32);

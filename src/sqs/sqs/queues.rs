@@ -16,6 +16,8 @@ use crate::purges::PURGE_COOLDOWN;
 use crate::settings::parse_switch;
 use crate::visibility::may_see;
 use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_base::ClusterLevel;
+use leveret_base::limits::PARTS_MAX;
 use leveret_topology::QueueRecord;
 
 /// The deduplication window of a FIFO queue.
@@ -67,6 +69,10 @@ impl SqsCall {
         let mut settings = defaults(&self.region);
         for (setting, value) in &requested {
             settings.insert(setting.clone(), value.clone());
+        }
+        if !fifo && self.queues.node.level() >= ClusterLevel::SIXTH {
+            // A standard queue promises no order, so the controller may spread it.
+            settings.insert("max-parts".into(), AMQPValue::LongLongInt(PARTS_MAX as i64));
         }
         let (direct, arguments) = (self.direct(&self.vhost), arguments(fifo));
         let created = self

@@ -24,8 +24,8 @@ pub(super) struct Batches<R> {
     pub batch: u64,
     pub contributors: Vec<Arc<Mailbox>>,
     /// Closed batches that wait to be sent. They precede `builder`.
-    closed: VecDeque<ClosedBatch>,
-    closed_bytes: usize,
+    pub closed: VecDeque<ClosedBatch>,
+    pub closed_bytes: usize,
     pub sent: VecDeque<SentBatch>,
     /// Callers that wait for a reply, by rising sequence number.
     pub replies: VecDeque<(u64, oneshot::Sender<R>)>,
@@ -36,10 +36,10 @@ pub(super) struct Batches<R> {
 
 /// A batch without a timestamp. It is stamped when it is sent, because time to live counts from then.
 #[derive(Debug)]
-struct ClosedBatch {
-    seqs: RangeInclusive<u64>,
-    payload: BytesMut,
-    contributors: Vec<Arc<Mailbox>>,
+pub(super) struct ClosedBatch {
+    pub seqs: RangeInclusive<u64>,
+    pub payload: BytesMut,
+    pub contributors: Vec<Arc<Mailbox>>,
 }
 
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub(super) struct SentBatch {
     pub last_seq: u64,
     /// The time at which it was first sent.
     pub sent_at: Option<Instant>,
-    payload: Bytes,
+    pub payload: Bytes,
     pub contributors: Vec<Arc<Mailbox>>,
 }
 

@@ -45,6 +45,10 @@ impl Withdrawals {
         batch::set_epoch(payload, self.epoch);
     }
 
+    pub(super) fn is_abandoned(&self, seq: u64) -> bool {
+        self.abandoned.contains(&seq)
+    }
+
     /// Whether a batch that was sent before may have to change.
     pub(super) fn is_active(&self) -> bool {
         self.epoch > 0 || !self.abandoned.is_empty()

@@ -4,7 +4,7 @@ use leveret_base::SetId;
 
 /// The reason for which a move, spread or gather was refused or failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum MoveError {
+pub(in crate::run) enum MoveError {
     #[error("no such queue")]
     NoSuchQueue,
     #[error("it was deleted")]
@@ -50,6 +50,8 @@ pub(super) enum MoveError {
         "the request timed out, and the move may still complete; `leveret cluster status` shows its progress"
     )]
     TimedOut,
+    #[error("no other broker set has a quorum")]
+    NoHealthySet,
     #[error("{0}")]
     Topology(String),
 }

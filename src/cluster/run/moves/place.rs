@@ -1,19 +1,16 @@
-//! An operator's request to move, spread or gather a queue. A change that would break one of the queue's guarantees is refused.
+//! A request of an operator or the scheduler to move, spread or gather a queue. A change that would break one of the queue's guarantees is refused.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Cluster, MoveError};
+use super::{Cluster, MoveError, QueueRules, QueueSnapshot};
 use crate::flow::outbox::SetUnavailable;
 use crate::flow::peer::control::{PeerRequest, PeerResponse};
-use crate::run::placement::has_quorum;
 use leveret_base::{QueueId, SetId};
-use leveret_queue::set::{Command, PartChange, PartStatus, QueueConfig};
-use leveret_topology::{
-    Part, PartState, QueueKind, QueueRecord, SchedulingCommand, SetRecord, TopologyCommand,
-};
+use leveret_queue::set::{Command, PartChange, PartStatus};
+use leveret_topology::{Part, PartState, QueueRecord, SchedulingCommand, TopologyCommand};
 
 /// Time limit for a whole request. A move that has begun by then is completed in the background.
 const PLACE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -22,30 +19,6 @@ const FORWARD_MARGIN: Duration = Duration::from_secs(3);
 /// A move back to a draining partition waits this long for the last acknowledgements there.
 const TARGET_DRAINS_WITHIN: Duration = Duration::from_secs(5);
 const TARGET_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Returns the name of a feature of the queue that requires all its stored messages to be in one partition.
-fn needs_one_backlog(record: &QueueRecord, config: &QueueConfig) -> Option<&'static str> {
-    if config.retain.is_some() {
-        Some("rewind")
-    } else if config.max_length.is_some() || config.max_length_bytes.is_some() {
-        Some("a length limit")
-    } else if record.kind == QueueKind::Classic && config.max_priority.is_some() {
-        Some("priorities")
-    } else {
-        None
-    }
-}
-
-/// Returns the name of a feature of the queue that requires one partition to take all publishes.
-fn needs_one_part(record: &QueueRecord, config: &QueueConfig) -> Option<&'static str> {
-    if config.deduplication.is_some() {
-        Some("deduplication")
-    } else if config.single_active {
-        Some("a single active consumer")
-    } else {
-        needs_one_backlog(record, config)
-    }
-}
 
 /// Returns the partitions of `record` other than `targets`, all draining and oldest first, followed by `targets` as the active ones.
 pub(super) fn with_active(record: &QueueRecord, targets: &[SetId]) -> Vec<Part> {
@@ -164,17 +137,36 @@ impl Cluster {
         // An interrupted move is finished first.
         self.switch(queue).await?;
         let record = self.queue_snapshot(queue)?.record;
-        if record.is_local() {
-            return Err(MoveError::Local);
-        }
-        if record.kind == QueueKind::Stream {
-            return Err(MoveError::Stream);
-        }
-        if record.has_groups() {
-            return Err(MoveError::Groups);
-        }
         if sets.is_empty() {
             sets = self.choose_sets(&record, count.max(1));
+        }
+        self.place_in(&record, &sets).await?;
+        self.pin(queue, true)
+            .await
+            .map_err(|_| MoveError::NoTopology)?;
+        Ok(sets)
+    }
+
+    /// Places a queue in `sets` for the scheduler, unless an operator has placed it meanwhile.
+    pub(in crate::run) async fn schedule_queue(
+        &self,
+        queue: QueueId,
+        sets: &[SetId],
+    ) -> Result<(), MoveError> {
+        let _lock = self.moves.begin(queue).await;
+        let record = self.queue_snapshot(queue)?.record;
+        if record.incoming().is_some() || self.topology.read(|topology| topology.is_pinned(queue)) {
+            return Err(MoveError::Superseded);
+        }
+        self.place_in(&record, sets).await
+    }
+
+    /// Makes `sets` the queue's active sets. The caller holds the queue's lock.
+    async fn place_in(&self, record: &QueueRecord, sets: &[SetId]) -> Result<(), MoveError> {
+        let config = self.config_of(record);
+        let rules = QueueRules::of(record, &config);
+        if let Some(error) = rules.fixed {
+            return Err(error);
         }
         let is_unknown =
             |set: &&SetId| self.topology.read(|topology| topology.set(**set).is_none());
@@ -183,64 +175,64 @@ impl Cluster {
         }
         let active: Vec<SetId> = record.active_sets().collect();
         if active.len() == sets.len() && sets.iter().all(|set| active.contains(set)) {
-            return Ok(sets);
+            return Ok(());
         }
-        let config = self.config_of(&record);
-        match (&active[..], &sets[..], needs_one_part(&record, &config)) {
+        match (&active[..], sets, rules.one_part) {
             ([_], [target], _) if self.supports_ordered_moves() => {
-                self.move_in_order(&record, *target).await?
+                self.move_in_order(record, *target).await
             }
-            ([_], [_], Some(feature)) => return Err(MoveError::NotUpgraded(feature)),
+            ([_], [_], Some(feature)) => Err(MoveError::NotUpgraded(feature)),
             // Gathering only breaks deduplication, because each key belongs to one of the partitions.
             (_, _, Some(feature)) if sets.len() > 1 || config.deduplication.is_some() => {
-                return Err(MoveError::NotSpreadable(feature));
+                Err(MoveError::NotSpreadable(feature))
             }
-            _ => self.place_unordered(&record, &sets).await?,
+            _ => self.place_unordered(record, sets).await,
         }
-        Ok(sets)
     }
 
-    /// Prefers the sets that have a quorum; among those the ones that the queue is in, then those with the fewest queues.
+    /// Prefers the sets that can take a new queue. Among those, it keeps the ones that the queue is in.
     fn choose_sets(&self, record: &QueueRecord, count: usize) -> Vec<SetId> {
-        let unreachable = self.neighbours.unreachable_ids();
-        let mut ranked: Vec<_> = self.topology.read(|topology| {
-            let rank = |set: &SetRecord| {
-                let down = !has_quorum(&set.members, &unreachable);
-                let active = record.active_sets().any(|active| active == set.id);
-                (
-                    down,
-                    !active,
-                    !record.has_part_in(set.id),
-                    topology.queues_in(set.id),
-                    set.id,
-                )
-            };
-            topology.sets().map(rank).collect()
+        let mut sets = self.place(usize::MAX);
+        sets.sort_by_key(|set| {
+            (
+                record.active_sets().all(|active| active != *set),
+                !record.has_part_in(*set),
+            )
         });
-        ranked.sort_unstable();
-        ranked
-            .into_iter()
-            .take(count)
-            .map(|(.., set)| set)
-            .collect()
+        sets.truncate(count);
+        sets
     }
 
-    async fn create_part(&self, record: &QueueRecord, set: SetId) -> Result<(), MoveError> {
+    pub(super) async fn create_part(
+        &self,
+        record: &QueueRecord,
+        set: SetId,
+    ) -> Result<(), MoveError> {
         let (queue, config) = (record.id, Box::new(self.config_of(record)));
         self.command_set(set, &Command::Create { queue, config })
             .await
             .map(drop)
     }
 
+    /// Lets a partition take publishes and deliver. An earlier move may have left it sealed or held.
+    pub(super) async fn open_part(
+        &self,
+        queue: &QueueSnapshot,
+        set: SetId,
+    ) -> Result<(), MoveError> {
+        if self.change_part(queue, set, PartChange::Open).await?.held {
+            self.change_part(queue, set, PartChange::Release { active: None })
+                .await?;
+        }
+        Ok(())
+    }
+
     async fn place_unordered(&self, record: &QueueRecord, sets: &[SetId]) -> Result<(), MoveError> {
         let queue = self.queue_snapshot(record.id)?;
         for set in sets {
             self.create_part(record, *set).await?;
-            if self.supports_ordered_moves() && record.has_part_in(*set) {
-                // An earlier move may have left it sealed or held.
-                self.change_part(&queue, *set, PartChange::Open).await?;
-                self.change_part(&queue, *set, PartChange::Release { active: None })
-                    .await?;
+            if self.supports_ordered_moves() {
+                self.open_part(&queue, *set).await?;
             }
         }
         self.replace_parts(record, with_active(record, sets)).await
@@ -279,7 +271,7 @@ impl Cluster {
         let part = part.ok_or(MoveError::Deleted)?;
         let config = self.config_of(record);
         let stored = part.undelivered + part.leased + part.delayed + part.retained;
-        match needs_one_backlog(record, &config) {
+        match QueueRules::of(record, &config).one_backlog {
             Some(feature) if stored > 0 => Err(MoveError::NotEmpty(feature)),
             _ if config.single_active && part.delayed > 0 => Err(MoveError::Delayed),
             _ => Ok(()),

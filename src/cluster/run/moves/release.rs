@@ -17,6 +17,8 @@ use leveret_base::{HashMap, QueueId, SetId};
 use leveret_queue::set::{PartChange, PartStatus};
 
 const LEASES_WAIT: Duration = Duration::from_secs(5);
+/// A task that waits for an unavailable set checks this often whether its node still leads the topology.
+const UNAVAILABLE_RECHECK: Duration = Duration::from_secs(10);
 const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(250);
 
@@ -56,6 +58,16 @@ async fn release_all(cluster: Arc<Cluster>, queue: QueueId) {
         match cluster.release_next(queue, &mut only_leases_since).await {
             Ok(true) | Err(MoveError::Deleted) => return,
             Ok(false) => {}
+            Err(MoveError::SetUnavailable(set))
+                if cluster
+                    .topology
+                    .read(|topology| topology.is_unavailable(set)) =>
+            {
+                let returned = cluster
+                    .topology
+                    .until(|topology| !topology.skips_part(queue, set));
+                drop(tokio::time::timeout(UNAVAILABLE_RECHECK, returned).await);
+            }
             Err(error) => {
                 tracing::debug!(%queue, %error, "a step of a queue move failed and is retried")
             }
@@ -87,6 +99,12 @@ impl Cluster {
             if !part.held {
                 older.push((set, part));
                 continue;
+            }
+            if let Some((set, _)) = older.iter().find(|(_, part)| !part.sealed) {
+                // After a failover, the nodes may still have publishes for the old partition. It refuses those of unreachable nodes.
+                self.flush_reachable(*set).await?;
+                self.change_part(&queue, *set, PartChange::Seal).await?;
+                return Ok(false);
             }
             let single_active = queue.record.has_single_active();
             let is_busy =

@@ -53,7 +53,9 @@ impl Cluster {
     ) {
         let found: Vec<(QueueId, SetId)> = self.topology.read(|topology| {
             let parts = topology.draining().flat_map(|record| {
-                let draining = record.sets().filter(|set| drains_in(record, *set));
+                let draining = record
+                    .sets()
+                    .filter(|set| drains_in(record, *set) && !topology.is_unavailable(*set));
                 draining.map(|set| (record.id, set))
             });
             parts.collect()

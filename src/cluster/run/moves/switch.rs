@@ -92,9 +92,17 @@ impl Cluster {
 
     /// Runs [`Self::flush`] on every node that is not presumed lost.
     pub(super) async fn flush_all(&self, set: SetId) -> Result<(), MoveError> {
-        let nodes: Vec<NodeRecord> = self
-            .topology
-            .read(|topology| topology.nodes().cloned().collect());
+        self.flush_nodes(&self.records().0, set).await
+    }
+
+    /// Runs [`Self::flush`] on every node that is reachable.
+    pub(super) async fn flush_reachable(&self, set: SetId) -> Result<(), MoveError> {
+        let (mut nodes, unreachable) = (self.records().0, self.neighbours.unreachable_ids());
+        nodes.retain(|node| !unreachable.contains(&node.id));
+        self.flush_nodes(&nodes, set).await
+    }
+
+    async fn flush_nodes(&self, nodes: &[NodeRecord], set: SetId) -> Result<(), MoveError> {
         let flushed = nodes.iter().map(|node| async move {
             let flushed = tokio::time::timeout(STEP_TIMEOUT, self.flush_node(node, set)).await;
             match flushed {
@@ -119,7 +127,8 @@ impl Cluster {
                     PeerResponse::decode(&bytes) == Ok(PeerResponse::Acknowledged)
                 })
             };
-            if flushed {
+            // The caller's next command to an unavailable set fails.
+            if flushed || self.topology.read(|topology| topology.is_unavailable(set)) {
                 return;
             }
             tokio::time::sleep_until(retry_at).await;
@@ -127,15 +136,21 @@ impl Cluster {
     }
 
     /// Whether a node has been unreachable for so long that its consumers have lost their leases.
-    pub(super) fn is_presumed_lost(&self, node: NodeId) -> bool {
+    pub(in crate::run) fn is_presumed_lost(&self, node: NodeId) -> bool {
         let silence = self
             .topology_group
             .last_contact()
             .members
             .get(&node)
-            .copied();
+            .copied()
+            .flatten();
+        // A node that went away before this controller was elected has never responded to it.
+        let never_heard = || {
+            self.with_history(|history| history.since.elapsed())
+                .filter(|_| node != self.pipe.node)
+        };
         silence
-            .flatten()
+            .or_else(never_heard)
             .is_some_and(|silence| silence >= self.options.timeouts.leases)
     }
 
@@ -149,7 +164,11 @@ impl Cluster {
         self.topology_barrier().await?;
         self.topology.publishers_flushed().await;
         if self.table.get(set).is_some() {
-            self.round_trip(set).await?;
+            tokio::select! {
+                biased;
+                () = self.topology.until(|topology| topology.is_unavailable(set)) => return Err(SetUnavailable),
+                flushed = self.round_trip(set) => flushed?,
+            }
         }
         Ok(())
     }

@@ -1,0 +1,364 @@
+//! Takes the publishes for queues that have failed over out of the outbox of their unavailable broker set.
+//!
+//! A publish that was never sent is appended to the outbox of the queue's new partition. One that was sent may or may not be applied
+//! when the set returns. Sending it elsewhere could duplicate it, so its publisher is told that the outcome is unknown.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
+
+use super::batches::Batches;
+use super::{Outbox, Pushed};
+use crate::flow::mailbox::{Event, Mailbox};
+use crate::run::start::Cluster;
+use leveret_base::{HashMap, QueueId, SetId};
+use leveret_queue::batch::{
+    self, Batch, BatchBuilder, BatchError, BatchItem, MessageParts, PublishItem, PublishOptions,
+};
+use leveret_queue::set::{Command, Reply};
+
+/// A publish that no longer depends only on the broker set that it was appended to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReroutedPublish {
+    /// Its sequence number in the pipe to that set.
+    pub seq: u64,
+    /// The publishes whose results now decide its outcome. The original is among them if some of its queues have stayed. Empty if the
+    /// outcome is unknown.
+    pub to: Vec<(SetId, Pushed)>,
+}
+
+/// For each unavailable set, the placement version and the sequence number at which its outbox was last examined.
+#[derive(Default)]
+pub(crate) struct Reroutes(Mutex<BTreeMap<SetId, (u64, u64)>>);
+
+/// The locked outboxes of the new partitions, and the new set of each queue that has failed over.
+struct Targets<'a> {
+    sets: HashMap<QueueId, SetId>,
+    outboxes: BTreeMap<SetId, (&'a Outbox<Reply>, MutexGuard<'a, Batches<Reply>>)>,
+}
+
+impl Cluster {
+    /// Reroutes this node's publishes to queues that have failed over. A publisher calls this after it has read a queue's placement and
+    /// before it appends, so that its new messages cannot overtake its earlier ones.
+    pub fn reroute_publishes(&self) {
+        let unavailable = self
+            .topology
+            .read(|topology| topology.unavailable_sets().clone());
+        if unavailable.is_empty() {
+            return;
+        }
+        // This lock also ensures that only one thread at a time locks several outboxes.
+        let mut examined = self.reroutes.0.lock();
+        examined.retain(|set, _| unavailable.contains(set));
+        for set in unavailable {
+            let Some(outbox) = self.table.get(set).map(|handle| handle.outbox()) else {
+                continue;
+            };
+            let next_seq = outbox.inner.lock().next_seq;
+            let (version, from_seq) = examined.get(&set).copied().unwrap_or_default();
+            let current = self.topology.read(|topology| topology.parts_version());
+            if (version, from_seq) != (current, next_seq) {
+                self.reroute_from(outbox, if version == current { from_seq } else { 0 });
+                examined.insert(set, (current, next_seq));
+            }
+        }
+    }
+
+    fn reroute_from(&self, outbox: &Outbox<Reply>, from_seq: u64) {
+        let from = outbox.set();
+        let queues = outbox.inner.lock().queues_from(outbox, from_seq);
+        let sets: HashMap<QueueId, SetId> = self.topology.read(|topology| {
+            let moved = queues.iter().filter_map(|id| topology.queue_by_id(*id));
+            let moved = moved.filter(|record| record.active_sets().all(|set| set != from));
+            moved.map(|record| (record.id, record.set())).collect()
+        });
+        let handles = sets
+            .values()
+            .filter_map(|set| Some((*set, self.set(*set)?)));
+        let handles: BTreeMap<SetId, _> = handles.collect();
+        if handles.is_empty() {
+            return;
+        }
+        let locked = handles
+            .iter()
+            .map(|(set, handle)| (*set, (&**handle.outbox(), handle.outbox().inner.lock())));
+        // The connections learn of the new positions before any result for them can be reported.
+        let mut targets = Targets {
+            outboxes: locked.collect(),
+            sets,
+        };
+        if let Err(error) = outbox.reroute(&mut targets) {
+            tracing::error!(set = %from, %error, "failed to reroute publishes");
+        }
+        drop(targets);
+        handles.values().for_each(|handle| handle.kick());
+    }
+}
+
+/// Calls `visit` with the sequence number of each publish in a payload.
+fn for_each_publish(
+    payload: &[u8],
+    mut visit: impl FnMut(u64, &PublishItem<'_>),
+) -> Result<(), BatchError> {
+    let mut batch = Batch::new(payload)?;
+    let (chunk, mut items) = batch.next_chunk()?.ok_or(BatchError::Truncated)?;
+    for seq in chunk.first_seq.. {
+        match items.next_item()? {
+            Some(BatchItem::Publish(publish)) => visit(seq, &publish),
+            Some(_) => {}
+            None => break,
+        }
+    }
+    Ok(())
+}
+
+/// Appends a copy of a publish in `payload`, addressed to `queues`.
+fn copy_publish(
+    builder: &mut BatchBuilder,
+    payload: &Bytes,
+    publish: &PublishItem<'_>,
+    queues: &[QueueId],
+) {
+    let Ok(message) = batch::message(payload, publish.slot) else {
+        // This node built the batch in memory, so its messages are intact. The no-op keeps the sequence numbers in step regardless.
+        return builder.command(&Command::Tick);
+    };
+    let options = PublishOptions {
+        ttl: publish.ttl,
+        priority: publish.priority,
+        delay: publish.delay,
+        key: publish.key,
+        group: publish.group,
+        fair: publish.fair,
+    };
+    let parts = MessageParts {
+        flags: message.flags,
+        exchange: &message.exchange,
+        routing_key: &message.routing_key,
+        bcc_keys: &message.bcc_keys,
+        properties: &message.properties,
+        body: std::slice::from_ref(&message.body),
+    };
+    builder.publish(queues, options, &parts);
+}
+
+impl Batches<Reply> {
+    /// Closes the open batch, and returns the queues of the publishes in the batches that reach `from_seq`.
+    fn queues_from(
+        &mut self,
+        outbox: &Outbox<Reply>,
+        from_seq: u64,
+    ) -> std::collections::BTreeSet<QueueId> {
+        if self.builder.commands() > 0 {
+            self.close(outbox.pipe);
+        }
+        let sent = self
+            .sent
+            .iter()
+            .map(|batch| (batch.last_seq, &batch.payload[..]));
+        let closed = self
+            .closed
+            .iter()
+            .map(|batch| (*batch.seqs.end(), &batch.payload[..]));
+        let mut queues = std::collections::BTreeSet::new();
+        for (_, payload) in sent
+            .chain(closed)
+            .filter(|(last_seq, _)| *last_seq >= from_seq)
+        {
+            // `reroute` reports a payload that cannot be read.
+            let _unreadable =
+                for_each_publish(payload, |_, publish| queues.extend(publish.queues()));
+        }
+        queues
+    }
+}
+
+impl Targets<'_> {
+    /// Appends a publish for those of its queues that have failed over. Returns the new positions, and the queues that stay.
+    fn append(
+        &mut self,
+        payload: &Bytes,
+        publish: &PublishItem<'_>,
+        from: &[Arc<Mailbox>],
+    ) -> (Vec<(SetId, Pushed)>, Vec<QueueId>) {
+        let mut by_set: BTreeMap<Option<SetId>, Vec<QueueId>> = BTreeMap::new();
+        for queue in publish.queues() {
+            let set = self
+                .sets
+                .get(&queue)
+                .filter(|set| self.outboxes.contains_key(set));
+            by_set.entry(set.copied()).or_default().push(queue);
+        }
+        let mut positions = Vec::new();
+        for (set, (outbox, inner)) in &mut self.outboxes {
+            let Some(queues) = by_set.get(&Some(*set)) else {
+                continue;
+            };
+            copy_publish(&mut inner.builder, payload, publish, queues);
+            for mailbox in from {
+                if !inner
+                    .contributors
+                    .iter()
+                    .any(|known| Arc::ptr_eq(known, mailbox))
+                {
+                    inner.contributors.push(Arc::clone(mailbox));
+                }
+            }
+            positions.push((*set, outbox.pushed(inner, None)));
+        }
+        (positions, by_set.remove(&None).unwrap_or_default())
+    }
+}
+
+impl Outbox<Reply> {
+    fn reroute(&self, targets: &mut Targets<'_>) -> Result<(), BatchError> {
+        let notify = |contributors: &[Arc<Mailbox>], rerouted: Vec<ReroutedPublish>| {
+            let rerouted: Arc<[ReroutedPublish]> = rerouted.into();
+            for mailbox in contributors.iter().filter(|_| !rerouted.is_empty()) {
+                mailbox.post(Event::Rerouted(self.set, Arc::clone(&rerouted)));
+            }
+        };
+        let inner = &mut *self.inner.lock();
+        for sent in &inner.sent {
+            let mut unknown = Vec::new();
+            for_each_publish(&sent.payload, |seq, publish| {
+                if publish
+                    .queues()
+                    .any(|queue| targets.sets.contains_key(&queue))
+                {
+                    unknown.push(ReroutedPublish {
+                        seq,
+                        to: Vec::new(),
+                    });
+                }
+            })?;
+            notify(&sent.contributors, unknown);
+        }
+        if inner.builder.commands() > 0 {
+            inner.close(self.pipe);
+        }
+        let first_batch = inner.batch - inner.closed.len() as u64;
+        for (closed, number) in inner.closed.iter_mut().zip(first_batch..) {
+            let payload = Bytes::copy_from_slice(&closed.payload);
+            let (mut rerouted, mut staying) = (Vec::new(), BTreeMap::new());
+            for_each_publish(&payload, |seq, publish| {
+                if inner.withdrawals.is_abandoned(seq) {
+                    return;
+                }
+                let (mut to, stay) = targets.append(&payload, publish, &closed.contributors);
+                if !to.is_empty() {
+                    to.extend(
+                        (!stay.is_empty()).then_some((self.set, Pushed { seq, batch: number })),
+                    );
+                    rerouted.push(ReroutedPublish { seq, to });
+                    staying.insert(seq, stay);
+                }
+            })?;
+            let rest: BytesMut = batch::rewrite(&payload, |seq, item, builder| {
+                match (staying.get(&seq), item) {
+                    (Some(stay), BatchItem::Publish(publish)) if !stay.is_empty() => {
+                        copy_publish(builder, &payload, publish, stay);
+                        true
+                    }
+                    (Some(_), _) => {
+                        builder.command(&Command::Tick);
+                        true
+                    }
+                    (None, _) => false,
+                }
+            })?;
+            inner.closed_bytes = inner.closed_bytes + rest.len() - closed.payload.len();
+            closed.payload = rest;
+            notify(&closed.contributors, rerouted);
+        }
+        self.waiting_bytes
+            .store(inner.pending_bytes(), std::sync::atomic::Ordering::Relaxed);
+        self.room.notify_waiters();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use leveret_base::{Millis, PipeId};
+    use leveret_queue::batch::MessageFlags;
+
+    /// Returns the sequence number, the queues and the body of each publish in the next batch.
+    fn next_batch(outbox: &Outbox<Reply>) -> Vec<(u64, Vec<u64>, Bytes)> {
+        let (payload, mut found) = (outbox.seal(Millis(0)).unwrap(), Vec::new());
+        let visit = |seq, publish: &PublishItem<'_>| {
+            let body = batch::message(&payload, publish.slot).unwrap().body;
+            found.push((seq, publish.queues().map(|queue| queue.0).collect(), body));
+        };
+        for_each_publish(&payload, visit).unwrap();
+        found
+    }
+
+    #[test]
+    fn only_publishes_that_were_never_sent_go_to_the_new_partition() {
+        let [old, new] = [1, 2].map(|set| Outbox::new(SetId(set), PipeId::default()));
+        let mailbox = Arc::new(Mailbox::default());
+        let publish = |queues: &[u64], body: &'static str| {
+            let parts = MessageParts {
+                flags: MessageFlags::default(),
+                exchange: b"",
+                routing_key: b"key",
+                bcc_keys: &[],
+                properties: &[0, 0],
+                body: &[body],
+            };
+            let queues: Vec<QueueId> = queues.iter().copied().map(QueueId).collect();
+            old.publish(&mailbox, &queues, PublishOptions::default(), &parts)
+                .seq
+        };
+        publish(&[1], "sent");
+        publish(&[2], "sent, stays");
+        old.seal(Millis(0));
+        publish(&[1], "moves");
+        publish(&[2, 1], "both");
+        publish(&[2], "stays");
+        old.abandon([publish(&[1], "abandoned")]);
+        let mut targets = Targets {
+            sets: [(QueueId(1), SetId(2))].into_iter().collect(),
+            outboxes: [(SetId(2), (&new, new.inner.lock()))].into(),
+        };
+        old.reroute(&mut targets).unwrap();
+        old.reroute(&mut targets).unwrap();
+        drop(targets);
+        assert_eq!(
+            next_batch(&new),
+            [(1, vec![1], "moves".into()), (2, vec![1], "both".into())]
+        );
+        assert_eq!(
+            next_batch(&old),
+            [(4, vec![2], "both".into()), (5, vec![2], "stays".into())]
+        );
+        new.applied(2);
+        let mut events = Vec::new();
+        mailbox.take(&mut events);
+        let [
+            Event::Rerouted(_, sent),
+            Event::Rerouted(_, unsent),
+            ..,
+            Event::Applied(SetId(2), 2),
+        ] = &events[..]
+        else {
+            panic!("{events:?}")
+        };
+        let positions = |publish: &ReroutedPublish| {
+            (
+                publish.seq,
+                publish.to.iter().map(|(set, at)| (set.0, at.seq)).collect(),
+            )
+        };
+        let found: Vec<(u64, Vec<(u32, u64)>)> =
+            sent.iter().chain(&**unsent).map(positions).collect();
+        assert_eq!(
+            found,
+            [(1, vec![]), (3, vec![(2, 1)]), (4, vec![(2, 2), (1, 4)])]
+        );
+    }
+}

@@ -1,0 +1,344 @@
+//! The planner in a closed loop: a model cluster carries out its steps, and reports the resulting load through the real averaging.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use tokio::time::Instant;
+
+use super::damping::Damping;
+use super::planner::{DISK_ALARM, QueueView, Remedy, SetView, Step, View, plan};
+use crate::run::load::history::LoadHistory;
+use crate::run::load::report::{LoadReport, LoadSample, QueueLoad, SetLoad};
+use crate::run::moves::Movable;
+use leveret_base::{QueueId, SetId};
+
+const WINDOW: Duration = Duration::from_secs(60);
+const SAMPLE: Duration = Duration::from_secs(5);
+
+struct Model {
+    now: Instant,
+    disks: BTreeMap<SetId, u8>,
+    /// Each queue with the points of utilisation that it causes.
+    queues: BTreeMap<QueueId, (u64, QueueView)>,
+    history: LoadHistory,
+    damping: Damping,
+    /// Whether steps fail.
+    failing: bool,
+}
+
+impl Model {
+    fn new(sets: u32) -> Self {
+        let now = Instant::now();
+        Self {
+            now,
+            disks: (1..=sets).map(|set| (SetId(set), 10)).collect(),
+            queues: BTreeMap::new(),
+            history: LoadHistory::new(now, WINDOW),
+            damping: Damping::new(WINDOW),
+            failing: false,
+        }
+    }
+
+    fn add(&mut self, set: u32, load: u64, movable: Movable, max_parts: usize) -> QueueId {
+        let id = QueueId(self.queues.len() as u64 + 1);
+        let queue = QueueView {
+            active: vec![SetId(set)],
+            draining: Vec::new(),
+            movable,
+            min_parts: 1,
+            max_parts,
+        };
+        self.queues.insert(id, (load, queue));
+        id
+    }
+
+    fn set_load(&mut self, queue: QueueId, load: u64) {
+        self.queues.get_mut(&queue).unwrap().0 = load;
+    }
+
+    fn sets_of(&self, queue: QueueId) -> Vec<u32> {
+        self.queues[&queue]
+            .1
+            .active
+            .iter()
+            .map(|set| set.0)
+            .collect()
+    }
+
+    fn measure(&self, set: SetId) -> (SetLoad, Vec<QueueLoad>) {
+        let here = self
+            .queues
+            .iter()
+            .filter(|(_, (load, queue))| *load > 0 && queue.active.contains(&set));
+        let loads = here.map(|(id, (load, queue))| QueueLoad {
+            queue: *id,
+            rate: load * 100 / queue.active.len() as u64,
+            has_publishes: true,
+            ..QueueLoad::default()
+        });
+        let loads: Vec<QueueLoad> = loads.collect();
+        let rate = loads.iter().map(|load| load.rate).sum();
+        let load = SetLoad {
+            set,
+            utilisation: rate / 100,
+            rate,
+            ..SetLoad::default()
+        };
+        (load, loads)
+    }
+
+    fn utilisations(&self) -> Vec<u64> {
+        self.disks
+            .keys()
+            .map(|set| self.measure(*set).0.utilisation)
+            .collect()
+    }
+
+    fn view(&self) -> View {
+        let sets = self.history.sets().map(|average| {
+            let (id, disk_used) = (average.load.set, self.disks[&average.load.set]);
+            let here = self
+                .queues
+                .iter()
+                .filter(|(_, (_, queue))| queue.active.contains(&id));
+            let here: Vec<QueueId> = here.map(|(id, _)| *id).collect();
+            SetView {
+                id,
+                replicas: 3,
+                queue_count: here.len() as u64,
+                disk_used,
+                is_retiring: false,
+                average,
+                residents: if disk_used == DISK_ALARM {
+                    here
+                } else {
+                    Vec::new()
+                },
+            }
+        });
+        View {
+            sets: sets.collect(),
+            queues: self
+                .queues
+                .iter()
+                .map(|(id, (_, queue))| (*id, queue.clone()))
+                .collect(),
+            knows_load: self.now - self.history.since >= WINDOW,
+        }
+    }
+
+    /// Runs for this many minutes, and returns each step with its time in seconds.
+    fn run(&mut self, minutes: u32) -> Vec<(u64, Step)> {
+        let (begin, mut taken) = (self.now, Vec::new());
+        let sets: Vec<SetId> = self.disks.keys().copied().collect();
+        while self.now < begin + WINDOW * minutes {
+            self.now += SAMPLE;
+            let sample = LoadSample {
+                sets: sets.iter().map(|set| self.measure(*set)).collect(),
+                sent: Vec::new(),
+            };
+            let report = LoadReport {
+                sample: Some(sample),
+                ..LoadReport::default()
+            };
+            self.history.record(report, self.now);
+            self.history.advance(&sets, self.now);
+            let view = self.view();
+            self.damping.observe(&view.cool_queues(), self.now);
+            let steps = plan(&view, &self.damping, &[], self.now);
+            check_limits(&steps);
+            for step in steps {
+                let mut unchanged = Vec::new();
+                for (id, sets) in &step.changes {
+                    let queue = &mut self.queues.get_mut(id).unwrap().1;
+                    assert!(
+                        queue.movable != Movable::Never
+                            && sets.len() <= queue.max_parts.max(queue.active.len())
+                    );
+                    match self.failing {
+                        true => unchanged.push(*id),
+                        false => queue.active.clone_from(sets),
+                    }
+                }
+                self.damping.finish(&step, &unchanged, self.now);
+                taken.push(((self.now - begin).as_secs(), step));
+            }
+        }
+        taken
+    }
+}
+
+fn check_limits(steps: &[Step]) {
+    assert!(steps.len() <= 4);
+    for (at, step) in steps.iter().enumerate() {
+        let shares_a_set = |other: &Step| {
+            [other.from, other.to]
+                .iter()
+                .any(|set| [step.from, step.to].contains(set))
+        };
+        assert!(!steps[..at].iter().any(shares_a_set), "{steps:?}");
+    }
+}
+
+#[test]
+fn a_hot_set_is_relieved_after_one_window_and_a_burst_is_ignored() {
+    let mut model = Model::new(3);
+    let (one, other) = (
+        model.add(1, 10, Movable::Always, 1),
+        model.add(1, 35, Movable::Always, 1),
+    );
+    assert!(model.run(2).is_empty());
+    model.set_load(one, 60);
+    let steps = model.run(60);
+    let [(seconds, step)] = &steps[..] else {
+        panic!("{steps:?}")
+    };
+    assert!((30..=60).contains(seconds), "{seconds}");
+    assert_eq!(step.remedy, Remedy::Move);
+    assert_ne!(model.sets_of(one), model.sets_of(other));
+    assert!(
+        step.reason
+            .starts_with("set 1 is 74 % utilised, against a mean of 24 %"),
+        "{}",
+        step.reason
+    );
+
+    let mut model = Model::new(3);
+    let queues = [
+        model.add(1, 0, Movable::Always, 1),
+        model.add(1, 0, Movable::Always, 1),
+    ];
+    model.run(2);
+    queues.iter().for_each(|queue| model.set_load(*queue, 30));
+    assert!(model.run(60).is_empty(), "60 % is not hot");
+}
+
+#[test]
+fn a_queue_that_is_hot_by_itself_stays_unless_it_may_be_spread() {
+    let mut model = Model::new(6);
+    model.add(1, 200, Movable::Always, 1);
+    assert!(model.run(60).is_empty());
+
+    let mut model = Model::new(6);
+    let queue = model.add(1, 200, Movable::Always, 64);
+    let times: Vec<u64> = model.run(60).iter().map(|(seconds, _)| *seconds).collect();
+    assert_eq!((times, model.sets_of(queue).len()), (vec![60, 180], 3));
+    model.set_load(queue, 20);
+    let steps = model.run(60);
+    assert!(
+        steps
+            .iter()
+            .all(|(seconds, step)| *seconds >= 1800 && step.remedy == Remedy::Gather)
+    );
+    assert_eq!((steps.len(), model.sets_of(queue).len()), (2, 1));
+}
+
+#[test]
+fn the_neighbours_of_a_fixed_queue_move() {
+    let mut model = Model::new(3);
+    let fixed = model.add(1, 65, Movable::Never, 1);
+    let never_empty = model.add(1, 9, Movable::WhenEmpty, 1);
+    for _ in 0..5 {
+        model.add(1, 4, Movable::Always, 1);
+    }
+    assert_eq!(model.run(10).len(), 1, "small queues move together");
+    assert_eq!(
+        (model.sets_of(fixed), model.sets_of(never_empty)),
+        (vec![1], vec![1])
+    );
+    assert_eq!(model.utilisations()[0], 74);
+}
+
+#[test]
+fn a_failed_step_is_repeated_after_five_windows() {
+    let mut model = Model::new(2);
+    model.add(1, 50, Movable::Always, 1);
+    model.add(1, 50, Movable::Never, 1);
+    model.failing = true;
+    let times: Vec<u64> = model.run(12).iter().map(|(seconds, _)| *seconds).collect();
+    assert_eq!(times, [60, 360, 660]);
+}
+
+#[test]
+fn new_messages_leave_a_full_set_only_for_one_with_space() {
+    let mut model = Model::new(3);
+    let (busy, idle) = (
+        model.add(1, 5, Movable::Always, 1),
+        model.add(1, 0, Movable::Always, 1),
+    );
+    model.disks = [(1, 81), (2, 70), (3, 90)]
+        .map(|(set, used)| (SetId(set), used))
+        .into();
+    assert!(model.run(5).is_empty());
+    model.disks.insert(SetId(2), 69);
+    model.run(1);
+    assert_eq!(
+        (model.sets_of(busy), model.sets_of(idle)),
+        (vec![2], vec![1])
+    );
+    // Publishers are blocked by an alarm, so an idle queue may be one that is waiting. Any set without an alarm will do.
+    model.disks = [(1, DISK_ALARM), (2, DISK_ALARM), (3, 90)]
+        .map(|(set, used)| (SetId(set), used))
+        .into();
+    model.run(1);
+    assert_eq!(
+        (model.sets_of(busy), model.sets_of(idle)),
+        (vec![3], vec![3])
+    );
+}
+
+#[test]
+fn with_shifting_hot_spots_the_planner_converges_on_5_to_50_sets() {
+    let mut relieved = 0;
+    for seed in 0..6 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let sets = [5, 9, 20, 50][seed as usize % 4];
+        let mut model = Model::new(sets);
+        for _ in 0..sets * 4 {
+            let movable = if rng.random_bool(0.2) {
+                Movable::Never
+            } else {
+                Movable::Always
+            };
+            let max_parts = if movable == Movable::Always && rng.random_bool(0.3) {
+                8
+            } else {
+                1
+            };
+            model.add(
+                rng.random_range(1..=sets),
+                rng.random_range(0..8),
+                movable,
+                max_parts,
+            );
+        }
+        for _ in 0..2 {
+            let queues: Vec<QueueId> = model.queues.keys().copied().collect();
+            let hot = SetId(rng.random_range(1..=sets));
+            for queue in queues {
+                let is_hot = model.queues[&queue].1.active.contains(&hot) || rng.random_bool(0.03);
+                model.set_load(
+                    queue,
+                    if is_hot {
+                        rng.random_range(20..90)
+                    } else {
+                        rng.random_range(0..8)
+                    },
+                );
+            }
+            let before = model.utilisations().into_iter().max();
+            model.run(45);
+            let after = model.utilisations().into_iter().max();
+            assert!(after <= before, "seed {seed}: from {before:?} to {after:?}");
+            relieved += usize::from(after < before);
+            assert_eq!(
+                model.run(35),
+                [],
+                "seed {seed}: constant load causes no steps"
+            );
+        }
+    }
+    assert!(relieved >= 8, "{relieved}");
+}

@@ -1,0 +1,237 @@
+//! Keeps queues writable while their broker set has no quorum. A minority is never made to lead, so nothing that was confirmed is lost.
+//!
+//! 1. The controller marks a set as unavailable when no node has led it for `leveret.cluster.failover_after`.
+//! 2. Each of its queues that the [rules](super::rules) allow gets a new active partition in a healthy set. The old one becomes draining.
+//!    To keep the order, the new partition is held, and [`super::release`] releases it after the old one has returned and drained.
+//! 3. Every node sends the publishes that had not left it yet to the new partitions ([`Cluster::reroute_publishes`]).
+//! 4. The mark is removed when the set has a leader again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use tokio::time::Instant;
+
+use super::place::with_active;
+use super::{Cluster, MoveError, QueueRules, STEP_TIMEOUT};
+use crate::run::controller::UNREACHABLE_AFTER;
+use leveret_base::{QueueId, SetId};
+use leveret_queue::set::PartChange;
+use leveret_topology::{FailoverMode, QueueRecord, SchedulingCommand, Topology, TopologyCommand};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of queues that fail over at a time. Their commands share log entries.
+const CONCURRENT_MAX: usize = 512;
+
+/// Handles the sets without a quorum while this node is the controller, until the node stops.
+pub(super) async fn run(cluster: &Cluster) {
+    // The topology version at which no queue was left to fail over.
+    let mut complete_at = None;
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        if !cluster.topology_group.is_leader() {
+            continue;
+        }
+        cluster.mark_sets().await;
+        let version = Some(cluster.topology.version());
+        if complete_at != version && cluster.fail_over_queues().await {
+            complete_at = version;
+        }
+    }
+}
+
+/// Reroutes this node's waiting publishes after each change of placement, even if its clients publish nothing more.
+pub(super) async fn reroute(cluster: &Arc<Cluster>) {
+    let mut changes = cluster.topology.changes();
+    while changes.changed().await.is_ok() {
+        // A publish that was routed with the old placement may not be in its outbox yet.
+        if cluster
+            .topology
+            .read(|topology| !topology.unavailable_sets().is_empty())
+        {
+            cluster.topology.publishers_flushed().await;
+            cluster.reroute_publishes();
+        }
+    }
+}
+
+impl Cluster {
+    /// Marks the sets that have lost their quorum, and unmarks those that have a leader again.
+    async fn mark_sets(&self) {
+        let ((nodes, sets), now) = (self.records(), Instant::now());
+        let marked = self
+            .topology
+            .read(|topology| topology.unavailable_sets().clone());
+        let limit = self.options.balance.failover_after;
+        let due = self.with_history(|history| {
+            let due = sets.iter().filter(|set| {
+                let leaderless = history.leaderless_for(set.id, now);
+                match marked.contains(&set.id) {
+                    true => leaderless < UNREACHABLE_AFTER,
+                    // If every node is a member, no other set can be better off.
+                    false => {
+                        limit.is_some_and(|limit| leaderless >= limit)
+                            && set.members.len() < nodes.len()
+                    }
+                }
+            });
+            due.collect::<Vec<_>>()
+        });
+        let Some(due) = due.filter(|due| !due.is_empty()) else {
+            return;
+        };
+        let (groups, unreachable) = (
+            self.group_statuses().await,
+            self.neighbours.unreachable_ids(),
+        );
+        for record in due {
+            let (set, unavailable) = (record.id, !marked.contains(&record.id));
+            if groups.get(&set).is_some_and(|group| group.has_leader) == unavailable {
+                continue;
+            }
+            let command = TopologyCommand::Scheduling(SchedulingCommand::MarkUnavailable {
+                set,
+                unavailable,
+            });
+            if tokio::time::timeout(STEP_TIMEOUT, self.submit_topology_command(&command))
+                .await
+                .is_err()
+            {
+                return;
+            }
+            let text = if unavailable {
+                let missing: Vec<_> = record
+                    .members
+                    .iter()
+                    .filter(|node| unreachable.contains(node))
+                    .collect();
+                let seconds = limit.unwrap_or_default().as_secs();
+                let (count, members, names) =
+                    (missing.len(), record.members.len(), self.names_of(missing));
+                format!(
+                    "marked set {set} as unavailable: it has had no leader for {seconds} s, and {count} of its {members} members are unreachable ({names})"
+                )
+            } else {
+                format!("marked set {set} as available: it has a leader again")
+            };
+            self.log_decision(text);
+        }
+    }
+
+    /// Gives new partitions to the queues of unavailable sets. Returns whether no queue is left that could get one.
+    async fn fail_over_queues(&self) -> bool {
+        let (mut queues, mut waiting) = (Vec::new(), Vec::new());
+        self.topology.read(|topology| {
+            if topology.unavailable_sets().is_empty() {
+                return;
+            }
+            for record in topology
+                .queues()
+                .filter(|record| record.active_sets().any(|set| topology.is_unavailable(set)))
+            {
+                match self.failover_mode(topology, record) {
+                    FailoverMode::Wait => waiting.push(record.id),
+                    _ => queues.push(record.id),
+                }
+            }
+        });
+        if queues.is_empty() {
+            return true;
+        }
+        let healthy = self.healthy_sets();
+        let turns = queues.into_iter().enumerate();
+        let attempts = turns.map(|(turn, queue)| {
+            let healthy = &healthy;
+            async move { (queue, self.fail_over(queue, healthy, turn).await) }
+        });
+        let results: Vec<_> = futures_util::stream::iter(attempts)
+            .buffer_unordered(CONCURRENT_MAX)
+            .collect()
+            .await;
+        let mut moved: BTreeMap<SetId, Vec<QueueId>> = BTreeMap::new();
+        for (queue, result) in &results {
+            match result {
+                Ok(set) => moved.entry(*set).or_default().push(*queue),
+                Err(error) => tracing::debug!(%queue, %error, "a queue could not fail over yet"),
+            }
+        }
+        for (set, queues) in &moved {
+            self.log_decision(format!(
+                "failed over {} to set {set}",
+                self.describe_queues(queues)
+            ));
+        }
+        if !moved.is_empty() && !waiting.is_empty() {
+            self.log_decision(format!(
+                "cannot fail over {}; publishers wait until the set returns",
+                self.describe_queues(&waiting)
+            ));
+        }
+        results.iter().all(|(_, result)| result.is_ok())
+    }
+
+    fn failover_mode(&self, topology: &Topology, record: &QueueRecord) -> FailoverMode {
+        let config = record.config(&self.options.queue_defaults, topology.level());
+        QueueRules::of(record, &config).failover(record.active_sets().count())
+    }
+
+    /// Returns the sets that can take new partitions, the best first.
+    fn healthy_sets(&self) -> Vec<SetId> {
+        let (ranked, now) = (self.place(usize::MAX), Instant::now());
+        let led = self.with_history(|history| {
+            let led = ranked
+                .iter()
+                .filter(|set| history.leaderless_for(**set, now) < UNREACHABLE_AFTER);
+            led.copied().collect()
+        });
+        led.unwrap_or_default()
+    }
+
+    /// Replaces the queue's unavailable active partitions. Returns the set that takes their messages.
+    async fn fail_over(
+        &self,
+        id: QueueId,
+        healthy: &[SetId],
+        turn: usize,
+    ) -> Result<SetId, MoveError> {
+        let _lock = self.moves.begin(id).await;
+        // An interrupted move is aborted first. That fails, because its source does not respond.
+        drop(self.switch(id).await);
+        let queue = self.queue_snapshot(id)?;
+        let record = &queue.record;
+        let (mode, unavailable): (_, BTreeSet<SetId>) = self.topology.read(|topology| {
+            (
+                self.failover_mode(topology, record),
+                topology.unavailable_sets().clone(),
+            )
+        });
+        let mut active: Vec<SetId> = record
+            .active_sets()
+            .filter(|set| !unavailable.contains(set))
+            .collect();
+        if mode == FailoverMode::Wait
+            || record.incoming().is_some()
+            || active.len() == record.active_sets().count()
+        {
+            return Err(MoveError::Superseded);
+        }
+        let free = healthy
+            .iter()
+            .filter(|set| !record.has_part_in(**set) && !unavailable.contains(set));
+        let free: Vec<SetId> = free.copied().collect();
+        if let Some(target) = free.get(turn % free.len().max(1)).copied() {
+            self.create_part(record, target).await?;
+            if mode == FailoverMode::Ordered {
+                self.change_part(&queue, target, PartChange::Hold).await?;
+            } else {
+                self.open_part(&queue, target).await?;
+            }
+            active.push(target);
+        }
+        let target = *active.last().ok_or(MoveError::NoHealthySet)?;
+        self.replace_parts(record, with_active(record, &active))
+            .await?;
+        Ok(target)
+    }
+}
