@@ -12,23 +12,22 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
-use openraft::raft::ClientWriteResult;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::applier::Applier;
+use super::gate::ProposalGate;
 use super::leadership_monitor::{LeadershipMonitor, best_successor};
 use super::maintenance::{LogMaintenance, MaintenancePolicy, SnapshotRequest};
-use super::proposal::{InFlight, Proposal, ProposalReceipt};
+use super::proposal::ProposalReceipt;
 use super::shared::GroupShared;
 use super::snapshot::blocking;
-use super::types::{LeaderTerm, ProposedPayload, RaftTypes};
+use super::types::RaftTypes;
 use super::{GroupOptions, Machine, ProposeError, RaftError, start};
 use leveret_base::NodeId;
 use leveret_log::{Log, LogStats};
@@ -108,19 +107,9 @@ pub struct Group {
 struct Inner {
     shared: Arc<GroupShared>,
     raft: Raft<RaftTypes, Applier>,
-    in_flight_max: usize,
+    gate: Arc<ProposalGate>,
     snapshot_requests: mpsc::Sender<SnapshotRequest>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
-    pauses: Mutex<Pauses>,
-}
-
-type WriteProposal = Proposal<ClientWriteResult<RaftTypes>>;
-
-/// The pauses in force (see [`Group::pause_proposals`]), and the proposals that wait for their end, with their terms.
-#[derive(Default)]
-struct Pauses {
-    count: usize,
-    waiting: Vec<(Bytes, WriteProposal, u64)>,
 }
 
 impl Drop for Inner {
@@ -129,6 +118,7 @@ impl Drop for Inner {
         for task in self.tasks.get_mut().drain(..) {
             task.abort();
         }
+        self.shared.quiet.wake();
     }
 }
 
@@ -150,7 +140,7 @@ impl Group {
     pub(super) fn assemble(
         shared: Arc<GroupShared>,
         raft: Raft<RaftTypes, Applier>,
-        in_flight_max: usize,
+        gate: Arc<ProposalGate>,
         rule: MaintenancePolicy,
         monitor: LeadershipMonitor,
     ) -> Self {
@@ -170,10 +160,9 @@ impl Group {
             inner: Arc::new(Inner {
                 shared,
                 raft,
-                in_flight_max,
+                gate,
                 snapshot_requests,
                 tasks: Mutex::new(tasks),
-                pauses: Mutex::default(),
             }),
         }
     }
@@ -235,71 +224,24 @@ impl Group {
                 leader: state.leader,
             });
         }
-        let mut pauses = self.inner.pauses.lock();
-        let slot = InFlight::take(&self.inner.shared.in_flight, self.inner.in_flight_max)
-            .ok_or(ProposeError::Busy)?;
-        let shared = Arc::clone(&self.inner.shared);
-        let (proposal, receipt) = Proposal::new(slot, shared, term);
-        if pauses.count > 0 {
-            pauses.waiting.push((payload, proposal, term));
-            return Ok(receipt);
-        }
-        drop(pauses);
-        self.submit(payload, proposal, term).map(|()| receipt)
+        self.inner.gate.propose(term, payload)
     }
 
     /// Keeps new proposals from the log until the returned sender is dropped, but no longer than `limit`. Proposers notice only a
     /// slower commit: their proposals are accepted, and appended in order when the pause ends.
     pub(super) fn pause_proposals(&self, limit: Duration) -> oneshot::Sender<()> {
-        self.inner.pauses.lock().count += 1;
-        let (pause, ended) = oneshot::channel();
-        let group = self.clone();
+        let pause = self.inner.gate.pause();
+        let (end, ended) = oneshot::channel();
         tokio::spawn(async move {
             drop(tokio::time::timeout(limit, ended).await);
-            let mut pauses = group.inner.pauses.lock();
-            pauses.count -= 1;
-            if pauses.count > 0 {
-                return;
-            }
-            for (payload, proposal, term) in std::mem::take(&mut pauses.waiting) {
-                if group.submit(payload, proposal, term).is_err() {
-                    group.inner.shared.record_rejection(term);
-                }
-            }
+            drop(pause);
         });
-        pause
+        end
     }
 
     /// Whether every accepted proposal is either applied or waiting for the end of a pause.
     pub(super) fn proposals_drained(&self) -> bool {
-        let pauses = self.inner.pauses.lock();
-        self.inner.shared.in_flight.load(Ordering::Relaxed) == pauses.waiting.len()
-    }
-
-    fn submit(
-        &self,
-        payload: Bytes,
-        proposal: WriteProposal,
-        term: u64,
-    ) -> Result<(), ProposeError> {
-        let write = self
-            .inner
-            .raft
-            .write(ProposedPayload(payload))
-            .responder(proposal)
-            .with_leader(LeaderTerm::new(term));
-        // The channel to the core is larger than the limit on proposals in flight, so this never waits. `unconstrained` stops the calling
-        // task's cooperative budget from causing a rejection.
-        match tokio::task::unconstrained(write.into_future()).now_or_never() {
-            Some(Ok(())) => Ok(()),
-            Some(Err(_)) => {
-                // The core has ended, and the task that reports this may have ended first. Mark the replica as stopped, so that callers do
-                // not retry.
-                self.inner.shared.stop();
-                Err(ProposeError::NotLeader { leader: None })
-            }
-            None => Err(ProposeError::Busy),
-        }
+        self.inner.gate.is_drained()
     }
 
     /// Simulates the core rejecting a proposal.
@@ -366,6 +308,7 @@ impl Group {
     /// # Errors
     /// [`RaftError::Stopped`] if the replica has stopped.
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), RaftError> {
+        let _awake = self.inner.shared.quiet.keep_leader_awake().await;
         let state = *self.inner.shared.leadership.borrow();
         if state.leading {
             // Record the transfer. If no follower takes over, the leadership monitor retries it and stops accepting proposals in this term.
@@ -405,7 +348,7 @@ impl Group {
         if !self.is_leader() {
             return;
         }
-        let Some(successor) = best_successor(&self.inner.raft, self.node(), None) else {
+        let Some(successor) = best_successor(&self.inner.shared, &self.inner.raft, None) else {
             return;
         };
         if self.transfer_leadership(successor).await.is_ok() {
@@ -447,6 +390,8 @@ async fn watch_core(shared: Arc<GroupShared>, raft: Raft<RaftTypes, Applier>) {
             *shared.addresses.lock() = members
                 .map(|(id, node)| (NodeId(*id), node.addr.clone()))
                 .collect();
+            let learners = current.membership_config.membership().learner_ids();
+            *shared.learners.lock() = learners.map(NodeId).collect();
             (
                 current.vote,
                 current.current_leader,
@@ -454,6 +399,7 @@ async fn watch_core(shared: Arc<GroupShared>, raft: Raft<RaftTypes, Applier>) {
             )
         };
         shared.set_leader(vote.leader_id.term, leader, leads);
+        shared.quiet.wake();
         if servers.changed().await.is_err() {
             break;
         }

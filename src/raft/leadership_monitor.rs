@@ -5,7 +5,7 @@
 //! failure) would lead forever without progress, because its followers have no reason to start an election. A follower without a quorum
 //! never gets past pre-vote, and would keep reporting a long-dead leader.
 //!
-//! One task per replica polls the core and the log every few milliseconds:
+//! One task per replica polls the core and the log every few milliseconds, except while the replica is quiet ([`idle`]):
 //!
 //! | Condition | Action |
 //! | --- | --- |
@@ -19,19 +19,23 @@
 //!
 //! The monitor only ever gives up leadership. openraft alone elects leaders and resolves proposals in flight.
 
+mod idle;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{Instant as _, Raft};
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::GroupOptions;
 use super::applier::Applier;
+use super::gate::ProposalGate;
+use super::members::last_contact;
 use super::shared::GroupShared;
 use super::types::RaftTypes;
+use super::{GroupOptions, NodeHeartbeats};
 use leveret_base::NodeId;
 
 /// Minimum and maximum interval between checks.
@@ -48,6 +52,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct LeadershipMonitor {
     pub(super) shared: Arc<GroupShared>,
     pub(super) raft: Raft<RaftTypes, Applier>,
+    gate: Arc<ProposalGate>,
+    heartbeats: Option<Arc<NodeHeartbeats>>,
     /// Time without contact with a quorum after which the leader stops serving.
     pub(super) quorum_timeout: Duration,
     pub(super) stall_limit: Duration,
@@ -64,6 +70,8 @@ struct LeaderTermState {
     /// The last applied index. `last_progress` is when it last changed or no proposals were pending.
     applied: Option<u64>,
     last_progress: Instant,
+    /// When an entry was last applied, or the replica last woke.
+    last_activity: Instant,
     last_check: Instant,
 }
 
@@ -76,6 +84,7 @@ impl LeaderTermState {
             quorum_lost: None,
             applied: None,
             last_progress: now,
+            last_activity: now,
             last_check: now,
         }
     }
@@ -90,6 +99,9 @@ impl LeaderTermState {
         self.quorum_lost = quorum_lost.then(|| self.quorum_lost.unwrap_or(now));
         let applied = shared.applied_index();
         let has_pending = shared.in_flight.load(Ordering::Relaxed) > 0;
+        if applied != self.applied {
+            self.last_activity = now;
+        }
         if !has_pending || applied != self.applied {
             (self.applied, self.last_progress) = (applied, now);
         }
@@ -138,11 +150,14 @@ impl LeadershipMonitor {
     pub(super) fn new(
         shared: Arc<GroupShared>,
         raft: Raft<RaftTypes, Applier>,
+        gate: Arc<ProposalGate>,
         options: &GroupOptions,
     ) -> Self {
         Self {
             shared,
             raft,
+            gate,
+            heartbeats: options.transport.node_heartbeats(),
             quorum_timeout: options.election_timeout_max,
             stall_limit: options.stall_limit,
             stuck_limit: options.stuck_limit,
@@ -170,6 +185,12 @@ impl LeadershipMonitor {
                 .leader_unreachable(since_contact > self.stuck_limit);
             let Some(term) = term else {
                 term_state = None;
+                // A claim that arrived during this check has not cleared `leader_unreachable` yet.
+                if since_contact <= self.stuck_limit
+                    && let Some(last_claim) = self.follow_quietly().await
+                {
+                    (contact.since, contact.last_check) = (last_claim, Instant::now());
+                }
                 continue;
             };
             let term_state = term_state.get_or_insert_with(|| LeaderTermState::new(term));
@@ -182,23 +203,17 @@ impl LeadershipMonitor {
             if !self.transfer_if_needed(term_state).await {
                 return;
             }
+            let idle = term_state.last_activity.elapsed() >= self.shared.quiet.timing.idle_after;
+            if idle && self.lead_quietly(term).await {
+                let now = Instant::now();
+                (term_state.last_activity, term_state.last_progress) = (now, now);
+            }
         }
     }
 
     /// Returns the time since the last acknowledgement from a quorum.
     fn time_without_quorum(&self, since: Instant) -> Duration {
-        let single_voter = {
-            let servers = self.raft.server_metrics();
-            let current = servers.borrow_watched();
-            let own_id = self.shared.node.0;
-            current.membership_config.voter_ids().all(|id| id == own_id)
-        };
-        if single_voter {
-            return Duration::ZERO;
-        }
-        let metrics = self.raft.data_metrics();
-        let last_ack = metrics.borrow_watched().last_quorum_acked;
-        let last_ack = last_ack.map(|at| at.elapsed());
+        let last_ack = last_contact(&self.shared, &self.raft).majority;
         last_ack.map_or_else(|| since.elapsed(), |last_ack| last_ack.min(since.elapsed()))
     }
 
@@ -225,9 +240,8 @@ impl LeadershipMonitor {
             _ => return true,
         };
         // For a stalled disk, transfer only to a reachable voter, because the disk may recover before another one returns.
-        let own_id = self.shared.node;
-        let reachable = best_successor(&self.raft, own_id, Some(self.quorum_timeout));
-        let any_voter = || best_successor(&self.raft, own_id, None).filter(|_| !stalled);
+        let reachable = best_successor(&self.shared, &self.raft, Some(self.quorum_timeout));
+        let any_voter = || best_successor(&self.shared, &self.raft, None).filter(|_| !stalled);
         let Some(successor) = reachable.or_else(any_voter) else {
             return true;
         };
@@ -246,26 +260,24 @@ impl LeadershipMonitor {
     }
 }
 
-/// Returns the voter with the longest log, other than `own_id`. If `within` is set, considers only voters that responded within that time.
+/// Returns the other voter with the longest log. If `within` is set, considers only voters that responded within that time.
 pub(super) fn best_successor(
+    shared: &GroupShared,
     raft: &Raft<RaftTypes, Applier>,
-    own_id: NodeId,
     within: Option<Duration>,
 ) -> Option<NodeId> {
+    let contact = last_contact(shared, raft).members;
     let metrics = raft.metrics();
     let current = metrics.borrow_watched();
     let matched = |id: &u64| {
         let replication = current.replication.as_ref()?;
         replication.get(id)?.as_ref().map(|matched| matched.index)
     };
-    let since_heartbeat = |id: &u64| {
-        let heartbeat = current.heartbeat.as_ref()?;
-        Some(heartbeat.get(id)?.as_ref()?.elapsed())
-    };
+    let since_heartbeat = |id: &u64| *contact.get(&NodeId(*id))?;
     let is_reachable = |id: &u64| {
         within.is_none_or(|within| since_heartbeat(id).is_some_and(|elapsed| elapsed < within))
     };
     let voters = current.membership_config.voter_ids();
-    let others = voters.filter(|id| *id != own_id.0 && is_reachable(id));
+    let others = voters.filter(|id| *id != shared.node.0 && is_reachable(id));
     others.max_by_key(matched).map(NodeId)
 }

@@ -5,7 +5,7 @@
 //!
 //! [`Group`] is a replica, [`Machine`] is the state machine that it replicates, and [`Transport`] connects the members. Internally, `store`
 //! implements openraft's log over [`leveret_log`], `applier` feeds the state machine, `network` turns openraft's RPCs into frames, and
-//! `maintenance` takes snapshots, purges and compacts.
+//! `maintenance` takes snapshots, purges and compacts. An idle set goes `quiet`, and [`NodeHeartbeats`] replace its Raft heartbeats.
 //!
 //! A proposal is encoded once and never copied here. A failed write stops the replica permanently. Higher layers interpret payloads, own
 //! the sockets and choose the members.
@@ -14,14 +14,17 @@ mod applier;
 mod backup;
 mod codec;
 mod error;
+mod gate;
 mod group;
 mod leadership_monitor;
 mod machine;
 mod maintenance;
 mod members;
 mod network;
+mod node_heartbeats;
 mod options;
 mod proposal;
+mod quiet;
 mod rebuild;
 mod receiving;
 mod repair;
@@ -48,6 +51,7 @@ pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupMetrics, Leadership, Tenure};
 pub use machine::{CompactPayload, LiveEntry, Machine, MachineError, PageStore, SnapshotPages};
 pub use members::{LastContact, Members};
+pub use node_heartbeats::NodeHeartbeats;
 pub use options::{ACKNOWLEDGED_UNKNOWN, GroupOptions, OnFatal};
 pub use proposal::{Committed, ProposalReceipt};
 pub use rebuild::mark_for_rebuild;

@@ -15,19 +15,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{Instant as _, Raft};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::RaftError;
 use super::applier::Applier;
 use super::machine::{LiveEntry, Machine};
+use super::members::last_contact;
 use super::repair::repair_segment;
 use super::shared::GroupShared;
 use super::shipping::UnneededEntries;
 use super::snapshot::blocking;
 use super::types::RaftTypes;
+use leveret_base::NodeId;
 use leveret_log::{CompactOutcome, CompactionDecision, LogError, SegmentInfo};
 
 /// Segments compacted per snapshot at most.
@@ -124,12 +126,19 @@ impl LogMaintenance {
                     None => return,
                 },
                 () = self.shared.snapshot_due.notified() => {}
+                () = self.shared.damage_found.notified() => {
+                    clock.reset_immediately();
+                    continue;
+                }
                 _ = clock.tick() => {
                     if next_repair <= Instant::now() && !self.repair_next().await {
                         next_repair = Instant::now() + REPAIR_RETRY_INTERVAL;
                     }
                     if last.elapsed() < self.policy.every {
                         self.resume_cleanup().await;
+                        if self.is_idle() {
+                            clock.reset_after(self.policy.every.saturating_sub(last.elapsed()));
+                        }
                         continue;
                     }
                 }
@@ -139,6 +148,7 @@ impl LogMaintenance {
                 .is_some_and(|request: &SnapshotRequest| request.purge_all);
             let result = self.snapshot_and_purge(purge_all).await;
             last = Instant::now();
+            clock.reset_immediately();
             if let Err(error) = &result {
                 tracing::warn!(set = %self.shared.set, %error, "failed to take a snapshot");
             }
@@ -147,6 +157,12 @@ impl LogMaintenance {
                 drop(request.done.send(result));
             }
         }
+    }
+
+    /// Whether there is nothing to do before the next snapshot.
+    fn is_idle(&self) -> bool {
+        let shared = &self.shared;
+        shared.quiet.is_quiet() && shared.damaged.lock().is_empty() && shared.live.lock().is_none()
     }
 
     /// Repairs one corrupt segment, if there is any. Returns false if the repair failed and must be retried.
@@ -193,11 +209,12 @@ impl LogMaintenance {
     /// Returns the lowest index that a reachable member has replicated, or at which a snapshot that is being sent ends.
     fn slowest_position(&self) -> Option<u64> {
         let sent = self.shared.pins.lock().iter().min().copied();
+        let contact = last_contact(&self.shared, &self.raft).members;
         let metrics = self.raft.data_metrics();
         let current = metrics.borrow_watched();
         let reachable = |id: &u64| {
-            let last_contact = current.heartbeat.as_ref()?.get(id)?.as_ref()?;
-            (last_contact.elapsed() < REACHABLE_WITHIN).then_some(())
+            let silence = (*contact.get(&NodeId(*id))?)?;
+            (silence < REACHABLE_WITHIN).then_some(())
         };
         let members = current.replication.iter().flatten();
         let matched = members.filter_map(|(id, matched)| {

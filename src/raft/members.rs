@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError as CoreError};
-use openraft::{BasicNode, ChangeMembers, Instant};
+use openraft::{BasicNode, ChangeMembers, Instant, Raft};
 
+use super::applier::Applier;
+use super::shared::GroupShared;
 use super::types::{RaftTypes, StoredMembers};
 use super::{Group, RaftError};
 use leveret_base::NodeId;
@@ -49,6 +51,34 @@ fn members(stored: &StoredMembers) -> Members {
         list.insert(NodeId(*id), node.addr.clone());
     }
     members
+}
+
+/// See [`Group::last_contact`]. Contact is an answered append or Raft heartbeat, or an accepted claim of a [quiet](super::quiet) leader.
+pub(super) fn last_contact(shared: &GroupShared, raft: &Raft<RaftTypes, Applier>) -> LastContact {
+    let metrics = raft.metrics();
+    let current = metrics.borrow_watched();
+    let Some(heartbeat) = current.heartbeat.as_ref() else {
+        return LastContact::default();
+    };
+    let claims = shared.quiet.accepted_in(current.current_term);
+    let latest = |answered: Option<Duration>, accepted: Option<&tokio::time::Instant>| {
+        let accepted = accepted.map(tokio::time::Instant::elapsed);
+        answered.into_iter().chain(accepted).min()
+    };
+    let others = heartbeat.iter().filter(|(id, _)| **id != shared.node.0);
+    let members = others.map(|(id, at)| {
+        let accepted = claims.members.get(&NodeId(*id));
+        (NodeId(*id), latest(at.map(|at| at.elapsed()), accepted))
+    });
+    let mut voters = current.membership_config.voter_ids();
+    let answered = current.last_quorum_acked.map(|at| at.elapsed());
+    LastContact {
+        majority: match voters.all(|voter| voter == shared.node.0) {
+            true => Some(Duration::ZERO),
+            false => latest(answered, claims.quorum.as_ref()),
+        },
+        members: members.collect(),
+    }
 }
 
 impl Group {
@@ -140,25 +170,7 @@ impl Group {
     /// Returns the time since this leader last had contact with its members. Empty if this replica is not the leader.
     #[must_use]
     pub fn last_contact(&self) -> LastContact {
-        let own_id = self.node().0;
-        let metrics = self.raft().data_metrics();
-        let current = metrics.borrow_watched();
-        let Some(heartbeat) = current.heartbeat.as_ref() else {
-            return LastContact::default();
-        };
-        let members = heartbeat.iter().filter(|(id, _)| **id != own_id);
-        let single_voter = self.members().voters.keys().all(|voter| voter.0 == own_id);
-        let majority = current.last_quorum_acked.map(|at| at.elapsed());
-        LastContact {
-            majority: if single_voter {
-                Some(Duration::ZERO)
-            } else {
-                majority
-            },
-            members: members
-                .map(|(id, at)| (NodeId(*id), at.map(|at| at.elapsed())))
-                .collect(),
-        }
+        last_contact(self.shared(), self.raft())
     }
 
     /// Waits until this replica has applied the entry of `index`.
@@ -204,6 +216,7 @@ impl Group {
         change: ChangeMembers<u64, BasicNode>,
         keep: bool,
     ) -> Result<(), RaftError> {
+        let _awake = self.shared().quiet.keep_leader_awake().await;
         let written: WriteResult<_> = self.raft().change_membership(change, keep).await;
         written.map(drop).map_err(to_raft_error)
     }

@@ -3,6 +3,8 @@
 //! [`RaftNetwork`] creates one [`MemberClient`] per member and lane. Appends are a pipelined stream; other RPCs are single requests with
 //! openraft's timeout. A client looks up its member's address for each call, because addresses can change.
 //!
+//! A learner never starts an election, so a heartbeat that tells it nothing new is sent less often than to a voter.
+//!
 //! An undecodable response counts as a failure. Every call has a timeout, after which the core sees a failure and retries. The receiving
 //! side is in [`super::request_handler`].
 
@@ -23,11 +25,13 @@ use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::shared::GroupShared;
 use super::shipping::{self, ShippingProgress};
 use super::snapshot::{SnapshotHandle, SnapshotSource};
-use super::types::{RaftTypes, Snapshot, Vote};
+use super::types::{LogId, RaftTypes, Snapshot, Vote};
 use super::wire::{self, RaftResponseError};
 use super::{Lane, Peer, PeerFrame, Transport, TransportError};
 use leveret_base::NodeId;
@@ -55,6 +59,7 @@ impl RaftNetwork {
             address: node.addr.clone(),
             lane,
             append_limit: self.append_limit,
+            last_heartbeat: Arc::default(),
         }
     }
 }
@@ -92,7 +97,12 @@ pub(super) struct MemberClient {
     address: String,
     lane: Lane,
     append_limit: Duration,
+    /// The last heartbeat that the member accepted, and when it was sent.
+    last_heartbeat: Arc<Mutex<Option<(HeartbeatContent, Instant)>>>,
 }
+
+/// The matched and the committed log ID in a heartbeat.
+type HeartbeatContent = (Option<LogId>, Option<LogId>);
 
 type Rpc<T> = Result<T, RPCError<RaftTypes>>;
 
@@ -246,12 +256,46 @@ type AppendResponses<'s> = BoxStream<'s, Rpc<StreamAppendResult<RaftTypes>>>;
 impl NetStreamAppend<RaftTypes> for MemberClient {
     fn stream_append<'s, S>(
         &'s mut self,
-        input: S,
+        mut input: S,
         _option: RPCOption,
     ) -> BoxFuture<'s, Rpc<AppendResponses<'s>>>
     where
         S: Stream<Item = AppendEntriesRequest<RaftTypes>> + Send + Unpin + 'static,
     {
+        if self.lane != Lane::Urgent || !self.shared.learners.lock().contains(&self.node) {
+            return self.open_stream(Box::pin(input));
+        }
+        Box::pin(async move {
+            let request = input.next().await;
+            self.send_learner_heartbeat(request.ok_or_else(|| unreachable("no heartbeat"))?)
+                .await
+        })
+    }
+}
+
+impl MemberClient {
+    /// Sends a heartbeat, unless the learner has recently accepted the same one. The core treats a skipped heartbeat as lost.
+    async fn send_learner_heartbeat(
+        &self,
+        request: AppendEntriesRequest<RaftTypes>,
+    ) -> Rpc<AppendResponses<'static>> {
+        let (content, sent) = ((request.prev_log_id, request.leader_commit), Instant::now());
+        let interval = self.shared.quiet.timing.learner_interval;
+        let last = *self.last_heartbeat.lock();
+        if last.is_some_and(|(last, at)| last == content && sent - at < interval) {
+            return Ok(Box::pin(stream::empty()));
+        }
+        let last = Arc::clone(&self.last_heartbeat);
+        let responses = self.open_stream(Box::pin(stream::iter([request]))).await?;
+        Ok(Box::pin(responses.inspect(move |response| {
+            *last.lock() = matches!(response, Ok(Ok(_))).then_some((content, sent));
+        })))
+    }
+
+    fn open_stream<'s>(
+        &self,
+        input: BoxStream<'static, AppendEntriesRequest<RaftTypes>>,
+    ) -> BoxFuture<'s, Rpc<AppendResponses<'s>>> {
         let counters = Arc::new(AppendCounters::default());
         let sent = Arc::clone(&counters);
         let frames = Box::pin(input.map(move |request| {

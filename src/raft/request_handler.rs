@@ -10,7 +10,8 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use openraft::raft::StreamAppendError;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::{StreamAppendError, VoteResponse};
 
 use super::codec;
 use super::wire::{self, RaftRequest};
@@ -33,6 +34,17 @@ impl Group {
             return Err("this replica is being rebuilt and cannot vote yet".into());
         }
         match request {
+            RaftRequest::Vote(request) | RaftRequest::PreVote(request)
+                if !request.leadership_transfer && self.shared().quiet.has_lease() =>
+            {
+                // The core refuses in the same way while it receives Raft heartbeats.
+                let metrics = raft.data_metrics();
+                let last_log = metrics.borrow_watched().last_log;
+                let vote = raft.server_metrics().borrow_watched().vote;
+                Ok(wire::put_vote_response(&VoteResponse::new(
+                    vote, last_log, false,
+                )))
+            }
             RaftRequest::Vote(request) => {
                 let response = raft.vote(request).await.map_err(error_text)?;
                 Ok(wire::put_vote_response(&response))
@@ -68,7 +80,8 @@ impl Group {
             Ok(response) => {
                 // An append from an older term does not count as contact with a leader.
                 if !matches!(response, Err(StreamAppendError::HigherVote(_))) {
-                    shared.leader_contact.store(true, Ordering::Relaxed);
+                    shared.record_leader_contact();
+                    shared.quiet.wake();
                 }
                 wire::put_append_response(&response)
             }

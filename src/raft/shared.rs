@@ -4,7 +4,7 @@
 //! before `machine`. The state machine's `leadership` method is called exactly when [`Leadership::leading`] changes, before the change is
 //! published.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
@@ -16,6 +16,7 @@ use super::Leadership;
 use super::machine::{CompactPayload, Machine};
 use super::maintenance::SegmentLiveness;
 use super::options::OnFatal;
+use super::quiet::Quiet;
 use super::repair::Repairer;
 use super::snapshot::DurableSnapshot;
 use super::types::{LogId, Vote};
@@ -74,6 +75,9 @@ pub(super) struct GroupShared {
     pub(super) pending_transfer: Mutex<Option<(u64, Instant)>>,
     /// The members' addresses, from the latest membership.
     pub(super) addresses: Mutex<BTreeMap<NodeId, String>>,
+    /// The learners in the latest membership.
+    pub(super) learners: Mutex<BTreeSet<NodeId>>,
+    pub(super) quiet: Arc<Quiet>,
     role_state: Mutex<RoleState>,
     /// The index after the last applied entry. It is ahead of `role_state`, which is updated once per batch.
     applied_end: AtomicU64,
@@ -83,6 +87,8 @@ pub(super) struct GroupShared {
     pub(super) repairer: Repairer,
     /// Indexes of corrupt entries that await repair from a peer.
     pub(super) damaged: Mutex<Vec<u64>>,
+    /// Notified when an entry is added to `damaged`.
+    pub(super) damage_found: Notify,
     /// The replica may have lost acknowledged entries, and does not vote until it is rebuilt: see [`super::rebuild`].
     pub(super) rebuilding: AtomicBool,
     on_fatal: OnFatal,
@@ -103,6 +109,7 @@ pub(super) struct GroupSharedInit {
     pub(super) repairer: Repairer,
     pub(super) damaged: Vec<u64>,
     pub(super) rebuilding: bool,
+    pub(super) quiet: Arc<Quiet>,
     pub(super) on_fatal: OnFatal,
 }
 
@@ -112,6 +119,7 @@ impl GroupShared {
         let mut damaged = self.damaged.lock();
         if damaged.len() < DAMAGES_MAX && !damaged.contains(&index) {
             damaged.insert(0, index);
+            self.damage_found.notify_one();
         }
     }
 
@@ -144,6 +152,9 @@ impl GroupShared {
             leadership: watch::Sender::new(Leadership::default()),
             pending_transfer: Mutex::new(None),
             addresses: Mutex::default(),
+            learners: Mutex::default(),
+            quiet: init.quiet,
+            damage_found: Notify::new(),
             role_state: Mutex::new(role_state),
             applied_end: AtomicU64::new(applied.map_or(0, |id| id.index + 1)),
             tail_at_start: init.tail_at_start,
@@ -169,6 +180,17 @@ impl GroupShared {
         role_state.core_leads = false;
         role_state.leader = None;
         self.publish(&role_state, true);
+        self.quiet.wake();
+    }
+
+    /// Whether the replica is running and is not being rebuilt.
+    pub(super) fn may_go_quiet(&self) -> bool {
+        !self.leadership.borrow().stopped && !self.rebuilding.load(Ordering::Acquire)
+    }
+
+    /// Records that this follower has heard from its leader.
+    pub(super) fn record_leader_contact(&self) {
+        self.leader_contact.store(true, Ordering::Relaxed);
     }
 
     /// Records the core's view of the leadership.

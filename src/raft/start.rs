@@ -16,10 +16,12 @@ use parking_lot::Mutex;
 
 use super::applier::Applier;
 use super::codec;
+use super::gate::ProposalGate;
 use super::leadership_monitor::LeadershipMonitor;
 use super::machine::{CompactPayload, Machine};
 use super::maintenance::MaintenancePolicy;
 use super::network::RaftNetwork;
+use super::quiet::Quiet;
 use super::rebuild::{self, ReplicaRebuild};
 use super::repair::{self, Repairer};
 use super::shared::{GroupShared, GroupSharedInit};
@@ -60,8 +62,14 @@ pub(super) async fn start<M: Machine>(
         keep_log_bytes: options.keep_log_bytes,
     };
     let in_flight = options.proposals_in_flight_max;
-    let monitor = LeadershipMonitor::new(Arc::clone(&shared), raft.clone(), &options);
-    let group = Group::assemble(shared, raft, in_flight, policy, monitor);
+    let gate = ProposalGate::new(Arc::clone(&shared), raft.clone(), in_flight);
+    let monitor = LeadershipMonitor::new(
+        Arc::clone(&shared),
+        raft.clone(),
+        Arc::clone(&gate),
+        &options,
+    );
+    let group = Group::assemble(shared, raft, gate, policy, monitor);
     if let Some(rebuild) = rebuild {
         group.spawn_task(rebuild::wait_for_catch_up(
             rebuild,
@@ -166,6 +174,7 @@ pub(super) async fn open<M: Machine>(
         repairer,
         damaged: recovered.damages.iter().map(|one| one.first).collect(),
         rebuilding: rebuild.is_some(),
+        quiet: Quiet::new(options),
         on_fatal: Arc::clone(&options.on_fatal),
     }));
     Ok((shared, rebuild))

@@ -8,10 +8,12 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::Stream;
 
+use super::NodeHeartbeats;
 use leveret_base::{NodeId, SetId};
 
 /// One message between members: parts that are written one after the other. Entry payloads are parts of their own,
@@ -77,6 +79,21 @@ pub trait Transport: Send + Sync + 'static {
         to: &Peer,
         frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<Bytes, TransportError>>;
+
+    /// Returns the heartbeats that all replicas on this node share. If there are none, the replicas never go quiet.
+    fn node_heartbeats(&self) -> Option<Arc<NodeHeartbeats>> {
+        None
+    }
+
+    /// Sends a node heartbeat, and waits for the answer of the peer's [`NodeHeartbeats::handle`]. The answer is `None` if the peer does not
+    /// support node heartbeats.
+    fn node_heartbeat(
+        &self,
+        _to: &Peer,
+        _request: Bytes,
+    ) -> BoxFuture<Result<Option<Bytes>, TransportError>> {
+        Box::pin(async { Ok(None) })
+    }
 }
 
 /// The transport of a single node, which reaches no peers.

@@ -124,6 +124,11 @@ const LEVERET_METRICS: &[Metric<Replica, u64>] = &[
         "Id of the node that leads the broker set",
         |r| r.metrics.leader.map_or(0, |node| node.0),
     ),
+    (
+        "set_quiet",
+        "1 if the replica is idle and exchanges no Raft heartbeats",
+        |r| u64::from(r.group.is_quiet()),
+    ),
     ("set_term", "Raft term of the replica", |r| r.metrics.term),
     (
         "set_applied",
@@ -178,6 +183,13 @@ pub fn write_leveret_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     pipes(text, state);
     leases(text, state);
     controller(text, state);
+    let help = "Requests, responses and stream messages sent to other nodes";
+    text.raw_family(
+        "leveret_cluster_messages_sent_total",
+        FamilyKind::Counter,
+        help,
+    );
+    text.sample("", leveret_cluster::peer::messages_sent());
 }
 
 /// Writes the histogram of the logs' group commit durations.

@@ -4,6 +4,7 @@ mod compaction;
 mod contract;
 mod leadership;
 mod members;
+mod quiet;
 mod rebuild;
 mod repair;
 mod rescue;

@@ -34,7 +34,7 @@ pub(super) struct TestNetwork {
 pub(super) type InterruptAfter = Box<dyn FnMut(usize) -> usize + Send>;
 
 impl TestNetwork {
-    fn peer(&self, to: &Peer) -> Result<Group, TransportError> {
+    pub(super) fn peer(&self, to: &Peer) -> Result<Group, TransportError> {
         self.contacted.lock().insert((to.node, to.address.clone()));
         let known = self.groups.lock().get(&to.node).cloned();
         known.ok_or_else(|| TransportError(format!("node {} is away", to.node)))

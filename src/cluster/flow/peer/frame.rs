@@ -4,6 +4,8 @@
 //! copy, and arrive in a buffer of the right size. Connections, flow control and TLS are left to tonic. A message longer than
 //! [`MESSAGE_BYTES_MAX`] fails the stream.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::{Stream, StreamExt};
 use http_body::Frame as BodyFrame;
@@ -18,6 +20,13 @@ pub const MESSAGE_BYTES_MAX: usize = 640 * 1024 * 1024;
 const PREFIX_BYTES: usize = 5;
 /// A first part up to this size shares its HTTP/2 frame with the prefix.
 const JOIN_MAX: usize = 4096;
+
+static MESSAGES_SENT: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the number of requests, responses and stream messages that this process has sent to other nodes.
+pub fn messages_sent() -> u64 {
+    MESSAGES_SENT.load(Ordering::Relaxed)
+}
 
 /// The chunks of one message.
 fn chunks(message: PeerFrame) -> Vec<Bytes> {
@@ -47,6 +56,7 @@ where
     E: Into<Status> + Send + 'static,
 {
     let frames = messages.flat_map(|message| {
+        MESSAGES_SENT.fetch_add(u64::from(message.is_ok()), Ordering::Relaxed);
         let frames: Vec<Result<BodyFrame<Bytes>, Status>> = match message {
             Ok(message) => chunks(message)
                 .into_iter()

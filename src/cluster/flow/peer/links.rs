@@ -6,6 +6,7 @@
 //! Every request names its cluster and its sender, and carries proof of the shared secret. Requests to a broker set also name the intended
 //! recipient.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -26,7 +27,9 @@ use crate::flow::vault::Vault;
 use crate::run::formation::Membership;
 use leveret_base::{HashMap, NodeId, PipeId, SetId};
 use leveret_net::tls::describe_error;
-use leveret_raft::{BoxFuture, BoxStream, Lane, Peer, PeerFrame, Transport, TransportError};
+use leveret_raft::{
+    BoxFuture, BoxStream, Lane, NodeHeartbeats, Peer, PeerFrame, Transport, TransportError,
+};
 
 /// Flow-control windows: a stream's, and a connection's. Several batches of the largest size fit.
 pub(super) const STREAM_WINDOW: u32 = 16 << 20;
@@ -99,6 +102,9 @@ struct Inner {
     channels: Mutex<Channels>,
     /// Node addresses from the topology. The addresses in a Raft membership may be older.
     addresses: RwLock<HashMap<NodeId, String>>,
+    heartbeats: Arc<NodeHeartbeats>,
+    /// The addresses to which a call has failed. They are a subset of those in `channels`.
+    failed: Mutex<BTreeSet<String>>,
 }
 
 fn transport_error(error: impl std::fmt::Display) -> TransportError {
@@ -134,6 +140,8 @@ impl PeerLinks {
             security,
             channels: Mutex::new(channels),
             addresses: RwLock::default(),
+            heartbeats: Arc::default(),
+            failed: Mutex::default(),
         }))
     }
 
@@ -210,7 +218,8 @@ impl PeerLinks {
             .max_frame_size(HTTP_FRAME_BYTES)
             .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
-            .keep_alive_while_idle(true);
+            // Every pair of nodes has an urgent connection, and neighbour probes use it whenever a node may be unreachable.
+            .keep_alive_while_idle(kind != ChannelKind::Urgent);
         let channel = match self.0.security.current_tls().map_err(transport_error)? {
             Some(tls) => {
                 endpoint.connect_with_connector_lazy(TlsConnector::new(tls, CONNECT_TIMEOUT))
@@ -259,11 +268,13 @@ impl PeerLinks {
         *request.version_mut() = http::Version::HTTP_2;
         *request.uri_mut() = http::Uri::from_static(method);
         *request.headers_mut() = self.headers(set, to.node);
-        std::future::poll_fn(|cx| channel.poll_ready(cx))
-            .await
-            .map_err(|error| error_with_causes(&error))?;
-        let response = channel.call(request).await;
-        let response = response.map_err(|error| error_with_causes(&error))?;
+        let failed = |error: tonic::transport::Error| {
+            self.0.failed.lock().insert(to.address.clone());
+            error_with_causes(&error)
+        };
+        let ready = std::future::poll_fn(|cx| channel.poll_ready(cx));
+        ready.await.map_err(failed)?;
+        let response = channel.call(request).await.map_err(failed)?;
         frame::check_grpc_status(response.headers()).map_err(|status| status_error(&status))?;
         Ok(Messages::new(response.into_body()))
     }
@@ -314,6 +325,24 @@ impl PeerLinks {
         let set = SetId::TOPOLOGY;
         self.call_unary(&to, kind, super::CONTROL, set, vec![frame])
             .await
+    }
+
+    /// Returns the addresses at which a connection has failed since the last call of this method.
+    pub(crate) fn take_failed_addresses(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.0.failed.lock())
+    }
+
+    /// Tells `node` that a member has stopped responding, so that it probes all members.
+    pub(crate) async fn report_suspected_node(&self, node: NodeId) -> Result<(), TransportError> {
+        let (to, set) = (self.node_target(node)?, SetId::TOPOLOGY);
+        let call = self.call_unary(
+            &to,
+            ChannelKind::Urgent,
+            super::NODE_SUSPECTED,
+            set,
+            Vec::new(),
+        );
+        call.await.map(drop)
     }
 
     /// The payload of an entry of `set`, from the replica on `node`.
@@ -454,6 +483,31 @@ impl Transport for PeerLinks {
             match call.await?.next().await.map_err(transport_error)? {
                 Some(message) => Ok(Bytes::from(message)),
                 None => Err(transport_error("the peer sent no response")),
+            }
+        })
+    }
+
+    fn node_heartbeats(&self) -> Option<Arc<NodeHeartbeats>> {
+        Some(Arc::clone(&self.0.heartbeats))
+    }
+
+    fn node_heartbeat(
+        &self,
+        to: &Peer,
+        request: Bytes,
+    ) -> BoxFuture<Result<Option<Bytes>, TransportError>> {
+        let (links, set, to) = (self.clone(), SetId::TOPOLOGY, self.peer_target(to));
+        Box::pin(async move {
+            let call = links.call_unary(
+                &to,
+                ChannelKind::Urgent,
+                super::HEARTBEAT,
+                set,
+                vec![request],
+            );
+            match call.await {
+                Err(error) if error.0.contains(super::NO_SUCH_METHOD) => Ok(None),
+                response => response.map(Some),
             }
         })
     }

@@ -11,6 +11,8 @@
 //! | `Backup` | empty; used by release 0.2.0 | snapshot frames of a set that this node leads |
 //! | `BackupSteps` | the steps of a backup of a set that this node leads | one response per step, then snapshot frames |
 //! | `Control` | one control request | one response |
+//! | `Heartbeat` | the quiet sets that the sender leads | whether this node agrees, for each set |
+//! | `NodeSuspected` | empty; asks this node to probe all members | empty |
 
 pub mod control;
 mod events;
@@ -29,7 +31,7 @@ mod watch;
 pub mod wire;
 
 pub use events::{PipeEvents, RunBodies, WatchHeader, WatchRequest};
-pub use frame::Messages;
+pub use frame::{Messages, messages_sent};
 pub use hub::{HostedSet, PeerHub};
 pub use links::{OwnIdentity, PeerLinks};
 pub(crate) use service::NODE_STARTING;
@@ -54,6 +56,8 @@ const WATCH: &str = "/leveret.Peer/Watch";
 const BACKUP: &str = "/leveret.Peer/Backup";
 const BACKUP_STEPS: &str = "/leveret.Peer/BackupSteps";
 const CONTROL: &str = "/leveret.Peer/Control";
+const HEARTBEAT: &str = "/leveret.Peer/Heartbeat";
+const NODE_SUSPECTED: &str = "/leveret.Peer/NodeSuspected";
 
 /// The error text with which every release rejects an unknown method.
 pub(crate) const NO_SUCH_METHOD: &str = "no such method";

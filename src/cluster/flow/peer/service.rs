@@ -48,7 +48,7 @@ use crate::flow::set_handle::SetHandle;
 use leveret_base::SetId;
 use leveret_net::tls::CertificateRefused;
 use leveret_queue::batch::restamp;
-use leveret_raft::{BoxStream, Group, PeerFrame, ProposalReceipt, ProposeError};
+use leveret_raft::{BoxStream, Group, NodeHeartbeats, PeerFrame, ProposalReceipt, ProposeError};
 use leveret_runtime::Supervisor;
 
 const PING_INTERVAL: Duration = Duration::from_secs(5);
@@ -259,6 +259,13 @@ impl PeerService {
         let set = numeric_header(headers, &SET).and_then(|set| u32::try_from(set).ok());
         let set =
             SetId(set.ok_or_else(|| Status::invalid_argument("missing or invalid set header"))?);
+        self.check_recipient(headers)?;
+        let hosted = self.hub.hosted(set);
+        hosted.ok_or_else(|| Status::unavailable(format!("no replica of set {set} here")))
+    }
+
+    /// Checks that a request comes from a member of a cluster, and is meant for this node.
+    fn check_recipient(&self, headers: &HeaderMap) -> Result<(), Status> {
         if numeric_header(headers, &CLUSTER).unwrap_or(0) == 0 {
             return Err(Status::failed_precondition("not a member of a cluster"));
         }
@@ -269,8 +276,7 @@ impl PeerService {
             let text = format!("this is node {own}, and no longer node {to}");
             return Err(Status::failed_precondition(text));
         }
-        let hosted = self.hub.hosted(set);
-        hosted.ok_or_else(|| Status::unavailable(format!("no replica of set {set} here")))
+        Ok(())
     }
 
     async fn dispatch(self, request: http::Request<Body>) -> Result<Responses, Status> {
@@ -338,6 +344,20 @@ impl PeerService {
                 let encoded_response = response(frame.clone()).await;
                 control::audit(&frame, &encoded_response, &from);
                 Ok(single_response(encoded_response))
+            }
+            super::HEARTBEAT => {
+                self.check_recipient(&head.headers)?;
+                let request = require_message(messages.next().await?)?;
+                let response = NodeHeartbeats::handle(&request, |set| self.hub.group(set));
+                Ok(single_response(
+                    response.map_err(|error| Status::invalid_argument(error.0))?,
+                ))
+            }
+            super::NODE_SUSPECTED => {
+                self.check_recipient(&head.headers)?;
+                require_message(messages.next().await?)?;
+                self.hub.node_suspected.notify_one();
+                Ok(single_response(Bytes::new()))
             }
             _ => Err(Status::unimplemented(super::NO_SUCH_METHOD)),
         }
