@@ -1,14 +1,16 @@
 //! Monitors the other members from the beginning of startup, and logs by name which become unreachable or come back. The log also shows an
 //! operator why a start is waiting.
 //!
-//! Once a second, each node sends its identity to every other ([`PeerRequest::Identify`]). The recipient compares it with the topology. If
-//! the sender was removed from the cluster or has a stale data directory, both nodes log that. A node announces its shutdown, so that it is
-//! not reported as lost.
+//! Once a second, each node sends its identity to the members that [`schedule`] selects ([`PeerRequest::Identify`]). The recipient compares
+//! it with the topology. If the sender was removed from the cluster or has a stale data directory, both nodes log that. A node announces its
+//! shutdown, so that it is not reported as lost.
 //!
 //! A problem is logged only after two consecutive probes have found it, because a single probe may catch a node in transition. Each change
 //! is logged once. With an older release that does not support the request, a probe only shows that the node is reachable.
 //!
 //! [`super::controller`] acts on unreachable nodes, and [`super::elections`] logs leader changes.
+
+mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,9 +21,9 @@ use parking_lot::Mutex;
 
 use super::start::ClusterOptions;
 use crate::flow::peer::control::{PeerRequest, PeerResponse};
-use crate::flow::peer::{NODE_STARTING, PeerLinks};
+use crate::flow::peer::{NODE_STARTING, PeerHub, PeerLinks};
 use crate::flow::topology_replica::SharedTopology;
-use leveret_base::{NodeId, PipeId};
+use leveret_base::{ClusterLevel, NodeId, PipeId};
 use leveret_runtime::Supervisor;
 use leveret_topology::{NodeRecord, Topology};
 
@@ -125,6 +127,11 @@ impl Neighbour {
         change
     }
 
+    /// Returns whether the member responded to its last probe and has not announced a shutdown.
+    fn is_healthy(&self) -> bool {
+        self.last_result == ProbeResult::Reachable && self.stopped_incarnation.is_none()
+    }
+
     /// Returns whether a second probe is needed to confirm that the member is lost.
     const fn needs_reprobe(&self) -> bool {
         matches!(self.last_result, ProbeResult::Unreachable(_))
@@ -169,6 +176,7 @@ pub struct Neighbours {
     own: PipeId,
     name: String,
     links: PeerLinks,
+    hub: Arc<PeerHub>,
     topology: Arc<SharedTopology>,
     /// The members at the time this node joined.
     first: Vec<NodeRecord>,
@@ -184,6 +192,7 @@ impl Neighbours {
             own: options.pipe,
             name: options.name.clone(),
             links: options.links.clone(),
+            hub: Arc::clone(&options.hub),
             topology,
             first: options.membership.formation.nodes.clone(),
             announced: AtomicBool::new(false),
@@ -236,18 +245,71 @@ impl Neighbours {
 
     /// Probes the other members until the node stops, and then announces the shutdown to them.
     pub(super) async fn run(self: Arc<Self>, supervisor: Supervisor) {
-        loop {
-            let probe_round = async { tokio::time::sleep(self.probe_all().await).await };
-            tokio::select! {
-                () = probe_round => {}
-                () = supervisor.stopping() => break,
-            }
+        tokio::select! {
+            () = self.probe_periodically() => {}
+            () = supervisor.stopping() => {}
         }
         let others = self.others();
         let notices = others.iter().map(|node| self.probe(node, true));
         let notices = futures_util::future::join_all(notices);
         // A member that misses the announcement will report this node as lost.
         drop(tokio::time::timeout(SHUTDOWN_NOTICE_TIMEOUT, notices).await);
+    }
+
+    async fn probe_periodically(&self) {
+        let mut suspected = false;
+        for round in 0.. {
+            let others = self.others();
+            // Nodes of older releases do not report the members that they suspect.
+            let all_report = self.topology.read(Topology::level) >= ClusterLevel::SIXTH;
+            let delay = match all_report && others.len() > schedule::PROBE_ALL_MAX {
+                true => self.probe_scheduled(&others, round, suspected).await,
+                false => self.probe_members(&others, &others).await,
+            };
+            // The short delay limits the rate of rounds, and lets several reports about one failure share a round.
+            tokio::time::sleep(REPROBE_DELAY).await;
+            let report = self.hub.node_suspected.notified();
+            suspected = tokio::time::timeout(delay - REPROBE_DELAY, report)
+                .await
+                .is_ok();
+        }
+    }
+
+    fn healthy_ids(&self) -> BTreeSet<NodeId> {
+        let known = self.known.lock();
+        let healthy = known.iter().filter(|(_, neighbour)| neighbour.is_healthy());
+        healthy.map(|(node, _)| *node).collect()
+    }
+
+    /// Probes the members that are due in `round`, or all of them if one is `suspected`. Returns the delay until the next round.
+    async fn probe_scheduled(
+        &self,
+        others: &[NodeRecord],
+        round: usize,
+        suspected: bool,
+    ) -> Duration {
+        let (healthy, failed) = (self.healthy_ids(), self.links.take_failed_addresses());
+        let ids: Vec<NodeId> = others.iter().map(|node| node.id).collect();
+        let watched = schedule::watched(self.own.node, &healthy);
+        let in_turn = schedule::in_turn(self.own.node, &ids, round);
+        let is_due = |node: &&NodeRecord| {
+            let in_doubt =
+                suspected || !healthy.contains(&node.id) || failed.contains(&node.address);
+            in_doubt || watched.contains(&node.id) || in_turn == Some(node.id)
+        };
+        let due: Vec<NodeRecord> = others.iter().filter(is_due).cloned().collect();
+        let delay = self.probe_members(others, &due).await;
+        let healthy = self.healthy_ids();
+        if !watched.is_subset(&healthy) {
+            self.hub.node_suspected.notify_one();
+            for node in healthy {
+                let links = self.links.clone();
+                // A member that misses this report gets one from another watcher, or finds the failure in its own turn.
+                let report = async move { links.report_suspected_node(node).await };
+                tokio::spawn(tokio::time::timeout(RESPONSE_TIMEOUT, report));
+            }
+        }
+        delay
     }
 
     async fn probe(&self, node: &NodeRecord, stopping: bool) -> (ProbeResult, String) {
@@ -280,10 +342,15 @@ impl Neighbours {
         (ProbeResult::Unreachable(advice(&reason)), reason)
     }
 
-    /// Probes every other member, and returns the delay until the next round.
-    pub(super) async fn probe_all(&self) -> Duration {
+    /// Probes every other member.
+    pub(super) async fn probe_all(&self) {
         let others = self.others();
-        let request = others.iter().map(|node| self.probe(node, false));
+        self.probe_members(&others, &others).await;
+    }
+
+    /// Probes the members in `due`, forgets those that are not in `others`, and returns the delay until the next round.
+    async fn probe_members(&self, others: &[NodeRecord], due: &[NodeRecord]) -> Duration {
+        let request = due.iter().map(|node| self.probe(node, false));
         let responses = futures_util::future::join_all(request).await;
         let mut known = self.known.lock();
         known.retain(|id, neighbour| {
@@ -296,7 +363,7 @@ impl Neighbours {
             stays
         });
         let mut next_delay = PROBE_INTERVAL;
-        for (node, (result, reason)) in others.iter().zip(responses) {
+        for (node, (result, reason)) in due.iter().zip(responses) {
             let neighbour = known.entry(node.id).or_default();
             neighbour.name.clone_from(&node.name);
             let advice = match result {

@@ -38,6 +38,9 @@ use leveret_shovel::ShovelState;
 use leveret_topology::QueueKind;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// An examination queries every node. While all sets have leaders and no node fails or returns, a large cluster therefore waits
+/// this long per node between examinations.
+const HEALTHY_INTERVAL_PER_NODE: Duration = Duration::from_millis(500);
 /// How long a consumer may acknowledge nothing, a queue keep growing, or a subscription keep failing, before it is reported.
 const DEFAULT_STALL_THRESHOLD: Duration = Duration::from_secs(600);
 const FINDINGS_PER_KIND_MAX: usize = 20;
@@ -100,9 +103,18 @@ impl Doctor {
 
 /// Examines the cluster periodically until the node stops.
 pub async fn run_periodic_checks(api: &Arc<Api>) {
+    let (mut next, mut unreachable_before) = (tokio::time::Instant::now(), Vec::new());
     loop {
-        let report = examine(api, DEFAULT_STALL_THRESHOLD).await;
-        *api.doctor.last.lock() = Some(report);
+        let unreachable = api.node.cluster.neighbours.unreachable_names();
+        if next <= tokio::time::Instant::now() || unreachable != unreachable_before {
+            let report = examine(api, DEFAULT_STALL_THRESHOLD).await;
+            next = tokio::time::Instant::now();
+            if report.leaderless_sets.is_empty() {
+                next += HEALTHY_INTERVAL_PER_NODE * u32::try_from(report.nodes).unwrap_or(0);
+            }
+            *api.doctor.last.lock() = Some(report);
+            unreachable_before = unreachable;
+        }
         tokio::select! {
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
             () = api.node.supervisor.stopping() => return,
