@@ -24,6 +24,7 @@ start() { # nodes sets first; starts the nodes from `first` on. Node i listens o
       for j in $(seq "$1"); do echo "cluster_formation.classic_config.nodes.$j = rabbit@127.0.1.$j"; done
       echo "leveret.cluster.listener = 127.0.1.$i:$((port + 1))"
       echo "leveret.cluster.secret = bench"
+      echo "leveret.http.tcp.listener = none"
       echo "leveret.cluster.sets_per_node = $2"
       echo "management.tcp.ip = 127.0.1.$i"
       echo "management.tcp.port = $((port + 2))"
