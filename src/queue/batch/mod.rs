@@ -15,7 +15,8 @@
 //! | 32 | … | The chunks, then the directory |
 //!
 //! A chunk holds the commands of one pipe: node u64, incarnation u64, sequence number of the first command u64, command count u32, size of
-//! the commands u32, then the commands (see [`command`]). Each command has one sequence number.
+//! the commands u32, then the commands (see [`command`]). Each command has one sequence number. A node sends one chunk per batch, and from
+//! feature level 6 on, a leader may [`merge()`] several batches into one entry.
 //!
 //! The directory has one u32 per slot: the offset of the slot's message record. In a compacted entry it has pairs of slot u32 and offset
 //! u32, sorted by slot.
@@ -27,11 +28,13 @@
 
 mod command;
 mod config;
+mod merge;
 mod message;
 mod part;
 mod reader;
 mod writer;
 
+pub use merge::merge;
 pub use message::{
     Message, MessageError, MessageFlags, MessageParts, MessageView, compact_entry, message, stamp,
     view,

@@ -35,7 +35,7 @@ pub struct Batch<'a> {
     pub epoch: u64,
     /// The offset of the directory, where the chunks end.
     pub(super) directory: usize,
-    chunks: u32,
+    pub(super) chunks: u32,
     rest: Reader<'a>,
     slot: u32,
 }

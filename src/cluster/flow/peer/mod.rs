@@ -16,6 +16,7 @@
 
 pub mod control;
 mod events;
+mod forwarded;
 mod frame;
 mod hub;
 mod links;

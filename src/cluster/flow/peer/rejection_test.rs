@@ -1,5 +1,5 @@
 //! Tests of rejections. If Raft rejects a proposal within a term, the leader proposes its own batches again, and ends its peers' streams so
-//! that they resend theirs. A request that is meant for another node is rejected.
+//! that they resend theirs. A request that is meant for another node is rejected. Forwarded batches are merged in order.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
+use super::forwarded::{ForwardedBatches, propose_batches};
 use super::frame;
-use super::service::propose_batches;
 use super::{HostedSet, Messages, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, serve};
 use crate::flow::clock::SharedLeaderClock;
 use crate::flow::outbox::Outbox;
@@ -21,7 +21,7 @@ use crate::flow::proposer::Proposer;
 use crate::flow::ring::EventRing;
 use leveret_base::{Millis, NodeId, PipeId, SetId};
 use leveret_log::OsDisk;
-use leveret_queue::batch::{restamped, stamp};
+use leveret_queue::batch::{Batch, BatchBuilder, restamped, stamp};
 use leveret_queue::set::Command;
 use leveret_raft::{Group, GroupOptions, Lane, Machine, MachineError, Peer, PeerFrame, Transport};
 use leveret_runtime::Supervisor;
@@ -60,16 +60,64 @@ async fn single_node_group(dir: &tempfile::TempDir) -> (Group, watch::Receiver<V
 async fn peer_pipe_ends_when_raft_rejects_a_proposal() {
     let dir = tempfile::tempdir().unwrap();
     let (group, _) = single_node_group(&dir).await;
-    let stamp = SharedLeaderClock::default();
-    stamp.set_leadership(Some(Millis(1)));
+    let hosted = HostedSet {
+        own_node: NodeId(1),
+        handle: None,
+        group: Some(group.clone()),
+        clock: Arc::default(),
+        ring: Arc::new(EventRing::new(NodeId(1))),
+    };
+    hosted.clock.set_leadership(Some(Millis(1)));
+    let forwarded = ForwardedBatches::default();
     let waiting = frame::body(stream::pending::<Result<PeerFrame, Status>>());
     let messages = Messages::new(waiting);
-    let pipe = propose_batches(&group, &stamp, messages);
+    let pipe = forwarded.propose(SetId(1), &hosted, &group, messages);
     let rejection = async { group.inject_rejection() };
     let both = async { tokio::join!(biased; pipe, rejection) };
     let (ended, ()) = timeout(TIMEOUT, both).await.unwrap();
     assert_eq!(ended.code(), Code::Unavailable);
     group.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn small_forwarded_batches_are_merged_in_order_only_if_the_set_allows_it() {
+    for may_merge in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let (group, mut applied) = single_node_group(&dir).await;
+        let clock = Arc::new(SharedLeaderClock::default());
+        clock.set_leadership(Some(Millis(1)));
+        let (input, batches) = mpsc::channel(100);
+        for node in (0..100).map(NodeId) {
+            let mut builder = BatchBuilder::default();
+            builder.command(&Command::Tick);
+            let batch = builder.close(
+                PipeId {
+                    node,
+                    incarnation: 1,
+                },
+                1,
+            );
+            input.try_send(batch.to_vec()).unwrap();
+        }
+        drop(input);
+        let term = group.metrics().term;
+        propose_batches(group.clone(), term, clock, batches, || may_merge).await;
+        let senders = |entries: &Vec<Bytes>| {
+            let mut senders = Vec::new();
+            for entry in entries {
+                let mut batch = Batch::new(entry).unwrap();
+                while let Some((chunk, _)) = batch.next_chunk().unwrap() {
+                    senders.push(chunk.pipe.node.0);
+                }
+            }
+            senders
+        };
+        let complete = applied.wait_for(|entries| senders(entries).len() >= 100);
+        let entries = timeout(TIMEOUT, complete).await.unwrap().unwrap().clone();
+        assert!(senders(&entries).into_iter().eq(0..100));
+        assert_eq!(entries.len() < 100, may_merge);
+        group.shutdown().await.unwrap();
+    }
 }
 
 #[tokio::test]

@@ -34,6 +34,7 @@ use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
 
 use super::control;
 use super::events::WatchRequest;
+use super::forwarded::ForwardedBatches;
 use super::frame::{self, Messages};
 use super::hub::{HostedSet, PeerHub};
 use super::links::{CONNECTION_WINDOW, HTTP_FRAME_BYTES, OwnIdentity, STREAM_WINDOW};
@@ -42,13 +43,11 @@ use super::tls_io::AcceptedIo;
 use super::unauthenticated::Unauthenticated;
 use super::watch::watch;
 use super::{AUTH, CLUSTER, NODE, PeerSecurity, SET, TO};
-use crate::flow::clock::SharedLeaderClock;
 use crate::flow::local_set::LocalSet;
 use crate::flow::set_handle::SetHandle;
 use leveret_base::SetId;
 use leveret_net::tls::CertificateRefused;
-use leveret_queue::batch::restamp;
-use leveret_raft::{BoxStream, Group, NodeHeartbeats, PeerFrame, ProposalReceipt, ProposeError};
+use leveret_raft::{BoxStream, Group, NodeHeartbeats, PeerFrame};
 use leveret_runtime::Supervisor;
 
 const PING_INTERVAL: Duration = Duration::from_secs(5);
@@ -72,6 +71,7 @@ struct PeerService {
     wrong_secret_log: Arc<LogThrottle>,
     wrong_cluster_log: Arc<LogThrottle>,
     unauthenticated: Arc<Unauthenticated>,
+    forwarded: Arc<ForwardedBatches>,
 }
 
 /// The address that a request came from, if it is known.
@@ -146,6 +146,7 @@ where
         wrong_secret_log: Arc::default(),
         wrong_cluster_log: Arc::default(),
         unauthenticated: Arc::default(),
+        forwarded: Arc::default(),
     };
     // Peers keep their streams open indefinitely, so shutdown closes their connections instead of waiting for them.
     let shutdown = supervisor.clone();
@@ -221,6 +222,12 @@ fn numeric_header(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
+fn set_header(headers: &HeaderMap) -> Result<SetId, Status> {
+    let set = numeric_header(headers, &SET).and_then(|set| u32::try_from(set).ok());
+    set.map(SetId)
+        .ok_or_else(|| Status::invalid_argument("missing or invalid set header"))
+}
+
 fn single_response(frame: Bytes) -> Responses {
     Box::pin(futures_util::stream::once(async { Ok(vec![frame]) }))
 }
@@ -256,9 +263,7 @@ impl PeerService {
     }
 
     fn hosted(&self, headers: &HeaderMap) -> Result<HostedSet, Status> {
-        let set = numeric_header(headers, &SET).and_then(|set| u32::try_from(set).ok());
-        let set =
-            SetId(set.ok_or_else(|| Status::invalid_argument("missing or invalid set header"))?);
+        let set = set_header(headers)?;
         self.check_recipient(headers)?;
         let hosted = self.hub.hosted(set);
         hosted.ok_or_else(|| Status::unavailable(format!("no replica of set {set} here")))
@@ -309,7 +314,9 @@ impl PeerService {
             }
             super::PIPE => {
                 let hosted = self.hosted(&head.headers)?;
-                let end = async move { Err(serve_pipe(hosted, messages).await) };
+                let set = set_header(&head.headers)?;
+                let end =
+                    async move { Err(serve_pipe(&self.forwarded, set, hosted, messages).await) };
                 Ok(Box::pin(futures_util::stream::once(end)))
             }
             super::WATCH => {
@@ -394,9 +401,14 @@ fn group(hosted: &HostedSet) -> Result<&Group, Status> {
 }
 
 /// Proposes or applies a peer's batches until one fails, and returns the reason.
-async fn serve_pipe(hosted: HostedSet, messages: Messages) -> Status {
+async fn serve_pipe(
+    forwarded: &ForwardedBatches,
+    set: SetId,
+    hosted: HostedSet,
+    messages: Messages,
+) -> Status {
     match (&hosted.group, &hosted.handle) {
-        (Some(group), _) => propose_batches(group, &hosted.clock, messages).await,
+        (Some(group), _) => forwarded.propose(set, &hosted, group, messages).await,
         (None, Some(SetHandle::Local { set, .. })) => apply_batches(set, messages).await,
         (None, _) => Status::invalid_argument("the set does not accept batches"),
     }
@@ -408,52 +420,6 @@ async fn apply_batches(set: &LocalSet, mut messages: Messages) -> Status {
             Ok(Some(message)) => set.apply_peer_batch(message),
             Ok(None) => return Status::cancelled("the peer closed the pipe"),
             Err(error) => return error,
-        }
-    }
-}
-
-pub(super) async fn propose_batches(
-    group: &Group,
-    clock: &SharedLeaderClock,
-    mut messages: Messages,
-) -> Status {
-    let mut last: Option<ProposalReceipt> = None;
-    // Batches that were proposed in a tenure that has ended may be lost. End the stream even if it is idle, so that the peer resends them
-    // before it continues.
-    let mut leadership = group.leadership();
-    let tenure = leadership.borrow_and_update().tenure();
-    let term = tenure.term;
-    let mut ended = std::pin::pin!(leadership.wait_for(|now| now.tenure() != tenure));
-    loop {
-        let message = tokio::select! {
-            message = messages.next() => message,
-            _ = &mut ended => return Status::unavailable("leadership was interrupted"),
-        };
-        let mut message = match message {
-            Ok(Some(message)) => message,
-            Ok(None) => return Status::cancelled("the peer closed the pipe"),
-            Err(error) => return error,
-        };
-        let Some(now) = clock.now() else {
-            return Status::unavailable("not the leader");
-        };
-        if !restamp(&mut message, now) {
-            return Status::invalid_argument("no batch");
-        }
-        let payload = Bytes::from(message);
-        loop {
-            match group.propose_in(term, payload.clone()) {
-                Ok(receipt) => {
-                    last = Some(receipt);
-                    break;
-                }
-                Err(ProposeError::Busy) => match last.take() {
-                    // Wait for the previous proposal to complete, which frees capacity.
-                    Some(receipt) => drop(receipt.await),
-                    None => tokio::task::yield_now().await,
-                },
-                Err(error) => return Status::unavailable(error.to_string()),
-            }
         }
     }
 }
