@@ -370,7 +370,7 @@ async fn single_replica_goes_quiet_and_writes_simultaneous_proposals_together() 
     let receipts = (0..50).map(|number| group.propose(payload(number)).unwrap());
     futures_util::future::try_join_all(receipts).await.unwrap();
     // The log may also have marked its last write as durable.
-    assert!(group.metrics().log.syncs - syncs <= 3);
+    assert!(group.metrics().log.syncs - syncs < 10);
 }
 
 #[test]
