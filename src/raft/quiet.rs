@@ -66,7 +66,7 @@ impl QuietTiming {
     }
 }
 
-/// What a quiet leader claims, and to whom.
+/// A quiet leader's claim and its recipients.
 pub(super) struct QuietLeader {
     pub(super) claim: Claim,
     /// The other members, each with whether it is a voter.
@@ -103,7 +103,7 @@ struct QuietState {
     accepted: AcceptedClaims,
 }
 
-/// What the node's heartbeat task must do for a replica.
+/// The work that the node's heartbeat task has for a replica.
 pub(super) enum HeartbeatDuty {
     /// The replica is awake.
     None,

@@ -2,8 +2,8 @@
 //! operator why a start is waiting.
 //!
 //! Once a second, each node sends its identity to the members that [`schedule`] selects ([`PeerRequest::Identify`]). The recipient compares
-//! it with the topology. If the sender was removed from the cluster or has a stale data directory, both nodes log that. A node announces its
-//! shutdown, so that it is not reported as lost.
+//! it with the topology. If the sender was removed from the cluster or has a stale data directory, both nodes log that. A node announces
+//! its shutdown, so that it is not reported as lost.
 //!
 //! A problem is logged only after two consecutive probes have found it, because a single probe may catch a node in transition. Each change
 //! is logged once. With an older release that does not support the request, a probe only shows that the node is reachable.
