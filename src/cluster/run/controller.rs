@@ -3,6 +3,7 @@
 //! Its tasks run on every node but act only on the topology's leader, so there is one controller at a time. Its changes are ordinary
 //! commands, so a leader change loses nothing. [`super::reconcile`] applies the records to the Raft groups.
 
+mod damping;
 mod plans;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,7 +8,7 @@
 //!
 //! Rules:
 //! - A set's record changes only while the set has a leader, because only a leader can change a Raft group.
-//! - A set starts no membership change until its last one is complete, unless that one names a lost or forgotten node.
+//! - A set starts no membership change until its last one is complete, unless that one has stalled or names an unfit node.
 //! - Only a reachable storage node receives a replica or a leadership.
 //! - A lost or draining node keeps its vote while no other node can take it.
 //! - While more than a third of the nodes are unreachable, no node counts as lost and nothing is rebalanced.
@@ -20,6 +20,7 @@ mod replica_moves;
 mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use self::nodes::Planner;
 use super::load::PlannerInput;
@@ -61,6 +62,10 @@ pub(super) struct ClusterState {
     pub resting_sets: BTreeSet<SetId>,
     /// The nodes that were relieved so recently that their load reports do not show the effect yet.
     pub resting_nodes: BTreeSet<NodeId>,
+    /// The sets whose new member has failed to catch up, each with the time that it had.
+    pub stalled_sets: BTreeMap<SetId, Duration>,
+    /// The nodes that recently failed to catch up. They receive no replicas.
+    pub failed_nodes: BTreeSet<NodeId>,
 }
 
 /// The goal that a change serves.
@@ -68,6 +73,8 @@ pub(super) struct ClusterState {
 pub(super) enum Goal {
     /// The right number of sets and replicas, on nodes that are fit to hold them.
     Membership,
+    /// The end of a move to this node, which has failed to catch up.
+    Withdrawal(NodeId),
     Zones,
     /// Disk space on this node.
     Disk(NodeId),
@@ -113,7 +120,10 @@ pub(super) fn plan(state: &ClusterState, groups: &BTreeMap<SetId, GroupStatus>) 
     }
     let mut stable = Vec::new();
     for (set, group) in led {
-        if !planner.repair(set, group) && group.matches(set) {
+        if !planner.withdraw_stalled_move(set, group)
+            && !planner.repair(set, group)
+            && group.matches(set)
+        {
             stable.push(set);
         }
     }

@@ -9,59 +9,13 @@ use tokio::time::Instant;
 use leveret_base::{NodeId, SetId};
 use leveret_topology::{MembersCommand, NodeRecord, SetRecord, TopologyCommand, TopologyReply};
 
+use super::damping::PlanHistory;
+use crate::run::balance::BalanceMode;
 use crate::run::planner::{self, Change, ClusterState, Goal, NodeHealth};
 use crate::run::report::GroupStatus;
 use crate::run::start::Cluster;
 
 const PLAN_INTERVAL: Duration = Duration::from_millis(500);
-/// A set keeps a leader that was chosen for its load for at least this long.
-const SET_REST: Duration = Duration::from_secs(300);
-/// A node is not relieved again for this long. Load reports are averaged over a minute.
-const NODE_REST: Duration = Duration::from_secs(120);
-/// A new controller needs this long to learn where the traffic comes from. Equal counts could otherwise take leaders from their clients.
-const FIRST_REPORTS: Duration = Duration::from_secs(15);
-
-/// The controller's recent decisions, which damp the next ones. A new leader starts without any.
-struct Damping {
-    leading_since: Instant,
-    /// The time until which each set rests.
-    sets: BTreeMap<SetId, Instant>,
-    /// The time until which each node rests.
-    nodes: BTreeMap<NodeId, Instant>,
-}
-
-impl Damping {
-    fn new(now: Instant) -> Self {
-        Self {
-            leading_since: now,
-            sets: BTreeMap::new(),
-            nodes: BTreeMap::new(),
-        }
-    }
-
-    fn note(&mut self, set: SetId, goal: Goal, now: Instant) {
-        if let Goal::Cpu(_) | Goal::Traffic = goal {
-            self.sets.insert(set, now + SET_REST);
-        }
-        if let Goal::Cpu(node) | Goal::Disk(node) = goal {
-            self.nodes.insert(node, now + NODE_REST);
-        }
-    }
-
-    /// Marks the sets and nodes in `state` that rest at the time `now`.
-    fn apply(&mut self, state: &mut ClusterState, now: Instant) {
-        self.sets.retain(|_, until| *until > now);
-        self.nodes.retain(|_, until| *until > now);
-        state.resting_sets = self.sets.keys().copied().collect();
-        state.resting_nodes = self.nodes.keys().copied().collect();
-        let mut profiles = state.layout.profiles.values();
-        if now < self.leading_since + FIRST_REPORTS && profiles.any(|one| one.zone.is_some()) {
-            let sets = state.sets.iter().map(|set| set.id);
-            let used = sets.filter(|set| !state.empty_sets.contains(set));
-            state.resting_sets.extend(used);
-        }
-    }
-}
 
 /// Changes the records as the planner decides, until the node stops.
 pub async fn change_records(cluster: Arc<Cluster>) {
@@ -70,11 +24,22 @@ pub async fn change_records(cluster: Arc<Cluster>) {
         match (cluster.topology_group().is_leader(), &mut damping) {
             (true, Some(damping)) => cluster.apply_plan(damping).await,
             // A new leader has heard from no node yet.
-            (true, None) => damping = Some(Damping::new(Instant::now())),
+            (true, None) => {
+                damping = Some(PlanHistory::new(
+                    cluster.options.balance.window,
+                    Instant::now(),
+                ))
+            }
             (false, _) => damping = None,
         }
         tokio::time::sleep(PLAN_INTERVAL).await;
     }
+}
+
+/// Returns the state that the groups have if they are healthy and match their records.
+fn as_recorded(sets: &[SetRecord]) -> BTreeMap<SetId, GroupStatus> {
+    let status = |set: &SetRecord| (set.id, GroupStatus::as_recorded(set));
+    sets.iter().map(status).collect()
 }
 
 impl Cluster {
@@ -105,7 +70,7 @@ impl Cluster {
         planner::topology_voters(&state, voters)
     }
 
-    fn cluster_state(&self, damping: &mut Damping) -> ClusterState {
+    fn cluster_state(&self, damping: &mut PlanHistory) -> ClusterState {
         let mut state = self.topology.read(|topology| {
             let sets = topology.sets().map(|set| set.id);
             ClusterState {
@@ -118,20 +83,50 @@ impl Cluster {
         });
         state.health = self.node_health(&state.nodes);
         state.load = self.planner_input();
+        if self.options.balance.mode != BalanceMode::On {
+            // Traffic does not hold a leader in its zone either.
+            state.load.sent.clear();
+        }
         state.sets_per_node = self.sets_per_node();
         damping.apply(&mut state, Instant::now());
         state
     }
 
-    async fn apply_plan(&self, damping: &mut Damping) {
+    /// Reports the changes that load and disk space call for, without making them.
+    fn advise(&self, damping: &mut PlanHistory) {
+        let is_ready = self.with_history(|history| self.summarise(history).waiting.is_empty());
+        if is_ready != Some(true) {
+            return;
+        }
+        let mut state = self.cluster_state(damping);
+        state.load = self.planner_input();
+        state.load.may_balance = true;
+        for change in planner::plan(&state, &as_recorded(&state.sets)) {
+            if let MembersCommand::PutSet(set) = &change.command
+                && matches!(change.goal, Goal::Disk(_) | Goal::Cpu(_) | Goal::Traffic)
+                && damping.may_advise(set.id, Instant::now())
+            {
+                let (set, step) = (set.id, self.describe(&change, &state.sets));
+                let reason = &change.reason;
+                self.log_decision(format!("advises that set {set} {step}, because {reason}"));
+            }
+        }
+    }
+
+    async fn apply_plan(&self, damping: &mut PlanHistory) {
+        if self.options.balance.mode == BalanceMode::Advise {
+            self.advise(damping);
+        }
         let state = self.cluster_state(damping);
         // The other nodes are asked for the state of their groups only if there may be something to do.
-        let as_recorded = |set: &SetRecord| (set.id, GroupStatus::as_recorded(set));
-        let recorded = state.sets.iter().map(as_recorded).collect();
-        if state.health.lost.is_empty() && planner::plan(&state, &recorded).is_empty() {
+        if state.health.lost.is_empty()
+            && !damping.has_moves()
+            && planner::plan(&state, &as_recorded(&state.sets)).is_empty()
+        {
             return;
         }
         let groups = self.group_statuses().await;
+        damping.observe_moves(&self.records().1, &groups, Instant::now());
         let state = self.cluster_state(damping);
         for change in planner::plan(&state, &groups) {
             if !self.topology_group.is_leader() {
@@ -148,9 +143,10 @@ impl Cluster {
                 }
                 Ok(_) => {}
             }
-            let decision = format!("{decision}, because {}", change.reason);
-            tracing::info!("the controller is changing the cluster: {decision}");
-            self.record_decision(decision);
+            let reason = change.reason;
+            self.log_decision(format!(
+                "is changing the cluster: {decision}, because {reason}"
+            ));
         }
     }
 
@@ -184,23 +180,5 @@ impl Cluster {
         });
         let parts: Vec<String> = replicas.into_iter().chain(leadership).collect();
         parts.join(" and ")
-    }
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn a_set_and_a_node_rest_after_a_transfer_for_load() {
-        let begin = Instant::now();
-        let (mut damping, mut state) = (Damping::new(begin), ClusterState::default());
-        damping.note(SetId(1), Goal::Cpu(NodeId(2)), begin);
-        damping.note(SetId(2), Goal::Counts, begin);
-        for (after, sets, nodes) in [(PLAN_INTERVAL, 1, 1), (NODE_REST, 1, 0), (SET_REST, 0, 0)] {
-            damping.apply(&mut state, begin + after);
-            let resting = (state.resting_sets.len(), state.resting_nodes.len());
-            assert_eq!(resting, (sets, nodes));
-        }
     }
 }

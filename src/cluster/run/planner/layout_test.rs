@@ -143,6 +143,31 @@ fn a_second_lost_member_waits_until_the_first_is_replaced() {
 }
 
 #[test]
+fn a_stalled_move_is_withdrawn_and_goes_to_another_node() {
+    let mut state = cluster("aabcc");
+    (state.sets, state.sets_per_node) = (vec![set(1, &[1, 2, 3], 1)], 0);
+    let before = groups(&state.sets, &state.health);
+    step(&mut state);
+    assert_eq!(state.sets, [set(1, &[1, 3, 4], 1)]);
+    assert_eq!(plan(&state, &before), []);
+    state
+        .stalled_sets
+        .insert(SetId(1), Duration::from_secs(600));
+    let [withdrawal] = &plan(&state, &before)[..] else {
+        panic!("expected one change");
+    };
+    state.sets = vec![set(1, &[1, 2, 3], 1)];
+    assert_eq!(
+        withdrawal.command,
+        MembersCommand::PutSet(state.sets[0].clone())
+    );
+    assert_eq!(withdrawal.goal, Goal::Withdrawal(NodeId(4)));
+    state.failed_nodes = ids(&[4]);
+    settle(&mut state);
+    assert_eq!(state.sets, [set(1, &[1, 3, 5], 1)]);
+}
+
+#[test]
 fn moves_that_are_under_way_count_towards_the_limits() {
     let mut state = cluster("aaaaabbbbbccccc");
     let before = groups(&state.sets, &state.health);

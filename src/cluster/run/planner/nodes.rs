@@ -159,6 +159,7 @@ impl<'a> Planner<'a> {
             self.fitness(*node) == fitness
                 && self.is_reachable(*node)
                 && !self.state.layout.awaits_profile(*node)
+                && !self.state.failed_nodes.contains(node)
         };
         let mut nodes: Vec<NodeId> = self.storage.iter().copied().filter(fit).collect();
         nodes.sort_by_key(|node| self.replicas_on(*node));

@@ -99,6 +99,29 @@ impl Planner<'_> {
         next
     }
 
+    /// Returns a set to the members that vote now, if its new member has failed to catch up. Returns true if it does so.
+    pub fn withdraw_stalled_move(&mut self, set: &SetRecord, group: &GroupStatus) -> bool {
+        let joining = set.members.iter().find(|node| !group.voters.contains(node));
+        let (Some(node), Some(time)) = (joining, self.state.stalled_sets.get(&set.id)) else {
+            return false;
+        };
+        let members: Vec<NodeId> = group.voters.iter().copied().collect();
+        let kept = Some(set.leader).filter(|leader| members.contains(leader));
+        let leader = kept.or_else(|| self.best_leader(&members));
+        let Some(leader) = leader.filter(|_| group.committed && self.may_rebalance()) else {
+            return false;
+        };
+        let (name, seconds) = (self.name(*node), time.as_secs());
+        let reason = format!("{name} has not caught up within {seconds} s");
+        let withdrawn = SetRecord {
+            members,
+            leader,
+            ..set.clone()
+        };
+        self.put(Some(set), withdrawn, Goal::Withdrawal(*node), reason);
+        true
+    }
+
     /// Changes the members or the preferred leader of a set that has a leader, if necessary. Returns true if the set needs a change,
     /// even one that must wait for other moves.
     pub fn repair(&mut self, set: &SetRecord, group: &GroupStatus) -> bool {

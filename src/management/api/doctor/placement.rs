@@ -26,7 +26,7 @@ struct QueueScan {
     examples: Vec<UnmetRequest>,
 }
 
-/// What this node has observed about placement.
+/// This node's observations about placement.
 #[derive(Debug, Default)]
 pub(super) struct PlacementWatch {
     /// The time since which each group has had too many voters in one zone.
