@@ -11,6 +11,8 @@ mod client_api_test;
 mod deadline_test;
 mod definitions;
 mod discovery;
+#[cfg(test)]
+mod high_ids_test;
 pub mod identity;
 #[cfg(test)]
 mod limits_test;

@@ -1,7 +1,7 @@
 //! A complete node inside the test process, on free loopback ports and with a temporary data directory.
 //!
-//! Tests of `broker` and `http` use it to act as clients while they inspect internal state. Tests with signals, kills or several nodes are
-//! in `compat-tests`.
+//! Tests of `broker` and `http` use it to act as clients while they inspect internal state. Tests with signals or kills are in
+//! `compat-tests`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -23,11 +23,17 @@ use leveret_management::control::{ControlSocket, ProcessInfo};
 pub struct TestNode {
     running: Running,
     directory: PathBuf,
+    name: Option<&'static str>,
 }
 
 impl TestNode {
     /// Starts a node with these configuration lines, and waits until it is at the newest feature level.
     pub async fn start(settings: &[(&str, &str)]) -> Self {
+        Self::start_named(None, settings).await
+    }
+
+    /// Like [`Self::start`], with a node name. The members of a cluster need different names.
+    pub async fn start_named(name: Option<&'static str>, settings: &[(&str, &str)]) -> Self {
         let directory = tempfile::tempdir().unwrap().keep();
         let (file, data_dir) = (directory.join("stage.conf"), directory.join("data"));
         let lines: Vec<_> = settings
@@ -36,9 +42,23 @@ impl TestNode {
             .collect();
         std::fs::write(&file, lines.join("\n")).unwrap();
         std::fs::create_dir(&data_dir).unwrap();
+        Self::start_in(directory, name).await
+    }
+
+    /// Stops the node, and starts it again with its data.
+    pub async fn restart(self) -> Self {
+        self.running.stop().await;
+        Self::start_in(self.directory, self.name).await
+    }
+
+    async fn start_in(directory: PathBuf, name: Option<&'static str>) -> Self {
+        let (file, data_dir) = (directory.join("stage.conf"), directory.join("data"));
         // Point to an empty directory, so that the host's own configuration files are not read.
-        let env =
-            |name: &str| (name == "RABBITMQ_CONFIG_FILES").then(|| data_dir.display().to_string());
+        let env = |variable: &str| match variable {
+            "RABBITMQ_CONFIG_FILES" => Some(data_dir.display().to_string()),
+            "RABBITMQ_NODENAME" => name.map(str::to_owned),
+            _ => None,
+        };
         let sources = Sources {
             file: Some(file),
             data_dir: Some(data_dir.clone()),
@@ -65,7 +85,11 @@ impl TestNode {
         while topology.read(|topology| topology.level()) < ClusterLevel::NEWEST {
             changes.changed().await.unwrap();
         }
-        Self { running, directory }
+        Self {
+            running,
+            directory,
+            name,
+        }
     }
 
     /// Returns the state that the node's connections share.

@@ -220,6 +220,12 @@ impl TopologyReplica {
                     {
                         self.advance_epoch(PipeId { node, incarnation });
                     }
+                    if matches!(
+                        command,
+                        TopologyCommand::Members(MembersCommand::RemoveNode { .. })
+                    ) {
+                        self.forget_former_members();
+                    }
                     let reply = {
                         let mut topology = self.shared.topology.write();
                         let reply = topology.apply(meta, command);
@@ -258,6 +264,16 @@ impl TopologyReplica {
             let next = (pipe.incarnation, value_for_pipe(&self.epochs, pipe) + 1);
             let epoch = self.epochs.entry(pipe.node).or_default();
             *epoch = next.max(*epoch);
+        }
+    }
+
+    /// Drops the pipes of the nodes that were removed earlier, so that the state does not grow as nodes are replaced.
+    fn forget_former_members(&mut self) {
+        if self.has_epochs() {
+            self.shared.read(|topology| {
+                self.pipes.retain(|node, _| !topology.has_left(*node));
+                self.epochs.retain(|node, _| !topology.has_left(*node));
+            });
         }
     }
 

@@ -3,7 +3,7 @@
 //! A node that was forgotten, or that rejoined with an empty data directory and a new ID, cannot return its messages, and the controller no
 //! longer tracks it. So each broker set's leader compares its lease holders with the topology. It ends a former member's leases after
 //! `consumer_disconnected_timeout`, by which time a node that was removed during a network partition no longer relies on them
-//! ([`super::presence`]).
+//! ([`super::presence`]). From feature level 6 on, the set then forgets the node, so its state does not grow as nodes are replaced.
 //!
 //! A restarted node releases its earlier incarnation's leases when it opens its pipe to a broker set. It may never do that for a set of
 //! which it has no replica, so the leader releases them as soon as the topology records the new incarnation.
@@ -11,12 +11,14 @@
 //! [`super::controller`] handles members that are unreachable, except in local sets. Only its owner can reach a local set reliably, so
 //! the owner does that here.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::start::Cluster;
+use crate::flow::set_handle::SetHandle;
 use leveret_base::{ClusterLevel, HashMap, NodeId, SetId};
 use leveret_queue::set::Command;
 use leveret_topology::Topology;
@@ -24,7 +26,7 @@ use leveret_topology::Topology;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The time since which each former member has been seen holding leases in a broker set that this node leads.
+/// The time since which each former member has been seen in the state of a broker set that this node leads.
 type DepartedHolders = HashMap<(SetId, NodeId), Instant>;
 
 /// Runs until the node stops.
@@ -36,6 +38,7 @@ pub async fn run(cluster: Arc<Cluster>, lease_timeout: Duration) {
         if last_prune.elapsed() >= PRUNE_INTERVAL {
             last_prune = Instant::now();
             cluster.prune_moved_queues();
+            cluster.drop_departed_buffers();
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -67,6 +70,32 @@ impl Cluster {
         }
     }
 
+    /// Drops what this node keeps in memory for former members.
+    fn drop_departed_buffers(&self) {
+        let local = self.options.hub.hosted(self.local());
+        self.topology.read(|topology| {
+            let has_not_left = |node| !topology.has_left(node);
+            self.presence.retain_check_ins(has_not_left);
+            if let Some(local) = &local {
+                local.ring.retain(has_not_left);
+            }
+        });
+    }
+
+    /// Returns the nodes to check in a set, each with the incarnation to close: those that hold leases, and former members.
+    fn nodes_to_check(&self, handle: &SetHandle) -> BTreeMap<NodeId, u64> {
+        let found = handle.with(|replica| {
+            let machine = replica.machine();
+            let forgets = machine.level() >= ClusterLevel::SIXTH;
+            (machine.holders(), forgets.then(|| machine.known_nodes()))
+        });
+        let (holders, known) = found.unwrap_or_default();
+        let has_left = |node: &NodeId| self.topology.read(|topology| topology.has_left(*node));
+        let former = known.into_iter().flatten().filter(has_left);
+        let former = former.map(|node| (node, Command::ALL_INCARNATIONS));
+        holders.into_iter().chain(former).collect()
+    }
+
     fn end_departed_leases(&self, departed: &mut DepartedHolders, lease_timeout: Duration) {
         let mut current = Vec::new();
         for (set, handle) in self.sets() {
@@ -75,8 +104,7 @@ impl Cluster {
             if !leads || self.set_level_lags(handle) {
                 continue;
             }
-            let holders = handle.with(|replica| replica.machine().holders());
-            for (node, incarnation) in holders.unwrap_or_default() {
+            for (node, incarnation) in self.nodes_to_check(handle) {
                 let (gone, restarted) = self.topology.read(|topology| {
                     let restarted = topology
                         .node(node)
@@ -89,7 +117,7 @@ impl Cluster {
                     if since.elapsed() < lease_timeout {
                         continue;
                     }
-                    tracing::info!(%set, %node, "requeueing the messages that a removed node held");
+                    tracing::info!(%set, %node, "forgetting a removed node, and requeueing any messages that it held");
                 } else if restarted {
                     tracing::info!(%set, %node, "requeueing the messages that a node held before its restart");
                 } else if set.is_local()

@@ -133,6 +133,11 @@ impl Presence {
         self.check_ins.lock().insert(node, Instant::now());
     }
 
+    /// Drops the check-ins of all nodes except those for which `keep` is true.
+    pub fn retain_check_ins(&self, keep: impl Fn(NodeId) -> bool) {
+        self.check_ins.lock().retain(|node, _| keep(*node));
+    }
+
     /// Returns the time of the last check-in that this node, as the controller, received from `node`.
     #[must_use]
     pub fn last_check_in(&self, node: NodeId) -> Option<Instant> {
@@ -233,7 +238,7 @@ impl Cluster {
     }
 
     /// Checks in with the controller. Returns the latest time at which it is known to have counted this node as present.
-    async fn check_in(&self, limit: Duration) -> Option<Instant> {
+    pub(super) async fn check_in(&self, limit: Duration) -> Option<Instant> {
         let now = Instant::now();
         if self.topology_group.is_leader() {
             // No other node can be elected until a majority has not heard from this leader for an election timeout.

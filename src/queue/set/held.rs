@@ -3,7 +3,7 @@
 //! A replica that installed a snapshot has skipped the entries that leased messages to its node's consumers. The leases are in the state,
 //! but their delivery effects were never produced on this node. `leveret_core` filters out the deliveries that it already has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::effect::Delivery;
 use super::lease::Consumer;
@@ -22,6 +22,16 @@ pub struct HeldMessages {
 }
 
 impl SetMachine {
+    /// The nodes of which the state has a pipe or an epoch. O(nodes).
+    #[must_use]
+    pub fn known_nodes(&self) -> BTreeSet<NodeId> {
+        self.pipes
+            .keys()
+            .chain(self.epochs.keys())
+            .copied()
+            .collect()
+    }
+
     /// The nodes that have a consumer, lease or channel limit here, with their last incarnation. O(nodes).
     #[must_use]
     pub fn holders(&self) -> Vec<(NodeId, u64)> {

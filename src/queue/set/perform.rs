@@ -134,6 +134,11 @@ impl SetMachine {
                 Some(pipe) if pipe.returns > returns => Reply::Returned(pipe.returns),
                 _ => {
                     self.close_node(node, incarnation, effects);
+                    if incarnation == Command::ALL_INCARNATIONS && self.level >= ClusterLevel::SIXTH
+                    {
+                        self.pipes.remove(&node);
+                        self.epochs.remove(&node);
+                    }
                     Reply::Done
                 }
             },

@@ -162,6 +162,20 @@ fn the_deduplication_window_follows_the_queue() {
 }
 
 #[test]
+fn a_set_forgets_a_removed_node_from_level_six_on() {
+    for (level, is_known) in [(ClusterLevel::FIFTH, true), (ClusterLevel::SIXTH, false)] {
+        let mut set = at_level(level, plain());
+        let node = set.machine.known_nodes().pop_first().unwrap();
+        set.run(Command::CloseNode {
+            node,
+            incarnation: Command::ALL_INCARNATIONS,
+            returns: u64::MAX,
+        });
+        assert_eq!(set.machine.known_nodes().contains(&node), is_known);
+    }
+}
+
+#[test]
 fn closing_a_lost_node_advances_its_epoch_from_level_six_on() {
     for (level, epoch) in [(ClusterLevel::FIFTH, 0), (ClusterLevel::SIXTH, 1)] {
         let mut set = at_level(level, plain());
