@@ -18,6 +18,8 @@ pub struct SetStatus {
     pub term: Option<u64>,
     /// The number of its queues.
     pub queues: u64,
+    /// Whether it takes no new queues, and will be removed once it has none.
+    pub retiring: bool,
     /// The size of its log, on the leader if that is reachable.
     pub log_bytes: Option<u64>,
     /// Its members, including those that are joining or leaving.

@@ -38,6 +38,7 @@ pub use run::rejoin::{
 };
 pub use run::report::{MemberProgress, ReplicaReport};
 pub use run::restore::{RestoreError, Restored, restore, restore_with};
+pub use run::runners::RunnerAssignments;
 pub use run::stale_data::{KnownToPeers, known_to_peers};
 pub use run::start::{Cluster, ClusterOptions, StartError};
 pub use run::stats::{NodeResponse, StatsService};

@@ -102,7 +102,7 @@ pub use direct::{DirectClient, FetchedMessage, PublishFailure};
 pub use filter::{FilterableMessage, MessageFilter};
 pub use handle::ClientHandle;
 pub use leveret_client::{Frontend, SettleOutcome};
-pub use leveret_cluster::DecryptedAccessKey;
+pub use leveret_cluster::{DecryptedAccessKey, RunnerAssignments};
 pub use leveret_topology::Principal;
 pub use login::{
     Authenticator, ClaimedIdentity, InternalAuthenticator, LoginError, LoginRequest, LoginTransport,

@@ -6,9 +6,9 @@
 //! - `worker`, `transfer`, `forward`: running one shovel.
 //! - `status`: the state of a running shovel; `results`: the totals of finished ones.
 //!
-//! The topology's leader runs all shovels, so each runs once, and a new leader takes them over. With `on-confirm`, a message leaves its
-//! source only after the destination has confirmed it, so a failure can duplicate messages but never lose them. A shovel's memory is
-//! bounded by its prefetch, which is never unlimited.
+//! Each shovel runs on the node that [`RunnerAssignments`] names. With `on-confirm`, a message leaves its source only after the destination
+//! has confirmed it, so a failure can duplicate messages but never lose them. A shovel's memory is bounded by its prefetch, which is never
+//! unlimited.
 //!
 //! Parameter storage, authorisation and JSON are in other layers. AMQP 1.0 and static shovels are not supported.
 
@@ -37,7 +37,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use leveret_amqp::AMQPValue;
-use leveret_core::Broker;
+use leveret_core::{Broker, RunnerAssignments};
 use leveret_runtime::BoxedTask;
 
 pub use definition::{InvalidDefinition, ShovelDefinition, ShovelDestination, ShovelSource};
@@ -51,8 +51,8 @@ use worker::ShovelWorker;
 
 /// The runtime parameter component for shovels.
 pub const COMPONENT: &str = "shovel";
-/// The interval between leadership checks, which bounds how long a new leader takes to start the shovels.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which this node checks whether it should still run its shovels.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Vhost and name.
 type ShovelKey = (String, String);
@@ -66,6 +66,7 @@ struct RunningShovel {
 /// The shovels that run on this node.
 pub struct Shovels {
     node: Arc<Broker>,
+    assignments: RunnerAssignments,
     /// Whether queues must already exist, unless a definition specifies otherwise.
     predeclared: bool,
     table: Mutex<BTreeMap<ShovelKey, RunningShovel>>,
@@ -77,6 +78,7 @@ impl Shovels {
     #[must_use]
     pub fn new(node: Arc<Broker>, predeclared: bool) -> Arc<Self> {
         Arc::new(Self {
+            assignments: RunnerAssignments::new(Arc::clone(&node.cluster), COMPONENT),
             node,
             predeclared,
             table: Mutex::default(),
@@ -112,17 +114,16 @@ impl Shovels {
         true
     }
 
-    fn is_topology_leader(&self) -> bool {
-        self.node.leads_topology()
+    fn is_defined(&self, vhost: &str, name: &str) -> bool {
+        let topology = self.node.topology();
+        topology.read(|topology| topology.parameter(COMPONENT, vhost, name).is_some())
     }
 
     /// Returns the shovels that this node should run.
     fn desired(&self) -> BTreeMap<ShovelKey, AMQPValue> {
-        if !self.is_topology_leader() {
-            return BTreeMap::new();
-        }
         self.node.topology().read(|topology| {
             let shovels = topology.parameters_of(COMPONENT);
+            let shovels = shovels.filter(|(key, _)| self.assignments.runs_here(topology, key));
             let owned = shovels
                 .map(|((_, vhost, name), value)| ((vhost.clone(), name.clone()), value.clone()));
             owned.collect()
@@ -138,8 +139,10 @@ impl Shovels {
             if !unchanged {
                 let reason = match current {
                     Some(_) => "its definition changed, so it restarts",
-                    None if self.is_topology_leader() => "it was deleted",
-                    None => "the new topology leader runs it now",
+                    None if self.is_defined(vhost, name) => {
+                        "another node takes it over, or this node has lost contact with the cluster"
+                    }
+                    None => "it was deleted",
                 };
                 tracing::info!(vhost, name, "shovel stopped on this node: {reason}");
                 running.stop.cancel();
@@ -183,16 +186,23 @@ impl Shovels {
 /// The future is boxed, so that this crate compiles it. The calling crate is not optimised.
 #[must_use]
 pub fn run(shovels: Arc<Shovels>) -> BoxedTask {
-    Box::pin(supervise_shovels(shovels))
+    Box::pin(async move {
+        tokio::select! {
+            () = supervise_shovels(&shovels) => {}
+            () = shovels.assignments.run() => {}
+        }
+    })
 }
 
-async fn supervise_shovels(shovels: Arc<Shovels>) {
-    let node = Arc::clone(&shovels.node);
+async fn supervise_shovels(shovels: &Shovels) {
+    let node = &shovels.node;
+    let mut confirmed = shovels.assignments.confirmations();
     let mut changed = node.topology().changes();
-    let mut ticker = tokio::time::interval(LEADER_CHECK_INTERVAL);
+    let mut ticker = tokio::time::interval(CHECK_INTERVAL);
     loop {
         tokio::select! {
             result = changed.changed() => if result.is_err() { return },
+            _ = confirmed.changed() => {}
             _ = ticker.tick() => {}
             () = node.supervisor.stopping() => return,
         }

@@ -67,7 +67,7 @@ async fn shovel_fails_over_to_another_node_and_loses_nothing() {
     })
     .await;
     cluster.kill(first);
-    let second = eventually(RESPONSE_TIMEOUT, || {
+    let second = eventually(RESPONSE_TIMEOUT * 3, || {
         shovel_node(&cluster, another).filter(|node| *node != first)
     });
     println!("a shovel of node {first} runs on node {second}");

@@ -268,6 +268,7 @@ impl Cluster {
         supervisor.spawn_cancellable("confirm leases", presence::renew_in_sets(shared()));
         supervisor.spawn_cancellable("elections", elections::run(shared()));
         supervisor.spawn_cancellable("departed", departed::run(shared(), timeouts.leases));
+        supervisor.spawn_cancellable("surplus sets", super::surplus_sets::run(shared()));
         supervisor.spawn_cancellable("level", level::run(shared()));
         Ok((cluster, receiver))
     }

@@ -17,6 +17,7 @@ struct PlannedSet {
     members: Vec<NodeId>,
     leader: Option<NodeId>,
     queues: u64,
+    is_retiring: bool,
 }
 
 /// This node's replicas.
@@ -56,6 +57,7 @@ pub async fn set_status(context: &Context) -> HandlerResult {
         members: voters.into_keys().collect(),
         leader: None,
         queues: 0,
+        is_retiring: false,
     };
     let (names, sets) = cluster.topology.read(|topology| {
         let names = topology.nodes().map(|node| (node.id, node.name.clone()));
@@ -64,6 +66,7 @@ pub async fn set_status(context: &Context) -> HandlerResult {
             members: set.members.clone(),
             leader: Some(set.leader),
             queues: topology.queues_in(set.id),
+            is_retiring: topology.is_retiring(set.id),
         });
         (names.collect::<BTreeMap<_, _>>(), sets.collect::<Vec<_>>())
     });
@@ -137,6 +140,7 @@ fn row(
         preferred_leader: set.leader.and_then(name),
         term,
         queues: set.queues,
+        retiring: set.is_retiring,
         log_bytes: leader_replica.unwrap_or(newest).log_bytes,
         members: members.collect(),
     }
@@ -152,6 +156,7 @@ mod test {
             members: vec![NodeId(1), NodeId(2), NodeId(3)],
             leader: Some(NodeId(1)),
             queues: 7,
+            is_retiring: false,
         }
     }
 
