@@ -24,6 +24,8 @@ pub use flow::set_handle::{PendingReply, ReadError, SetHandle};
 pub use flow::topology_replica::SharedTopology;
 pub use run::backup::BACKUP_END;
 pub use run::balance::{BalanceMode, BalanceOptions};
+pub use run::conditions::{QueueScheduling, SetCondition, SetState};
+pub use run::control::status::{part_state_name, unescape_status_field};
 pub use run::controller::FailureTimeouts;
 pub use run::formation::{
     Candidate, FormationError, Membership, form_or_join, initial_formation, single_node_cluster,

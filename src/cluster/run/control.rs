@@ -1,15 +1,15 @@
 //! Handles control requests on any member: join, status, drain, forget and queue placement.
 
+pub(crate) mod status;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use leveret_base::{ClusterLevel, NodeId, SetId};
-use leveret_topology::{
-    Formation, MembersCommand, NodeState, PartState, TopologyCommand, TopologyReply,
-};
+use leveret_base::{ClusterLevel, SetId};
+use leveret_topology::{Formation, MembersCommand, NodeState, TopologyCommand, TopologyReply};
 
 use super::start::Cluster;
 use crate::flow::outbox::SetUnavailable;
@@ -213,57 +213,6 @@ impl Cluster {
             "; it gives up its leaderships but keeps voting in {groups}, because no other node can take its place. \
              Add a node before you stop this one, or the cluster will tolerate one failure less"
         ))
-    }
-
-    /// Returns the cluster's status: its nodes, broker sets and partitioned queues, followed by the report of each reachable node.
-    async fn status(&self) -> String {
-        let nodes: Vec<_> = self
-            .topology
-            .read(|topology| topology.nodes().cloned().collect());
-        let reports = nodes.iter().map(|node| self.report_of(node.id));
-        let reports = futures_util::future::join_all(reports).await;
-        let mut text = String::new();
-        for (node, report) in nodes.iter().zip(&reports) {
-            let availability = if report.is_some() { "up" } else { "away" };
-            let state = state_name(node.state);
-            text += &format!(
-                "node\t{}\t{}\t{}\t{state}\t{availability}\n",
-                node.id, node.name, node.address
-            );
-        }
-        text += &self.zone_lines();
-        self.topology.read(|topology| {
-            for set in topology.sets() {
-                let members: Vec<String> = set.members.iter().map(NodeId::to_string).collect();
-                text += &format!(
-                    "set\t{}\t{}\t{}\t{}\n",
-                    set.id,
-                    members.join(","),
-                    set.leader,
-                    topology.queues_in(set.id)
-                );
-            }
-            let spread = topology.queues().filter(|queue| queue.parts.len() > 1);
-            for queue in spread {
-                let parts: Vec<String> = queue
-                    .parts
-                    .iter()
-                    .map(|part| match part.state {
-                        PartState::Active => format!("{} active", part.set),
-                        PartState::Draining => format!("{} draining", part.set),
-                        PartState::Incoming => format!("{} incoming", part.set),
-                    })
-                    .collect();
-                text += &format!(
-                    "queue\t{}\t{}\t{}\n",
-                    queue.vhost,
-                    queue.name,
-                    parts.join(", ")
-                );
-            }
-        });
-        text.extend(reports.into_iter().flatten());
-        text
     }
 
     /// Describes this node's replicas.

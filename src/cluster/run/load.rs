@@ -10,6 +10,7 @@ mod sampler;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -53,6 +54,7 @@ pub(super) struct LoadState {
     /// The last summary, and the time at which it arrived.
     summary: watch::Sender<Option<(Instant, Arc<ClusterLoad>)>>,
     decisions: Mutex<VecDeque<Decision>>,
+    decisions_made: AtomicU64,
     /// Present while this node is the controller.
     history: Mutex<Option<LoadHistory>>,
 }
@@ -138,6 +140,13 @@ impl Cluster {
     pub(super) fn record_decision(&self, text: String) {
         let at = WallClock.now().max(Millis(self.load.last_decision().0 + 1));
         self.load.remember(Decision { at, text });
+        self.load.decisions_made.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of decisions that this node has made as the controller since it started.
+    #[must_use]
+    pub fn decisions_made(&self) -> u64 {
+        self.load.decisions_made.load(Ordering::Relaxed)
     }
 
     pub(super) fn report_interval(&self) -> Duration {

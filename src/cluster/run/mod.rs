@@ -6,6 +6,7 @@
 pub(super) mod addresses;
 pub(super) mod backup;
 pub(super) mod balance;
+pub(super) mod conditions;
 pub(super) mod control;
 pub(super) mod controller;
 pub(super) mod departed;

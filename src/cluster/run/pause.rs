@@ -56,15 +56,15 @@ impl Cluster {
         let state = record.pause;
         let partitions = record.sets().map(|set| async move {
             let reached = tokio::time::timeout(STEP_TIMEOUT, self.await_pause(set, queue, state));
-            reached
-                .await
-                .ok()
-                .flatten()
-                .ok_or(PauseError::SetUnavailable(set))
+            let unavailable = self.topology.until(|topology| topology.is_unavailable(set));
+            tokio::select! {
+                reached = reached => reached.ok().flatten().ok_or(PauseError::SetUnavailable(set)),
+                () = unavailable => Err(PauseError::SetUnavailable(set)),
+            }
         });
-        futures_util::future::try_join_all(partitions)
-            .await
-            .map(drop)
+        // The change is in effect in the other partitions even if one of them fails.
+        let results = futures_util::future::join_all(partitions).await;
+        results.into_iter().collect()
     }
 
     /// Waits until a partition has `state` or a newer one, or no longer exists. Returns `None` if the broker set cannot be reached.

@@ -95,4 +95,22 @@ impl QueueRules {
             mode => mode,
         }
     }
+
+    /// Returns the reason why the controller never spreads the queue, if there is one.
+    pub fn spread_limit(&self) -> Option<String> {
+        self.one_part.map(|feature| self.reason(feature))
+    }
+
+    /// Returns the reason why [`Self::failover`] differs from the queue's policy, if it does.
+    pub fn failover_limit(&self, active: usize) -> Option<String> {
+        let deletion = self.deletes_itself.then_some("auto-delete or an expiry");
+        let feature = self.one_backlog.or(deletion).or(self.one_part);
+        (self.failover(active) != self.failover)
+            .then(|| self.reason(feature.unwrap_or("several active partitions")))
+    }
+
+    fn reason(&self, feature: &str) -> String {
+        let fixed = self.fixed.as_ref();
+        fixed.map_or_else(|| format!("it has {feature}"), MoveError::to_string)
+    }
 }

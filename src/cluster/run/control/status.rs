@@ -1,0 +1,160 @@
+//! The text of `leveret cluster status`: lines of tab-separated fields, of which the first is the line's kind.
+//!
+//! The command line formats the lines and ignores kinds that it does not know. The fields of an existing kind are a released interface.
+
+use super::state_name;
+use crate::run::conditions::SetCondition;
+use crate::run::start::Cluster;
+use leveret_base::NodeId;
+use leveret_topology::{PartState, QueueRecord, Topology};
+
+/// Precedes the two hexadecimal digits of a control character. It is a control character itself, so that all other text stays unchanged.
+const ESCAPE: char = '\u{10}';
+
+/// Encodes the control characters of a text, so that it stays one field of one line.
+fn escape(text: &str) -> String {
+    let encode = |character: char| match character.is_control() {
+        true => format!("{ESCAPE}{:02x}", u32::from(character)),
+        false => character.to_string(),
+    };
+    text.chars().map(encode).collect()
+}
+
+/// Returns the original text of a field of a status line.
+#[must_use]
+pub fn unescape_status_field(field: &str) -> String {
+    let mut pieces = field.split(ESCAPE);
+    let mut text = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let code = piece
+            .get(..2)
+            .and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        text.push(code.map_or(ESCAPE, char::from));
+        text += code.map_or(piece, |_| &piece[2..]);
+    }
+    text
+}
+
+/// Returns the name of a partition's state, as commands and the API show it.
+#[must_use]
+pub const fn part_state_name(state: PartState) -> &'static str {
+    match state {
+        PartState::Active => "active",
+        PartState::Draining => "draining",
+        PartState::Incoming => "incoming",
+    }
+}
+
+fn queue_line(kind: &str, queue: &QueueRecord) -> String {
+    let parts = queue.parts.iter();
+    let parts = parts.map(|part| format!("{} {}", part.set, part_state_name(part.state)));
+    let parts = parts.collect::<Vec<_>>().join(", ");
+    let (vhost, name) = (escape(&queue.vhost), escape(&queue.name));
+    format!("{kind}\t{vhost}\t{name}\t{parts}\n")
+}
+
+fn placement_lines(topology: &Topology) -> String {
+    let sets = topology.sets().map(|set| {
+        let members: Vec<String> = set.members.iter().map(NodeId::to_string).collect();
+        let (members, queues) = (members.join(","), topology.queues_in(set.id));
+        format!("set\t{}\t{members}\t{}\t{queues}\n", set.id, set.leader)
+    });
+    let spread = topology.queues().filter(|queue| queue.parts.len() > 1);
+    sets.chain(spread.map(|queue| queue_line("queue", queue)))
+        .chain(
+            topology
+                .pinned_queues()
+                .map(|queue| queue_line("pin", queue)),
+        )
+        .collect()
+}
+
+/// A figure that is not known is an empty field.
+fn load_line(condition: &SetCondition) -> String {
+    let load = condition.load;
+    let figures = [
+        load.map(|load| load.utilisation),
+        load.map(|load| load.rate),
+        load.map(|load| load.commit_micros),
+        load.map(|load| load.live_bytes),
+        load.map(|load| load.log_bytes),
+        condition.disk_used.map(u64::from),
+    ];
+    let figures = figures.map(|figure| figure.map_or_else(String::new, |known| known.to_string()));
+    let (set, state) = (condition.set, condition.state.name());
+    format!("load\t{set}\t{state}\t{}\n", figures.join("\t"))
+}
+
+impl Cluster {
+    /// Returns the cluster's status: its nodes, broker sets, queue placement and scheduling, followed by the report of each reachable node.
+    pub(super) async fn status(&self) -> String {
+        let nodes: Vec<_> = self
+            .topology
+            .read(|topology| topology.nodes().cloned().collect());
+        let reports = nodes.iter().map(|node| self.report_of(node.id));
+        let reports = futures_util::future::join_all(reports).await;
+        let mut text = String::new();
+        for (node, report) in nodes.iter().zip(&reports) {
+            let availability = if report.is_some() { "up" } else { "away" };
+            let state = state_name(node.state);
+            text += &format!(
+                "node\t{}\t{}\t{}\t{state}\t{availability}\n",
+                node.id, node.name, node.address
+            );
+        }
+        text += &self.zone_lines();
+        text += &self.topology.read(placement_lines);
+        text += &self.scheduling_lines();
+        text.extend(reports.into_iter().flatten());
+        text
+    }
+
+    fn scheduling_lines(&self) -> String {
+        let (mode, waiting) = self.balance_status();
+        let (mode, waiting) = (mode.unwrap_or_default(), waiting.unwrap_or_default());
+        let mut text = format!("balance\t{mode}\t{waiting}\n");
+        text.extend(self.set_conditions().iter().map(load_line));
+        for (node, used) in &self.load().unwrap_or_default().nodes {
+            text += &format!(
+                "resource\t{node}\t{}\t{}\t{}\n",
+                used.cpu, used.disk_used, used.disk_free
+            );
+        }
+        for decision in self.decisions() {
+            text += &format!("decision\t{}\t{}\n", decision.at.0, escape(&decision.text));
+        }
+        text
+    }
+
+    /// Returns the controller's balance mode if it is known, and the reason why the controller makes no load decisions if there is one.
+    #[must_use]
+    pub fn balance_status(&self) -> (Option<String>, Option<String>) {
+        let Some(load) = self.load() else {
+            let level = self.topology.read(|topology| topology.level());
+            let reason = match level < leveret_base::ClusterLevel::SIXTH {
+                true => "scheduling needs feature level 6",
+                false => "this node has no recent answer from the controller",
+            };
+            return (None, Some(reason.to_owned()));
+        };
+        let waiting = Some(load.waiting.clone()).filter(|reason| !reason.is_empty());
+        (Some(load.mode.clone()), waiting)
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_name_stays_one_field_and_only_control_characters_change() {
+        for name in ["a\tb\nnode\t9", "\u{10}09", "\r\u{85}é", "\u{1b}[2J"] {
+            let field = escape(name);
+            assert!(!field.contains(['\t', '\n', '\r', '\u{1b}']), "{field:?}");
+            assert_eq!(unescape_status_field(&field), name);
+        }
+        assert_eq!(escape(r"C:\temp 100%09"), r"C:\temp 100%09");
+        // An earlier release does not escape.
+        assert_eq!(unescape_status_field("a\u{10}zé"), "a\u{10}zé");
+    }
+}
