@@ -17,6 +17,10 @@ tests:
         values: "0x100"
       - series: leveret_set_leader{job="leveret", instance="a", set="2"}
         values: "1x10 0x90"
+      - series: leveret_set_unavailable{job="leveret", instance="a", set="1"}
+        values: "0x100"
+      - series: leveret_set_unavailable{job="leveret", instance="a", set="2"}
+        values: "0x11 1x89"
       - series: leveret_set_leases_expired_total{job="leveret", instance="a", set="1"}
         values: "0+1x200"
       - series: leveret_set_consumer_timeouts_total{job="leveret", instance="a", set="1"}
@@ -58,8 +62,16 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: leveret, set: "2" }
             exp_annotations:
-              summary: "Broker set 2 has no leader, so its queues are unavailable (set 0 is the topology)"
+              summary: "Broker set 2 has no leader, so its messages are unavailable (set 0 is the topology)"
               description: "Start the unreachable nodes or repair the network. Restarting the healthy nodes does not help."
+      - { eval_time: 2m, alertname: LeveretSetUnavailable }
+      - eval_time: 5m
+        alertname: LeveretSetUnavailable
+        exp_alerts:
+          - exp_labels: { severity: critical, job: leveret, set: "2" }
+            exp_annotations:
+              summary: "The controller has marked broker set 2 as unavailable"
+              description: "Queues that can fail over take new messages in other sets. Restore the quorum to deliver the messages in this set."
       - { eval_time: 5m, alertname: LeveretLeasesExpire }
       - eval_time: 20m
         alertname: LeveretLeasesExpire

@@ -23,15 +23,23 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "Broker set {{ $labels.set }} has no leader, so its queues are unavailable (set 0 is the topology)"
+          summary: "Broker set {{ $labels.set }} has no leader, so its messages are unavailable (set 0 is the topology)"
           description: "Start the unreachable nodes or repair the network. Restarting the healthy nodes does not help."
+
+      - alert: LeveretSetUnavailable
+        expr: max by (job, set) (leveret_set_unavailable) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The controller has marked broker set {{ $labels.set }} as unavailable"
+          description: "Queues that can fail over take new messages in other sets. Restore the quorum to deliver the messages in this set."
 
       - alert: LeveretPublishersBlocked
         expr: rabbitmq_alarms_memory_used_watermark == 1 or rabbitmq_alarms_free_disk_space_watermark == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has a memory or disk alarm, so publishers are blocked on all nodes"
+          summary: "{{ $labels.instance }} has a memory or disk alarm, which blocks publishers"
+          description: "A memory alarm blocks all publishers. A disk alarm blocks those to the broker sets of its node."
 
       - alert: LeveretDiskFills
         expr: predict_linear(rabbitmq_disk_space_available_bytes[1h], 4 * 3600) < rabbitmq_disk_space_available_limit_bytes

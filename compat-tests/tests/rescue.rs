@@ -89,6 +89,8 @@ fn rescued_survivor_of_three_nodes_keeps_all_messages() {
     }
     eventually(RESPONSE_TIMEOUT, || {
         let status = cluster.run_cluster_command(2, &["status"]).ok()?;
+        // The controller's decisions still name the nodes that it has removed.
+        let status = status.split("Recent decisions").next()?;
         let gone = (0..2).all(|node| !status.contains(cluster.name(node)));
         gone.then_some(())
     });

@@ -3,6 +3,7 @@
 //! Field names, types and nulls are a released interface. The command line and the node may be of different releases, so unknown fields
 //! are ignored, and a field that an older node omits gets its default.
 
+pub mod balance;
 pub mod configuration;
 pub mod control;
 pub mod doctor;

@@ -14,6 +14,9 @@ pub struct MessagePage {
     /// The number of messages that could not be read, if there were any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unreadable: Option<u64>,
+    /// The unavailable broker sets whose partitions were left out, if there were any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub skipped_sets: Vec<u32>,
 }
 
 /// A page of `GET /api/leveret/trace/VHOST`.

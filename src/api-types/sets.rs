@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::balance::SetLoad;
+
 /// A broker set, or the topology.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -24,6 +26,15 @@ pub struct SetStatus {
     pub log_bytes: Option<u64>,
     /// Its members, including those that are joining or leaving.
     pub members: Vec<MemberStatus>,
+    /// Its state, as in [`crate::balance::SetBalance`]. The topology has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<String>,
+    /// The used share of its fullest member's disk, in percent, if that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_used: Option<u8>,
+    /// Its average load, if that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub load: Option<SetLoad>,
 }
 
 /// A member of a broker set.

@@ -37,7 +37,7 @@ pub fn run_cluster_command(
 /// Subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Show the nodes, broker sets, leaders, replication progress and queue moves
+    /// Show the nodes, broker sets, leaders, replication progress, load, queue moves and the controller's decisions
     Status {
         /// Print the status as JSON
         #[arg(long)]

@@ -171,9 +171,17 @@ pub fn get(
     let messages = messages.as_array().map(Vec::as_slice).unwrap_or_default();
     if messages.is_empty() {
         let path = api_path(&["queues", vhost, queue]) + "?disable_stats=true";
-        if api_request(config, "GET", &path, &Value::Null)?.value["paused"] == true {
+        let details = api_request(config, "GET", &path, &Value::Null)?.value;
+        if details["paused"] == true {
             return Err(format!(
                 "queue '{queue}' is paused; `leveret resume` restarts its deliveries"
+            ));
+        }
+        let mut partitions = details["partitions"].as_array().into_iter().flatten();
+        if let Some(lost) = partitions.find(|partition| partition["available"] == false) {
+            return Err(format!(
+                "queue '{queue}' has no message to deliver while broker set {} is unavailable",
+                lost["set"]
             ));
         }
         return Err(format!("queue '{queue}' has no ready messages"));

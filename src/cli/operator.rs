@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use leveret::base::date_and_time;
 use leveret::cluster::peer::control::{PeerRequest, PeerResponse};
 use leveret::cluster::peer::{OwnIdentity, PeerLinks, PeerSecurity};
+use leveret::cluster::unescape_status_field;
 use leveret::config::Config;
 use leveret::node::peer_tls;
 
@@ -60,8 +62,11 @@ pub fn render(text: &str, request: &PeerRequest, json: bool) -> String {
     }
 }
 
+/// The number of decisions in the table. JSON has all that the node remembers.
+const DECISIONS_SHOWN: usize = 20;
+
 /// The kinds of status lines, with their titles and the names of their fields in JSON.
-const SECTIONS: [(&str, &str, &[&str]); 5] = [
+const SECTIONS: [(&str, &str, &[&str]); 10] = [
     ("node", "Nodes", &["id", "name", "address", "state", "here"]),
     ("zone", "Zones and roles", &["node", "zone", "role"]),
     (
@@ -88,6 +93,28 @@ const SECTIONS: [(&str, &str, &[&str]); 5] = [
         "Queues in more than one broker set",
         &["vhost", "name", "parts"],
     ),
+    ("pin", "Pinned queues", &["vhost", "name", "parts"]),
+    ("balance", "Scheduling", &["mode", "waiting"]),
+    (
+        "load",
+        "Load of the broker sets",
+        &[
+            "set",
+            "state",
+            "utilisation",
+            "rate",
+            "commit micros",
+            "message bytes",
+            "log bytes",
+            "disk used",
+        ],
+    ),
+    (
+        "resource",
+        "Load of the nodes",
+        &["node", "cpu", "disk used", "disk headroom"],
+    ),
+    ("decision", "Recent decisions", &["time", "text"]),
 ];
 
 /// The fields of each line of one kind.
@@ -99,7 +126,8 @@ fn rows<'a>(lines: &'a str, kind: &str) -> Vec<Vec<&'a str>> {
     rows.collect()
 }
 
-/// Converts status lines to JSON, with one array of objects per kind of line. Numbers and ID lists get their JSON types.
+/// Converts status lines to JSON, with one array of objects per kind of line and one object for `balance`.
+/// Numbers and ID lists get their JSON types.
 fn as_json(lines: &str) -> Value {
     let mut all = serde_json::Map::new();
     for (kind, _, names) in SECTIONS {
@@ -109,8 +137,11 @@ fn as_json(lines: &str) -> Value {
                 fields.map(|(name, field)| (name.replace(' ', "_"), json_field(name, field)));
             Value::Object(named.collect())
         };
-        let list = rows(lines, kind).iter().map(object).collect();
-        all.insert(format!("{kind}s"), Value::Array(list));
+        let mut list: Vec<Value> = rows(lines, kind).iter().map(object).collect();
+        match kind {
+            "balance" => all.insert(kind.to_owned(), list.pop().unwrap_or_default()),
+            _ => all.insert(format!("{kind}s"), Value::Array(list)),
+        };
     }
     Value::Object(all)
 }
@@ -122,8 +153,9 @@ fn json_field(name: &str, field: &str) -> Value {
             let ids: Result<Vec<Value>, _> = field.split(',').map(number).collect();
             ids.map_or(Value::Null, Value::Array)
         }
-        "zone" if field.is_empty() => Value::Null,
-        "name" | "zone" | "vhost" | "address" | "parts" => field.into(),
+        "name" | "vhost" | "address" | "parts" | "text" => unescape_status_field(field).into(),
+        _ if field.is_empty() => Value::Null,
+        "zone" => field.into(),
         _ => number(field).unwrap_or_else(|_| field.into()),
     }
 }
@@ -134,7 +166,35 @@ fn heading(name: &str) -> &str {
         "here" => "status",
         "leader should be" => "preferred leader",
         "group" => "voters and learners",
+        "commit micros" => "commit time",
+        "message bytes" => "messages",
+        "log bytes" => "log",
+        "time" => "time (UTC)",
+        "text" => "decision",
         _ => name,
+    }
+}
+
+/// Returns a figure with its unit, or a text with its control characters made visible.
+fn cell_text(name: &str, field: &str) -> String {
+    match (name, field.parse::<u64>()) {
+        ("utilisation" | "cpu" | "disk used", Ok(percent)) => format!("{percent} %"),
+        ("rate", Ok(rate)) => format!("{rate}/s"),
+        ("commit micros", Ok(micros)) => format!("{:.1} ms", micros as f64 / 1e3),
+        ("message bytes" | "log bytes" | "disk headroom", Ok(bytes)) => match bytes >> 30 {
+            0 => format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)),
+            _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
+        },
+        ("time", Ok(millis)) => date_and_time(millis / 1000),
+        ("mode", _) if field.is_empty() => "unknown".to_owned(),
+        ("waiting", _) if field.is_empty() => "no".to_owned(),
+        _ => {
+            let visible = |character: char| match character.is_control() {
+                true => character.escape_default().to_string(),
+                false => character.to_string(),
+            };
+            unescape_status_field(field).chars().map(visible).collect()
+        }
     }
 }
 
@@ -151,7 +211,7 @@ fn cells(names: &[&str], row: &[&str], nodes: &[Vec<&str>]) -> Vec<String> {
             let ids = field.split(',').filter(|id| !id.is_empty());
             ids.map(node_name).collect::<Vec<_>>().join(",")
         }
-        _ => (*field).to_owned(),
+        _ => cell_text(name, field),
     };
     names.iter().zip(row).map(cell).collect()
 }
@@ -165,23 +225,27 @@ fn table(lines: &str) -> String {
         }
         let number = |row: &Vec<&str>| row[0].parse::<u64>().unwrap_or(u64::MAX);
         rows.sort_by_key(|row| number(row));
+        if kind == "decision" {
+            rows.drain(..rows.len().saturating_sub(DECISIONS_SHOWN));
+        }
         let mut rows: Vec<_> = rows.iter().map(|row| cells(names, row, &nodes)).collect();
         rows.insert(
             0,
             names.iter().map(|name| heading(name).to_owned()).collect(),
         );
         out += &format!("{title}\n");
+        let column_width = |at: usize| {
+            let column = rows.iter().filter_map(|row| row.get(at));
+            column.map(|text| text.chars().count()).max().unwrap_or(0)
+        };
+        let widths: Vec<usize> = (0..names.len()).map(column_width).collect();
         for row in &rows {
             out += " ";
-            for (at, field) in row.iter().enumerate() {
-                let width = rows
-                    .iter()
-                    .filter_map(|row| row.get(at))
-                    .map(|text| text.len());
-                let width = width.max().unwrap_or(0);
+            for (field, width) in row.iter().zip(&widths) {
                 out += &format!(" {field:<width$} ");
             }
-            out = format!("{}\n", out.trim_end());
+            out.truncate(out.trim_end().len());
+            out += "\n";
         }
         out += "\n";
     }
@@ -232,7 +296,34 @@ mod test {
                 "replicas": [{"set": 1, "node": 2, "role": "leader", "term": 3, "last_entry": 10,
                               "committed": 10, "applied": 9, "group": [1, 2, 3]}],
                 "queues": [{"vhost": "/", "name": "12", "parts": "1 active, 2 draining"}],
+                "pins": [], "balance": null, "loads": [], "resources": [], "decisions": [],
             })
         );
+    }
+
+    #[test]
+    fn load_has_units_in_the_table_and_a_name_keeps_its_control_characters_in_json() {
+        let lines = "balance\ton\t\nload\t1\tnormal\t71\t900\t1500\t1048576\t2147483648\t40\nload\t2\tunavailable\t\t\t\t\t\t9\n\
+                     pin\t/\ta\u{10}09b\u{10}0a\t1 active\ndecision\t86400000\tthe controller is moving\n";
+        let words = table(lines)
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
+        for expected in [
+            r"/ a\tb\n 1 active",
+            "mode waiting on no",
+            "1 normal 71 % 900/s 1.5 ms 1.0 MiB 2.0 GiB 40 % 2 unavailable 9 %",
+            "decision 1970-01-02",
+        ] {
+            assert!(words.contains(expected), "{words}");
+        }
+        let json = as_json(lines);
+        assert_eq!(json["pins"][0]["name"], "a\tb\n");
+        assert_eq!(
+            json["balance"],
+            serde_json::json!({"mode": "on", "waiting": null})
+        );
+        assert_eq!(json["loads"][0]["commit_micros"], 1500);
+        assert_eq!(json["loads"][1].get("rate"), Some(&Value::Null));
     }
 }

@@ -135,6 +135,11 @@ pub fn peek(config: &Config, args: &PeekArgs) -> Result<String, String> {
     while remaining > 0 {
         let page = format!("{path}?{query}&skip={skip}&count={remaining}");
         let page: MessagePage = api_call(config, "GET", &page, &Value::Null)?;
+        for set in page.skipped_sets.iter().filter(|_| skip == args.skip) {
+            let note =
+                format!("warning: broker set {set} is unavailable, so its messages are not shown");
+            writeln!(io::stderr(), "{note}").map_err(|error| format!("standard error: {error}"))?;
+        }
         for message in &page.items {
             remaining = remaining.saturating_sub(1);
             if args.json {

@@ -2,11 +2,13 @@
 //!
 //! [`super::peek`] lists the messages to select from, and `leveret_core` performs the action.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::exchanges::name_from_path;
-use super::peek::detailed_error;
+use super::peek::{check_available, detailed_error};
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult};
 use leveret_base::{Position, SetId};
@@ -33,6 +35,10 @@ pub async fn apply_action(context: &Context, vhost: &str, queue: &str) -> Handle
         .iter()
         .map(|message| parse_location(&record, message));
     let locations = locations.collect::<Result<Vec<MessageLocation>, ApiError>>()?;
+    let sets: BTreeSet<SetId> = locations.iter().map(|(set, _)| *set).collect();
+    for set in sets.into_iter().filter(|set| record.has_part_in(*set)) {
+        check_available(context, &record, set)?;
+    }
     let picked = direct.pick(queue, &locations, &action).await?;
     let (mut done, mut not_found, mut kept) = (0, Vec::new(), Vec::new());
     for (message, picked) in messages.iter().zip(picked) {

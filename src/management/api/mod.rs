@@ -9,6 +9,7 @@
 
 mod audit;
 mod auth;
+mod balance;
 mod bindings;
 mod certificates;
 mod channels;

@@ -114,7 +114,10 @@ pub async fn messages(context: &Context, vhost: &str, queue: &str) -> HandlerRes
     let (selection, _) = (parse_query(&query, false)?, parse_format(&query)?);
     let (mut skip, mut before, mut next) = (selection.skip, 0, None);
     let (mut items, mut unreadable) = (Vec::new(), 0);
-    for set in record.sets() {
+    let usable = context.node().usable_sets(&record);
+    let skipped = record.sets().filter(|set| !usable.contains(set));
+    let skipped_sets = skipped.map(|set| set.0).collect();
+    for set in usable {
         query.insert("skip".to_owned(), skip.to_string());
         let count = selection.count - items.len();
         query.insert("count".to_owned(), count.to_string());
@@ -137,8 +140,26 @@ pub async fn messages(context: &Context, vhost: &str, queue: &str) -> HandlerRes
     Ok(ApiResponse::Json(json!(MessagePage {
         items,
         next,
-        unreadable
+        unreadable,
+        skipped_sets
     })))
+}
+
+/// Fails if the queue's partition in `set` is known to be out of reach.
+pub(super) fn check_available(
+    context: &Context,
+    record: &QueueRecord,
+    set: SetId,
+) -> Result<(), ApiError> {
+    let node = context.node();
+    if record.parts.len() > 1 && !node.usable_sets(record).contains(&set) {
+        return Err(ApiError::unavailable(&format!(
+            "the partition of {} in broker set {set} is unavailable. Retry when that set has a quorum",
+            record.title()
+        )));
+    }
+    node.quorum_error(set)
+        .map_or(Ok(()), |error| Err(error.into()))
 }
 
 async fn read_part(
@@ -147,9 +168,7 @@ async fn read_part(
     set: SetId,
     query: &PeekParameters,
 ) -> Result<Value, ApiError> {
-    if let Some(error) = context.node().quorum_error(set) {
-        return Err(error.into());
-    }
+    check_available(context, record, set)?;
     let cluster = &context.node().cluster;
     let request = json!({"what": "messages", "set": set.0, "queue": record.id.0, "asked": query});
     let is_local = cluster
@@ -347,7 +366,7 @@ pub(super) async fn oldest(context: &Context, record: &QueueRecord) -> Option<Mi
     let query = [("count", "1"), ("truncate", "0")];
     let query = query.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let (query, mut oldest) = (PeekParameters::from(query), None::<u64>);
-    for set in record.sets() {
+    for set in context.node().usable_sets(record) {
         let page = read_part(context, record, set, &query).await.ok()?;
         let published = page["items"][0]["published_at"].as_u64();
         oldest = [oldest, published].into_iter().flatten().min();

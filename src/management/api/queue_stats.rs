@@ -1,7 +1,8 @@
 //! Queue statistics, from this node's state machines or, for remote partitions, from a node that hosts them.
 //!
 //! A state machine is locked for at most [`QUEUES_PER_LOCK`] queues at a time. Each other node gets one request, subject to the timeout in
-//! `leveret_cluster`. A queue with an unreachable partition is shown as down.
+//! `leveret_cluster`. A queue with an unreachable partition is shown as down. No request is sent for an unavailable broker set, and the
+//! counts of a queue that goes on without such a partition are partial.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +12,7 @@ use super::history::{self, SampleRanges};
 use super::samples::{LENGTHS, QUEUE, SampledObject, queue_values};
 use super::{Api, Context, peers};
 use leveret_base::{Clock, ConsumerId, NodeId, QueueId, SetId, WallClock};
+use leveret_cluster::Cluster;
 use leveret_queue::set::{ConsumerCapacity, QueueCounters, QueueStats};
 use leveret_topology::{QueueKind, QueueRecord};
 
@@ -53,8 +55,12 @@ pub struct QueueSummary {
     pub samples: Option<Value>,
     /// Whether this node has a replica of at least one partition.
     pub has_local_part: bool,
-    /// Whether the statistics of at least one partition are unavailable.
+    /// Whether the statistics of a partition that clients depend on are unavailable.
     pub unreachable: bool,
+    /// Whether a partition is in an unavailable broker set, so that its counts are missing or out of date.
+    pub partial: bool,
+    /// Whether another node has reported that a partition is held.
+    pub held_remotely: bool,
 }
 
 type PartStats = (QueueStats, QueueCounters, ConsumerCapacity);
@@ -122,8 +128,16 @@ pub async fn collect(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSu
     let api = &context.api;
     let mut all = vec![QueueSummary::default(); queues.len()];
     let mut by_set: BTreeMap<SetId, Vec<usize>> = BTreeMap::new();
+    let topology = &api.node.cluster.topology;
+    let unavailable = topology.read(|topology| topology.unavailable_sets().clone());
     for (at, queue) in queues.iter().enumerate() {
         for set in &queue.sets {
+            if unavailable.contains(set) {
+                all[at].partial = true;
+                if topology.read(|topology| topology.skips_part(queue.id, *set)) {
+                    continue;
+                }
+            }
             by_set.entry(*set).or_default().push(at);
         }
     }
@@ -167,21 +181,27 @@ fn read_local(api: &Api, set: SetId, queues: &[QueueId]) -> Option<Vec<PartStats
     Some(all)
 }
 
-/// Picks another node that hosts a broker set: its preferred leader, or else any member.
+/// Returns whether this node has a replica of the queue's partition in `set`, and that partition is held.
+pub fn is_held(cluster: &Cluster, set: SetId, queue: QueueId) -> bool {
+    let handle = cluster.set(set);
+    let status =
+        handle.and_then(|handle| handle.with(|replica| replica.machine().part_status(queue)));
+    status.flatten().is_some_and(|status| status.held)
+}
+
+/// Picks another node that hosts an available broker set: a reachable one if possible, and among those its preferred leader.
 fn pick_host(context: &Context, set: SetId) -> Option<NodeId> {
     if let Some(node) = set.local_node() {
         return Some(node);
     }
-    let own = context.node().cluster.node();
-    let topology = &context.node().cluster.topology;
-    topology.read(|topology| {
-        let record = topology.set(set)?;
-        let mut members = record.members.iter().copied().filter(|node| *node != own);
-        let leader = record.leader;
-        match record.members.contains(&leader) && leader != own {
-            true => Some(leader),
-            false => members.next(),
-        }
+    let cluster = &context.node().cluster;
+    let (own, unreachable) = (cluster.node(), cluster.unreachable_nodes());
+    cluster.topology.read(|topology| {
+        let record = topology
+            .set(set)
+            .filter(|_| !topology.is_unavailable(set))?;
+        let members = record.members.iter().copied().filter(|node| *node != own);
+        members.min_by_key(|node| (unreachable.contains_key(node), *node != record.leader))
     })
 }
 
@@ -226,6 +246,7 @@ async fn fetch_remote(
                     all[*at].add_part(&part);
                     all[*at].add_samples(&row[4]);
                     all[*at].add_rates(&rates);
+                    all[*at].held_remotely |= row[5] == true;
                 }
                 None => all[*at].unreachable = true,
             }
@@ -271,6 +292,7 @@ pub fn local_stats(api: &Api, rows: &[Value], ranges: SampleRanges) -> Value {
             api.samples.rates(&object),
             [capacity.available, capacity.active],
             local_samples(api, &object, &queue_values(&flow, &stats), ranges),
+            partitioned && is_held(&api.node.cluster, set, queue),
         ]))
     };
     rows.iter()

@@ -14,8 +14,8 @@ use super::queue_stats::{self, QueueLocation, QueueSummary};
 use super::row_filter::Condition;
 use super::samples::{LENGTHS, QUEUE, SampledObject};
 use super::{
-    Api, ApiResponse, Context, HandlerResult, Rows, channels, history, json as values, list,
-    put_response, queue_settings, topics,
+    Api, ApiResponse, Context, HandlerResult, Rows, balance, channels, history, json as values,
+    list, put_response, queue_settings, topics,
 };
 use leveret_base::{HashMap, NodeId, QueueId, SetId};
 use leveret_topology::{QueueKind, QueueRecord};
@@ -265,18 +265,22 @@ struct Placements {
 }
 
 impl Placements {
-    /// Looks up all broker sets. For a set without a local replica, the preferred leader is assumed to lead.
+    /// Looks up all broker sets. For a set without a local replica, the preferred leader is assumed to lead, unless the set is
+    /// unavailable.
     fn load(context: &Context) -> Self {
         let names = node_names(&context.api);
         let cluster = &context.node().cluster;
-        let records: Vec<_> = cluster
-            .topology
-            .read(|topology| topology.sets().cloned().collect());
+        let (records, unavailable): (Vec<_>, _) = cluster.topology.read(|topology| {
+            (
+                topology.sets().cloned().collect(),
+                topology.unavailable_sets().clone(),
+            )
+        });
         let sets = records.into_iter().map(|record| {
             let group = cluster.set(record.id).and_then(|handle| handle.group());
             let leader = match group {
                 Some(group) => group.metrics().leader,
-                None => Some(record.leader),
+                None => Some(record.leader).filter(|_| !unavailable.contains(&record.id)),
             };
             let members = record.members.iter().map(|id| name_of(&names, *id));
             let placement = (leader.map(|id| name_of(&names, id)), members.collect());
@@ -361,6 +365,9 @@ fn add_counts(
     let values = summary.values();
     let lengths = &values[QUEUE.len()..];
     row.insert("messages_delayed".to_owned(), json!(summary.stats.delayed));
+    if summary.partial {
+        row.insert("counts_partial".to_owned(), json!(true));
+    }
     if !detailed {
         for (name, value) in LENGTHS.iter().zip(lengths) {
             row.insert((*name).to_owned(), json!(value));
@@ -459,7 +466,8 @@ pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     let record = record(context, vhost, name).ok_or_else(ApiError::not_found)?;
     let mut rows = render_rows(context, &DetailLevel::from_request(context), &[record.id]).await;
     let mut row = rows.pop().ok_or_else(ApiError::not_found)?;
-    let (consumers, publishers) = tokio::join!(
+    let (partitions, consumers, publishers) = tokio::join!(
+        balance::partitions(context, &record),
         channels::consumers_of(context, &record),
         queue_stats::publishers(context, record.id)
     );
@@ -473,6 +481,7 @@ pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
         tag(&|consumer| consumer["activity_status"] == "single_active");
     row["consumer_details"] = json!(consumers);
     queue_settings::add_to_row(&mut row, &record);
+    balance::add_to_queue_row(context, &mut row, &record, &partitions);
     row["incoming"] = json!([]);
     row["deliveries"] = json!([]);
     context.object_response(row)

@@ -9,10 +9,10 @@ use std::pin::Pin;
 
 use super::error::ApiError;
 use super::{
-    Context, HandlerResult, bindings, configuration, connections, definitions, doctor, events,
-    exchanges, health, import, keys, limits, log, message_actions, messages, nodes, overview, peek,
-    permissions, policies, queue_pause, queue_settings, queues, quorum, receipts, sets, shovels,
-    topics, trace, users, vhosts,
+    Context, HandlerResult, balance, bindings, configuration, connections, definitions, doctor,
+    events, exchanges, health, import, keys, limits, log, message_actions, messages, nodes,
+    overview, peek, permissions, policies, queue_pause, queue_settings, queues, quorum, receipts,
+    sets, shovels, topics, trace, users, vhosts,
 };
 
 /// The access that an endpoint requires.
@@ -247,6 +247,7 @@ const TABLE: &[ApiRoute] = table! {
 
     "leveret/doctor": GET Monitor doctor::get_report();
     "leveret/sets": GET Monitor sets::set_status();
+    "leveret/balance": GET Monitor balance::get_report();
     "leveret/configuration": GET Admin configuration::get_configuration();
     "leveret/events": GET Monitor events::get_events();
     "leveret/log": GET Monitor log::get_log();

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, from_value, json};
 
-use super::{Api, Context, HandlerResult, peers};
+use super::{Api, Context, HandlerResult, balance, peers};
 use leveret_api_types::sets::{MemberStatus, ReplicaStatus, ReplicationProgress, SetStatus};
 use leveret_base::{NodeId, SetId};
 
@@ -75,10 +75,16 @@ pub async fn set_status(context: &Context) -> HandlerResult {
         responses.map(|(node, _, replicas)| (node, from_value(replicas).unwrap_or_default()));
     let responses = responses.collect();
     let sets = std::iter::once(&topology).chain(&sets);
-    context.list_response(
-        sets.map(|set| json!(row(set, &names, &responses)))
-            .collect(),
-    )
+    let conditions = balance::set_rows(cluster);
+    let rows = sets.map(|set| {
+        let mut row = row(set, &names, &responses);
+        if let Some(one) = conditions.iter().find(|one| one.id == row.id) {
+            (row.state, row.disk_used, row.load) =
+                (Some(one.state.clone()), one.disk_used, one.load);
+        }
+        json!(row)
+    });
+    context.list_response(rows.collect())
 }
 
 fn row(
@@ -143,6 +149,7 @@ fn row(
         retiring: set.is_retiring,
         log_bytes: leader_replica.unwrap_or(newest).log_bytes,
         members: members.collect(),
+        ..SetStatus::default()
     }
 }
 

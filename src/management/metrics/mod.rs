@@ -13,6 +13,7 @@ mod node;
 mod objects;
 mod queues;
 mod raft;
+mod scheduling;
 mod text;
 mod timeouts;
 mod trace;
@@ -193,6 +194,7 @@ async fn aggregated(State(state): State<Arc<MetricsState>>) -> Response {
     raft::write_rabbitmq_metrics(&mut text, &state, false);
     raft::write_leveret_metrics(&mut text, &state);
     health::write_metrics(&mut text, &state);
+    scheduling::write_metrics(&mut text, &state);
     trace::write_metrics(&mut text, &state);
     node::shovels(&mut text, &state);
     text_response(text.finish())
@@ -252,6 +254,7 @@ async fn per_object(State(state): State<Arc<MetricsState>>) -> Response {
         raft::write_rabbitmq_metrics(&mut text, state, true);
         raft::write_leveret_metrics(&mut text, state);
         health::write_metrics(&mut text, state);
+        scheduling::write_metrics(&mut text, state);
         node::shovels(&mut text, state);
         text.finish()
     };

@@ -58,7 +58,7 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     ] {
         text.single(name, FamilyKind::Untyped, help, u8::from(active));
     }
-    let help = "is 1 if another node has an alarm for this resource, which also blocks publishers on this node";
+    let help = "is 1 if another node has an alarm for this resource, which can also block publishers on this node";
     text.raw_family("leveret_alarms_elsewhere", FamilyKind::Gauge, help);
     for (node, alarm) in state.node.alarms.others() {
         for resource in alarm.raised_names() {

@@ -9,6 +9,7 @@
 
 mod cluster;
 mod layout;
+mod scheduling;
 
 use std::time::Duration;
 
@@ -16,6 +17,9 @@ pub use leveret_api_types::doctor::{Finding, FindingKind, Severity};
 
 pub use self::cluster::{ClusterFacts, ClusterMember, MemberFacts, SetFacts, cluster_findings};
 pub use self::layout::{LayoutFacts, UnmetRequest, crowded_zone, layout_findings};
+pub use self::scheduling::{
+    FullDisk, QueueList, UnavailableSet, UnusedOption, full_disk, unavailable_set, unused_option,
+};
 use leveret_pubsub::push::FailingSubscription;
 
 /// Free disk space below this many bytes is low, whatever the configured limit.
@@ -181,10 +185,13 @@ fn held(facts: &NodeFacts) -> Option<Finding> {
 fn disk(facts: &NodeFacts) -> Option<Finding> {
     let (free, limit) = facts.disk;
     let (severity, consequence) = match free {
-        _ if free < limit => (Severity::Critical, "publishers are blocked on every node"),
+        _ if free < limit => (
+            Severity::Critical,
+            "publishers to its broker sets are blocked",
+        ),
         _ if free < DISK_LOW_BYTES.max(limit.saturating_mul(2)) => (
             Severity::Warning,
-            "publishers will be blocked below the limit",
+            "publishers to its broker sets will be blocked below the limit",
         ),
         _ => return None,
     };

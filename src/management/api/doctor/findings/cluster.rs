@@ -148,7 +148,7 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
         ),
         id => (
             format!("set {id}"),
-            format!("its {} queues are unavailable", set.queues),
+            format!("the messages of its {} queues are unavailable", set.queues),
         ),
     };
     if reachable_members > all / 2 {

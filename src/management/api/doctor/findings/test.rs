@@ -229,7 +229,7 @@ fn quorum_loss_is_critical_and_lists_the_missing_nodes() {
         );
         assert_eq!(
             findings[0].what,
-            "no quorum, only 1 of 3 members are reachable: its 12 queues are unavailable"
+            "no quorum, only 1 of 3 members are reachable: the messages of its 12 queues are unavailable"
         );
         assert!(
             findings[0]
