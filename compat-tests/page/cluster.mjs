@@ -1,4 +1,4 @@
-// A three-node cluster that tests can stop, kill and restart, with the working copy of the UI served in front of it.
+// A cluster that tests can stop, kill and restart, with the working copy of the UI served in front of it.
 //
 // LEVERET_BIN names the binary. Each node has its own loopback address, which avoids port conflicts.
 import { spawn } from 'node:child_process';
@@ -25,7 +25,7 @@ export async function stopCluster() {
 after(stopCluster);
 
 class Node {
-  constructor(directory, host, hosts) {
+  constructor(directory, host, hosts, more) {
     this.host = host;
     this.name = `rabbit@${host}`;
     this.directory = join(directory, host);
@@ -39,6 +39,7 @@ class Node {
       'leveret.cluster.secret': 'page',
       'cluster_formation.peer_discovery_backend': 'classic_config',
       ...Object.fromEntries(hosts.map((one, at) => [`cluster_formation.classic_config.nodes.${at + 1}`, `rabbit@${one}`])),
+      ...more,
     };
     const lines = Object.entries(settings).map(([key, value]) => `${key} = ${value}\n`);
     writeFileSync(join(this.directory, 'conf'), lines.join(''));
@@ -89,17 +90,17 @@ async function serveUi(node) {
 }
 
 /** Starts the cluster on first use, and returns its nodes. They run until `stopCluster` is called. */
-export function startCluster() {
+export function startCluster(count = 3, settings = {}) {
   nodes ??= (async () => {
     const directory = mkdtempSync(join(tmpdir(), 'page-'));
-    const hosts = [1, 2, 3].map((last) => `${network}.${last}`);
-    const members = hosts.map((host) => new Node(directory, host, hosts));
+    const hosts = Array.from({ length: count }, (_, at) => `${network}.${at + 1}`);
+    const members = hosts.map((host) => new Node(directory, host, hosts, settings));
     cleanups.push(() => rmSync(directory, { recursive: true, force: true }));
     cleanups.push(() => Promise.all(members.map((node) => node.stop('SIGKILL'))));
     members.forEach((node) => node.start());
     const server = await serveUi(members[0]);
     cleanups.push(() => server.kill());
-    for (const node of members) await node.waitForNodes(3);
+    for (const node of members) await node.waitForNodes(count);
     return members;
   })();
   return nodes;

@@ -10,7 +10,13 @@ export const leaderless = (set) =>
 /** @param {any} set */
 function consequence(set) {
   const reachable = set.members.filter((/** @type {any} */ member) => member.state !== 'away').length;
-  const effect = set.id === 0 ? 'Queues, exchanges and users cannot be changed' : `${plural(set.queues, 'queue')} unavailable`;
+  const queues = plural(set.queues, 'queue');
+  const effect =
+    set.id === 0
+      ? 'Queues, exchanges and users cannot be changed'
+      : set.state === 'unavailable' && set.queues > 0
+        ? `The messages of ${queues} are unavailable, and queues that can fail over take new messages in other sets`
+        : `${queues} unavailable`;
   return `${effect}; ${reachable} of ${plural(set.members.length, 'replica')} reachable.`;
 }
 

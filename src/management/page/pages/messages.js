@@ -58,7 +58,7 @@ function browse(page) {
   const filtered = Object.keys(filters).length > 0;
   /**
    * The result of the last search. Automatic refreshes keep it, so that rows do not move while the user reads them.
-   * @type {{ items: any[], next: number | null, scanned: number, at: number, unreadable: number } | null}
+   * @type {{ items: any[], next: number | null, scanned: number, at: number, unreadable: number, skipped: number[] } | null}
    */
   let found = null;
   /** Increases when `found` is discarded, so that a read that began earlier is discarded too. */
@@ -79,7 +79,14 @@ function browse(page) {
       // A request can scan many messages without a match, so continue for up to 3 seconds.
       if (response.items.length > 0 || response.next === null || Date.now() - startedAt > 3000) {
         const items = response.items.map((/** @type {any} */ item) => ({ ...item, name: item.position }));
-        return { items, next: response.next, scanned: (response.next ?? next) - from, at: Date.now(), unreadable };
+        return {
+          items,
+          next: response.next,
+          scanned: (response.next ?? next) - from,
+          at: Date.now(),
+          unreadable,
+          skipped: response.skipped_sets ?? [],
+        };
       }
       next = response.next;
     }
@@ -264,6 +271,7 @@ function browse(page) {
         searchForm,
         found && found.items.length > 0 ? list.show(found.items) : nothing,
         found && found.unreadable > 0 && h('p', { class: 'failure' }, `${plural(found.unreadable, 'message')} could not be read.`),
+        found?.skipped.map((set) => h('p', { class: 'failure' }, `Broker set ${set} is unavailable, so its messages are not shown.`)),
         pager(),
       ),
     ];

@@ -257,7 +257,7 @@ const limits = (node) =>
           node.disk_free,
           [
             `${bytes(node.disk_free)} free, limit ${bytes(node.disk_free_limit)}`,
-            node.disk_free_alarm && ', alarm: publishers are blocked',
+            node.disk_free_alarm && ', alarm: publishers to its queues are blocked',
           ],
           node.disk_free_alarm ? 'bad' : 'good',
           'Free disk space limit as a share of the free space',

@@ -239,7 +239,7 @@ function alarms(nodes) {
       node.disk_free_alarm &&
         finding(
           node,
-          `Disk alarm: ${bytes(node.disk_free)} free, below the limit of ${bytes(node.disk_free_limit)}. Publishers are blocked.`,
+          `Disk alarm: ${bytes(node.disk_free)} free, below the limit of ${bytes(node.disk_free_limit)}. Its queues block publishers.`,
           'Free up disk space on the node.',
         ),
       node.partitions?.length > 0 &&

@@ -130,6 +130,17 @@ const LEVERET_KEYS = [
     },
   ],
   [QUEUE, false, { key: 'fair-queuing', label: 'Fair queuing', type: 'boolean', help: 'message groups (x-group-id) take turns' }],
+  [
+    QUEUE,
+    true,
+    {
+      key: 'max-parts',
+      label: 'Max partitions',
+      type: 'number',
+      help: 'broker sets over which a busy queue may be spread, which gives up its order',
+    },
+  ],
+  [QUEUE, true, { key: 'failover', label: 'Failover', value: 'ordered', help: 'ordered, available or wait' }],
 ];
 
 const LABELS = {

@@ -11,6 +11,7 @@ import { bytes, COUNT_HELP, date, number, plural, rate, storedMessages } from '.
 import { moveCounterField, trackTransfer } from '../lib/transfer.js';
 import { publishForm, messageCard } from '../lib/message.js';
 import { args, badge, empty, facts, link, section, to } from '../lib/components.js';
+import { partialBadge, partialNotice, partitionsSection } from '../lib/partitions.js';
 import { pauseControls } from '../lib/pause.js';
 import { destinationField, requireQueue, mayPublish, queueTabs, subscriptionNote } from '../lib/queue.js';
 import { notLoaded } from '../lib/secondary.js';
@@ -101,7 +102,11 @@ function list(page) {
         .slice(0, 8)
         .map((queue) => queue.name)
         .join(', ') + (queues.length > 8 ? ` and ${number(queues.length - 8)} more` : '');
-    const text = [h('p', names), h('p', h('strong', plural(messages, 'message')), ' will be lost.')];
+    const text = [
+      h('p', names),
+      h('p', h('strong', plural(messages, 'message')), ' will be lost.'),
+      queues.some((queue) => queue.counts_partial) && h('p', 'This number may leave out the messages in unavailable partitions.'),
+    ];
     if (
       !(await confirm({
         title: `${title} ${plural(queues.length, 'queue')}?`,
@@ -137,7 +142,7 @@ function list(page) {
       { id: 'policy', label: 'Policy', show: (queue) => queue.policy && link(to.policy(queue.vhost, queue.policy), queue.policy) },
       { id: 'consumers', label: 'Consumers', number: true },
       { id: 'consumer_capacity', label: 'Consumer capacity', number: true, hidden: true, format: percent },
-      { id: 'state', label: 'State', show: (queue) => stateOf(queue.state) },
+      { id: 'state', label: 'State', show: (queue) => [stateOf(queue.state), partialBadge(queue)] },
       { id: 'messages_ready', label: 'Ready', title: COUNT_HELP.ready, group: 'Messages', number: true },
       { id: 'messages_unacknowledged', label: 'Unacked', title: COUNT_HELP.unacked, group: 'Messages', number: true },
       { id: 'messages', label: 'Total', title: COUNT_HELP.total, group: 'Messages', number: true },
@@ -227,6 +232,7 @@ function queuePage(page) {
   const get = getMessagesPanel(page, at);
   const move = page.user.can('policymaker') && movePanel(page, vhost, name);
   const consumers = consumerTable(page);
+  const partitions = partitionsSection(page);
 
   const purge = async () => {
     // Load the current counts, because those from the last refresh may be stale.
@@ -248,6 +254,7 @@ function queuePage(page) {
     const queue = await page.api.get(at);
     const text = [
       h('p', h('strong', plural(storedMessages(queue), 'message')), ` in ${name} will be lost, and the queue’s bindings will be deleted.`),
+      queue.counts_partial && h('p', 'The messages in its unavailable partition will also be lost.'),
       queue.consumers > 0 && h('p', `${plural(queue.consumers, 'consumer')} will be cancelled.`),
     ];
     if (
@@ -273,9 +280,11 @@ function queuePage(page) {
       h('div', { class: 'title' }, h('h1', name), badge(queue.type), stateOf(queue.state), pause.button, chart.selector()),
       queueTabs(page, queue),
       pause.notice,
+      partialNotice(queue),
       subscriptionNote(queue),
       h('div', { class: 'charts' }, chart.lengths(queue), chart.rates(stats, RATES)),
       section('queue-details', 'Details', details(page, queue)),
+      partitions(queue),
       settings(page, queue),
       (!queue.subscription || queue.consumers > 0) &&
         section('queue-consumers', 'Consumers', consumers.show(queue.consumer_details ?? []), {

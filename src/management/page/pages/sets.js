@@ -1,8 +1,8 @@
-// Broker sets, the Raft groups that hold the queues: their leaders, members and replication lag.
+// Broker sets, the Raft groups that hold the queues: their leaders, members, replication lag and load, and the controller's decisions.
 import { h } from '../lib/dom.js';
-import { age, bytes, number } from '../lib/format.js';
+import { age, bytes, date, number, rate } from '../lib/format.js';
 import { outage } from '../lib/outage.js';
-import { badge, empty, link, to } from '../lib/components.js';
+import { badge, empty, facts, link, meter, section, to } from '../lib/components.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -17,6 +17,25 @@ export default {
 
 /** A follower that lags by this many log entries is highlighted. */
 const HIGH_LAG = 1000;
+
+/** The tone and the explanation of each state. @type {Record<string, [import('../lib/components.js').Tone, string]>} */
+const STATES = {
+  low_disk: ['warn', 'A member’s disk is over 80% full, so other broker sets are preferred.'],
+  retiring: ['warn', 'Its queues are moving out, and it will then be removed.'],
+  disk_alarm: ['bad', 'A member has a disk alarm, so publishers to this set are blocked.'],
+  no_quorum: ['bad', 'A majority of its members is unreachable.'],
+  unavailable: ['bad', 'It has no quorum. Queues that can fail over take new messages in other sets.'],
+};
+
+/** @type {Record<string, string>} */
+const MODES = {
+  on: 'on: the controller moves and spreads queues by load and disk space',
+  advise: 'advise: the controller only reports what it would do',
+  off: 'off: the controller does not move queues for load or disk space',
+};
+
+/** @param {unknown} value */
+const percent = (value) => (typeof value === 'number' ? `${value}%` : '–');
 
 /** The lag of the slowest reachable member. @param {any} set */
 const lag = (set) => Math.max(0, ...set.members.map((/** @type {any} */ one) => one.entries_behind ?? 0));
@@ -51,13 +70,14 @@ function list(page) {
     key: (set) => String(set.id),
     columns: [
       { id: 'id', label: 'Set', show: (set) => (set.id === 0 ? 'Topology' : set.name) },
+      { id: 'state', label: 'State', show: ({ state }) => state && badge(state.replace('_', ' '), ...(STATES[state] ?? [])) },
       {
         id: 'leader',
         label: 'Leader',
         show: (set) => [
           set.leader
             ? link(to.node(set.leader), set.leader)
-            : badge('no leader', 'bad', 'Its queues are unavailable until a majority of its replicas is running.'),
+            : badge('no leader', 'bad', 'Its messages are unavailable until a majority of its replicas is running.'),
           set.leader &&
             set.preferred_leader &&
             set.leader !== set.preferred_leader && [' ', badge('not preferred', '', `The preferred leader is ${set.preferred_leader}.`)],
@@ -72,13 +92,34 @@ function list(page) {
         value: lag,
       },
       { id: 'queues', label: 'Queues', number: true, show: (set) => (set.id === 0 ? '–' : number(set.queues)) },
+      {
+        id: 'load.utilisation',
+        label: 'Utilisation',
+        title: 'The average share of the time that the leader is busy, or of the configured capacity if that is higher',
+        show: ({ load }) => (load ? meter(load.utilisation, 100, percent(load.utilisation), 'good', 'utilisation') : '–'),
+      },
+      { id: 'load.rate', label: 'Rate', title: 'Publishes and deliveries per second', number: true, format: rate },
+      {
+        id: 'load.commit_micros',
+        label: 'Commit time',
+        title: 'Mean time to write and sync log entries',
+        number: true,
+        format: (micros) => (typeof micros === 'number' ? `${(micros / 1000).toFixed(1)} ms` : '–'),
+        hidden: true,
+      },
+      { id: 'load.message_bytes', label: 'Message bytes', number: true, format: bytes, hidden: true },
+      { id: 'disk_used', label: 'Disk', title: 'Used share of the fullest member’s disk', number: true, format: percent },
       { id: 'log_bytes', label: 'Log size', title: 'Disk space used by the leader’s log', number: true, format: bytes },
       { id: 'term', label: 'Term', title: 'Raft term; increases with each leader election', number: true, hidden: true },
     ],
     empty: empty('There are no broker sets.', h('p', { class: 'hint' }, 'The first broker set is created with the first queue.')),
   });
+  const scheduling = schedulingSections(page);
   return async () => {
-    const all = await page.api.get('leveret/sets');
+    const [all, balance] = await Promise.all([
+      page.api.get('leveret/sets'),
+      page.secondary('scheduling', () => page.api.maybe('leveret/balance')),
+    ]);
 
     return [
       h('h1', 'Broker Sets'),
@@ -90,6 +131,40 @@ function list(page) {
       ),
       outage([], all),
       sets.show(all),
+      balance && scheduling(balance),
     ];
   };
+}
+
+/** Create it once per visit. The result renders the response of `leveret/balance`. @param {Page} page */
+function schedulingSections(page) {
+  const decisions = table(page, {
+    id: 'decisions',
+    label: 'decisions',
+    key: (decision) => String(decision.time),
+    columns: [
+      { id: 'time', label: 'Time', format: date },
+      { id: 'text', label: 'Decision', fixed: false },
+    ],
+    empty: empty('The controller has made no decisions recently.'),
+  });
+  const pinned = table(page, {
+    id: 'pinned',
+    label: 'pinned queues',
+    columns: [
+      { id: 'vhost', label: 'Virtual host' },
+      { id: 'name', label: 'Name', show: (queue) => link(to.queue(queue.vhost, queue.name), queue.name) },
+      { id: 'sets', label: 'Broker sets', value: (queue) => queue.sets.join(', ') },
+    ],
+  });
+  return (/** @type {any} */ balance) => [
+    section('scheduling', 'Scheduling', [
+      facts([
+        ['Mode', MODES[balance.mode] ?? 'unknown'],
+        ['Waiting because', balance.waiting, 'Until this changes, the controller moves no queue for its load.'],
+      ]),
+      decisions.show([...balance.decisions].reverse()),
+    ]),
+    balance.pinned.length > 0 && section('pinned', 'Pinned queues', pinned.show(balance.pinned), { count: balance.pinned.length }),
+  ];
 }

@@ -1,0 +1,77 @@
+// A queue's partitions, and the notices that apply while one of them is in an unavailable broker set.
+import { h } from './dom.js';
+import { badge, facts, link, section } from './components.js';
+import { table } from './table.js';
+
+const PARTIAL = 'A partition is in an unavailable broker set, so its messages are not counted or their count is out of date.';
+
+/** @type {Record<string, string>} */
+const FAILOVER = {
+  ordered: 'a new partition takes the publishes, and delivers after the old one',
+  available: 'a new partition takes the publishes, and delivers at once',
+  wait: 'publishers wait until the broker set returns',
+};
+
+/** Marks a queue whose message counts are incomplete. @param {any} queue */
+export const partialBadge = (queue) => queue.counts_partial && badge('partial counts', 'warn', PARTIAL);
+
+/** Explains incomplete counts and held messages. @param {any} queue */
+export const partialNotice = (queue) =>
+  queue.counts_partial &&
+  h(
+    'p',
+    { role: 'status', 'data-testid': 'partial' },
+    h('strong', 'The message counts are partial. '),
+    PARTIAL,
+    queue.partitions?.some((/** @type {any} */ part) => part.held) && ' To keep the order, new messages are held until that set returns.',
+  );
+
+/**
+ * Create it once per visit. The result renders nothing for a queue that is not in a broker set.
+ * @param {import('./page.js').Page} page
+ */
+export function partitionsSection(page) {
+  const parts = table(page, {
+    id: 'partitions',
+    label: 'partitions',
+    search: false,
+    key: (part) => String(part.set),
+    columns: [
+      {
+        id: 'set',
+        label: 'Broker set',
+        show: (part) => (page.user.can('monitoring') ? link('#/sets', `set ${part.set}`) : `set ${part.set}`),
+      },
+      {
+        id: 'state',
+        label: 'State',
+        title:
+          'An active partition takes new messages. A draining one is removed when it is empty. An incoming one is about to become active',
+        show: (part) => [
+          badge(part.state),
+          !part.available && badge('unavailable', 'bad', 'Its broker set has no quorum.'),
+          part.held && badge('held', 'warn', 'It delivers when the older partitions have drained.'),
+        ],
+      },
+      { id: 'messages', label: 'Messages', number: true },
+    ],
+  });
+  return (/** @type {any} */ queue) =>
+    queue.partitions?.length > 0 &&
+    section(
+      'queue-partitions',
+      'Partitions',
+      [
+        parts.show(queue.partitions),
+        facts([
+          [
+            'Placement',
+            queue.pinned ? 'pinned by an operator' : 'automatic',
+            'The controller does not move a pinned queue for load or disk space. The command “leveret cluster release” removes the pin.',
+          ],
+          ['Failover', `${queue.failover}: ${FAILOVER[queue.failover]}`, 'What happens when its broker set loses its quorum.'],
+        ]),
+      ],
+      { count: queue.partitions.length },
+    );
+}
