@@ -1,5 +1,7 @@
 //! Six nodes on which the controller moves queues by itself: away from load, from full disks, and from a set without a quorum.
 
+mod views;
+
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -9,6 +9,7 @@
 
 mod findings;
 mod placement;
+mod scheduling;
 mod trends;
 
 use std::cmp::Reverse;
@@ -65,6 +66,7 @@ pub struct Doctor {
     /// Queue and channel behaviour over time.
     pub trends: Trends,
     placement: placement::PlacementWatch,
+    scheduling: scheduling::SchedulingWatch,
     last: Mutex<Option<Report>>,
 }
 
@@ -203,6 +205,7 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     let mut found = findings::cluster_findings(&facts);
     let watch = &api.doctor.placement;
     found.extend(watch.findings(cluster, nodes, layout, &facts.sets, threshold));
+    found.extend(api.doctor.scheduling.findings(cluster, &reports));
     let node_findings = reports
         .values()
         .filter_map(|reports| reports["findings"].as_array());
@@ -264,6 +267,7 @@ pub async fn local_report(api: &Api, request: &Value) -> Value {
         "leaders": leaders,
         "voters": voters,
         "findings": findings,
+        "held": scheduling::held_queues(cluster),
     })
 }
 
