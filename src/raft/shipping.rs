@@ -14,6 +14,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::stream;
@@ -29,6 +30,23 @@ use leveret_log::{LogError, Record};
 
 /// Frames that wait for the transport.
 const FRAMES_AHEAD: usize = if cfg!(feature = "sim") { 1 << 16 } else { 2 };
+
+/// The rate at which a replica is copied to a peer, so that the copy leaves disk and network to the clients. Backups have no limit.
+const PEER_BYTES_PER_SECOND: u64 = 100 << 20;
+
+/// Spaces out the frames of one snapshot.
+struct Pacer {
+    next: Instant,
+}
+
+impl Pacer {
+    /// Returns the time to wait before `bytes` are sent at `now`. Time during which nothing was sent does not allow a later burst.
+    fn delay(&mut self, bytes: usize, now: Instant) -> Duration {
+        let start = self.next.max(now);
+        self.next = start + Duration::from_micros(bytes as u64 * 1_000_000 / PEER_BYTES_PER_SECOND);
+        start - now
+    }
+}
 
 /// Prevents the deletion of old segments and pages, and the purging of entries after the snapshot.
 pub(super) struct SnapshotPin(Arc<GroupShared>, u64);
@@ -146,6 +164,9 @@ fn produce(
         durable,
         packer: SnapshotPacker::default(),
         out,
+        pacer: (state.is_none() && !cfg!(feature = "sim")).then(|| Pacer {
+            next: Instant::now(),
+        }),
     };
     match shipment.run(vote, state) {
         Ok(()) | Err(ShipError::ReceiverClosed) => {}
@@ -175,6 +196,7 @@ struct Shipment<'a> {
     durable: &'a DurableSnapshot,
     packer: SnapshotPacker,
     out: mpsc::Sender<PeerFrame>,
+    pacer: Option<Pacer>,
 }
 
 impl Shipment<'_> {
@@ -210,8 +232,12 @@ impl Shipment<'_> {
     }
 
     fn put(&mut self, item: &SnapshotPart) -> Result<(), ShipError> {
-        let out = self.out.clone();
-        self.packer.put(item, &mut |frame| send(&out, frame))
+        self.packer.put(item, &mut |frame: PeerFrame| {
+            if let Some(pacer) = &mut self.pacer {
+                std::thread::sleep(pacer.delay(frame.iter().map(Bytes::len).sum(), Instant::now()));
+            }
+            send(&self.out, frame)
+        })
     }
 
     fn send_records(&mut self) -> Result<(), ShipError> {
@@ -335,5 +361,20 @@ mod test {
         assert_eq!(unneeded.slots(20), Some(&[][..]));
         assert_eq!(unneeded.slots(22), Some(&[1..3][..]));
         assert_eq!(unneeded.slots(25), None);
+    }
+
+    #[test]
+    fn frames_are_paced_and_a_pause_earns_no_credit() {
+        let now = Instant::now();
+        let mut pacer = Pacer { next: now };
+        let mut delay = |millis| {
+            pacer
+                .delay(10 << 20, now + Duration::from_millis(millis))
+                .as_millis()
+        };
+        assert_eq!(
+            [0, 0, 150, 5_000, 5_000].map(&mut delay),
+            [0, 100, 50, 0, 100]
+        );
     }
 }

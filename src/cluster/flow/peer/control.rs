@@ -5,7 +5,7 @@ mod release;
 use bytes::{BufMut, Bytes};
 
 pub use self::release::ReleaseRequest;
-use crate::run::load::report::{ClusterLoad, Decision, LoadReport, Wire};
+use crate::run::load::report::{ClusterLoad, Decision, LoadCodec, LoadReport};
 use crate::run::neighbours::NodeIdentity;
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, NodeId, SetId};
@@ -307,7 +307,7 @@ impl PeerRequest {
                 }
             }
             32 => Self::Stats(Bytes::copy_from_slice(reader.blob()?)),
-            80 => Self::Load(Box::new(Wire::get(&mut reader)?)),
+            80 => Self::Load(Box::new(LoadCodec::get(&mut reader)?)),
             81 => Self::Release {
                 vhost: reader.text()?,
                 queue: reader.text()?,
@@ -415,7 +415,10 @@ impl PeerResponse {
             3 => Self::Text(reader.text()?),
             4 => Self::Refused(reader.text()?),
             32 => Self::Stats(Bytes::copy_from_slice(reader.blob()?)),
-            80 => Self::Load(Box::new(Wire::get(&mut reader)?), Wire::get(&mut reader)?),
+            80 => Self::Load(
+                Box::new(LoadCodec::get(&mut reader)?),
+                LoadCodec::get(&mut reader)?,
+            ),
             5 => Self::Acknowledged,
             6 => Self::Level(ClusterLevel(reader.u8()?)),
             7 => {

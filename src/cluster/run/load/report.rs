@@ -121,15 +121,15 @@ impl ClusterLoad {
 }
 
 /// A value in a load report or a summary.
-pub trait Wire: Sized {
+pub trait LoadCodec: Sized {
     fn put(&self, out: &mut Vec<u8>);
     fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated>;
 }
 
-/// Implements [`Wire`] for a type that is written as one varint.
+/// Implements [`LoadCodec`] for a type that is written as one varint.
 macro_rules! wire_number {
     ($($type:ty: $to:expr, $from:expr;)*) => {$(
-        impl Wire for $type {
+        impl LoadCodec for $type {
             fn put(&self, out: &mut Vec<u8>) {
                 let to: fn(Self) -> u64 = $to;
                 out.put_varint(to(*self));
@@ -153,16 +153,16 @@ wire_number! {
     SetId: |id| id.0.into(), |value| value.try_into().ok().map(SetId);
 }
 
-/// Implements [`Wire`] for structures, which are written as their fields in this order.
+/// Implements [`LoadCodec`] for structures, which are written as their fields in this order.
 macro_rules! wire_fields {
     ($($type:ty: $($field:ident),*;)*) => {$(
-        impl Wire for $type {
+        impl LoadCodec for $type {
             fn put(&self, out: &mut Vec<u8>) {
                 $(self.$field.put(out);)*
             }
 
             fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-                Ok(Self { $($field: Wire::get(reader)?),* })
+                Ok(Self { $($field: LoadCodec::get(reader)?),* })
             }
         }
     )*};
@@ -178,7 +178,7 @@ wire_fields! {
     ClusterLoad: mode, waiting, nodes, sets;
 }
 
-impl Wire for String {
+impl LoadCodec for String {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_blob(self.as_bytes());
     }
@@ -188,7 +188,7 @@ impl Wire for String {
     }
 }
 
-impl<A: Wire, B: Wire> Wire for (A, B) {
+impl<A: LoadCodec, B: LoadCodec> LoadCodec for (A, B) {
     fn put(&self, out: &mut Vec<u8>) {
         self.0.put(out);
         self.1.put(out);
@@ -199,7 +199,7 @@ impl<A: Wire, B: Wire> Wire for (A, B) {
     }
 }
 
-impl<T: Wire> Wire for Option<T> {
+impl<T: LoadCodec> LoadCodec for Option<T> {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_u8(u8::from(self.is_some()));
         if let Some(value) = self {
@@ -212,7 +212,7 @@ impl<T: Wire> Wire for Option<T> {
     }
 }
 
-impl<T: Wire> Wire for Vec<T> {
+impl<T: LoadCodec> LoadCodec for Vec<T> {
     fn put(&self, out: &mut Vec<u8>) {
         out.put_varint(self.len() as u64);
         for item in self {

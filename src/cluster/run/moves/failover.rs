@@ -110,7 +110,8 @@ impl Cluster {
                 let (count, members, names) =
                     (missing.len(), record.members.len(), self.names_of(missing));
                 format!(
-                    "marked set {set} as unavailable: it has had no leader for {seconds} s, and {count} of its {members} members are unreachable ({names})"
+                    "marked set {set} as unavailable: it has had no leader for {seconds} s, \
+                     and {count} of its {members} members are unreachable ({names})"
                 )
             } else {
                 format!("marked set {set} as available: it has a leader again")

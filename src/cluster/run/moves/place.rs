@@ -1,4 +1,5 @@
-//! A request of an operator or the scheduler to move, spread or gather a queue. A change that would break one of the queue's guarantees is refused.
+//! A request of an operator or the scheduler to move, spread or gather a queue.
+//! A change that would break one of the queue's guarantees is refused.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
