@@ -12,8 +12,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::amqp::Client;
 use crate::node::{NodeRequest, Services};
+use crate::plan::Scenario;
 use crate::world::{Phase, World};
-use crate::{backup, consumer, publisher, removals, sqs};
+use crate::{backup, consumer, operator, publisher, removals, sqs};
 
 /// The pause before a client retries.
 pub const RETRY_EVERY: Duration = Duration::from_millis(100);
@@ -26,6 +27,7 @@ pub async fn run_all(world: World) -> turmoil::Result {
     tokio::spawn(declare(world.clone()));
     if !world.plan.upgrades() {
         sqs::create_key(&world).await;
+        operator::put_policies(&world).await;
         let queues = world.plan.queues.len();
         while world.with(|state| state.history.declared.len()) < queues {
             sleep(RETRY_EVERY).await;
@@ -33,8 +35,16 @@ pub async fn run_all(world: World) -> turmoil::Result {
         world.enter(Phase::Load);
         tokio::spawn(backup::take(world.clone()));
     }
-    for at in 0..world.plan.max_nodes {
-        tokio::spawn(publisher::run(world.clone(), at));
+    if world.plan.scenario == Scenario::Scheduling {
+        for queue in 0..world.plan.dead_letter_queue() {
+            for _ in 0..publisher::PER_QUEUE {
+                tokio::spawn(publisher::run(world.clone(), world.any_node(), Some(queue)));
+            }
+        }
+    } else {
+        for at in 0..world.plan.max_nodes {
+            tokio::spawn(publisher::run(world.clone(), at, None));
+        }
     }
     for (index, queue) in world.plan.queues.iter().enumerate() {
         for _ in 0..CONSUMERS_PER_QUEUE {

@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::amqp::{Client, Incoming};
 use crate::clients::{RETRY_EVERY, connect, pause, wait_for_phase};
 use crate::history::{Delivery, MessageId};
+use crate::plan::Scenario;
 use crate::queues::Pace;
 use crate::world::{Phase, World};
 
@@ -91,7 +92,9 @@ impl Consumer {
                 () = sleep_until(done.unwrap_or_else(Instant::now)), if done.is_some() => {
                     self.settle();
                     // The check for overlapping deliveries requires consumers that read without delay.
-                    let may_stall = !self.world.plan.queues[self.queue].exclusive();
+                    // Stalls would also keep the load from being constant.
+                    let plan = &self.world.plan;
+                    let may_stall = !plan.queues[self.queue].exclusive() && plan.scenario != Scenario::Scheduling;
                     match self.world.random_in(0..400) {
                         _ if self.world.phase() != Phase::Load => {}
                         0 if may_stall => pause(&self.world, 1..1500).await,

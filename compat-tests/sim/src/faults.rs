@@ -20,6 +20,7 @@ pub enum Recovery {
     Release(usize, usize),
     Latency,
     Disk(usize),
+    DiskSpace(usize),
 }
 
 /// The active faults and their scheduled recoveries.
@@ -111,6 +112,7 @@ impl Faults {
             node.orders = None;
         });
         sim.crash(host(at));
+        self.recoveries.retain(|_, due| *due != Recovery::Start(at));
         self.world.with(|state| {
             let node = &mut state.nodes[at];
             node.disk = node.disk.crash();
@@ -137,6 +139,7 @@ impl Faults {
             Recovery::Release(a, b) => sim.release(host(a), host(b)),
             Recovery::Latency => sim.set_max_message_latency(Duration::from_millis(5)),
             Recovery::Disk(at) => self.world.with(|state| state.nodes[at].disk.clear_faults()),
+            Recovery::DiskSpace(at) => self.world.set_disk_used(at, 0),
         }
     }
 
@@ -154,7 +157,7 @@ impl Faults {
         let second = (first + 1 + self.world.random_in(0..count - 1)) % count;
         let (at, other) = (present[first as usize], present[second as usize]);
         let duration_ms = self.world.random_in(300..8000);
-        let kind = self.world.random_in(0..16);
+        let kind = self.world.random_in(0..18);
         self.world.note(&format!(
             "fault {kind} n{} n{} {duration_ms} ms",
             at + 1,
@@ -215,6 +218,11 @@ impl Faults {
                     state.history.clocks_jumped = true;
                 });
             }
+            16 | 17 => {
+                self.world
+                    .set_disk_used(at, self.world.pick(&[82, 90, 100, 100]));
+                self.schedule(duration_ms, Recovery::DiskSpace(at));
+            }
             _ => {}
         }
     }
@@ -240,17 +248,24 @@ impl Faults {
         }
     }
 
-    /// Takes several nodes down, or separates them from the others.
+    /// Begins an outage of random nodes.
     pub fn begin_outage(&mut self, sim: &mut Sim<'_>, outage: Outage) {
         let mut others = self.world.present();
         let mut victims = Vec::new();
         for _ in 0..outage.nodes {
             victims.push(others.remove(self.world.random_in(0..others.len() as u64) as usize));
         }
+        self.isolate(sim, &victims, outage);
+    }
+
+    /// Takes several nodes down, or separates them from the others.
+    pub fn isolate(&mut self, sim: &mut Sim<'_>, victims: &[usize], outage: Outage) {
+        let mut others = self.world.present();
+        others.retain(|at| !victims.contains(at));
         let names: Vec<String> = victims.iter().copied().map(host).collect();
         self.world.note(&format!("{outage:?} of {names:?}"));
         let duration_ms = outage.duration.as_millis() as u64;
-        for &at in &victims {
+        for &at in victims {
             if !outage.partition {
                 self.restart(sim, at, duration_ms);
                 continue;

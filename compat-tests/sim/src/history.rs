@@ -10,7 +10,6 @@ use std::time::Duration;
 use leveret::base::QueueId;
 
 use crate::plan::{DISCONNECTED_TIMEOUT, Plan};
-use crate::queues::DEAD;
 
 /// The broker's clock counts whole milliseconds, and simulated hosts differ by a tick.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(5);
@@ -187,14 +186,20 @@ impl History {
         record.queue = record.queue.min(queue);
     }
 
-    /// Records a confirm, and checks that the node which sent it also delivers.
-    pub fn confirmed(&mut self, at: usize, id: MessageId, now: Duration) -> Result<(), String> {
+    /// Records a confirm, and checks that the node which sent it also delivers, unless the queue `holds` new messages back.
+    pub fn confirmed(
+        &mut self,
+        at: usize,
+        id: MessageId,
+        holds: bool,
+        now: Duration,
+    ) -> Result<(), String> {
         if let Some(record) = self.records.get_mut(&id) {
             record.confirmed.get_or_insert(now);
         }
         let watched = self.watched.iter_mut();
         for (consumer, (_, confirms, since)) in watched.filter(|(_, one)| one.0 == (at, id.queue)) {
-            *confirms += 1;
+            *confirms = if holds { 0 } else { *confirms + 1 };
             if *confirms == CONFIRMS_WITHOUT_DELIVERY {
                 *since = now;
             }
@@ -272,7 +277,7 @@ impl History {
         let queue = &plan.queues[id.queue];
         if delivery.queue != id.queue {
             // A dead letter may arrive more than once and in any order.
-            return match delivery.queue == DEAD && queue.dead_letters() {
+            return match delivery.queue == plan.dead_letter_queue() && queue.dead_letters() {
                 true => Ok(()),
                 false => Err(format!(
                     "{id} came from {}",
@@ -318,7 +323,7 @@ impl History {
         let (id, record) = (delivery.id, &self.records[&delivery.id]);
         let queue = &self.plan.queues[id.queue];
         // A queue that may be spread keeps its order only while it stays in one set.
-        let unordered = queue.spread && moved;
+        let unordered = queue.may_lose_order() && moved;
         if unordered || record.attempts > 1 || !record.message.delay.is_zero() {
             return Ok(());
         }
@@ -328,14 +333,17 @@ impl History {
         sequence.newest = sequence.newest.max(record.published);
         if let Some(abandoned) = record.abandoned {
             let later = sequence.newest.saturating_sub(abandoned);
-            return match !queue.spread && later > DISCONNECTED_TIMEOUT {
+            return match !queue.may_lose_order() && later > DISCONNECTED_TIMEOUT {
                 true => Err(format!(
                     "abandoned send: {id} arrived behind a message published {later:?} after its sender gave up"
                 )),
                 false => Ok(()),
             };
         }
-        let publisher = (id.publisher, record.placement.filter(|_| queue.spread));
+        let publisher = (
+            id.publisher,
+            record.placement.filter(|_| queue.may_lose_order()),
+        );
         match sequence.numbers.insert(publisher, id.number) {
             Some(before) if before >= id.number => Err(format!(
                 "order: consumer {} received {id} after number {before}",

@@ -109,7 +109,7 @@ pub fn formed(world: &World) -> Result<(), String> {
         let replicas = cluster.sets().filter(|(set, _)| !set.is_local());
         let mut levels =
             replicas.filter_map(|(_, handle)| handle.with(|replica| replica.machine().level()));
-        if sets < world.plan.founders
+        if sets < world.plan.storage_founders
             || level < ClusterLevel::NEWEST
             || levels.any(|level| level < ClusterLevel::NEWEST)
         {
@@ -161,7 +161,7 @@ pub fn drained(world: &World) -> Result<(), String> {
 
 /// Checks that every publish was answered and every confirmed message was consumed.
 pub fn consumed(world: &World) -> Result<(), String> {
-    if let Some(at) = world.with(|state| state.busy.first().copied()) {
+    if let Some((at, _)) = world.with(|state| state.busy.first().copied()) {
         return Err(format!("n{} waits for confirms", at + 1));
     }
     let lost = world.with(|state| state.history.outstanding(Duration::MAX, Duration::MAX));

@@ -1,4 +1,4 @@
-//! A deterministic simulation of a cluster: one to ten nodes in one thread, with one seed and virtual time.
+//! A deterministic simulation of a cluster: one to fifty nodes in one thread, with one seed and virtual time.
 //!
 //! Each node runs the real broker without its listeners, with real Raft groups and real logs, over tonic on turmoil's network and over a
 //! disk in memory. The seed chooses the cluster and its queues ([`plan`]). AMQP and SQS [`clients`] then work while [`faults`] occur and an
@@ -9,6 +9,8 @@
 //!   seed controls the process-wide RNG.
 //! - `SIM_SECONDS` is the duration of the load and the faults (20).
 //! - `SIM_TRACE=1` prints every event, and `SIM_LOG=leveret=debug` prints the nodes' logs.
+//! - `SIM_NODES` overrides the number of nodes in the scheduling scenario.
+//! - `SIM_IDLE=1` only measures the traffic between nodes that have default settings and no clients.
 //! - `SIM_KEEP` overrides the number of log bytes that are kept behind a snapshot.
 //!
 //! The simulation does not cover real sockets, TLS, initial peer discovery or older binaries.
@@ -24,6 +26,7 @@ mod invariants;
 mod net;
 mod node;
 mod operator;
+mod placement;
 mod plan;
 mod publisher;
 mod queues;

@@ -4,7 +4,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use futures_util::{Stream, stream};
@@ -14,6 +14,11 @@ use turmoil::net::{TcpListener, TcpStream};
 
 /// The inter-node port of every node.
 pub const PORT: u16 = 25672;
+
+/// The number of writes to all inter-node connections. Each is one packet in the simulated network.
+pub static PACKETS: AtomicU64 = AtomicU64::new(0);
+/// The bytes in those packets.
+pub static BYTES: AtomicU64 = AtomicU64::new(0);
 
 struct KillableStream {
     stream: TcpStream,
@@ -47,7 +52,10 @@ impl AsyncWrite for KillableStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.check_alive()?;
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        let written = std::task::ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
+        PACKETS.fetch_add(1, Ordering::Relaxed);
+        BYTES.fetch_add(written as u64, Ordering::Relaxed);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use leveret::base::{Clock, Millis, NodeId, PipeId, SetId, WallClock};
-use leveret::broker::alarm::Alarms;
+use leveret::broker::alarm::{self, Alarms};
 use leveret::broker::tls::NameFrom;
 use leveret::broker::{
     self, AccessConfig, AmqpServer, AmqpSettings, Broker, DirectClient, NodeOptions, ObjectLimits,
@@ -15,7 +15,8 @@ use leveret::broker::{
 };
 use leveret::cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity};
 use leveret::cluster::{
-    self, Candidate, Cluster, ClusterOptions, FailureTimeouts, Membership, UpgradeOptions,
+    self, Candidate, Cluster, ClusterOptions, FailureTimeouts, Membership, NodeResources,
+    UpgradeOptions,
 };
 use leveret::http::QueueApi;
 use leveret::log::LogOptions;
@@ -28,7 +29,7 @@ use leveret::rt::Supervisor;
 use leveret::session::{MessageInterceptors, SessionConfig};
 use tokio::sync::mpsc;
 
-use crate::plan::DISCONNECTED_TIMEOUT;
+use crate::plan::{DISCONNECTED_TIMEOUT, Plan};
 use crate::world::{Exit, World};
 use crate::{disk, net};
 
@@ -36,6 +37,7 @@ pub const DATA_DIR: &str = "/data";
 /// The wall clock at the start of a run: 01:00 UTC on [`EPOCH_DAY`].
 const EPOCH_MS: i64 = 1_700_010_000_000;
 const EPOCH_DAY: &str = "20231115";
+const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The parts of a node that answer requests without an AMQP connection.
 #[derive(Clone)]
@@ -78,9 +80,9 @@ pub fn address(at: usize) -> String {
 }
 
 /// Returns the membership of one of the founding nodes.
-pub fn founder(at: usize, founders: usize) -> Membership {
-    let nodes = (0..founders).map(|at| NodeRecord {
-        id: NodeId(at as u64 + 1),
+pub fn founder(at: usize, plan: &Plan) -> Membership {
+    let nodes = (0..plan.founders).map(|at| NodeRecord {
+        id: plan.founder_id(at),
         name: name(at),
         address: address(at),
         token: at as u64 + 1,
@@ -88,7 +90,7 @@ pub fn founder(at: usize, founders: usize) -> Membership {
         state: NodeState::Active,
     });
     let formation: Formation = cluster::initial_formation(nodes.collect());
-    let node = NodeId(at as u64 + 1);
+    let node = plan.founder_id(at);
     Membership { node, formation }
 }
 
@@ -138,6 +140,12 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
     let amqp = AmqpServer::new(Arc::clone(&node), AmqpSettings::default());
     let dead_letters = broker::run_set_effects(Arc::clone(&node), effects);
     supervisor.spawn_cancellable("dead letters", dead_letters);
+    let alarms = alarm::follow_cluster(Arc::clone(&cluster), Arc::clone(&node.alarms));
+    supervisor.spawn_cancellable("alarms", alarms);
+    supervisor.spawn_cancellable(
+        "disk use",
+        report_disk(world.clone(), at, Arc::clone(&node.alarms)),
+    );
     let services = Services {
         queues: QueueApi::simulated(&node, leveret::http::simulated_services(&node)),
         node: Arc::clone(&node),
@@ -170,6 +178,20 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
             }
             None => std::future::pending().await,
         }
+    }
+}
+
+/// Reports the node's disk use as the world sets it. It does not depend on the bytes that are stored.
+async fn report_disk(world: World, at: usize, alarms: Arc<Alarms>) {
+    loop {
+        let used = world.with(|state| state.nodes[at].disk_used);
+        alarms.set_own(NodeResources {
+            disk_used: used,
+            disk_free: u64::from(100 - used) << 30,
+            disk_alarm: used == 100,
+            ..NodeResources::default()
+        });
+        tokio::time::sleep(MEASURE_INTERVAL).await;
     }
 }
 
@@ -286,8 +308,8 @@ async fn enter_cluster(
             leases: DISCONNECTED_TIMEOUT,
             replicas: world.plan.replace_after,
         },
-        profile: leveret::model::topology::NodeProfile::default(),
-        balance: cluster::BalanceOptions::default(),
+        profile: world.plan.profile(at),
+        balance: world.plan.balance,
         upgrades: UpgradeOptions {
             supported: knows,
             delay: Duration::from_secs(3),

@@ -1,5 +1,5 @@
-//! Operator actions during a run, chosen by the seed. Queues are moved, spread, gathered, rewound and paused. Nodes join, lose their
-//! disks, are forgotten and are upgraded.
+//! Operator actions during a run, chosen by the seed. Queues are moved, spread, gathered, released, rewound and paused. Nodes join, lose
+//! their disks, are forgotten, leave for good and are upgraded.
 //!
 //! Membership changes happen one at a time, and only while all nodes are up and every broker set is fully replicated, because three
 //! replicas tolerate only one lost disk. Transient faults are in [`crate::faults`].
@@ -19,8 +19,9 @@ use leveret::model::topology::{
 };
 use turmoil::Sim;
 
+use crate::clients::{RETRY_EVERY, request};
 use crate::faults::{Faults, Recovery};
-use crate::node::{self, NodeRequest};
+use crate::node::{self, NodeRequest, Services};
 use crate::plan::Scenario;
 use crate::queues::{Queue, REWIND_MS};
 use crate::world::World;
@@ -59,6 +60,12 @@ impl Operator {
     pub fn maybe_act(&mut self, sim: &mut Sim<'_>, faults: &mut Faults) {
         if self.world.random_in(0..1000) < self.moves {
             self.move_queue();
+        }
+        if self.world.random_in(0..1000) < self.moves {
+            self.command(PeerRequest::Release {
+                vhost: "/".to_owned(),
+                queue: self.any_queue().name.clone(),
+            });
         }
         if self.world.random_in(0..1000) < self.rewinds {
             self.rewind();
@@ -166,17 +173,22 @@ impl Operator {
 
     fn move_queue(&self) {
         let queue = self.any_queue();
-        let sets = serving(&self.world).first().map_or(1, |cluster| {
-            cluster.topology.read(|topology| topology.sets().count())
+        let ids = serving(&self.world).first().map(|cluster| {
+            cluster
+                .topology
+                .read(|topology| topology.sets().map(|set| set.id).collect())
         });
-        let sets = sets.max(1) as u64;
+        let ids = ids
+            .filter(|ids: &Vec<SetId>| !ids.is_empty())
+            .unwrap_or(vec![SetId(1)]);
+        let sets = ids.len() as u64;
         let first = self.world.random_in(0..sets);
         // Usually move the queue to one broker set. Sometimes spread it, or let the cluster choose.
         let count = match queue.spread || queue.refuses_spread() {
             true => self.world.pick(&[1, 1, 1, 2, 3]).min(sets),
             false => 1,
         };
-        let named = (0..count).map(|nth| SetId(((first + nth) % sets) as u32 + 1));
+        let named = (0..count).map(|nth| ids[((first + nth) % sets) as usize]);
         let sets = match self.world.random_in(0..4) {
             0 => Vec::new(),
             _ => named.collect(),
@@ -215,7 +227,8 @@ impl Operator {
             (0..3, Some(new)) => {
                 self.world.note(&format!("n{} joins", new + 1));
                 self.world.with(|state| state.nodes[new].present = true);
-                faults.restart(sim, new, 0);
+                faults.stop(sim, new);
+                faults.schedule(0, Recovery::Start(new));
             }
             (3 | 4, _) => {
                 self.world.note(&format!("n{} loses its disk", at + 1));
@@ -249,14 +262,19 @@ impl Operator {
     }
 
     fn forget(&self, at: usize) {
-        self.world.with(|state| state.nodes[at].forgotten = true);
+        let may_depart = storage_nodes(&self.world) > self.world.plan.replicas + 1;
+        let departs = may_depart && self.world.pick(&[false, true]);
+        self.world.with(|state| {
+            let node = &mut state.nodes[at];
+            (node.forgotten, node.departs) = (true, departs);
+        });
         self.command(PeerRequest::Forget {
             node: node::name(at),
         });
     }
 
-    /// Schedules an empty disk for each node that has been removed from the cluster.
-    pub fn replace_removed_nodes(&mut self, faults: &mut Faults) {
+    /// Schedules an empty disk for each node that has been removed from the cluster, unless it leaves for good.
+    pub fn replace_removed_nodes(&mut self, sim: &mut Sim<'_>, faults: &mut Faults) {
         let clusters = serving(&self.world);
         for at in self.world.present() {
             let (id, renews) = self.world.with(|state| {
@@ -271,7 +289,17 @@ impl Operator {
             };
             let left =
                 |cluster: &Arc<Cluster>| cluster.topology.read(|topology| topology.has_left(id));
-            if clusters.iter().any(left) {
+            if !clusters.iter().any(left) {
+                continue;
+            }
+            if self
+                .world
+                .with(|state| std::mem::take(&mut state.nodes[at].departs))
+            {
+                faults.stop(sim, at);
+                self.world.replace_disk(at);
+                self.world.with(|state| state.nodes[at].present = false);
+            } else {
                 self.world
                     .with(|state| state.nodes[at].awaits_empty_disk = true);
                 let down_ms = self.world.random_in(100..4000);
@@ -283,6 +311,11 @@ impl Operator {
 
 fn serving(world: &World) -> Vec<Arc<Cluster>> {
     world.serving().into_iter().map(|node| node.1).collect()
+}
+
+fn storage_nodes(world: &World) -> usize {
+    let present = world.present().into_iter();
+    present.filter(|at| world.plan.is_storage(*at)).count()
 }
 
 /// Keeps a node busy with consistent reads of the topology. Each is a command in the node's name, which may be applied after the
@@ -302,10 +335,43 @@ async fn put_rewind_policy(direct: &DirectClient) -> Result<(), BrokerError> {
     for key in ["rewind", "deduplication"] {
         definition.insert(key.into(), AMQPValue::LongUInt(REWIND_MS));
     }
+    put_policy(direct, "past", String::new(), definition).await
+}
+
+/// Sets `max-parts` and `failover` for the queues that have them.
+pub async fn put_policies(world: &World) {
+    for queue in &world.plan.queues {
+        let mut definition = FieldTable::default();
+        if let Some(parts) = queue.max_parts {
+            definition.insert("max-parts".into(), AMQPValue::LongUInt(parts));
+        }
+        if let Some(mode) = queue.failover {
+            definition.insert("failover".into(), AMQPValue::LongString(mode.into()));
+        }
+        while queue.max_parts.is_some() || queue.failover.is_some() {
+            let (name, definition) = (queue.name.clone(), definition.clone());
+            let put = |services: Services| async move {
+                put_policy(&services.direct(), &name, format!("^{name}$"), definition).await
+            };
+            match request(world, 0, Duration::from_secs(2), put).await {
+                Some(Ok(())) => break,
+                refused => world.note(&format!("the policy of {}: {refused:?}", queue.name)),
+            }
+            tokio::time::sleep(RETRY_EVERY).await;
+        }
+    }
+}
+
+async fn put_policy(
+    direct: &DirectClient,
+    name: &str,
+    pattern: String,
+    definition: FieldTable,
+) -> Result<(), BrokerError> {
     let policy = Policy {
         vhost: "/".to_owned(),
-        name: "past".to_owned(),
-        pattern: Pattern::new(String::new()),
+        name: name.to_owned(),
+        pattern: Pattern::new(pattern),
         apply_to: ApplyTo::Queues,
         priority: 0,
         definition,
@@ -355,7 +421,7 @@ fn is_stable(world: &World) -> bool {
                     .filter(|group| id == set.id && group.is_leader());
                 leader.is_some_and(|group| {
                     let members = group.members();
-                    set.members.len() == present.min(3)
+                    set.members.len() >= storage_nodes(world).min(world.plan.replicas)
                         && members.voters.keys().eq(set.members.iter())
                 })
             })

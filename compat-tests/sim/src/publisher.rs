@@ -1,4 +1,4 @@
-//! The AMQP publisher of a node. It publishes to all queues with confirms.
+//! An AMQP publisher with confirms. It publishes either bursts to all queues, or at a constant rate to one queue.
 //!
 //! After a nack or a lost connection it sends the same message again. To a queue with deduplication it also repeats messages that
 //! were confirmed long before.
@@ -9,10 +9,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::amqp::{Client, Field, Incoming};
-use crate::clients::{RETRY_EVERY, connect};
+use crate::clients::{RETRY_EVERY, connect, pause};
 use crate::history::{Message, MessageId};
-use crate::queues::LIVE;
-use crate::world::{Phase, World};
+use crate::plan::Scenario;
+use crate::world::{Phase, SteadyPublisher, World};
 
 /// Maximum number of unconfirmed messages per publisher.
 const WINDOW: usize = 100;
@@ -22,6 +22,10 @@ const RETRY_AFTER: Duration = Duration::from_millis(300);
 /// A queue gets no new messages while this many wait for a retry.
 const RETRIES_PER_QUEUE: usize = 5;
 const GROUPS: u64 = 4;
+/// The number of publishers to each queue in the scheduling scenario.
+pub const PER_QUEUE: u64 = 2;
+/// The messages per second that they send to a queue outside the hot spot.
+const BASE_RATE: u64 = 6;
 
 /// Makes a message with the features of its queue.
 pub fn compose(world: &World, id: MessageId) -> Message {
@@ -34,13 +38,22 @@ pub fn compose(world: &World, id: MessageId) -> Message {
             false => 0,
         },
         delay: Duration::from_millis(if delayed { world.random_in(1..1500) } else { 0 }),
-        size: world.random_in(32..2000) as usize,
+        // Leaders follow the bytes that clients send, so constant load needs a constant size.
+        size: match world.plan.scenario {
+            Scenario::Scheduling if queue.parts_allowed() > 1 => 100,
+            Scenario::Scheduling => 1200,
+            _ => world.random_in(32..2000) as usize,
+        },
     }
 }
 
 struct Publisher {
     world: World,
     at: usize,
+    /// Identifies the publisher across its connections.
+    id: u64,
+    /// Its only queue, if it publishes at a constant rate.
+    queue: Option<usize>,
     /// Unconfirmed messages and their attempts so far, by delivery tag.
     pending: BTreeMap<u64, (Message, u32)>,
     /// Messages to send again, with their attempts so far and the time of the next.
@@ -51,8 +64,11 @@ struct Publisher {
     tag: u64,
 }
 
-pub async fn run(world: World, at: usize) {
+pub async fn run(world: World, at: usize, queue: Option<usize>) {
+    let id = world.client();
     let mut publisher = Publisher {
+        id,
+        queue,
         world: world.clone(),
         at,
         pending: BTreeMap::new(),
@@ -60,6 +76,10 @@ pub async fn run(world: World, at: usize) {
         confirmed: Vec::new(),
         tag: 0,
     };
+    publisher.note_progress();
+    if queue.is_some() {
+        pause(&world, 0..1000 * PER_QUEUE / BASE_RATE).await;
+    }
     while world.phase() < Phase::Restoring {
         if let Some(mut client) = connect(&world, at, usize::MAX).await
             && client.enable_confirms().await.is_some()
@@ -69,7 +89,7 @@ pub async fn run(world: World, at: usize) {
         for (message, attempts) in std::mem::take(&mut publisher.pending).into_values() {
             publisher.retry_later(message, attempts);
         }
-        world.with(|state| state.busy.remove(&at));
+        world.with(|state| state.busy.remove(&(at, id)));
         sleep(RETRY_EVERY).await;
     }
 }
@@ -93,9 +113,7 @@ impl Publisher {
                     None => return,
                 },
                 () = sleep_until(next) => {
-                    // The load of the whole cluster does not depend on its size.
-                    let wait = world.random_in(1..25 * world.plan.founders as u64);
-                    next = Instant::now() + Duration::from_millis(wait);
+                    next = Instant::now() + self.interval();
                     self.retry(client);
                     if world.phase() == Phase::Load && self.pending.len() < WINDOW {
                         self.burst(client, publisher, &mut number);
@@ -104,21 +122,53 @@ impl Publisher {
             }
             let busy = !self.pending.is_empty() || !self.retries.is_empty();
             world.with(|state| match busy {
-                true => state.busy.insert(self.at),
-                false => state.busy.remove(&self.at),
+                true => state.busy.insert((self.at, self.id)),
+                false => state.busy.remove(&(self.at, self.id)),
             });
+        }
+    }
+
+    fn interval(&self) -> Duration {
+        let world = &self.world;
+        Duration::from_millis(match self.queue {
+            Some(queue) => {
+                let hot = world.with(|state| state.hot.get(&queue).copied());
+                1000 * PER_QUEUE / hot.unwrap_or(BASE_RATE)
+            }
+            // The load of the whole cluster does not depend on its size.
+            None => world.random_in(1..25 * world.plan.founders as u64),
+        })
+    }
+
+    fn note_progress(&self) {
+        if let Some(queue) = self.queue {
+            let (at, confirmed) = (self.at, self.world.now());
+            let publisher = SteadyPublisher {
+                at,
+                queue,
+                confirmed,
+            };
+            self.world
+                .with(|state| state.publishers.insert(self.id, publisher));
         }
     }
 
     /// Publishes a few new messages to one queue, and sometimes repeats a confirmed one.
     fn burst(&mut self, client: &Client, publisher: u64, number: &mut u64) {
-        let queue = self.world.random_in(0..LIVE as u64) as usize;
+        let live = self.world.plan.dead_letter_queue() as u64;
+        let (queue, count) = match self.queue {
+            Some(queue) => (queue, 1),
+            None => (
+                self.world.random_in(0..live) as usize,
+                self.world.random_in(1..6),
+            ),
+        };
         let waiting = self
             .retries
             .iter()
             .filter(|retry| retry.0.id.queue == queue);
         if waiting.count() < RETRIES_PER_QUEUE {
-            for _ in 0..self.world.random_in(1..6) {
+            for _ in 0..count {
                 *number += 1;
                 let id = MessageId {
                     publisher,
@@ -181,6 +231,7 @@ impl Publisher {
                 continue;
             }
             self.world.confirmed(self.at, message.id);
+            self.note_progress();
             if self.world.plan.queues[message.id.queue].deduplication {
                 self.confirmed.push(message);
             }

@@ -4,11 +4,10 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use crate::amqp::Field;
+use crate::plan::pick;
 
-/// Number of queues that clients publish to.
-pub const LIVE: usize = 4;
-/// Index of the queue that receives dead letters.
-pub const DEAD: usize = LIVE;
+/// Number of queues that clients publish to, except in the scheduling scenario.
+const LIVE: usize = 4;
 const DEAD_NAME: &str = "dead";
 /// Time for which a queue with `x-rewind` keeps consumed messages. A move of such a queue takes at least as long.
 pub const REWIND_MS: u32 = 3_000;
@@ -56,6 +55,10 @@ pub struct Queue {
     pub sqs_only: bool,
     /// Operators may spread the queue over several broker sets, which gives up its order.
     pub spread: bool,
+    /// The policy key `max-parts`, which lets the controller spread the queue.
+    pub max_parts: Option<u32>,
+    /// The policy key `failover`.
+    pub failover: Option<&'static str>,
     /// Clients purge the queue and take messages with destructive gets.
     pub purges: bool,
     /// Clients delete the queue and declare it again.
@@ -84,6 +87,40 @@ impl Queue {
     /// Whether a spread would break one of the queue's guarantees, so that the broker must refuse it.
     pub fn refuses_spread(&self) -> bool {
         self.exclusive() || self.deduplication || self.rewind || self.limit.is_some()
+    }
+
+    /// The number of sets over which the controller may spread the queue.
+    pub fn parts_allowed(&self) -> usize {
+        let allowed = self.max_parts.filter(|_| !self.refuses_spread());
+        allowed.unwrap_or(1) as usize
+    }
+
+    /// Whether the controller can move the queue while it has messages.
+    pub fn movable(&self) -> bool {
+        !self.groups && !self.rewind && self.limit.is_none() && !(self.single_active && self.delays)
+    }
+
+    /// Whether the queue gets a new partition when its set has lost its quorum.
+    pub fn fails_over(&self) -> bool {
+        self.movable() && !self.deduplication && self.failover != Some("wait")
+    }
+
+    /// Whether that partition delivers before the old one has returned.
+    pub fn stays_available(&self) -> bool {
+        let by_policy = self
+            .failover
+            .map_or(self.max_parts.is_some(), |mode| mode == "available");
+        by_policy && !self.refuses_spread()
+    }
+
+    /// Whether an operator or a policy may give up the queue's order.
+    pub fn may_lose_order(&self) -> bool {
+        self.spread || self.parts_allowed() > 1 || self.stays_available()
+    }
+
+    /// Whether the queue accepts and delivers all messages of a hot spot.
+    pub fn takes_any_load(&self) -> bool {
+        self.pace == Pace::Fast && self.limit.is_none() && !self.groups
     }
 
     pub fn arguments(&self) -> Vec<(&'static str, Field)> {
@@ -140,7 +177,57 @@ pub fn choose(rng: &mut StdRng, first_level: bool) -> Vec<Queue> {
         pace: [Pace::Fast, Pace::Idle][rng.random_range(0..2_usize)],
         ..Queue::default()
     });
+    for queue in queues.iter_mut().filter(|_| !first_level) {
+        choose_policy(rng, queue);
+    }
     queues
+}
+
+/// Chooses two queues for each broker set. Most have one feature, so that most can move. The first may be spread.
+pub fn choose_for_scheduling(rng: &mut StdRng, sets: usize) -> Vec<Queue> {
+    let mut queues = vec![Queue {
+        name: "q1".to_owned(),
+        sqs: true,
+        max_parts: Some(3),
+        ..Queue::default()
+    }];
+    for number in 2..=2 * sets {
+        let mut queue = Queue {
+            name: format!("q{number}"),
+            pace: pick(rng, &[Pace::Fast, Pace::Fast, Pace::Fast, Pace::Slow]),
+            ..Queue::default()
+        };
+        for _ in 0..pick(rng, &[1, 1, 2]) {
+            match rng.random_range(0..12) {
+                0 | 1 => queue.single_active = true,
+                2 | 3 => queue.deduplication = true,
+                4 => queue.delays = true,
+                5 => queue.groups = !queue.rewind,
+                6 => queue.rewind = !queue.groups,
+                7 => queue.limit = Some(Limit::RejectPublish(rng.random_range(10..30))),
+                8 => (queue.rejects, queue.at_least_once) = (true, rng.random()),
+                _ => {}
+            }
+        }
+        choose_policy(rng, &mut queue);
+        queues.push(queue);
+    }
+    queues.push(Queue {
+        name: DEAD_NAME.to_owned(),
+        ..Queue::default()
+    });
+    queues
+}
+
+/// Queues whose features rule out spreading or failover get these policies too.
+fn choose_policy(rng: &mut StdRng, queue: &mut Queue) {
+    queue.max_parts = pick(rng, &[None, None, None, Some(2), Some(3)]);
+    queue.failover = match rng.random_range(0..10) {
+        0 => Some("wait"),
+        1 => Some("ordered"),
+        2 | 3 => Some("available"),
+        _ => None,
+    };
 }
 
 fn combine(rng: &mut StdRng, number: usize, first_level: bool) -> Queue {

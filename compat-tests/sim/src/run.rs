@@ -1,5 +1,8 @@
 //! Takes one run through its phases: forming, load with faults, draining, and restoring the backups.
 
+mod events;
+
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use turmoil::Sim;
@@ -8,9 +11,10 @@ use crate::faults::{Faults, Recovery};
 use crate::invariants::{self, InvariantChecker};
 use crate::node::{self, LogSettings};
 use crate::operator::Operator;
+use crate::placement::{self, PlacementChecker};
 use crate::plan::Scenario;
 use crate::world::{Phase, World};
-use crate::{clients, env_number};
+use crate::{clients, env_number, net};
 
 const TICK: Duration = Duration::from_millis(1);
 /// Ticks between two decisions of the faults and the operator.
@@ -26,6 +30,7 @@ struct Run<'a> {
     faults: Faults,
     operator: Operator,
     checker: InvariantChecker,
+    placement: PlacementChecker,
 }
 
 /// Returns the violation that ended the run. Other violations are recorded in the world.
@@ -37,9 +42,16 @@ pub fn run(world: &World) -> Result<(), String> {
         faults: Faults::new(world),
         operator: Operator::new(world),
         checker: InvariantChecker::default(),
+        placement: PlacementChecker::default(),
     };
+    if world.plan.idle {
+        return run.measure_idle_traffic();
+    }
     run.form()?;
-    run.load()?;
+    match world.plan.scenario {
+        Scenario::Scheduling => run.run_events()?,
+        _ => run.load()?,
+    }
     run.drain()?;
     run.restore()
 }
@@ -103,7 +115,9 @@ impl Run<'_> {
                 self.checker.check_states(world);
             }
             self.checker.check_members(world);
-            self.operator.replace_removed_nodes(&mut self.faults);
+            self.placement.check(world);
+            self.operator
+                .replace_removed_nodes(&mut self.sim, &mut self.faults);
         }
         self.operator.maybe_resume();
         Ok(())
@@ -123,6 +137,29 @@ impl Run<'_> {
                 return checked;
             }
         }
+    }
+
+    fn run_for(&mut self, duration: Duration) -> Result<(), String> {
+        let end = self.world.now() + duration;
+        while self.world.now() < end {
+            self.round()?;
+        }
+        Ok(())
+    }
+
+    fn measure_idle_traffic(&mut self) -> Result<(), String> {
+        self.run_until(DEADLINE, |world| {
+            invariants::formed(world).and_then(|()| placement::settled(world))
+        })?;
+        let period = self.world.plan.load;
+        self.run_for(period)?;
+        let take = || [&net::PACKETS, &net::BYTES].map(|total| total.swap(0, Ordering::Relaxed));
+        take();
+        self.run_for(period)?;
+        let [packets, bytes] =
+            take().map(|total| total / self.world.plan.founders as u64 / period.as_secs());
+        println!("an idle node sends {packets} packets and {bytes} bytes per second");
+        Ok(())
     }
 
     fn form(&mut self) -> Result<(), String> {
@@ -163,6 +200,8 @@ impl Run<'_> {
         self.run_until(LOSS_DEADLINE, |world| {
             invariants::drained(world).and_then(|()| invariants::consumed(world))
         })?;
+        let settled = self.run_until(DEADLINE, placement::settled);
+        settled.map_err(|reason| format!("not settled: {reason}"))?;
         self.checker.check_states(&self.world);
         Ok(())
     }

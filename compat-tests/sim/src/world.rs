@@ -3,12 +3,12 @@
 //! One lock protects everything, because there is one thread. Every event goes into a running hash, the trace. Two runs of a
 //! seed must end with the same trace.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use leveret::base::{ClusterLevel, Digest, QueueId, SetId};
+use leveret::base::{ClusterLevel, Digest, NodeId, QueueId, SetId};
 use leveret::cluster::{Cluster, Membership};
 use leveret::log::faulty_disk::FaultyDisk;
 use leveret::model::topology::Topology;
@@ -21,7 +21,6 @@ use crate::backup::Backup;
 use crate::history::{Attempt, Delivery, History, Message, MessageId, Placement};
 use crate::node::{self, NodeRequest};
 use crate::plan::Plan;
-use crate::queues::DEAD;
 
 /// One node, whether it runs or not.
 pub struct Node {
@@ -32,6 +31,10 @@ pub struct Node {
     pub awaits_empty_disk: bool,
     /// An operator has asked the cluster to forget it, so it may exit.
     pub forgotten: bool,
+    /// It does not return after it has been forgotten.
+    pub departs: bool,
+    /// The used share of its disk that it reports, in percent. At 100 it raises the disk alarm.
+    pub disk_used: u8,
     /// Its disk was made to return errors since it started, so it may exit.
     pub disk_fault: bool,
     /// The highest feature level that it supports.
@@ -104,12 +107,27 @@ pub struct Counts {
     pub rewound: u64,
     /// Pauses that reached every partition.
     pub pauses: u64,
+    /// Decisions of the controller: moves by load, spreads, failovers, and moves by disk space.
+    pub load_moves: u64,
+    pub spreads: u64,
+    pub failovers: u64,
+    pub disk_moves: u64,
+    pub retired_sets: u64,
     pub joins: u64,
     pub faults: u64,
     pub crashes: u64,
     pub exits: u64,
     pub leaders: u64,
     pub compared: u64,
+}
+
+/// A publisher that publishes to one queue at a constant rate.
+#[derive(Clone, Copy, Debug)]
+pub struct SteadyPublisher {
+    pub at: usize,
+    pub queue: usize,
+    /// The time of its last confirm.
+    pub confirmed: Duration,
 }
 
 pub struct State {
@@ -129,8 +147,13 @@ pub struct State {
     clients: u64,
     pub violations: Vec<String>,
     pub counts: Counts,
-    /// Nodes whose AMQP publisher still waits for confirms.
-    pub busy: BTreeSet<usize>,
+    /// The AMQP publishers that still wait for confirms: their node and their number.
+    pub busy: BTreeSet<(usize, u64)>,
+    pub publishers: BTreeMap<u64, SteadyPublisher>,
+    /// The queues of the hot spot, with their messages per second.
+    pub hot: BTreeMap<usize, u64>,
+    /// The time and the text of the controller's last decision or change to a broker set.
+    pub last_decision: (Duration, String),
     rng: StdRng,
     digest: u64,
     pub now: Duration,
@@ -155,6 +178,8 @@ impl World {
             present: at < plan.founders,
             awaits_empty_disk: false,
             forgotten: false,
+            departs: false,
+            disk_used: 0,
             disk_fault: false,
             max_level: match plan.upgrades() && at < plan.founders && rng.random_range(0..3) > 0 {
                 true => old,
@@ -162,7 +187,7 @@ impl World {
             },
             incarnation: 0,
             token: at as u64 + 1,
-            membership: (at < plan.founders).then(|| node::founder(at, plan.founders)),
+            membership: (at < plan.founders).then(|| node::founder(at, &plan)),
             orders: None,
             dead: Arc::default(),
             exited: false,
@@ -186,6 +211,9 @@ impl World {
             violations: Vec::new(),
             counts: Counts::default(),
             busy: BTreeSet::new(),
+            publishers: BTreeMap::new(),
+            hot: BTreeMap::new(),
+            last_decision: Default::default(),
             rng,
             digest: 0,
             now: Duration::ZERO,
@@ -284,6 +312,17 @@ impl World {
         self.pick(&self.present())
     }
 
+    /// Returns the index of the node that has this ID now.
+    pub fn index_of(&self, id: NodeId) -> Option<usize> {
+        let has_id = |node: &Node| node.membership.as_ref().is_some_and(|one| one.node == id);
+        self.with(|state| state.nodes.iter().position(has_id))
+    }
+
+    pub fn set_disk_used(&self, at: usize, used: u8) {
+        self.note(&format!("the disk of n{} is {used} % full", at + 1));
+        self.with(|state| state.nodes[at].disk_used = used);
+    }
+
     /// The cluster as a node sees it, if the node serves.
     pub fn cluster(&self, at: usize) -> Option<Arc<Cluster>> {
         self.with(|state| state.nodes[at].cluster.upgrade())
@@ -329,6 +368,17 @@ impl World {
         })
     }
 
+    /// Whether a queue may hold new messages back until an older partition has delivered its backlog.
+    fn holds_messages(&self, at: usize, queue: usize) -> Option<bool> {
+        let queue = &self.plan.queues[queue];
+        self.cluster(at)?.topology.read(|topology| {
+            let record = topology.queue("/", &queue.name)?;
+            let lost = record.sets().filter(|set| topology.is_unavailable(*set));
+            let failed_over_once = record.parts.len() == 2 && lost.count() == 1;
+            Some(record.is_moving() && !(queue.stays_available() && failed_over_once))
+        })
+    }
+
     /// Numbers a new publisher or consumer.
     pub fn client(&self) -> u64 {
         let mut state = self.state.lock();
@@ -348,7 +398,9 @@ impl World {
         // A dead letter is dropped while its target queue does not exist.
         let is_declared = |queue| self.with(|state| state.history.declared.contains(&queue));
         let has_target = !self.plan.queues[id.queue].dead_letters()
-            || self.queue_id(at, DEAD).is_some_and(is_declared);
+            || self
+                .queue_id(at, self.plan.dead_letter_queue())
+                .is_some_and(is_declared);
         let attempt = Attempt {
             queue: self.queue_id(at, id.queue).filter(|_| has_target),
             placement: self.place(at, id.queue),
@@ -359,9 +411,10 @@ impl World {
 
     pub fn confirmed(&self, at: usize, id: MessageId) {
         self.note(&format!("confirm {id}"));
+        let holds = self.holds_messages(at, id.queue) == Some(true);
         let checked = self.with(|state| {
             state.counts.confirmed += 1;
-            state.history.confirmed(at, id, state.now)
+            state.history.confirmed(at, id, holds, state.now)
         });
         if let Err(violation) = checked {
             self.violation(violation);

@@ -7,10 +7,10 @@ use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
-/// Any six consecutive seeds cover all kinds of run.
-const SEEDS: u64 = 9;
+/// Any eight consecutive seeds cover all kinds of run.
+const SEEDS: u64 = 11;
 /// Minimum totals over all seeds. A lower count means that a client or a check has stopped working.
-const MINIMUM_COUNTS: [(&str, u64); 10] = [
+const MINIMUM_COUNTS: [(&str, u64); 14] = [
     ("confirmed", 5_000),
     ("ordered", 2_000),
     ("retries", 500),
@@ -20,6 +20,10 @@ const MINIMUM_COUNTS: [(&str, u64); 10] = [
     ("abandoned", 20),
     ("restored", 300),
     ("moves", 5),
+    ("load_moves", 2),
+    ("spreads", 1),
+    ("failovers", 1),
+    ("disk_moves", 1),
     ("crashes", 20),
 ];
 /// A seed takes seconds; one that takes this long is stuck.
@@ -30,6 +34,7 @@ fn run(seed: u64) -> (bool, String) {
     let mut child = Command::new(env!("CARGO_BIN_EXE_leveret-sim"))
         .env("SIM_SEED", seed.to_string())
         .env("SIM_SECONDS", "8")
+        .env("SIM_NODES", "5")
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -91,9 +96,9 @@ fn no_confirmed_message_is_lost_with_any_seed() {
 
 #[test]
 fn trace_is_determined_by_the_seed() {
-    // Seed 8 has three nodes, SQS clients and backups.
+    // Seed 10 has three nodes, SQS clients and backups.
     let trace = |seed| word_after(&run(seed).1, "trace ").to_owned();
-    let (one, again, other) = (trace(8), trace(8), trace(7));
+    let (one, again, other) = (trace(10), trace(10), trace(9));
     assert_eq!(one, again);
     assert_ne!(one, other);
 }
