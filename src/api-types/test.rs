@@ -59,6 +59,8 @@ fn api_rows_keep_their_shape() {
     }));
     round_trip::<SetStatus>(json!({
         "id": 1, "name": "set 1", "leader": null, "preferred_leader": "n1", "term": null, "queues": 7, "log_bytes": null,
+        "retiring": false, "state": "normal", "disk_used": 40,
+        "load": {"utilisation": 71, "rate": 900, "commit_micros": 1500, "message_bytes": 3},
         "members": [{
             "node": "n1", "state": "away", "entries_behind": null, "silent_ms": null, "last_entry": null, "last_applied": null,
             "log_bytes": null,
