@@ -178,7 +178,10 @@ async fn a_hot_set_is_relieved_in_order_and_only_a_queue_that_allows_it_is_sprea
         ("wide", FieldTable::default()),
     ];
     cluster
-        .run_tool(0, r#"set_policy wide ^(wide|single)$ {"max-parts":2}"#)
+        .run_tool(
+            0,
+            r#"rabbitmqctl set_policy wide ^(wide|single)$ {"max-parts":2}"#,
+        )
         .unwrap();
     let mut channels = Vec::new();
     for (queue, arguments) in queues {
@@ -261,7 +264,7 @@ async fn a_disk_alarm_blocks_only_the_publishers_whose_queue_cannot_move() {
 
     // Node 1 is a member of the sets 1, 5 and 6.
     cluster
-        .run_tool(0, "set_disk_free_limit 1000000GB")
+        .run_tool(0, "rabbitmqctl set_disk_free_limit 1000000GB")
         .unwrap();
     logged(
         &cluster,
@@ -285,7 +288,9 @@ async fn a_disk_alarm_blocks_only_the_publishers_whose_queue_cannot_move() {
         Vec::from_iter(0..200)
     );
 
-    cluster.run_tool(0, "set_disk_free_limit 1MB").unwrap();
+    cluster
+        .run_tool(0, "rabbitmqctl set_disk_free_limit 1MB")
+        .unwrap();
     stuck.expect((10, 61));
     stuck.wait_confirmed(1);
 }
@@ -299,7 +304,7 @@ async fn publishers_continue_while_a_set_has_no_quorum_and_nothing_confirmed_is_
     cluster
         .run_tool(
             0,
-            r#"set_policy available ^available$ {"failover":"available"}"#,
+            r#"rabbitmqctl set_policy available ^available$ {"failover":"available"}"#,
         )
         .unwrap();
     // Node 3 is the member of set 1 that survives, and node 5 has no replica of it.
