@@ -8,7 +8,16 @@ use std::path::{Path, PathBuf};
 const RESTRICTED_CALLS: &[(&str, &[&str])] = &[
     ("SystemTime::", &["base/clock.rs", "node/telemetry.rs"]),
     // A replica owns its two tasks and joins them at shutdown.
-    ("tokio::spawn(", &["runtime/lib.rs", "raft/group.rs"]),
+    // The heartbeat and pipe tasks end with their last quiet replica or pipe.
+    (
+        "tokio::spawn(",
+        &[
+            "runtime/lib.rs",
+            "raft/group.rs",
+            "raft/node_heartbeats.rs",
+            "cluster/flow/peer/forwarded.rs",
+        ],
+    ),
 ];
 
 /// The crates that a publish, a delivery or an HTTP request passes through.

@@ -351,7 +351,7 @@ async fn inter_node_tls_refuses_nodes_without_a_certificate() {
     assert!(publish_confirmed(&channel, "tls", b"sealed").await.unwrap());
     eventually(RESPONSE_TIMEOUT, || {
         let status = cluster.run_cluster_command(1, &["status"]).ok()?;
-        (status.matches(" up\n").count() == 3).then_some(())
+        (status.matches(" up").count() == 3).then_some(())
     });
     // The right secret and no certificate.
     let mut plain = TestCluster::new(&ClusterSpec {

@@ -39,8 +39,8 @@ fn log_lengths(cluster: &TestCluster) -> [usize; 3] {
 fn wait_for_members(cluster: &TestCluster, members: usize) {
     eventually(RESPONSE_TIMEOUT * 2, || {
         let status = cluster.run_cluster_command(0, &["status"]).ok()?;
-        let up = status.matches(" up\n").count();
-        (up == members && !status.contains(" away\n")).then_some(())
+        let up = status.matches(" up").count();
+        (up == members && !status.contains("away")).then_some(())
     });
 }
 

@@ -310,6 +310,8 @@ async fn publishers_continue_while_a_set_has_no_quorum_and_nothing_confirmed_is_
     // Node 3 is the member of set 1 that survives, and node 5 has no replica of it.
     let ordered = queue_in_first_set(&cluster, 2, "ordered", FieldTable::default(), false).await;
     let available = queue_in_first_set(&cluster, 4, "available", FieldTable::default(), true).await;
+    let impatient =
+        queue_in_first_set(&cluster, 3, "impatient", FieldTable::default(), false).await;
     let deduplicated = with("x-deduplication", AMQPValue::LongInt(600_000));
     let waiting = queue_in_first_set(&cluster, 4, "waiting", deduplicated, false).await;
     for (channel, queue) in [
@@ -374,6 +376,15 @@ async fn publishers_continue_while_a_set_has_no_quorum_and_nothing_confirmed_is_
     let mut at_once = consume(&available, "available").await;
     let expected: Vec<u32> = elsewhere.into_iter().chain(300..310).collect();
     assert_eq!(receive_through(&mut at_once, 309).await, expected);
+    assert_eq!(publish(&impatient, "impatient", 0..1).await.len(), 1);
+    let mut released = consume(&impatient, "impatient").await;
+    cluster
+        .run_tool(
+            2,
+            r#"rabbitmqctl set_policy impatient ^impatient$ {"failover":"available"}"#,
+        )
+        .unwrap();
+    assert_eq!(receive_through(&mut released, 0).await, [0]);
     let mut in_order = consume(&ordered, "ordered").await;
 
     // One node is enough for the quorum.

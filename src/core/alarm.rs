@@ -103,7 +103,7 @@ impl Alarms {
             .saturating_sub(limits.disk_free_bytes());
         self.set_own(NodeResources {
             cpu: cpu.percent(),
-            disk_used: disk_used(&limits.data_dir, usage.disk_free_bytes, disk_free),
+            disk_used: disk_used(&limits.data_dir, disk_free),
             disk_free,
             memory_alarm: now.memory,
             disk_alarm: now.disk,

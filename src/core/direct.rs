@@ -372,7 +372,8 @@ impl DirectClient {
                 record_progress();
                 // The leases of this call would keep a moving queue from delivering more.
                 let may_wait = no_ack || messages.is_empty();
-                if reply == Reply::Late && may_wait && withheld.retry().await {
+                if reply == Reply::Late && may_wait && withheld.retry(&self.0.node, record.id).await
+                {
                     continue;
                 }
                 // A partition may have been retired since the queue was looked up.

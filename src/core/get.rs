@@ -30,8 +30,18 @@ const WITHHELD_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct WithheldRetry(Option<Instant>);
 
 impl WithheldRetry {
-    /// Pauses before the next attempt. Returns false if the time is up, and the queue counts as empty.
-    pub async fn retry(&mut self) -> bool {
+    /// Pauses before the next attempt. Returns false if the queue counts as empty: the time is up, or it waits for an unavailable set.
+    pub async fn retry(&mut self, node: &Broker, queue: QueueId) -> bool {
+        let has_failed_over = node.topology().read(|topology| {
+            let mut sets = topology
+                .queue_by_id(queue)
+                .into_iter()
+                .flat_map(QueueRecord::sets);
+            sets.any(|set| topology.is_unavailable(set))
+        });
+        if has_failed_over {
+            return false;
+        }
         let since = *self.0.get_or_insert_with(Instant::now);
         tokio::time::sleep(WITHHELD_RETRY_INTERVAL).await;
         since.elapsed() < WITHHELD_TIMEOUT
@@ -72,7 +82,7 @@ async fn get_from_partitions<'a>(
                 _ => return Some((handle, reply)),
             });
         }
-        if !late || !withheld.retry().await {
+        if !late || !withheld.retry(node, queue).await {
             return last;
         }
     }

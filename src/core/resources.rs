@@ -35,10 +35,13 @@ impl CpuMeter {
     }
 }
 
-/// Returns the used share of a disk with `free` bytes, in percent. Only `usable` of them are above the alarm's limit, so it reaches 100
-/// when the alarm is raised.
-pub(super) fn disk_used(data_dir: &Path, free: u64, usable: u64) -> u8 {
-    let used = u128::from(fs4::total_space(data_dir).unwrap_or(0).saturating_sub(free));
+/// Returns the used share of a disk on which `usable` bytes are left above the alarm's limit, in percent. As in `df`, reserved blocks
+/// count as neither used nor free.
+pub(super) fn disk_used(data_dir: &Path, usable: u64) -> u8 {
+    let used = fs4::statvfs(data_dir).map_or(0, |disk| {
+        disk.total_space().saturating_sub(disk.free_space())
+    });
+    let used = u128::from(used);
     u8::try_from(used * 100 / (used + u128::from(usable)).max(1)).unwrap_or(100)
 }
 

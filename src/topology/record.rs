@@ -234,7 +234,7 @@ impl QueueRecord {
     }
 
     /// Returns the smaller of the argument `x-{key}` and the policy value for `key`.
-    pub(super) fn min_of_argument_and_policy(&self, key: &str) -> Option<u64> {
+    fn min_of_argument_and_policy(&self, key: &str) -> Option<u64> {
         let declared = self.number_argument(&format!("x-{key}"));
         let policy = self.policy(key).and_then(integer);
         let policy = policy.and_then(|value| u64::try_from(value).ok());

@@ -7,7 +7,7 @@ use bytes::BufMut;
 use super::Topology;
 use super::command::{CodecError, TopologyReply};
 use super::record::QueueRecord;
-use super::table::text;
+use super::table::{integer, lookup, text};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{QueueId, SetId};
 
@@ -79,7 +79,11 @@ impl QueueRecord {
     /// Returns the number of partitions over which the controller may spread the queue. It is at least what `x-parts` requests.
     #[must_use]
     pub fn max_parts(&self) -> usize {
-        let allowed = self.min_of_argument_and_policy("max-parts");
+        let limits = [
+            lookup(&self.settings.values, "max-parts"),
+            self.policy("max-parts"),
+        ];
+        let allowed = limits.into_iter().flatten().filter_map(integer).min();
         let allowed = allowed.and_then(|parts| usize::try_from(parts).ok());
         allowed
             .unwrap_or(1)

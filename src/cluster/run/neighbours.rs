@@ -302,12 +302,13 @@ impl Neighbours {
         let healthy = self.healthy_ids();
         if !watched.is_subset(&healthy) {
             self.hub.node_suspected.notify_one();
-            for node in healthy {
-                let links = self.links.clone();
-                // A member that misses this report gets one from another watcher, or finds the failure in its own turn.
-                let report = async move { links.report_suspected_node(node).await };
-                tokio::spawn(tokio::time::timeout(RESPONSE_TIMEOUT, report));
-            }
+            // A member that misses this report gets one from another watcher, or finds the failure in its own turn.
+            let reports = healthy
+                .iter()
+                .map(|node| self.links.report_suspected_node(*node));
+            drop(
+                tokio::time::timeout(REPROBE_DELAY, futures_util::future::join_all(reports)).await,
+            );
         }
         delay
     }

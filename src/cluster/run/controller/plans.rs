@@ -171,7 +171,7 @@ impl Cluster {
         let replicas = match (only_in(old, new).as_str(), only_in(new, old).as_str()) {
             ("", "") => None,
             ("", to) => Some(format!("gets a replica on {to}")),
-            (from, "") => Some(format!("gives up its replica on {from}")),
+            (from, "") => Some(format!("loses its replica on {from}")),
             (from, to) => Some(format!("moves a replica from {from} to {to}")),
         };
         let leadership = (old.leader != new.leader).then(|| {

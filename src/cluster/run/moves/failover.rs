@@ -28,6 +28,7 @@ const CONCURRENT_MAX: usize = 512;
 pub(super) async fn run(cluster: &Cluster) {
     // The topology version at which no queue was left to fail over.
     let mut complete_at = None;
+    let mut reported_waiting = 0;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         if !cluster.topology_group.is_leader() {
@@ -35,7 +36,7 @@ pub(super) async fn run(cluster: &Cluster) {
         }
         cluster.mark_sets().await;
         let version = Some(cluster.topology.version());
-        if complete_at != version && cluster.fail_over_queues().await {
+        if complete_at != version && cluster.fail_over_queues(&mut reported_waiting).await {
             complete_at = version;
         }
     }
@@ -107,11 +108,18 @@ impl Cluster {
                     .filter(|node| unreachable.contains(node))
                     .collect();
                 let seconds = limit.unwrap_or_default().as_secs();
-                let (count, members, names) =
-                    (missing.len(), record.members.len(), self.names_of(missing));
+                let cause = match self.names_of(missing.iter().copied()) {
+                    names if names.is_empty() => {
+                        "although all its members are reachable".to_owned()
+                    }
+                    names => format!(
+                        "and {} of its {} members are unreachable ({names})",
+                        missing.len(),
+                        record.members.len()
+                    ),
+                };
                 format!(
-                    "marked set {set} as unavailable: it has had no leader for {seconds} s, \
-                     and {count} of its {members} members are unreachable ({names})"
+                    "marked set {set} as unavailable: it has had no leader for {seconds} s, {cause}"
                 )
             } else {
                 format!("marked set {set} as available: it has a leader again")
@@ -121,7 +129,7 @@ impl Cluster {
     }
 
     /// Gives new partitions to the queues of unavailable sets. Returns whether no queue is left that could get one.
-    async fn fail_over_queues(&self) -> bool {
+    async fn fail_over_queues(&self, reported_waiting: &mut usize) -> bool {
         let (mut queues, mut waiting) = (Vec::new(), Vec::new());
         self.topology.read(|topology| {
             if topology.unavailable_sets().is_empty() {
@@ -137,6 +145,12 @@ impl Cluster {
                 }
             }
         });
+        if waiting.len() > std::mem::replace(reported_waiting, waiting.len()) {
+            self.log_decision(format!(
+                "cannot fail over {}; publishers wait until the set returns",
+                self.describe_queues(&waiting)
+            ));
+        }
         if queues.is_empty() {
             return true;
         }
@@ -163,16 +177,10 @@ impl Cluster {
                 self.describe_queues(queues)
             ));
         }
-        if !moved.is_empty() && !waiting.is_empty() {
-            self.log_decision(format!(
-                "cannot fail over {}; publishers wait until the set returns",
-                self.describe_queues(&waiting)
-            ));
-        }
         results.iter().all(|(_, result)| result.is_ok())
     }
 
-    fn failover_mode(&self, topology: &Topology, record: &QueueRecord) -> FailoverMode {
+    pub(super) fn failover_mode(&self, topology: &Topology, record: &QueueRecord) -> FailoverMode {
         let config = record.config(&self.options.queue_defaults, topology.level());
         QueueRules::of(record, &config).failover(record.active_sets().count())
     }

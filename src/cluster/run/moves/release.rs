@@ -15,10 +15,11 @@ use tokio::time::Instant;
 use super::{CHECK_INTERVAL, Cluster, MoveError};
 use leveret_base::{HashMap, QueueId, SetId};
 use leveret_queue::set::{PartChange, PartStatus};
+use leveret_topology::FailoverMode;
 
 const LEASES_WAIT: Duration = Duration::from_secs(5);
-/// A task that waits for an unavailable set checks this often whether its node still leads the topology.
-const UNAVAILABLE_RECHECK: Duration = Duration::from_secs(10);
+/// A task that waits for an unavailable set checks this often whether it must still wait.
+const UNAVAILABLE_RECHECK: Duration = Duration::from_secs(5);
 const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(250);
 
@@ -88,7 +89,16 @@ impl Cluster {
         self.switch(id).await?;
         let queue = self.queue_snapshot(id)?;
         let mut older: Vec<(SetId, PartStatus)> = Vec::new();
-        for set in queue.record.sets() {
+        // An operator can stop waiting for an unavailable set by changing the policy.
+        let sets: Vec<SetId> = self.topology.read(|topology| {
+            let skips = self.failover_mode(topology, &queue.record) == FailoverMode::Available;
+            queue
+                .record
+                .sets()
+                .filter(|set| !(skips && topology.is_unavailable(*set)))
+                .collect()
+        });
+        for set in sets {
             if older.last().is_some_and(|(_, part)| part.undelivered > 0) {
                 *only_leases_since = None;
                 return Ok(false);

@@ -112,7 +112,7 @@ impl Planner<'_> {
             return false;
         };
         let (name, seconds) = (self.name(*node), time.as_secs());
-        let reason = format!("{name} has not caught up within {seconds} s");
+        let reason = format!("{name} is still behind after {seconds} s");
         let withdrawn = SetRecord {
             members,
             leader,
