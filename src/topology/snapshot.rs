@@ -7,7 +7,8 @@
 //! - Version 3 is written at feature level 1.
 //! - Version 4 is written at feature levels 2 and 3, and appends the level.
 //! - Version 5 is written at feature levels 4 and 5, and also appends access keys, queue settings and account numbers.
-//! - Version 6 is written from feature level 6 on, and also appends the pause states of queues and the scheduling state.
+//! - Version 6 is written from feature level 6 on, and also appends the pause states of queues, the retiring sets, the nodes of
+//!   shovels, the layout of the nodes and the scheduling state.
 
 use std::sync::Arc;
 
