@@ -7,6 +7,7 @@ use std::time::Duration;
 use leveret::log::faulty_disk::FaultyDisk;
 use turmoil::Sim;
 
+use crate::placement;
 use crate::plan::{Outage, Scenario};
 use crate::world::World;
 
@@ -157,7 +158,7 @@ impl Faults {
         let second = (first + 1 + self.world.random_in(0..count - 1)) % count;
         let (at, other) = (present[first as usize], present[second as usize]);
         let duration_ms = self.world.random_in(300..8000);
-        let kind = self.world.random_in(0..18);
+        let kind = self.world.random_in(0..21);
         self.world.note(&format!(
             "fault {kind} n{} n{} {duration_ms} ms",
             at + 1,
@@ -223,8 +224,23 @@ impl Faults {
                     .set_disk_used(at, self.world.pick(&[82, 90, 100, 100]));
                 self.schedule(duration_ms, Recovery::DiskSpace(at));
             }
+            18.. if self.world.plan.scenario == Scenario::Large => {
+                let victims = self.majority_of_a_set();
+                self.isolate(sim, &victims, duration_ms, self.world.pick(&[false, true]));
+            }
             _ => {}
         }
+    }
+
+    /// Returns a majority of the members of a broker set that has a queue.
+    fn majority_of_a_set(&self) -> Vec<usize> {
+        let queue = self.world.random_in(0..self.world.plan.queues.len() as u64);
+        let set = placement::active_sets(&self.world, queue as usize).pop();
+        let mut members = set.map_or(Vec::new(), |set| placement::members(&self.world, set));
+        for _ in 0..members.len().saturating_sub(1) / 2 {
+            members.remove(self.world.random_in(0..members.len() as u64) as usize);
+        }
+        members
     }
 
     /// Returns a node's disk for a fault to be injected. From now on the node may exit.
@@ -248,25 +264,40 @@ impl Faults {
         }
     }
 
-    /// Begins an outage of random nodes.
+    /// Begins an outage of random nodes, or of the majority of a set.
     pub fn begin_outage(&mut self, sim: &mut Sim<'_>, outage: Outage) {
         let mut others = self.world.present();
         let mut victims = Vec::new();
         for _ in 0..outage.nodes {
             victims.push(others.remove(self.world.random_in(0..others.len() as u64) as usize));
         }
-        self.isolate(sim, &victims, outage);
+        if self.world.plan.scenario == Scenario::Large && self.world.pick(&[false, true]) {
+            victims = self.majority_of_a_set();
+        }
+        self.isolate(
+            sim,
+            &victims,
+            outage.duration.as_millis() as u64,
+            outage.partition,
+        );
     }
 
     /// Takes several nodes down, or separates them from the others.
-    pub fn isolate(&mut self, sim: &mut Sim<'_>, victims: &[usize], outage: Outage) {
+    pub fn isolate(
+        &mut self,
+        sim: &mut Sim<'_>,
+        victims: &[usize],
+        duration_ms: u64,
+        partition: bool,
+    ) {
         let mut others = self.world.present();
         others.retain(|at| !victims.contains(at));
         let names: Vec<String> = victims.iter().copied().map(host).collect();
-        self.world.note(&format!("{outage:?} of {names:?}"));
-        let duration_ms = outage.duration.as_millis() as u64;
+        self.world.note(&format!(
+            "outage of {names:?} for {duration_ms} ms, partition={partition}"
+        ));
         for &at in victims {
-            if !outage.partition {
+            if !partition {
                 self.restart(sim, at, duration_ms);
                 continue;
             }

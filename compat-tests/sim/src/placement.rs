@@ -81,6 +81,23 @@ pub fn controller(world: &World) -> Option<Arc<Cluster>> {
     leaders.max_by_key(|cluster| cluster.topology_group().leadership().borrow().term)
 }
 
+/// Returns the indexes of the nodes that a set's record names.
+pub fn members(world: &World, set: SetId) -> Vec<usize> {
+    let record =
+        controller(world).and_then(|one| one.topology.read(|topology| topology.set(set).cloned()));
+    let members = record.into_iter().flat_map(|record| record.members);
+    members.filter_map(|node| world.index_of(node)).collect()
+}
+
+pub fn active_sets(world: &World, queue: usize) -> Vec<SetId> {
+    let name = &world.plan.queues[queue].name;
+    let sets = controller(world).and_then(|one| {
+        one.topology
+            .read(|topology| Some(topology.queue("/", name)?.active_sets().collect()))
+    });
+    sets.unwrap_or_default()
+}
+
 /// Returns the voters of the topology and of each broker set that has a leader.
 pub fn voters(world: &World) -> BTreeMap<SetId, Vec<NodeId>> {
     let mut voters = BTreeMap::new();

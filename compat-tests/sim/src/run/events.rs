@@ -7,8 +7,8 @@ use leveret::base::SetId;
 use leveret::model::topology::SetRecord;
 
 use super::{DEADLINE, Run};
-use crate::placement::{self, controller};
-use crate::plan::{Event, Outage, SET_CAPACITY, WINDOW};
+use crate::placement::{self, active_sets, controller, members};
+use crate::plan::{Event, SET_CAPACITY, WINDOW};
 use crate::queues::Queue;
 use crate::world::World;
 
@@ -126,15 +126,15 @@ impl Run<'_> {
     ) -> Result<(), String> {
         let world = self.world.clone();
         let limit = world.plan.balance.failover_after.unwrap_or_default() + RECOVERY_MAX;
-        let outage = Outage {
-            after: Duration::ZERO,
-            duration: limit + Duration::from_millis(world.random_in(500..4000)),
-            nodes: victims.len(),
-            partition: world.pick(&[false, true]),
-        };
+        let duration = limit + Duration::from_millis(world.random_in(500..4000));
         let began = world.now();
-        self.faults.isolate(&mut self.sim, victims, outage);
-        while world.now() < began + outage.duration {
+        self.faults.isolate(
+            &mut self.sim,
+            victims,
+            duration.as_millis() as u64,
+            world.pick(&[false, true]),
+        );
+        while world.now() < began + duration {
             self.round()?;
             check_confirms(&world, began, limit, |at, queue| {
                 !victims.contains(&at) && must_recover(queue)
@@ -245,23 +245,6 @@ fn sets(world: &World) -> Vec<SetRecord> {
     let sets = controller(world).map(|one| {
         one.topology
             .read(|topology| topology.sets().cloned().collect())
-    });
-    sets.unwrap_or_default()
-}
-
-/// Returns the indexes of the nodes that a set's record names.
-fn members(world: &World, set: SetId) -> Vec<usize> {
-    let record =
-        controller(world).and_then(|one| one.topology.read(|topology| topology.set(set).cloned()));
-    let members = record.into_iter().flat_map(|record| record.members);
-    members.filter_map(|node| world.index_of(node)).collect()
-}
-
-fn active_sets(world: &World, queue: usize) -> Vec<SetId> {
-    let name = &world.plan.queues[queue].name;
-    let sets = controller(world).and_then(|one| {
-        one.topology
-            .read(|topology| Some(topology.queue("/", name)?.active_sets().collect()))
     });
     sets.unwrap_or_default()
 }
