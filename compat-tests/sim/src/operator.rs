@@ -299,6 +299,8 @@ impl Operator {
                 faults.stop(sim, at);
                 self.world.replace_disk(at);
                 self.world.with(|state| state.nodes[at].present = false);
+                // The connections of a host that has exited by itself close only when it is started again.
+                faults.recover(sim, Recovery::Start(at));
             } else {
                 self.world
                     .with(|state| state.nodes[at].awaits_empty_disk = true);
