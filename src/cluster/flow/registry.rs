@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::RwLock;
 
-use leveret_base::{ConsumerId, HashMap, NodeId, PipeId, SessionId};
+use leveret_base::{ConsumerId, HashMap, HashSet, NodeId, PipeId, SessionId};
 
 use super::mailbox::Mailbox;
 
@@ -102,10 +102,11 @@ impl Registry {
     #[must_use]
     pub fn mailboxes(&self) -> Vec<Arc<Mailbox>> {
         let consumers = self.consumers.read();
-        let mut all: Vec<Arc<Mailbox>> = consumers.values().cloned().collect();
-        all.sort_by_key(|mailbox| Arc::as_ptr(mailbox) as usize);
-        all.dedup_by(|a, b| Arc::ptr_eq(a, b));
-        all
+        // The order must not depend on addresses, or a simulated run could not be repeated.
+        let mut seen = HashSet::default();
+        let mailboxes = consumers.values();
+        let distinct = mailboxes.filter(|mailbox| seen.insert(Arc::as_ptr(mailbox)));
+        distinct.cloned().collect()
     }
 
     /// Returns the mailbox that receives a consumer's deliveries.
