@@ -1,5 +1,5 @@
 //! Operator actions during a run, chosen by the seed. Queues are moved, spread, gathered, released, rewound and paused. Nodes join, lose
-//! their disks, are forgotten, leave for good and are upgraded.
+//! their disks, are forgotten, leave permanently and are upgraded.
 //!
 //! Membership changes happen one at a time, and only while all nodes are up and every broker set is fully replicated, because three
 //! replicas tolerate only one lost disk. Transient faults are in [`crate::faults`].
@@ -273,7 +273,7 @@ impl Operator {
         });
     }
 
-    /// Schedules an empty disk for each node that has been removed from the cluster, unless it leaves for good.
+    /// Schedules an empty disk for each node that has been removed from the cluster, unless it leaves permanently.
     pub fn replace_removed_nodes(&mut self, sim: &mut Sim<'_>, faults: &mut Faults) {
         let clusters = serving(&self.world);
         for at in self.world.present() {
