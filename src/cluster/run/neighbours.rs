@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::start::ClusterOptions;
 use crate::flow::peer::control::{PeerRequest, PeerResponse};
@@ -101,6 +102,8 @@ struct Neighbour {
     reported: ProbeResult,
     /// The incarnation that announced its shutdown.
     stopped_incarnation: Option<u64>,
+    /// The time at which the first of the probes that it has missed was sent.
+    silent_since: Option<Instant>,
 }
 
 impl Neighbour {
@@ -130,6 +133,11 @@ impl Neighbour {
     /// Returns whether the member responded to its last probe and has not announced a shutdown.
     fn is_healthy(&self) -> bool {
         self.last_result == ProbeResult::Reachable && self.stopped_incarnation.is_none()
+    }
+
+    fn record_silence(&mut self, result: &ProbeResult, sent_at: Instant) {
+        let is_silent = matches!(result, ProbeResult::Unreachable(_));
+        self.silent_since = is_silent.then(|| self.silent_since.unwrap_or(sent_at));
     }
 
     /// Returns whether a second probe is needed to confirm that the member is lost.
@@ -233,6 +241,15 @@ impl Neighbours {
             .iter()
             .filter(|(_, neighbour)| matches!(neighbour.reported, ProbeResult::Unreachable(_)));
         unreachable.map(|(node, _)| *node).collect()
+    }
+
+    /// Returns the members that have missed every probe for at least `limit`, and for how long.
+    pub(super) fn silent_for(&self, limit: Duration) -> BTreeMap<NodeId, Duration> {
+        let known = self.known.lock();
+        let silent = known
+            .iter()
+            .filter_map(|(node, neighbour)| Some((*node, neighbour.silent_since?.elapsed())));
+        silent.filter(|(_, silence)| *silence >= limit).collect()
     }
 
     /// Formats the unreachable members as a suffix for a log line. Empty if there are none.
@@ -351,6 +368,7 @@ impl Neighbours {
 
     /// Probes the members in `due`, forgets those that are not in `others`, and returns the delay until the next round.
     async fn probe_members(&self, others: &[NodeRecord], due: &[NodeRecord]) -> Duration {
+        let sent_at = Instant::now();
         let request = due.iter().map(|node| self.probe(node, false));
         let responses = futures_util::future::join_all(request).await;
         let mut known = self.known.lock();
@@ -367,6 +385,7 @@ impl Neighbours {
         for (node, (result, reason)) in due.iter().zip(responses) {
             let neighbour = known.entry(node.id).or_default();
             neighbour.name.clone_from(&node.name);
+            neighbour.record_silence(&result, sent_at);
             let advice = match result {
                 ProbeResult::Unreachable(advice) => advice,
                 _ => None,
@@ -452,6 +471,16 @@ mod test {
             announced: true,
             stopping,
         }
+    }
+
+    #[test]
+    fn node_is_silent_from_its_first_missed_probe_until_it_responds() {
+        let (mut node, begin) = (Neighbour::default(), Instant::now());
+        node.record_silence(&UNREACHABLE, begin);
+        node.record_silence(&UNREACHABLE, begin + PROBE_INTERVAL);
+        assert_eq!(node.silent_since, Some(begin));
+        node.record_silence(&ProbeResult::Reachable, begin + PROBE_INTERVAL * 2);
+        assert_eq!(node.silent_since, None);
     }
 
     #[test]

@@ -2,15 +2,13 @@
 //! layer.
 //!
 //! A request takes at most [`RESPONSE_TIMEOUT`], however many nodes are unreachable. A node that does not respond is still listed in the
-//! result, and the time of its first missed request is recorded.
+//! result.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use leveret_base::NodeId;
 use leveret_raft::BoxFuture;
@@ -25,12 +23,10 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 
 type StatsHandler = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
 
-/// This node's statistics handler, and the record of peers that do not respond.
+/// This node's statistics handler.
 #[derive(Default)]
 pub struct StatsService {
     answer: OnceLock<StatsHandler>,
-    /// The time of each node's first missed request.
-    unresponsive_since: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl StatsService {
@@ -46,26 +42,6 @@ impl StatsService {
             Some(answer) => PeerResponse::Stats(answer(request).await),
             None => PeerResponse::Refused("the node does not provide statistics yet".to_owned()),
         }
-    }
-
-    /// Records whether a node responded to the request that was sent at `sent_at`.
-    fn record_result(&self, node: NodeId, sent_at: Instant, responded: bool) {
-        let mut unresponsive_since = self.unresponsive_since.lock();
-        if responded {
-            unresponsive_since.remove(&node);
-        } else {
-            unresponsive_since.entry(node).or_insert(sent_at);
-        }
-    }
-
-    fn unreachable(&self, now: Instant) -> BTreeMap<NodeId, Duration> {
-        let unresponsive_since = self.unresponsive_since.lock();
-        let unresponsive_since = unresponsive_since.iter();
-        let unresponsive_since =
-            unresponsive_since.map(|(node, since)| (*node, now.saturating_duration_since(*since)));
-        unresponsive_since
-            .filter(|(_, duration)| *duration >= UNREACHABLE_AFTER)
-            .collect()
     }
 }
 
@@ -93,15 +69,10 @@ impl Cluster {
         })
     }
 
-    /// Returns the members that have not responded for at least [`UNREACHABLE_AFTER`], and for how long. It is only accurate while
-    /// statistics are requested regularly.
+    /// Returns the members that have not responded for at least [`UNREACHABLE_AFTER`], and for how long.
     #[must_use]
     pub fn unreachable_nodes(&self) -> BTreeMap<NodeId, Duration> {
-        let mut unreachable_nodes = self.stats_service.unreachable(Instant::now());
-        self.topology.read(|topology| {
-            unreachable_nodes.retain(|node, _| topology.nodes().any(|one| one.id == *node))
-        });
-        unreachable_nodes
+        self.neighbours.silent_for(UNREACHABLE_AFTER)
     }
 
     /// Sends a statistics request to all other members, or only to those in `only`.
@@ -112,7 +83,7 @@ impl Cluster {
     ) -> Vec<NodeResponse> {
         let mut other_nodes = self.other_nodes();
         other_nodes.retain(|(node, ..)| only.is_none_or(|only| only.contains(node)));
-        let (encoded, sent_at) = (PeerRequest::Stats(request).encode(), Instant::now());
+        let encoded = PeerRequest::Stats(request).encode();
         let responses = other_nodes.into_iter().map(|(node, name, address)| {
             let encoded = encoded.clone();
             async move {
@@ -128,8 +99,6 @@ impl Cluster {
                     Some(Ok(PeerResponse::Stats(stats))) => Some(stats),
                     _ => None,
                 };
-                self.stats_service
-                    .record_result(node, sent_at, response.is_some());
                 NodeResponse {
                     node,
                     name,
@@ -138,27 +107,5 @@ impl Cluster {
             }
         });
         futures_util::future::join_all(responses).await
-    }
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn node_is_unreachable_from_its_first_missed_request_until_it_responds() {
-        let (stats, node, begin) = (StatsService::default(), NodeId(2), Instant::now());
-        let after = |seconds| begin + Duration::from_secs(seconds);
-        stats.record_result(node, begin, false);
-        stats.record_result(node, after(3), false);
-        assert_eq!(
-            stats.unreachable(after(4)),
-            BTreeMap::new(),
-            "one late response is tolerated"
-        );
-        let unreachable = BTreeMap::from([(node, Duration::from_secs(6))]);
-        assert_eq!(stats.unreachable(after(6)), unreachable);
-        stats.record_result(node, after(7), true);
-        assert_eq!(stats.unreachable(after(60)), BTreeMap::new());
     }
 }

@@ -1,14 +1,16 @@
 //! Shovels: cluster-wide status, deletion and restart, and the shovels that copy a queue's retained messages.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::request::{JsonBody, quote};
 use super::{Api, ApiResponse, Context, HandlerResult, peers, policies};
 use leveret_api_types::shovels::{EndedShovel, RunningShovel, ShovelRow, ShovelRowState};
-use leveret_base::{Millis, date_and_time};
+use leveret_base::{Clock, Millis, WallClock, date_and_time};
 use leveret_shovel::{COMPONENT, FinishedShovel, ShovelState, ShovelView};
-use leveret_topology::{SettingsCommand, TopologyCommand};
+use leveret_topology::{ParameterKey, SettingsCommand, TopologyCommand};
 
 /// Returns a shovel's definition rather than its status, as RabbitMQ does.
 pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
@@ -142,11 +144,39 @@ pub async fn list_all(context: &Context) -> HandlerResult {
         Value::Array(rows) => rows,
         _ => Vec::new(),
     });
+    let mut rows: Vec<Value> = rows.collect();
+    rows.extend(starting_rows(&context.api, &rows));
     let visible = |row: &Value| {
         let vhost = row["vhost"].as_str().unwrap_or_default();
         wanted.as_ref().is_none_or(|wanted| wanted == vhost) && context.can_see_objects_in(vhost)
     };
-    context.list_response(rows.filter(visible).collect())
+    rows.retain(visible);
+    context.list_response(rows)
+}
+
+/// Returns rows for the shovels that are defined but run on no node, because they are still being assigned to one.
+fn starting_rows(api: &Api, running: &[Value]) -> Vec<Value> {
+    let running: BTreeSet<_> = running
+        .iter()
+        .map(|row| (row["vhost"].as_str(), row["name"].as_str()))
+        .collect();
+    api.node.topology().read(|topology| {
+        let waiting = topology.parameters_of(COMPONENT).map(|(key, _)| key);
+        let waiting =
+            waiting.filter(|(_, vhost, name)| !running.contains(&(Some(vhost), Some(name))));
+        let row = |key: &ParameterKey| {
+            let runner = topology.runner_of(key).and_then(|node| topology.node(node));
+            json!(ShovelRow {
+                node: runner.map_or(&api.names.node, |node| &node.name).clone(),
+                timestamp: date_and_time(WallClock.now().0 / 1000),
+                name: key.2.clone(),
+                vhost: key.1.clone(),
+                kind: "dynamic".to_owned(),
+                state: ShovelRowState::Starting,
+            })
+        };
+        waiting.map(row).collect()
+    })
 }
 
 /// `GET leveret/shovels/VHOST`: the results of shovels that have ended, newest first.
