@@ -107,6 +107,8 @@ struct MessageRecord {
 struct Removal {
     queue: usize,
     until: Duration,
+    /// Whether it also removes messages that consumers hold, as `PurgeQueue` of SQS does.
+    ends_leases: bool,
 }
 
 pub struct Delivery {
@@ -246,8 +248,16 @@ impl History {
     /// Records the start of a purge or a destructive get, and returns its number for [`Self::removal_ends`].
     pub fn removal_begins(&mut self, queue: usize) -> usize {
         let until = Duration::MAX;
-        self.removals.push(Removal { queue, until });
+        self.removals.push(Removal {
+            queue,
+            until,
+            ends_leases: false,
+        });
         self.removals.len() - 1
+    }
+
+    pub fn removal_ends_leases(&mut self, removal: usize) {
+        self.removals[removal].ends_leases = true;
     }
 
     pub fn removal_ends(&mut self, removal: usize, until: Duration) {
@@ -363,9 +373,12 @@ impl History {
         }
         let group = self.records[&id].message.group;
         for (holder, held, held_group) in self.held.iter().filter(|held| held.1.queue == id.queue) {
+            let published = self.records[held].published;
+            let purged =
+                |one: &Removal| one.ends_leases && one.queue == id.queue && published <= one.until;
             let rule = if queue.single_active && *holder != consumer {
                 "single active consumer"
-            } else if queue.groups && *held_group == group {
+            } else if queue.groups && *held_group == group && !self.removals.iter().any(purged) {
                 "message group"
             } else {
                 continue;

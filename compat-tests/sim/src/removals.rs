@@ -56,6 +56,7 @@ async fn purge(world: &World, at: usize, queue: usize) -> bool {
             timeout(TIMEOUT, purge).await.ok().flatten()
         }
         "SQS" => {
+            world.with(|state| state.history.removal_ends_leases(removal));
             let purged = sqs::call(world, (at, queue), "PurgeQueue", json!({})).await;
             purged.map(drop)
         }
