@@ -45,7 +45,7 @@ impl Connection {
         }
     }
 
-    /// Routes the paused request and all later ones anew, because other broker sets may be full now.
+    /// Routes the paused request and all later ones again, because other broker sets may be full now.
     pub(super) fn on_alarm_changed(&mut self) {
         self.context.publisher.routes.clear();
         if let Some(paused) = &mut self.paused {

@@ -20,7 +20,7 @@ pub enum SchedulingCommand {
     Pin { queue: QueueId, pinned: bool },
 }
 
-/// What happens to a queue whose broker set has lost its quorum: the policy key `failover`.
+/// The policy key `failover`, which applies when a queue's broker set has lost its quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailoverMode {
     /// A new partition takes the publishes, and delivers after the old one.

@@ -1,4 +1,4 @@
-//! What the status, the API, the metrics and the doctor show about disk routing and failover.
+//! Disk routing and failover in the status, the API, the metrics and the doctor.
 
 use std::net::TcpStream;
 

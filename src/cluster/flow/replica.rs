@@ -183,7 +183,7 @@ impl SetReplica {
         self
     }
 
-    /// Stops reporting this node's events for good, because a watch takes over. Returns the last entry whose events were reported.
+    /// Stops reporting this node's events permanently, because a watch takes over. Returns the last entry whose events were reported.
     pub fn stop_reporting(&mut self) -> u64 {
         self.is_muted = true;
         self.machine.applied_index()

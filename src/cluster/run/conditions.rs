@@ -58,7 +58,7 @@ pub struct SetCondition {
 pub struct QueueScheduling {
     /// The reason why the controller never spreads the queue, if there is one.
     pub spread_limit: Option<String>,
-    /// What happens when one of its broker sets is unavailable.
+    /// The failover mode that is in effect.
     pub failover: FailoverMode,
     /// The reason why that differs from the queue's `failover` policy, if it does.
     pub failover_limit: Option<String>,

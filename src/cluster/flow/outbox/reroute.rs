@@ -1,7 +1,7 @@
 //! Takes the publishes for queues that have failed over out of the outbox of their unavailable broker set.
 //!
 //! A publish that was never sent is appended to the outbox of the queue's new partition. One that was sent may or may not be applied
-//! when the set returns. Sending it elsewhere could duplicate it, so its publisher is told that the outcome is unknown.
+//! when the set returns. Sending it elsewhere could duplicate it, so its publisher gets a nack.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
