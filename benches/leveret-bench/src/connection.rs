@@ -104,6 +104,15 @@ impl Connection {
         Ok(())
     }
 
+    /// Sends an acknowledgement.
+    pub fn ack(&mut self, tag: u64, multiple: bool) -> Result<(), Error> {
+        self.out.method(CHANNEL, 60, 80, |out| {
+            out.u64(tag);
+            out.u8(multiple.into());
+        });
+        self.flush()
+    }
+
     /// Flushes, waits for the `wanted` method, and parses its arguments with `read`.
     pub fn wait<T>(
         &mut self,

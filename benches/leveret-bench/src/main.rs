@@ -10,6 +10,7 @@ mod cpu;
 mod options;
 mod run;
 mod sqs;
+mod waiting;
 mod wire;
 
 use std::process::ExitCode;
@@ -42,6 +43,8 @@ struct Report {
     refused: u64,
     consumed: u64,
     broker_us: f64,
+    /// The broker's context switches per message.
+    broker_switches: f64,
     own_us: f64,
     /// See [`cpu::stolen`]. Above about 10, the p99 reflects the host more than the broker.
     stolen_ms_per_s: f64,
@@ -122,6 +125,7 @@ fn bench(options: &Options) -> Result<(), Error> {
         cpu::own_seconds(),
         cpu::steal_seconds(),
     );
+    let switches = cpu::context_switches(&options.pids);
     let limit = if by_count {
         Duration::MAX
     } else {
@@ -133,6 +137,7 @@ fn bench(options: &Options) -> Result<(), Error> {
         cpu::process_seconds(&options.pids) - broker,
         cpu::own_seconds() - own,
     );
+    let switches = cpu::context_switches(&options.pids).saturating_sub(switches);
     shared.measuring.store(false, Ordering::Relaxed);
     shared.stop.store(true, Ordering::Relaxed);
     let mut report = Report {
@@ -142,6 +147,7 @@ fn bench(options: &Options) -> Result<(), Error> {
         refused: shared.refused.load(Ordering::Relaxed),
         consumed: after.consumed - before.consumed,
         broker_us: 0.0,
+        broker_switches: 0.0,
         own_us: 0.0,
         stolen_ms_per_s: (cpu::steal_seconds() - stolen) * 1e3 / seconds,
         broker_grew_mb: cpu::resident_mb(&options.pids) - resident,
@@ -153,6 +159,7 @@ fn bench(options: &Options) -> Result<(), Error> {
     };
     let messages = report.published.max(report.consumed).max(1) as f64;
     report.broker_us = broker * 1e6 / messages;
+    report.broker_switches = switches as f64 / messages;
     report.own_us = own * 1e6 / messages;
     for thread in publishers {
         let latency = thread.join().map_err(|_| Error::Unexpected((60, 40)))??;
@@ -267,6 +274,7 @@ fn print(options: &Options, report: &Report) {
         println!(
             "{{\"seconds\":{:.3},\"published_per_s\":{:.0},\"confirmed_per_s\":{:.0},\"consumed_per_s\":{:.0},\
              \"refused\":{},\"broker_cpu_us_per_message\":{:.3},\"own_cpu_us_per_message\":{:.3},\"broker_grew_mb\":{:.1},\
+             \"broker_context_switches_per_message\":{:.3},\
              \"confirm_us\":{},\"consume_us\":{},\"disorder\":{},\"repeats\":{},\"gaps\":{},\"stolen_ms_per_s\":{:.0}}}",
             report.seconds,
             rate(report.published),
@@ -276,6 +284,7 @@ fn print(options: &Options, report: &Report) {
             report.broker_us,
             report.own_us,
             report.broker_grew_mb,
+            report.broker_switches,
             latency(&report.confirm),
             latency(&report.consume),
             report.out_of_order,
@@ -306,7 +315,8 @@ fn print(options: &Options, report: &Report) {
         }
     }
     if !options.pids.is_empty() {
-        println!("broker CPU {:.2} us per message", report.broker_us);
+        let (cpu, switches) = (report.broker_us, report.broker_switches);
+        println!("broker CPU {cpu:.2} us and {switches:.2} context switches per message");
     }
     println!("own CPU {:.2} us per message", report.own_us);
     if report.stolen_ms_per_s > 0.0 {

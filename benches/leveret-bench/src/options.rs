@@ -48,12 +48,18 @@ pub struct Options {
     /// Give each message a message-id of its own, as long as a UUID
     #[arg(long)]
     pub message_ids: bool,
-    /// Write each message by itself, as most clients do; large writes otherwise
+    /// Write each message and each ack by itself, as most clients do; large writes otherwise
     #[arg(long)]
     pub write_each: bool,
     /// Publishes that may wait for their confirm; 0 = no confirms
     #[arg(long, default_value_t = 1000)]
     pub confirm: u64,
+    /// Publish in transactions of this many messages, instead of with confirms
+    #[arg(long, default_value_t = 0)]
+    pub tx: u64,
+    /// Poll with basic.get, instead of subscribing
+    #[arg(long)]
+    pub get: bool,
     /// Ack every so many messages, with multiple; 0 = automatic acks
     #[arg(long, default_value_t = 100)]
     pub ack_every: u64,

@@ -15,7 +15,7 @@ use crate::wire::{ArgReader, BODY, Frame, HEADER, METHOD, method_id};
 /// Bytes a publisher gathers before it writes.
 const WRITE_BYTES: usize = 64 * 1024;
 /// Read timeout, so that a blocked thread notices when the run stops.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A queue counts as drained when it delivers nothing for this long.
 pub const DRAINED_AFTER: Duration = Duration::from_secs(2);
 
@@ -108,6 +108,9 @@ pub fn publish(
     number: u32,
     quota: Option<u64>,
 ) -> Result<Histogram<u64>, Error> {
+    if options.tx > 0 || options.confirm == 1 {
+        return crate::waiting::publish(options, shared, number, quota);
+    }
     let mut connection = Connection::open(options)?;
     let queue = options.queue(number);
     let mut confirms = None;
@@ -188,22 +191,7 @@ fn publish_loop(
         let now = shared.now_us();
         let mut batch = 0;
         while batch < allowed && connection.out.0.len() < write_bytes {
-            stamp(&mut body, now, number, sent + 1);
-            connection.out.method(CHANNEL, 60, 40, |out| {
-                out.u16(0);
-                out.short("");
-                out.short(queue);
-                out.u8(0);
-            });
-            let id = options.message_ids.then(|| message_id(number, sent + 1));
-            connection.out.header(
-                CHANNEL,
-                options.size as u64,
-                !options.transient,
-                id.as_deref(),
-            );
-            let frame_max = connection.frame_max;
-            connection.out.body(CHANNEL, frame_max, &body);
+            append_message(connection, options, queue, &mut body, (now, number, sent + 1));
             sent += 1;
             batch += 1;
         }
@@ -216,6 +204,27 @@ fn publish_loop(
         shared.published.fetch_add(batch, Ordering::Relaxed);
     }
     Ok(sent)
+}
+
+/// Appends a message's frames to the connection's output. Its body carries the time, the publisher and the message's number.
+pub fn append_message(
+    connection: &mut Connection,
+    options: &Options,
+    queue: &str,
+    body: &mut [u8],
+    (now, publisher, number): (u64, u32, u64),
+) {
+    stamp(body, now, publisher, number);
+    let out = &mut connection.out;
+    out.method(CHANNEL, 60, 40, |out| {
+        out.u16(0);
+        out.short("");
+        out.short(queue);
+        out.u8(0);
+    });
+    let id = options.message_ids.then(|| message_id(publisher, number));
+    out.header(CHANNEL, body.len() as u64, !options.transient, id.as_deref());
+    out.body(CHANNEL, connection.frame_max, body);
 }
 
 /// Generates a message ID that has the length of a UUID and looks as random.
@@ -314,7 +323,8 @@ fn collect_marks(
     }
 }
 
-fn parse_confirm(frame: &Frame<'_>) -> Option<(u64, bool, bool)> {
+/// Returns the delivery tag, `multiple`, and whether the frame is an ack and not a nack.
+pub fn parse_confirm(frame: &Frame<'_>) -> Option<(u64, bool, bool)> {
     if frame.kind != METHOD {
         return None;
     }
@@ -337,6 +347,9 @@ pub struct Consumed {
 
 /// Consumes until the run stops or, with `--consume-only`, until the queue is empty.
 pub fn consume(options: &Options, shared: &Arc<Shared>, number: u32) -> Result<Consumed, Error> {
+    if options.get {
+        return crate::waiting::poll(options, shared, number);
+    }
     let mut connection = Connection::open(options)?;
     let queue = options.queue(number);
     connection.out.method(CHANNEL, 60, 10, |out| {
@@ -355,21 +368,7 @@ pub fn consume(options: &Options, shared: &Arc<Shared>, number: u32) -> Result<C
     });
     connection.wait((60, 21), |_| ())?;
     connection.socket.set_read_timeout(Some(POLL_INTERVAL))?;
-    let mut state = Consuming {
-        found: Consumed {
-            latency: histogram(),
-            out_of_order: 0,
-            duplicates: 0,
-            gaps: 0,
-        },
-        last: HashMap::new(),
-        body: 0,
-        got: 0,
-        tag: 0,
-        complete_tag: 0,
-        acked: 0,
-        verify: options.verify && options.size >= 20,
-    };
+    let mut state = Consuming::new(options);
     let mut last_received = Instant::now();
     while !shared.stopped() {
         let before = state.tag;
@@ -389,11 +388,11 @@ pub fn consume(options: &Options, shared: &Arc<Shared>, number: u32) -> Result<C
             && (complete_tag - state.acked >= options.ack_every
                 || (!received && complete_tag > state.acked))
         {
-            connection.out.method(CHANNEL, 60, 80, |out| {
-                out.u64(complete_tag);
-                out.u8(1);
-            });
-            connection.flush()?;
+            let acks_each = options.write_each && options.ack_every == 1;
+            let first = if acks_each { state.acked + 1 } else { complete_tag };
+            for tag in first..=complete_tag {
+                connection.ack(tag, !acks_each)?;
+            }
             state.acked = complete_tag;
         }
         let consumed = shared
@@ -409,22 +408,42 @@ pub fn consume(options: &Options, shared: &Arc<Shared>, number: u32) -> Result<C
     Ok(state.found)
 }
 
-struct Consuming {
-    found: Consumed,
+/// Follows the frames of a consumer's messages.
+pub struct Consuming {
+    pub found: Consumed,
     last: HashMap<u32, u64>,
     /// Body bytes still to come.
     body: u64,
     got: usize,
     tag: u64,
     /// The tag of the last completely received message.
-    complete_tag: u64,
+    pub complete_tag: u64,
     acked: u64,
     verify: bool,
 }
 
 impl Consuming {
-    fn on_frame(&mut self, frame: &Frame<'_>, now: u64, measuring: bool) {
+    pub fn new(options: &Options) -> Self {
+        Self {
+            found: Consumed {
+                latency: histogram(),
+                out_of_order: 0,
+                duplicates: 0,
+                gaps: 0,
+            },
+            last: HashMap::new(),
+            body: 0,
+            got: 0,
+            tag: 0,
+            complete_tag: 0,
+            acked: 0,
+            verify: options.verify && options.size >= 20,
+        }
+    }
+
+    pub fn on_frame(&mut self, frame: &Frame<'_>, now: u64, measuring: bool) {
         match frame.kind {
+            METHOD if method_id(frame.payload) == (60, 71) => self.tag = ArgReader::of(frame.payload).u64(),
             METHOD if method_id(frame.payload) == (60, 60) => {
                 let mut args = ArgReader::of(frame.payload);
                 args.short();
