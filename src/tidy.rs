@@ -15,7 +15,7 @@ const RESTRICTED_CALLS: &[(&str, &[&str])] = &[
             "runtime/lib.rs",
             "raft/group.rs",
             "raft/node_heartbeats.rs",
-            "cluster/flow/peer/forwarded.rs",
+            "replication/peer/forwarded.rs",
         ],
     ),
 ];
@@ -30,6 +30,7 @@ const MESSAGE_PATH: &[&str] = &[
     "topology/",
     "log/",
     "raft/",
+    "replication/",
     "cluster/",
     "net/",
     "core/",

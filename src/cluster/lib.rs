@@ -1,27 +1,20 @@
-//! The cluster layer: replica placement, leadership, the pipes from this node's connections to the sets, and the conversion of applied
-//! entries into confirms, deliveries and replies.
+//! The cluster layer: membership, the placement of replicas and queues, and the controller. [`Cluster`] is one node's view of it.
 //!
-//! - [`Mailbox`]: the events for one connection from all sets that it uses.
-//! - [`Outbox`]: the node's pipe to one set, with its pending and in-flight commands.
-//! - [`SetReplica`]: a set's state machine on top of Raft.
-//! - `proposer`: turns pending commands into entries.
-//! - [`LocalSet`]: the node's local set for exclusive and transient queues.
-//!
-//! Client sockets, sessions and AMQP are in the layers above.
+//! The types of the data path are re-exported from `leveret_replication`. Client sockets, sessions and AMQP are in the layers above.
 
-mod flow;
 mod run;
 
-pub use flow::clock::LeaderClock;
-pub use flow::latency::Latency;
-pub use flow::local_set::LocalSet;
-pub use flow::mailbox::{Event, Mailbox, SkippedEntries};
-pub use flow::outbox::{Outbox, Pushed, ReroutedPublish, SetUnavailable};
-pub use flow::peer;
-pub use flow::registry::Registry;
-pub use flow::replica::{SetEffect, SetEffects, SetReplica};
-pub use flow::set_handle::{PendingReply, ReadError, SetHandle};
-pub use flow::topology_replica::SharedTopology;
+pub use leveret_replication::clock::LeaderClock;
+pub use leveret_replication::latency::Latency;
+pub use leveret_replication::load_report::{ClusterLoad, Decision, NodeResources, SetLoad};
+pub use leveret_replication::local_set::LocalSet;
+pub use leveret_replication::mailbox::{Event, Mailbox, SkippedEntries};
+pub use leveret_replication::outbox::{Outbox, Pushed, ReroutedPublish, SetUnavailable};
+pub use leveret_replication::peer;
+pub use leveret_replication::registry::Registry;
+pub use leveret_replication::replica::{SetEffect, SetEffects, SetReplica};
+pub use leveret_replication::set_handle::{PendingReply, ReadError, SetHandle};
+pub use leveret_replication::topology_replica::SharedTopology;
 pub use run::backup::BACKUP_END;
 pub use run::balance::{BalanceMode, BalanceOptions};
 pub use run::conditions::{QueueScheduling, SetCondition, SetState};
@@ -32,7 +25,6 @@ pub use run::formation::{
 };
 pub use run::keys::DecryptedAccessKey;
 pub use run::level::{LevelError, UpgradeOptions};
-pub use run::load::report::{ClusterLoad, Decision, NodeResources, SetLoad};
 pub use run::other_clusters::find_member;
 pub use run::pause::PauseError;
 pub use run::rejoin::{

@@ -152,7 +152,7 @@ const CATEGORIES: [(&str, &str); 5] = [
 ];
 
 /// The `domain` of each crate in JSON logs, where it is not `leveret.CRATE`. Log pipelines match on these prefixes.
-const DOMAINS: [(&str, &str); 8] = [
+const DOMAINS: [(&str, &str); 9] = [
     ("amqp_server", "broker"),
     ("core", "broker"),
     ("net", "broker"),
@@ -160,6 +160,7 @@ const DOMAINS: [(&str, &str); 8] = [
     ("sqs", "http.queues"),
     ("pubsub::topics", "topics"),
     ("pubsub::push", "push"),
+    ("replication", "cluster.flow"),
     ("runtime", "rt"),
 ];
 

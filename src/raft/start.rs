@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use openraft::errors::{InitializeError, RaftError as CoreError};
 use openraft::{BasicNode, Config, Raft, SnapshotPolicy};
 use parking_lot::Mutex;
@@ -34,10 +35,18 @@ use leveret_log::{Log, Recovered};
 /// Maximum number of entries in one append to a follower. The store's reads limit their bytes.
 const APPEND_ENTRIES_MAX: u64 = 1024;
 
-/// See [`Group::start`].
-pub(super) async fn start<M: Machine>(
+/// See [`Group::start`]. The future is boxed, so that openraft is compiled once, in this crate.
+pub(super) fn start(
     options: GroupOptions,
-    machine: Arc<Mutex<M>>,
+    machine: Arc<Mutex<dyn Machine>>,
+    compact: CompactPayload,
+) -> BoxFuture<'static, Result<Group, RaftError>> {
+    Box::pin(start_core(options, machine, compact))
+}
+
+async fn start_core(
+    options: GroupOptions,
+    machine: Arc<Mutex<dyn Machine>>,
     compact: CompactPayload,
 ) -> Result<Group, RaftError> {
     let config = config(&options)?;
@@ -116,9 +125,9 @@ struct OnDisk {
 }
 
 /// Loads the replica from disk. If it is too corrupt to repair, starts rebuilding it from its peers, if it has any.
-pub(super) async fn open<M: Machine>(
+pub(super) async fn open(
     options: &GroupOptions,
-    machine: Arc<Mutex<M>>,
+    machine: Arc<Mutex<dyn Machine>>,
     compact: CompactPayload,
 ) -> Result<(Arc<GroupShared>, Option<ReplicaRebuild>), RaftError> {
     let repairer = Repairer::new(options);

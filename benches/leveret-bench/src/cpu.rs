@@ -13,11 +13,19 @@ pub fn process_seconds(pids: &[u32]) -> f64 {
 
 /// The context switches of the threads that these processes have now, voluntary or not.
 pub fn context_switches(pids: &[u32]) -> u64 {
-    let threads = pids.iter().filter_map(|pid| std::fs::read_dir(format!("/proc/{pid}/task")).ok()).flatten();
-    let statuses = threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("status")).ok());
+    let threads = pids
+        .iter()
+        .filter_map(|pid| std::fs::read_dir(format!("/proc/{pid}/task")).ok())
+        .flatten();
+    let statuses = threads
+        .filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("status")).ok());
     let switches = |status: String| -> u64 {
-        let counts = status.lines().filter_map(|line| line.split_once("ctxt_switches:"));
-        counts.filter_map(|(_, count)| count.trim().parse::<u64>().ok()).sum()
+        let counts = status
+            .lines()
+            .filter_map(|line| line.split_once("ctxt_switches:"));
+        counts
+            .filter_map(|(_, count)| count.trim().parse::<u64>().ok())
+            .sum()
     };
     statuses.map(switches).sum()
 }

@@ -191,7 +191,13 @@ fn publish_loop(
         let now = shared.now_us();
         let mut batch = 0;
         while batch < allowed && connection.out.0.len() < write_bytes {
-            append_message(connection, options, queue, &mut body, (now, number, sent + 1));
+            append_message(
+                connection,
+                options,
+                queue,
+                &mut body,
+                (now, number, sent + 1),
+            );
             sent += 1;
             batch += 1;
         }
@@ -223,7 +229,12 @@ pub fn append_message(
         out.u8(0);
     });
     let id = options.message_ids.then(|| message_id(publisher, number));
-    out.header(CHANNEL, body.len() as u64, !options.transient, id.as_deref());
+    out.header(
+        CHANNEL,
+        body.len() as u64,
+        !options.transient,
+        id.as_deref(),
+    );
     out.body(CHANNEL, connection.frame_max, body);
 }
 
@@ -389,7 +400,11 @@ pub fn consume(options: &Options, shared: &Arc<Shared>, number: u32) -> Result<C
                 || (!received && complete_tag > state.acked))
         {
             let acks_each = options.write_each && options.ack_every == 1;
-            let first = if acks_each { state.acked + 1 } else { complete_tag };
+            let first = if acks_each {
+                state.acked + 1
+            } else {
+                complete_tag
+            };
             for tag in first..=complete_tag {
                 connection.ack(tag, !acks_each)?;
             }
@@ -443,7 +458,9 @@ impl Consuming {
 
     pub fn on_frame(&mut self, frame: &Frame<'_>, now: u64, measuring: bool) {
         match frame.kind {
-            METHOD if method_id(frame.payload) == (60, 71) => self.tag = ArgReader::of(frame.payload).u64(),
+            METHOD if method_id(frame.payload) == (60, 71) => {
+                self.tag = ArgReader::of(frame.payload).u64()
+            }
             METHOD if method_id(frame.payload) == (60, 60) => {
                 let mut args = ArgReader::of(frame.payload);
                 args.short();

@@ -7,11 +7,19 @@ use hdrhistogram::Histogram;
 
 use crate::connection::{CHANNEL, Connection, Error};
 use crate::options::Options;
-use crate::run::{Consumed, Consuming, DRAINED_AFTER, POLL_INTERVAL, Shared, append_message, histogram, parse_confirm};
+use crate::run::{
+    Consumed, Consuming, DRAINED_AFTER, POLL_INTERVAL, Shared, append_message, histogram,
+    parse_confirm,
+};
 use crate::wire::{METHOD, method_id};
 
 /// Publishes one message or one transaction at a time, until the run stops or the quota is reached. Returns the confirm latencies.
-pub fn publish(options: &Options, shared: &Shared, number: u32, quota: Option<u64>) -> Result<Histogram<u64>, Error> {
+pub fn publish(
+    options: &Options,
+    shared: &Shared,
+    number: u32,
+    quota: Option<u64>,
+) -> Result<Histogram<u64>, Error> {
     let mut connection = Connection::open(options)?;
     let class = if options.tx > 0 { 90 } else { 85 };
     connection.out.method(CHANNEL, class, 10, |out| {
@@ -32,7 +40,13 @@ pub fn publish(options: &Options, shared: &Shared, number: u32, quota: Option<u6
         let (now, count) = (shared.now_us(), options.tx.clamp(1, quota - sent));
         for _ in 0..count {
             sent += 1;
-            append_message(&mut connection, options, &queue, &mut body, (now, number, sent));
+            append_message(
+                &mut connection,
+                options,
+                &queue,
+                &mut body,
+                (now, number, sent),
+            );
             if options.write_each {
                 connection.flush()?;
             }
@@ -46,11 +60,17 @@ pub fn publish(options: &Options, shared: &Shared, number: u32, quota: Option<u6
         while accepted.is_none() && !shared.stopped() {
             connection.pump(|frame| {
                 let committed = frame.kind == METHOD && method_id(frame.payload) == (90, 21);
-                accepted = parse_confirm(&frame).map(|(_, _, acked)| acked).or(committed.then_some(true));
+                accepted = parse_confirm(&frame)
+                    .map(|(_, _, acked)| acked)
+                    .or(committed.then_some(true));
             })?;
         }
-        shared.confirmed.fetch_add(count * u64::from(accepted.is_some()), Relaxed);
-        shared.refused.fetch_add(u64::from(accepted == Some(false)), Relaxed);
+        shared
+            .confirmed
+            .fetch_add(count * u64::from(accepted.is_some()), Relaxed);
+        shared
+            .refused
+            .fetch_add(u64::from(accepted == Some(false)), Relaxed);
         if shared.measuring.load(Relaxed) {
             latency.saturating_record(shared.now_us().saturating_sub(now).max(1));
         }

@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use crate::flow::peer::PeerLinks;
-use crate::flow::topology_replica::SharedTopology;
 use leveret_raft::Group;
+use leveret_replication::peer::PeerLinks;
+use leveret_replication::topology_replica::SharedTopology;
 use leveret_runtime::Supervisor;
 
 /// Adds the addresses from a Raft membership for nodes that have no known address yet.

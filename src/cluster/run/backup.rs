@@ -43,9 +43,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::start::Cluster;
-use crate::flow::peer::{Messages, NO_SUCH_METHOD};
 use leveret_base::{NodeId, SetId};
 use leveret_raft::{BackupFrames, BoxStream, Group, SetBackup, SetBackupError};
+use leveret_replication::peer::{Messages, NO_SUCH_METHOD};
 
 pub(super) const MAGIC: &[u8; 8] = b"LVRTSAVE";
 pub(super) const VERSION: u32 = 1;

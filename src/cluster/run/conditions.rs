@@ -1,11 +1,11 @@
 //! The scheduler's view of broker sets and queues, for `leveret cluster status`, the management API and the doctor.
 
 use super::balance::{DISK_ALARM, DISK_FULL};
-use super::load::report::SetLoad;
 use super::moves::QueueRules;
 use super::placement::has_quorum;
 use super::start::Cluster;
 use leveret_base::SetId;
+use leveret_replication::load_report::SetLoad;
 use leveret_topology::{FailoverMode, QueueRecord, Topology};
 
 /// The state of a broker set. If several apply, the first one counts.

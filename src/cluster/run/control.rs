@@ -12,8 +12,8 @@ use leveret_base::{ClusterLevel, SetId};
 use leveret_topology::{Formation, MembersCommand, NodeState, TopologyCommand, TopologyReply};
 
 use super::start::Cluster;
-use crate::flow::outbox::SetUnavailable;
-use crate::flow::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::outbox::SetUnavailable;
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 
 /// Time limit of one attempt to reach a node that wants to join.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);

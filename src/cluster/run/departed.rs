@@ -18,9 +18,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::start::Cluster;
-use crate::flow::set_handle::SetHandle;
 use leveret_base::{ClusterLevel, HashMap, NodeId, SetId};
 use leveret_queue::set::Command;
+use leveret_replication::set_handle::SetHandle;
 use leveret_topology::Topology;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -21,9 +21,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::neighbours::advice;
-use crate::flow::peer::control::{PeerRequest, PeerResponse};
-use crate::flow::peer::{PeerHub, PeerLinks};
 use leveret_base::{ClusterLevel, Digest, HashMap, HashSet, NodeId};
+pub use leveret_replication::peer::Membership;
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::peer::{PeerHub, PeerLinks};
 use leveret_runtime::Supervisor;
 use leveret_topology::{Formation, NodeRecord, NodeState};
 
@@ -46,15 +47,6 @@ pub struct Candidate {
     pub peers: Vec<String>,
     /// A DNS name, as `host:port`, that replaces `peers`. It is resolved again for each attempt.
     pub dns: Option<String>,
-}
-
-/// A node's cluster membership, which it must store durably.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Membership {
-    /// Its id.
-    pub node: NodeId,
-    /// The cluster as it was when it became a member.
-    pub formation: Formation,
 }
 
 /// An error forming or joining a cluster.

@@ -13,11 +13,11 @@ use tokio::time::Instant;
 
 use super::reconcile::LeadingSince;
 use super::start::Cluster;
-use crate::flow::outbox::SetUnavailable;
-use crate::flow::peer::control::{PeerRequest, PeerResponse};
-use crate::flow::set_handle::SetHandle;
 use leveret_base::ClusterLevel;
 use leveret_queue::set::Command;
+use leveret_replication::outbox::SetUnavailable;
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::set_handle::SetHandle;
 use leveret_topology::{MembersCommand, NodeRecord, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

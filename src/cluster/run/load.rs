@@ -5,7 +5,6 @@
 //! the other nodes' alarms from it, and keeps a copy of the controller's recent decisions.
 
 pub(crate) mod history;
-pub(crate) mod report;
 mod sampler;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -18,12 +17,12 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
 use self::history::{LoadHistory, REPORT_VALID};
-use self::report::{ClusterLoad, Decision, LoadReport, NodeResources};
 use self::sampler::Sampler;
 use super::balance::BalanceMode;
 use super::start::Cluster;
-use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use leveret_base::{Clock, ClusterLevel, Millis, NodeId, SetId, WallClock};
+use leveret_replication::load_report::{ClusterLoad, Decision, LoadReport, NodeResources};
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const SAMPLES_PER_WINDOW: u32 = 12;

@@ -1,7 +1,7 @@
 //! The control plane: cluster membership, replica placement, leadership and queue placement.
 //!
 //! The `controller` changes the records as the `planner` decides, and `reconcile` makes this node match them. `formation`, `rejoin` and
-//! `departed` add and remove nodes. `presence` limits how long an unreachable node trusts its leases. The data path is in [`super::flow`].
+//! `departed` add and remove nodes. `presence` limits how long an unreachable node trusts its leases. The data path is in [`leveret_replication`].
 
 pub(super) mod addresses;
 pub(super) mod backup;
@@ -12,6 +12,7 @@ pub(super) mod controller;
 pub(super) mod departed;
 pub(super) mod elections;
 pub(super) mod formation;
+pub(super) mod handles;
 pub(super) mod keys;
 pub(super) mod leftovers;
 pub(super) mod level;

@@ -21,10 +21,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::start::ClusterOptions;
-use crate::flow::peer::control::{PeerRequest, PeerResponse};
-use crate::flow::peer::{NODE_STARTING, PeerHub, PeerLinks};
-use crate::flow::topology_replica::SharedTopology;
 use leveret_base::{ClusterLevel, NodeId, PipeId};
+use leveret_replication::peer::NodeIdentity;
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::peer::{NODE_STARTING, PeerHub, PeerLinks};
+use leveret_replication::topology_replica::SharedTopology;
 use leveret_runtime::Supervisor;
 use leveret_topology::{NodeRecord, Topology};
 
@@ -56,21 +57,6 @@ const ADVICE: &[(&str, &str)] = &[
 pub(super) fn advice(reason: &str) -> Option<&'static str> {
     let known = ADVICE.iter().find(|(part, _)| reason.contains(part));
     known.map(|(_, advice)| *advice)
-}
-
-/// The identity that a node presents to the other members.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeIdentity {
-    /// Its id.
-    pub node: NodeId,
-    /// Its name.
-    pub name: String,
-    /// The number of starts with this data directory.
-    pub incarnation: u64,
-    /// Whether the topology may already have recorded this incarnation.
-    pub announced: bool,
-    /// Whether the node is shutting down.
-    pub stopping: bool,
 }
 
 /// The result of one probe of a member.

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 
 use super::rejoin::fetch_formation;
 use super::start::Cluster;
-use crate::flow::peer::PeerLinks;
+use leveret_replication::peer::PeerLinks;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 

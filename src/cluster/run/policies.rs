@@ -15,7 +15,7 @@ use leveret_queue::set::{Command, QueueConfig};
 use leveret_topology::QueueRecord;
 
 use super::start::Cluster;
-use crate::flow::set_handle::SetHandle;
+use leveret_replication::set_handle::SetHandle;
 
 /// The interval at which leadership is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(1_000);

@@ -23,11 +23,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::start::Cluster;
-use crate::flow::outbox::Outbox;
-use crate::flow::peer::control::{PeerRequest, PeerResponse};
-use crate::flow::table::slots::Slots;
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_queue::set::{Command, Reply};
+use leveret_replication::outbox::Outbox;
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::table::slots::Slots;
 use leveret_topology::SetRecord;
 
 /// The number of check-ins within the validity period of one response.
@@ -232,6 +232,7 @@ impl Cluster {
 
     /// Returns whether this node's consumers certainly still hold their leases in `set`.
     #[must_use]
+    #[inline]
     pub fn leases_valid(&self, set: SetId) -> bool {
         let handle = self.table.get(set);
         handle.is_none_or(|handle| self.presence.leases_valid(handle.outbox()))

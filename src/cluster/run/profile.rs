@@ -6,7 +6,7 @@ use leveret_base::ClusterLevel;
 use leveret_topology::{MembersCommand, NodeProfile, NodeRole, SetRecord, TopologyCommand};
 
 use super::start::Cluster;
-use crate::flow::outbox::SetUnavailable;
+use leveret_replication::outbox::SetUnavailable;
 
 /// Stores this node's profile. Below feature level 6, leaves that to a task that waits for the level.
 pub(super) async fn store(cluster: &Arc<Cluster>) -> Result<(), SetUnavailable> {

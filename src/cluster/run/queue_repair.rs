@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::start::Cluster;
-use crate::flow::set_handle::SetHandle;
 use leveret_base::{HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange};
+use leveret_replication::set_handle::SetHandle;
 use leveret_topology::Topology;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

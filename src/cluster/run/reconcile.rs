@@ -23,9 +23,9 @@ use super::controller::UNREACHABLE_AFTER;
 use super::leftovers::Leftovers;
 use super::release::Releases;
 use super::start::{Cluster, StartError};
-use crate::flow::peer::HostedSet;
-use crate::flow::peer::control::{PeerRequest, PeerResponse};
-use crate::flow::set_handle::SetHandle;
+use leveret_replication::peer::HostedSet;
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::set_handle::SetHandle;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A learner that is at most this many entries behind the leader may become a voter.

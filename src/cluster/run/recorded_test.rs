@@ -12,15 +12,15 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use crate::flow::outbox::Outbox;
-use crate::flow::registry::Registry;
-use crate::flow::replica::{SetEffects, SetReplica};
-use crate::flow::ring::EventRing;
-use crate::flow::topology_replica::{SharedTopology, TopologyReplica};
 use leveret_base::{NodeId, PipeId, SetId};
 use leveret_queue::set::{MemoryPages, SetMachine};
 use leveret_raft::Machine;
 use leveret_raft::testing::recorded;
+use leveret_replication::outbox::Outbox;
+use leveret_replication::registry::Registry;
+use leveret_replication::replica::{SetEffects, SetReplica};
+use leveret_replication::ring::EventRing;
+use leveret_replication::topology_replica::{SharedTopology, TopologyReplica};
 
 const FIXTURES_DIR: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),

@@ -13,10 +13,10 @@ use tokio::time::timeout;
 use super::elections;
 use super::queue_repair::queues_of;
 use super::start::Cluster;
-use crate::flow::outbox::SetUnavailable;
-use crate::flow::waits;
 use leveret_base::{QueueId, SetId};
 use leveret_queue::set::Command;
+use leveret_replication::outbox::SetUnavailable;
+use leveret_replication::waits;
 
 /// A start stops waiting for a set that has had no leader for this long.
 const LEADERLESS_MAX: Duration = Duration::from_secs(10);

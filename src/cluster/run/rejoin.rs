@@ -17,9 +17,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::start::Cluster;
-use crate::flow::peer::PeerLinks;
-use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use leveret_log::directory;
+use leveret_replication::peer::PeerLinks;
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_topology::Formation;
 
 /// The longest wait for a member's response.

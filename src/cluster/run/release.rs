@@ -22,8 +22,8 @@ use leveret_topology::{SetRecord, Topology};
 
 use super::leftovers::Leftovers;
 use super::start::Cluster;
-use crate::flow::peer::HostedSet;
-use crate::flow::peer::control::{PeerRequest, PeerResponse, ReleaseRequest};
+use leveret_replication::peer::HostedSet;
+use leveret_replication::peer::control::{PeerRequest, PeerResponse, ReleaseRequest};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// A replica that considers itself a voter asks at this interval, because it may have missed its removal.

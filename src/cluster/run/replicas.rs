@@ -11,14 +11,14 @@ use leveret_raft::Group;
 use leveret_topology::SetRecord;
 
 use super::start::{Cluster, StartError};
-use crate::flow::outbox::Outbox;
-use crate::flow::pages::SetPages;
-use crate::flow::peer::HostedSet;
-use crate::flow::proposer::{self, Proposer};
-use crate::flow::remote::AttachedReplica;
-use crate::flow::replica::SetReplica;
-use crate::flow::ring::EventRing;
-use crate::flow::set_handle::SetHandle;
+use leveret_replication::outbox::Outbox;
+use leveret_replication::pages::SetPages;
+use leveret_replication::peer::HostedSet;
+use leveret_replication::proposer::{self, Proposer};
+use leveret_replication::remote::AttachedReplica;
+use leveret_replication::replica::SetReplica;
+use leveret_replication::ring::EventRing;
+use leveret_replication::set_handle::SetHandle;
 
 impl Cluster {
     /// Starts this node's replica of a set, if it does not run yet.

@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use leveret_base::{NodeId, SetId};
 use leveret_raft::Group;
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_topology::SetRecord;
 
 use super::start::Cluster;

@@ -16,11 +16,11 @@ use bytes::Bytes;
 
 use super::backup::{BEGIN, END, FRAME, HEAD_BYTES, MAGIC, RESTART, VERSION};
 use super::formation::{Candidate, Membership, single_node_cluster};
-use crate::flow::pages::SetPages;
-use crate::flow::topology_replica::snapshot_for_new_cluster;
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_log::{self as log, OsDisk, PageFiles};
 use leveret_raft::{self as raft, GroupOptions, MachineError, PageStore};
+use leveret_replication::pages::SetPages;
+use leveret_replication::topology_replica::snapshot_for_new_cluster;
 
 /// No backup contains a longer frame.
 const FRAME_BYTES_MAX: u32 = 4 << 20;

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use super::formation::Membership;
 use super::start::Cluster;
-use crate::flow::peer::PeerLinks;
-use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use leveret_base::{HashMap, NodeId, SetId};
 use leveret_raft::ACKNOWLEDGED_UNKNOWN;
+use leveret_replication::peer::PeerLinks;
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 

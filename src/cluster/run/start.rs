@@ -41,17 +41,17 @@ use super::policies;
 use super::presence::{self, Presence};
 use super::reconcile::{self, FollowRequests};
 use super::stats::StatsService;
-use crate::flow::local_set::LocalSet;
-use crate::flow::outbox::{Outbox, Reroutes, SetUnavailable};
-use crate::flow::peer::{HostedSet, PeerHub, PeerLinks};
-use crate::flow::proposer::Proposer;
-use crate::flow::registry::Registry;
-use crate::flow::replica::{SetEffect, SetEffects, SetReplica};
-use crate::flow::ring::EventRing;
-use crate::flow::set_handle::SetHandle;
-use crate::flow::table::SetTable;
-use crate::flow::topology_replica::{SharedTopology, TopologyReplica};
-use crate::flow::waits;
+use leveret_replication::local_set::LocalSet;
+use leveret_replication::outbox::{Outbox, Reroutes, SetUnavailable};
+use leveret_replication::peer::{HostedSet, PeerHub, PeerLinks};
+use leveret_replication::proposer::Proposer;
+use leveret_replication::registry::Registry;
+use leveret_replication::replica::{SetEffect, SetEffects, SetReplica};
+use leveret_replication::ring::EventRing;
+use leveret_replication::set_handle::SetHandle;
+use leveret_replication::table::SetTable;
+use leveret_replication::topology_replica::{SharedTopology, TopologyReplica};
+use leveret_replication::waits;
 
 /// An error starting a node's sets.
 #[derive(Debug, thiserror::Error)]

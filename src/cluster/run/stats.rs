@@ -14,7 +14,7 @@ use leveret_base::NodeId;
 use leveret_raft::BoxFuture;
 
 use super::start::Cluster;
-use crate::flow::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 
 /// The longest wait for the responses to a request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

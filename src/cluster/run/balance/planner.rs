@@ -9,9 +9,9 @@ use tokio::time::Instant;
 
 use super::damping::Damping;
 use crate::run::load::history::SetAverage;
-use crate::run::load::report::QueueLoad;
 use crate::run::moves::Movable;
 use leveret_base::{QueueId, SetId};
+use leveret_replication::load_report::QueueLoad;
 
 /// A set is hot above this utilisation, if that is also 1.25 times the mean.
 const HOT: u64 = 70;

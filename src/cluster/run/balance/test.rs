@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use super::damping::Damping;
 use super::planner::{DISK_ALARM, QueueView, Remedy, SetView, Step, View, plan};
 use crate::run::load::history::LoadHistory;
-use crate::run::load::report::{LoadReport, LoadSample, QueueLoad, SetLoad};
 use crate::run::moves::Movable;
 use leveret_base::{QueueId, SetId};
+use leveret_replication::load_report::{LoadReport, LoadSample, QueueLoad, SetLoad};
 
 const WINDOW: Duration = Duration::from_secs(60);
 const SAMPLE: Duration = Duration::from_secs(5);

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::report::{LoadReport, NodeResources, QueueLoad, SetLoad};
 use leveret_base::{NodeId, QueueId, SetId};
+use leveret_replication::load_report::{LoadReport, NodeResources, QueueLoad, SetLoad};
 
 /// A node whose last report is older than this is left out, and its alarms count as cleared.
 pub(super) const REPORT_VALID: Duration = Duration::from_secs(3);
@@ -167,8 +167,8 @@ fn average(samples: &Window<(SetLoad, Vec<QueueLoad>)>) -> Option<SetAverage> {
 
 #[cfg(test)]
 mod test {
-    use super::super::report::LoadSample;
     use super::*;
+    use leveret_replication::load_report::LoadSample;
 
     fn report(utilisation: u64, queue: u64) -> LoadReport {
         let (set, rate) = (SetId(1), utilisation * 10);

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::report::{LoadSample, QueueLoad, SetLoad};
-use crate::flow::set_handle::SetHandle;
 use crate::run::start::Cluster;
 use leveret_base::{HashMap, QueueId, SetId};
 use leveret_queue::set::QueueCounters;
+use leveret_replication::load_report::{LoadSample, QueueLoad, SetLoad};
+use leveret_replication::set_handle::SetHandle;
 
 /// The number of queues that are reported for each broker set.
 const BUSIEST_QUEUES: usize = 16;

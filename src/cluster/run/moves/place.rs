@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Cluster, MoveError, QueueRules, QueueSnapshot};
-use crate::flow::outbox::SetUnavailable;
-use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use leveret_base::{QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, PartStatus};
+use leveret_replication::outbox::SetUnavailable;
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_topology::{Part, PartState, QueueRecord, SchedulingCommand, TopologyCommand};
 
 /// Time limit for a whole request. A move that has begun by then is completed in the background.

@@ -8,10 +8,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Cluster, MoveError};
-use crate::flow::peer::control::{PeerRequest, PeerResponse};
-use crate::flow::set_handle::SetHandle;
 use leveret_base::{HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply};
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::set_handle::SetHandle;
 use leveret_topology::{PartState, QueueRecord};
 
 /// A partition drains for at least this long, so that publishes that were routed to it can arrive.

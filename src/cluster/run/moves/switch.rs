@@ -12,10 +12,10 @@ use tokio::time::Instant;
 
 use super::place::with_active;
 use super::{Cluster, MoveError, QueueSnapshot, STEP_TIMEOUT};
-use crate::flow::outbox::SetUnavailable;
-use crate::flow::peer::control::{PeerRequest, PeerResponse};
 use leveret_base::{NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply};
+use leveret_replication::outbox::SetUnavailable;
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_topology::NodeRecord;
 
 const FLUSH_RETRY: Duration = Duration::from_millis(100);

@@ -20,11 +20,11 @@ use tonic::body::Body;
 use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
 
+use super::Membership;
 use super::frame::{self, Messages};
 use super::tls_io::TlsConnector;
 use super::{AUTH, CLUSTER, LoadedTls, NODE, PeerSecurity, SET, TO};
-use crate::flow::vault::Vault;
-use crate::run::formation::Membership;
+use crate::vault::Vault;
 use leveret_base::{HashMap, NodeId, PipeId, SetId};
 use leveret_net::tls::describe_error;
 use leveret_raft::{
@@ -159,7 +159,7 @@ impl PeerLinks {
     }
 
     /// Returns the vault that encrypts the secrets of access keys.
-    pub(crate) fn vault(&self) -> &Vault {
+    pub fn vault(&self) -> &Vault {
         &self.0.security.vault
     }
 
@@ -328,12 +328,12 @@ impl PeerLinks {
     }
 
     /// Returns the addresses at which a connection has failed since the last call of this method.
-    pub(crate) fn take_failed_addresses(&self) -> BTreeSet<String> {
+    pub fn take_failed_addresses(&self) -> BTreeSet<String> {
         std::mem::take(&mut self.0.failed.lock())
     }
 
     /// Tells `node` that a member has stopped responding, so that it probes all members.
-    pub(crate) async fn report_suspected_node(&self, node: NodeId) -> Result<(), TransportError> {
+    pub async fn report_suspected_node(&self, node: NodeId) -> Result<(), TransportError> {
         let (to, set) = (self.node_target(node)?, SetId::TOPOLOGY);
         let call = self.call_unary(
             &to,

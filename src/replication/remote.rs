@@ -61,7 +61,7 @@ pub struct RemoteSet {
     /// The watch task holds this lock for as long as it may deliver events.
     progress: tokio::sync::Mutex<WatchProgress>,
     /// Held while this node, as the leader, changes the group's members. Raft allows one change at a time.
-    pub(crate) membership_change: tokio::sync::Mutex<()>,
+    pub membership_change: tokio::sync::Mutex<()>,
 }
 
 /// The work that the two tasks should do.

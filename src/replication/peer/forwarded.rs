@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::frame::Messages;
 use super::hub::HostedSet;
-use crate::flow::clock::SharedLeaderClock;
+use crate::clock::SharedLeaderClock;
 use leveret_base::limits::ENTRIES_IN_FLIGHT_MAX;
 use leveret_base::{ClusterLevel, HashMap, SetId};
 use leveret_queue::batch::{merge, restamp};
@@ -81,8 +81,9 @@ impl ForwardedBatches {
         // The topology has no handle. Its few commands are not merged.
         let handle = hosted.handle.clone();
         let may_merge = move || {
-            let level =
-                |handle: &crate::SetHandle| handle.with(|replica| replica.machine().level());
+            let level = |handle: &crate::set_handle::SetHandle| {
+                handle.with(|replica| replica.machine().level())
+            };
             handle.as_ref().and_then(level) >= Some(ClusterLevel::SIXTH)
         };
         let task = propose_batches(

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use leveret_raft::Group;
 
 use super::{RemoteSet, WatchProgress};
-use crate::flow::set_handle::SetHandle;
+use crate::set_handle::SetHandle;
 
 /// The watch is paused for a replica that is at most this many entries behind it.
 const LAG_MAX: u64 = 256;

@@ -8,7 +8,7 @@
 
 use bytes::{BufMut, Bytes};
 
-use crate::flow::ring::PipeEvent;
+use crate::ring::PipeEvent;
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, QueueId};
 use leveret_queue::set::{OriginalPublish, TimedOut};

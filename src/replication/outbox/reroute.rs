@@ -11,8 +11,10 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::batches::Batches;
 use super::{Outbox, Pushed};
-use crate::flow::mailbox::{Event, Mailbox};
-use crate::run::start::Cluster;
+use crate::mailbox::{Event, Mailbox};
+use crate::set_handle::SetHandle;
+use crate::table::SetTable;
+use crate::topology_replica::SharedTopology;
 use leveret_base::{HashMap, QueueId, SetId};
 use leveret_queue::batch::{
     self, Batch, BatchBuilder, BatchError, BatchItem, MessageParts, PublishItem, PublishOptions,
@@ -31,7 +33,7 @@ pub struct ReroutedPublish {
 
 /// For each unavailable set, the placement version and the sequence number at which its outbox was last examined.
 #[derive(Default)]
-pub(crate) struct Reroutes(Mutex<BTreeMap<SetId, (u64, u64)>>);
+pub struct Reroutes(Mutex<BTreeMap<SetId, (u64, u64)>>);
 
 /// The locked outboxes of the new partitions, and the new set of each queue that has failed over.
 struct Targets<'a> {
@@ -39,44 +41,52 @@ struct Targets<'a> {
     outboxes: BTreeMap<SetId, (&'a Outbox<Reply>, MutexGuard<'a, Batches<Reply>>)>,
 }
 
-impl Cluster {
-    /// Reroutes this node's publishes to queues that have failed over. A publisher calls this after it has read a queue's placement and
-    /// before it appends, so that its new messages cannot overtake its earlier ones.
-    pub fn reroute_publishes(&self) {
-        let unavailable = self
-            .topology
-            .read(|topology| topology.unavailable_sets().clone());
+/// Returns the handle of a set, and opens the pipe to it if necessary.
+type OpenSet<'a, 'h> = &'a dyn Fn(SetId) -> Option<&'h SetHandle>;
+
+impl Reroutes {
+    /// Reroutes the publishes in the outboxes of unavailable sets whose queues have failed over.
+    pub fn reroute(&self, topology: &SharedTopology, table: &SetTable, open: OpenSet<'_, '_>) {
+        let unavailable = topology.read(|topology| topology.unavailable_sets().clone());
         if unavailable.is_empty() {
             return;
         }
         // This lock also ensures that only one thread at a time locks several outboxes.
-        let mut examined = self.reroutes.0.lock();
+        let mut examined = self.0.lock();
         examined.retain(|set, _| unavailable.contains(set));
         for set in unavailable {
-            let Some(outbox) = self.table.get(set).map(|handle| handle.outbox()) else {
+            let Some(outbox) = table.get(set).map(|handle| handle.outbox()) else {
                 continue;
             };
             let next_seq = outbox.inner.lock().next_seq;
             let (version, from_seq) = examined.get(&set).copied().unwrap_or_default();
-            let current = self.topology.read(|topology| topology.parts_version());
+            let current = topology.read(|topology| topology.parts_version());
             if (version, from_seq) != (current, next_seq) {
-                self.reroute_from(outbox, if version == current { from_seq } else { 0 });
+                Self::reroute_from(
+                    topology,
+                    open,
+                    outbox,
+                    if version == current { from_seq } else { 0 },
+                );
                 examined.insert(set, (current, next_seq));
             }
         }
     }
 
-    fn reroute_from(&self, outbox: &Outbox<Reply>, from_seq: u64) {
+    fn reroute_from(
+        topology: &SharedTopology,
+        open: OpenSet<'_, '_>,
+        outbox: &Outbox<Reply>,
+        from_seq: u64,
+    ) {
         let from = outbox.set();
         let queues = outbox.inner.lock().queues_from(outbox, from_seq);
-        let sets: HashMap<QueueId, SetId> = self.topology.read(|topology| {
+        let sets: HashMap<QueueId, SetId> = topology.read(|topology| {
             let moved = queues.iter().filter_map(|id| topology.queue_by_id(*id));
             let moved = moved.filter(|record| record.active_sets().all(|set| set != from));
             moved.map(|record| (record.id, record.set())).collect()
         });
-        let handles = sets
-            .values()
-            .filter_map(|set| Some((*set, self.set(*set)?)));
+        let handles = sets.values().filter_map(|set| Some((*set, open(*set)?)));
         let handles: BTreeMap<SetId, _> = handles.collect();
         if handles.is_empty() {
             return;

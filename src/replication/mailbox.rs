@@ -138,7 +138,7 @@ impl Mailbox {
     }
 
     /// Returns the first result of `if_full` for the pipes that the connection filled, and forgets those that have room again.
-    pub(super) fn find_full_pipe<T>(&self, if_full: impl Fn(SetId) -> Option<T>) -> Option<T> {
+    pub fn find_full_pipe<T>(&self, if_full: impl Fn(SetId) -> Option<T>) -> Option<T> {
         let mut full = self.full.lock();
         while let Some(set) = full.last() {
             let found = if_full(*set);

@@ -320,7 +320,7 @@ impl TopologyReplica {
 
 /// Converts a backup's topology snapshot into that of a new cluster, with one founding node and all definitions. Returns the snapshot and
 /// that node's ID.
-pub(crate) fn snapshot_for_new_cluster(
+pub fn snapshot_for_new_cluster(
     state: &[u8],
     cluster: u64,
     (name, address, token): (&str, &str, u64),

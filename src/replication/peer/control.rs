@@ -5,8 +5,8 @@ mod release;
 use bytes::{BufMut, Bytes};
 
 pub use self::release::ReleaseRequest;
-use crate::run::load::report::{ClusterLoad, Decision, LoadCodec, LoadReport};
-use crate::run::neighbours::NodeIdentity;
+use super::NodeIdentity;
+use crate::load_report::{ClusterLoad, Decision, LoadCodec, LoadReport};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_runtime::audit::{self, Name};

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
-use crate::flow::clock::SharedLeaderClock;
-use crate::flow::ring::EventRing;
-use crate::flow::set_handle::SetHandle;
+use crate::clock::SharedLeaderClock;
+use crate::ring::EventRing;
+use crate::set_handle::SetHandle;
 use leveret_base::{HashMap, NodeId, SetId};
 use leveret_raft::{BoxFuture, Group};
 
@@ -36,7 +36,7 @@ pub struct PeerHub {
     sets: RwLock<HashMap<SetId, HostedSet>>,
     control: RwLock<Option<ControlHandler>>,
     /// Notified when a peer reports that a member has stopped responding to it.
-    pub(crate) node_suspected: Notify,
+    pub node_suspected: Notify,
 }
 
 impl PeerHub {

@@ -9,8 +9,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::withdraw::Withdrawals;
-use crate::flow::latency::Latency;
-use crate::flow::mailbox::Mailbox;
+use crate::latency::Latency;
+use crate::mailbox::Mailbox;
 use leveret_base::{Millis, PipeId, SetId};
 use leveret_queue::batch::{BatchBuilder, restamp};
 

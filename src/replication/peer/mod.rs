@@ -19,6 +19,7 @@ mod events;
 mod forwarded;
 mod frame;
 mod hub;
+mod identity;
 mod links;
 #[cfg(test)]
 mod rejection_test;
@@ -34,8 +35,9 @@ pub mod wire;
 pub use events::{PipeEvents, RunBodies, WatchHeader, WatchRequest};
 pub use frame::{Messages, messages_sent};
 pub use hub::{HostedSet, PeerHub};
+pub use identity::{Membership, NodeIdentity};
 pub use links::{OwnIdentity, PeerLinks};
-pub(crate) use service::NODE_STARTING;
+pub use service::NODE_STARTING;
 pub use service::{serve, serve_incoming};
 
 use std::sync::{Arc, OnceLock};
@@ -45,7 +47,7 @@ use http::{HeaderName, HeaderValue};
 use ring::{digest, hmac};
 use tokio::sync::watch::Sender;
 
-use crate::flow::vault::Vault;
+use crate::vault::Vault;
 use leveret_net::tls::{InterNodeTls, TlsError};
 
 const REQUEST: &str = "/leveret.Peer/Request";
@@ -61,7 +63,7 @@ const HEARTBEAT: &str = "/leveret.Peer/Heartbeat";
 const NODE_SUSPECTED: &str = "/leveret.Peer/NodeSuspected";
 
 /// The error text with which every release rejects an unknown method.
-pub(crate) const NO_SUCH_METHOD: &str = "no such method";
+pub const NO_SUCH_METHOD: &str = "no such method";
 
 const CLUSTER: HeaderName = HeaderName::from_static("x-leveret-cluster");
 const NODE: HeaderName = HeaderName::from_static("x-leveret-node");

@@ -5,7 +5,6 @@
 
 pub mod slots;
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
@@ -15,12 +14,9 @@ use leveret_queue::set::Reply;
 use leveret_topology::SetRecord;
 
 use self::slots::Slots;
-use super::mailbox::Mailbox;
 use super::outbox::Outbox;
-use super::peer_replicas::PeerReplicas;
-use super::remote::{AttachedReplica, RemoteSet};
+use super::remote::RemoteSet;
 use super::set_handle::SetHandle;
-use crate::run::start::Cluster;
 
 /// The handles of all sets that this node uses, indexed by set ID.
 pub struct SetTable {
@@ -138,75 +134,5 @@ impl SetTable {
     pub fn iter(&self) -> impl Iterator<Item = (SetId, &SetHandle)> {
         let hosted = self.hosted.iter();
         hosted.filter_map(|set| Some((set, self.get(set)?)))
-    }
-}
-
-impl Cluster {
-    /// Returns the handle of any set that exists. The first use opens the pipe to it. Commands wait there until the local replica has
-    /// started or the leader is known.
-    #[must_use]
-    pub fn set(&self, set: SetId) -> Option<&SetHandle> {
-        self.table.get(set).or_else(|| self.open_remote(set))
-    }
-
-    fn open_remote(&self, set: SetId) -> Option<&SetHandle> {
-        let (own, serves) = (self.pipe.node, self.is_serving.load(Ordering::Acquire));
-        let exists = match set.local_node() {
-            Some(node) => node != own,
-            None => self.topology.read(|topology| {
-                let record = topology.set(set);
-                // Until the node serves clients, startup opens the pipes of its own replicas.
-                record.is_some_and(|record| serves || !record.members.contains(&own))
-            }),
-        };
-        if !exists {
-            return None;
-        }
-        self.table
-            .insert_with(set, || self.new_handle(self.open_pipe(set), None))
-    }
-
-    /// Creates the handle for the set of `outbox`, and starts its tasks. A `replica` serves the clients from the start.
-    pub(crate) fn new_handle(
-        &self,
-        outbox: Arc<Outbox<Reply>>,
-        replica: Option<AttachedReplica>,
-    ) -> SetHandle {
-        let (set, own) = (outbox.set(), self.pipe.node);
-        let (registry, links) = (Arc::clone(&self.registry), self.options.links.clone());
-        let remote = RemoteSet::new(Arc::clone(&outbox), registry, links, self.peer_replicas());
-        let remote = Arc::new(remote);
-        if let Some(replica) = replica {
-            remote.begin_with_replica(replica);
-        }
-        let topology = Arc::clone(&self.topology);
-        let members = move || match set.local_node() {
-            Some(node) => vec![node],
-            None => topology.read(|topology| {
-                let members = topology.set(set).into_iter().flat_map(|set| &set.members);
-                members.copied().filter(|node| *node != own).collect()
-            }),
-        };
-        let run = Arc::clone(&remote).run(members, self.supervisor.clone());
-        self.supervisor.spawn("watch", run);
-        let feed = Arc::clone(&remote).forward_outbox(self.supervisor.clone());
-        self.supervisor.spawn("feed", feed);
-        SetHandle::Remote { outbox, remote }
-    }
-
-    /// Returns a reader of entries from the replicas on other nodes.
-    pub(crate) fn peer_replicas(&self) -> PeerReplicas {
-        let links = self.options.links.clone();
-        PeerReplicas::new(links, Arc::clone(&self.topology), self.pipe.node)
-    }
-
-    /// Returns a pipe that this connection has filled. The connection is not read until the pipe has room. Other connections are not
-    /// affected.
-    #[must_use]
-    pub fn full_outbox(&self, connection: &Mailbox) -> Option<Arc<Outbox<Reply>>> {
-        connection.find_full_pipe(|set| {
-            let outbox = self.table.get(set)?.outbox();
-            (!outbox.has_room()).then(|| Arc::clone(outbox))
-        })
     }
 }

@@ -27,7 +27,7 @@ use leveret_queue::set::{Command, OriginalPublish};
 
 use self::batches::{Batches, SentBatch};
 pub use self::reroute::ReroutedPublish;
-pub(crate) use self::reroute::Reroutes;
+pub use self::reroute::Reroutes;
 pub use self::withdraw::AbandonOnDrop;
 use super::latency::Latency;
 use super::mailbox::{Event, Mailbox};
@@ -67,7 +67,7 @@ pub struct Outbox<R> {
     in_flight: AtomicUsize,
     resend: AtomicBool,
     /// The number of presence lapses that have been checked with the broker set, and the number for which a check is in progress. See
-    /// [`crate::run::presence`].
+    /// `leveret_cluster::run::presence`.
     lapses: AtomicU64,
     lapses_checking: AtomicU64,
     /// Notified when commands are pending, a batch was applied, or leadership changed.
@@ -112,12 +112,12 @@ impl<R> Outbox<R> {
     }
 
     /// Marks a check for this many lapses as in progress. Returns false if it already was.
-    pub(crate) fn begin_lapse_check(&self, lapses: u64) -> bool {
+    pub fn begin_lapse_check(&self, lapses: u64) -> bool {
         self.lapses_checking.swap(lapses, Ordering::AcqRel) != lapses
     }
 
     /// Records that the check in progress got no reply, so that it can be retried.
-    pub(crate) fn lapse_check_failed(&self) {
+    pub fn lapse_check_failed(&self) {
         let known = self.lapses.load(Ordering::Acquire);
         self.lapses_checking.store(known, Ordering::Release);
     }

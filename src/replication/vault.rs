@@ -14,13 +14,13 @@ const PURPOSE: &[&[u8]] = &[b"seal"];
 
 /// The keys that encrypt and decrypt the secrets of access keys.
 #[derive(Clone, Debug)]
-pub(crate) struct Vault {
+pub struct Vault {
     /// The first key encrypts. All are tried for decryption.
     keys: Vec<LessSafeKey>,
 }
 
 /// A decrypted secret.
-pub(crate) struct DecryptedSecret {
+pub struct DecryptedSecret {
     pub secret: String,
     /// Whether it was encrypted with the current key.
     pub current: bool,

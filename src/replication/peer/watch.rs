@@ -7,8 +7,8 @@ use tonic::Status;
 
 use super::events::{PipeEvents, RunBodies, WatchHeader, WatchRequest};
 use super::hub::HostedSet;
-use crate::flow::ring::PipeEvent;
-use crate::flow::set_handle::SetHandle;
+use crate::ring::PipeEvent;
+use crate::set_handle::SetHandle;
 use leveret_base::{NodeId, Position};
 use leveret_queue::batch;
 use leveret_queue::set::{Delivery, Reply};
