@@ -226,7 +226,7 @@ measure 'everyday, 1 waiting publisher' "$switches" "${everyday[@]}" --confirm 1
 measure 'everyday, 100 waiting publishers' "$switches" "${everyday[@]}" --confirm 1 --publishers 100 --consumers 10 --prefetch 10
 measure 'everyday, 50 workers' "published_per_s=published/s;$switches" "${everyday[@]}" --confirm 100 --consumers 50 --prefetch 1
 measure 'everyday, transactions of 10' "$switches" "${everyday[@]}" --tx 10 --prefetch 100
-backlog=20000 measure 'everyday, basic.get' "$switches" "${everyday[@]}" --get
+backlog=10000 measure 'everyday, basic.get' "$switches" "${everyday[@]}" --get
 measure 'everyday, 256 KiB' "$switches" "${everyday[@]}" --size 262144 --confirm 16 --prefetch 16
 for rate in 1000 10000; do
   measure "1 KiB, $rate a second" "confirm_us.p50=confirm p50 us;consume_us.p50=delivery p50 us;consume_us.p99=delivery p99 us;$stolen;$switches" \

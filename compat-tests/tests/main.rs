@@ -57,4 +57,5 @@ mod startup_config;
 mod stock_clients;
 mod streams;
 mod surplus_sets;
+mod workers;
 mod zones;

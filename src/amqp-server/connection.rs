@@ -118,11 +118,13 @@ impl AmqpConnection {
     async fn drive(&mut self, wire: &mut Wire) -> CloseCause {
         let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let mut armed = None;
-        let mut stopping = std::pin::pin!(self.client.broker().supervisor.stopped());
         let mut stop_requested = false;
         loop {
             if self.session().is_abandoned() {
                 return CloseCause::Unresponsive;
+            }
+            if self.client.is_stopping() && !std::mem::replace(&mut stop_requested, true) {
+                self.session().stop();
             }
             self.step();
             match self.write(wire) {
@@ -190,10 +192,6 @@ impl AmqpConnection {
                     self.session().handle_timeout(now);
                     self.release_large_buffers();
                     timer.as_mut().reset(tokio::time::Instant::now() + Duration::from_secs(3_600));
-                }
-                () = &mut stopping, if !stop_requested => {
-                    stop_requested = true;
-                    self.session().stop();
                 }
             }
         }

@@ -91,7 +91,7 @@ async fn accept_connections(
                     Arc::clone(&options),
                     slot,
                 );
-                node.supervisor.spawn("connection", serve);
+                node.supervisor.spawn_inline("connection", serve);
             }
             Err(error) => {
                 tracing::warn!(%error, "could not accept an AMQP connection");

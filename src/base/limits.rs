@@ -24,6 +24,8 @@ pub const WINDOW_MESSAGES: u32 = 16 * 1024;
 pub const LEASES_PER_CONSUMER_MAX: u64 = 4_000_000;
 /// Maximum number of messages leased to a consumer beyond its prefetch, so that the next is already on its node when it settles one.
 pub const LEASES_AHEAD_MAX: u32 = 128;
+/// Maximum number of a queue's messages that are reserved for one node, which hands them to the clients that become free.
+pub const POOLED_MESSAGES_MAX: u32 = 1024;
 /// Maximum number of messages in one connectionless receive. Larger requests are capped.
 pub const RECEIVE_BATCH_MAX: u32 = 1_000;
 /// Maximum number of messages removed from the middle of a queue that its head has not yet passed. At the limit, no more can be removed.

@@ -44,6 +44,7 @@ impl Connection {
                         }
                         let found = Some((lease.is_none(), *redelivered));
                         self.context.tally.record_get(channel, found);
+                        self.record_fetched(channel, queue);
                         if let Some(lease) = lease
                             && let Some(holder) = self.consumers.all.get_mut(&lease.consumer)
                         {

@@ -484,12 +484,15 @@ impl Connection {
     pub(super) fn flush_stats(&mut self) {
         if let Some(client) = &self.client {
             let tally = &self.context.tally;
-            client.bytes_in.fetch_add(tally.bytes_in, Ordering::Relaxed);
-            client
-                .bytes_out
-                .fetch_add(tally.bytes_out, Ordering::Relaxed);
-            client.reads.fetch_add(tally.reads, Ordering::Relaxed);
-            client.writes.fetch_add(tally.writes, Ordering::Relaxed);
+            let counts = [
+                (&client.bytes_in, tally.bytes_in),
+                (&client.bytes_out, tally.bytes_out),
+                (&client.reads, tally.reads),
+                (&client.writes, tally.writes),
+            ];
+            for (total, count) in counts.into_iter().filter(|(_, count)| *count > 0) {
+                total.fetch_add(count, Ordering::Relaxed);
+            }
             let blocked = self.frontend.is_blocked();
             client.blocked.store(blocked, Ordering::Relaxed);
         }

@@ -9,6 +9,7 @@ use leveret_base::{ChannelId, ConsumerId, QueueId, SetId};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::TopologyCommand;
 
+use super::claim::PoolWaiter;
 use super::clients::Client;
 use super::connection::{Connection, Posted, Work};
 use super::consumer::HolderKind;
@@ -46,6 +47,25 @@ impl Connection {
     /// would end those leases.
     fn return_unsent(&mut self, channel: Option<ChannelId>) {
         self.recall_all(channel);
+        let is_closing = |of: ChannelId| channel.is_none_or(|channel| of == channel);
+        for entry in self
+            .consumers
+            .all
+            .values()
+            .filter(|entry| is_closing(entry.channel))
+        {
+            if entry.unsettled > 0 || entry.has_fetched {
+                self.close_pool(entry.set, entry.queue);
+            }
+        }
+        self.consumers
+            .all
+            .values_mut()
+            .filter(|entry| is_closing(entry.channel))
+            .for_each(|entry| entry.cancelling = true);
+        self.work
+            .retain(|work| !matches!(work, Work::Get { channel, .. } if is_closing(*channel)));
+        self.consumers.pool_waiters.retain(|(_, waiter)| !matches!(waiter, PoolWaiter::Get { channel, .. } if is_closing(*channel)));
         let outlived = |id: &ConsumerId| {
             let entry = self.consumers.all.get(id)?;
             let main = self.consumers.all.get(&entry.main)?;
@@ -54,7 +74,7 @@ impl Connection {
         };
         let waiting = self.work.iter().filter_map(|work| match work {
             Work::Deliver(_, delivery, _) => Some(*delivery),
-            Work::Posted(_) | Work::Next(_) => None,
+            Work::Posted(_) | Work::Next(_) | Work::Get { .. } => None,
         });
         let early = self.consumers.all.values().flat_map(|entry| &entry.early);
         let waiting = waiting.chain(early.map(|(delivery, _)| *delivery));

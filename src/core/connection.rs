@@ -1,4 +1,4 @@
-//! The core's state for one connection, and the events that it waits for. Front ends reach it through [`crate::ClientHandle`].
+//! The core's state for one connection. Front ends reach it through [`crate::ClientHandle`].
 //!
 //! Credit bounds the mailbox, and each channel has at most one request in flight.
 
@@ -7,18 +7,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use leveret_base::{ChannelId, ConsumerId, HashSet, QueueId, SetId};
 use leveret_client::{ChannelAnswer, Frontend};
-use leveret_cluster::{Event, Outbox, ReadError, SharedTopology};
+use leveret_cluster::{Event, Outbox, ReadError};
 use leveret_queue::set::{Delivery, Reply};
 use leveret_topology::Principal;
 
-use super::alarm::Alarm;
 use super::clients::{Client, ConnectionCommand};
 use super::consumer::Consumers;
 use super::context::{ClientContext, Endpoints};
@@ -27,6 +25,7 @@ use super::paused::PausedRequest;
 use super::queues::Caller;
 use super::replies::DirectReply;
 use super::transactions::Transactions;
+use super::wake::RareEvents;
 
 /// A message to a connection from its own tasks, or from the sender of a direct reply.
 #[derive(Debug)]
@@ -66,8 +65,14 @@ pub(super) enum Posted {
 #[derive(Debug)]
 pub(super) enum Work {
     Deliver(SetId, Delivery, Option<Bytes>),
-    /// Send this consumer's buffered messages, as far as its prefetch allows.
+    /// Send this consumer's buffered or pooled messages, as far as its prefetch allows.
     Next(ConsumerId),
+    /// Repeat a `basic.get` that waited for a lease pool.
+    Get {
+        channel: ChannelId,
+        queue: String,
+        no_ack: bool,
+    },
     Posted(Posted),
 }
 
@@ -79,17 +84,15 @@ pub(super) struct Connection<F: ?Sized = dyn Frontend> {
     /// Its entry in the node's connection registry, once it is open.
     pub client: Option<Arc<Client>>,
     pub command_sender: mpsc::UnboundedSender<ConnectionCommand>,
-    commands: mpsc::UnboundedReceiver<ConnectionCommand>,
     /// Messages are boxed, because a tokio channel reserves space for 32 even while it is empty.
     pub post: mpsc::UnboundedSender<Box<Posted>>,
-    posted: mpsc::UnboundedReceiver<Box<Posted>>,
-    alarm: watch::Receiver<Alarm>,
+    pub rare: RareEvents,
     /// Whether an alarm or an operator blocks its publishes.
     pub blocked: bool,
     /// Whether the paused request waits for a queue whose disks are full.
     pub waits_for_disk: bool,
     /// The outbox that was full when the front end last asked.
-    full_outbox: Option<Arc<Outbox<Reply>>>,
+    pub full_outbox: Option<Arc<Outbox<Reply>>>,
     /// The request that is waiting for a queue to be switched to another broker set.
     pub paused: Option<Box<PausedRequest>>,
     pub transactions: Transactions,
@@ -122,19 +125,16 @@ impl<F> Connection<F> {
     pub fn new(node: &Arc<Broker>, endpoints: Endpoints, frontend: F) -> Self {
         let (post, posted) = mpsc::unbounded_channel();
         let (command_sender, commands) = mpsc::unbounded_channel();
-        let mut alarm = node.alarm.clone();
-        alarm.mark_unchanged();
         let caller = Caller::new(node, Principal::default(), "");
+        let context = ClientContext::new(caller, Some(endpoints));
         Self {
             node: Arc::clone(node),
-            context: ClientContext::new(caller, Some(endpoints)),
+            rare: RareEvents::new(node, &context.mailbox, commands, posted),
+            context,
             endpoints,
             client: None,
             command_sender,
-            commands,
             post,
-            posted,
-            alarm,
             blocked: false,
             waits_for_disk: false,
             full_outbox: None,
@@ -159,29 +159,6 @@ impl<F> Connection<F> {
 }
 
 impl Connection {
-    /// Waits for the next event. This is cancel-safe: nothing is awaited after an event has been taken.
-    pub(super) async fn ready(&mut self) {
-        let paused = self.paused.as_ref().map(|paused| paused.version);
-        tokio::select! {
-            () = self.context.mailbox.ready() => {}
-            Some(posted) = self.posted.recv() => {
-                self.take_events();
-                self.work.push_back(Work::Posted(*posted));
-            }
-            Some(command) = self.commands.recv() => self.handle_command(command),
-            (set, index, read) = wait_for_load(&mut self.loading) => self.loading_done(set, index, read),
-            () = outbox_room(self.full_outbox.as_deref()) => {}
-            () = topology_changed(&self.node.cluster.topology, paused) => {}
-            () = until(self.consumers.report_sent_at) => {
-                self.consumers.report_sent_at = None;
-                self.report_sent(|_, _| true);
-            }
-            () = until(self.consumers.recall_at) => self.recall_overdue(),
-            () = until(self.context.pushed.deferred_deadline) => self.context.flush_deferred(),
-            Ok(()) = self.alarm.changed() => self.on_alarm_changed(),
-        }
-    }
-
     /// Passes pending confirms, answers and deliveries to the front end, and retries a paused request.
     pub(super) fn drain(&mut self) {
         self.take_events();
@@ -204,7 +181,7 @@ impl Connection {
     }
 
     /// Handles the events from replicas. Confirms are cheap and handled at once, and deliveries are added to the work queue.
-    fn take_events(&mut self) {
+    pub(super) fn take_events(&mut self) {
         let mut events = std::mem::take(&mut self.events);
         self.context.mailbox.take(&mut events);
         for event in events.drain(..) {
@@ -225,7 +202,8 @@ impl Connection {
                 Event::TimedOut(timed_out) => self.timed_out(timed_out),
                 Event::SettledByReceipt(consumer, no) => self.on_settled_by_receipt(consumer, no),
                 Event::Recalled(consumer) => self.recalled(consumer),
-                Event::Available(_) | Event::Duplicate(..) => {}
+                Event::Available(queue) => self.on_pool_available(queue),
+                Event::Duplicate(..) => {}
             }
         }
         self.events = events;
@@ -243,44 +221,10 @@ impl Connection {
     }
 
     pub(super) fn try_recv_posted(&mut self) -> Result<Posted, mpsc::error::TryRecvError> {
-        self.posted.try_recv().map(|posted| *posted)
+        self.rare.posted.try_recv().map(|posted| *posted)
     }
 
     pub(super) fn release_reply_bytes(&self, size: usize) {
         self.reply_bytes.fetch_sub(size, Ordering::Relaxed);
-    }
-}
-
-async fn wait_for_load(loading: &mut Option<Loading>) -> (SetId, u64, Result<Bytes, ReadError>) {
-    match loading {
-        Some(task) => {
-            let read = (&mut task.read).await.unwrap_or(Err(ReadError::Stopping));
-            let (set, index) = (task.set, task.index);
-            *loading = None;
-            (set, index, read)
-        }
-        None => std::future::pending().await,
-    }
-}
-
-async fn until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn topology_changed(topology: &SharedTopology, paused_at: Option<u64>) {
-    match paused_at {
-        // Boxed, because few connections ever wait here.
-        Some(version) => Box::pin(topology.changed_since(version)).await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn outbox_room(full: Option<&Outbox<Reply>>) {
-    match full {
-        Some(outbox) => outbox.wait_for_room().await,
-        None => std::future::pending().await,
     }
 }

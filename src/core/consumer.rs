@@ -16,6 +16,7 @@ use leveret_queue::set::{Command, ConsumerConfig, Credit, Delivery, HeldMessages
 use leveret_topology::StreamFilter;
 
 use super::SettleOutcome;
+use super::claim::{PoolAccess, PoolWaiter};
 use super::connection::{Connection, Posted, Work};
 use super::lease_ahead::LeaseAhead;
 use super::settle::settle_command;
@@ -95,6 +96,9 @@ pub(super) struct LocalConsumer {
     pub early: Vec<(Delivery, Option<Bytes>)>,
     /// Messages leased beyond its prefetch.
     pub ahead: LeaseAhead,
+    pub pool: PoolAccess,
+    /// For a get holder: whether the broker set has answered one of its gets with a message.
+    pub has_fetched: bool,
     /// Its queue has message groups.
     pub groups: bool,
     /// Settlements that may not have been sent to the set yet.
@@ -137,6 +141,8 @@ impl LocalConsumer {
             cancelling: false,
             early: Vec::new(),
             ahead: LeaseAhead::default(),
+            pool: PoolAccess::default(),
+            has_fetched: false,
             groups: false,
             unflushed_settlements: 0,
         }
@@ -199,6 +205,8 @@ pub(super) struct Consumers {
     pub leases_ahead: bool,
     /// The next time to check for buffered messages that must be recalled.
     pub recall_at: Option<Instant>,
+    /// The consumers and gets that wait for the lease pool of a queue.
+    pub pool_waiters: Vec<(QueueId, PoolWaiter)>,
 }
 
 impl Connection {

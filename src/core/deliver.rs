@@ -29,7 +29,15 @@ impl Connection {
             match self.work.pop_front() {
                 None => return,
                 Some(Work::Posted(posted)) => self.posted(posted),
-                Some(Work::Next(consumer)) => self.release_buffered(consumer),
+                Some(Work::Next(consumer)) => {
+                    self.release_buffered(consumer);
+                    self.claim_for_consumer(consumer);
+                }
+                Some(Work::Get {
+                    channel,
+                    queue,
+                    no_ack,
+                }) => self.get(channel, &queue, no_ack),
                 Some(Work::Deliver(set, delivery, body)) => {
                     // The connection is woken once the broker set has confirmed whether the lease is still valid.
                     if !self.node.cluster.leases_valid(set) {

@@ -17,20 +17,32 @@ const DEFERRED_FLUSH_DELAY: Duration = Duration::from_millis(5);
 pub(super) struct UnflushedSets {
     /// Broker sets to flush at the end of this loop iteration.
     immediate: Vec<SetId>,
-    /// Broker sets with commands that nothing is waiting for.
-    deferred: Vec<SetId>,
+    /// Broker sets with commands that nothing is waiting for, each with the batch of the last such command.
+    deferred: Vec<(SetId, u64)>,
     /// The time at which `deferred` is flushed, unless another flush sends those commands first.
     pub deferred_deadline: Option<Instant>,
 }
 
 impl UnflushedSets {
+    fn defer(&mut self, set: SetId, batch: u64) {
+        // The commands in the set's earlier batches have been sent, so their deadline no longer applies.
+        self.deferred
+            .retain(|(other, earlier)| *other != set || *earlier == batch);
+        if self.deferred.is_empty() {
+            self.deferred_deadline = Some(Instant::now() + DEFERRED_FLUSH_DELAY);
+        }
+        if !self.deferred.contains(&(set, batch)) {
+            self.deferred.push((set, batch));
+        }
+    }
+
     /// Returns all broker sets with unflushed commands.
     pub(super) fn sets(&self) -> impl Iterator<Item = SetId> {
-        let deferred = self
-            .deferred
+        let deferred = self.deferred.iter().map(|(set, _)| *set);
+        self.immediate
             .iter()
-            .filter(|set| !self.immediate.contains(set));
-        self.immediate.iter().chain(deferred).copied()
+            .copied()
+            .chain(deferred.filter(|set| !self.immediate.contains(set)))
     }
 }
 
@@ -44,14 +56,29 @@ impl ClientContext {
 
     /// Like [`Self::push`], for a command that nothing is waiting for.
     pub(super) fn push_deferred(&mut self, set: SetId, command: &Command) -> u64 {
-        if !self.pushed.deferred.contains(&set) {
-            self.pushed.deferred.push(set);
+        let Some(handle) = self.caller.node.cluster.set(set) else {
+            return 0;
+        };
+        let pushed = handle.outbox().push_deferred(command);
+        self.pushed.defer(set, pushed.batch);
+        pushed.seq
+    }
+
+    /// Makes sure that a deferred command that was appended to a pipe directly is sent within [`DEFERRED_FLUSH_DELAY`].
+    pub(super) fn flush_later(&mut self, set: SetId) {
+        if let Some(handle) = self.caller.node.cluster.set(set) {
+            self.pushed.defer(set, handle.outbox().open_batch());
         }
-        self.pushed
-            .deferred_deadline
-            .get_or_insert_with(|| Instant::now() + DEFERRED_FLUSH_DELAY);
+    }
+
+    /// Returns whether this client's last deferred command is still waiting in the open batch of a pipe.
+    pub(super) fn has_deferred(&self, set: SetId) -> bool {
         let handle = self.caller.node.cluster.set(set);
-        handle.map_or(0, |handle| handle.outbox().push_deferred(command).seq)
+        handle.is_some_and(|handle| {
+            self.pushed
+                .deferred
+                .contains(&(set, handle.outbox().open_batch()))
+        })
     }
 
     pub(super) fn mark_for_flush(&mut self, set: SetId) {
@@ -72,9 +99,9 @@ impl ClientContext {
     /// Flushes deferred commands that no other flush has sent.
     pub(super) fn flush_deferred(&mut self) {
         self.pushed.deferred_deadline = None;
-        for set in self.pushed.deferred.drain(..) {
+        for (set, batch) in self.pushed.deferred.drain(..) {
             let handle = self.caller.node.cluster.set(set);
-            if let Some(handle) = handle.filter(|handle| handle.outbox().depth().0 > 0) {
+            if let Some(handle) = handle.filter(|handle| handle.outbox().open_batch() == batch) {
                 handle.kick();
             }
         }

@@ -1,17 +1,22 @@
 //! `basic.get`: tries the partitions of a queue one after another, and reads the message that it gets.
+//!
+//! A client that polls quickly is served from a [lease pool](super::lease_pool), and the leader answers for an empty queue without a write.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::Instant;
 
 use leveret_base::{BrokerError, ChannelId, ClusterLevel, ConsumerId, ErrorCode, QueueId, SetId};
 use leveret_client::{ChannelAnswer, Lease};
-use leveret_cluster::{PendingReply, SetHandle};
+use leveret_cluster::{PendingReply, ReadError, SetHandle};
 use leveret_queue::batch;
-use leveret_queue::set::{Command, Reply};
+use leveret_queue::set::{Command, Delivery, Reply};
 use leveret_topology::{Permission, QueueKind, QueueRecord};
 
-use super::connection::{Connection, Posted};
+use super::claim::PooledGet;
+use super::connection::{Connection, Posted, Work};
 use super::consumer::HolderKind;
 use super::deliver::with_count_headers;
 use super::node::Broker;
@@ -120,6 +125,12 @@ impl Connection {
             let start = self.context.publisher.rotation as usize % sets.len().max(1);
             sets.rotate_left(start);
         }
+        let rejected = self.consumers.rejected.recent(channel);
+        if let [set] = sets[..]
+            && self.get_without_commit(channel, &record, set, (no_ack, rejected.is_empty()))
+        {
+            return;
+        }
         let mut requests = Vec::new();
         for set in sets {
             let Some(handle) = self.node.cluster.set(set).cloned() else {
@@ -142,7 +153,6 @@ impl Connection {
             .map(|(handle, get)| handle.send_request(get));
         let caller = self.caller();
         let queue = record.id;
-        let rejected = self.consumers.rejected.recent(channel);
         self.spawn_abandonable_task(async move {
             let mut taken = get_from_partitions((&caller.node, queue), &requests, first).await;
             if !rejected.is_empty() && matches!(taken, Some((_, Some(Reply::GotNothing)))) {
@@ -160,6 +170,77 @@ impl Connection {
             };
             Some(Posted::Got(channel, queue, answer_or_failure(result)))
         });
+    }
+
+    /// Answers a get from the queue's lease pool, or from the leader's state if the queue is empty. Returns whether that was possible.
+    fn get_without_commit(
+        &mut self,
+        channel: ChannelId,
+        record: &Arc<QueueRecord>,
+        set: SetId,
+        (no_ack, may_be_empty): (bool, bool),
+    ) -> bool {
+        let holder = self
+            .consumers
+            .holders
+            .get(&(channel, record.id, set))
+            .copied();
+        let pooled = holder.map_or(PooledGet::NoPool, |holder| {
+            self.claim_for_get(holder, &record.name, no_ack)
+        });
+        let Some(handle) = self.node.cluster.set(set) else {
+            return false;
+        };
+        let answer = match pooled {
+            PooledGet::Waiting => return true,
+            PooledGet::NoPool if may_be_empty && handle.has_nothing_to_get(record.id) => {
+                Ok(self.context.caller.get_empty(record))
+            }
+            PooledGet::NoPool => return false,
+            PooledGet::Message(delivery, ready) => match handle.cached(delivery.first.index()) {
+                Some(payload) => {
+                    self.context
+                        .caller
+                        .get_ok(Ok(payload), (&delivery, ready), record, no_ack)
+                }
+                None => {
+                    let (caller, handle, record) =
+                        (self.caller(), handle.clone(), Arc::clone(record));
+                    self.spawn_abandonable_task(async move {
+                        let answer = caller.get_ok(
+                            handle.load(delivery.first).await,
+                            (&delivery, ready),
+                            &record,
+                            no_ack,
+                        );
+                        Some(Posted::Got(channel, record.id, answer_or_failure(answer)))
+                    });
+                    return true;
+                }
+            },
+        };
+        self.work.push_back(Work::Posted(Posted::Got(
+            channel,
+            record.id,
+            answer_or_failure(answer),
+        )));
+        true
+    }
+
+    /// Records that a channel got a message from a queue, and opens a lease pool if it polls quickly.
+    pub(super) fn record_fetched(&mut self, channel: ChannelId, queue: QueueId) {
+        let only_set = |record: &QueueRecord| (record.parts.len() == 1).then(|| record.set());
+        let set = self
+            .node
+            .topology()
+            .read(|topology| only_set(topology.queue_by_id(queue)?));
+        let holder = set.and_then(|set| self.consumers.holders.get(&(channel, queue, set)));
+        if let Some(entry) = holder.and_then(|holder| self.consumers.all.get_mut(holder)) {
+            entry.has_fetched = true;
+            if entry.ahead.record_get() && entry.current_pool(&self.node.pools).is_none() {
+                self.node.try_open_pool(entry.set, queue);
+            }
+        }
     }
 
     fn holder(&mut self, channel: ChannelId, record: &QueueRecord, set: SetId) -> ConsumerId {
@@ -190,37 +271,51 @@ impl Caller {
         record: &QueueRecord,
         no_ack: bool,
     ) -> Result<ChannelAnswer, BrokerError> {
-        let stats = &self.node.stats;
         let (delivery, ready) = match reply {
             Some(Reply::Got { delivery, ready }) => (delivery, ready),
             Some(Reply::NoQueue) if !self.queue_exists(record) => {
                 return Err(no_queue(&record.name, &record.vhost));
             }
             // The queue exists but is not in this broker set: it is being moved or created.
-            Some(Reply::GotNothing | Reply::NoQueue) => {
-                stats.get_empty.add(QueueType::of(record.kind), 1);
-                return Ok(ChannelAnswer::GetEmpty);
-            }
+            Some(Reply::GotNothing | Reply::NoQueue) => return Ok(self.get_empty(record)),
             Some(_) => return Err(no_queue(&record.name, &record.vhost)),
             None => return Err(BrokerError::shutdown()),
         };
-        let position = delivery.first;
+        self.get_ok(
+            handle.load(delivery.first).await,
+            (&delivery, ready),
+            record,
+            no_ack,
+        )
+    }
+
+    fn get_empty(&self, record: &QueueRecord) -> ChannelAnswer {
+        self.node.stats.get_empty.add(QueueType::of(record.kind), 1);
+        ChannelAnswer::GetEmpty
+    }
+
+    /// Builds the answer for a message, from the payload of its entry.
+    fn get_ok(
+        &self,
+        payload: Result<Bytes, ReadError>,
+        (delivery, ready): (&Delivery, u64),
+        record: &QueueRecord,
+        no_ack: bool,
+    ) -> Result<ChannelAnswer, BrokerError> {
+        let (stats, position) = (&self.node.stats, delivery.first);
         let unreadable = |error: &dyn std::fmt::Display| {
             tracing::error!(?position, %error, "a message cannot be read");
             stats.unreadable.inc();
             let text = format!("failed to read a message of {}", record.title());
             channel_error(ErrorCode::InternalError, text)
         };
-        let payload = handle
-            .load(position)
-            .await
-            .map_err(|error| unreadable(&error))?;
+        let payload = payload.map_err(|error| unreadable(&error))?;
         let message =
             batch::message(&payload, position.slot()).map_err(|error| unreadable(&error))?;
         stats.record_get(QueueType::of(record.kind), no_ack, delivery.redelivered, 1);
         let counts = record.kind == QueueKind::Quorum;
         let properties =
-            leveret_amqp::RawProperties(with_count_headers(&message, counts, &delivery));
+            leveret_amqp::RawProperties(with_count_headers(&message, counts, delivery));
         let lease = Lease {
             consumer: delivery.consumer,
             no: delivery.first_no,

@@ -190,6 +190,12 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.core().ready()
     }
 
+    /// Returns whether the node is shutting down, so that the front end must close the connection. [`Self::ready`] completes when it begins.
+    #[inline]
+    pub fn is_stopping(&self) -> bool {
+        self.connection.rare.is_stopping()
+    }
+
     /// Counts one read from the client's socket.
     #[inline]
     pub fn count_read(&mut self, bytes: usize) {

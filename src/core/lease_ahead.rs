@@ -9,7 +9,7 @@
 //! All are recalled before the client requeues a message, so that it is delivered next. Deliveries that arrive until the recall is applied
 //! are stale.
 //!
-//! Invariants: messages are sent in the order of their delivery numbers, and no client holds more than its prefetch. `model::set` decides
+//! Invariants: messages are sent in the order of their delivery numbers, and no client holds more than its prefetch. `leveret_queue` decides
 //! whether other consumers are taking messages.
 
 use std::collections::VecDeque;
@@ -30,11 +30,16 @@ const WORK_MAX: Duration = Duration::from_millis(20);
 /// The least processing time that is buffered. A commit costs as much as several deliveries, however fast the disk is.
 const WORK_MIN: Duration = Duration::from_millis(4);
 /// Buffered messages are recalled if the client has settled nothing for this long.
-const RECALL_AFTER: Duration = WORK_MAX;
+pub(super) const RECALL_AFTER: Duration = WORK_MAX;
 /// The number of settlements between two samples of the commit latency.
 const LATENCY_SAMPLE_INTERVAL: u32 = 8;
 /// The cap on one message's measured processing time, so that the average recovers quickly after a client pauses.
 const MESSAGE_TIME_MAX: Duration = Duration::from_millis(50);
+
+/// Returns the processing time for which messages are buffered on a node: that of four commits, within limits.
+pub(super) fn buffered_work(commit_latency: Duration) -> Duration {
+    (commit_latency * 4).clamp(WORK_MIN, WORK_MAX)
+}
 
 /// A buffered run, with its bodies if its set is remote.
 type BufferedDelivery = (Delivery, Option<Bytes>);
@@ -85,6 +90,25 @@ impl LeaseAhead {
         !self.buffered.is_empty() && unflushed * 2 < u64::from(self.allowed)
     }
 
+    /// Returns whether nothing is buffered or being recalled.
+    pub(super) fn is_unused(&self) -> bool {
+        self.buffered.is_empty() && self.recall_seq.is_none()
+    }
+
+    /// Measures the time between the messages that a client gets with `basic.get`. Returns whether it is time to try a lease pool.
+    pub(super) fn record_get(&mut self) -> bool {
+        self.record_settled(1, Instant::now());
+        self.is_sample_due() && self.message_time < WORK_MIN
+    }
+
+    fn is_sample_due(&mut self) -> bool {
+        self.next_sample_in = self
+            .next_sample_in
+            .checked_sub(1)
+            .unwrap_or(LATENCY_SAMPLE_INTERVAL);
+        self.next_sample_in == 0
+    }
+
     /// Starts timing when an idle client receives a message.
     pub(super) fn start_processing(&mut self) {
         self.processing_since = Some(Instant::now());
@@ -101,7 +125,7 @@ impl LeaseAhead {
 
     /// Returns the new allowance, if it has at least doubled or halved. Smaller changes are not worth a command.
     fn allowance_update(&self, prefetch: u32) -> Option<u32> {
-        let work = (self.commit_latency * 4).clamp(WORK_MIN, WORK_MAX);
+        let work = buffered_work(self.commit_latency);
         let target = work.as_nanos() / self.message_time.as_nanos().max(1);
         let target =
             u32::try_from(target).map_or(LEASES_AHEAD_MAX, |target| target.min(LEASES_AHEAD_MAX));
@@ -118,7 +142,7 @@ impl LeaseAhead {
 impl LocalConsumer {
     /// Returns the consumer's prefetch if it may be leased messages ahead. Leases that outlive their connection are excluded, because
     /// unsent messages would stay leased.
-    fn prefetch_if_eligible(&self) -> Option<u32> {
+    pub(super) fn prefetch_if_eligible(&self) -> Option<u32> {
         let config = self.config.filter(|config| !config.keep_leases)?;
         let eligible =
             self.kind == HolderKind::Open && !self.no_ack && !self.stream && !self.reads_retained;
@@ -185,16 +209,18 @@ impl Connection {
             return;
         };
         entry.ahead.record_settled(count, Instant::now());
-        entry.ahead.next_sample_in = entry
-            .ahead
-            .next_sample_in
-            .checked_sub(1)
-            .unwrap_or(LATENCY_SAMPLE_INTERVAL);
-        if entry.ahead.next_sample_in == 0
+        if entry.ahead.is_sample_due()
             && let Some(handle) = self.node.cluster.set(entry.set)
         {
             entry.ahead.commit_latency =
                 (entry.ahead.commit_latency + handle.outbox().latency().last) / 2;
+            // A fast consumer that gets no messages ahead probably shares its queue with others.
+            if entry.ahead.allowed > 0
+                && entry.ahead.buffered.is_empty()
+                && entry.current_pool(&self.node.pools).is_none()
+            {
+                self.node.try_open_pool(entry.set, entry.queue);
+            }
         }
         if !entry.ahead.buffered.is_empty() {
             self.work.push_back(Work::Next(consumer));

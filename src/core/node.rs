@@ -22,6 +22,7 @@ use super::alarm::{Alarm, Alarms};
 use super::attempts::ReceiveAttempts;
 use super::clients::Clients;
 use super::descriptors::DescriptorBudget;
+use super::lease_pool::LeasePools;
 use super::log_limit::LogLimit;
 use super::login::{Authenticator, InternalAuthenticator};
 use super::login_failures::LoginFailures;
@@ -104,6 +105,8 @@ pub struct Broker {
     pub(super) relay: ReplyRelay,
     /// The long polls that are waiting on this node.
     pub(super) polls: LongPolls,
+    /// The messages that are reserved for this node's consumers and gets.
+    pub(super) pools: LeasePools,
     /// The results of recent receives, kept for clients that retry them.
     pub attempts: ReceiveAttempts,
     /// The alarms in effect on any node. They block publishers.
@@ -182,6 +185,7 @@ impl Broker {
             login_failures: Default::default(),
             replies: ReplyRegistry::default(),
             relay: ReplyRelay::default(),
+            pools: LeasePools::default(),
             polls: LongPolls::default(),
             attempts: ReceiveAttempts::default(),
             alarm: alarms.subscribe(),

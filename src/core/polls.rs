@@ -38,7 +38,7 @@ impl LongPoll {
     pub fn new(node: &Arc<Broker>, queue: QueueId) -> Self {
         let mut lists = node.polls.0.lock();
         let list = lists.entry(queue).or_insert_with(|| {
-            let mailbox = Arc::default();
+            let mailbox = Arc::new(Mailbox::shared());
             let registry = &node.cluster.registry;
             registry.attach(receiver_of(queue), &mailbox);
             WaitList { mailbox, polls: 0 }
@@ -68,7 +68,7 @@ impl LongPoll {
         let lists = self.node.polls.0.lock();
         let others = lists.get(&self.queue).map_or(0, |list| list.polls) as u64;
         for _ in 0..count.min(others) {
-            self.mailbox.wake();
+            self.mailbox.notify();
         }
     }
 }

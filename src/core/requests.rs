@@ -33,12 +33,13 @@ impl Connection {
     ) {
         while self.tasks.try_join_next().is_some() {}
         let post = self.post.clone();
-        self.tasks.spawn(async move {
-            if let Some(posted) = work.await {
-                // A connection that ended in the meantime needs no answer.
-                drop(post.send(Box::new(posted)));
-            }
-        });
+        self.tasks
+            .spawn(leveret_runtime::inline::task(Box::pin(async move {
+                if let Some(posted) = work.await {
+                    // A connection that ended in the meantime needs no answer.
+                    drop(post.send(Box::new(posted)));
+                }
+            })));
     }
 
     /// Like [`Self::spawn_task`], for work that is dropped if the client disconnects. Dropping it withdraws its commands.

@@ -6,7 +6,7 @@ use leveret_base::{ConsumerId, SetId};
 use leveret_client::{SettleOutcome, Settlement};
 use leveret_queue::set::{Command, Delivery, Outcome};
 
-use super::connection::Connection;
+use super::connection::{Connection, Work};
 use super::consumer::HolderKind;
 
 /// Returns the command that ends a range of a consumer's leases. Every settlement without a receipt is built here.
@@ -44,6 +44,9 @@ impl Connection {
             if requeues {
                 // A requeued message must be delivered next, before any that were leased ahead.
                 self.recall(consumer);
+                if let Some(entry) = self.consumers.all.get(&consumer) {
+                    self.close_pool(entry.set, entry.queue);
+                }
             }
             let Some(entry) = self.consumers.all.get_mut(&consumer) else {
                 continue;
@@ -59,7 +62,19 @@ impl Connection {
                     .rejected
                     .record(entry.channel, set, entry.queue);
             }
-            let urgent = self.consumers.has_channel_limit || requeues || entry.needs_flush(count);
+            if entry.unflushed_settlements > 0 && !self.context.has_deferred(set) {
+                // Another client's commands have taken the earlier settlements along.
+                entry.unflushed_settlements = 0;
+            }
+            let mut urgent =
+                self.consumers.has_channel_limit || requeues || entry.needs_flush(count);
+            if !requeues && entry.current_pool(&self.node.pools).is_some() {
+                // Nothing waits for this settlement if the client's next message comes from the pool.
+                entry.pool.needs_flush |= std::mem::take(&mut urgent);
+                if entry.kind != HolderKind::Holder {
+                    self.work.push_back(Work::Next(consumer));
+                }
+            }
             let (channel, kind) = (entry.channel, entry.queue_type());
             self.context.tally.touch(channel);
             let done = entry.kind == HolderKind::Cancelled && entry.unsettled == 0;

@@ -65,6 +65,8 @@ pub struct Stats {
     pub dead_lettered: [IntCounter; 4],
     /// Messages that could not be read or were corrupt.
     pub unreadable: IntCounter,
+    /// Messages that consumers and gets took from lease pools.
+    pub claimed: IntCounter,
     /// Connections closed at once to keep the reserve of file descriptors, indexed by [`ListenerKind`].
     pub connections_refused: [IntCounter; 4],
     /// Requests over HTTP or the control socket that reached their time limit.
@@ -330,6 +332,7 @@ impl Default for Stats {
             )),
             dead_lettered: ["maxlen", "expired", "rejected", "delivery_limit"]
                 .map(|reason| registrar.dead_letter_counter(reason)),
+            claimed: registrar.counter("leveret_messages_claimed_total", "Messages delivered from a lease pool, without waiting for a commit"),
             unreadable: registrar.counter(
                 "leveret_messages_unreadable_total",
                 "Messages that could not be read back",

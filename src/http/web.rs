@@ -118,7 +118,7 @@ impl WebListener {
             let activity = stream.activity();
             // Boxed, or the task would reserve space for the connection twice.
             let connection = Box::pin(serve(stream, client));
-            supervisor.spawn(name, async move {
+            supervisor.spawn_inline(name, async move {
                 tokio::select! {
                     biased;
                     () = connection => {}

@@ -5,7 +5,7 @@
 
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, TryRecvError};
 
 use parking_lot::Mutex;
 
@@ -20,29 +20,53 @@ pub trait WriterHost: Send + Sync + Debug {
     fn host(&self, writer: Arc<HostedWriter>) -> WakeWriter;
 }
 
-/// A log writer that runs only when its host calls it.
-pub struct HostedWriter(Mutex<Option<(LogWriter, Receiver<WriterJob>)>>);
+/// A log writer that runs only when it is called: by its host, its [thread](super::writer_thread) or an appending thread.
+pub struct HostedWriter(Mutex<Option<Box<(LogWriter, Receiver<WriterJob>)>>>);
+
+/// The result of one step of a writer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WriterStep {
+    Committed,
+    NoJob,
+    /// Another thread is running the writer.
+    Busy,
+    Closed,
+}
 
 impl HostedWriter {
     pub(super) fn new(mut writer: LogWriter, queue: Receiver<WriterJob>) -> Self {
         writer.on_new_file();
-        Self(Mutex::new(Some((writer, queue))))
+        Self(Mutex::new(Some(Box::new((writer, queue)))))
     }
 
     /// Commits one group of queued jobs. Returns whether there were any.
     #[must_use]
     pub fn run_once(&self) -> bool {
-        let mut held = self.0.lock();
-        let Some((writer, queue)) = held.as_mut() else {
-            return false;
+        Self::step(&mut self.0.lock()) == WriterStep::Committed
+    }
+
+    pub(super) fn try_step(&self) -> WriterStep {
+        self.0
+            .try_lock()
+            .map_or(WriterStep::Busy, |mut held| Self::step(&mut held))
+    }
+
+    fn step(held: &mut Option<Box<(LogWriter, Receiver<WriterJob>)>>) -> WriterStep {
+        // The writer is put back only if it neither closes nor panics. Without it, queuing a job fails.
+        let Some(mut running) = held.take() else {
+            return WriterStep::Closed;
         };
-        let Ok(first) = queue.try_recv() else {
-            return false;
+        let (writer, queue) = &mut *running;
+        let (step, is_closed) = match queue.try_recv() {
+            Ok(first) => (
+                WriterStep::Committed,
+                writer.commit_group(first, queue, &mut Vec::new()),
+            ),
+            Err(TryRecvError::Empty) => (WriterStep::NoJob, false),
+            Err(TryRecvError::Disconnected) => (WriterStep::Closed, true),
         };
-        if writer.commit_group(first, queue, &mut Vec::new()) {
-            *held = None;
-        }
-        true
+        *held = (!is_closed).then_some(running);
+        step
     }
 
     /// Commits all queued jobs.
@@ -52,7 +76,7 @@ impl HostedWriter {
 
     /// Signals that the log has been idle for a while, so that the writer marks its last write as durable.
     pub fn idle(&self) {
-        if let Some((writer, _)) = self.0.lock().as_mut() {
+        if let Some((writer, _)) = self.0.lock().as_deref_mut() {
             writer.idle();
         }
     }

@@ -37,6 +37,7 @@ mod stats;
 mod tail_cache;
 mod wal;
 mod writer;
+mod writer_thread;
 
 pub use compaction::{CompactOutcome, CompactionDecision};
 pub use discard::{erase, truncate_at_damage};
@@ -54,6 +55,7 @@ pub use repair::{RepairedSegment, SegmentRepair};
 pub use segment::SegmentInfo;
 pub use stats::LogStats;
 pub use wal::{Log, WriteCallback};
+pub use writer_thread::OnStall;
 
 #[cfg(test)]
 mod damage_test;

@@ -49,6 +49,8 @@ pub(super) struct Counters {
     syncs: AtomicU64,
     sync_micros: [AtomicU64; 10],
     sync_micros_sum: AtomicU64,
+    /// The moving average of the time to write and sync a group.
+    pub(super) recent_sync_micros: AtomicU64,
     pub(super) write_micros: AtomicU64,
     pub(super) tail_hits: AtomicU64,
     pub(super) read_hits: AtomicU64,
@@ -66,6 +68,9 @@ impl Counters {
         self.syncs.fetch_add(1, Relaxed);
         self.sync_micros[bucket].fetch_add(1, Relaxed);
         self.sync_micros_sum.fetch_add(micros, Relaxed);
+        let recent = self.recent_sync_micros.load(Relaxed);
+        self.recent_sync_micros
+            .store(recent - recent / 8 + micros / 8, Relaxed);
     }
 
     pub(super) fn read(&self) -> LogStats {

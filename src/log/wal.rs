@@ -30,9 +30,10 @@ use super::spare::{PreallocationThread, SpareSegments};
 use super::stats::{Counters, LogStats};
 use super::tail_cache::TailCache;
 use super::writer::{LogWriter, WriterJob};
+use super::writer_thread::{OnStall, WriterThread};
 use super::{LogError, snapshot_file};
 
-/// Called by the writer thread when a write has become durable or failed. Must not block.
+/// Called by the writer when a write has become durable or failed. Must not block.
 pub type WriteCallback = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
 /// Longest payload, bytes.
@@ -57,8 +58,10 @@ struct Handle {
     shared: Arc<LogShared>,
     jobs: Mutex<Option<Sender<WriterJob>>>,
     writer: Mutex<Option<JoinHandle<()>>>,
-    /// The writer, if it has no thread.
-    hosted: Option<(Arc<HostedWriter>, WakeWriter)>,
+    runner: Arc<HostedWriter>,
+    thread: Arc<WriterThread>,
+    /// Wakes the writer's host, if it has no thread.
+    host: Option<WakeWriter>,
     /// Whether a peer's log is being staged.
     installing: AtomicBool,
 }
@@ -72,6 +75,7 @@ impl Drop for Handle {
         // The writer ends after its queued jobs. Join it so that the log can be reopened immediately, unless this is the writer thread
         // itself: one of its callbacks may hold the last handle.
         self.jobs.lock().take();
+        self.thread.wake();
         if let Some(writer) = self.writer.lock().take()
             && writer.thread().id() != std::thread::current().id()
         {
@@ -144,25 +148,38 @@ impl Log {
         // A torn first write may have lost the active segment's hard state and purge mark, so write them before anything new.
         writer.write_state_records()?;
         let (jobs, queue) = channel();
-        let (mut hosted, mut running) = (None, None);
-        if let Some(host) = shared.options.host.clone() {
-            let hosted_writer = Arc::new(HostedWriter::new(writer, queue));
-            let wake = host.host(Arc::clone(&hosted_writer));
-            hosted = Some((hosted_writer, wake));
-        } else {
-            let thread = std::thread::Builder::new().name("log".into());
-            let filler = PreallocationThread::start(&writer.shared.spare).map_err(failed)?;
+        let runner = Arc::new(HostedWriter::new(writer, queue));
+        let host = shared
+            .options
+            .host
+            .as_ref()
+            .map(|host| host.host(Arc::clone(&runner)));
+        let (thread, mut running) = (Arc::new(WriterThread::default()), None);
+        if host.is_none() {
+            let filler = PreallocationThread::start(&shared.spare).map_err(failed)?;
+            let (state, runner, shared) = (
+                Arc::clone(&thread),
+                Arc::clone(&runner),
+                Arc::clone(&shared),
+            );
             let work = move || {
-                writer.run(&queue);
+                state.run(&runner, &shared);
                 drop(filler);
             };
-            running = Some(thread.spawn(work).map_err(failed)?);
+            let started = std::thread::Builder::new()
+                .name("log".into())
+                .spawn(work)
+                .map_err(failed)?;
+            thread.thread.get_or_init(|| started.thread().clone());
+            running = Some(started);
         }
         let log = Self(Arc::new(Handle {
             shared,
             jobs: Mutex::new(Some(jobs)),
             writer: Mutex::new(running),
-            hosted,
+            runner,
+            thread,
+            host,
             installing: AtomicBool::new(false),
         }));
         log.find_last()?;
@@ -208,6 +225,11 @@ impl Log {
     }
 
     pub(super) fn send(&self, queue: &Sender<WriterJob>, job: WriterJob) {
+        self.enqueue(queue, job);
+        self.wake_writer();
+    }
+
+    fn enqueue(&self, queue: &Sender<WriterJob>, job: WriterJob) {
         let weight = job.weight() as u64;
         let queued = &self.shared().counters.queued_bytes;
         queued.fetch_add(weight, Relaxed);
@@ -215,8 +237,12 @@ impl Log {
             // The writer ended without being closed, so it panicked.
             self.shared().poisoned.store(true, Relaxed);
         }
-        if let Some((_, wake)) = &self.0.hosted {
-            wake();
+    }
+
+    fn wake_writer(&self) {
+        match &self.0.host {
+            Some(wake) => wake(),
+            None => self.0.thread.wake(),
         }
     }
 
@@ -225,8 +251,8 @@ impl Log {
         &self,
         wait_for_writer: &Receiver<Result<(), LogError>>,
     ) -> Result<(), LogError> {
-        if let Some((hosted_writer, _)) = &self.0.hosted {
-            hosted_writer.run_all();
+        if self.0.host.is_some() {
+            self.0.runner.run_all();
         }
         wait_for_writer.recv().unwrap_or(Err(LogError::Closed))
     }
@@ -242,9 +268,40 @@ impl Log {
     /// Appends records. They are readable when this returns, and durable when `done` reports success. The first must follow the last
     /// record, or the purge mark if that is later.
     pub fn append(&self, records: Vec<Record>, done: WriteCallback) {
-        if let Err((error, done)) = self.try_append(records, done) {
-            done(Err(error));
+        match self.try_append(records, done) {
+            Ok(()) => self.wake_writer(),
+            Err((error, done)) => done(Err(error)),
         }
+    }
+
+    /// Like [`Self::append`], for a caller that is about to call [`Self::write_now`]. If it does not, the records are written a few
+    /// milliseconds late.
+    pub fn append_unwritten(&self, records: Vec<Record>, done: WriteCallback) {
+        match self.try_append(records, done) {
+            Ok(()) => self.0.thread.keep_job(),
+            Err((error, done)) => done(Err(error)),
+        }
+    }
+
+    /// Commits the queued jobs and calls their callbacks on this thread, unless the log's thread is doing so. Blocks.
+    pub fn write_now(&self) {
+        self.0.runner.try_step();
+        if self.shared().counters.queued_bytes.load(Relaxed) > 0 {
+            self.wake_writer();
+        }
+    }
+
+    /// Sets the function that is called while [`Self::write_now`] is blocked for long, unless one is set.
+    pub fn on_stall(&self, create: impl FnOnce() -> OnStall) {
+        self.0.thread.on_stall.get_or_init(create);
+    }
+
+    /// Whether the writer has its own thread and no job, and its recent commits took less than `limit` on average.
+    #[must_use]
+    pub fn is_idle_and_quicker_than(&self, limit: Duration) -> bool {
+        let counters = &self.shared().counters;
+        let recent = Duration::from_micros(counters.recent_sync_micros.load(Relaxed));
+        self.0.host.is_none() && counters.queued_bytes.load(Relaxed) == 0 && recent < limit
     }
 
     /// Returns `done` on failure, so that the caller can invoke it with no lock held.
@@ -271,7 +328,7 @@ impl Log {
             epoch,
             done,
         };
-        self.send(&queue, job);
+        self.enqueue(&queue, job);
         Ok(())
     }
 
@@ -440,6 +497,15 @@ impl Log {
         since.map(|since| since.elapsed())
     }
 
+    /// Whether the writer has its own thread, no job is waiting for it, and `last` is the index of the last record.
+    #[must_use]
+    pub fn is_idle_after(&self, last: Option<u64>) -> bool {
+        let shared = self.shared();
+        self.0.host.is_none()
+            && shared.counters.queued_bytes.load(Relaxed) == 0
+            && shared.tail.read().next.checked_sub(1) == last
+    }
+
     /// Whether a write or sync has failed, after which nothing is written.
     #[must_use]
     pub fn poisoned(&self) -> bool {
@@ -452,7 +518,7 @@ impl Log {
     /// The error of the last commit.
     pub fn close(&self) -> Result<(), LogError> {
         let writer = self.0.writer.lock().take();
-        if writer.is_none() && self.0.hosted.is_none() || self.0.jobs.lock().is_none() {
+        if writer.is_none() && self.0.host.is_none() || self.0.jobs.lock().is_none() {
             return Ok(());
         }
         let result = self.sync_barrier();
@@ -462,8 +528,8 @@ impl Log {
             self.send(&queue, WriterJob::Close);
         }
         drop(jobs);
-        if let Some((hosted_writer, _)) = &self.0.hosted {
-            hosted_writer.run_all();
+        if self.0.host.is_some() {
+            self.0.runner.run_all();
         }
         if let Some(writer) = writer {
             writer.join().map_err(|_| LogError::Poisoned)?;

@@ -6,8 +6,8 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::{Duration, Instant};
+use std::sync::mpsc::Receiver;
+use std::time::Instant;
 
 use bytes::Bytes;
 
@@ -29,9 +29,6 @@ const SPARE_CHECK_BYTES: u64 = 1024 * 1024;
 
 /// At this average write size, growing the file costs little extra, and less than zero-filling it first.
 const LARGE_WRITE_BYTES: u64 = 48 * 1024;
-
-/// Idle time after which the last write is marked as durable.
-const IDLE_AFTER: Duration = Duration::from_secs(1);
 
 /// Size of an idle log's tail cache. A node has many logs, and few are busy.
 const IDLE_CACHE_BYTES: usize = 1024 * 1024;
@@ -113,17 +110,6 @@ impl LogWriter {
         }
     }
 
-    /// Runs until the log is closed or all handles are dropped.
-    pub(super) fn run(mut self, jobs: &Receiver<WriterJob>) {
-        self.on_new_file();
-        let mut callbacks: Vec<WriteCallback> = Vec::new();
-        while let Some(first) = self.wait(jobs) {
-            if self.commit_group(first, jobs, &mut callbacks) {
-                return;
-            }
-        }
-    }
-
     /// Resets the per-file state after the appender has switched files.
     pub(super) fn on_new_file(&mut self) {
         self.preallocated = self.appender.file_size();
@@ -191,21 +177,7 @@ impl LogWriter {
         closing
     }
 
-    /// Waits for the next job, or returns `None` if all handles are dropped. While idle, marks the last write as durable, so that only
-    /// corruption of writes just before a crash can be mistaken for a torn write.
-    fn wait(&mut self, jobs: &Receiver<WriterJob>) -> Option<WriterJob> {
-        if !self.durability_marked && self.poison_check().is_ok() {
-            match jobs.recv_timeout(IDLE_AFTER) {
-                Ok(job) => return Some(job),
-                Err(RecvTimeoutError::Disconnected) => return None,
-                Err(RecvTimeoutError::Timeout) => {}
-            }
-            self.idle();
-        }
-        jobs.recv().ok()
-    }
-
-    /// Shrinks the tail cache and marks the last write as durable. Called after [`IDLE_AFTER`] without jobs.
+    /// Shrinks the tail cache and marks the last write as durable. Called after a second without jobs.
     pub(super) fn idle(&mut self) {
         self.shared.tail.write().shrink(IDLE_CACHE_BYTES);
         if self.durability_marked || self.poison_check().is_err() {

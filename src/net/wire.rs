@@ -191,6 +191,13 @@ impl Wire {
         if interest.is_readable() && self.tls.as_ref().is_some_and(|tls| tls.has_plaintext) {
             return Ok(Ready::READABLE);
         }
+        // This is cheaper than `ready`, which registers and removes a waiter each time.
+        #[cfg(not(feature = "sim"))]
+        if interest == Interest::READABLE {
+            return std::future::poll_fn(|context| self.stream.poll_read_ready(context))
+                .await
+                .map(|()| Ready::READABLE);
+        }
         self.stream.ready(interest).await
     }
 

@@ -257,6 +257,26 @@ impl Group {
         self.inner.shared.leadership.borrow().leading
     }
 
+    /// Whether this replica has applied every entry that any replica may have. That is so for a leader with no entry in flight, until
+    /// its followers could have elected another.
+    #[must_use]
+    pub fn is_up_to_date(&self) -> bool {
+        let shared = &self.inner.shared;
+        let state = *shared.leadership.borrow();
+        let is_transferring = shared
+            .pending_transfer
+            .lock()
+            .is_some_and(|(term, _)| term == state.term);
+        let last = shared.log.last_index();
+        state.leading
+            && !is_transferring
+            && shared.applied_index() >= last
+            && self
+                .last_contact()
+                .majority
+                .is_some_and(|silence| silence < shared.quiet.timing.lease / 2)
+    }
+
     /// Returns the leader, if known.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {

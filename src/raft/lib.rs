@@ -13,6 +13,7 @@
 mod applier;
 mod backup;
 mod codec;
+mod direct_write;
 mod error;
 mod gate;
 mod group;
@@ -47,6 +48,7 @@ mod watch;
 mod wire;
 
 pub use backup::{BackupFrames, SetBackup, SetBackupError, restore};
+pub use direct_write::record_activity;
 pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupMetrics, Leadership, Tenure};
 pub use machine::{CompactPayload, LiveEntry, Machine, MachineError, PageStore, SnapshotPages};

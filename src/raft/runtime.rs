@@ -1,4 +1,4 @@
-//! The async runtime that openraft runs on: tokio, with a cheaper [watch channel](super::watch) and boxed tasks.
+//! The async runtime that openraft runs on: tokio, with a cheaper [watch channel](super::watch) and [inline](leveret_runtime::inline) tasks.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ impl AsyncRuntime for RaftRuntime {
         T: Future + Send + 'static,
         T::Output: Send + 'static,
     {
-        TokioRuntime::spawn(future.boxed())
+        TokioRuntime::spawn(leveret_runtime::inline::task(future.boxed()))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

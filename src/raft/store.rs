@@ -25,6 +25,7 @@ use super::snapshot::blocking;
 use super::types::{Entry, LogId, RaftTypes, Vote};
 use leveret_base::coding::Reader;
 use leveret_log::{LogError, Record};
+use leveret_runtime::inline::run_woken;
 
 /// Payload bytes one read returns at most, but always at least one entry.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -288,7 +289,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        let records = entries
+        let records: Vec<Record> = entries
             .into_iter()
             .map(|entry| {
                 let index = entry.log_id.index;
@@ -300,14 +301,21 @@ impl RaftLogStorage<RaftTypes> for LogStore {
                 }
             })
             .collect();
-        let shared = Arc::clone(&self.0);
-        self.0.log.append(
+        let (shared, last) = (
+            Arc::clone(&self.0),
+            records.last().map(|record| record.index),
+        );
+        super::direct_write::append(
+            &self.0,
             records,
             Box::new(move |result: Result<(), LogError>| {
                 if let Err(error) = &result {
                     shared.fail(&error.to_string());
                 }
-                callback.io_completed(result.map_err(io::Error::other));
+                // Until the log's thread has more to write, it commits and applies the entries, and sends the confirms and deliveries.
+                let succeeded = result.is_ok();
+                let complete = || callback.io_completed(result.map_err(io::Error::other));
+                run_woken(complete, || succeeded && shared.log.is_idle_after(last));
             }),
         );
         Ok(())

@@ -108,6 +108,7 @@ impl LocalSet {
     }
 
     fn apply(&self, inner: &mut Inner, payload: Bytes) {
+        leveret_raft::record_activity(self.outbox.set());
         inner.index += 1;
         self.store.0.lock().insert(inner.index, payload.clone());
         inner.replica.apply_entry(inner.index, &payload);

@@ -5,8 +5,10 @@
 //! events.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -71,62 +73,118 @@ pub enum Event {
     SettledByReceipt(ConsumerId, u64),
     /// The requested recall of the consumer's unsent leases is complete. Later deliveries are new leases.
     Recalled(ConsumerId),
-    /// A queue that a long poll waits on has messages, or was deleted.
+    /// A queue that a long poll waits on, or a lease pool that a connection waits on, has messages or is gone.
     Available(QueueId),
 }
 
-/// The queue of events from replicas to one connection.
+/// The queue of events from replicas to one connection. As a [`Waker`], it signals that one of the connection's other sources has an event.
 #[derive(Debug)]
 pub struct Mailbox {
-    events: Mutex<Vec<Event>>,
-    wake: Notify,
+    inbox: Mutex<Inbox>,
+    /// Wakes one of several waiting tasks, in a [shared](Self::shared) mailbox.
+    waiters: Option<Notify>,
     /// The batch that the connection last added a command to, so that an outbox lists it only once per batch.
     pub(super) mark: AtomicU64,
     /// The broker sets whose pipes were full when the connection last appended to them.
     full: Mutex<Vec<SetId>>,
 }
 
+#[derive(Debug, Default)]
+struct Inbox {
+    events: Vec<Event>,
+    is_woken: bool,
+    is_signalled: bool,
+    task: Option<Waker>,
+}
+
 impl Default for Mailbox {
     fn default() -> Self {
         Self {
-            events: Mutex::default(),
-            wake: Notify::new(),
+            inbox: Mutex::default(),
+            waiters: None,
             mark: AtomicU64::new(u64::MAX),
             full: Mutex::default(),
         }
     }
 }
 
-impl Mailbox {
-    /// Adds an event and wakes the connection.
-    pub fn post(&self, event: Event) {
-        self.events.lock().push(event);
-        self.wake.notify_one();
+impl Wake for Mailbox {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
     }
 
-    /// Adds an event without waking the connection. The caller must call [`Self::wake`] afterwards.
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.change_and_wake(|inbox| inbox.is_signalled = true);
+    }
+}
+
+impl Mailbox {
+    /// Creates a mailbox on which several tasks may wait. Each wake-up goes to one of them.
+    #[must_use]
+    pub fn shared() -> Self {
+        Self {
+            waiters: Some(Notify::new()),
+            ..Self::default()
+        }
+    }
+
+    fn change_and_wake(&self, change: impl FnOnce(&mut Inbox)) {
+        let mut inbox = self.inbox.lock();
+        change(&mut inbox);
+        inbox.is_woken = true;
+        let task = inbox.task.take();
+        drop(inbox);
+        task.into_iter().for_each(Waker::wake);
+        self.waiters.iter().for_each(Notify::notify_one);
+    }
+
+    /// Adds an event and wakes the connection.
+    pub fn post(&self, event: Event) {
+        self.change_and_wake(|inbox| inbox.events.push(event));
+    }
+
+    /// Adds an event without waking the connection. The caller must call [`Self::notify`] afterwards.
     pub fn push(&self, event: Event) {
-        self.events.lock().push(event);
+        self.inbox.lock().events.push(event);
     }
 
     /// Wakes the connection.
-    pub fn wake(&self) {
-        self.wake.notify_one();
+    pub fn notify(&self) {
+        self.change_and_wake(|_| {});
     }
 
     /// Moves all events to the end of `into`.
     pub fn take(&self, into: &mut Vec<Event>) {
-        let mut events = self.events.lock();
+        let events = &mut self.inbox.lock().events;
         if into.is_empty() {
-            std::mem::swap(&mut *events, into);
+            std::mem::swap(events, into);
         } else {
-            into.append(&mut events);
+            into.append(events);
         }
     }
 
-    /// Completes when something was posted since the last [`Self::take`] began.
+    /// Completes when the mailbox was woken since this last completed.
     pub async fn ready(&self) {
-        self.wake.notified().await;
+        match &self.waiters {
+            Some(waiters) => waiters.notified().await,
+            None => drop(poll_fn(|context| self.poll_ready(context)).await),
+        }
+    }
+
+    /// Like [`Self::ready`], for a mailbox that is not shared. Also returns whether the mailbox was signalled as a [`Waker`].
+    pub fn poll_ready(&self, context: &mut Context<'_>) -> Poll<bool> {
+        let mut inbox = self.inbox.lock();
+        if std::mem::take(&mut inbox.is_woken) {
+            return Poll::Ready(std::mem::take(&mut inbox.is_signalled));
+        }
+        if !inbox
+            .task
+            .as_ref()
+            .is_some_and(|task| task.will_wake(context.waker()))
+        {
+            inbox.task = Some(context.waker().clone());
+        }
+        Poll::Pending
     }
 
     /// Records that the connection has filled the pipe to `set`.

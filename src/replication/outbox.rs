@@ -268,6 +268,12 @@ impl<R> Outbox<R> {
         self.kick.notify_one();
     }
 
+    /// Returns the number of the open batch. Commands of earlier batches are sent without a [`Self::kick`].
+    #[must_use]
+    pub fn open_batch(&self) -> u64 {
+        self.inner.lock().batch
+    }
+
     /// Whether a socket that feeds this pipe should be read.
     #[must_use]
     #[inline]

@@ -131,6 +131,7 @@ pub struct SetReplica {
     /// While set, this node gets its results from a watch, and the replica does not report them.
     is_muted: bool,
     time_applying: Duration,
+    last_applied_at: Instant,
 }
 
 impl SetReplica {
@@ -147,6 +148,7 @@ impl SetReplica {
             gaps: BTreeMap::new(),
             is_muted: false,
             time_applying: Duration::ZERO,
+            last_applied_at: Instant::now(),
             set: outbox.set(),
             machine,
             outbox,
@@ -226,6 +228,17 @@ impl SetReplica {
     #[must_use]
     pub fn time_applying(&self) -> Duration {
         self.time_applying
+    }
+
+    /// Returns whether a deadline of the state machine may have passed. Its clock stands at the time when the last entry was proposed.
+    #[must_use]
+    pub fn has_deadline_soon(&self) -> bool {
+        const COMMIT_TIME_MAX: Duration = Duration::from_secs(1);
+        let unknown = self.last_applied_at.elapsed() + COMMIT_TIME_MAX;
+        let remaining = |at: Millis| Duration::from_millis(at.since(self.machine.clock()).0);
+        self.machine
+            .next_deadline()
+            .is_some_and(|at| remaining(at) <= unknown)
     }
 
     /// Returns the state machine.
@@ -477,7 +490,7 @@ impl SetReplica {
                 _ => false,
             };
             if let (Some((_, before)), false) = (before, same) {
-                before.wake();
+                before.notify();
             }
         }
         if let Some((_, mailbox)) = &self.last_mailbox {
@@ -495,7 +508,8 @@ impl Machine for SetReplica {
     fn apply(&mut self, index: u64, _term: u64, payload: &Bytes) {
         let started = Instant::now();
         self.apply_entry(index, payload);
-        self.time_applying += started.elapsed();
+        self.last_applied_at = Instant::now();
+        self.time_applying += self.last_applied_at - started;
     }
 
     fn snapshot(&mut self) -> Vec<u8> {

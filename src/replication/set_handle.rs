@@ -219,6 +219,27 @@ impl SetHandle {
         }
     }
 
+    /// Returns whether a `basic.get` that is appended now would certainly find nothing.
+    #[must_use]
+    pub fn has_nothing_to_get(&self, queue: QueueId) -> bool {
+        self.with_current(|current| {
+            let Self::Replica {
+                outbox,
+                group,
+                replica,
+                ..
+            } = current
+            else {
+                return false;
+            };
+            let is_empty = || {
+                let replica = replica.lock();
+                replica.machine().has_nothing_to_get(queue) && !replica.has_deadline_soon()
+            };
+            !outbox.is_busy() && is_empty() && group.is_up_to_date() && is_empty()
+        })
+    }
+
     /// An entry's payload if it is in memory.
     #[must_use]
     pub fn cached(&self, index: u64) -> Option<Bytes> {

@@ -1,6 +1,7 @@
 //! Task spawning and socket pairs. All tasks are spawned here, so that they are named, counted and awaited at shutdown.
 
 pub mod audit;
+pub mod inline;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -55,6 +56,15 @@ impl Supervisor {
         F::Output: Send + 'static,
     {
         self.spawn_boxed(name, Box::pin(task))
+    }
+
+    /// Like [`Self::spawn`], for a task on the message path. The threads that wake it may poll it: see [`inline`].
+    pub fn spawn_inline<F>(&self, name: &'static str, task: F) -> JoinHandle<F::Output>
+    where
+        F: Future + Send + 'static,
+        F::Output: Send + 'static,
+    {
+        self.spawn_boxed(name, inline::task(Box::pin(task)))
     }
 
     /// Tasks are boxed, so that tokio's task code is compiled once for each output type instead of once for each task.

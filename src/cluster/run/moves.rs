@@ -66,7 +66,7 @@ pub async fn wake_consumers_on_placement_change(cluster: Arc<Cluster>) {
         let now = topology.parts_version();
         if std::mem::replace(&mut known, now) != now {
             for mailbox in cluster.registry.mailboxes() {
-                mailbox.wake();
+                mailbox.notify();
             }
         }
     }

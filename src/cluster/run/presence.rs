@@ -226,7 +226,7 @@ pub async fn renew_in_sets(cluster: Arc<Cluster>) {
 impl Cluster {
     fn resume_deliveries(&self) {
         for mailbox in self.registry.mailboxes() {
-            mailbox.wake();
+            mailbox.notify();
         }
     }
 
@@ -283,7 +283,7 @@ impl Cluster {
                     outbox.mark_lapses_checked(lapses);
                     tracing::debug!(set = %outbox.set(), lapses, "resuming deliveries from a broker set");
                     for mailbox in registry.mailboxes() {
-                        mailbox.wake();
+                        mailbox.notify();
                     }
                 }
                 Err(_) => outbox.lapse_check_failed(),

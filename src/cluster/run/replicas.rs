@@ -124,7 +124,7 @@ async fn start_set(
     let run = proposer.run(last_stamp, cluster.supervisor.clone());
     Ok(AttachedReplica {
         handle: Arc::new(handle),
-        proposer: cluster.supervisor.spawn("set proposer", run),
+        proposer: cluster.supervisor.spawn_inline("set proposer", run),
     })
 }
 

@@ -44,6 +44,9 @@ const CHANGE_PART: u8 = 30;
 const INSPECT_PART: u8 = 31;
 const EXPORT_WINDOW: u8 = 32;
 const PURGE_ALL: u8 = 33;
+const OPEN_POOL: u8 = 34;
+const RESIZE_POOL: u8 = 35;
+const CLAIM: u8 = 36;
 
 /// Encodes any command except a publish, which the builder writes together with its message.
 pub(super) fn encode(out: &mut BytesMut, command: &Command) {
@@ -216,6 +219,25 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_varint(consumer.0);
             out.put_varint(*first);
         }
+        Command::OpenPool { queue, pool, size } | Command::ResizePool { queue, pool, size } => {
+            let opens = matches!(command, Command::OpenPool { .. });
+            out.put_u8(if opens { OPEN_POOL } else { RESIZE_POOL });
+            out.put_varint(queue.0);
+            out.put_varint(pool.0);
+            out.put_varint(u64::from(*size));
+        }
+        Command::Claim {
+            queue,
+            consumer,
+            no,
+            no_ack,
+        } => {
+            out.put_u8(CLAIM);
+            out.put_varint(queue.0);
+            out.put_varint(consumer.0);
+            out.put_varint(*no);
+            out.put_flag(*no_ack);
+        }
         Command::ChangePart {
             queue,
             epoch,
@@ -383,6 +405,23 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
         RECALL => Command::Recall {
             consumer: ConsumerId(reader.varint()?),
             first: reader.varint()?,
+        },
+        OPEN_POOL | RESIZE_POOL => {
+            let (queue, pool, size) = (
+                get_queue(reader)?,
+                ConsumerId(reader.varint()?),
+                get_varint_u32(reader)?,
+            );
+            match opcode {
+                OPEN_POOL => Command::OpenPool { queue, pool, size },
+                _ => Command::ResizePool { queue, pool, size },
+            }
+        }
+        CLAIM => Command::Claim {
+            queue: get_queue(reader)?,
+            consumer: ConsumerId(reader.varint()?),
+            no: reader.varint()?,
+            no_ack: reader.flag()?,
         },
         CHANGE_PART => Command::ChangePart {
             queue: get_queue(reader)?,

@@ -356,6 +356,22 @@ fn every_command_round_trips() {
             channel: Some(8),
         },
         Command::Recall { consumer, first: 7 },
+        Command::OpenPool {
+            queue: QueueId(3),
+            pool: consumer,
+            size: 300,
+        },
+        Command::ResizePool {
+            queue: QueueId(3),
+            pool: consumer,
+            size: 0,
+        },
+        Command::Claim {
+            queue: QueueId(3),
+            consumer,
+            no: 1 << 40,
+            no_ack: true,
+        },
         Command::ReadAhead {
             consumer,
             count: 128,

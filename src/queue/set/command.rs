@@ -83,6 +83,28 @@ pub enum Command {
     /// or as `redelivered` if another consumer may have received later ones. Read-ahead stops until the next [`Command::ReadAhead`].
     /// Deliveries after [`Effect::Recalled`](super::Effect::Recalled) are new.
     Recall { consumer: ConsumerId, first: u64 },
+    /// Reserves up to `size` of a queue's next messages for this node. They arrive as deliveries to `pool`, and
+    /// [`Effect::Cancelled`](super::Effect::Cancelled) reports that the pool was refused or has ended.
+    /// [`Effect::Recalled`](super::Effect::Recalled) asks the node to close it. From [`ClusterLevel::SIXTH`] on.
+    OpenPool {
+        queue: QueueId,
+        pool: ConsumerId,
+        size: u32,
+    },
+    /// Changes the size of a pool. Size 0 closes it: the node has claimed every message that it sent, and the others return unmarked.
+    ResizePool {
+        queue: QueueId,
+        pool: ConsumerId,
+        size: u32,
+    },
+    /// Leases the pool's first message, which has delivery number `no`, to the consumer or get holder that it was sent to. With `no_ack`,
+    /// a get holder consumes it.
+    Claim {
+        queue: QueueId,
+        consumer: ConsumerId,
+        no: u64,
+        no_ack: bool,
+    },
     /// basic.qos global=true: all consumers of (session, channel) in this set together hold at most `limit`
     /// unsettled messages; 0 lifts the limit.
     LimitChannel {
@@ -91,7 +113,7 @@ pub enum Command {
         limit: u32,
     },
     /// basic.get. Leases the next message to `holder` (created on first use, owned by `session`), or consumes it immediately if `no_ack`.
-    /// `Reply::Got`, `Reply::GetEmpty` or `Reply::NoQueue`. From [`ClusterLevel::SIXTH`] on, `Reply::Timeout` means that the next message
+    /// `Reply::Got`, `Reply::GotNothing` or `Reply::NoQueue`. From [`ClusterLevel::SIXTH`] on, `Reply::Late` means that the next message
     /// is withheld to keep the order, and the caller should retry.
     Get {
         queue: QueueId,

@@ -18,9 +18,9 @@ impl Queue {
         self.config.pause.is_paused() || self.part.held
     }
 
-    /// Whether the queue is paused or held, or waits for messages that were leased ahead.
+    /// Whether the queue is paused or held, or waits for messages that were leased ahead or pooled.
     pub(super) fn withholds_deliveries(&self, context: &QueueContext) -> bool {
-        self.is_paused_or_held() || self.awaits_recall(context)
+        self.is_paused_or_held() || self.awaits_recall(context) || self.pooled() > 0
     }
 
     pub(super) fn next_consumer(
@@ -39,6 +39,14 @@ impl Queue {
             let capacity = context.capacity(context.consumers.get(&id)?);
             return (capacity > 0).then_some((id, capacity, true));
         }
+        self.next_in_rotation(context)
+    }
+
+    /// Returns the next consumer with capacity, that capacity, and whether no other of its priority has any. Parks those without.
+    pub(super) fn next_in_rotation(
+        &mut self,
+        context: &mut QueueContext,
+    ) -> Option<(ConsumerId, u64, bool)> {
         for ring in self.rotation.values_mut() {
             while let Some(&id) = ring.front() {
                 let capacity = context
@@ -106,6 +114,14 @@ impl Queue {
     /// of retained messages.
     pub(super) fn dispatch(&mut self, context: &mut QueueContext, effects: &mut Effects) {
         self.hand_over(context);
+        if self
+            .pool
+            .as_ref()
+            .is_some_and(|pool| pool.recalled.is_some())
+        {
+            // The node may have claimed the last message instead of closing the pool.
+            self.recall_pool(context, effects);
+        }
         if self.is_stream() {
             self.dispatch_stream(context, effects);
             return;
@@ -130,7 +146,10 @@ impl Queue {
                 self.rotate(id, context);
             }
         }
-        self.dispatch_read_ahead(context, effects);
+        self.fill_pool(context, effects);
+        if self.pool.is_none() {
+            self.dispatch_read_ahead(context, effects);
+        }
         if self.config.overflow == Overflow::DropHead {
             self.drop_overflow(context, effects);
         }
@@ -191,6 +210,7 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
+        self.number_from_pool(id, piece.run.count, context);
         let consumer = context.consumers.get(&id);
         let ahead = consumer.is_some_and(|consumer| consumer.available_credit() == 0);
         let delivery = Delivery {
@@ -204,9 +224,7 @@ impl Queue {
         if consumer.is_some_and(|consumer| consumer.read_only) {
             // A reader removes no messages, so it is not counted.
         } else if manual {
-            let count = self.count_new_deliveries(count);
-            context.totals.delivered_manual += count;
-            self.counters.delivered += count;
+            self.count_acknowledged_deliveries(count, context);
         } else {
             context.totals.delivered_auto += count;
             self.counters.delivered_auto += count;
@@ -330,7 +348,18 @@ impl Queue {
         if let Some(holder) = context.consumers.get_mut(&id) {
             holder.no_ack = no_ack;
         }
-        let delivery = self.lease(id, piece, context);
+        self.count_get(no_ack, context);
+        Some(self.lease(id, piece, context))
+    }
+
+    /// Counts deliveries to a consumer that acknowledges.
+    pub(super) fn count_acknowledged_deliveries(&mut self, count: u64, context: &mut QueueContext) {
+        let count = self.count_new_deliveries(count);
+        context.totals.delivered_manual += count;
+        self.counters.delivered += count;
+    }
+
+    pub(super) fn count_get(&mut self, no_ack: bool, context: &mut QueueContext) {
         if no_ack {
             context.totals.got_auto += 1;
             self.counters.got_auto += 1;
@@ -338,7 +367,6 @@ impl Queue {
             context.totals.got_manual += 1;
             self.counters.got += 1;
         }
-        Some(delivery)
     }
 
     /// Updates the counters for a lease that has ended.

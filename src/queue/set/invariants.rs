@@ -79,6 +79,14 @@ impl SetMachine {
                 (ready, ready_bytes),
                 "queue {id}"
             );
+            let pooled = || queue.pool.iter().flat_map(|pool| &pool.messages);
+            pooled().for_each(|piece| add(piece.run.first, piece.run.count));
+            assert_eq!(
+                pooled()
+                    .map(|piece| u64::from(piece.run.count))
+                    .sum::<u64>(),
+                queue.pooled()
+            );
             let mut delayed = 0;
             for (_, piece) in queue.delayed.iter() {
                 add(piece.run.first, piece.run.count);
@@ -118,10 +126,12 @@ impl SetMachine {
                 leased.iter().map(|p| p.run.bytes()).sum::<u64>()
             );
             live += seen.len() as u64;
-            for (sum, part) in
-                sums.iter_mut()
-                    .zip([ready, unsettled, queue.attached.len() as u64, 1])
-            {
+            for (sum, part) in sums.iter_mut().zip([
+                ready + queue.pooled(),
+                unsettled,
+                queue.attached.len() as u64,
+                1,
+            ]) {
                 *sum += part;
             }
             if !queue.is_stream()
@@ -269,7 +279,7 @@ impl SetMachine {
             let waiting = eligible && delivers && !limited && self.has_deliverable(queue);
             let next = queue
                 .next_level()
-                .filter(|_| waiting && queue.contended.is_none());
+                .filter(|_| waiting && queue.contended.is_none() && queue.pool.is_none());
             if next.is_some_and(|level| queue.config.allows_read_ahead(level)) {
                 assert!(
                     queue.sole_consumer() != Some(*id) || consumer.read_ahead_capacity() == 0,

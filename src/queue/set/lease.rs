@@ -411,4 +411,5 @@ pub(super) enum Timer {
     Retention(QueueId),
     Garbage,
     Recall(QueueId),
+    PoolRecall(QueueId),
 }

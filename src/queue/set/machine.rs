@@ -164,6 +164,7 @@ impl SetMachine {
             }
             Timer::Garbage => self.context.collect_garbage(budget),
             Timer::Recall(id) => self.end_contention(id, effects),
+            Timer::PoolRecall(id) => self.revoke_pool(id, effects),
         }
     }
 
@@ -322,6 +323,8 @@ impl SetMachine {
                         .visit(from_index, to_index, &mut store, &mut add);
                 }
             }
+            let pooled = queue.pool.iter().flat_map(|pool| &pool.messages);
+            pooled.for_each(|piece| add(piece.run.first, piece.run.count));
             let delayed = queue.delayed.iter();
             delayed.for_each(|(_, p)| add(p.run.first, p.run.count));
             queue

@@ -24,6 +24,7 @@ mod part;
 mod pause;
 mod perform;
 mod pick;
+mod pool;
 mod priority_level;
 mod purge;
 mod queue;

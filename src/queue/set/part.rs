@@ -157,7 +157,7 @@ impl Queue {
         PartStatus {
             sealed: self.part.sealed,
             held: self.part.held,
-            undelivered: self.ready + ahead,
+            undelivered: self.ready + self.pooled() + ahead,
             leased: self.unsettled + unwritten,
             delayed: self.delayed_count,
             dead_letters: self.outbox.len() as u64,

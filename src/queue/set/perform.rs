@@ -21,6 +21,7 @@ impl SetMachine {
         command: Command,
         effects: &mut Effects,
     ) {
+        self.recall_pool_for(&command, effects);
         let reply = match command {
             Command::Enqueue(run) => {
                 self.enqueue(source, skip, run, effects);
@@ -65,6 +66,18 @@ impl SetMachine {
                 self.recall(consumer, first, effects);
                 return;
             }
+            Command::OpenPool { queue, pool, size } => {
+                return self.open_pool(source.pipe, queue, pool, size, effects);
+            }
+            Command::ResizePool { queue, pool, size } => {
+                return self.resize_pool(queue, pool, size, effects);
+            }
+            Command::Claim {
+                queue,
+                consumer,
+                no,
+                no_ack,
+            } => return self.claim(source.pipe, queue, (consumer, no), no_ack, effects),
             Command::DeadLettered { queue, id } => {
                 if let Some(queue) = self.queues.get_mut(&queue) {
                     queue.remove_dead_letter(id, &mut self.context);
@@ -323,7 +336,7 @@ impl SetMachine {
             }
             return Reply::Count(0);
         };
-        if if_empty && queue.ready > 0 {
+        if if_empty && queue.ready + queue.pooled() > 0 {
             return Reply::NotEmpty;
         }
         if if_unused && !queue.attached.is_empty() {
@@ -360,6 +373,7 @@ impl SetMachine {
             return 0;
         };
         let context = &mut self.context;
+        queue.close_pool(false, context, effects);
         let count = queue.purge(context);
         queue.discard_history(context);
         for (_, piece) in queue.delayed.iter() {
@@ -455,7 +469,10 @@ impl SetMachine {
         if self.level >= ClusterLevel::SIXTH {
             queue.start_contention(&mut self.context);
         }
-        if queue.awaits_recall(&self.context) || (queue.part.held && queue.ready > 0) {
+        if queue.awaits_recall(&self.context)
+            || queue.pooled() > 0
+            || (queue.part.held && queue.ready > 0)
+        {
             return Reply::Late;
         }
         let got = queue.get(holder, no_ack, &mut self.context, effects);

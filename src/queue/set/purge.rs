@@ -23,6 +23,7 @@ impl SetMachine {
         if queue.config.at_least_once {
             queue.clear_dead_letters(&mut self.context);
         }
+        queue.close_pool(false, &mut self.context, effects);
         let count = queue.purge(&mut self.context);
         if queue.groups.is_some() {
             // Otherwise the groups would stay locked for an HTTP client that may have finished.
@@ -39,7 +40,7 @@ impl SetMachine {
         else {
             return self.purge_ready(id, effects);
         };
-        let count = queue.ready + queue.delayed_count + queue.unsettled;
+        let count = queue.ready + queue.pooled() + queue.delayed_count + queue.unsettled;
         queue.purge_delayed(&mut self.context);
         queue.discard_history(&mut self.context);
         let holders = queue.holders.clone();

@@ -18,6 +18,7 @@ use super::groups::MessageGroups;
 use super::lease::{ChannelLimit, Consumer, Piece, Timer};
 use super::pages::NEVER;
 use super::part::PartFlags;
+use super::pool::Pool;
 use super::priority_level::PriorityLevel;
 use super::reader::HistoryReaders;
 use super::ready::PageContext;
@@ -136,6 +137,8 @@ pub(super) struct Queue {
     pub part: PartFlags,
     /// The consumer that had messages leased ahead when a competitor arrived, and the end of the wait for them ([`super::read_ahead`]).
     pub contended: Option<(ConsumerId, Millis)>,
+    /// The messages that are reserved for one node. `ready` does not count them.
+    pub pool: Option<Box<Pool>>,
 }
 
 impl Queue {
@@ -180,13 +183,14 @@ impl Queue {
             unsent: 0,
             part: PartFlags::default(),
             contended: None,
+            pool: None,
         }
     }
 
     pub fn stats(&self) -> QueueStats {
         QueueStats {
-            ready: self.ready,
-            ready_bytes: self.ready_bytes,
+            ready: self.ready + self.pooled(),
+            ready_bytes: self.ready_bytes + self.pool.as_ref().map_or(0, |pool| pool.bytes),
             unsettled: self.unsettled,
             unsettled_bytes: self.unsettled_bytes,
             delayed: self.delayed_count,

@@ -283,6 +283,7 @@ impl SetMachine {
         for session in self.sessions_before(pipe) {
             self.close(session, None, effects);
         }
+        self.revoke_pools_before(pipe, effects);
     }
 
     /// Releases everything held by a node that is considered lost. If it is still alive, its consumers are cancelled.
@@ -302,6 +303,7 @@ impl SetMachine {
             effects.extend(members.into_iter().map(Effect::Cancelled));
             self.close(session, None, effects);
         }
+        self.revoke_pools_before(end, effects);
     }
 
     fn sessions_before(&self, end: PipeId) -> BTreeSet<SessionId> {

@@ -401,6 +401,9 @@ impl SetMachine {
             queue.config.fair.put(out);
             queue.lanes.put(out);
         }
+        let pools = self.queues.values().filter(|queue| queue.pool.is_some());
+        let pools: Vec<_> = pools.map(|queue| (queue.id, queue.pool.clone())).collect();
+        pools.put(out);
     }
 
     fn get_sixth(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -426,6 +429,10 @@ impl SetMachine {
             Arc::make_mut(&mut queue.config).fair = Stored::get(from)?;
             queue.lanes = Stored::get(from)?;
         }
+        for _ in 0..from.varint()? {
+            let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
+            queue.pool = Stored::get(from)?;
+        }
         Ok(())
     }
 
@@ -440,6 +447,8 @@ impl SetMachine {
             timers.extend(queue.expires_armed.map(|at| (at, Timer::QueueExpiry(*id))));
             timers.extend(queue.retention_armed.map(|at| (at, Timer::Retention(*id))));
             timers.extend(queue.contended.map(|(_, at)| (at, Timer::Recall(*id))));
+            let recalled = queue.pool.as_ref().and_then(|pool| pool.recalled);
+            timers.extend(recalled.map(|at| (at, Timer::PoolRecall(*id))));
         }
         timers.extend(self.context.garbage_armed.map(|at| (at, Timer::Garbage)));
     }

@@ -19,6 +19,7 @@ use super::machine::Pipe;
 use super::pages::{Run, get_run, put_run};
 use super::part::PartFlags;
 use super::pause::PauseState;
+use super::pool::Pool;
 use super::priority_level::PriorityLevel;
 use super::queue::Queue;
 use super::reader::HistoryReaders;
@@ -459,6 +460,16 @@ fields!(Lanes {
     last_turn,
     next_search
 });
+fields!(Pool {
+    id,
+    pipe,
+    size,
+    next_no,
+    messages,
+    count,
+    bytes,
+    recalled
+});
 fields!(PriorityLevel { returned, ready } + { history });
 fields!(Leases {
     plain,
@@ -515,5 +526,5 @@ fields!(Queue {
     expires_armed
 } + {
     counters, replay_count, replay_bytes, last_history_offset, retention_armed, deduplication, readers, waiting_nodes, tracked,
-    picked_delayed, groups, lanes, unsent, part, contended
+    picked_delayed, groups, lanes, unsent, part, contended, pool
 });

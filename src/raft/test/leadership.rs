@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -19,12 +20,21 @@ use leveret_log::{Disk, DiskFile, OpenMode, OsDisk};
 struct Gate {
     closed: Mutex<bool>,
     opened: Condvar,
+    /// Lets the log's own thread pass.
+    spares_log_thread: bool,
+    blocked: AtomicBool,
 }
 
 impl Gate {
     fn pass(&self) {
         let mut closed = self.closed.lock();
-        while *closed {
+        while *closed
+            && !(self.spares_log_thread
+                && std::thread::current()
+                    .name()
+                    .is_some_and(|name| name.starts_with("log")))
+        {
+            self.blocked.store(true, Ordering::Release);
             self.opened.wait(&mut closed);
         }
     }
@@ -93,6 +103,43 @@ impl Disk for StallDisk {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         OsDisk.sync_dir(dir)
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn runtime_keeps_running_while_a_direct_write_is_stalled() {
+    // Only a quick disk is written directly.
+    let dir = tempfile::tempdir_in("/dev/shm")
+        .or_else(|_| tempfile::tempdir())
+        .unwrap();
+    let gate = Arc::new(Gate {
+        spares_log_thread: true,
+        ..Gate::default()
+    });
+    let mut options = super::options(dir.path());
+    options.disk = Arc::new(StallDisk(Arc::clone(&gate)));
+    let (group, _machine) = super::start(options).await;
+    gate.set(true);
+    let (proposer, is_blocked) = (group.clone(), Arc::clone(&gate));
+    let proposing = tokio::spawn(async move {
+        while !is_blocked.blocked.load(Ordering::Acquire) {
+            proposer.propose(payload(1)).unwrap().await.unwrap();
+            // The next proposal comes from a worker, as a client's would.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    });
+    // Timers expire only while a worker is free to watch them.
+    let mut ticks_while_blocked = 0;
+    for _ in 0..24_000 {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        ticks_while_blocked += u32::from(gate.blocked.load(Ordering::Acquire));
+        if ticks_while_blocked == 10 {
+            break;
+        }
+    }
+    assert_eq!((ticks_while_blocked, proposing.is_finished()), (10, false));
+    gate.set(false);
+    proposing.await.unwrap();
+    group.shutdown().await.unwrap();
 }
 
 async fn with_gates(wires: &TestNetwork, stall_millis: u64) -> (Vec<Node>, Vec<Arc<Gate>>) {

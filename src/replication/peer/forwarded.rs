@@ -93,13 +93,13 @@ impl ForwardedBatches {
             batches,
             may_merge,
         );
-        tokio::spawn(async move {
+        tokio::spawn(leveret_runtime::inline::task(Box::pin(async move {
             // Batches that were proposed in a tenure that has ended may be lost, so the pipes end even if they are idle.
             tokio::select! {
                 _ = task => {}
                 _ = leadership.wait_for(|now| now.stopped || now.tenure() != tenure) => {}
             }
-        });
+        })));
         input
     }
 }

@@ -92,7 +92,7 @@ impl SetReplica {
         }
         self.effects = effects;
         if let Some((_, mailbox)) = self.last_mailbox.take() {
-            mailbox.wake();
+            mailbox.notify();
         }
     }
 }

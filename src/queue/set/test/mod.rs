@@ -9,6 +9,7 @@ mod late;
 mod moves;
 mod paused;
 mod picked;
+mod pool;
 mod purged;
 mod random;
 mod read_ahead;

@@ -12,12 +12,16 @@ mod dispatch;
 mod fair;
 mod groups;
 mod holders;
+mod observed;
 mod pair;
 mod part;
+mod pool;
 mod purge;
 mod queue;
 mod read_ahead;
 
+use observed::ObservedEffects;
+pub(super) use observed::split_runs;
 pub(super) use pair::{claim_one, received};
 
 #[derive(Clone, Debug)]
@@ -45,6 +49,23 @@ struct Message {
     due: Option<u64>,
     /// It was purged on its way to a consumer that does not acknowledge.
     purged: bool,
+}
+
+impl Message {
+    fn delivery(&self, consumer: ConsumerId, first_no: u64) -> Delivery {
+        Delivery {
+            consumer,
+            first_no,
+            first: self.position,
+            count: 1,
+            size: self.size,
+            redelivered: self.acquired > 0,
+            acquired: self.acquired,
+            failed: self.failed,
+            read_ahead: false,
+            offset: None,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -80,6 +101,7 @@ struct ModelQueue {
     /// The group of the last message taken by the current receive.
     receiving_group: Option<u32>,
     lanes: fair::ModelLanes,
+    pool: Option<pool::ModelPool>,
 }
 
 #[derive(Debug)]
@@ -97,6 +119,7 @@ struct ModelConsumer {
     read: Option<BTreeSet<Position>>,
     /// Number of leases allowed beyond its prefetch.
     ahead: usize,
+    pipe: Option<PipeId>,
 }
 
 impl ModelConsumer {
@@ -126,6 +149,7 @@ impl ModelConsumer {
             in_flight: Vec::new(),
             read: None,
             ahead: 0,
+            pipe: None,
         }
     }
 
@@ -142,94 +166,6 @@ struct ModelLease {
     queue: QueueId,
     message: Message,
     deadline: u64,
-}
-
-/// The effects of a step, in a form that ignores orderings that are not guaranteed.
-#[derive(Debug, Default, PartialEq)]
-struct ObservedEffects {
-    deliveries: BTreeMap<ConsumerId, Vec<Delivery>>,
-    replies: Vec<(Source, Reply)>,
-    refused: Vec<Source>,
-    cancelled: BTreeSet<ConsumerId>,
-    timed_out: Vec<TimedOut>,
-    settled_by_receipt: Vec<(ConsumerId, u64)>,
-    recalled: BTreeSet<ConsumerId>,
-    available: BTreeSet<(NodeId, u64, QueueId)>,
-    dead: Vec<(QueueId, Position, u8)>,
-    deleted: BTreeSet<QueueId>,
-}
-
-impl ObservedEffects {
-    fn of(effects: &[Effect]) -> Self {
-        let mut seen = Self::default();
-        for effect in effects {
-            match effect.clone() {
-                Effect::Deliver(d) => {
-                    for i in 0..d.count {
-                        let first_no = d.first_no + u64::from(i);
-                        let one = Delivery {
-                            first_no,
-                            first: d.first.plus(i),
-                            count: 1,
-                            offset: d.offset.map(|offset| offset + u64::from(i)),
-                            ..d
-                        };
-                        seen.deliveries.entry(d.consumer).or_default().push(one);
-                    }
-                }
-                Effect::Refused(source) => seen.refused.push(source),
-                Effect::Reply(source, reply) => seen.replies.push((source, split_runs(reply))),
-                Effect::Available(pipe, queue) => {
-                    let notified = (pipe.node, pipe.incarnation, queue);
-                    assert!(
-                        seen.available.insert(notified),
-                        "{notified:?} is notified twice"
-                    );
-                }
-                Effect::Duplicate(..) => panic!("no command requests the original publish"),
-                Effect::Cancelled(id) => drop(seen.cancelled.insert(id)),
-                Effect::TimedOut(late) => seen.timed_out.push(late),
-                Effect::SettledByReceipt(id, no) => seen.settled_by_receipt.push((id, no)),
-                Effect::Recalled(id) => drop(seen.recalled.insert(id)),
-                Effect::DeadLetter(d) => seen.dead.push((d.queue, d.position, d.reason as u8)),
-                Effect::QueueDeleted(id) => drop(seen.deleted.insert(id)),
-            }
-        }
-        seen.normalized()
-    }
-
-    fn normalized(mut self) -> Self {
-        self.dead.sort_unstable();
-        for (_, reply) in &mut self.replies {
-            if let Reply::Closed { deleted } = reply {
-                deleted.sort_unstable();
-            }
-        }
-        self
-    }
-}
-
-/// Splits the runs in a reply into single messages.
-pub(super) fn split_runs(mut reply: Reply) -> Reply {
-    if let Reply::Window(entries) = &mut reply {
-        entries.iter_mut().for_each(|entry| entry.gaps.clear());
-    }
-    let Reply::Received { runs, at, ready } = reply else {
-        return reply;
-    };
-    let ones = runs.into_iter().flat_map(|run| {
-        (0..run.delivery.count).map(move |i| ReceivedRun {
-            delivery: Delivery {
-                first_no: run.delivery.first_no + u64::from(i),
-                first: run.delivery.first.plus(i),
-                count: 1,
-                ..run.delivery
-            },
-            ..run
-        })
-    });
-    let runs = ones.collect();
-    Reply::Received { runs, at, ready }
 }
 
 #[derive(Default)]
@@ -294,6 +230,10 @@ impl ReferenceModel {
                     self.dispatch(queue);
                 }
                 5 => self.end_contention(queue),
+                6 => {
+                    self.close_pool(queue, true);
+                    self.dispatch(queue);
+                }
                 4 => {
                     self.queues
                         .get_mut(&queue)
@@ -360,6 +300,11 @@ impl ReferenceModel {
             .collect();
         for (id, q) in &self.queues {
             events.extend(q.contended.map(|(_, until)| (until, 5, id.0)));
+            events.extend(
+                q.pool
+                    .iter()
+                    .filter_map(|pool| Some((pool.recalled?, 6, id.0))),
+            );
             events.extend(q.retention_check_at.map(|at| (at, 4, id.0)));
             events.extend(q.delayed.iter().map(|(due, _)| (*due, 1, id.0)));
             if let (Some(age), Some(oldest)) = (q.max_age(), q.ready.first()) {
@@ -510,6 +455,7 @@ impl ReferenceModel {
     }
 
     fn delete(&mut self, queue: QueueId) -> u64 {
+        self.close_pool(queue, false);
         let Some(q) = self.queues.remove(&queue) else {
             return 0;
         };
@@ -548,8 +494,8 @@ impl ReferenceModel {
         let one = |(id, q): (&QueueId, &ModelQueue)| {
             let leased: Vec<_> = self.leases_of(*id).map(|l| &l.message).collect();
             let stats = QueueStats {
-                ready: q.ready.len() as u64,
-                ready_bytes: bytes(&mut q.ready.iter()),
+                ready: q.ready_count(),
+                ready_bytes: bytes(&mut q.ready.iter().chain(q.pooled())),
                 unsettled: leased.len() as u64,
                 unsettled_bytes: bytes(&mut leased.into_iter()),
                 delayed: q.delayed.len() as u64,
@@ -581,7 +527,7 @@ fn supported_config(
     }
     config.receive_limit = config.receive_limit.filter(|_| fourth);
     config.groups &= fifth && config.stream.is_none();
-    config.fair &= sixth && !config.groups;
+    config.fair &= sixth && !config.groups && config.stream.is_none();
     if config.groups {
         (config.max_priority, config.retain) = (None, None);
     }

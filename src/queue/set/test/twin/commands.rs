@@ -9,7 +9,27 @@ impl ReferenceModel {
         if of.0 != incarnation {
             *of = (incarnation, 0);
         }
+        if let Command::Subscribe { queue, .. }
+        | Command::Get { queue, .. }
+        | Command::Receive { queue, .. }
+        | Command::Configure { queue, .. }
+        | Command::ChangePart { queue, .. } = command
+        {
+            self.recall_pool(queue);
+        }
         let reply = match command {
+            Command::OpenPool { queue, pool, size } => {
+                return self.open_pool(source.pipe, queue, pool, size);
+            }
+            Command::ResizePool { queue, pool, size } => {
+                return self.resize_pool(queue, pool, size);
+            }
+            Command::Claim {
+                queue,
+                consumer,
+                no,
+                no_ack,
+            } => return self.claim(source.pipe, queue, consumer, no, no_ack),
             Command::Enqueue(run) => return self.enqueue(source, run),
             Command::Settle {
                 consumer,
@@ -148,7 +168,7 @@ impl ReferenceModel {
                 if_unused,
                 if_empty,
             } => match self.queues.get(&queue) {
-                Some(q) if if_empty && !q.ready.is_empty() => Reply::NotEmpty,
+                Some(q) if if_empty && q.ready_count() > 0 => Reply::NotEmpty,
                 Some(q) if if_unused && !q.attached.is_empty() => Reply::InUse,
                 None if self.second => {
                     self.moved.remove(&queue);
@@ -208,7 +228,7 @@ impl ReferenceModel {
                         q.last_used = if touch { self.now } else { q.last_used };
                         let consumers = q.attached.len() as u32;
                         Reply::Counts {
-                            ready: q.ready.len() as u64,
+                            ready: q.ready_count(),
                             unsettled,
                             consumers,
                         }

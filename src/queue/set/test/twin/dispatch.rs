@@ -53,11 +53,18 @@ impl ReferenceModel {
         {
             return None;
         }
+        if self.queues[&queue].pooled().count() > 0 {
+            return None;
+        }
         if self.queues[&queue].config.single_active {
             let first = self.first_in_line(queue);
             let active = self.queues[&queue].active;
             return active.filter(|id| Some(*id) == first && self.capacity(*id) > 0);
         }
+        self.next_in_rotation(queue)
+    }
+
+    pub(super) fn next_in_rotation(&mut self, queue: QueueId) -> Option<ConsumerId> {
         let priorities: Vec<_> = self.queues[&queue].ring.keys().copied().collect();
         for priority in priorities {
             while let Some(&id) = self.queues[&queue].ring[&priority].front() {
@@ -155,6 +162,13 @@ impl ReferenceModel {
             return;
         }
         self.elect(queue);
+        if self.queues[&queue]
+            .pool
+            .as_ref()
+            .is_some_and(|pool| pool.recalled.is_some())
+        {
+            self.recall_pool(queue);
+        }
         if self.queues[&queue].is_stream() {
             return self.dispatch_stream(queue);
         }
@@ -165,7 +179,10 @@ impl ReferenceModel {
             let message = self.take_next(queue, index);
             self.deliver(queue, id, message);
         }
-        self.dispatch_read_ahead(queue);
+        self.fill_pool(queue);
+        if self.queues[&queue].pool.is_none() {
+            self.dispatch_read_ahead(queue);
+        }
         while let Some(index) = self.queues[&queue].top_regular()
             && self.queues[&queue].config.overflow == Overflow::DropHead
             && self.queues[&queue].over(0, 0)
@@ -229,6 +246,7 @@ impl ReferenceModel {
     }
 
     pub(super) fn deliver(&mut self, queue: QueueId, id: ConsumerId, message: Message) {
+        self.number_from_pool(queue, id);
         let delivery = self.lease(queue, id, message);
         self.seen.deliveries.entry(id).or_default().push(delivery);
         let priority = Reverse(self.consumers[&id].config.priority);
@@ -257,18 +275,7 @@ impl ReferenceModel {
         if let Credit::Window(left) = &mut consumer.config.credit {
             *left -= 1;
         }
-        let delivery = Delivery {
-            consumer: id,
-            first_no: no,
-            first: message.position,
-            count: 1,
-            size: message.size,
-            redelivered: message.acquired > 0,
-            acquired: message.acquired,
-            failed: message.failed,
-            read_ahead: false,
-            offset: None,
-        };
+        let delivery = message.delivery(id, no);
         let window = matches!(consumer.config.credit, Credit::Window(_));
         let stream = self.queues[&queue].is_stream() || consumer.read.is_some();
         if consumer.config.no_ack && consumer.config.until_sent && window && !stream {

@@ -13,6 +13,12 @@ pub(super) struct ModelLanes {
     last_assigned: u8,
 }
 
+impl ModelLanes {
+    pub(super) fn are_used(&self) -> bool {
+        !self.groups.is_empty()
+    }
+}
+
 impl ModelQueue {
     fn default_level(&self) -> u8 {
         self.config

@@ -38,6 +38,7 @@ impl ReferenceModel {
             }
             self.close(session, None);
         }
+        self.revoke_pools(which);
     }
 
     pub(super) fn close(&mut self, session: SessionId, channel: Option<u16>) -> Vec<QueueId> {
@@ -149,6 +150,7 @@ impl ReferenceModel {
                 in_flight: Vec::new(),
                 read: Some(older.map(|m| m.position).collect()),
                 ahead: 0,
+                pipe: Some(source.pipe),
             };
             self.opened.insert((source.pipe, config.session));
             self.consumers.insert(id, consumer);
@@ -184,6 +186,7 @@ impl ReferenceModel {
             in_flight: Vec::new(),
             read: None,
             ahead: 0,
+            pipe: Some(source.pipe),
         };
         self.consumers.insert(id, consumer);
         self.elect(queue);
@@ -213,7 +216,10 @@ impl ReferenceModel {
         }
         self.start_contention(queue);
         let q = &self.queues[&queue];
-        if self.awaited_recall(queue).is_some() || q.held && !q.ready.is_empty() {
+        if self.awaited_recall(queue).is_some()
+            || q.pooled().count() > 0
+            || q.held && !q.ready.is_empty()
+        {
             return Reply::Late;
         }
         let Some(index) = self.next_unexpired(queue) else {

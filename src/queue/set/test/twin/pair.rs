@@ -205,60 +205,157 @@ proptest! {
         first in prop::collection::vec(config(), 3),
         steps in prop::collection::vec((extra(), 0..14u64, 0..16u8, 0..2usize, 1..4u64), 1..60),
     ) {
-        let pages = || Box::new(MemoryPages::default());
-        let machine = SetMachine::new(pages());
-        let mut pair = Pair {
-            machine, model: ReferenceModel::default(), pipes: [(1, 0), (1, 0)], index: 0, now: 1000, effects: Vec::new(),
-            received: Vec::new(),
+        compare_runs(steps.len() % 8, first, steps);
+    }
+
+    /// Most random queues and consumers cannot have a pool, so this test starts with ones that can.
+    #[test]
+    fn pools_match_the_reference_model(
+        first in prop::collection::vec(config(), 3),
+        steps in prop::collection::vec((pool_step(), 0..14u64, 0..16u8, prop::sample::select(&[0, 0, 0, 0, 0, 1][..]), 1..4u64), 1..80),
+    ) {
+        let mut first = first;
+        first[0] = QueueConfig {
+            message_ttl: first[0].message_ttl.filter(|ttl| ttl.0 > 30).map(|ttl| Millis(limits::RECALL_WAIT_MS + ttl.0)),
+            max_length: None, max_length_bytes: None, single_active: false, stream: None, retain: None, groups: false, fair: false,
+            pause: PauseState::INITIAL, expires: None, auto_delete: false, visibility: Millis(600_000),
+            ..first[0].clone()
         };
-        pair.begin(0);
-        pair.apply(0, Command::OpenPipe);
-        pair.apply(1, Command::OpenPipe);
-        match steps.len() % 8 {
-            0 => {}
-            1 => pair.apply(0, Command::EnableLevel { level: ClusterLevel::SECOND }),
-            2 => pair.apply(0, Command::EnableLevel { level: ClusterLevel::THIRD }),
-            3 => pair.apply(0, Command::EnableLevel { level: ClusterLevel::FOURTH }),
-            4 => pair.apply(0, Command::EnableLevel { level: ClusterLevel::FIFTH }),
-            _ => pair.apply(0, Command::EnableLevel { level: ClusterLevel::SIXTH }),
+        compare_runs(7, first, steps);
+    }
+}
+
+/// A command for queue 1 that is likely to use its pool, or sometimes any command.
+fn pool_step() -> impl Strategy<Value = Command> {
+    let (queue, consumer) = (QueueId(1), || {
+        prop::sample::select(&[1, 2, 3, 102][..]).prop_map(ConsumerId)
+    });
+    prop_oneof![
+        3 => extra(),
+        4 => (1..9u32).prop_map(move |count| Command::Enqueue(Enqueue {
+            queue, first: Position::new(0, 0), count, size: 5, ttl: None, priority: None, delay: None, group: 0, fair: false })),
+        2 => (1..4u64, 1..3u32).prop_map(move |(id, prefetch)| {
+            let config = ConsumerConfig { credit: Credit::Prefetch(prefetch), ..ModelConsumer::getter(queue, SessionId(id), 1).config };
+            Command::Subscribe { consumer: ConsumerId(id), queue, config }
+        }),
+        1 => any::<bool>().prop_map(move |no_ack| Command::Get { queue, holder: ConsumerId(102), session: SessionId(1), channel: 0, no_ack }),
+        4 => (1..6u32).prop_map(move |size| Command::OpenPool { queue, pool: ConsumerId(300), size }),
+        1 => (0..3u32).prop_map(move |size| Command::ResizePool { queue, pool: ConsumerId(300), size: size * 3 }),
+        6 => (consumer(), 1..20u64, any::<bool>()).prop_map(move |(consumer, no, no_ack)| Command::Claim { queue, consumer, no, no_ack }),
+        3 => (consumer(), 0..40u64, outcome()).prop_map(|(consumer, last, outcome)| Command::Settle { consumer, first: 0, last, outcome }),
+    ]
+}
+
+/// A command, the time before it, a choice of special events, the node that sends it, and a second queue for a publish.
+type Step = (Command, u64, u8, usize, u64);
+
+fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
+    let pages = || Box::new(MemoryPages::default());
+    let machine = SetMachine::new(pages());
+    let mut pair = Pair {
+        machine,
+        model: ReferenceModel::default(),
+        pipes: [(1, 0), (1, 0)],
+        index: 0,
+        now: 1000,
+        effects: Vec::new(),
+        received: Vec::new(),
+    };
+    pair.begin(0);
+    pair.apply(0, Command::OpenPipe);
+    pair.apply(1, Command::OpenPipe);
+    match level {
+        0 => {}
+        1 => pair.apply(
+            0,
+            Command::EnableLevel {
+                level: ClusterLevel::SECOND,
+            },
+        ),
+        2 => pair.apply(
+            0,
+            Command::EnableLevel {
+                level: ClusterLevel::THIRD,
+            },
+        ),
+        3 => pair.apply(
+            0,
+            Command::EnableLevel {
+                level: ClusterLevel::FOURTH,
+            },
+        ),
+        4 => pair.apply(
+            0,
+            Command::EnableLevel {
+                level: ClusterLevel::FIFTH,
+            },
+        ),
+        _ => pair.apply(
+            0,
+            Command::EnableLevel {
+                level: ClusterLevel::SIXTH,
+            },
+        ),
+    }
+    for (at, config) in first.into_iter().enumerate() {
+        pair.apply(
+            0,
+            Command::Create {
+                queue: QueueId(at as u64 + 1),
+                config: Box::new(config),
+            },
+        );
+    }
+    for (mut command, wait, roll, node, other) in steps {
+        pair.begin(match (roll, wait) {
+            (1, 13) => limits::RECALL_WAIT_MS,
+            (1, _) => wait * 10,
+            _ => wait,
+        });
+        match &mut command {
+            Command::Enqueue(run) => run.first = Position::new(pair.index, 0),
+            Command::EnqueueDeduplicated(publish) => publish.0.first = Position::new(pair.index, 0),
+            _ => {}
         }
-        for (at, config) in first.into_iter().enumerate() {
-            pair.apply(0, Command::Create { queue: QueueId(at as u64 + 1), config: Box::new(config) });
+        claim_one(&mut command, &pair.received);
+        if let Command::Claim { queue, no, .. } = &mut command
+            && roll != 4
+        {
+            let pool = pair.model.queues.get(queue).and_then(|q| q.pool.as_ref());
+            *no = pool
+                .and_then(|pool| pool.messages.front())
+                .map_or(*no, |(first, _)| *first);
         }
-        for (mut command, wait, roll, node, other) in steps {
-            pair.begin(match (roll, wait) {
-                (1, 13) => limits::RECALL_WAIT_MS,
-                (1, _) => wait * 10,
-                _ => wait,
-            });
-            match &mut command {
-                Command::Enqueue(run) => run.first = Position::new(pair.index, 0),
-                Command::EnqueueDeduplicated(publish) => publish.0.first = Position::new(pair.index, 0),
-                _ => {}
-            }
-            claim_one(&mut command, &pair.received);
-            if roll == 2 {
-                pair.assert_ignored(node, &command);
-            }
-            if roll == 3 {
-                pair.pipes[node] = (pair.pipes[node].0 + 1, 0);
-                pair.apply(node, Command::OpenPipe);
-            }
-            if roll > 11 && let Command::Enqueue(run) = &mut command {
-                run.count = 1;
-            }
-            let source = pair.source(node);
-            pair.apply(node, command.clone());
-            if let Command::Enqueue(run) = command && roll > 11 && run.queue != QueueId(other) {
-                let also = Enqueue { queue: QueueId(other), ..run };
-                pair.machine.enqueue_also(source, also, None, &mut pair.effects);
-                pair.model.enqueue(source, also);
-            }
-            pair.compare();
-            if roll == 0 {
-                let bytes = pair.machine.snapshot();
-                pair.machine = SetMachine::restore(&bytes, pages()).unwrap();
-            }
+        if roll == 2 {
+            pair.assert_ignored(node, &command);
+        }
+        if roll == 3 {
+            pair.pipes[node] = (pair.pipes[node].0 + 1, 0);
+            pair.apply(node, Command::OpenPipe);
+        }
+        if roll > 11
+            && let Command::Enqueue(run) = &mut command
+        {
+            run.count = 1;
+        }
+        let source = pair.source(node);
+        pair.apply(node, command.clone());
+        if let Command::Enqueue(run) = command
+            && roll > 11
+            && run.queue != QueueId(other)
+        {
+            let also = Enqueue {
+                queue: QueueId(other),
+                ..run
+            };
+            pair.machine
+                .enqueue_also(source, also, None, &mut pair.effects);
+            pair.model.enqueue(source, also);
+        }
+        pair.compare();
+        if roll == 0 {
+            let bytes = pair.machine.snapshot();
+            pair.machine = SetMachine::restore(&bytes, pages()).unwrap();
         }
     }
 }

@@ -80,7 +80,7 @@ impl ReferenceModel {
         Some(PartStatus {
             sealed: q.sealed,
             held: q.held,
-            undelivered: (q.ready.len() + ahead) as u64,
+            undelivered: q.ready_count() + ahead as u64,
             leased: (self.leases_of(queue).count() + unwritten) as u64,
             delayed: q.delayed.len() as u64,
             dead_letters: q.dead.len() as u64,

@@ -5,6 +5,7 @@ use super::*;
 impl ReferenceModel {
     /// Removes the ready messages. In a queue with groups, also removes those leased by HTTP receives.
     pub(super) fn purge_ready(&mut self, queue: QueueId) -> Reply {
+        self.close_pool(queue, false);
         let Some(q) = self.queues.get_mut(&queue) else {
             return Reply::NoQueue;
         };
@@ -29,7 +30,7 @@ impl ReferenceModel {
         let Some(q) = q.filter(|q| self.sixth && !q.is_stream()) else {
             return self.purge_ready(queue);
         };
-        let count = q.ready.len() + q.delayed.drain(..).count() + holders.len();
+        let count = q.ready_count() as usize + q.delayed.drain(..).count() + holders.len();
         q.retained.clear();
         q.retention_check_at = None;
         self.purge_ready(queue);

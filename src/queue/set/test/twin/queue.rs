@@ -4,7 +4,13 @@ use super::*;
 
 impl ModelQueue {
     pub(super) fn holds_any(&self) -> bool {
-        !(self.ready.is_empty() && self.delayed.is_empty() && self.dead.is_empty())
+        !(self.ready_count() == 0 && self.delayed.is_empty() && self.dead.is_empty())
+    }
+
+    /// Whether a message of a higher priority than `level` is likely to arrive.
+    pub(super) fn may_be_outranked(&self, level: u8) -> bool {
+        let default = self.config.default_priority;
+        self.config.max_priority.is_some() && (default == 0 || level < default)
     }
 
     pub(super) fn new(config: QueueConfig, now: u64) -> Self {
@@ -28,6 +34,7 @@ impl ModelQueue {
             moved_in: false,
             epoch: 0,
             contended: None,
+            pool: None,
             waiting_nodes: BTreeMap::new(),
             receiving_group: None,
             lanes: fair::ModelLanes::default(),

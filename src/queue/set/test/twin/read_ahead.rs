@@ -118,10 +118,7 @@ impl ReferenceModel {
             && let Some(index) = self.next_unexpired(queue)
         {
             let q = &self.queues[&queue];
-            let (level, config) = (q.ready[index].level, &q.config);
-            let urgent = config.max_priority.is_some()
-                && (config.default_priority == 0 || level < config.default_priority);
-            if urgent || config.groups {
+            if q.may_be_outranked(q.ready[index].level) || q.config.groups {
                 return;
             }
             let message = self.take_next(queue, index);

@@ -1,0 +1,189 @@
+//! Waits for a connection's next event.
+//!
+//! A connection is woken for every message, and almost always by its socket or its mailbox. Its other sources of events are therefore
+//! polled with a waker that signals the mailbox, and only after such a signal.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use leveret_cluster::{Mailbox, ReadError};
+use leveret_runtime::BoxedTask;
+
+use super::alarm::Alarm;
+use super::clients::ConnectionCommand;
+use super::connection::{Connection, Posted, Work};
+use super::node::Broker;
+
+/// The sources of a connection's infrequent events.
+pub(super) struct RareEvents {
+    waker: Waker,
+    commands: mpsc::UnboundedReceiver<ConnectionCommand>,
+    pub posted: mpsc::UnboundedReceiver<Box<Posted>>,
+    alarm_changed: BoxedTask<watch::Receiver<Alarm>>,
+    /// `None` once the node is stopping.
+    stopping: Option<BoxedTask>,
+    /// Expires at or before the connection's earliest deadline.
+    timer: Option<Pin<Box<Sleep>>>,
+    armed: Option<Instant>,
+}
+
+fn alarm_changed(mut alarm: watch::Receiver<Alarm>) -> BoxedTask<watch::Receiver<Alarm>> {
+    Box::pin(async move {
+        if alarm.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+        alarm
+    })
+}
+
+impl RareEvents {
+    pub fn new(
+        node: &Broker,
+        mailbox: &Arc<Mailbox>,
+        commands: mpsc::UnboundedReceiver<ConnectionCommand>,
+        posted: mpsc::UnboundedReceiver<Box<Posted>>,
+    ) -> Self {
+        let mut alarm = node.alarm.clone();
+        alarm.mark_unchanged();
+        let waker = Waker::from(Arc::clone(mailbox));
+        // The sources register the waker when they are first polled.
+        waker.wake_by_ref();
+        Self {
+            waker,
+            commands,
+            posted,
+            alarm_changed: alarm_changed(alarm),
+            stopping: Some(Box::pin(node.supervisor.stopped())),
+            timer: None,
+            armed: None,
+        }
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.is_none()
+    }
+
+    /// Makes sure that the timer expires at `at` or before.
+    fn arm(&mut self, at: Instant) {
+        if self.armed.is_some_and(|armed| armed <= at) {
+            return;
+        }
+        self.armed = Some(at);
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(at)));
+        timer.as_mut().reset(at);
+        if timer
+            .as_mut()
+            .poll(&mut Context::from_waker(&self.waker))
+            .is_ready()
+        {
+            self.waker.wake_by_ref();
+        }
+    }
+}
+
+impl Connection {
+    /// Waits for the next event. This is cancel-safe: nothing is awaited after an event has been taken.
+    pub(super) async fn ready(&mut self) {
+        if let Some(at) = self.deadlines().into_iter().flatten().min() {
+            self.rare.arm(at);
+        }
+        if self.loading.is_some() || self.full_outbox.is_some() || self.paused.is_some() {
+            // Boxed, because few connections ever wait here.
+            return Box::pin(self.ready_or_resumed()).await;
+        }
+        poll_fn(|context| self.poll_mailbox(context)).await;
+    }
+
+    fn deadlines(&self) -> [Option<Instant>; 3] {
+        [
+            self.consumers.report_sent_at,
+            self.consumers.recall_at,
+            self.context.pushed.deferred_deadline,
+        ]
+    }
+
+    /// Also waits for the body that is being read, for room in an outbox, and for the queue of a paused request.
+    async fn ready_or_resumed(&mut self) {
+        let (node, full) = (Arc::clone(&self.node), self.full_outbox.clone());
+        let paused = self.paused.as_ref().map(|paused| paused.version);
+        let event = poll_fn(|context| match self.poll_loading(context) {
+            Poll::Pending => self.poll_mailbox(context),
+            ready => ready,
+        });
+        tokio::select! {
+            () = event => {}
+            () = async { if let Some(outbox) = &full { outbox.wait_for_room().await } }, if full.is_some() => {}
+            () = node.cluster.topology.changed_since(paused.unwrap_or(0)), if paused.is_some() => {}
+        }
+    }
+
+    fn poll_loading(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let Some(loading) = &mut self.loading else {
+            return Poll::Pending;
+        };
+        let read: Result<Bytes, ReadError> =
+            std::task::ready!(Pin::new(&mut loading.read).poll(context))
+                .unwrap_or(Err(ReadError::Stopping));
+        let (set, index) = (loading.set, loading.index);
+        self.loading = None;
+        self.loading_done(set, index, read);
+        Poll::Ready(())
+    }
+
+    fn poll_mailbox(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if std::task::ready!(self.context.mailbox.poll_ready(context)) {
+            self.handle_rare_events();
+        }
+        Poll::Ready(())
+    }
+
+    fn handle_rare_events(&mut self) {
+        let waker = self.rare.waker.clone();
+        let context = &mut Context::from_waker(&waker);
+        while let Poll::Ready(Some(posted)) = self.rare.posted.poll_recv(context) {
+            self.take_events();
+            self.work.push_back(Work::Posted(*posted));
+        }
+        while let Poll::Ready(Some(command)) = self.rare.commands.poll_recv(context) {
+            self.handle_command(command);
+        }
+        while let Poll::Ready(alarm) = self.rare.alarm_changed.as_mut().poll(context) {
+            self.rare.alarm_changed = alarm_changed(alarm);
+            self.on_alarm_changed();
+        }
+        self.rare
+            .stopping
+            .take_if(|stopping| stopping.as_mut().poll(context).is_ready());
+        let timer = self
+            .rare
+            .timer
+            .as_mut()
+            .filter(|_| self.rare.armed.is_some());
+        if timer.is_some_and(|timer| timer.as_mut().poll(context).is_ready()) {
+            self.rare.armed = None;
+            self.handle_deadlines();
+        }
+    }
+
+    fn handle_deadlines(&mut self) {
+        let now = Instant::now();
+        let [report_sent, recall, flush] =
+            self.deadlines().map(|at| at.is_some_and(|at| at <= now));
+        if report_sent {
+            self.consumers.report_sent_at = None;
+            self.report_sent(|_, _| true);
+        }
+        if recall {
+            self.recall_overdue();
+        }
+        if flush {
+            self.context.flush_deferred();
+        }
+    }
+}
