@@ -19,6 +19,7 @@ use super::claim::PooledGet;
 use super::connection::{Connection, Posted, Work};
 use super::consumer::HolderKind;
 use super::deliver::with_count_headers;
+use super::lease_pool::GET_BACKLOG_MIN;
 use super::node::Broker;
 use super::queues::{Caller, channel_error, no_queue, saturating_count};
 use super::requests::answer_or_failure;
@@ -238,7 +239,7 @@ impl Connection {
         if let Some(entry) = holder.and_then(|holder| self.consumers.all.get_mut(holder)) {
             entry.has_fetched = true;
             if entry.ahead.record_get() && entry.current_pool(&self.node.pools).is_none() {
-                self.node.try_open_pool(entry.set, queue);
+                self.node.try_open_pool(entry.set, queue, GET_BACKLOG_MIN);
             }
         }
     }

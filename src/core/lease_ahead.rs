@@ -24,6 +24,7 @@ use leveret_queue::set::{Command, Credit, Delivery};
 
 use super::connection::{Connection, Work};
 use super::consumer::{HolderKind, LocalConsumer};
+use super::lease_pool::CONSUMER_BACKLOG_MIN;
 
 /// The most processing time that is buffered for a client, because another consumer may arrive in the meantime.
 const WORK_MAX: Duration = Duration::from_millis(20);
@@ -219,7 +220,8 @@ impl Connection {
                 && entry.ahead.buffered.is_empty()
                 && entry.current_pool(&self.node.pools).is_none()
             {
-                self.node.try_open_pool(entry.set, entry.queue);
+                self.node
+                    .try_open_pool(entry.set, entry.queue, CONSUMER_BACKLOG_MIN);
             }
         }
         if !entry.ahead.buffered.is_empty() {

@@ -23,8 +23,9 @@ use leveret_queue::set::{Command, Delivery, Reply};
 use super::lease_ahead::{RECALL_AFTER, buffered_work};
 use super::node::Broker;
 
-/// A pool is opened only for a queue with at least this many ready messages.
-const BACKLOG_MIN: u64 = 8;
+/// The ready messages that a queue needs for a pool. Consumers that keep up are better served by the broker set, in larger writes.
+pub(super) const CONSUMER_BACKLOG_MIN: u64 = 256;
+pub(super) const GET_BACKLOG_MIN: u64 = 8;
 const SIZE_MIN: u32 = 4;
 const INITIAL_SIZE: u32 = 64;
 /// The time without a pool after one was closed by this node, and after one was recalled or refused by the broker set.
@@ -50,8 +51,8 @@ impl LeasePools {
 }
 
 impl Broker {
-    /// Opens a pool, if the queue has none and this node's replica shows that it would be accepted and filled.
-    pub(super) fn try_open_pool(self: &Arc<Self>, set: SetId, queue: QueueId) {
+    /// Opens a pool, if the queue has none and this node's replica shows that it would be accepted, and has `backlog` ready messages.
+    pub(super) fn try_open_pool(self: &Arc<Self>, set: SetId, queue: QueueId, backlog: u64) {
         let Some(handle) = self
             .cluster
             .set(set)
@@ -62,7 +63,7 @@ impl Broker {
         let accepts = handle.with(|replica| {
             replica
                 .machine()
-                .can_open_pool(queue, self.cluster.pipe, BACKLOG_MIN)
+                .can_open_pool(queue, self.cluster.pipe, backlog)
         });
         if accepts != Some(true) {
             return;
