@@ -5,12 +5,11 @@ import { assertAccessible, isLeveret, user, visit } from './harness.mjs';
 
 test('the route of an unsupported plugin page links to an alternative', async (t) => {
   const leveret = await isLeveret();
-  const page = await visit(t, '#/federation');
+  const page = await visit(t, '#/traces');
   /** @type {[string, string, string][]} route, title, link to the alternative */
   const all = [
-    ['#/federation-upstreams', 'Federation', '#/dynamic-shovels'],
-    ['#/traces/rabbit@a', 'Trace files', leveret ? '#/trace' : '#/vhosts'],
     ['#/stream/connections', 'Stream connections', '#/connections'],
+    ['#/traces/rabbit@a', 'Trace files', leveret ? '#/trace' : '#/vhosts'],
     ['#/top/ets', 'Processes and tables', '#/top'],
   ];
   for (const [address, title, instead] of all) {

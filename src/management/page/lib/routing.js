@@ -22,6 +22,9 @@ import { argument, plural } from './format.js';
  * @property {string | undefined} alternate the alternate exchange that gets the message because no binding matches
  */
 
+/** Exchanges that route a message to all of their bindings. */
+const FANOUT_TYPES = ['fanout', 'x-recent-history', 'x-federation-upstream'];
+
 /** Exchanges that choose one of their bindings. @type {Record<string, string>} */
 const SINGLE_BINDING_TYPES = {
   'x-consistent-hash': 'by a hash of the routing key, or of the configured header or property',
@@ -83,7 +86,7 @@ export function matchBindings(exchange, message) {
 function matchBinding(type, binding, keys, headers) {
   const bindingKey = binding.routing_key;
   if (type in SINGLE_BINDING_TYPES) return { matches: 'one', reason: `one binding is chosen ${SINGLE_BINDING_TYPES[type]}` };
-  if (type === 'fanout' || type === 'x-recent-history') return { matches: true, reason: 'this exchange type routes every message' };
+  if (FANOUT_TYPES.includes(type)) return { matches: true, reason: 'this exchange type routes every message' };
   if (type === 'headers') return matchHeaders(binding.arguments, headers);
   if (type === 'direct') {
     return keys.includes(bindingKey)

@@ -100,6 +100,26 @@ const KEYS = [
   ],
   [ALL, false, { key: 'queue-leader-locator', label: 'Leader locator', value: 'balanced', help: 'client-local or balanced' }],
   [EXCHANGE | ALL, false, { key: 'alternate-exchange', label: 'Alternate exchange', help: 'receives messages that match no binding' }],
+  [EXCHANGE | ALL, false, { key: 'federation-upstream', label: 'Federation upstream', help: 'name of the upstream to federate from' }],
+  [
+    EXCHANGE | ALL,
+    false,
+    {
+      key: 'federation-upstream-set',
+      label: 'Federation upstream set',
+      value: 'all',
+      help: 'name of a set of upstreams, or all for every upstream',
+    },
+  ],
+  [
+    EXCHANGE | ALL,
+    false,
+    {
+      key: 'federation-upstream-pattern',
+      label: 'Federation upstream pattern',
+      help: 'regular expression that matches the names of upstreams',
+    },
+  ],
 ];
 /** @type {typeof KEYS} */
 const LEVERET_KEYS = [

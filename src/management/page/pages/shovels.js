@@ -2,6 +2,7 @@
 import { path } from '../lib/api.js';
 import { act, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
+import { ACK_MODES, URI_HINT, createParameter, masked, withoutEmpty } from '../lib/endpoints.js';
 import { form } from '../lib/form.js';
 import { number, plural } from '../lib/format.js';
 import { args, badge, empty, facts, link, section, to } from '../lib/components.js';
@@ -23,9 +24,6 @@ export default {
 
 /** @param {string} vhost @param {string} name */
 const address = (vhost, name) => `#/${path`dynamic-shovels/${vhost}/${name}`}`;
-
-/** Removes the passwords from URIs. @param {unknown} uri one or a list */
-const masked = (uri) => [uri].flat().map((entry) => String(entry ?? '').replace(/^(\w+:\/\/[^:/@]*):[^@/]*@/, '$1@'));
 
 /** @param {any} row */
 const stateOf = (row) =>
@@ -158,14 +156,14 @@ function management(page) {
         value: (row) => text(describeEndpoint(row.value, 'src')),
         show: (row) => describeEndpoint(row.value, 'src'),
       },
-      { id: 'src-uri', label: 'Source URI', value: (row) => masked(row.value['src-uri']).join(' ') },
+      { id: 'src-uri', label: 'Source URI', value: (row) => masked(row.value['src-uri']) },
       {
         id: 'dest',
         label: 'Destination',
         value: (row) => text(describeEndpoint(row.value, 'dest')),
         show: (row) => describeEndpoint(row.value, 'dest'),
       },
-      { id: 'dest-uri', label: 'Destination URI', value: (row) => masked(row.value['dest-uri']).join(' ') },
+      { id: 'dest-uri', label: 'Destination URI', value: (row) => masked(row.value['dest-uri']) },
       { id: 'value.reconnect-delay', label: 'Reconnect delay', number: true, hidden: true },
       { id: 'value.ack-mode', label: 'Ack mode', hidden: true },
       { id: 'value.src-delete-after', label: 'Auto-delete', value: (row) => row.value['src-delete-after'] ?? 'never' },
@@ -196,7 +194,7 @@ function endpointFields(page, end) {
       label: `${side} URI`,
       required: true,
       value: 'amqp://',
-      hint: source ? 'Use amqp:// for this broker, or amqp://user:password@host/vhost for a remote one (amqps:// for TLS).' : undefined,
+      hint: source ? URI_HINT : undefined,
     },
     {
       name: `${end}-kind`,
@@ -252,11 +250,7 @@ const edit = (page) =>
         name: 'ack-mode',
         label: 'Acknowledgement mode',
         kind: 'select',
-        options: [
-          ['on-confirm', 'On confirm: no message is lost'],
-          ['on-publish', 'On publish'],
-          ['no-ack', 'No ack: fastest, but can lose messages'],
-        ],
+        options: ACK_MODES,
         when: (typed) => typed['dest-kind'] !== 'home',
       },
       {
@@ -270,17 +264,13 @@ const edit = (page) =>
       { name: 'dest-add-forward-headers', label: 'Add forwarding headers', kind: 'check' },
     ],
     send: async ({ vhost, name, 'src-kind': from, 'dest-kind': where, ...typed }) => {
-      const existing = await page.api.get(path`parameters/shovel/${vhost}/${name}`).catch((error) => {
-        if (error.status !== 404) throw error;
-      });
-      if (existing) throw new Error(`Shovel ${name} already exists in ${vhost}.`);
       const value = {
         'src-protocol': 'amqp091',
         'dest-protocol': 'amqp091',
-        ...Object.fromEntries(Object.entries(typed).filter(([, entry]) => entry !== '')),
+        ...withoutEmpty(typed),
         ...(where === 'home' ? { 'dest-home': true } : {}),
       };
-      await page.api.put(path`parameters/shovel/${vhost}/${name}`, { component: 'shovel', vhost, name, value });
+      await createParameter(page, 'Shovel', { component: 'shovel', vhost, name, value });
       page.refresh();
       return [
         'Shovel ',
@@ -324,9 +314,9 @@ function shovelPage(page) {
           { class: 'columns' },
           facts([
             ['Source', describeEndpoint(value, 'src', localVhost(value['src-uri'], vhost))],
-            ['Source URI', masked(value['src-uri']).join(' ')],
+            ['Source URI', masked(value['src-uri'])],
             ['Destination', describeEndpoint(value, 'dest', localVhost(value['dest-uri'], vhost))],
-            ['Destination URI', masked(value['dest-uri']).join(' ')],
+            ['Destination URI', masked(value['dest-uri'])],
           ]),
           facts([
             ['Forwarded', now?.forwarded !== undefined && number(now.forwarded)],

@@ -1,8 +1,6 @@
-// Routes of RabbitMQ plugin pages that Leveret does not have. A user who follows a bookmark is pointed to the alternative. Federation links
-// are listed if the broker has any, as RabbitMQ may.
+// Routes of RabbitMQ plugin pages that Leveret does not have. A user who follows a bookmark is pointed to the alternative.
 import { h } from '../lib/dom.js';
-import { badge, empty, link } from '../lib/components.js';
-import { table } from '../lib/table.js';
+import { empty, link } from '../lib/components.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
 /** @typedef {import('../lib/dom.js').Child} Child */
@@ -10,9 +8,6 @@ import { table } from '../lib/table.js';
 /** @type {import('../lib/page.js').PageModule} */
 export default {
   routes: {
-    '#/federation': federation,
-    '#/federation-upstreams': federation,
-    '#/federation-upstreams/:vhost/:name': federation,
     '#/traces': traces,
     '#/traces/:node': traces,
     '#/traces/:node/:vhost/:name': traces,
@@ -31,37 +26,6 @@ const unsupportedPage = (title, explanation, ...alternatives) => [
   h('h1', title),
   h('div', { class: 'card' }, empty(explanation, ...alternatives.map((one) => h('p', one)))),
 ];
-
-/** @param {Page} page */
-function federation(page) {
-  const links = table(page, {
-    id: 'federation-links',
-    label: 'links',
-    key: (row) => row.id ?? `${row.vhost} ${row.upstream} ${row.queue ?? row.exchange}`,
-    columns: [
-      { id: 'vhost', label: 'Virtual host' },
-      { id: 'upstream', label: 'Upstream' },
-      { id: 'uri', label: 'URI' },
-      { id: 'exchange', label: 'Exchange or queue', value: (row) => row.exchange ?? row.queue },
-      { id: 'status', label: 'State', show: (row) => badge(row.status, row.status === 'running' ? 'good' : 'warn') },
-      { id: 'timestamp', label: 'Last changed' },
-    ],
-  });
-  return async () => {
-    const rows = page.leveret ? [] : ((await page.api.maybe(page.within('federation-links'))) ?? []);
-    if (rows.length > 0) return [h('h1', 'Federation Status'), links.show(rows)];
-    return unsupportedPage(
-      'Federation',
-      page.leveret ? 'This broker does not support federation.' : 'No federation links are running.',
-      [
-        'A ',
-        link(page.user.can('policymaker') ? '#/dynamic-shovels' : '#/shovels', 'shovel'),
-        ' moves messages between this broker and any other AMQP 0-9-1 broker, in either direction.',
-      ],
-      'For nodes on the same network, use a single cluster: clients can connect to any node.',
-    );
-  };
-}
 
 /** @param {Page} page */
 function traces(page) {
