@@ -7,6 +7,7 @@ pub mod ctl;
 pub mod doctor;
 mod keys;
 mod message;
+mod migrate;
 mod operator;
 mod pause;
 mod peek_rewind;
@@ -37,6 +38,7 @@ use leveret::config::{
 };
 use leveret::http::api::definition_files;
 pub use message::{get, publish};
+pub use migrate::{MigrateArgs, migrate};
 pub use pause::{PauseArgs, set_paused};
 pub use peek_rewind::{PeekArgs, RewindArgs, peek, rewind};
 pub use redrive::{RedriveArgs, redrive};
@@ -149,6 +151,8 @@ pub enum Command {
     Trace(TraceArgs),
     /// Move dead-lettered messages back to their source queues, or to another queue
     Redrive(RedriveArgs),
+    /// Move definitions and messages from a running RabbitMQ to this cluster, while clients move over in any order
+    Migrate(MigrateArgs),
     /// Manage the access keys with which SQS, SNS and CMQ clients sign their requests
     Keys {
         #[command(subcommand)]

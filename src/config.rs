@@ -204,6 +204,10 @@ pub struct Config {
     pub cluster_name: Option<String>,
     /// Whether shovels by default expect their queues to exist instead of declaring them. Default false.
     pub shovels_predeclared: bool,
+    /// Whether to create `amq.rabbitmq.event` at startup. Default false.
+    pub event_exchange: bool,
+    /// The vhost of that exchange. Default: `default_vhost`.
+    pub event_vhost: Option<String>,
     /// Cluster tags and node tags, as names and values. Default none.
     pub tags: [Vec<(String, String)>; 2],
     /// Clustering options. Default no peers.
@@ -369,6 +373,8 @@ impl Default for Config {
             node_name: "rabbit@localhost".to_owned(),
             cluster_name: None,
             shovels_predeclared: false,
+            event_exchange: false,
+            event_vhost: None,
             tags: [Vec::new(), Vec::new()],
             cluster: cluster::ClusterConfig::default(),
             balance: BalanceOptions::default(),

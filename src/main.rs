@@ -80,6 +80,9 @@ fn main() -> ExitCode {
         Some(Command::Redrive(args)) => {
             run_with_config(&cli.options, |loaded| cli::redrive(&loaded.config, &args))
         }
+        Some(Command::Migrate(args)) => {
+            run_with_config(&cli.options, |loaded| cli::migrate(&loaded.config, &args))
+        }
         Some(Command::Keys { command }) => {
             run_with_config(&cli.options, |loaded| cli::keys(&loaded.config, command))
         }

@@ -116,7 +116,40 @@ impl PublishParts {
     }
 }
 
+/// A `basic.deliver` from another broker. Its strings need not be UTF-8.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "AMQP's own names")]
+pub struct DeliverMethod {
+    pub delivery_tag: u64,
+    pub redelivered: bool,
+    pub exchange: Bytes,
+    pub routing_key: Bytes,
+}
+
 impl FrameDecoder {
+    /// Removes a complete and valid `basic.deliver` frame from the front of `input`. [`Self::decode`] handles all other frames.
+    pub fn take_deliver(&self, input: &mut BytesMut) -> Option<DeliverMethod> {
+        let mut rest = &input[..];
+        let (_, payload) = self.parse_frame(1, &mut rest)?;
+        let (_, fields) = table::shortstr(payload.strip_prefix(&[0, 60, 0, 60])?)?;
+        let (&[tag @ .., redelivered], fields) = fields.split_first_chunk::<9>()?;
+        let (exchange, fields) = table::shortstr(fields)?;
+        let (routing_key, _) = table::shortstr(fields)?;
+        let (exchange, routing_key) = (exchange.len(), routing_key.len());
+        let (names_at, size) = (
+            HEADER_BYTES + payload.len() - fields.len() - exchange,
+            input.len() - rest.len(),
+        );
+        let frame = input.split_to(size).freeze();
+        Some(DeliverMethod {
+            delivery_tag: u64::from_be_bytes(tag),
+            redelivered: redelivered & 1 != 0,
+            exchange: frame.slice(names_at..names_at + exchange),
+            routing_key: frame
+                .slice(names_at + exchange + 1..names_at + exchange + 1 + routing_key),
+        })
+    }
+
     /// Creates a decoder that accepts payloads of up to `frame_max` octets. 0 means no limit.
     #[must_use]
     pub fn new(frame_max: u32) -> Self {

@@ -78,6 +78,22 @@ pub fn deliver(
     end_frame(out, size_offset);
 }
 
+/// basic.publish.
+pub fn publish(
+    out: &mut BytesMut,
+    channel: ChannelId,
+    exchange: &[u8],
+    routing_key: &[u8],
+    mandatory: bool,
+) {
+    let size_offset = begin_basic_method(out, channel, 40);
+    out.extend_from_slice(&[0, 0]);
+    shortstr(out, exchange);
+    shortstr(out, routing_key);
+    out.extend_from_slice(&[u8::from(mandatory)]);
+    end_frame(out, size_offset);
+}
+
 /// basic.get-ok.
 pub fn get_ok(
     out: &mut BytesMut,

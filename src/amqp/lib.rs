@@ -21,7 +21,7 @@ mod test;
 
 pub use amq_protocol::protocol::AMQPClass;
 pub use amq_protocol::types::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
-pub use decode::{CompletePublish, FrameDecoder};
+pub use decode::{CompletePublish, DeliverMethod, FrameDecoder};
 pub use error::{ProtocolError, ReplyCode};
 pub use frame::{ContentHeader, Frame};
 pub use method::{Method, Publish};

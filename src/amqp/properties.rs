@@ -339,6 +339,21 @@ impl RawProperties {
         self.with_property(HEADERS, Some(&finish_table(wire)))
     }
 
+    /// Returns a copy without the headers property if that is an empty table.
+    #[must_use]
+    pub fn without_empty_headers(&self) -> Self {
+        match self.value(HEADERS) {
+            Some([]) => self.with_property(HEADERS, None),
+            _ => self.clone(),
+        }
+    }
+
+    /// Returns a copy without the user ID.
+    #[must_use]
+    pub fn without_user_id(&self) -> Self {
+        self.with_property(USER_ID, None)
+    }
+
     /// Returns a copy with these headers replaced or added, in order, after the others. A header is skipped if its name exceeds 255 octets
     /// or its value exceeds the nesting limit.
     #[must_use]

@@ -45,6 +45,31 @@ pub fn as_int(value: &AMQPValue) -> Option<i64> {
     })
 }
 
+/// Returns a string value.
+#[must_use]
+pub fn long_string(text: &str) -> AMQPValue {
+    AMQPValue::LongString(text.into())
+}
+
+/// Returns the text of a string value, if it is UTF-8.
+#[must_use]
+pub fn as_text(value: &AMQPValue) -> Option<&str> {
+    match value {
+        AMQPValue::LongString(text) => std::str::from_utf8(text.as_bytes()).ok(),
+        AMQPValue::ShortString(text) => Some(text.as_str()),
+        _ => None,
+    }
+}
+
+/// Builds a table. The names must be at most 255 bytes long.
+pub fn table<'a>(entries: impl IntoIterator<Item = (&'a str, AMQPValue)>) -> FieldTable {
+    let mut table = FieldTable::default();
+    for (name, value) in entries {
+        table.insert(name.into(), value);
+    }
+    table
+}
+
 /// Whether `text` is a textual form of `value`.
 #[must_use]
 pub fn matches_text(value: &AMQPValue, text: &str) -> bool {

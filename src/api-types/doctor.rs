@@ -83,6 +83,10 @@ pub enum FindingKind {
     Subscription,
     /// Zones, roles or numbers of replicas give less protection than was configured.
     Placement,
+    /// A federation link or a migration does not work.
+    Federation,
+    /// A policy or parameter has no effect.
+    Setting,
     /// A kind that only a newer release knows.
     #[serde(other)]
     Other,
@@ -103,7 +107,7 @@ impl Severity {
 
 impl FindingKind {
     /// All kinds.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 16] = [
         Self::Majority,
         Self::Node,
         Self::Disk,
@@ -117,6 +121,8 @@ impl FindingKind {
         Self::Shovel,
         Self::Subscription,
         Self::Placement,
+        Self::Federation,
+        Self::Setting,
         Self::Other,
     ];
 
@@ -136,6 +142,8 @@ impl FindingKind {
             Self::Shovel => "shovel",
             Self::Subscription => "subscription",
             Self::Placement => "placement",
+            Self::Federation => "federation",
+            Self::Setting => "setting",
             Self::Other => "other",
         }
     }

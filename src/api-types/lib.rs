@@ -9,6 +9,7 @@ pub mod control;
 pub mod doctor;
 pub mod keys;
 pub mod messages;
+pub mod migration;
 pub mod rabbitmq;
 pub mod sets;
 pub mod shovels;

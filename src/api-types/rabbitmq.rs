@@ -14,17 +14,33 @@ pub enum PluginListener {
     Prometheus,
 }
 
+/// The plugin that provides `amq.rabbitmq.event`. Enabling it explicitly creates that exchange.
+pub const EVENT_PLUGIN: &str = "rabbitmq_event_exchange";
+
 /// The plugins whose features are built in, each with the listener that it needs. A plugin without a listener is always enabled.
-pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 15] = [
+pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 22] = [
     ("rabbitmq_auth_mechanism_ssl", None),
     ("rabbitmq_consistent_hash_exchange", None),
     ("rabbitmq_delayed_message_exchange", None),
+    (EVENT_PLUGIN, None),
+    ("rabbitmq_exchange_federation", None),
+    ("rabbitmq_federation", None),
+    ("rabbitmq_federation_common", None),
+    (
+        "rabbitmq_federation_management",
+        Some(PluginListener::Management),
+    ),
+    (
+        "rabbitmq_federation_prometheus",
+        Some(PluginListener::Prometheus),
+    ),
     ("rabbitmq_management", Some(PluginListener::Management)),
     ("rabbitmq_management_agent", None),
     ("rabbitmq_peer_discovery_common", None),
     ("rabbitmq_peer_discovery_dns", None),
     ("rabbitmq_peer_discovery_k8s", None),
     ("rabbitmq_prometheus", Some(PluginListener::Prometheus)),
+    ("rabbitmq_queue_federation", None),
     ("rabbitmq_random_exchange", None),
     ("rabbitmq_recent_history_exchange", None),
     ("rabbitmq_shovel", None),
@@ -40,9 +56,7 @@ pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 15] = [
 ];
 
 /// Unsupported plugins that implicitly enable a listener's plugin in RabbitMQ. Listing one of them starts that listener.
-pub const DEPENDENT_PLUGINS: [(&str, PluginListener); 5] = [
-    ("rabbitmq_federation_management", PluginListener::Management),
-    ("rabbitmq_federation_prometheus", PluginListener::Prometheus),
+pub const DEPENDENT_PLUGINS: [(&str, PluginListener); 3] = [
     ("rabbitmq_stream_management", PluginListener::Management),
     ("rabbitmq_top", PluginListener::Management),
     ("rabbitmq_tracing", PluginListener::Management),

@@ -169,6 +169,36 @@ pub fn parse_duration_ms(value: &str) -> Option<u64> {
     (!value.is_empty()).then_some(sum)
 }
 
+/// Replaces the passwords in a URI with `****`: the one after the user name, and the parameter `password`. Other text is returned as it is.
+#[must_use]
+pub fn mask_uri(text: &str) -> String {
+    const MASK: &str = "****";
+    let Some((scheme, rest)) = text.split_once("://") else {
+        return text.to_owned();
+    };
+    let (login, rest) = match rest
+        .rsplit_once('@')
+        .and_then(|(login, rest)| Some((login.split_once(':')?.0, rest)))
+    {
+        Some((user, rest)) => (format!("{user}:{MASK}@"), rest),
+        None => (String::new(), rest),
+    };
+    let Some((address, query)) = rest.split_once('?') else {
+        return format!("{scheme}://{login}{rest}");
+    };
+    let mask = |pair: &str| {
+        if pair.starts_with("password=") {
+            format!("password={MASK}")
+        } else {
+            pair.to_owned()
+        }
+    };
+    format!(
+        "{scheme}://{login}{address}?{}",
+        query.split('&').map(mask).collect::<Vec<_>>().join("&")
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -228,6 +258,17 @@ mod tests {
             let found = decode(bytes).unwrap_err();
             assert_eq!((found.line, found.column), (line, column), "{bytes:x?}");
             assert!(found.likely.contains(likely), "{found}");
+        }
+    }
+
+    #[test]
+    fn masking_hides_every_password_of_a_uri() {
+        assert_eq!(
+            mask_uri("amqps://u:p@ss/w@h:1/v?password=k&verify=x"),
+            "amqps://u:****@h:1/v?password=****&verify=x"
+        );
+        for unchanged in ["amqp://h:1/v?heartbeat=5", "amqp://u@h", "a:b@c"] {
+            assert_eq!(mask_uri(unchanged), unchanged);
         }
     }
 }

@@ -14,6 +14,6 @@ pub use frontend::{FailedOperation, Frontend, OutgoingMessage};
 pub use interceptors::MessageInterceptors;
 pub use request::{
     BindingRequest, Body, ChannelAnswer, ChannelRequest, ConsumeRequest, Credentials,
-    ExchangeDeclaration, Lease, PublishRequest, PublishRun, QueueDeclaration, SettleOutcome,
-    Settlement,
+    ExchangeDeclaration, Lease, LinkOptions, PublishRequest, PublishRun, QueueDeclaration,
+    SettleOutcome, Settlement, SourceSequence,
 };

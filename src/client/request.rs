@@ -158,6 +158,26 @@ pub struct PublishRequest {
     pub ttl_ms: Option<u64>,
     /// Sequence number on the channel from 1, in confirm mode. In tx mode the index in the commit.
     pub confirm: Option<u64>,
+    /// Set if a federation link or a migration forwards the message.
+    pub link: Option<Box<LinkOptions>>,
+}
+
+/// How a message from another broker is published.
+#[derive(Clone, Debug, Default)]
+pub struct LinkOptions {
+    /// The queue that receives the message without routing or delay. The message keeps its exchange and routing key.
+    pub queue: Option<Bytes>,
+    /// Lets the queues recognise the message if it is forwarded again.
+    pub sequence: Option<SourceSequence>,
+}
+
+/// The identity of a message at its source, which is the same in each delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SourceSequence {
+    /// The source queue, or one of its partitions.
+    pub source: u128,
+    /// The message's number in it.
+    pub number: u64,
 }
 
 /// Consecutive publishes whose properties need no validation or rewriting.
@@ -188,6 +208,7 @@ impl PublishRun {
                     size: content.body.len(),
                 },
                 ttl_ms: None,
+                link: None,
                 confirm: self.confirm.map(|first| first + at),
             })
     }

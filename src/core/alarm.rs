@@ -42,7 +42,7 @@ impl Alarm {
             .filter_map(|(raised_names, name)| raised_names.then_some(name))
     }
 
-    fn changes(self, now: Self) -> [(&'static str, bool, bool); 2] {
+    pub(super) fn changes(self, now: Self) -> [(&'static str, bool, bool); 2] {
         [
             ("memory", self.memory, now.memory),
             ("disk", self.disk, now.disk),

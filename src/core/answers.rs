@@ -77,6 +77,9 @@ impl Connection {
                     ChannelAnswer::Failed(error) => Some(error.code.is_fatal()),
                     _ => None,
                 };
+                if let ChannelAnswer::Consuming { tag, .. } = &answer {
+                    self.emit_consumer_created(consumer, tag);
+                }
                 self.frontend.answer_channel(channel, answer);
                 match hard_error {
                     None => self.open_consumer(consumer),

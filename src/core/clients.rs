@@ -443,6 +443,7 @@ impl Connection {
         client.channels.fetch_add(1, Ordering::Relaxed);
         let meter = self.context.tally.open(channel);
         client.meters.lock().push(meter);
+        self.emit_channel("channel.created", channel);
         let refused = |text: String| Err(BrokerError::new(ErrorCode::NotAllowed, text));
         let topology = &self.node.cluster.topology;
         let limit =
@@ -473,6 +474,7 @@ impl Connection {
 
     pub(super) fn forget_channel(&mut self, channel: ChannelId) {
         self.context.tally.close(channel, &self.node.stats);
+        self.emit_channel("channel.closed", channel);
         if let Some(client) = &self.client {
             client.channels.fetch_sub(1, Ordering::Relaxed);
             let mut meters = client.meters.lock();

@@ -231,6 +231,10 @@ impl Connection {
         for consumer in consumers {
             self.forget_consumer(consumer);
         }
+        for meter in self.client.iter().flat_map(|client| client.meters()) {
+            self.emit_channel("channel.closed", ChannelId(meter.number));
+        }
+        self.emit_connection("connection.closed");
         self.context.flush_trace();
         self.flush_stats();
         self.context.tally.end(&self.node.stats);

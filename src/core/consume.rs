@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use leveret_amqp::value::as_text;
 use leveret_base::limits::WINDOW_MESSAGES;
 use leveret_base::{BrokerError, ChannelId, ClusterLevel, ConsumerId, ErrorCode, QueueId, SetId};
 use leveret_client::{ChannelAnswer, ConsumeRequest};
@@ -10,6 +11,7 @@ use leveret_topology::{ConsumerArguments, Permission, QueueKind, QueueRecord, To
 
 use super::connection::{Connection, Posted};
 use super::consumer::{HolderKind, LocalConsumer};
+use super::links::SEQUENCE_HEADER_ARGUMENT;
 use super::node::random_name;
 use super::parts::prefetch_per_part;
 use super::peek::consumer_features_unavailable;
@@ -70,7 +72,16 @@ impl Connection {
         let window = request.no_ack || request.prefetch == 0;
         let reads = arguments.reads_retained(&record);
         let receipts = arguments.receipts && !request.no_ack && self.level() >= ClusterLevel::THIRD;
+        let header = request
+            .arguments
+            .inner()
+            .get(SEQUENCE_HEADER_ARGUMENT)
+            .and_then(as_text);
+        // A rewind delivers a position again on purpose.
+        let header = header.filter(|_| self.node.queue_config(&record).retain.is_none());
         if let Some(entry) = self.consumers.all.get_mut(&consumer) {
+            entry.sequence =
+                header.map(|header| (header.into(), self.node.source_id(record.id, record.set())));
             (entry.reads_retained, entry.receipts) = (reads, receipts && !reads);
             entry.groups = record.has_groups();
             entry.no_ack = request.no_ack;

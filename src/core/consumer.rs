@@ -68,6 +68,8 @@ pub(super) struct LocalConsumer {
     pub reads_retained: bool,
     /// Whether its deliveries carry receipts.
     pub receipts: bool,
+    /// The header in which its deliveries carry their position, and the ID of its partition as a source.
+    pub sequence: Option<(Arc<str>, u128)>,
     /// With receipts, the delivery tag of each unsettled message, by delivery number.
     pub tags: BTreeMap<u64, u64>,
     /// The delivery tags of messages that were settled by receipt, oldest first.
@@ -127,6 +129,7 @@ impl LocalConsumer {
             stream: false,
             reads_retained: false,
             receipts: false,
+            sequence: None,
             tags: BTreeMap::new(),
             settled_by_receipt: VecDeque::new(),
             filter: None,
@@ -195,6 +198,8 @@ pub(super) struct Consumers {
     pub rejected: super::rejected::Rejections,
     /// The direct reply-to token of each reply consumer.
     pub reply_tokens: HashMap<ConsumerId, String>,
+    /// The event to emit at the end of each consumer that was reported to the event exchange.
+    pub deletion_events: HashMap<ConsumerId, super::events::BrokerEvent>,
     /// The placement version at which the consumers were last attached to their queues' partitions.
     pub parts_version: u64,
     /// Whether any channel has its own prefetch limit.
@@ -485,6 +490,7 @@ impl Connection {
 
     /// Removes all of the connection's state for a consumer.
     pub(super) fn forget_consumer(&mut self, consumer: ConsumerId) {
+        self.emit_consumer_deleted(consumer);
         self.consumers.credit.remove(&consumer);
         self.record_released(consumer);
         self.node.cluster.registry.unregister(consumer);

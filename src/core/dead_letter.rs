@@ -196,7 +196,11 @@ impl Worker {
         self.node.stats.queues_deleted.inc();
         drop_parts(&self.node.cluster, queue);
         let delete = TopologyCommand::DeleteQueue { id: queue };
-        if let Err(error) = self.node.cluster.submit_topology_command(&delete).await {
+        if let Err(error) = self
+            .node
+            .submit_with_events(&delete, &leveret_topology::Principal::operator())
+            .await
+        {
             tracing::warn!(%queue, %error, "failed to remove a deleted queue from the topology");
         }
     }

@@ -16,6 +16,7 @@ use leveret_queue::set::Delivery;
 
 use super::connection::{Connection, Loading, Work};
 use super::consumer::HolderKind;
+use super::links::with_sequence;
 use super::receipt::Receipt;
 use super::replies::DirectReply;
 use super::stats::QueueType;
@@ -94,7 +95,9 @@ impl Connection {
         let (main, filter) = (entry.main, entry.filter.clone());
         let queue = entry.queue;
         let (reads, receipts) = (entry.reads_retained, entry.receipts);
-        let rewrites = reads || receipts || needs_count_headers(counts, &delivery);
+        let sequence = entry.sequence.clone();
+        let rewrites =
+            sequence.is_some() || reads || receipts || needs_count_headers(counts, &delivery);
         let traced = self.context.firehose_enabled();
         let has_credit = self.consumers.credit.contains_key(&main);
         let mut skipped = 0;
@@ -127,10 +130,19 @@ impl Connection {
                     no: delivery.first_no,
                 };
                 let rewritten = rewrites.then(|| {
-                    let properties = match reads {
+                    let mut properties = match reads {
                         true => with_publish_time(&message.to_message(), &payload),
                         false => with_count_headers(&message.to_message(), counts, &delivery),
                     };
+                    if let Some((header, source)) = &sequence {
+                        properties = with_sequence(
+                            RawProperties(properties),
+                            header,
+                            *source,
+                            delivery.first,
+                        )
+                        .0;
+                    }
                     match receipts {
                         true => {
                             Receipt::new(set, queue, lease).add_to(&self.node.cluster, properties)

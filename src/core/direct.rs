@@ -287,6 +287,7 @@ impl DirectClient {
         routing_key: String,
         arguments: FieldTable,
     ) -> Result<(), BrokerError> {
+        self.0.create_event_exchange_on_use(&source).await?;
         let bind = TopologyCommand::Bind(Bind {
             vhost: self.0.vhost.to_string(),
             source,

@@ -150,17 +150,28 @@ impl ClientContext {
         .encode();
         let mut key = [prefix.as_bytes(), suffix].concat();
         key.truncate(255);
+        self.publish_internal(EXCHANGE, &key, &properties, original.body);
+    }
+
+    /// Publishes one of the broker's own messages to an internal exchange, without a confirm. The caller flushes the commands.
+    pub(super) fn publish_internal(
+        &mut self,
+        exchange: &str,
+        key: &[u8],
+        properties: &RawProperties,
+        body: &[&[u8]],
+    ) {
         let (mut targets, mut spread) = (Vec::new(), Vec::new());
         let topology = &self.caller.node.cluster.topology;
         topology.read(|topology| {
             let input = RouteInput {
                 vhost: &self.caller.vhost,
-                exchange: EXCHANGE.as_bytes(),
-                keys: &[&key],
-                properties: &properties,
+                exchange: exchange.as_bytes(),
+                keys: &[key],
+                properties,
                 random: rand::random(),
             };
-            // If the trace exchange does not exist, the copy is dropped.
+            // If the exchange does not exist, the message is dropped.
             if topology.route(&input, &mut targets).is_err() {
                 targets.clear();
             }
@@ -172,11 +183,11 @@ impl ClientContext {
             .wrapping_add(u64::from(!spread.is_empty()));
         let parts = MessageParts {
             flags: MessageFlags::default(),
-            exchange: EXCHANGE.as_bytes(),
-            routing_key: &key,
+            exchange: exchange.as_bytes(),
+            routing_key: key,
             bcc_keys: &[],
             properties: &properties.0,
-            body: original.body,
+            body,
         };
         for (set, queues) in
             select_partitions(&group_by_set(&targets), &spread, self.publisher.rotation)

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use leveret_base::{BrokerError, ChannelId, ConsumerId};
-use leveret_client::{Body, ChannelRequest, Frontend, PublishRequest};
+use leveret_client::{Body, ChannelRequest, Frontend, LinkOptions, PublishRequest};
 use leveret_topology::Principal;
 
 use super::admission::{MessageOrigin, admit};
@@ -114,10 +114,29 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         mandatory: bool,
         confirm: Option<u64>,
     ) -> Result<(), BrokerError> {
+        self.forward(channel, message, mandatory, confirm, None)
+    }
+
+    /// Like [`Self::publish`]. With `link`, the message is one that another broker has accepted, so its size and `user_id` are not checked.
+    ///
+    /// # Errors
+    /// The same as for [`Self::publish`].
+    pub fn forward(
+        &mut self,
+        channel: ChannelId,
+        message: Publication,
+        mandatory: bool,
+        confirm: Option<u64>,
+        link: Option<Box<LinkOptions>>,
+    ) -> Result<(), BrokerError> {
+        let origin = if link.is_some() {
+            MessageOrigin::Moved
+        } else {
+            MessageOrigin::Client
+        };
         let size = message.body.len();
         let caller = &self.connection.context.caller;
-        let (admitted, properties) =
-            admit(caller, MessageOrigin::Client, &message.properties, size)?;
+        let (admitted, properties) = admit(caller, origin, &message.properties, size)?;
         let publish = PublishRequest {
             properties: properties.into_owned(),
             exchange: message.exchange,
@@ -131,6 +150,7 @@ impl<F: Frontend + 'static> ClientHandle<F> {
             },
             ttl_ms: admitted.ttl_ms,
             confirm,
+            link,
         };
         self.request(channel, ChannelRequest::Publish(publish));
         Ok(())

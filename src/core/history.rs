@@ -88,6 +88,9 @@ impl Caller {
         binding: Bind,
         bind: bool,
     ) -> Result<(), BrokerError> {
+        if bind {
+            self.create_event_exchange_on_use(&binding.source).await?;
+        }
         if !bind {
             return self
                 .change_topology(TopologyCommand::Unbind(binding))

@@ -14,7 +14,8 @@
 //! - A request's operations: `send`, `receive` (with `polls` and `attempts`), `receipt`, `peek`, `pick`, and their time limit,
 //!   [`deadline`].
 //! - Background workers: `dead_letter`, `reply_relay`, [`alarm`].
-//! - Observation: `stats`, `meters` and `tally` count; `message_trace` and `firehose` trace; `clients` lists connections.
+//! - Observation: `stats`, `meters` and `tally` count; `message_trace` and `firehose` trace; `clients` lists connections;
+//!   `events` feeds the event exchange.
 //!
 //! This crate does not depend on openraft, the log, JSON or any protocol's framing.
 
@@ -42,6 +43,7 @@ mod death;
 mod deliver;
 mod descriptors;
 mod direct;
+mod events;
 mod filter;
 mod firehose;
 mod flush;
@@ -51,6 +53,7 @@ mod history;
 mod holder;
 mod lease_ahead;
 mod lease_pool;
+mod links;
 mod log_limit;
 mod login;
 mod login_failures;
@@ -102,11 +105,14 @@ pub use descriptors::{
     ConnectionSlot, ListenerKind, descriptor_limit, open_descriptors, raise_descriptor_limit,
 };
 pub use direct::{DirectClient, FetchedMessage, PublishFailure};
+pub use events::{BrokerEvent, publish_events};
 pub use filter::{FilterableMessage, MessageFilter};
 pub use handle::ClientHandle;
 pub use leveret_client::{Frontend, SettleOutcome};
 pub use leveret_cluster::{DecryptedAccessKey, RunnerAssignments};
+pub use leveret_queue::set::{QueueDemand, QueueStats};
 pub use leveret_topology::Principal;
+pub use links::{SEQUENCE_HEADER_ARGUMENT, take_sequence};
 pub use login::{
     Authenticator, ClaimedIdentity, InternalAuthenticator, LoginError, LoginRequest, LoginTransport,
 };

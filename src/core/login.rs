@@ -145,9 +145,26 @@ impl Broker {
             Err(error) => Err(*error),
         };
         self.count_login(transport, result.is_ok());
+        let user = || -> String {
+            claim
+                .iter()
+                .flat_map(|claim| claim.user.chars())
+                .take(LOGGED_NAME_CHARS)
+                .collect()
+        };
+        if transport == LoginTransport::Connection || result.is_err() {
+            let name = result
+                .as_ref()
+                .map_or_else(|_| user(), |principal| principal.name().to_owned());
+            self.emit_login(
+                &name,
+                mechanism,
+                (peer, request.tls.is_some()),
+                result.as_ref().err().copied(),
+            );
+        }
         if let Err(reason) = &result {
-            let name = claim.iter().flat_map(|claim| claim.user.chars());
-            let user: String = name.take(LOGGED_NAME_CHARS).collect();
+            let user = user();
             tracing::warn!(%peer, "{mechanism} login refused: user '{user}' - {reason}");
             failures.record_failure(peer.ip(), SystemClock.now());
             if transport == LoginTransport::Connection && recent_failures() > UNTHROTTLED_FAILURES {

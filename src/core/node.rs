@@ -22,6 +22,7 @@ use super::alarm::{Alarm, Alarms};
 use super::attempts::ReceiveAttempts;
 use super::clients::Clients;
 use super::descriptors::DescriptorBudget;
+use super::events::EventOutlet;
 use super::lease_pool::LeasePools;
 use super::log_limit::LogLimit;
 use super::login::{Authenticator, InternalAuthenticator};
@@ -127,6 +128,8 @@ pub struct Broker {
     pub(super) oversized_logged: LogLimit,
     /// Serialises reads of exchange histories, because a reader briefly leases every message in one.
     pub(super) history_lock: tokio::sync::Mutex<()>,
+    /// The events that wait for the event exchange.
+    pub(super) events: EventOutlet,
     /// Whether new client connections are refused.
     suspended: watch::Sender<bool>,
 }
@@ -197,6 +200,7 @@ impl Broker {
             timeouts_logged: LogLimit::default(),
             oversized_logged: LogLimit::default(),
             history_lock: tokio::sync::Mutex::new(()),
+            events: EventOutlet::default(),
             suspended: watch::Sender::new(false),
         })
     }

@@ -37,6 +37,7 @@ impl Connection {
         self.context.name = name;
         self.context.caller.user = user;
         self.context.caller.vhost = Arc::from(vhost);
+        self.emit_connection("connection.created");
         Ok(())
     }
 

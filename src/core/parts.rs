@@ -211,12 +211,16 @@ impl Connection {
         let missing: Vec<SetId> = missing.collect();
         let (channel, no_ack, window) = (entry.channel, entry.no_ack, entry.window);
         let (reads, receipts) = (entry.reads_retained, entry.receipts);
+        let sequence_header = entry.sequence.as_ref().map(|(header, _)| header.clone());
         for set in missing {
             let part = self.add_consumer(channel, &record, set, HolderKind::Part);
             if let Some(entry) = self.consumers.all.get_mut(&part) {
                 entry.main = consumer;
                 entry.no_ack = no_ack;
                 entry.window = window;
+                entry.sequence = sequence_header
+                    .clone()
+                    .map(|header| (header, self.node.source_id(record.id, set)));
                 (entry.reads_retained, entry.receipts) = (reads, receipts);
             }
             if let Some(entry) = self.consumers.all.get_mut(&consumer) {
@@ -276,6 +280,7 @@ impl Connection {
 
     /// Handles a consumer that the client cancelled. Its entry stays until its messages are settled.
     pub(super) fn detach_consumer(&mut self, consumer: ConsumerId) {
+        self.emit_consumer_deleted(consumer);
         self.requeue_held(consumer);
         let Some(entry) = self.consumers.all.get_mut(&consumer) else {
             return;

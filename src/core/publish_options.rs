@@ -13,6 +13,7 @@ use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::Millis;
 use leveret_base::limits::DELAY_MS_MAX;
+use leveret_client::SourceSequence;
 use leveret_queue::batch::PublishOptions;
 use leveret_queue::set::{DeduplicationKey, OriginalPublish};
 use leveret_topology::GroupUsage;
@@ -126,6 +127,7 @@ fn deduplication_key(
     let number = properties.header(b"x-publisher-sequence");
     if let (Some(AMQPValue::LongString(id)), Some(number)) = (publisher, number) {
         return Some(DeduplicationKey {
+            forwarded: false,
             name: digest(b"publisher", id.as_bytes()),
             number: u64::try_from(as_int(&number)?).ok()?,
             first: None,
@@ -140,6 +142,7 @@ fn deduplication_key(
             name.extend(group_id(properties));
         }
         return Some(DeduplicationKey {
+            forwarded: false,
             name: digest(b"deduplication", &name),
             number: 0,
             first: report_original
@@ -149,10 +152,35 @@ fn deduplication_key(
     }
     let id: Bytes = properties.message_id().filter(|id| !id.is_empty())?;
     Some(DeduplicationKey {
+        forwarded: false,
         name: digest(b"message", &id),
         number: 0,
         first: None,
     })
+}
+
+/// Returns the deduplication key of a message that a link forwards. An ID takes precedence, because other sites may send the same message.
+/// A publisher's sequence number is not used, because a link that reconnects can change the order of messages.
+pub(super) fn link_key(
+    own: Option<DeduplicationKey>,
+    sequence: Option<SourceSequence>,
+) -> Option<DeduplicationKey> {
+    let forwarded = |SourceSequence { source, number }| DeduplicationKey {
+        name: source,
+        number,
+        first: None,
+        forwarded: true,
+    };
+    own.filter(|own| own.number == 0)
+        .or(sequence.map(forwarded))
+}
+
+/// Returns the number that selects the partition for a deduplication key. Consecutive forwarded messages share one.
+pub(super) fn partition_selector(key: DeduplicationKey) -> u64 {
+    match key.forwarded {
+        true => (key.number >> 6).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32,
+        false => key.name as u64,
+    }
 }
 
 /// Returns the key of a message's group, or 0 if no target queue uses it, and whether the message requests fair queuing.

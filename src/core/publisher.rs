@@ -10,13 +10,13 @@ use tokio::time::Instant;
 
 use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, ChannelId, Clock as _, Millis, QueueId, SetId, WallClock};
-use leveret_client::{PublishRequest, PublishRun};
+use leveret_client::{LinkOptions, PublishRequest, PublishRun};
 use leveret_cluster::ReroutedPublish;
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 
 use super::confirms::{ConfirmOutcome, PendingConfirms};
 use super::context::ClientContext;
-use super::publish_options::publish_options;
+use super::publish_options::{link_key, partition_selector, publish_options};
 use super::receipt::RECEIPTS_EXCHANGE;
 use super::replies::{ADDRESS_PREFIX, ReplyMessage};
 use super::routes::{Route, RouteCache, RouteRequest, select_partitions};
@@ -46,6 +46,7 @@ pub(super) struct MessageRef<'a, Part = Bytes> {
     pub body: &'a [Part],
     pub size: usize,
     pub ttl_ms: Option<u64>,
+    pub link: Option<&'a LinkOptions>,
 }
 
 impl<'a> From<&'a PublishRequest> for MessageRef<'a> {
@@ -61,7 +62,16 @@ impl<'a> From<&'a PublishRequest> for MessageRef<'a> {
             body: &publish.body.parts,
             size: publish.body.size,
             ttl_ms: publish.ttl_ms,
+            link: publish.link.as_deref(),
         }
+    }
+}
+
+impl<Part> MessageRef<'_, Part> {
+    /// Returns the queue that the message goes to without routing.
+    #[inline]
+    fn direct_queue(&self) -> Option<&Bytes> {
+        self.link?.queue.as_ref()
     }
 }
 
@@ -98,12 +108,18 @@ impl ClientContext {
         message: &MessageRef<'_, Part>,
     ) -> Result<Arc<Route>, BrokerError> {
         let node = &self.caller.node;
+        static DEFAULT_EXCHANGE: Bytes = Bytes::new();
+        let (exchange, routing_key, more_keys) = match message.direct_queue() {
+            Some(queue) => (&DEFAULT_EXCHANGE, queue, &[][..]),
+            None => (message.exchange, message.routing_key, message.extra_keys),
+        };
         let request = RouteRequest {
             vhost: &self.caller.vhost,
             user: &self.caller.user,
-            exchange: message.exchange,
-            routing_key: message.routing_key,
-            more_keys: message.extra_keys,
+            exchange,
+            routing_key,
+            more_keys,
+            ignores_holds: message.direct_queue().is_some(),
             properties: message.properties,
             size: message.size,
         };
@@ -139,8 +155,16 @@ impl ClientContext {
         route: &'a Route,
     ) -> PublishPlan<'a> {
         let ttl = message.ttl_ms.map(Millis);
-        let (options, properties) =
+        let (mut options, mut properties) =
             publish_options(message.properties, ttl, route, || WallClock.now());
+        let is_direct = message.direct_queue().is_some();
+        if is_direct {
+            // The message was ready in its source queue, so any delay has passed.
+            (options.delay, properties) = (None, Cow::Borrowed(message.properties));
+        }
+        if let Some(link) = message.link {
+            options.key = link_key(options.key, link.sequence);
+        }
         self.publisher.rotation = self
             .publisher
             .rotation
@@ -148,9 +172,10 @@ impl ClientContext {
         // A deduplication key always selects the same partition, which is the only one that knows the key.
         let rotation = options
             .key
-            .map_or(self.publisher.rotation, |key| key.name as u64);
+            .map_or(self.publisher.rotation, partition_selector);
         let mut targets = select_partitions(&route.sets, &route.partitioned, rotation);
-        let uses_queue_delays = options.delay.is_none() && route.limits.delays(message.properties);
+        let uses_queue_delays =
+            options.delay.is_none() && !is_direct && route.limits.delays(message.properties);
         if uses_queue_delays {
             targets = Cow::Owned(route.limits.split_by_delay(&targets));
         }
@@ -177,7 +202,9 @@ impl ClientContext {
         self.publisher.active = true;
         self.tally.record_routed(&route.meter, route.queues);
         // This follows the check of the write permission, which direct replies need too.
-        let replied = message.exchange.is_empty() && self.reply_to_requester(message);
+        let replied = message.exchange.is_empty()
+            && message.link.is_none()
+            && self.reply_to_requester(message);
         let routed = replied || !route.unroutable;
         if self.firehose_enabled() {
             self.firehose_publish(channel, message, route);

@@ -171,6 +171,7 @@ impl Caller {
         request: client::ExchangeDeclaration,
     ) -> Result<ChannelAnswer, BrokerError> {
         let topology = &self.node.cluster.topology;
+        self.create_event_exchange_on_use(&request.exchange).await?;
         if request.passive {
             topology.read(|t| {
                 let name = &request.exchange;
@@ -275,7 +276,7 @@ impl Caller {
                 text.to_owned(),
             ));
         }
-        let reply = cluster.submit_topology_command(&command).await?;
+        let reply = self.node.submit_with_events(&command, &self.user).await?;
         if !matches!(reply, TopologyReply::Failed(_)) {
             super::deadline::record_topology_change();
         }

@@ -11,7 +11,7 @@ use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, HashMap, QueueId, SetId};
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{
-    ExchangeKind, GroupUsage, Permission, Principal, Resource, Topology, TraceMode,
+    ExchangeKind, GroupUsage, Permission, Principal, RECEIVED_FROM, Resource, Topology, TraceMode,
 };
 
 use super::meters::ExchangeMeter;
@@ -44,6 +44,8 @@ pub(super) struct Route {
     pub unroutable: bool,
     /// Whether the route depends only on the exchange and routing key.
     pub is_cacheable: bool,
+    /// Whether the route leads to a federation link, and so does not apply to messages that have crossed one.
+    pub counts_hops: bool,
     /// A topology version in which a target queue is being switched to another broker set. Publishers wait for the next version.
     pub switching: Option<u64>,
     /// A topology version in which a target queue has only partitions whose disks are full. Publishers wait for it to move.
@@ -75,6 +77,12 @@ impl Route {
             }
             _ => None,
         }
+    }
+
+    /// Returns whether this cached route is valid for another message with the same exchange and key.
+    #[inline]
+    fn applies_to(&self, publish: &RouteRequest<'_>) -> bool {
+        self.limits.accepts(publish.size) && !(self.counts_hops && publish.is_federated())
     }
 
     fn target_queues(&self) -> impl Iterator<Item = QueueId> + Clone + '_ {
@@ -112,6 +120,7 @@ impl Route {
             meter: Arc::clone(&self.meter),
             unroutable: self.unroutable,
             is_cacheable: self.is_cacheable,
+            counts_hops: self.counts_hops,
             switching,
             traces: self.traces,
             traced_queue_names: OnceLock::new(),
@@ -128,6 +137,8 @@ pub(super) struct RouteCache {
     allowed: Vec<Bytes>,
     targets: Vec<QueueTarget>,
     random: u64,
+    /// Whether a migration holds back the publishes to any queue, once that has been looked up.
+    has_holds: Option<bool>,
     /// The queues of the routes that were resolved, including those no longer cached.
     pub published: Arc<PublishedQueues>,
 }
@@ -142,6 +153,16 @@ pub(super) struct RouteRequest<'a> {
     pub properties: &'a RawProperties,
     /// The size of the body in bytes.
     pub size: usize,
+    /// Whether the message enters a queue whose new publishes a migration holds back. It is the same for all of a client's publishes.
+    pub ignores_holds: bool,
+}
+
+impl RouteRequest<'_> {
+    fn is_federated(&self) -> bool {
+        self.properties
+            .iter_headers()
+            .any(|(name, _)| name == RECEIVED_FROM.as_bytes())
+    }
 }
 
 /// Groups targets by broker set, in order of first appearance.
@@ -227,7 +248,7 @@ pub(super) fn extract_partitioned(
 impl RouteCache {
     /// Forgets all routes and permissions.
     pub fn clear(&mut self) {
-        self.last = None;
+        (self.last, self.has_holds) = (None, None);
         self.cached.clear();
         self.allowed.clear();
     }
@@ -251,13 +272,13 @@ impl RouteCache {
             if let Some((exchange, key, route)) = &self.last
                 && exchange == publish.exchange
                 && key == publish.routing_key
-                && route.limits.accepts(publish.size)
+                && route.applies_to(publish)
             {
                 return Ok(Arc::clone(route));
             }
             let key = (publish.exchange.clone(), publish.routing_key.clone());
             if let Some((key, route)) = self.cached.get_key_value(&key)
-                && route.limits.accepts(publish.size)
+                && route.applies_to(publish)
             {
                 let route = Arc::clone(route);
                 // Use the cached names, because those of the publish would keep the socket's read buffer alive.
@@ -312,6 +333,12 @@ impl RouteCache {
                 random: self.random,
             };
             let routed = topology.route(&input, &mut self.targets);
+            let has_holds = *self
+                .has_holds
+                .get_or_insert_with(|| topology.has_publish_holds());
+            let is_held = has_holds
+                && !publish.ignores_holds
+                && topology.apply_publish_holds(&mut self.targets);
             limits = QueueLimits::apply(topology, &mut self.targets, publish.size);
             found = self.targets.len();
             deduplicates = topology.any_deduplicates(&self.targets);
@@ -319,7 +346,8 @@ impl RouteCache {
             let exchange = topology.exchange(publish.vhost, &name);
             delays = exchange.is_some_and(|exchange| exchange.kind == ExchangeKind::Delayed);
             traces = topology.trace_mode(publish.vhost, &name, &self.targets);
-            switching = switching_version(topology, self.targets.iter().map(|to| to.queue));
+            switching = switching_version(topology, self.targets.iter().map(|to| to.queue))
+                .or(is_held.then(|| topology.version()));
             partitioned = extract_partitioned(topology, &mut self.targets);
             has_failover = !topology.unavailable_sets().is_empty();
             routed
@@ -337,7 +365,11 @@ impl RouteCache {
             delays,
             meter: node.meters.exchange(publish.vhost, publish.exchange),
             unroutable: found <= result.histories,
-            is_cacheable: cacheable && result.cacheable && limits.is_complete(),
+            is_cacheable: cacheable
+                && result.cacheable
+                && limits.is_complete()
+                && !(result.counts_hops && publish.is_federated()),
+            counts_hops: result.counts_hops,
             limits,
             switching,
             traces,

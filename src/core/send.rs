@@ -167,6 +167,7 @@ impl PendingPublishes {
             body: std::slice::from_ref(&publication.body),
             size,
             ttl_ms: admitted.ttl_ms,
+            link: None,
         };
         let route = context.route(&message)?;
         if let Some(version) = route.switching {

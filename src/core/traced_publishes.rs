@@ -241,6 +241,7 @@ mod test {
             body: Body::default(),
             ttl_ms: None,
             confirm: None,
+            link: None,
         }
     }
 

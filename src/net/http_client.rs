@@ -1,7 +1,7 @@
-//! The broker's HTTP client, for push deliveries and OpenTelemetry spans. It sends POST requests, and follows no redirects.
+//! The broker's HTTP client, for push deliveries, OpenTelemetry spans and other brokers' APIs. It follows no redirects.
 //!
 //! The caller supplies the function that opens connections, and so decides which addresses are allowed and whether to use TLS. Connections
-//! are pooled. Up to [`RESPONSE_BYTES_MAX`] of a response body are read, so that the connection can be reused.
+//! are pooled. Up to [`RESPONSE_BYTES_MAX`] of a POST's response are read, so that the connection can be reused.
 
 use std::io;
 use std::pin::Pin;
@@ -24,7 +24,7 @@ use tower_service::Service;
 
 use leveret_runtime::Supervisor;
 
-use crate::tls::describe_error;
+use crate::tls::{self, describe_error};
 
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -173,6 +173,32 @@ impl HttpClient {
         Self { pool, timeout }
     }
 
+    /// Creates a client that connects to any address, and uses `tls` for `https` URLs.
+    #[must_use]
+    pub fn with_tls(
+        supervisor: &Supervisor,
+        timeout: Duration,
+        tls: Arc<tls::ClientConfig>,
+    ) -> Self {
+        Self::new(supervisor, timeout, move |url: Uri| {
+            let tls = Arc::clone(&tls);
+            async move {
+                let is_secure = url.scheme_str() == Some("https");
+                let (host, port) = (
+                    url.host().unwrap_or_default(),
+                    url.port_u16().unwrap_or(if is_secure { 443 } else { 80 }),
+                );
+                let stream =
+                    tokio::net::TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
+                stream.set_nodelay(true)?;
+                Ok::<Box<dyn Socket>, _>(match is_secure {
+                    true => Box::new(tls::connect(tls, host, stream).await?),
+                    false => Box::new(stream),
+                })
+            }
+        })
+    }
+
     /// Sends one request and returns the response's status.
     ///
     /// # Errors
@@ -196,10 +222,43 @@ impl HttpClient {
         headers: Vec<(HeaderName, HeaderValue)>,
         body: Bytes,
     ) -> Result<Response<Bytes>, HttpClientError> {
+        let response = self
+            .send(Method::POST, url, headers, body, RESPONSE_BYTES_MAX)
+            .await?;
+        Ok(response.map(Option::unwrap_or_default))
+    }
+
+    /// Sends a GET request, and returns the status and the body.
+    ///
+    /// # Errors
+    /// No response was received, or its body is incomplete or larger than `bytes_max`.
+    pub async fn get(&self, url: &str, bytes_max: usize) -> Result<(u16, Bytes), HttpClientError> {
+        let response = self
+            .send(Method::GET, url, Vec::new(), Bytes::new(), bytes_max)
+            .await?;
+        let incomplete = || {
+            HttpClientError::Connection(format!(
+                "the response is incomplete or larger than {bytes_max} bytes"
+            ))
+        };
+        Ok((
+            response.status().as_u16(),
+            response.into_body().ok_or_else(incomplete)?,
+        ))
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        url: &str,
+        headers: Vec<(HeaderName, HeaderValue)>,
+        body: Bytes,
+        bytes_max: usize,
+    ) -> Result<Response<Option<Bytes>>, HttpClientError> {
         let url: Uri = url.parse().map_err(|_| HttpClientError::InvalidUrl)?;
         let (url, login) = split_credentials(&url)?;
         let mut request = Request::new(Full::new(body));
-        *request.method_mut() = Method::POST;
+        *request.method_mut() = method;
         *request.uri_mut() = url;
         request.headers_mut().extend(headers);
         if let Some(login) = login {
@@ -212,8 +271,8 @@ impl HttpClient {
                 .await
                 .map_err(|error| HttpClientError::Connection(error_chain(&error)))?;
             let (parts, body) = response.into_parts();
-            let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-            let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+            let body = Limited::new(body, bytes_max).collect().await;
+            let body = body.map(|body| body.to_bytes()).ok();
             Ok(Response::from_parts(parts, body))
         };
         let result = tokio::time::timeout(self.timeout, exchange).await;

@@ -24,6 +24,37 @@ pub(super) async fn configure_default_vhost(api: &Arc<Api>, vhost: &str) {
     }
 }
 
+/// Starts publishing events. If the configuration asks for the event exchange, creates it as soon as its vhost exists.
+pub(super) fn start_event_exchange(
+    node: &Arc<Broker>,
+    config: &Config,
+    tasks: &leveret_runtime::Supervisor,
+) {
+    let vhost = config
+        .event_vhost
+        .as_ref()
+        .unwrap_or(&config.default_vhost)
+        .clone();
+    tasks.spawn_cancellable(
+        "events",
+        leveret_core::publish_events(Arc::clone(node), vhost.clone()),
+    );
+    if !config.event_exchange {
+        return;
+    }
+    let node = Arc::clone(node);
+    tasks.spawn_cancellable("event exchange", async move {
+        node.topology()
+            .until(|topology| {
+                topology.has_vhost(&vhost) && topology.level() >= leveret_base::ClusterLevel::SIXTH
+            })
+            .await;
+        if let Err(error) = node.set_event_exchange(true).await {
+            tracing::error!(vhost, %error, "could not create the event exchange");
+        }
+    });
+}
+
 /// Imports definitions from a file, or from each file in a directory.
 pub(super) async fn import_definitions(api: &Arc<Api>, path: &Path) -> Result<(), NodeError> {
     let import_error = |path: &Path, why: String| NodeError::Definitions {

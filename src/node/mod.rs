@@ -53,7 +53,7 @@ use leveret_sqs::QueueApi;
 use leveret_trace::{self as trace, TraceOptions};
 
 pub use about::about;
-use definitions::{HttpObjects, configure_default_vhost, import_definitions};
+use definitions::{HttpObjects, configure_default_vhost, import_definitions, start_event_exchange};
 use identity::{DataDirectory, IdentityError, StoredIdentity};
 use listeners::{BoundListeners, HttpServices, TlsServers, bind};
 use store::{group_options, seed};
@@ -216,6 +216,7 @@ impl Running {
             "replies",
             broker::run_relay(Arc::clone(&node), core.clone()),
         );
+        start_event_exchange(&node, &config, &core);
         let shovels = Shovels::new(Arc::clone(&node), config.shovels_predeclared);
         front.spawn("shovels", shovel::run(Arc::clone(&shovels)));
         let api = Api::new(

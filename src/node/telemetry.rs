@@ -136,7 +136,8 @@ fn filter_level_name(level: LogLevel) -> &'static str {
 }
 
 /// RabbitMQ's log categories, each with the modules that log its events.
-const CATEGORIES: [(&str, &str); 5] = [
+const CATEGORIES: [(&str, &str); 6] = [
+    ("federation", "leveret_federation"),
     (
         "connection",
         "leveret_amqp_server leveret_core::open leveret_core::login leveret_core::clients leveret_net::tls",
@@ -185,8 +186,8 @@ fn filter(config: &Config) -> Result<EnvFilter, TelemetryError> {
         LogLevel::Debug => "info,leveret=debug".to_owned(),
         _ => level.to_owned(),
     };
-    // openraft logs every vote at info level. lapin's errors are logged by the affected shovel.
-    directives += ",openraft=error,lapin=off";
+    // openraft logs every vote at info level.
+    directives += ",openraft=error";
     for (category, level) in &config.log_categories {
         let invalid = || TelemetryError::Category(category.clone());
         if !category

@@ -1,17 +1,14 @@
-//! Task spawning and socket pairs. All tasks are spawned here, so that they are named, counted and awaited at shutdown.
+//! Task spawning. All tasks are spawned here, so that they are named, counted and awaited at shutdown.
 
 pub mod audit;
 pub mod inline;
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::io;
-use std::net::Ipv4Addr;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -19,26 +16,6 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// A task whose code is compiled in the crate that boxes it, at that crate's optimisation level.
 pub type BoxedTask<T = ()> = Pin<Box<dyn Future<Output = T> + Send>>;
-
-/// Returns two connected TCP sockets on the loopback interface, which tokio has no function for. The temporary listener ignores all other
-/// connections.
-///
-/// # Errors
-/// Any I/O error from binding, connecting or accepting.
-pub async fn socket_pair() -> io::Result<(TcpStream, TcpStream)> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-    let client = TcpStream::connect(listener.local_addr()?).await?;
-    let client_address = client.local_addr()?;
-    loop {
-        let (server, peer) = listener.accept().await?;
-        // Another process may have connected to the port.
-        if peer == client_address {
-            client.set_nodelay(true)?;
-            server.set_nodelay(true)?;
-            return Ok((client, server));
-        }
-    }
-}
 
 /// Spawns tasks and stops them at shutdown.
 #[derive(Clone, Debug, Default)]

@@ -48,6 +48,7 @@ pub(super) fn check(
         body: incoming.body,
         ttl_ms: None,
         confirm: None,
+        link: None,
     };
     if let [high, low, ..] = request.properties.0[..]
         && u16::from_be_bytes([high, low]) & INSPECTED_FLAGS != 0

@@ -144,6 +144,7 @@ mod test {
             },
             ttl_ms: None,
             confirm: None,
+            link: None,
         };
         let mut transaction = Transaction::default();
         assert_eq!(

@@ -8,21 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::parse;
-use super::uri::ShovelUri;
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldTable, Properties};
 use leveret_core::MessageFilter;
-
-/// The point at which a message is acknowledged at the source.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AckMode {
-    /// On delivery: at most once.
-    NoAck,
-    /// After it is published to the destination: at most once.
-    OnPublish,
-    /// After the destination has confirmed it: at least once.
-    OnConfirm,
-}
+pub use leveret_endpoint::AckMode;
+use leveret_endpoint::BrokerUri;
 
 /// The condition for a shovel to finish and delete itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,9 +78,9 @@ pub struct InvalidDefinition(pub Vec<String>);
 #[derive(Clone, Debug)]
 pub struct ShovelDefinition {
     /// The source's URIs. Each attempt picks one at random.
-    pub source_uris: Vec<ShovelUri>,
+    pub source_uris: Vec<BrokerUri>,
     /// The destination's URIs.
-    pub destination_uris: Vec<ShovelUri>,
+    pub destination_uris: Vec<BrokerUri>,
     /// The source.
     pub source: ShovelSource,
     /// The destination.

@@ -1,9 +1,8 @@
 //! Dynamic shovels, which move messages from a source to a destination. As in RabbitMQ's plugin, each is defined by a runtime parameter of
 //! the `shovel` component. The web UI's "move messages" creates one.
 //!
-//! - `definition`, `parse`, `uri`: the definition and its parsing.
-//! - `endpoint`: a source or destination, either in this cluster (`local`, `local_channel`) or on another broker (`remote`).
-//! - `worker`, `transfer`, `forward`: running one shovel.
+//! - `definition`, `parse`: the definition and its parsing.
+//! - `worker`, `transfer`, `forward`: running one shovel between two [`leveret_endpoint::Endpoint`]s.
 //! - `status`: the state of a running shovel; `results`: the totals of finished ones.
 //!
 //! Each shovel runs on the node that [`RunnerAssignments`] names. With `on-confirm`, a message leaves its source only after the destination
@@ -15,17 +14,11 @@
 mod definition;
 #[cfg(test)]
 mod definition_test;
-mod endpoint;
-mod error;
 mod forward;
-mod local;
-mod local_channel;
 mod parse;
-mod remote;
 mod results;
 mod status;
 mod transfer;
-mod uri;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -37,13 +30,12 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use leveret_amqp::AMQPValue;
-use leveret_core::{Broker, RunnerAssignments};
+use leveret_core::{Broker, BrokerEvent, RunnerAssignments};
 use leveret_runtime::BoxedTask;
 
 pub use definition::{InvalidDefinition, ShovelDefinition, ShovelDestination, ShovelSource};
 pub use results::FinishedShovel;
 pub use status::{DeclaredQueues, ShovelProgress, ShovelState, ShovelView};
-pub use uri::{InvalidUri, ShovelUri};
 
 use results::ShovelResults;
 use status::ShovelStatus;
@@ -146,6 +138,11 @@ impl Shovels {
                 };
                 tracing::info!(vhost, name, "shovel stopped on this node: {reason}");
                 running.stop.cancel();
+                self.node.emit(|| {
+                    BrokerEvent::new("shovel.worker.removed")
+                        .text("vhost", vhost)
+                        .text("name", name)
+                });
             }
             unchanged
         });

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::definition::{AckMode, DeleteAfter, ShovelDefinition, ShovelDestination, ShovelSource};
-use super::uri::ShovelUri;
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::VISIBILITY_TIMEOUT_MS_MAX;
 use leveret_core::MessageFilter;
+use leveret_endpoint::BrokerUri;
 use leveret_topology::route::KeyPattern;
 
 /// The default number of messages in flight between source and destination.
@@ -488,7 +488,7 @@ impl DefinitionParser<'_> {
         }
     }
 
-    fn uris(&mut self, key: &str, name: &str) -> Vec<ShovelUri> {
+    fn uris(&mut self, key: &str, name: &str) -> Vec<BrokerUri> {
         let texts = match self.get(key).cloned() {
             None => {
                 self.errors
@@ -504,7 +504,7 @@ impl DefinitionParser<'_> {
                 self.type_error(key, "list", text);
                 continue;
             };
-            match ShovelUri::parse(&String::from_utf8_lossy(text.as_bytes())) {
+            match BrokerUri::parse(&String::from_utf8_lossy(text.as_bytes())) {
                 Ok(uri) => uris.push(uri),
                 Err(error) => self.errors.push(error.to_string()),
             }

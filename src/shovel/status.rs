@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use leveret_base::{Clock, Millis, WallClock};
 
 use super::definition::{ShovelDefinition, ShovelSource};
-use super::endpoint::BlockedProbe;
+use leveret_endpoint::BlockedProbe;
 
 /// The stored value of `remaining` for a shovel without a message limit.
 const UNLIMITED: u64 = u64::MAX;

@@ -17,8 +17,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::definition::{AckMode, DeleteAfter, ShovelDefinition, ShovelDestination};
-use super::endpoint::{Delivery, Endpoint, PublishOutcome, Settle};
-use super::error::ShovelError;
 use super::forward::Forwarding;
 use super::header;
 use super::status::{ShovelProgress, ShovelStatus};
@@ -26,6 +24,8 @@ use leveret_amqp::AMQPValue;
 use leveret_amqp::value::as_int;
 use leveret_base::{Clock, Millis, WallClock};
 use leveret_core::{FilterableMessage, Publication};
+use leveret_endpoint::EndpointError;
+use leveret_endpoint::{Delivery, Endpoint, Outgoing, PublishOutcome, Settle};
 
 /// The maximum number of messages published together.
 const BATCH: usize = 128;
@@ -115,25 +115,28 @@ impl Default for HeldMessages {
     }
 }
 
-impl FilterableMessage for Delivery {
+/// A message as the shovel's filter sees it.
+struct Candidate<'a>(&'a Publication);
+
+impl FilterableMessage for Candidate<'_> {
     fn routing_key(&self) -> &[u8] {
-        &self.message.routing_key
+        &self.0.routing_key
     }
 
     fn message_id(&self) -> Option<Bytes> {
-        self.message.properties.message_id()
+        self.0.properties.message_id()
     }
 
     fn correlation_id(&self) -> Option<Bytes> {
-        self.message.properties.correlation_id()
+        self.0.properties.correlation_id()
     }
 
     fn header(&self, name: &str) -> Option<AMQPValue> {
-        self.message.properties.header(name.as_bytes())
+        self.0.properties.header(name.as_bytes())
     }
 
     fn body(&self) -> &[u8] {
-        &self.message.body
+        &self.0.body
     }
 }
 
@@ -142,7 +145,7 @@ async fn next_delivery(
     buffered: &mut VecDeque<Delivery>,
     source: &mut Endpoint,
     wanted: bool,
-) -> Result<Delivery, ShovelError> {
+) -> Result<Delivery, EndpointError> {
     if !wanted {
         return Err(source.serve().await);
     }
@@ -158,7 +161,7 @@ impl ShovelTransfer<'_> {
         mut self,
         status: &ShovelStatus,
         stop: &CancellationToken,
-    ) -> Result<TransferEnd, ShovelError> {
+    ) -> Result<TransferEnd, EndpointError> {
         let mut pause = Instant::now();
         let mut end = None;
         // A finite shovel must not wait forever for messages that other consumers have taken.
@@ -167,7 +170,7 @@ impl ShovelTransfer<'_> {
         loop {
             let sending = self.to.has_unsent();
             if !sending {
-                self.finish_sending().await?;
+                self.finish_sending();
             }
             self.progress.pending = self.in_flight.unconfirmed.len() as u64;
             status.progress(self.progress);
@@ -181,15 +184,15 @@ impl ShovelTransfer<'_> {
             let wants_more = !paused && !sending && ending.is_none();
             tokio::select! {
                 outcomes = self.to.next_outcomes(sending) => {
-                    if self.settle(outcomes?).await? {
+                    if self.settle(outcomes?)? {
                         pause = Instant::now() + REFUSED_PAUSE;
                     }
                 }
                 () = stop.cancelled(), if ending.is_none() => {}
                 () = tokio::time::sleep_until(pause), if paused => {}
                 delivery = next_delivery(&mut self.held.next, self.from, wants_more) => {
-                    let batch = self.collect_batch(delivery?)?;
-                    let count = self.publish(batch, idle).await?;
+                    let batch = self.collect_batch(delivery?);
+                    let count = self.publish(batch, idle);
                     if let Some(rate) = self.definition.rate {
                         pause = Instant::now() + Duration::from_secs(1) * count / rate;
                     }
@@ -226,12 +229,13 @@ impl ShovelTransfer<'_> {
     }
 
     /// Returns whether the source has no more messages. Call it only while none are in flight.
-    async fn source_is_exhausted(&mut self) -> Result<bool, ShovelError> {
+    async fn source_is_exhausted(&mut self) -> Result<bool, EndpointError> {
         let ready = self
             .to
-            .serve_during(self.from.count_ready(&self.queue))
-            .await?;
-        match self.from.try_next_delivery()? {
+            .serve_during(self.from.inspect_queue(&self.queue))
+            .await?
+            .ready;
+        match self.from.try_next_delivery() {
             Some(delivery) => {
                 self.held.next.push_back(delivery);
                 Ok(false)
@@ -241,22 +245,22 @@ impl ShovelTransfer<'_> {
     }
 
     /// Replaces a consumer whose prefetch is largely used up by held messages.
-    async fn replace_consumer(&mut self) -> Result<(), ShovelError> {
+    async fn replace_consumer(&mut self) -> Result<(), EndpointError> {
         let (prefetch, arguments) = (
             self.definition.prefetch,
             &self.definition.consumer_arguments,
         );
-        let consume = self.from.consume(&self.queue, prefetch, arguments);
+        let consume = self.from.consume(&self.queue, "", prefetch, arguments);
         self.to.serve_during(consume).await?;
         self.held.by_current_consumer = 0;
         Ok(())
     }
 
     /// Requeues all messages that were not forwarded, without counting a failed delivery.
-    async fn requeue_remaining(&mut self) -> Result<(), ShovelError> {
+    async fn requeue_remaining(&mut self) -> Result<(), EndpointError> {
         self.to.serve_during(self.from.cancel()).await?;
         if !self.definition.read_only {
-            self.from.settle(Settle::RequeueAll).await?;
+            self.from.settle(Settle::RequeueAll);
         }
         let left = self.held.without_origin;
         if left > 0 {
@@ -269,7 +273,7 @@ impl ShovelTransfer<'_> {
     }
 
     /// Returns `first` and any further deliveries that have already arrived.
-    fn collect_batch(&mut self, first: Delivery) -> Result<Vec<Delivery>, ShovelError> {
+    fn collect_batch(&mut self, first: Delivery) -> Vec<Delivery> {
         let limit = self.progress.remaining.unwrap_or(u64::MAX);
         let limit = usize::try_from(limit).unwrap_or(BATCH).min(BATCH);
         // Use small batches, so that the rate also holds within a second.
@@ -282,21 +286,23 @@ impl ShovelTransfer<'_> {
         let buffered = self.held.next.len().min(limit.saturating_sub(1));
         batch.extend(self.held.next.drain(..buffered));
         while batch.len() < limit
-            && let Some(more) = self.from.try_next_delivery()?
+            && let Some(more) = self.from.try_next_delivery()
         {
             batch.push(more);
         }
-        Ok(batch)
+        batch
     }
 
     /// Publishes the messages that match, and returns their number. `idle` means that no other message is in flight.
-    async fn publish(&mut self, batch: Vec<Delivery>, idle: bool) -> Result<u32, ShovelError> {
+    fn publish(&mut self, batch: Vec<Delivery>, idle: bool) -> u32 {
         let received = batch.len();
-        let batch = self.drop_newer_messages(batch).await?;
+        let batch = self.drop_newer_messages(batch);
         let idle = idle && batch.len() == received;
         self.progress.add_examined(batch.len() as u64);
         let filter = self.definition.filter.as_deref();
-        let matches = |delivery: &Delivery| filter.is_none_or(|filter| filter.matches(delivery));
+        let matches = |delivery: &Delivery| {
+            filter.is_none_or(|filter| filter.matches(&Candidate(&delivery.message)))
+        };
         let (batch, others): (Vec<_>, Vec<_>) = batch.into_iter().partition(matches);
         let (batch, too_large): (Vec<_>, Vec<_>) = batch
             .into_iter()
@@ -313,119 +319,114 @@ impl ShovelTransfer<'_> {
             .chain(&too_large)
             .map(|other| other.tag)
             .collect();
-        self.leave_in_source(&others, idle && batch.is_empty())
-            .await?;
+        self.leave_in_source(&others, idle && batch.is_empty());
         if batch.is_empty() {
-            return Ok(0);
+            return 0;
         }
         let tags: Vec<u64> = batch.iter().map(|delivery| delivery.tag).collect();
         let count = batch.len() as u32;
         if self.definition.ack_mode == AckMode::NoAck {
-            self.ack_batch(&tags).await?;
+            self.ack_batch(&tags);
         }
         let mut messages = Vec::with_capacity(batch.len());
-        for Delivery { tag, message } in batch {
+        for Delivery { tag, message, .. } in batch {
             if self.definition.ack_mode == AckMode::OnConfirm {
                 let retry_copy = self.definition.read_only.then(|| Box::new(message.clone()));
                 self.in_flight
                     .unconfirmed
                     .push_back(Unconfirmed { tag, retry_copy });
             }
-            messages.push(self.forwarding.apply(message));
+            messages.push(Outgoing {
+                message: self.forwarding.apply(message),
+                mandatory: self.forwarding.is_mandatory(),
+                link: None,
+            });
         }
         if self.definition.ack_mode != AckMode::OnConfirm {
             self.in_flight.sending = tags;
         }
-        let publish = self.to.publish(messages, self.forwarding.is_mandatory());
-        self.from.serve_during(publish).await?;
-        Ok(count)
+        self.to.publish(messages);
+        count
     }
 
     /// Completes a batch that needs no confirms. Call it once the destination has no unsent messages.
-    async fn finish_sending(&mut self) -> Result<(), ShovelError> {
+    fn finish_sending(&mut self) {
         let tags = std::mem::take(&mut self.in_flight.sending);
         if self.definition.ack_mode == AckMode::OnPublish {
-            self.ack_batch(&tags).await?;
+            self.ack_batch(&tags);
         }
         self.progress.forwarded += tags.len() as u64;
-        Ok(())
     }
 
     /// Acknowledges a batch that needs no confirms. An ack with `multiple` would also cover any held messages.
-    async fn ack_batch(&mut self, tags: &[u64]) -> Result<(), ShovelError> {
+    fn ack_batch(&mut self, tags: &[u64]) {
         if let Some(last) = tags.last().filter(|_| self.held.count == 0) {
-            return self.ack(*last).await;
+            return self.ack(*last);
         }
         for tag in tags {
-            self.ack_one(*tag).await?;
+            self.ack_one(*tag);
         }
-        Ok(())
     }
 
     /// Acknowledges and removes the messages that were published after the copy of retained messages began, which include the copies
     /// themselves.
-    async fn drop_newer_messages(
-        &mut self,
-        batch: Vec<Delivery>,
-    ) -> Result<Vec<Delivery>, ShovelError> {
+    fn drop_newer_messages(&mut self, batch: Vec<Delivery>) -> Vec<Delivery> {
         let rewinding = self.definition.rewind_to.is_some();
         if !rewinding || self.definition.delete_after == DeleteAfter::Never {
-            return Ok(batch);
+            return batch;
         }
         let end = i64::try_from(self.held.started_at.plus(CLOCK_SKEW_MAX).0).unwrap_or(i64::MAX);
         let (late, batch): (Vec<_>, Vec<_>) = batch.into_iter().partition(|delivery| {
-            let published = delivery.header(header::PUBLISHED);
+            let published = delivery
+                .message
+                .properties
+                .header(header::PUBLISHED.as_bytes());
             published
                 .and_then(|at| as_int(&at))
                 .is_some_and(|at| at > end)
         });
         for delivery in &late {
-            self.ack_one(delivery.tag).await?;
+            self.ack_one(delivery.tag);
         }
         self.held.late = match batch.is_empty() {
             true => self.held.late + late.len() as u64,
             false => 0,
         };
-        Ok(batch)
+        batch
     }
 
     /// Leaves these messages in the source.
-    async fn leave_in_source(
-        &mut self,
-        tags: &[u64],
-        nothing_else_unsettled: bool,
-    ) -> Result<(), ShovelError> {
+    fn leave_in_source(&mut self, tags: &[u64], nothing_else_unsettled: bool) {
         if !self.definition.read_only {
             self.held.count += tags.len() as u64;
             self.held.by_current_consumer += tags.len() as u64;
-            return Ok(());
+            return;
         }
         // A reading consumer never removes messages. Acknowledging them only frees prefetch.
         match tags
             .last()
             .filter(|_| nothing_else_unsettled && self.held.next.is_empty())
         {
-            Some(last) => self.ack(*last).await?,
+            Some(last) => self.ack(*last),
             None => {
                 for tag in tags {
-                    self.ack_one(*tag).await?;
+                    self.ack_one(*tag);
                 }
             }
         }
-        Ok(())
     }
 
     /// Acknowledges all deliveries up to `tag`.
-    async fn ack(&mut self, tag: u64) -> Result<(), ShovelError> {
-        self.from.settle(Settle::AckThrough(tag)).await
+    fn ack(&mut self, tag: u64) {
+        self.from.settle(Settle::AckThrough(tag))
     }
 
-    async fn ack_one(&mut self, tag: u64) -> Result<(), ShovelError> {
-        self.from.settle(Settle::Ack(tag)).await
+    fn ack_one(&mut self, tag: u64) {
+        self.from.settle(Settle::Ack(tag))
     }
 
     /// Acknowledges confirmed messages and retries refused ones. Returns whether any was refused.
-    async fn settle(&mut self, outcomes: Vec<PublishOutcome>) -> Result<bool, ShovelError> {
+    fn settle(&mut self, outcomes: Vec<PublishOutcome>) -> Result<bool, EndpointError> {
         let (mut acked, mut refused) = (None, false);
         for outcome in outcomes {
             let Some(Unconfirmed { tag, retry_copy }) = self.in_flight.unconfirmed.pop_front()
@@ -437,21 +438,23 @@ impl ShovelTransfer<'_> {
                 self.progress.forwarded += 1;
                 // An ack with `multiple` would also cover the held messages.
                 match self.held.count > 0 || self.held.out_of_order {
-                    true => self.ack_one(tag).await?,
+                    true => self.ack_one(tag),
                     false => acked = Some(tag),
                 }
                 continue;
             }
             // Acknowledge the earlier messages now, because a later `multiple` ack would cover this one too.
             if let Some(tag) = acked.take() {
-                self.ack(tag).await?;
+                self.ack(tag);
             }
             if returned && self.definition.destination != ShovelDestination::OriginalQueue {
-                return Err(ShovelError::Other("the destination queue no longer exists"));
+                return Err(EndpointError::Other(
+                    "the destination queue no longer exists",
+                ));
             }
             if returned {
                 self.held.without_origin += 1;
-                self.leave_in_source(&[tag], false).await?;
+                self.leave_in_source(&[tag], false);
                 continue;
             }
             refused = true;
@@ -461,14 +464,15 @@ impl ShovelTransfer<'_> {
                     self.held.out_of_order = true;
                     self.held.next.push_back(Delivery {
                         tag,
+                        redelivered: true,
                         message: *message,
                     });
                 }
-                None => self.from.settle(Settle::Requeue(tag)).await?,
+                None => self.from.settle(Settle::Requeue(tag)),
             }
         }
         if let Some(tag) = acked {
-            self.ack(tag).await?;
+            self.ack(tag);
         }
         Ok(refused)
     }

@@ -9,17 +9,17 @@ use tokio_util::sync::CancellationToken;
 
 use super::COMPONENT;
 use super::definition::{AckMode, DeleteAfter, ShovelDefinition, ShovelDestination, ShovelSource};
-use super::endpoint::{Endpoint, declaration};
-use super::error::ShovelError;
 use super::forward::Forwarding;
 use super::results::{FinishedShovel, ShovelResults};
 use super::status::{DeclaredQueues, ShovelProgress, ShovelState, ShovelStatus};
 use super::transfer::{HeldMessages, InFlight, ShovelTransfer, TransferEnd};
-use super::uri::ShovelUri;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::{Clock, WallClock};
-use leveret_client::QueueDeclaration;
-use leveret_core::{Broker, DirectClient};
+use leveret_client::{BindingRequest, ChannelRequest, QueueDeclaration};
+use leveret_core::{Broker, BrokerEvent, DirectClient};
+use leveret_endpoint::BrokerUri;
+use leveret_endpoint::EndpointError;
+use leveret_endpoint::{BlockedProbe, Endpoint, declaration};
 use leveret_topology::{SettingsCommand, TopologyCommand};
 
 /// The time that a stopped shovel waits for messages in flight.
@@ -68,7 +68,7 @@ impl ShovelWorker {
         }
         let (mut last_reason, mut forwarded_earlier) = (String::new(), 0);
         while !stop.is_cancelled() {
-            self.status.set(ShovelState::Starting, None);
+            self.set_state(ShovelState::Starting, None);
             match self.attempt(&definition, stop).await {
                 Ok(TransferEnd::Completed) => {
                     // Record the result first, because a client that sees the shovel disappear will request it.
@@ -126,8 +126,22 @@ impl ShovelWorker {
         });
     }
 
+    fn set_state(&self, state: ShovelState, destination: Option<BlockedProbe>) {
+        self.node.emit(|| {
+            let event = BrokerEvent::new("shovel.worker.status")
+                .text("vhost", &self.vhost)
+                .text("name", &self.name)
+                .text("status", state.name());
+            match &state {
+                ShovelState::Terminated { reason } => event.text("reason", reason),
+                _ => event,
+            }
+        });
+        self.status.set(state, destination);
+    }
+
     fn set_terminated(&self, reason: String) {
-        self.status.set(ShovelState::Terminated { reason }, None);
+        self.set_state(ShovelState::Terminated { reason }, None);
     }
 
     /// Deletes the parameter of a finished shovel, unless its definition has changed since.
@@ -161,13 +175,13 @@ impl ShovelWorker {
         &self,
         definition: &ShovelDefinition,
         stop: &CancellationToken,
-    ) -> Result<TransferEnd, ShovelError> {
+    ) -> Result<TransferEnd, EndpointError> {
         let connection_name = format!("Shovel {}", self.name);
-        let pick_random = |uris: &[ShovelUri]| {
+        let pick_random = |uris: &[BrokerUri]| {
             let at = rand::random_range(0..uris.len().max(1));
             uris.get(at)
                 .cloned()
-                .ok_or(ShovelError::Other("no address"))
+                .ok_or(EndpointError::Other("no address"))
         };
         let (source_uri, destination_uri) = (
             pick_random(&definition.source_uris)?,
@@ -204,8 +218,13 @@ impl ShovelWorker {
             ..ShovelProgress::default()
         };
         let confirms = definition.ack_mode == AckMode::OnConfirm;
-        let is_blocked = from.serve_during(to.start_publishing(confirms)).await?;
-        let consume = from.consume(&queue, definition.prefetch, &definition.consumer_arguments);
+        let is_blocked = to.start_publishing(confirms);
+        let consume = from.consume(
+            &queue,
+            "",
+            definition.prefetch,
+            &definition.consumer_arguments,
+        );
         to.serve_during(consume).await?;
         self.status.progress(progress);
         let state = ShovelState::Running {
@@ -214,7 +233,7 @@ impl ShovelWorker {
             definition: Box::new(definition.clone()),
             declared,
         };
-        self.status.set(state, Some(is_blocked));
+        self.set_state(state, Some(is_blocked));
         let (vhost, name) = (&self.vhost, &self.name);
         tracing::info!(
             vhost,
@@ -253,8 +272,8 @@ impl ShovelWorker {
     fn shovelled_entry(
         &self,
         definition: &ShovelDefinition,
-        source: &ShovelUri,
-        destination: &ShovelUri,
+        source: &BrokerUri,
+        destination: &BrokerUri,
     ) -> Option<AMQPValue> {
         if !definition.forward_headers {
             return None;
@@ -282,9 +301,9 @@ async fn ensure_queue(
     queue: &str,
     arguments: &FieldTable,
     predeclared: bool,
-) -> Result<Option<u64>, ShovelError> {
-    match endpoint.count_ready(queue).await {
-        Ok(ready) => Ok(Some(ready)),
+) -> Result<Option<u64>, EndpointError> {
+    match endpoint.inspect_queue(queue).await {
+        Ok(found) => Ok(Some(found.ready)),
         Err(error) if predeclared => Err(error),
         Err(_) => {
             let durable = QueueDeclaration {
@@ -303,7 +322,7 @@ async fn prepare_source(
     source: &mut Endpoint,
     definition: &ShovelDefinition,
     predeclared: bool,
-) -> Result<(String, Option<u64>), ShovelError> {
+) -> Result<(String, Option<u64>), EndpointError> {
     match &definition.source {
         ShovelSource::Queue { name, arguments } => {
             let predeclared = definition.source_predeclared.unwrap_or(predeclared);
@@ -316,9 +335,15 @@ async fn prepare_source(
                 ..declaration("")
             };
             let queue = source.declare_queue(exclusive).await?.name;
-            source.bind_queue(&queue, name, key).await?;
+            let binding = BindingRequest {
+                source: name.clone(),
+                destination: queue.clone(),
+                routing_key: key.clone(),
+                arguments: FieldTable::default(),
+            };
+            source.call(ChannelRequest::BindQueue(binding)).await?;
             Ok((queue, Some(0)))
         }
-        ShovelSource::Address(_) => Err(ShovelError::Other(AMQP10_UNSUPPORTED)),
+        ShovelSource::Address(_) => Err(EndpointError::Other(AMQP10_UNSUPPORTED)),
     }
 }

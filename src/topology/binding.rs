@@ -10,11 +10,11 @@ use std::sync::Arc;
 use super::command::{Bind, Destination, Removed, TopologyReply};
 use super::exchange_record::ExchangeKind;
 use super::principal::Principal;
-use super::record::ExchangeName;
+use super::record::{BindingRef, ExchangeName};
 use super::table::put_table;
 use super::{
-    BindingKey, Permission, Resource, Target, Topology, Vhost, check_owner, default_refused,
-    no_exchange, no_queue, no_vhost, precondition, refused,
+    BindingKey, ExchangeState, Permission, Resource, Target, Topology, Vhost, check_owner,
+    default_refused, no_exchange, no_queue, no_vhost, precondition, refused,
 };
 use crate::route::{check_headers_binding, consistent_hash_weight};
 use leveret_amqp::FieldTable;
@@ -59,6 +59,64 @@ impl Topology {
             let key = binding_key(target, bind.routing_key.clone(), &bind.arguments);
             state.bindings.contains_key(&key)
         })
+    }
+
+    pub(super) fn bindings_in<'a>(
+        &'a self,
+        source: &'a ExchangeState,
+    ) -> impl Iterator<Item = BindingRef<'a>> {
+        source
+            .bindings
+            .iter()
+            .map(move |(key, arguments)| BindingRef {
+                vhost: &source.exchange.vhost,
+                source: &source.exchange.name,
+                to_queue: matches!(key.target, Target::Queue(_)),
+                destination: match &key.target {
+                    Target::Queue(id) => self.queues.get(id).map_or("", |queue| &queue.name),
+                    Target::Exchange(name) => name,
+                },
+                routing_key: &key.key,
+                arguments: Some(arguments),
+            })
+    }
+
+    /// Returns the bindings whose source is this exchange.
+    pub fn bindings_from<'a>(
+        &'a self,
+        vhost: &str,
+        exchange: &str,
+    ) -> impl Iterator<Item = BindingRef<'a>> + use<'a> {
+        let source = self
+            .vhosts
+            .get(vhost)
+            .and_then(|vhost| vhost.exchanges.get(exchange));
+        source
+            .into_iter()
+            .flat_map(|source| self.bindings_in(source))
+    }
+
+    /// Returns the bindings that are deleted with a queue or exchange.
+    #[must_use]
+    pub fn bindings_of(&self, vhost_name: &str, resource: Resource<'_>) -> Vec<BindingRef<'_>> {
+        let (name, to_queue, destination) = match resource {
+            Resource::Queue(name) => (name, true, Destination::Queue(name.to_owned())),
+            Resource::Exchange(name) => (name, false, Destination::Exchange(name.to_owned())),
+        };
+        let sources = self
+            .vhosts
+            .get(vhost_name)
+            .and_then(|vhost| vhost.incoming.get(&self.target_of(vhost, &destination)?));
+        let others = sources
+            .into_iter()
+            .flat_map(|sources| sources.keys())
+            .filter(|source| to_queue || ***source != *name);
+        let incoming = others.flat_map(|source| self.bindings_from(vhost_name, source));
+        let incoming =
+            incoming.filter(|binding| (binding.destination, binding.to_queue) == (name, to_queue));
+        incoming
+            .chain(self.bindings_from(vhost_name, name).filter(|_| !to_queue))
+            .collect()
     }
 
     fn target_of(&self, vhost: &Vhost, destination: &Destination) -> Option<Target> {
@@ -168,6 +226,7 @@ fn check_binding(kind: ExchangeKind, bind: &Bind) -> Result<(), BrokerError> {
         | ExchangeKind::ModulusHash
         | ExchangeKind::Random
         | ExchangeKind::RecentHistory
+        | ExchangeKind::FederationUpstream
         | ExchangeKind::Delayed => Ok(()),
     }
 }

@@ -8,7 +8,10 @@ use std::sync::Arc;
 
 use super::arguments::{equivalent_value, inequivalent};
 use super::command::{DeclareExchange, Removed, TopologyReply};
-use super::exchange_record::{Exchange, ExchangeKind, HISTORY_LENGTH, delayed_kind};
+use super::exchange_record::{
+    EVENT_EXCHANGE, Exchange, ExchangeKind, HISTORY_LENGTH, delayed_kind,
+};
+use super::federation::MAX_HOPS;
 use super::policy::{Policies, PolicySubject};
 use super::principal::Principal;
 use super::record::{ExchangeName, exchange_title};
@@ -21,7 +24,7 @@ use super::{
 use crate::route::HashSource;
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::type_name;
-use leveret_base::{BrokerError, NodeId};
+use leveret_base::{BrokerError, ClusterLevel, NodeId};
 
 const ALTERNATE: &str = "alternate-exchange";
 
@@ -105,8 +108,9 @@ impl Vhost {
     }
 }
 
-fn known_kind(kind: &str) -> Result<ExchangeKind, BrokerError> {
+fn known_kind(kind: &str, level: ClusterLevel) -> Result<ExchangeKind, BrokerError> {
     ExchangeKind::from_name(kind)
+        .filter(|kind| *kind != ExchangeKind::FederationUpstream || level >= ClusterLevel::SIXTH)
         .ok_or_else(|| precondition(format!("unknown exchange type '{kind}'")))
 }
 
@@ -124,6 +128,13 @@ fn check_kind(kind: ExchangeKind, arguments: &FieldTable) -> Result<(), BrokerEr
                 false => Ok(()),
             }
         }
+        ExchangeKind::FederationUpstream => match lookup(arguments, MAX_HOPS).map(integer) {
+            Some(Some(_)) => Ok(()),
+            Some(None) => Err(precondition(format!(
+                "Argument {MAX_HOPS} must be an integer"
+            ))),
+            None => Err(precondition(format!("Argument {MAX_HOPS} missing"))),
+        },
         ExchangeKind::Delayed => match delayed_kind(arguments) {
             Some(underlying) => check_kind(underlying, arguments),
             None => Err(precondition(
@@ -132,6 +143,16 @@ fn check_kind(kind: ExchangeKind, arguments: &FieldTable) -> Result<(), BrokerEr
         },
         _ => Ok(()),
     }
+}
+
+fn reserved_prefix(name: &str) -> BrokerError {
+    refused(format!(
+        "exchange name '{name}' contains reserved prefix 'amq.*'"
+    ))
+}
+
+fn is_event_exchange(name: &str, level: ClusterLevel) -> bool {
+    name == EVENT_EXCHANGE && level >= ClusterLevel::SIXTH
 }
 
 fn check_deletable(vhost: &str, name: &str) -> Result<(), BrokerError> {
@@ -157,11 +178,15 @@ impl Topology {
         kind: &str,
         name: &str,
     ) -> Result<(), BrokerError> {
-        known_kind(kind)?;
+        known_kind(kind, self.level)?;
         if name.is_empty() {
             return Err(default_refused());
         }
-        self.check_permission(user, vhost, Resource::Exchange(name), Permission::Configure)
+        self.check_permission(user, vhost, Resource::Exchange(name), Permission::Configure)?;
+        match name == EVENT_EXCHANGE && self.exchange(vhost, name).is_none() {
+            true => Err(reserved_prefix(name)),
+            false => Ok(()),
+        }
     }
 
     /// Checks that the user may delete an exchange of this name.
@@ -189,7 +214,7 @@ impl Topology {
             .vhosts
             .get(&declare.vhost)
             .ok_or_else(|| no_vhost(&declare.vhost))?;
-        let kind = known_kind(&declare.kind)?;
+        let kind = known_kind(&declare.kind, self.level)?;
         check_alternate_type(&declare)?;
         // Only entries of releases before 0.3.0 name a user. Later ones are authorized before they are proposed.
         if !declare.user.is_empty() {
@@ -231,7 +256,7 @@ impl Topology {
             .vhosts
             .get(&declare.vhost)
             .ok_or_else(|| no_vhost(&declare.vhost))?;
-        known_kind(&declare.kind)?;
+        known_kind(&declare.kind, self.level)?;
         if declare.name.is_empty() {
             return Err(default_refused());
         }
@@ -239,10 +264,8 @@ impl Topology {
             check_same(&state.exchange, declare)?;
             return Ok(true);
         }
-        if declare.name.starts_with("amq.") {
-            let name = &declare.name;
-            let text = format!("exchange name '{name}' contains reserved prefix 'amq.*'");
-            return Err(refused(text));
+        if declare.name.starts_with("amq.") && !is_event_exchange(&declare.name, self.level) {
+            return Err(reserved_prefix(&declare.name));
         }
         Ok(false)
     }
@@ -298,7 +321,9 @@ impl Topology {
             .vhosts
             .get_mut(vhost_name)
             .ok_or_else(|| no_vhost(vhost_name))?;
-        check_deletable(vhost_name, name)?;
+        if !is_event_exchange(name, self.level) {
+            check_deletable(vhost_name, name)?;
+        }
         let title = exchange_title(vhost_name, name);
         let mut removed = Removed::default();
         if let Some(state) = vhost.exchanges.get(name) {
@@ -330,13 +355,18 @@ fn check_same(exchange: &Exchange, declare: &DeclareExchange) -> Result<(), Brok
             return Err(inequivalent(key, &title, &received, &current));
         }
     }
-    let received = lookup(&declare.arguments, ALTERNATE);
-    equivalent_value(
-        ALTERNATE,
-        &title,
-        received,
-        lookup(&exchange.arguments, ALTERNATE),
-    )
+    let compare = |key| {
+        equivalent_value(
+            key,
+            &title,
+            lookup(&declare.arguments, key),
+            lookup(&exchange.arguments, key),
+        )
+    };
+    if exchange.kind == ExchangeKind::FederationUpstream {
+        compare(MAX_HOPS)?;
+    }
+    compare(ALTERNATE)
 }
 
 fn check_alternate_type(declare: &DeclareExchange) -> Result<(), BrokerError> {

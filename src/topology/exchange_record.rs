@@ -11,6 +11,9 @@ use super::traces::traced;
 use leveret_amqp::FieldTable;
 use leveret_base::NodeId;
 
+/// The exchange to which the broker publishes its events. Only the broker creates and deletes it (from feature level 6 on).
+pub const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
+
 /// An exchange's type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExchangeKind {
@@ -34,6 +37,8 @@ pub enum ExchangeKind {
     Delayed,
     /// `x-recent-history`: a fanout that first sends its most recent messages to each new binding.
     RecentHistory,
+    /// `x-federation-upstream`: a fanout that drops the messages which may not cross a federation link.
+    FederationUpstream,
 }
 
 impl ExchangeKind {
@@ -51,6 +56,7 @@ impl ExchangeKind {
             Self::LocalRandom => "x-local-random",
             Self::Delayed => "x-delayed-message",
             Self::RecentHistory => "x-recent-history",
+            Self::FederationUpstream => "x-federation-upstream",
         }
     }
 
@@ -62,6 +68,7 @@ impl ExchangeKind {
             "x-local-random" => Some(Self::LocalRandom),
             "x-delayed-message" => Some(Self::Delayed),
             "x-recent-history" => Some(Self::RecentHistory),
+            "x-federation-upstream" => Some(Self::FederationUpstream),
             "direct" => Some(Self::Direct),
             "fanout" => Some(Self::Fanout),
             "topic" => Some(Self::Topic),
@@ -152,5 +159,9 @@ pub fn history_queue(exchange: &str) -> String {
 pub(super) fn delayed_kind(arguments: &FieldTable) -> Option<ExchangeKind> {
     let name = lookup(arguments, "x-delayed-type").and_then(text)?;
     let kind = ExchangeKind::from_name(std::str::from_utf8(name).ok()?)?;
-    (kind != ExchangeKind::Delayed).then_some(kind)
+    (!matches!(
+        kind,
+        ExchangeKind::Delayed | ExchangeKind::FederationUpstream
+    ))
+    .then_some(kind)
 }

@@ -21,12 +21,14 @@ mod declare;
 mod declare_test;
 mod exchange;
 mod exchange_record;
+mod federation;
 mod groups;
 mod keys;
 mod layout;
 mod members;
 #[cfg(test)]
 mod members_test;
+mod migration;
 mod parts;
 mod password;
 mod pattern;
@@ -66,17 +68,18 @@ pub use command::{
     TopologyCommand, TopologyReply,
 };
 pub use consumer_arguments::{ConsumerArguments, StreamFilter};
-pub use exchange_record::history_queue;
-pub use exchange_record::{Exchange, ExchangeKind};
+pub use exchange_record::{EVENT_EXCHANGE, Exchange, ExchangeKind, history_queue};
+pub use federation::{HopLimit, RECEIVED_FROM, names_site};
 pub use groups::GroupUsage;
 pub use keys::{AccessKey, KeyCommand};
 pub use layout::{Layout, NodeProfile, NodeRole, TOPOLOGY_VOTERS, ZONES_MIN, without_even_voter};
 pub use members::{Formation, MembersCommand, NodeRecord, NodeState, SetRecord};
+pub use migration::{MIGRATION, MIGRATION_HOLDS, PublishHold};
 pub use password::{Hashing, hash_password};
 pub use pattern::{Pattern, PatternError};
 pub use pause::PauseQueue;
 pub use policy::{ApplyTo, EffectivePolicy, Policy, PolicyError, PolicyScope, validate_policy};
-pub use policy_keys::max_age_s;
+pub use policy_keys::{format_erlang_term, max_age_s};
 pub use principal::{Authorizer, Principal, TopicKey};
 pub use queue_settings::{QueueSettings, UpdateQueue};
 pub use record::{
@@ -377,22 +380,7 @@ impl Topology {
             .vhosts
             .values()
             .flat_map(|vhost| vhost.exchanges.values());
-        implicit.chain(states.flat_map(move |state| {
-            state
-                .bindings
-                .iter()
-                .map(move |(key, arguments)| BindingRef {
-                    vhost: &state.exchange.vhost,
-                    source: &state.exchange.name,
-                    to_queue: matches!(key.target, Target::Queue(_)),
-                    destination: match &key.target {
-                        Target::Queue(id) => self.queues.get(id).map_or("", |queue| &queue.name),
-                        Target::Exchange(name) => name,
-                    },
-                    routing_key: &key.key,
-                    arguments: Some(arguments),
-                })
-        }))
+        implicit.chain(states.flat_map(move |state| self.bindings_in(state)))
     }
 
     /// queue.declare passive, and every other use of a queue by name.

@@ -341,7 +341,8 @@ pub fn max_age_s(age: &str) -> Option<u64> {
 }
 
 /// Formats a value as RabbitMQ prints it.
-pub(super) fn format_erlang_term(value: &AMQPValue) -> String {
+#[must_use]
+pub fn format_erlang_term(value: &AMQPValue) -> String {
     match value {
         AMQPValue::FieldTable(table) => {
             let entries: Vec<_> = table

@@ -204,6 +204,13 @@ impl Invocation {
                 "Error: this command requires the 'rabbit' app to be running on the target node. Start it with 'rabbitmqctl start_app'.",
             ));
         }
+        for warning in reply
+            .warnings
+            .iter()
+            .filter(|_| !self.global.output_options.silent)
+        {
+            drop(writeln!(std::io::stderr(), "Warning: {warning}"));
+        }
         Ok(reply)
     }
 

@@ -34,6 +34,8 @@ pub struct ControlResponse {
     pub status: u16,
     /// The body; null if there is none.
     pub value: Value,
+    /// The settings of the request that have no effect.
+    pub warnings: Vec<String>,
 }
 
 /// The reason why a request got no valid response.
@@ -230,7 +232,22 @@ fn parse_response(response: &[u8]) -> Option<ControlResponse> {
         true => Value::Null,
         false => serde_json::from_slice(body).ok()?,
     };
-    Some(ControlResponse { status, value })
+    let warnings = head.lines().filter_map(|line| {
+        line.strip_prefix(leveret::http::api::WARNING_HEADER)?
+            .strip_prefix(": ")
+    });
+    let warnings = warnings
+        .map(|text| {
+            percent_encoding::percent_decode_str(text)
+                .decode_utf8_lossy()
+                .into_owned()
+        })
+        .collect();
+    Some(ControlResponse {
+        status,
+        value,
+        warnings,
+    })
 }
 
 /// Reads a response body that has a fixed shape.

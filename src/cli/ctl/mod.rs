@@ -21,6 +21,7 @@ mod checks;
 mod definitions;
 mod encryption;
 mod eval;
+mod federation;
 mod inspect;
 mod lifecycle;
 mod limits;

@@ -5,7 +5,7 @@
 use leveret::config::environment::plugins::{
     EnabledPlugins, LISTENER_PLUGINS, is_built_in, listener_of,
 };
-use leveret_api_types::rabbitmq::{BUILT_IN_PLUGINS, TOLERATED_PLUGINS};
+use leveret_api_types::rabbitmq::{BUILT_IN_PLUGINS, EVENT_PLUGIN, TOLERATED_PLUGINS};
 use serde_json::{Value, json};
 
 use super::call::Invocation;
@@ -254,11 +254,31 @@ fn change(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     };
     let (before, wanted_names) = (call.plugins.enabled(), wanted.enabled());
     if call.name == "disable" {
-        for name in names.iter().filter(|name| wanted_names.contains(name)) {
+        for name in names
+            .iter()
+            .filter(|name| wanted_names.contains(name) && **name != EVENT_PLUGIN)
+        {
             call.warn_no_effect(&format!("disabling {name}"), "its features are built in");
         }
     }
-    let after = match wanted_names == before {
+    // The event exchange is part of the cluster's definitions. A node that is not running reads the file when it starts.
+    let mut must_store = false;
+    if names.contains(&EVENT_PLUGIN) && !call.is_set("all") {
+        let is_online = !call.is_set("offline") && running_plugins(call).is_some();
+        if is_online {
+            call.change(
+                if call.name == "disable" {
+                    "DELETE"
+                } else {
+                    "PUT"
+                },
+                "/api/leveret/event-exchange",
+                None,
+            )?;
+        }
+        must_store = !is_online || call.plugins.listed.is_some();
+    }
+    let after = match wanted_names == before && !must_store {
         true => wanted_names,
         false => store(call, wanted)?.enabled(),
     };

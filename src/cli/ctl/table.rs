@@ -2,8 +2,9 @@
 
 use super::spec::{CommandSpec, Tool};
 use super::{
-    accounts, checks, definitions, encryption, eval, inspect, lifecycle, limits, listing,
-    no_effect, observe, parameters, plugins, queues, shovels, startup, status, tls, vhosts,
+    accounts, checks, definitions, encryption, eval, federation, inspect, lifecycle, limits,
+    listing, no_effect, observe, parameters, plugins, queues, shovels, startup, status, tls,
+    vhosts,
 };
 
 /// Every command of every tool.
@@ -18,6 +19,7 @@ pub fn all() -> impl Iterator<Item = &'static CommandSpec> {
         listing::COMMANDS,
         queues::COMMANDS,
         shovels::COMMANDS,
+        federation::COMMANDS,
         definitions::COMMANDS,
         status::COMMANDS,
         inspect::COMMANDS,

@@ -16,7 +16,7 @@ const NO_PARTITIONS: &str =
     "the minority side of a network partition is always unavailable, as with quorum queues";
 const ALL_TYPES: &str =
     "all supported types can be declared; use permissions and policies to restrict them";
-const SHOVEL_TLS: &str = "a shovel's TLS options are set in its URI";
+const SHOVEL_TLS: &str = "the TLS options of a shovel or an upstream are set in its URI";
 
 pub(super) static KEYS: &[ConfigKey] = &[
     ignored(
@@ -108,9 +108,9 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "aws.*",
         crate::config::cluster::UNSUPPORTED_DISCOVERY,
     ),
-    ignored("event_exchange.*", NO_PLUGIN),
+    ignored("event_exchange.*", "events are published only in AMQP 0-9-1 form"),
     ignored("tracing.*", NO_PLUGIN),
-    ignored("federation.*", NO_PLUGIN),
+    ignored("federation.*", "federation links are configured by their upstream parameters"),
     ignored(
         "shovel.*",
         "all shovels work the same way, with the prefetch count of their definition",

@@ -89,6 +89,16 @@ pub(super) static KEYS: &[ConfigKey] = &[
     )
     .live(),
     set(
+        "event_exchange.vhost",
+        "name",
+        "",
+        "the vhost of the exchange `amq.rabbitmq.event`, instead of `default_vhost`; setting it creates the exchange",
+        |d, _, v| {
+            d.config.event_exchange = true;
+            super::text(d.config.event_vhost.insert(String::new()), v)
+        },
+    ),
+    set(
         "shovel.topology.predeclared",
         "switch",
         "false",

@@ -155,3 +155,12 @@ pub async fn declare(context: &Context, vhost: &str, name: &str) -> HandlerResul
         .await?;
     put_response(existed)
 }
+
+/// Creates or deletes `amq.rabbitmq.event`.
+pub async fn set_event_exchange(context: &Context) -> HandlerResult {
+    context
+        .node()
+        .set_event_exchange(context.is_method("PUT"))
+        .await?;
+    Ok(ApiResponse::NoContent)
+}

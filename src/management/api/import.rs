@@ -211,11 +211,11 @@ static TOPIC_PERMISSIONS_AND_GLOBALS: [Section; 2] = [
     ),
 ];
 static VHOST_OBJECTS: [Section; 4] = [
-    section("policies", "name", "policy", |import, name, row| {
-        Box::pin(async move { import.policy(PolicyScope::User, &name, &row).await })
-    }),
     section("parameters", "name", "parameter", |import, name, row| {
         Box::pin(async move { import.parameter(&name, &row).await })
+    }),
+    section("policies", "name", "policy", |import, name, row| {
+        Box::pin(async move { import.policy(PolicyScope::User, &name, &row).await })
     }),
     section("queues", "name", "queue", |import, name, row| {
         Box::pin(async move { import.queue(name, &row).await })
@@ -467,10 +467,7 @@ impl Import<'_> {
                 .policy_in(PolicyScope::Operator, &vhost, name, &value)
                 .await;
         }
-        for command in policies::parameter_commands(&component, &vhost, name, &value)? {
-            self.apply_setting(command).await?;
-        }
-        Ok(())
+        policies::put_parameter(self.context, &component, &vhost, name, &value).await
     }
 
     async fn policy(&self, scope: PolicyScope, name: &str, row: &Row) -> Result<(), ApiError> {
@@ -500,10 +497,7 @@ impl Import<'_> {
             }
         }
         let policy = policies::parse_policy(vhost, name, &row)?;
-        let set = SettingsCommand::PutPolicy { scope, policy };
-        self.apply_setting(set)
-            .await
-            .map_err(policies::as_validation_error)
+        policies::put_policy(self.context, scope, policy).await
     }
 
     /// Imports a queue. An existing queue is left unchanged, even if its definition differs.

@@ -101,6 +101,7 @@ pub(super) fn context(api: &Arc<Api>, caller: ApiUser) -> Context {
         peer: std::net::Ipv4Addr::LOCALHOST.into(),
         ranges: SampleRanges::default(),
         unreachable_nodes: Default::default(),
+        warnings: Default::default(),
     }
 }
 

@@ -15,6 +15,7 @@ mod certificates;
 mod channels;
 mod configuration;
 mod connections;
+mod context;
 mod defaults;
 mod definitions;
 mod doctor;
@@ -22,6 +23,7 @@ mod encoding;
 mod error;
 mod events;
 mod exchanges;
+mod federation;
 mod frontend;
 mod health;
 mod history;
@@ -34,6 +36,8 @@ mod list;
 mod log;
 mod message_actions;
 mod messages;
+mod migration;
+mod no_effect;
 mod nodes;
 mod operator;
 mod overview;
@@ -79,7 +83,6 @@ use axum::http::{
     HeaderMap, HeaderValue, Method, Request as HttpRequest, Response, StatusCode, header,
 };
 use parking_lot::Mutex;
-use serde_json::Value;
 
 use self::auth::ApiUser;
 pub use self::defaults::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefaults};
@@ -96,6 +99,7 @@ pub use self::internal::cluster_services;
 pub use self::keys::{
     ConfiguredAccessKey, KeyFormat, check_key_id, check_key_secret, store_configured_key,
 };
+pub use self::no_effect::HEADER as WARNING_HEADER;
 pub(super) use self::operator::{
     list_certificates, message_sizes, run_maintenance, send_cluster_request,
 };
@@ -109,14 +113,15 @@ use self::routes::RequiredAccess;
 use self::samples::Samples;
 use super::NodeDescription;
 use super::host::ProcessHandle;
-use leveret_core::{Broker, ClaimedIdentity, DirectClient, alarm};
+use leveret_base::text::percent_encode;
+use leveret_core::{Broker, ClaimedIdentity, alarm};
+use leveret_federation::Federation;
 use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_http::time_limits::{BodyError, TimeLimits, read_body};
 use leveret_http::web::{ClientAddress, WebListener, client_presence};
 use leveret_net::tls::TlsServer;
 use leveret_pubsub::push::PushStats;
 use leveret_shovel::Shovels;
-use leveret_topology::TopologyCommand;
 
 /// Configuration of the management API.
 #[derive(Clone, Debug, PartialEq)]
@@ -174,6 +179,7 @@ pub struct Api {
     samples: Samples,
     pub(super) doctor: Doctor,
     shovels: Arc<Shovels>,
+    pub(super) federation: Arc<Federation>,
     host: Arc<ProcessHandle>,
     events: ClusterEvents,
     push_stats: Arc<PushStats>,
@@ -194,6 +200,8 @@ struct Context {
     ranges: SampleRanges,
     /// Nodes that did not respond while this request was handled.
     unreachable_nodes: Mutex<BTreeSet<String>>,
+    /// The settings of this request that have no effect.
+    warnings: Mutex<Vec<String>>,
 }
 
 impl Api {
@@ -209,6 +217,7 @@ impl Api {
         host: Arc<ProcessHandle>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            federation: Federation::new(Arc::clone(&node)),
             node,
             names,
             limits,
@@ -238,17 +247,22 @@ impl Api {
     }
 }
 
-/// Samples statistics, monitors the cluster and responds to peers until the node stops. Run this exactly once, regardless of the number of
-/// listeners.
+/// Samples statistics, monitors the cluster, responds to peers, and runs federation links and migrations until the node stops. Run
+/// this exactly once, regardless of the number of listeners.
 pub async fn run_background_tasks(api: Arc<Api>) {
     peers::serve(&api);
     let supervisor = api.node.supervisor.clone();
+    supervisor.spawn(
+        "federation",
+        leveret_federation::run(Arc::clone(&api.federation)),
+    );
     let samples = samples::run(Arc::clone(&api), supervisor);
     tokio::join!(
         samples,
         health::watch_alarms(&api),
         doctor::run_periodic_checks(&api),
-        events::record_events(&api)
+        events::record_events(&api),
+        migration::run(&api)
     );
 }
 
@@ -330,7 +344,7 @@ async fn api_response(
     let method = request.method().clone();
     let encoding = Encoding::from_headers(request.headers());
     let cors = CorsRequest::from_request(request.method(), request.headers());
-    let mut unreachable_nodes = BTreeSet::new();
+    let (mut unreachable_nodes, mut warnings) = (BTreeSet::new(), Vec::new());
     // The path prefix, CORS and the UI do not apply to the control socket.
     let front = api.options.front.clone();
     let front = peer.map(|_| front);
@@ -341,7 +355,14 @@ async fn api_response(
             let request = parse_request(request, front.as_ref(), &api.options).await;
             let api_response = match request {
                 Ok(request) => {
-                    dispatch(api, peer, request, disconnected, &mut unreachable_nodes).await
+                    dispatch(
+                        api,
+                        peer,
+                        request,
+                        disconnected,
+                        (&mut unreachable_nodes, &mut warnings),
+                    )
+                    .await
                 }
                 Err(error) => Err(error),
             };
@@ -364,6 +385,14 @@ async fn api_response(
         response
             .headers_mut()
             .insert("x-leveret-silent-nodes", names);
+    }
+    // Clients limit the size of headers, and the log has every warning.
+    for warning in warnings
+        .iter()
+        .take(8)
+        .filter_map(|text| HeaderValue::from_str(&percent_encode(text)).ok())
+    {
+        response.headers_mut().append(no_effect::HEADER, warning);
     }
     if method == Method::HEAD {
         *response.body_mut() = Body::empty();
@@ -424,7 +453,7 @@ async fn dispatch(
     peer: Option<SocketAddr>,
     request: ApiRequest,
     disconnected: impl Future<Output = ()> + Send,
-    unreachable_nodes: &mut BTreeSet<String>,
+    (unreachable_nodes, warnings): (&mut BTreeSet<String>, &mut Vec<String>),
 ) -> HandlerResult {
     let route = routes::find(&request.segments()).ok_or_else(ApiError::not_found)?;
     if request.method == Method::OPTIONS {
@@ -462,6 +491,7 @@ async fn dispatch(
         peer: peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |peer| peer.ip()),
         ranges,
         unreachable_nodes: Mutex::default(),
+        warnings: Mutex::default(),
     });
     let shared = Arc::clone(&context);
     let handler = async move { route.handle(endpoint, &shared).await };
@@ -472,98 +502,8 @@ async fn dispatch(
     })
     .await;
     *unreachable_nodes = std::mem::take(&mut *context.unreachable_nodes.lock());
+    *warnings = std::mem::take(&mut *context.warnings.lock());
     result
-}
-
-impl Context {
-    /// Copies the context, for work that continues after the response has started.
-    fn fork(&self) -> Self {
-        Self {
-            api: Arc::clone(&self.api),
-            request: self.request.clone(),
-            vhost: self.vhost.clone(),
-            caller: self.caller.clone(),
-            peer: self.peer,
-            ranges: self.ranges,
-            unreachable_nodes: Mutex::default(),
-        }
-    }
-
-    fn node(&self) -> &Arc<Broker> {
-        &self.api.node
-    }
-
-    /// Authenticates credentials from the request's body.
-    async fn login(&self, user: &str, password: &str) -> Result<ApiUser, ApiError> {
-        if self.api.options.front.without_basic {
-            return Err(ApiError::not_authorised("Not_Authorized"));
-        }
-        let peer = SocketAddr::new(self.peer, 0);
-        auth::login(self.node(), user.to_owned(), password.to_owned(), peer).await
-    }
-
-    fn path(&self) -> Vec<&str> {
-        self.request.segments()
-    }
-
-    fn is_method(&self, method: &str) -> bool {
-        self.request.method.as_str() == method
-    }
-
-    /// Returns a handle that acts as the caller in a virtual host.
-    fn direct(&self, vhost: &str) -> DirectClient {
-        DirectClient::new(self.node(), &self.caller.principal, vhost)
-    }
-
-    /// Applies a topology command. The caller must already have been authorised.
-    async fn change_topology(&self, command: TopologyCommand) -> Result<(), ApiError> {
-        let direct = DirectClient::operator(self.node(), "");
-        direct.change_topology(command).await?;
-        Ok(())
-    }
-
-    /// Whether the user may see the objects in a virtual host.
-    fn can_see_objects_in(&self, vhost: &str) -> bool {
-        self.caller.is_administrator() || self.has_vhost_access(vhost)
-    }
-
-    /// Whether the user may see a virtual host itself and its limits.
-    fn can_see_vhost(&self, vhost: &str) -> bool {
-        self.caller.is_monitor() || self.has_vhost_access(vhost)
-    }
-
-    fn has_vhost_access(&self, vhost: &str) -> bool {
-        let topology = &self.node().cluster.topology;
-        topology.read(|topology| topology.vhost_access(&self.caller.principal, vhost))
-    }
-
-    fn has_vhost(&self, vhost: &str) -> bool {
-        let topology = &self.node().cluster.topology;
-        topology.read(|topology| topology.has_vhost(vhost))
-    }
-
-    fn vhost(&self) -> Option<&str> {
-        self.vhost.as_deref()
-    }
-
-    /// Returns the virtual host that a list is restricted to, by the path or the `x-vhost` header.
-    fn vhost_filter(&self) -> Option<String> {
-        let header = self
-            .request
-            .header("x-vhost")
-            .filter(|name| !name.is_empty());
-        self.vhost().or(header).map(str::to_owned)
-    }
-
-    /// Responds with 200 and an object, restricted to the requested columns.
-    fn object_response(&self, row: Value) -> HandlerResult {
-        Ok(ApiResponse::Json(list::columns(&self.request, row)))
-    }
-
-    /// Responds with 200 and an unpaginated list.
-    fn list_response(&self, rows: Vec<Value>) -> HandlerResult {
-        Ok(ApiResponse::Json(list::unpaged(&self.request, rows)?))
-    }
 }
 
 /// Responds with 201 if the object was created, or 204 if it already existed.

@@ -20,7 +20,8 @@ use super::{
     list, nodes, overview,
 };
 use super::{
-    doctor, events, health, internal, log, peek, queue_stats, sets, shovels, topics, trace, vhosts,
+    doctor, events, federation, health, internal, log, peek, queue_stats, sets, shovels, topics,
+    trace, vhosts,
 };
 use leveret_base::{NodeId, SessionId};
 use leveret_http::http_runtime::spawn_on_http_runtime;
@@ -164,6 +165,8 @@ async fn handle_request(api: &Arc<Api>, request: &Value) -> Value {
         ("log level", _) => log::set_local_level(api, request).await,
         ("doctor", _) => doctor::local_report(api, request).await,
         ("shovels", _) => shovels::local_rows(api),
+        ("federation links", _) => federation::local_rows(api),
+        ("restart federation link", _) => federation::restart_local(api, request),
         ("ended shovels", _) => shovels::local_ended(api),
         ("restart shovel", _) => shovels::restart_local(api, request),
         ("topology version", _) => internal::await_topology_version(api, request).await,

@@ -8,11 +8,14 @@ use serde_json::{Value, json};
 use super::super::NodeDescription;
 use super::error::ApiError;
 use super::request::JsonBody;
-use super::{ApiResponse, Context, HandlerResult, json as values, limits, put_response};
+use super::{ApiResponse, Context, HandlerResult, json as values, limits, no_effect, put_response};
+use leveret_base::text::mask_uri;
+use leveret_federation::{POLICY_KEYS, UPSTREAM_SETS, UPSTREAMS, Upstream, set_members};
 use leveret_pubsub::topics::{SUBSCRIPTIONS, Subscription, TOPICS, Topic};
 use leveret_shovel::{COMPONENT, ShovelDefinition};
 use leveret_topology::{
-    ApplyTo, LimitKind, Pattern, Policy, PolicyScope, SettingsCommand, Topology, TopologyCommand,
+    ApplyTo, LimitKind, MIGRATION, Pattern, Policy, PolicyScope, SettingsCommand, Topology,
+    TopologyCommand,
 };
 
 /// Components that may have parameters.
@@ -20,8 +23,8 @@ pub const COMPONENTS: [&str; 6] = [
     COMPONENT,
     TOPICS,
     SUBSCRIPTIONS,
-    "federation-upstream",
-    "federation-upstream-set",
+    UPSTREAMS,
+    UPSTREAM_SETS,
     "vhost-limits",
 ];
 
@@ -81,6 +84,25 @@ pub fn parse_policy(vhost: &str, name: &str, body: &JsonBody) -> Result<Policy, 
         Some(word) => ApplyTo::from_name(&word).map_err(|error| invalid(&error))?,
         None => ApplyTo::All,
     };
+    if POLICY_KEYS
+        .iter()
+        .filter(|key| definition.contains_key(key))
+        .count()
+        > 1
+    {
+        return Err(invalid(
+            "cannot specify federation-upstream, federation-upstream-set or federation-upstream-pattern together",
+        ));
+    }
+    if let Some(pattern) = definition.inner().get(POLICY_KEYS[2]) {
+        let pattern = leveret_amqp::value::as_text(pattern)
+            .ok_or_else(|| invalid("federation-upstream-pattern must be a string"))?;
+        Pattern::check(pattern).map_err(|error| {
+            invalid(&format!(
+                "could not compile pattern {pattern} to a regular expression: {error}"
+            ))
+        })?;
+    }
     Ok(Policy {
         vhost: vhost.to_owned(),
         name: name.to_owned(),
@@ -131,18 +153,58 @@ pub async fn write(context: &Context, vhost: &str, name: &str) -> HandlerResult 
     }
     let body = context.request.object()?;
     let policy = parse_policy(vhost, name, &body)?;
-    let set = SettingsCommand::PutPolicy { scope, policy };
+    put_policy(context, scope, policy).await?;
+    put_response(existed)
+}
+
+/// Stores a policy, and warns about its keys that have no effect.
+pub async fn put_policy(
+    context: &Context,
+    scope: PolicyScope,
+    policy: Policy,
+) -> Result<(), ApiError> {
+    let warnings = context
+        .node()
+        .topology()
+        .read(|topology| no_effect::policy_warnings(topology, &policy));
+    let set = TopologyCommand::Settings(SettingsCommand::PutPolicy { scope, policy });
     context
-        .change_topology(TopologyCommand::Settings(set))
+        .change_topology(set)
         .await
         .map_err(as_validation_error)?;
-    put_response(existed)
+    context.warn(warnings);
+    Ok(())
+}
+
+/// Stores a parameter, and warns about its parts that have no effect.
+pub async fn put_parameter(
+    context: &Context,
+    component: &str,
+    vhost: &str,
+    name: &str,
+    value: &Value,
+) -> Result<(), ApiError> {
+    for command in parameter_commands(component, vhost, name, value)? {
+        context
+            .change_topology(TopologyCommand::Settings(command))
+            .await?;
+    }
+    let mut warnings = context
+        .node()
+        .topology()
+        .read(|topology| no_effect::parameter_warnings(topology, component, vhost, name, value));
+    // An import sets the policies next.
+    warnings
+        .retain(|warning| context.is_method("PUT") || !warning.ends_with(no_effect::UNSELECTED));
+    context.warn(warnings);
+    Ok(())
 }
 
 /// Renders all runtime parameters, including virtual host limits.
 pub fn parameter_rows(topology: &Topology) -> Vec<Value> {
     let stored = topology
         .parameters()
+        .filter(|((component, ..), _)| !component.starts_with(MIGRATION))
         .map(|((component, vhost, name), value)| {
             json!({
                 "component": component,
@@ -198,8 +260,52 @@ fn redact_endpoint(row: &mut Value) {
     }
 }
 
+fn uris_of(upstream: &mut Value) -> impl Iterator<Item = &mut String> {
+    let uris = match upstream.get_mut("uri") {
+        Some(Value::Array(uris)) => uris.as_mut_slice(),
+        Some(uri) => std::slice::from_mut(uri),
+        None => &mut [],
+    };
+    uris.iter_mut().filter_map(|uri| {
+        if let Value::String(uri) = uri {
+            Some(uri)
+        } else {
+            None
+        }
+    })
+}
+
+/// Restores the passwords of an upstream that a client has read from a list and writes back.
+fn unmask_uris(context: &Context, vhost: &str, name: &str, upstream: &mut Value) {
+    let stored = context.node().topology().read(|topology| {
+        topology
+            .parameter(UPSTREAMS, vhost, name)
+            .map(values::from_amqp)
+    });
+    let mut stored = stored.unwrap_or_default();
+    let address = |uri: &str| uri.split('?').next().unwrap_or_default().to_owned();
+    for uri in uris_of(upstream) {
+        if let Some(original) =
+            uris_of(&mut stored).find(|original| address(&mask_uri(original)) == address(uri))
+        {
+            let password = original
+                .split(['?', '&'])
+                .find(|pair| pair.starts_with("password="))
+                .unwrap_or("password=****");
+            *uri = uri
+                .replacen(&address(uri), &address(original), 1)
+                .replace("password=****", password);
+        }
+    }
+}
+
+/// Lists parameters. The passwords of upstreams are masked; a single parameter and the definitions have them.
 pub async fn parameters(context: &Context) -> HandlerResult {
-    context.list_response(matching_parameters(context))
+    let mut rows = matching_parameters(context);
+    for row in rows.iter_mut().filter(|row| row["component"] == UPSTREAMS) {
+        uris_of(&mut row["value"]).for_each(|uri| *uri = mask_uri(uri));
+    }
+    context.list_response(rows)
 }
 
 pub async fn parameter(context: &Context) -> HandlerResult {
@@ -220,25 +326,16 @@ pub fn parameter_commands(
     if !COMPONENTS.contains(&component) {
         return Err(invalid(&format!("component {component} not found")));
     }
-    let needed: &[&str] = match component {
-        "federation-upstream" => &["uri"],
-        _ => &[],
-    };
-    for key in needed {
-        match value.get(key) {
-            Some(Value::String(_) | Value::Array(_)) => {}
-            Some(other) => {
-                return Err(invalid(&format!(
-                    "{key} should be list, actually was {other}"
-                )));
-            }
-            None => return Err(invalid(&format!("Key \"{key}\" not found in {name}"))),
-        }
-    }
     if component == COMPONENT {
         ShovelDefinition::parse(name, &values::to_amqp(value)?)
             .map_err(|reason| invalid(&reason))?;
     }
+    match component {
+        UPSTREAMS => Upstream::parse(vhost, name, &values::to_amqp(value)?).map(drop),
+        UPSTREAM_SETS => set_members(name, &values::to_amqp(value)?).map(drop),
+        _ => Ok(()),
+    }
+    .map_err(|reason| invalid(&reason))?;
     match component {
         TOPICS => Topic::read(name, &values::to_amqp(value)?).map(drop),
         SUBSCRIPTIONS => Subscription::read(name, &values::to_amqp(value)?).map(drop),
@@ -328,24 +425,41 @@ pub async fn write_parameter(
     let existed = authorize_parameter_change(context, component, vhost, name)?;
     let body = context.request.object()?;
     body.require(&["value"])?;
-    let value = body.0.get("value").unwrap_or(&Value::Null);
-    let commands = parameter_commands(component, vhost, name, value)?;
-    if component == COMPONENT {
-        check_shovel_access(context, name, value)?;
+    let mut value = body.0.get("value").cloned().unwrap_or_default();
+    if component == UPSTREAMS {
+        unmask_uris(context, vhost, name, &mut value);
     }
-    for command in commands {
-        context
-            .change_topology(TopologyCommand::Settings(command))
-            .await?;
-    }
+    check_local_access(context, component, vhost, name, &value)?;
+    put_parameter(context, component, vhost, name, &value).await?;
     put_response(existed)
 }
 
-/// Checks that the caller has access to the local virtual hosts that a shovel uses, because the shovel has no user of its own there.
-fn check_shovel_access(context: &Context, name: &str, value: &Value) -> Result<(), ApiError> {
-    let definition = ShovelDefinition::parse(name, &values::to_amqp(value)?);
-    let definition = definition.map_err(|reason| invalid(&reason))?;
-    for vhost in definition.trusted_vhosts() {
+/// Checks that the caller has access to the local virtual hosts that a shovel or an upstream uses without a user of its own.
+fn check_local_access(
+    context: &Context,
+    component: &str,
+    vhost: &str,
+    name: &str,
+    value: &Value,
+) -> Result<(), ApiError> {
+    let uris = match component {
+        COMPONENT => {
+            let shovel = ShovelDefinition::parse(name, &values::to_amqp(value)?)
+                .map_err(|reason| invalid(&reason))?;
+            [shovel.source_uris, shovel.destination_uris].concat()
+        }
+        UPSTREAMS => {
+            Upstream::parse(vhost, name, &values::to_amqp(value)?)
+                .map_err(|reason| invalid(&reason))?
+                .uris
+        }
+        _ => Vec::new(),
+    };
+    for vhost in uris
+        .iter()
+        .filter(|uri| uri.host.is_none() && uri.login.is_none())
+        .map(|uri| &uri.vhost)
+    {
         if !context.has_vhost_access(vhost) {
             let user = &context.caller.name;
             let text = format!("user \"{user}\" may not connect to vhost \"{vhost}\"");
@@ -358,7 +472,7 @@ fn check_shovel_access(context: &Context, name: &str, value: &Value) -> Result<(
 /// Renders all global parameters. The cluster ID is always this cluster's own, even if another was imported.
 pub fn global_rows(topology: &Topology, names: &NodeDescription) -> Vec<Value> {
     let globals = topology.globals();
-    let stored = globals.filter(|(name, _)| *name != CLUSTER_ID);
+    let stored = globals.filter(|(name, _)| *name != CLUSTER_ID && !name.starts_with(MIGRATION));
     let stored = stored.map(|(name, value)| (name.to_owned(), values::from_amqp(value)));
     let id = (CLUSTER_ID.to_owned(), json!(names.cluster_id));
     let rows: BTreeMap<String, Value> = stored.chain([id]).collect();
@@ -384,6 +498,11 @@ pub async fn global(context: &Context, name: &str) -> HandlerResult {
 
 /// Refuses changes to the cluster ID.
 fn check_mutable(name: &str) -> Result<(), ApiError> {
+    if name.starts_with(MIGRATION) {
+        return Err(ApiError::bad_request(
+            "this name is reserved for the state of a migration",
+        ));
+    }
     match name == CLUSTER_ID {
         true => Err(ApiError::bad_request(
             "this parameter identifies the cluster and cannot be changed",
@@ -411,6 +530,7 @@ pub async fn write_global(context: &Context, name: &str) -> HandlerResult {
     let body = context.request.object()?;
     body.require(&["value"])?;
     let value = values::to_amqp(body.0.get("value").unwrap_or(&Value::Null))?;
+    context.warn(no_effect::global_warning(name));
     let name = name.to_owned();
     let set = SettingsCommand::PutGlobal { name, value };
     context

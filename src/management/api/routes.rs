@@ -10,9 +10,9 @@ use std::pin::Pin;
 use super::error::ApiError;
 use super::{
     Context, HandlerResult, balance, bindings, configuration, connections, definitions, doctor,
-    events, exchanges, health, import, keys, limits, log, message_actions, messages, nodes,
-    overview, peek, permissions, policies, queue_pause, queue_settings, queues, quorum, receipts,
-    sets, shovels, topics, trace, users, vhosts,
+    events, exchanges, federation, health, import, keys, limits, log, message_actions, messages,
+    migration, nodes, overview, peek, permissions, policies, queue_pause, queue_settings, queues,
+    quorum, receipts, sets, shovels, topics, trace, users, vhosts,
 };
 
 /// The access that an endpoint requires.
@@ -233,10 +233,12 @@ const TABLE: &[ApiRoute] = table! {
     "shovels/vhost/{v}/*" "shovel {3} in vhost {2}":
         GET Policy shovels::get(vhost, name), DELETE Policy "delete" shovels::delete(vhost, name);
     "shovels/vhost/{v}/*/restart" "shovel {3} in vhost {2}": DELETE Policy "restart" shovels::restart_anywhere(vhost, name);
+    "federation-links": GET Monitor federation::list_all();
+    "federation-links/{v}": GET Monitor federation::list_all();
+    "federation-links/state/down": GET Monitor federation::list_all();
+    "federation-links/{v}/state/down": GET Monitor federation::list_all();
+    "federation-links/vhost/{v}/*/*/restart" "federation link {3} in vhost {2}": DELETE Policy "restart" federation::restart(vhost, id);
     // Leveret does not have these features, so their lists are empty.
-    "federation-links": GET Any overview::empty_list();
-    "federation-links/{v}": GET Any overview::empty_list();
-    "federation-links/state/down": GET Any overview::empty_list();
     "stream/connections": GET Any overview::empty_list();
     "stream/connections/{v}": GET Any overview::empty_list();
     "stream/publishers": GET Any overview::empty_list();
@@ -260,6 +262,10 @@ const TABLE: &[ApiRoute] = table! {
     "leveret/queues/{v}/*/settings" "settings of queue {3} in vhost {2}": PUT Any "set" queue_settings::put_settings(vhost, queue);
     "leveret/connections" "connections": POST Any "act on" connections::bulk_action();
     "leveret/shovels/{v}": GET Policy shovels::ended(vhost);
+    "leveret/migration" "the migration":
+        GET Monitor migration::get_status(), POST Admin "check or start" migration::start(), DELETE Admin "abort" migration::abort();
+    "leveret/event-exchange" "the event exchange":
+        PUT Admin "enable" exchanges::set_event_exchange(), DELETE Admin "disable" exchanges::set_event_exchange();
     "leveret/topics": GET Any topics::list_topics();
     "leveret/topics/{v}": GET Any topics::list_topics();
     "leveret/topics/{v}/*": GET Any topics::get_topic(vhost, name);

@@ -8,6 +8,7 @@
 //! over nodes are correct. The size of `/metrics` does not depend on the number of queues. The per-object endpoints have a line per object
 //! and family, and at most [`SCRAPES_MAX`] such scrapes are written at a time.
 
+mod federation;
 mod health;
 mod node;
 mod objects;
@@ -197,6 +198,7 @@ async fn aggregated(State(state): State<Arc<MetricsState>>) -> Response {
     scheduling::write_metrics(&mut text, &state);
     trace::write_metrics(&mut text, &state);
     node::shovels(&mut text, &state);
+    federation::write_metrics(&mut text, &state);
     text_response(text.finish())
 }
 
@@ -256,6 +258,7 @@ async fn per_object(State(state): State<Arc<MetricsState>>) -> Response {
         health::write_metrics(&mut text, state);
         scheduling::write_metrics(&mut text, state);
         node::shovels(&mut text, state);
+        federation::write_metrics(&mut text, state);
         text.finish()
     };
     write_with_permit(state, write).await

@@ -65,6 +65,20 @@ pub fn build_with_roots(
     config(Some(roots), identity(options)?)
 }
 
+/// Builds a configuration that verifies the server with the CA certificates in `options`, or else with those that the host trusts.
+///
+/// # Errors
+/// [`TlsError`].
+pub fn build_verifying(options: &TlsClientOptions) -> Result<ClientConfig, TlsError> {
+    match options.authorities {
+        Some(_) => build(&TlsClientOptions {
+            verify: true,
+            ..options.clone()
+        }),
+        None => build_with_roots(options, system_roots()),
+    }
+}
+
 /// Loads the CA certificates that the host trusts.
 #[must_use]
 pub fn system_roots() -> RootCertStore {

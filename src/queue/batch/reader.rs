@@ -244,6 +244,7 @@ impl<'a> ChunkItems<'_, 'a> {
             Some(DeduplicationKey {
                 name: get_u128(reader)?,
                 number: reader.varint()?,
+                forwarded: flags & 128 != 0,
                 first: match flags & 32 {
                     0 => None,
                     _ => Some(OriginalPublish {

@@ -39,6 +39,7 @@ fn sealed() -> Bytes {
         priority: Some(9),
         delay: None,
         key: Some(DeduplicationKey {
+            forwarded: true,
             name: 1 << 100 | 7,
             number: 300,
             first: Some(OriginalPublish {

@@ -122,7 +122,8 @@ impl BatchBuilder {
             | u8::from(options.key.is_some()) << 3
             | u8::from(options.group > 0) << 4
             | u8::from(options.key.is_some_and(|key| key.first.is_some())) << 5
-            | u8::from(options.fair) << 6;
+            | u8::from(options.fair) << 6
+            | u8::from(options.key.is_some_and(|key| key.forwarded)) << 7;
         out.put_u8(flags);
         out.put_varint(queues.len() as u64);
         for queue in queues {

@@ -49,7 +49,41 @@ impl Consumer {
     }
 }
 
+/// A queue's backlog, and whether its consumers could take more. A link uses it to decide whether to fetch messages from elsewhere.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueDemand {
+    /// The number of messages that count towards the length limit.
+    pub ready: u64,
+    /// Their body size, if it is known.
+    pub ready_bytes: Option<u64>,
+    /// Whether no message is ready, and a long poll is waiting or a consumer of priority 0 or more has credit. Links consume with
+    /// priority -1, so that they do not pass messages back and forth.
+    pub wants_messages: bool,
+}
+
 impl SetMachine {
+    /// Returns the demand of a queue's partition in this broker set. O(consumers).
+    #[must_use]
+    pub fn queue_demand(&self, queue: QueueId) -> Option<QueueDemand> {
+        let queue = self.queues.get(&queue)?;
+        let consumers = if queue.config.single_active {
+            queue.active.as_slice()
+        } else {
+            &queue.attached
+        };
+        let mut consumers = consumers
+            .iter()
+            .filter_map(|id| self.context.consumers.get(id));
+        let is_free =
+            |consumer: &Consumer| consumer.priority >= 0 && self.context.capacity(consumer) > 0;
+        let is_empty = queue.ready + queue.pooled() == 0 && !queue.is_paused_or_held();
+        Some(QueueDemand {
+            ready: queue.ready + queue.pooled() + queue.delayed_count,
+            ready_bytes: Some(queue.ready_bytes + queue.delayed_bytes),
+            wants_messages: is_empty && (!queue.waiting_nodes.is_empty() || consumers.any(is_free)),
+        })
+    }
+
     /// Returns the capacity of a queue's consumers in this broker set at time `now`. O(consumers).
     #[must_use]
     pub fn consumer_capacity(&self, queue: QueueId, now: Millis) -> ConsumerCapacity {

@@ -260,6 +260,8 @@ pub struct DeduplicationKey {
     pub number: u64,
     /// The identity reported to a client that publishes a duplicate (from [`ClusterLevel::FIFTH`] on).
     pub first: Option<OriginalPublish>,
+    /// The key is a link's source and the message's number there. It applies to any queue (from [`ClusterLevel::SIXTH`] on).
+    pub forwarded: bool,
 }
 
 /// The identity of the first publish with a deduplication key.

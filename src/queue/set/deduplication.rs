@@ -206,6 +206,7 @@ mod test {
     ) -> bool {
         let first = Some(OriginalPublish { id: name, number });
         let key = DeduplicationKey {
+            forwarded: false,
             name,
             number,
             first,

@@ -15,6 +15,7 @@ use std::ops::Bound;
 
 use parking_lot::Mutex;
 
+use super::forwarded::ForwardedMessages;
 use super::lease::Timer;
 use super::queue::{Queue, QueueContext};
 use super::ready::PageContext;
@@ -66,6 +67,7 @@ pub struct SetMachine {
     pub(super) moved: BTreeSet<QueueId>,
     /// For each node that was declared lost: its incarnation, and how often that has happened ([`Self::epoch`]).
     pub(super) epochs: BTreeMap<NodeId, (u64, u64)>,
+    pub(super) forwarded: ForwardedMessages,
     pub(super) context: QueueContext,
 }
 
@@ -91,6 +93,7 @@ impl SetMachine {
             opened: BTreeSet::new(),
             moved: BTreeSet::new(),
             epochs: BTreeMap::new(),
+            forwarded: ForwardedMessages::default(),
             context: QueueContext {
                 now: Millis(0),
                 consumers: BTreeMap::new(),

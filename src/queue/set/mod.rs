@@ -11,6 +11,7 @@ mod deliver;
 mod effect;
 mod enqueue;
 mod fair;
+mod forwarded;
 mod groups;
 mod held;
 mod history;
@@ -43,7 +44,7 @@ mod test;
 mod totals;
 
 pub use browse::{BrowsedRun, MessageState};
-pub use capacity::ConsumerCapacity;
+pub use capacity::{ConsumerCapacity, QueueDemand};
 pub use command::{
     Command, ConsumerConfig, Credit, DeduplicationKey, DelayedRetry, Enqueue, OriginalPublish,
     Outcome, Overflow, QueueConfig, ReceiptClaim, ReceiveOptions, RetainConfig, Rewind, Source,

@@ -29,7 +29,10 @@ impl SetMachine {
             }
             Command::EnqueueDeduplicated(publish) => {
                 let (run, key) = *publish;
-                self.enqueue_deduplicated(source, run, key, effects);
+                match key.forwarded {
+                    true => self.enqueue_forwarded(source, run, key, effects),
+                    false => self.enqueue_deduplicated(source, run, key, effects),
+                }
                 return;
             }
             Command::Settle {

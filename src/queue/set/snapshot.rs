@@ -12,6 +12,7 @@
 //! | From version 10 | | Read-ahead of consumers; per queue, the count of recalled messages |
 //! | From version 11 | | Epochs of pipes; per queue, partition flags, contention, deduplication gaps and pause state |
 //! | | | Per consumer, the number of unsent messages that were purged; per queue, fair queuing and its lanes |
+//! | | | Per queue, its lease pool; the numbers of recently forwarded messages |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
 //! Version 9 ([`GROUPS`]) was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
@@ -21,6 +22,7 @@ use std::sync::Arc;
 
 use super::LiveMap;
 use super::deduplication::DeduplicationWindow;
+use super::forwarded::ForwardedMessages;
 use super::lease::{InFlightRuns, Piece, Timer};
 use super::machine::{SetMachine, SnapshotError};
 use super::pages::Pages;
@@ -404,6 +406,7 @@ impl SetMachine {
         let pools = self.queues.values().filter(|queue| queue.pool.is_some());
         let pools: Vec<_> = pools.map(|queue| (queue.id, queue.pool.clone())).collect();
         pools.put(out);
+        self.forwarded.to_stored().put(out);
     }
 
     fn get_sixth(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -433,6 +436,7 @@ impl SetMachine {
             let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
             queue.pool = Stored::get(from)?;
         }
+        self.forwarded = ForwardedMessages::from_stored(Stored::get(from)?);
         Ok(())
     }
 

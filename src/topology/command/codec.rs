@@ -306,6 +306,9 @@ impl TopologyCommand {
             Self::Keys(_) | Self::UpdateQueue(_) | Self::SetAccount { .. } => ClusterLevel::FOURTH,
             Self::Members(MembersCommand::SetProfile { .. }) => ClusterLevel::SIXTH,
             Self::PauseQueue(_) | Self::Scheduling(_) => ClusterLevel::SIXTH,
+            Self::DeclareExchange(declare) if declare.name == crate::EVENT_EXCHANGE => {
+                ClusterLevel::SIXTH
+            }
             _ => ClusterLevel::FIRST,
         }
     }

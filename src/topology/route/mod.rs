@@ -15,7 +15,7 @@ use std::sync::Arc;
 use self::headers::HeaderBindings;
 use self::spread::{WeightedTargets, hash};
 use self::topic::Trie;
-use crate::{Exchange, ExchangeKind, Topology, history_queue, no_exchange};
+use crate::{Exchange, ExchangeKind, HopLimit, Topology, history_queue, no_exchange};
 use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
 use leveret_base::{BrokerError, HashMap, QueueId, SetId};
 
@@ -55,6 +55,8 @@ pub struct RouteResult {
     pub cacheable: bool,
     /// Number of targets that are history queues of an exchange. A message with no other targets is unroutable.
     pub histories: usize,
+    /// Whether the route leads to a federation link. It then applies only to messages with the same `x-received-from` header.
+    pub counts_hops: bool,
 }
 
 /// The destination of a binding, as stored in an index.
@@ -101,6 +103,7 @@ pub(crate) enum BindingIndex {
     ConsistentHash(WeightedTargets),
     Modulus(Targets),
     Random(Targets),
+    Federation(Targets, HopLimit),
 }
 
 impl BindingIndex {
@@ -116,6 +119,10 @@ impl BindingIndex {
             }
             ExchangeKind::ModulusHash => Self::Modulus(Targets::default()),
             ExchangeKind::Random | ExchangeKind::LocalRandom => Self::Random(Targets::default()),
+            ExchangeKind::FederationUpstream => Self::Federation(
+                Targets::default(),
+                HopLimit::from_arguments(&exchange.arguments),
+            ),
             // Unreachable: a delayed exchange routes as its underlying type.
             ExchangeKind::Delayed => Self::Direct(HashMap::default()),
         }
@@ -134,7 +141,7 @@ impl BindingIndex {
                 .entry(key.as_bytes().into())
                 .or_default()
                 .insert(target),
-            Self::Fanout(targets) => targets.insert(target),
+            Self::Fanout(targets) | Self::Federation(targets, _) => targets.insert(target),
             Self::Topic(trie) => trie.insert(key.as_bytes(), target),
             Self::Headers(bindings) => bindings.insert(target, key, arguments, identity),
             Self::ConsistentHash(weighted) => weighted.insert(target, key),
@@ -153,7 +160,7 @@ impl BindingIndex {
                     }
                 }
             }
-            Self::Fanout(targets) => targets.remove(target),
+            Self::Fanout(targets) | Self::Federation(targets, _) => targets.remove(target),
             Self::Topic(trie) => trie.remove(key.as_bytes(), target),
             Self::Headers(bindings) => bindings.remove(target, key, identity),
             Self::ConsistentHash(weighted) => weighted.remove(target, key),
@@ -209,6 +216,7 @@ impl Topology {
         let mut result = RouteResult {
             cacheable: true,
             histories: 0,
+            counts_hops: false,
         };
         if input.exchange.is_empty() {
             out.extend(input.keys.iter().filter_map(|key| vhost.queue_named(key)));
@@ -253,6 +261,12 @@ impl Topology {
                             walk.out.push(history);
                             result.histories += 1;
                         }
+                    }
+                }
+                BindingIndex::Federation(targets, limit) => {
+                    result.counts_hops = true;
+                    if limit.allows(input.properties) {
+                        walk.add_targets(targets);
                     }
                 }
                 BindingIndex::Topic(trie) => {

@@ -95,6 +95,11 @@ impl Cluster {
         self.flush_nodes(&self.records().0, set).await
     }
 
+    /// Waits until `set` has applied every publish that a node routed with an older topology. Returns false if a node does not respond.
+    pub async fn flush_publishers(&self, set: SetId) -> bool {
+        self.flush_all(set).await.is_ok()
+    }
+
     /// Runs [`Self::flush`] on every node that is reachable.
     pub(super) async fn flush_reachable(&self, set: SetId) -> Result<(), MoveError> {
         let (mut nodes, unreachable) = (self.records().0, self.neighbours.unreachable_ids());

@@ -8,6 +8,7 @@
 //! is locked for only a few rows at a time. The rules are in [`findings`], and tracking over time is in [`trends`].
 
 mod findings;
+mod links;
 mod placement;
 mod scheduling;
 mod trends;
@@ -206,6 +207,7 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     let watch = &api.doctor.placement;
     found.extend(watch.findings(cluster, nodes, layout, &facts.sets, threshold));
     found.extend(api.doctor.scheduling.findings(cluster, &reports));
+    found.extend(links::setting_findings(api));
     let node_findings = reports
         .values()
         .filter_map(|reports| reports["findings"].as_array());
@@ -260,7 +262,7 @@ pub async fn local_report(api: &Api, request: &Value) -> Value {
         leaders.insert(set, json!(leader.map(|leader| leader.0)));
     }
     let facts = collect_node_facts(api, threshold).await;
-    let findings = findings::node_findings(&facts);
+    let findings = [findings::node_findings(&facts), links::link_findings(api)].concat();
     json!({
         "release": env!("CARGO_PKG_VERSION"),
         "knows": supported_level.0,

@@ -213,6 +213,7 @@ fn duplicate_publish_reports_the_original_id() {
     let send = |set: &mut TestSet, id| {
         let first = Some(OriginalPublish { id, number: 7 });
         let key = DeduplicationKey {
+            forwarded: false,
             name: 1,
             number: 0,
             first,

@@ -60,6 +60,7 @@ fn publish_with_id(set: &mut TestSet, name: u128) -> Vec<Effect> {
     };
     let (number, first) = (0, None);
     let key = DeduplicationKey {
+        forwarded: false,
         name,
         number,
         first,

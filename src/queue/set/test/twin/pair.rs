@@ -192,7 +192,7 @@ fn extra() -> impl Strategy<Value = Command> {
         2 => ((1..4u64).prop_map(QueueId), 0..5u128, 0..part::NUMBERS, 0..30u32).prop_map(|(queue, name, number, size)| {
             let run = Enqueue {
                 queue, first: Position::new(0, 0), count: 1, size, ttl: None, priority: None, delay: None, group: 0, fair: false };
-            Command::EnqueueDeduplicated(Box::new((run, DeduplicationKey { name, number, first: None })))
+            Command::EnqueueDeduplicated(Box::new((run, DeduplicationKey { name, number, first: None, forwarded: name >= 3 })))
         }),
     ]
 }

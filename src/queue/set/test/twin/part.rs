@@ -21,6 +21,16 @@ impl ReferenceModel {
         key: DeduplicationKey,
     ) {
         let (now, sixth) = (self.now, self.sixth);
+        if key.forwarded {
+            let (stored, refused) = ((key.name, key.number, run.queue), self.seen.refused.len());
+            if !self.forwarded.contains(&stored) {
+                self.enqueue(source, run);
+            }
+            if sixth && self.seen.refused.len() == refused && self.queues.contains_key(&run.queue) {
+                self.forwarded.insert(stored);
+            }
+            return;
+        }
         if let Some(q) = self.queues.get_mut(&run.queue).filter(|q| !q.sealed)
             && let Some(window) = q.config.deduplication
         {

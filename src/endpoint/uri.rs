@@ -1,4 +1,4 @@
-//! Parses the URI of a shovel's source or destination: `amqp://user:password@host:port/vhost?heartbeat=…`.
+//! Parses the URI of a broker: `amqp://user:password@host:port/vhost?heartbeat=…`.
 //!
 //! As in RabbitMQ's Erlang client, a URI without a host refers to the local cluster. Files named in the query are not opened here.
 
@@ -14,8 +14,8 @@ const DEFAULT_PORTS: [u16; 2] = [5672, 5671];
 const DEFAULT_VHOST: &str = "/";
 
 /// A parsed AMQP URI.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ShovelUri {
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BrokerUri {
     /// The URI without credentials and query, which is safe to display.
     pub redacted: String,
     /// The host and port. `None` means the local cluster.
@@ -24,6 +24,10 @@ pub struct ShovelUri {
     pub login: Option<(String, String)>,
     /// Its vhost.
     pub vhost: String,
+    /// Whether the URI names the vhost, which is otherwise `/`.
+    pub names_vhost: bool,
+    /// The query parameters that have no effect.
+    pub ignored: Vec<String>,
     /// The TLS options of an `amqps` URI.
     pub tls: Option<TlsClientOptions>,
     /// Whether to use the SASL EXTERNAL mechanism.
@@ -49,7 +53,7 @@ fn number<T: std::str::FromStr>(key: &str, value: &str) -> Result<T, String> {
         .map_err(|_| format!("{key} is not a number in the allowed range: {value}"))
 }
 
-/// A text is not a shovel URI.
+/// A text is not an AMQP URI.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{redacted}\" not a valid URI: {reason}")]
 pub struct InvalidUri {
@@ -59,7 +63,18 @@ pub struct InvalidUri {
     pub reason: String,
 }
 
-impl ShovelUri {
+impl BrokerUri {
+    /// Returns the URI of a vhost in this cluster, for the broker's own use.
+    #[must_use]
+    pub fn local(vhost: &str) -> Self {
+        Self {
+            redacted: "amqp://".to_owned(),
+            vhost: vhost.to_owned(),
+            names_vhost: true,
+            ..Self::default()
+        }
+    }
+
     /// Parses a URI.
     ///
     /// # Errors
@@ -102,7 +117,7 @@ fn redact(text: &str) -> String {
     format!("{scheme}://{host}{path}")
 }
 
-fn read(text: &str, redacted: String) -> Result<ShovelUri, String> {
+fn read(text: &str, redacted: String) -> Result<BrokerUri, String> {
     let (scheme, rest) = split_scheme(text).ok_or("no scheme")?;
     let tls = match scheme {
         "amqp" => None,
@@ -129,17 +144,14 @@ fn read(text: &str, redacted: String) -> Result<ShovelUri, String> {
         path if path.contains('/') => return Err("more than one segment for the vhost".to_owned()),
         path => percent_decode(path)?,
     };
-    let mut uri = ShovelUri {
+    let mut uri = BrokerUri {
         redacted,
         host: host(host_port, DEFAULT_PORTS[usize::from(tls.is_some())])?,
         login,
         vhost,
+        names_vhost: !path.is_empty(),
         tls,
-        external: false,
-        heartbeat: None,
-        connection_timeout: None,
-        channel_max: None,
-        frame_max: None,
+        ..BrokerUri::default()
     };
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -171,7 +183,7 @@ fn host(host_port: &str, default: u16) -> Result<Option<(String, u16)>, String> 
     }
 }
 
-impl ShovelUri {
+impl BrokerUri {
     fn set(&mut self, key: &str, value: String) -> Result<(), String> {
         match key {
             "heartbeat" => self.heartbeat = Some(number(key, &value)?),
@@ -191,6 +203,7 @@ impl ShovelUri {
     fn set_tls(&mut self, key: &str, value: String) -> Result<(), String> {
         // RabbitMQ accepts and ignores TLS parameters on an `amqp` URI.
         let mut unused = TlsClientOptions::default();
+        let mut is_ignored = self.tls.is_none();
         let tls = self.tls.as_mut().unwrap_or(&mut unused);
         match key {
             "cacertfile" => tls.authorities = Some(PathBuf::from(value)),
@@ -206,8 +219,9 @@ impl ShovelUri {
                 _ => return Err(format!("unknown verify {value}")),
             },
             // Ignore `depth`, `fail_if_no_peer_cert`, and parameters that RabbitMQ does not know either.
-            _ => {}
+            _ => is_ignored = true,
         }
+        self.ignored.extend(is_ignored.then(|| key.to_owned()));
         Ok(())
     }
 }
@@ -218,7 +232,7 @@ mod test {
 
     #[test]
     fn parses_host_credentials_vhost_and_query() {
-        let uri = ShovelUri::parse(
+        let uri = BrokerUri::parse(
             "amqps://a%20b:p%40ss:w@[::1]:77/v%2Fh?heartbeat=5&verify=verify_peer&cacertfile=/a/b",
         );
         let uri = uri.unwrap();
@@ -240,7 +254,7 @@ mod test {
             ("amqp:///%2F", "/", None),
             ("amqp://u:p@/v", "v", Some(("u".to_owned(), "p".to_owned()))),
         ] {
-            let uri = ShovelUri::parse(text).unwrap();
+            let uri = BrokerUri::parse(text).unwrap();
             assert_eq!(
                 (uri.host, &*uri.vhost, uri.login),
                 (None, vhost, login),
@@ -251,13 +265,13 @@ mod test {
 
     #[test]
     fn port_and_vhost_have_defaults_and_unknown_parameters_are_ignored() {
-        let port = |text| ShovelUri::parse(text).unwrap().host.unwrap().1;
+        let port = |text| BrokerUri::parse(text).unwrap().host.unwrap().1;
         assert_eq!(port("amqp://h"), 5672);
         assert_eq!(port("amqps://h"), 5671);
         assert_eq!(port("amqp://h:1/"), 1);
-        assert_eq!(ShovelUri::parse("amqp://h").unwrap().vhost, "/");
+        assert_eq!(BrokerUri::parse("amqp://h").unwrap().vhost, "/");
         assert_eq!(
-            ShovelUri::parse("amqp://h?dummy=x&depth=3&verify=verify_none")
+            BrokerUri::parse("amqp://h?dummy=x&depth=3&verify=verify_none")
                 .unwrap()
                 .tls,
             None
@@ -285,7 +299,7 @@ mod test {
             "amqp://u:p@secret/secret@h/v",
             "amqps://h?password=secret@secret&frame_max=x",
         ] {
-            let error = ShovelUri::parse(text).unwrap_err().to_string();
+            let error = BrokerUri::parse(text).unwrap_err().to_string();
             assert!(error.contains("not a valid URI"), "{error}");
             assert!(!error.contains("secret"), "{error}");
         }

@@ -1,0 +1,136 @@
+//! The documents of `/api/leveret/migration`, which `leveret migrate` uses.
+
+use serde::{Deserialize, Serialize};
+
+/// The options of a migration.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct MigrationRequest {
+    /// The URL of the source's management API, with the credentials of an administrator.
+    pub from: String,
+    /// The source's AMQP URI. The default has the host and credentials of `from`.
+    pub amqp: Option<String>,
+    /// The CA certificates that verify the source, on every node. The default is the host's.
+    pub cacertfile: Option<String>,
+    /// A regular expression for the queues whose order must be kept. Queues with a single active consumer always are.
+    pub ordered: Option<String>,
+    /// Whether to copy the messages of streams.
+    pub streams: bool,
+    /// The seconds without messages or clients after which the migration, or its abort, ends.
+    pub quiet_period: u64,
+    /// Whether only to check the source.
+    pub dry_run: bool,
+}
+
+impl Default for MigrationRequest {
+    fn default() -> Self {
+        Self {
+            from: String::new(),
+            amqp: None,
+            cacertfile: None,
+            ordered: None,
+            streams: false,
+            quiet_period: 60,
+            dry_run: false,
+        }
+    }
+}
+
+/// The result of checking a source.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MigrationCheck {
+    /// A description of the source and its contents.
+    pub summary: String,
+    /// The problems that prevent a migration.
+    pub errors: Vec<String>,
+    /// What will differ, or needs the operator's attention.
+    pub warnings: Vec<String>,
+}
+
+/// The phase of a migration.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MigrationPhase {
+    /// Messages move from the source to this cluster.
+    #[default]
+    Running,
+    /// Messages move back to the source.
+    Aborting,
+    /// The source is empty and has no clients.
+    Finished,
+    /// This cluster has returned all messages and has no clients.
+    Aborted,
+}
+
+impl MigrationPhase {
+    /// Returns whether nothing moves any more.
+    #[must_use]
+    pub fn has_ended(self) -> bool {
+        matches!(self, Self::Finished | Self::Aborted)
+    }
+}
+
+/// The progress of a migration, and at its end the report.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MigrationStatus {
+    /// The start time in ms since the Unix epoch, which identifies the migration.
+    pub started_at: u64,
+    /// The source's URL, without credentials.
+    pub source: String,
+    /// Its phase.
+    pub phase: MigrationPhase,
+    /// Whether it was interrupted in this cluster. The counts of moved messages then lack the last seconds before that.
+    pub resumed: bool,
+    /// The time at which it will end unless a message or client appears, in ms since the Unix epoch.
+    pub ends_at: Option<u64>,
+    /// The reason why the source cannot be read at the moment.
+    pub error: Option<String>,
+    /// The definitions that could not be copied.
+    pub problems: Vec<String>,
+    /// The clients that have not moved yet.
+    pub clients: Vec<String>,
+    /// The messages that wait in the source's delayed-message exchanges.
+    pub delayed: u64,
+    /// Every queue of the source.
+    pub queues: Vec<MigratedQueue>,
+}
+
+/// The counts of a queue on one side.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SideCounts {
+    /// Messages that wait for a consumer.
+    pub ready: u64,
+    /// Messages that are delivered and not acknowledged.
+    pub unacknowledged: u64,
+    /// Consumers, without the migration's own.
+    pub consumers: u64,
+}
+
+/// One queue of a migration.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MigratedQueue {
+    /// Its vhost.
+    pub vhost: String,
+    /// Its name.
+    pub name: String,
+    /// What is happening to it, in words.
+    pub state: String,
+    /// Its counts at the source.
+    pub source: SideCounts,
+    /// Its counts in this cluster.
+    pub here: SideCounts,
+    /// The messages that were moved to this cluster.
+    pub moved: u64,
+    /// The messages that an abort has moved back.
+    pub returned: u64,
+    /// How many of both had been delivered before, so that they may be duplicates.
+    pub redelivered: u64,
+    /// For a stream: a message's offset here minus its offset at the source.
+    pub offset_difference: Option<i64>,
+    /// For a stream: the source's offset from which copying continues.
+    pub next_offset: Option<i64>,
+}

@@ -1,0 +1,111 @@
+//! Commands that list and restart federation links.
+
+use serde_json::{Value, json};
+
+use super::call::Invocation;
+use super::client::api_path;
+use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::spec::{BOTH, CTL, CommandSpec, spec};
+
+pub static COMMANDS: &[CommandSpec] = &[
+    spec(
+        BOTH,
+        "federation_status",
+        "",
+        "only-down",
+        "Lists the federation links of the cluster and their status",
+        federation_status,
+    ),
+    spec(
+        CTL,
+        "restart_federation_link",
+        "link_id",
+        "",
+        "Restarts a federation link",
+        restart_link,
+    ),
+];
+
+const COLUMNS: [&str; 16] = [
+    "queue",
+    "exchange",
+    "upstream_queue",
+    "upstream_exchange",
+    "type",
+    "vhost",
+    "upstream",
+    "id",
+    "status",
+    "local_connection",
+    "uri",
+    "last_changed",
+    "error",
+    "node",
+    "lag",
+    "warning",
+];
+
+fn federation_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let (which, path) = match call.is_set("only-down") {
+        true => (
+            "federation links which are down",
+            "/api/federation-links/state/down",
+        ),
+        false => ("federation links", "/api/federation-links"),
+    };
+    call.banner(format!("Listing {which} on node {}...", call.node()));
+    let row = |link: &Value| {
+        let field = |column| {
+            Some(
+                &link[if column == "last_changed" {
+                    "timestamp"
+                } else {
+                    column
+                }],
+            )
+            .filter(|value| !value.is_null())
+        };
+        Value::Object(
+            COLUMNS
+                .into_iter()
+                .map(|column| {
+                    (
+                        column.to_owned(),
+                        field(column).cloned().unwrap_or(json!("")),
+                    )
+                })
+                .collect(),
+        )
+    };
+    let rows: Vec<Value> = call.list(path)?.iter().map(row).collect();
+    Ok(CommandOutput::Rows(Rows::of(&COLUMNS, &rows)))
+}
+
+fn restart_link(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let id = call.arg("link_id");
+    call.banner(format!(
+        "Restarting federation link {id} on node {}",
+        call.node()
+    ));
+    let link = call
+        .list("/api/federation-links")?
+        .into_iter()
+        .find(|link| link["id"] == id);
+    let link = link.ok_or_else(|| {
+        CommandFailure::error(exit::UNAVAILABLE, "Link with the given ID was not found")
+    })?;
+    let text = |key: &str| link[key].as_str().unwrap_or_default();
+    call.change(
+        "DELETE",
+        &api_path(&[
+            "federation-links",
+            "vhost",
+            text("vhost"),
+            id,
+            text("node"),
+            "restart",
+        ]),
+        None,
+    )?;
+    Ok(CommandOutput::Nothing)
+}

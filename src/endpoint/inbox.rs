@@ -1,0 +1,152 @@
+//! What an endpoint has received from its broker, and its user has not taken yet.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use leveret_base::ConsumerId;
+use leveret_client::ChannelAnswer;
+use leveret_core::Publication;
+
+use super::error::EndpointError;
+use super::{Delivery, PublishOutcome};
+
+/// Above this many bytes of deliveries, further ones wait at the broker.
+const BUFFERED_BYTES_MAX: usize = 1 << 20;
+/// The limit while a request is in progress, because its answer may be behind deliveries.
+const BUFFERED_BYTES_MAX_WITH_REQUEST: usize = 64 << 20;
+
+/// The publishes whose outcomes have not been taken yet. Outcomes arrive in any order, and are taken in publish order.
+#[derive(Debug, Default)]
+pub(super) struct Confirms {
+    /// The number of outcomes that were taken. Publishes are numbered from 1.
+    taken: u64,
+    outcomes: VecDeque<Option<PublishOutcome>>,
+}
+
+impl Confirms {
+    /// Adds a publish and returns its number.
+    pub fn add(&mut self) -> u64 {
+        self.outcomes.push_back(None);
+        self.taken + self.unconfirmed()
+    }
+
+    pub fn unconfirmed(&self) -> u64 {
+        self.outcomes.len() as u64
+    }
+
+    /// Returns the number of the oldest publish whose outcome has not been taken.
+    pub fn first(&self) -> u64 {
+        self.taken + 1
+    }
+
+    /// Records a publish's outcome, unless it already has one.
+    pub fn record(&mut self, number: u64, outcome: PublishOutcome) {
+        let index = number.checked_sub(self.first());
+        if let Some(slot) = index.and_then(|index| self.outcomes.get_mut(index as usize)) {
+            slot.get_or_insert(outcome);
+        }
+    }
+
+    /// Returns whether [`Self::take`] would return anything.
+    pub fn has_outcome(&self) -> bool {
+        self.outcomes.front().is_some_and(Option::is_some)
+    }
+
+    /// Removes and returns the outcomes that precede the first unconfirmed publish.
+    pub fn take(&mut self) -> Vec<PublishOutcome> {
+        let known: Vec<_> = self.outcomes.iter().map_while(|outcome| *outcome).collect();
+        self.outcomes.drain(..known.len());
+        self.taken += known.len() as u64;
+        known
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Inbox {
+    /// The error that ended the connection or its channel.
+    pub failure: Option<EndpointError>,
+    /// The number of requests without an answer.
+    pub requests: usize,
+    /// Whether the user is blocked until they have all been answered. Only the prefetch then limits the deliveries.
+    pub is_calling: bool,
+    pub answers: VecDeque<Result<ChannelAnswer, EndpointError>>,
+    /// The active consumers and their tags. There are two while one replaces the other.
+    pub consumers: Vec<(ConsumerId, String)>,
+    /// `None` without publisher confirms.
+    pub confirms: Option<Confirms>,
+    /// Whether the broker blocks publishes.
+    pub blocked: Arc<AtomicBool>,
+    deliveries: VecDeque<Delivery>,
+    buffered_bytes: usize,
+}
+
+fn size(message: &Publication) -> usize {
+    message.properties.len() + message.body.len()
+}
+
+impl Inbox {
+    pub fn fail(&mut self, error: impl Into<EndpointError>) {
+        self.failure.get_or_insert(error.into());
+    }
+
+    pub fn has_room(&self) -> bool {
+        let limit = if self.requests > 0 {
+            BUFFERED_BYTES_MAX_WITH_REQUEST
+        } else {
+            BUFFERED_BYTES_MAX
+        };
+        self.is_calling || self.buffered_bytes < limit
+    }
+
+    pub fn has_consumer(&self, consumer: ConsumerId) -> bool {
+        self.consumers.iter().any(|(id, _)| *id == consumer)
+    }
+
+    pub fn add_answer(&mut self, answer: Result<ChannelAnswer, EndpointError>) {
+        self.requests = self.requests.saturating_sub(1);
+        self.answers.push_back(answer);
+    }
+
+    pub fn add_delivery(&mut self, delivery: Delivery) {
+        self.buffered_bytes += size(&delivery.message);
+        self.deliveries.push_back(delivery);
+    }
+
+    pub fn take_delivery(&mut self) -> Option<Delivery> {
+        let delivery = self.deliveries.pop_front()?;
+        self.buffered_bytes -= size(&delivery.message);
+        Some(delivery)
+    }
+
+    pub fn buffered(&self) -> usize {
+        self.deliveries.len()
+    }
+
+    pub fn record_outcome(&mut self, number: u64, outcome: PublishOutcome) {
+        if let Some(confirms) = &mut self.confirms {
+            confirms.record(number, outcome);
+        }
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn outcomes_are_taken_in_publish_order() {
+        use PublishOutcome::{Confirmed, Refused};
+        let mut confirms = Confirms::default();
+        assert_eq!([(); 3].map(|()| confirms.add()), [1, 2, 3]);
+        confirms.record(2, Refused);
+        confirms.record(2, Confirmed);
+        assert_eq!(confirms.take(), []);
+        confirms.record(1, Confirmed);
+        assert_eq!(confirms.take(), [Confirmed, Refused]);
+        confirms.record(2, Refused);
+        assert_eq!(confirms.add(), 4);
+        confirms.record(3, Confirmed);
+        assert_eq!(confirms.take(), [Confirmed]);
+    }
+}

@@ -1,0 +1,519 @@
+//! A source or destination of a shovel, a federation link or a migration: one connection, to this cluster or to another broker.
+//!
+//! - `local`, `local_channel`: a connection to this cluster, through the core's client API.
+//! - `remote`: an AMQP 0-9-1 client. It uses the broker's own codec, so that properties and routing keys pass through byte for byte.
+//! - `relay`: moves messages from one endpoint to another.
+//!
+//! An endpoint has no task of its own. It makes progress, sends heartbeats and answers the management API only while one of its methods is
+//! awaited. Its user therefore waits for one endpoint inside [`Endpoint::serve_during`] of the other.
+
+mod error;
+mod inbox;
+mod local;
+mod local_channel;
+mod relay;
+mod remote;
+mod uri;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use leveret_amqp::FieldTable;
+use leveret_amqp::oversized::{OMITTED_HEADERS, fits_frame};
+use leveret_base::ConsumerId;
+use leveret_client::{
+    ChannelAnswer, ChannelRequest, ConsumeRequest, LinkOptions, QueueDeclaration,
+};
+use leveret_core::{Broker, Publication};
+
+pub use error::EndpointError;
+pub use relay::{AckMode, Relay, RelayEvent};
+pub use uri::{BrokerUri, InvalidUri};
+
+use inbox::{Confirms, Inbox};
+use local::LocalEndpoint;
+use remote::RemoteEndpoint;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time in which another broker must answer a request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const UNEXPECTED_ANSWER: EndpointError =
+    EndpointError::Other("the broker sent an unexpected answer");
+
+/// A message from the source.
+#[derive(Debug)]
+pub struct Delivery {
+    /// Its number on the channel, which increases with each delivery.
+    pub tag: u64,
+    /// Whether the source has delivered it before.
+    pub redelivered: bool,
+    /// The message.
+    pub message: Publication,
+}
+
+/// A message for the destination.
+#[derive(Debug)]
+pub struct Outgoing {
+    /// The message.
+    pub message: Publication,
+    /// Whether it is returned if no queue takes it.
+    pub mandatory: bool,
+    /// Options that only a local endpoint applies.
+    pub link: Option<Box<LinkOptions>>,
+}
+
+/// A settlement of deliveries, which are identified by their tags.
+#[derive(Clone, Copy, Debug)]
+pub enum Settle {
+    /// Acknowledges one delivery.
+    Ack(u64),
+    /// Acknowledges all unsettled deliveries up to and including this one.
+    AckThrough(u64),
+    /// Requeues a delivery, without counting it as failed.
+    Requeue(u64),
+    /// Requeues all unsettled deliveries.
+    RequeueAll,
+}
+
+/// The destination's answer to a publish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PublishOutcome {
+    /// The destination has stored or dropped it.
+    Confirmed,
+    /// The message was mandatory, and no queue took it.
+    Returned,
+    /// The destination sent a nack.
+    Refused,
+}
+
+/// The result of a queue declaration.
+#[derive(Clone, Debug, Default)]
+pub struct DeclaredQueue {
+    /// Its name.
+    pub name: String,
+    /// The number of ready messages.
+    pub ready: u64,
+    /// The number of consumers.
+    pub consumers: u64,
+}
+
+impl DeclaredQueue {
+    /// Reads the answer to a declaration. Returns `None` for any other answer.
+    #[must_use]
+    pub fn from_answer(answer: ChannelAnswer) -> Option<Self> {
+        match answer {
+            ChannelAnswer::QueueDeclared {
+                queue,
+                messages,
+                consumers,
+            } => Some(Self {
+                name: queue,
+                ready: messages.into(),
+                consumers: consumers.into(),
+            }),
+            _ => None,
+        }
+    }
+}
+
+/// Returns whether a destination is blocking publishes. Any task may call it.
+pub type BlockedProbe = Box<dyn Fn() -> bool + Send>;
+
+enum Transport {
+    Local(Box<LocalEndpoint>),
+    Remote(Box<RemoteEndpoint>),
+}
+
+/// An open source or destination. Dropping it closes the connection in the background, which requeues its unsettled deliveries.
+pub struct Endpoint {
+    transport: Transport,
+    /// The consumer that was started last, until [`Self::cancel`].
+    consumer: Option<ConsumerId>,
+}
+
+impl Endpoint {
+    /// Connects to a broker. `end` is its role in error texts, and `name` the client-provided connection name.
+    ///
+    /// # Errors
+    /// [`EndpointError::Unreachable`].
+    pub async fn connect(
+        node: &Arc<Broker>,
+        end: &'static str,
+        uri: &BrokerUri,
+        name: &str,
+    ) -> Result<Self, EndpointError> {
+        let connecting = async {
+            let transport = match &uri.host {
+                None => Transport::Local(Box::new(LocalEndpoint::open(node, uri, name).await?)),
+                Some(address) => Transport::Remote(Box::new(
+                    RemoteEndpoint::open(&node.supervisor, uri, address, name).await?,
+                )),
+            };
+            let mut endpoint = Self {
+                transport,
+                consumer: None,
+            };
+            endpoint.call(ChannelRequest::Open).await?;
+            Ok(endpoint)
+        };
+        let limit = uri.connection_timeout.map(Duration::from_millis);
+        let limit = limit.unwrap_or(CONNECT_TIMEOUT).min(CONNECT_TIMEOUT);
+        let connected = tokio::time::timeout(limit, connecting).await;
+        let connected = connected.unwrap_or(Err(EndpointError::Other("connection timed out")));
+        connected.map_err(|cause| EndpointError::Unreachable {
+            end,
+            address: uri.redacted.clone(),
+            cause: Box::new(cause),
+        })
+    }
+
+    fn inbox(&mut self) -> &mut Inbox {
+        match &mut self.transport {
+            Transport::Local(local) => local.inbox(),
+            Transport::Remote(remote) => &mut remote.inbox,
+        }
+    }
+
+    /// Does all that can be done without waiting.
+    fn step(&mut self) {
+        match &mut self.transport {
+            Transport::Local(local) => local.step(),
+            Transport::Remote(remote) => remote.step(),
+        }
+    }
+
+    /// Waits until [`Self::step`] may have something to do. This is cancel-safe.
+    async fn ready(&mut self) {
+        match &mut self.transport {
+            Transport::Local(local) => local.ready().await,
+            Transport::Remote(remote) => remote.ready().await,
+        }
+    }
+
+    fn check(&mut self) -> Result<(), EndpointError> {
+        self.inbox().failure.clone().map_or(Ok(()), Err)
+    }
+
+    /// Runs the connection until `poll` returns a value or the connection fails. This is cancel-safe.
+    async fn run_until<T>(
+        &mut self,
+        mut poll: impl FnMut(&mut Self) -> Option<T>,
+    ) -> Result<T, EndpointError> {
+        loop {
+            self.step();
+            if let Some(value) = poll(self) {
+                return Ok(value);
+            }
+            self.check()?;
+            self.ready().await;
+        }
+    }
+
+    /// Keeps the connection running, and returns only if it fails. This is cancel-safe.
+    pub async fn serve(&mut self) -> EndpointError {
+        let Err(error) = self.run_until(|_| None::<Infallible>).await;
+        error
+    }
+
+    /// Keeps the connection running until `work` is done.
+    ///
+    /// # Errors
+    /// Those of `work`, or the failure of this connection.
+    pub async fn serve_during<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, EndpointError>>,
+    ) -> Result<T, EndpointError> {
+        tokio::select! {
+            biased;
+            result = work => result,
+            error = self.serve() => Err(error),
+        }
+    }
+
+    /// Returns the name of the broker's cluster.
+    pub fn cluster_name(&mut self) -> String {
+        match &mut self.transport {
+            Transport::Local(local) => local.cluster_name(),
+            Transport::Remote(remote) => remote.cluster_name().to_owned(),
+        }
+    }
+
+    /// Returns whether the broker announces a capability. This cluster has all that matter.
+    #[must_use]
+    pub fn has_capability(&self, name: &str) -> bool {
+        match &self.transport {
+            Transport::Local(_) => true,
+            Transport::Remote(remote) => remote.has_capability(name),
+        }
+    }
+
+    /// Changes how later requests reach another broker: on the consumer's channel rather than a second one, and bindings with no-wait.
+    pub fn set_request_options(&mut self, single_channel: bool, bind_no_wait: bool) {
+        if let Transport::Remote(remote) = &mut self.transport {
+            (remote.single_channel, remote.bind_no_wait) = (single_channel, bind_no_wait);
+        }
+    }
+
+    /// Returns whether a message can be forwarded to `to` with all of its headers. AMQP 0-9-1 limits them to one frame.
+    #[must_use]
+    pub fn can_forward(&self, to: &Self, message: &Publication) -> bool {
+        // The allowance for the headers that a shovel adds.
+        const ADDED_BYTES: u32 = 1024;
+        let properties = &message.properties;
+        let incomplete = matches!(self.transport, Transport::Remote(_))
+            && properties.header(OMITTED_HEADERS.as_bytes()).is_some();
+        let fits = match &to.transport {
+            Transport::Local(_) => true,
+            Transport::Remote(remote) => fits_frame(
+                &properties.0,
+                remote.frame_max().saturating_sub(ADDED_BYTES),
+            ),
+        };
+        fits && !incomplete
+    }
+
+    /// Starts a request that declares, binds or deletes, after the earlier ones. Its answer becomes a [`RelayEvent`].
+    pub fn send(&mut self, request: ChannelRequest) {
+        self.inbox().requests += 1;
+        match &mut self.transport {
+            Transport::Local(local) => local.send(request),
+            Transport::Remote(remote) => remote.send(request),
+        }
+    }
+
+    /// Waits for the answers to all requests, and takes the last.
+    async fn last_answer(&mut self) -> Result<ChannelAnswer, EndpointError> {
+        let is_remote = matches!(self.transport, Transport::Remote(_));
+        self.inbox().is_calling = true;
+        let answer = tokio::select! {
+            answer = self.run_until(|this| (this.inbox().requests == 0).then(|| this.inbox().answers.pop_back())) => answer,
+            () = tokio::time::sleep(REQUEST_TIMEOUT), if is_remote => Err(EndpointError::Other("the broker did not answer a request in time")),
+        };
+        self.inbox().is_calling = false;
+        answer?.unwrap_or(Err(UNEXPECTED_ANSWER))
+    }
+
+    /// Sends a request and waits for its answer.
+    ///
+    /// # Errors
+    /// The broker refused it, or the connection failed. The endpoint stays usable after a channel error.
+    pub async fn call(&mut self, request: ChannelRequest) -> Result<ChannelAnswer, EndpointError> {
+        self.send(request);
+        self.last_answer().await
+    }
+
+    /// Sends requests together, and waits for their answers. No earlier request may be in progress.
+    ///
+    /// # Errors
+    /// The first error, as for [`Self::call`].
+    pub async fn call_all(
+        &mut self,
+        requests: impl IntoIterator<Item = ChannelRequest>,
+    ) -> Result<(), EndpointError> {
+        requests.into_iter().for_each(|request| self.send(request));
+        if self.inbox().requests == 0 && self.inbox().answers.is_empty() {
+            return Ok(());
+        }
+        let last = self.last_answer().await;
+        let earlier = std::mem::take(&mut self.inbox().answers);
+        earlier
+            .into_iter()
+            .chain([last])
+            .try_for_each(|answer| answer.map(drop))
+    }
+
+    /// Declares a queue.
+    ///
+    /// # Errors
+    /// As for [`Self::call`].
+    pub async fn declare_queue(
+        &mut self,
+        declaration: QueueDeclaration,
+    ) -> Result<DeclaredQueue, EndpointError> {
+        DeclaredQueue::from_answer(self.call(ChannelRequest::DeclareQueue(declaration)).await?)
+            .ok_or(UNEXPECTED_ANSWER)
+    }
+
+    /// Returns the counts of an existing queue. Deliveries that the broker sent earlier have then arrived.
+    ///
+    /// # Errors
+    /// As for [`Self::call`].
+    pub async fn inspect_queue(&mut self, queue: &str) -> Result<DeclaredQueue, EndpointError> {
+        if let Transport::Remote(remote) = &mut self.transport {
+            remote.follows_deliveries = self.consumer.is_some();
+        }
+        self.declare_queue(passive_declaration(queue)).await
+    }
+
+    /// Starts a consumer, and then cancels the previous one. In the other order, an auto-delete queue would be deleted. The previous
+    /// consumer's deliveries stay valid and in order. The broker chooses the tag if it is empty.
+    ///
+    /// # Errors
+    /// The broker refused the consumer, or the connection failed.
+    pub async fn consume(
+        &mut self,
+        queue: &str,
+        tag: &str,
+        prefetch: u16,
+        arguments: &FieldTable,
+    ) -> Result<(), EndpointError> {
+        let request = ChannelRequest::Consume(ConsumeRequest {
+            queue: queue.to_owned(),
+            tag: tag.to_owned(),
+            no_ack: false,
+            exclusive: false,
+            arguments: arguments.clone(),
+            prefetch,
+            channel_limited: false,
+            credit: None,
+        });
+        let ChannelAnswer::Consuming { consumer, .. } = self.call(request).await? else {
+            return Err(UNEXPECTED_ANSWER);
+        };
+        self.cancel().await?;
+        self.consumer = Some(consumer);
+        Ok(())
+    }
+
+    /// Returns whether a consumer was started and not cancelled by [`Self::cancel`].
+    #[must_use]
+    pub fn is_consuming(&self) -> bool {
+        self.consumer.is_some()
+    }
+
+    /// Cancels the consumer.
+    ///
+    /// # Errors
+    /// The connection failed.
+    pub async fn cancel(&mut self) -> Result<(), EndpointError> {
+        if let Some(consumer) = self
+            .consumer
+            .take()
+            .filter(|consumer| self.inbox().has_consumer(*consumer))
+        {
+            // The consumer accepts deliveries until the answer, because requeueing them would change their order.
+            self.call(ChannelRequest::Cancel { consumer }).await?;
+            self.inbox().consumers.retain(|(id, _)| *id != consumer);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the broker has cancelled the consumer.
+    fn was_cancelled(&mut self) -> bool {
+        self.consumer
+            .is_some_and(|consumer| !self.inbox().has_consumer(consumer))
+    }
+
+    /// Waits for the next delivery. This is cancel-safe.
+    ///
+    /// # Errors
+    /// The broker cancelled the consumer, or the connection failed.
+    pub async fn next_delivery(&mut self) -> Result<Delivery, EndpointError> {
+        let next = self.run_until(|this| {
+            this.check().ok()?;
+            let delivery = this.try_next_delivery();
+            (delivery.is_some() || this.was_cancelled()).then_some(delivery)
+        });
+        next.await?.ok_or(EndpointError::ConsumerCancelled)
+    }
+
+    /// Returns the next delivery if it has already arrived.
+    pub fn try_next_delivery(&mut self) -> Option<Delivery> {
+        self.inbox().take_delivery()
+    }
+
+    /// Records a settlement. It is sent when the endpoint next runs.
+    pub fn settle(&mut self, settle: Settle) {
+        match &mut self.transport {
+            Transport::Local(local) => local.settle(settle),
+            Transport::Remote(remote) => remote.settle(settle),
+        }
+    }
+
+    /// Prepares the endpoint for [`Self::publish`], with or without publisher confirms.
+    pub fn start_publishing(&mut self, confirms: bool) -> BlockedProbe {
+        if let (Transport::Remote(remote), true) = (&mut self.transport, confirms) {
+            remote.select_confirms();
+        }
+        self.inbox().confirms = confirms.then(Confirms::default);
+        let blocked = Arc::clone(&self.inbox().blocked);
+        Box::new(move || blocked.load(Ordering::Relaxed))
+    }
+
+    /// Publishes messages in order. Some may remain [unsent](Self::has_unsent).
+    pub fn publish(&mut self, messages: impl IntoIterator<Item = Outgoing>) {
+        match &mut self.transport {
+            Transport::Local(local) => local.publish(messages),
+            Transport::Remote(remote) => messages
+                .into_iter()
+                .for_each(|message| remote.publish(message)),
+        }
+        self.step();
+    }
+
+    /// Returns whether published messages are waiting for an alarm or back-pressure to end. The caller must not add more meanwhile.
+    #[must_use]
+    pub fn has_unsent(&self) -> bool {
+        match &self.transport {
+            Transport::Local(local) => local.has_unsent(),
+            Transport::Remote(remote) => remote.has_unsent(),
+        }
+    }
+
+    fn take_outcomes(&mut self) -> Vec<PublishOutcome> {
+        self.inbox()
+            .confirms
+            .as_mut()
+            .map(Confirms::take)
+            .unwrap_or_default()
+    }
+
+    /// Waits for the outcomes of the oldest unconfirmed publishes, and returns them in publish order. With `until_sent`, it also returns
+    /// once no message is unsent. This is cancel-safe.
+    ///
+    /// # Errors
+    /// The connection failed.
+    pub async fn next_outcomes(
+        &mut self,
+        until_sent: bool,
+    ) -> Result<Vec<PublishOutcome>, EndpointError> {
+        let next = self.run_until(|this| {
+            let outcomes = this.take_outcomes();
+            let sent = until_sent && !this.has_unsent() && this.check().is_ok();
+            (sent || !outcomes.is_empty()).then_some(outcomes)
+        });
+        next.await
+    }
+
+    /// Closes the connection. When this returns, the broker has received all earlier settlements and publishes.
+    ///
+    /// # Errors
+    /// The connection failed.
+    pub async fn close(mut self) -> Result<(), EndpointError> {
+        self.call(ChannelRequest::Close).await.map(drop)
+    }
+}
+
+/// Returns the declaration of a queue without options or arguments.
+#[must_use]
+pub fn declaration(queue: &str) -> QueueDeclaration {
+    QueueDeclaration {
+        queue: queue.to_owned(),
+        passive: false,
+        durable: false,
+        exclusive: false,
+        auto_delete: false,
+        arguments: FieldTable::default(),
+    }
+}
+
+/// Returns the declaration that only checks whether a queue exists.
+#[must_use]
+pub fn passive_declaration(queue: &str) -> QueueDeclaration {
+    QueueDeclaration {
+        passive: true,
+        ..declaration(queue)
+    }
+}

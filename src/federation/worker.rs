@@ -1,0 +1,224 @@
+//! Runs one link: connects, restarts after a failure or a change of its settings, and cleans up when it is removed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::seq::SliceRandom;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use leveret_base::{Clock, WallClock};
+use leveret_core::{Broker, BrokerEvent};
+use leveret_endpoint::{BrokerUri, Endpoint, EndpointError, Relay};
+
+use super::exchange_link::{self, ExchangeLink};
+use super::link::{LinkDefinition, LinkKind};
+use super::queue_link::QueueLink;
+use super::status::{LinkState, LinkStatus};
+
+pub(crate) const DEFAULT_PREFETCH: u16 = 1000;
+/// The interval at which a link asks the upstream for its backlog.
+pub(crate) const LAG_INTERVAL: Duration = Duration::from_secs(1);
+/// The time that a link which stops waits for the messages in flight.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(200);
+/// A removed link waits this long before it deletes its upstream queue, because a policy may be deleted only to be set again.
+const REMOVAL_DELAY: Duration = Duration::from_secs(5);
+
+/// What the registry wants from a link. Sending any order ends the current connection.
+#[derive(Clone)]
+pub(crate) enum Order {
+    Run(Arc<LinkDefinition>),
+    /// Another node runs the link from now on.
+    HandOver,
+    Remove,
+}
+
+pub(crate) struct LinkWorker {
+    pub node: Arc<Broker>,
+    pub definition: Arc<LinkDefinition>,
+    pub status: Arc<LinkStatus>,
+}
+
+enum OpenLink {
+    Exchange(Box<ExchangeLink>),
+    Queue(Box<QueueLink>),
+}
+
+impl LinkWorker {
+    pub async fn run(mut self, mut orders: watch::Receiver<Order>) {
+        loop {
+            let order = orders.borrow_and_update().clone();
+            match order {
+                _ if self.node.supervisor.is_stopping() => return,
+                Order::Run(definition) => self.definition = definition,
+                Order::HandOver => {
+                    return tracing::info!(link = %self.definition.key, "federation link moves to another node");
+                }
+                Order::Remove => return self.remove().await,
+            }
+            self.set_state(LinkState::Starting);
+            self.run_until_order(&mut orders).await;
+        }
+    }
+
+    async fn run_until_order(&self, orders: &mut watch::Receiver<Order>) {
+        let mut stop = std::pin::pin!(async {
+            tokio::select! {
+                Ok(()) = orders.changed() => {}
+                () = self.node.supervisor.stopping() => {}
+            }
+        });
+        let upstream = &self.definition.upstream;
+        let delay = upstream.reconnect_delay.max(RECONNECT_DELAY_MIN);
+        let mut untried = Vec::new();
+        loop {
+            if untried.is_empty() {
+                untried.extend(upstream.uris.iter().enumerate());
+                untried.shuffle(&mut rand::rng());
+            }
+            let Some((index, uri)) = untried.pop() else {
+                return;
+            };
+            self.status.progress().uri = index;
+            let opened = tokio::select! {
+                opened = self.open(uri) => opened,
+                () = &mut stop => return,
+            };
+            let started = Instant::now();
+            let error = match opened {
+                Err(error) => error,
+                Ok((mut relay, mut link)) => tokio::select! {
+                    error = self.forward(&mut relay, &mut link) => error,
+                    // A link that cannot finish in time leaves its messages at the upstream.
+                    () = &mut stop => return drop(timeout(STOP_TIMEOUT, relay.finish()).await),
+                },
+            };
+            self.set_state(LinkState::Error(error.to_string()));
+            // The upstream's other nodes are tried at once, and so is any node after a connection that worked.
+            if untried.is_empty() && started.elapsed() < LAG_INTERVAL {
+                tokio::select! {
+                    () = sleep(delay) => {}
+                    () = &mut stop => return,
+                }
+            }
+        }
+    }
+
+    pub async fn connect(&self, uri: &BrokerUri) -> Result<Endpoint, EndpointError> {
+        Endpoint::connect(
+            &self.node,
+            "upstream",
+            uri,
+            &self.definition.connection_name(),
+        )
+        .await
+    }
+
+    async fn open(&self, uri: &BrokerUri) -> Result<(Relay, OpenLink), EndpointError> {
+        let definition = &self.definition;
+        let mut from = self.connect(uri).await?;
+        self.status.progress().warning = None;
+        let link = match definition.key.kind {
+            LinkKind::Exchange => {
+                OpenLink::Exchange(Box::new(ExchangeLink::open(self, uri, &mut from).await?))
+            }
+            LinkKind::Queue => {
+                OpenLink::Queue(Box::new(QueueLink::open(self, uri, &mut from).await?))
+            }
+        };
+        let local = BrokerUri::local(&definition.key.vhost);
+        let to = from
+            .serve_during(Endpoint::connect(
+                &self.node,
+                "downstream",
+                &local,
+                &definition.connection_name(),
+            ))
+            .await?;
+        self.set_state(LinkState::Running);
+        Ok((Relay::new(from, to, definition.upstream.ack_mode), link))
+    }
+
+    async fn forward(&self, relay: &mut Relay, link: &mut OpenLink) -> EndpointError {
+        let Err(error) = match link {
+            OpenLink::Exchange(link) => link.run(self, relay).await,
+            OpenLink::Queue(link) => link.run(self, relay).await,
+        };
+        error
+    }
+
+    /// Records the upstream's count of ready messages.
+    pub fn record_lag(&self, relay: &mut Relay, ready: u64) {
+        let mut progress = self.status.progress();
+        (progress.lag, progress.obstacle) = (Some(ready + relay.pending()), relay.obstacle());
+    }
+
+    fn event(&self, key: &'static str) -> BrokerEvent {
+        let (link, view) = (&self.definition.key, self.status.view(&self.definition));
+        let event = BrokerEvent::new(key)
+            .text("vhost", &link.vhost)
+            .text("type", link.kind.name())
+            .text("upstream", &link.upstream);
+        let event = event.text(link.kind.name(), &link.name).text(
+            &format!("upstream_{}", link.kind.name()),
+            &link.upstream_name,
+        );
+        let event = event
+            .text("id", &link.id())
+            .text("uri", view.uri())
+            .text("status", view.progress.state.name());
+        match &view.progress.state {
+            LinkState::Error(error) => event.text("error", error),
+            _ => event,
+        }
+    }
+
+    fn set_state(&self, state: LinkState) {
+        let before = {
+            let mut progress = self.status.progress();
+            if progress.state.name() != state.name() {
+                (progress.since, progress.lag, progress.obstacle) = (WallClock.now(), None, None);
+            }
+            std::mem::replace(&mut progress.state, state.clone())
+        };
+        let link = &self.definition.key;
+        match (&before, &state) {
+            (LinkState::Error(_), LinkState::Error(error)) => {
+                return tracing::debug!(%link, error, "federation link failed again");
+            }
+            (_, LinkState::Error(error)) => {
+                tracing::warn!(%link, error, "federation link failed; it keeps trying to connect")
+            }
+            (_, LinkState::Running) => {
+                tracing::info!(%link, uri = self.status.view(&self.definition).uri(), "federation link is running")
+            }
+            (_, LinkState::Starting) => {}
+        }
+        self.node.emit(|| self.event("federation.link.status"));
+    }
+
+    async fn remove(&self) {
+        let (link, upstream) = (&self.definition.key, &self.definition.upstream);
+        tracing::info!(%link, "federation link was removed");
+        self.node.emit(|| self.event("federation.link.removed"));
+        if link.kind == LinkKind::Queue || !upstream.cleans_up {
+            return;
+        }
+        let clean_up = async {
+            sleep(REMOVAL_DELAY).await;
+            for uri in &upstream.uris {
+                match exchange_link::delete_upstream_queue(self, uri).await {
+                    Ok(()) => return,
+                    Err(error) => {
+                        tracing::warn!(%link, %error, "could not delete the upstream queue of a removed federation link")
+                    }
+                }
+            }
+        };
+        tokio::select! {
+            () = clean_up => {}
+            () = self.node.supervisor.stopping() => {}
+        }
+    }
+}

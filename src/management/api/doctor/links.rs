@@ -1,0 +1,45 @@
+//! Findings about federation links, the migration, and settings that have no effect.
+
+use super::super::{Api, no_effect};
+use super::FINDINGS_PER_KIND_MAX;
+use super::findings::{Finding, FindingKind, Severity};
+use leveret_federation::LinkState;
+
+/// Returns the findings about the links on this node.
+pub fn link_findings(api: &Api) -> Vec<Finding> {
+    let findings = api.federation.all().into_iter().filter_map(|view| {
+        let what = match &view.progress.state {
+            LinkState::Error(error) => format!("it is not running and moves no messages: {error}"),
+            _ => view.warning()?.to_owned(),
+        };
+        let finding = Finding::new(Severity::Warning, FindingKind::Federation, format!("link of {}", view.definition.key), what);
+        Some(finding.next("Check the upstream's URI, credentials and queues. To see all links: rabbitmqctl federation_status"))
+    });
+    findings.take(FINDINGS_PER_KIND_MAX).collect()
+}
+
+/// Returns the findings that follow from the topology.
+pub fn setting_findings(api: &Api) -> Vec<Finding> {
+    let warnings = api
+        .node
+        .topology()
+        .read(no_effect::all_warnings)
+        .into_iter()
+        .take(FINDINGS_PER_KIND_MAX);
+    let finding = |what| {
+        Finding::new(Severity::Warning, FindingKind::Setting, "definitions", what)
+            .next("Correct the setting, or remove it")
+    };
+    let mut findings: Vec<_> = warnings.map(finding).collect();
+    if let Some(status) =
+        leveret_migration::status(&api.node).filter(|status| !status.phase.has_ended())
+    {
+        let about = format!("migration from {}", status.source);
+        let finding = |error| {
+            Finding::new(Severity::Warning, FindingKind::Federation, about, error)
+                .next("To see its state: leveret migrate --status")
+        };
+        findings.extend(status.error.map(finding));
+    }
+    findings
+}

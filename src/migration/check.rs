@@ -1,0 +1,369 @@
+//! The dry run: finds what prevents a migration, and what will differ afterwards. It changes nothing on either side.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use leveret_api_types::migration::{MigrationCheck, MigrationRequest};
+use leveret_api_types::rabbitmq::BUILT_IN_PLUGINS;
+use leveret_core::Broker;
+use leveret_endpoint::{BrokerUri, Endpoint};
+
+use super::MigrationHost;
+use super::definitions::{self, SECTIONS, describe_row, is_paused};
+use super::source::{CONNECTION_NAME, Source, SourceQueue, describe_client, rows, text};
+
+/// The number of objects that one warning names.
+const NAMES_MAX: usize = 10;
+
+/// Adds one line for all objects to which a finding applies.
+fn report(lines: &mut Vec<String>, finding: &str, names: impl IntoIterator<Item = String>) {
+    let names: Vec<String> = names
+        .into_iter()
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect();
+    let more = Some(names.len().saturating_sub(NAMES_MAX))
+        .filter(|more| *more > 0)
+        .map(|more| format!(" and {more} more"));
+    if !names.is_empty() {
+        lines.push(format!(
+            "{finding}: {}{}",
+            names[..names.len().min(NAMES_MAX)].join(", "),
+            more.unwrap_or_default()
+        ));
+    }
+}
+
+pub(crate) async fn check(
+    node: &Arc<Broker>,
+    host: &dyn MigrationHost,
+    source: &Source,
+    request: &MigrationRequest,
+) -> Result<MigrationCheck, String> {
+    let (overview, queues) = (source.get("overview").await?, source.queues().await?);
+    let (document, clients) = (
+        definitions::read(source, &queues).await?,
+        source.clients().await?,
+    );
+    let moved = || {
+        queues.iter().filter(|queue| {
+            queue.skip_reason().is_none() && (request.streams || !queue.is_stream())
+        })
+    };
+    let sum = |key| moved().map(|queue| queue.number(key)).sum::<u64>();
+    let (version, bytes) = (text(&overview, "rabbitmq_version"), sum("message_bytes"));
+    let (name, messages, count) = (
+        text(&overview, "cluster_name"),
+        sum("messages_ready") + sum("messages_unacknowledged"),
+        moved().count(),
+    );
+    let summary = format!(
+        "RabbitMQ {version}, cluster '{name}': {count} queues, {messages} messages ({} MiB), {} clients",
+        bytes >> 20,
+        clients.len()
+    );
+    let mut check = MigrationCheck {
+        summary,
+        ..MigrationCheck::default()
+    };
+    let own_id = node
+        .topology()
+        .read(|topology| format!("rabbitmq-cluster-id-{:016x}", topology.cluster()));
+    if rows(&document["global_parameters"])
+        .iter()
+        .any(|row| row["value"] == own_id)
+    {
+        check.errors.push("The source is this cluster".to_owned());
+    }
+    let mut numbers = version
+        .split('.')
+        .map(|number| number.parse::<u32>().unwrap_or(0));
+    let release = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+    if release < (3, 10) {
+        check
+            .warnings
+            .push("Migration from a RabbitMQ older than 3.10 has not been tested".to_owned());
+    }
+    if bytes > host.disk_room() {
+        check.errors.push(format!(
+            "The messages need {} MiB, and this node's disk has room for {} MiB",
+            bytes >> 20,
+            host.disk_room() >> 20
+        ));
+    }
+    let size_max = node.access.load().max_message_size;
+    if size_max
+        < if release < (4, 0) {
+            128 << 20
+        } else {
+            16 << 20
+        }
+    {
+        check.warnings.push(format!(
+            "The source accepts larger messages by default than max_message_size here ({size_max} bytes). Stored messages of any size \
+             are moved, but publishers of larger ones will be refused"
+        ));
+    }
+    check_access(
+        node,
+        source,
+        moved().map(|queue| queue.key().0).collect(),
+        &mut check,
+    )
+    .await;
+    check_definitions(node, host, &document, &mut check.warnings);
+    check_queues(&queues, request, &mut check.warnings);
+    let largest = moved().filter(|queue| {
+        queue.number("message_bytes")
+            > size_max.saturating_mul(queue.counts().ready + queue.counts().unacknowledged)
+    });
+    report(
+        &mut check.warnings,
+        "These queues hold messages above max_message_size; raise it for their publishers",
+        largest.map(SourceQueue::title),
+    );
+    check_clients(source, &document, &clients, &mut check.warnings).await?;
+    Ok(check)
+}
+
+async fn check_access(
+    node: &Arc<Broker>,
+    source: &Source,
+    vhosts: BTreeSet<String>,
+    check: &mut MigrationCheck,
+) {
+    let uri = match source.amqp_uri().await {
+        Ok(uri) => uri,
+        Err(error) => return check.errors.push(error),
+    };
+    for vhost in vhosts {
+        if let Err(error) = Endpoint::connect(
+            node,
+            "source",
+            &BrokerUri {
+                vhost: vhost.clone(),
+                ..uri.clone()
+            },
+            CONNECTION_NAME,
+        )
+        .await
+        {
+            return check.errors.push(format!("Cannot connect to vhost '{vhost}'; give the user all permissions there, or check --amqp: {error}"));
+        }
+    }
+}
+
+fn check_definitions(
+    node: &Broker,
+    host: &dyn MigrationHost,
+    document: &Value,
+    warnings: &mut Vec<String>,
+) {
+    let named = |section: &'static str, applies: &dyn Fn(&Value) -> bool| -> Vec<String> {
+        rows(&document[section])
+            .iter()
+            .filter(|row| applies(row))
+            .map(|row| describe_row(section, row))
+            .collect()
+    };
+    let mut no_effect = Vec::new();
+    for (section, row) in SECTIONS.into_iter().flat_map(|section| {
+        rows(&document[section])
+            .iter()
+            .map(move |row| (section, row))
+    }) {
+        match host.validate(section, row) {
+            Ok(settings) => no_effect.extend(
+                settings
+                    .into_iter()
+                    .map(|setting| format!("{setting} of {}", describe_row(section, row))),
+            ),
+            Err(error) => warnings.push(format!(
+                "The {} cannot be copied: {error}",
+                describe_row(section, row)
+            )),
+        }
+    }
+    report(warnings, "These settings have no effect here", no_effect);
+    let topology = node.topology();
+    let users = named("users", &|row| {
+        topology.read(|topology| topology.user(text(row, "name")).is_some())
+    });
+    report(
+        warnings,
+        "These users exist here, and get the source's password and tags",
+        users,
+    );
+    let queues = named("queues", &|row| {
+        topology.read(|topology| {
+            topology
+                .queue(text(row, "vhost"), text(row, "name"))
+                .is_some()
+        })
+    });
+    report(
+        warnings,
+        "These queues exist here, and keep their type and arguments",
+        queues,
+    );
+    let paused = named("parameters", &|row| is_paused("parameters", row));
+    report(
+        warnings,
+        "These start here only when the migration has finished; delete them at the source then",
+        paused,
+    );
+    let upstreams = named("parameters", &|row| {
+        row["component"] == "federation-upstream"
+    });
+    report(
+        warnings,
+        "The cluster name is not copied. Set it before the end, so that these find their upstream queues again",
+        upstreams,
+    );
+    let delayed = named("exchanges", &|row| row["type"] == "x-delayed-message");
+    report(
+        warnings,
+        "Delayed messages move only when they are due, so the migration lasts for the longest delay in",
+        delayed,
+    );
+    let hashed = named("exchanges", &|row| text(row, "type").ends_with("-hash"));
+    report(
+        warnings,
+        "Keys are hashed to other queues here. To keep each key's order, drain the queues before moving publishers of",
+        hashed,
+    );
+}
+
+fn check_queues(queues: &[SourceQueue], request: &MigrationRequest, warnings: &mut Vec<String>) {
+    let skipped = queues
+        .iter()
+        .filter_map(|queue| Some(format!("{} ({})", queue.title(), queue.skip_reason()?)));
+    report(
+        warnings,
+        "These queues and their messages stay at the source; their clients declare them again here",
+        skipped,
+    );
+    let streams = match request.streams {
+        true => {
+            "Messages get new offsets and times here, and the report shows the difference, in the streams"
+        }
+        false => "Without --streams, these streams are created empty",
+    };
+    let findings: [(&str, &dyn Fn(&SourceQueue) -> bool); 7] = [
+        (streams, &SourceQueue::is_stream),
+        (
+            "Messages expire at the source, unless a consumer here wants them, in",
+            &SourceQueue::is_delay_queue,
+        ),
+        ("The TTL of a moved message starts again in", &|queue| {
+            queue.has("message-ttl") && !queue.is_delay_queue()
+        }),
+        (
+            "Delivery counts start again in the quorum queues",
+            &|queue| queue.0["type"] == "quorum",
+        ),
+        (
+            "Messages move only after the last consumer has left the source, in",
+            &|queue| queue.has("single-active-consumer"),
+        ),
+        (
+            "Messages move only while there is room below the length limit, in",
+            &|queue| queue.has("max-length") || queue.has("max-length-bytes"),
+        ),
+        (
+            "These queues do not expire here until the migration has ended",
+            &|queue| queue.has("expires"),
+        ),
+    ];
+    for (finding, applies) in findings {
+        report(
+            warnings,
+            finding,
+            queues
+                .iter()
+                .filter(|queue| queue.skip_reason().is_none() && applies(queue))
+                .map(SourceQueue::title),
+        );
+    }
+}
+
+async fn check_clients(
+    source: &Source,
+    document: &Value,
+    clients: &[Value],
+    warnings: &mut Vec<String>,
+) -> Result<(), String> {
+    let nodes = source.get("nodes?columns=enabled_plugins").await?;
+    let plugins = rows(&nodes)
+        .iter()
+        .flat_map(|node| rows(&node["enabled_plugins"]))
+        .filter_map(Value::as_str);
+    let missing = plugins.filter(|name| !BUILT_IN_PLUGINS.iter().any(|(known, _)| known == name));
+    let (logins, missing): (Vec<_>, Vec<_>) = missing
+        .map(str::to_owned)
+        .partition(|name| name.contains("auth_backend"));
+    report(warnings, "Leveret does not have these plugins", missing);
+    report(
+        warnings,
+        "Only the source's own users are copied, and Leveret does not have these login backends",
+        logins,
+    );
+    let other_protocol =
+        |row: &&Value| !["", "AMQP 0-9-1", "AMQP 0-9"].contains(&text(row, "protocol"));
+    let unsupported = clients
+        .iter()
+        .filter(other_protocol)
+        .map(|row| format!("{} over {}", describe_client(row), text(row, "protocol")));
+    report(
+        warnings,
+        "These clients use a protocol that Leveret does not support",
+        unsupported,
+    );
+    let is_known = |client: &&Value| {
+        rows(&document["users"])
+            .iter()
+            .any(|user| user["name"] == client["user"])
+    };
+    report(
+        warnings,
+        "These clients have no user in the source's definitions",
+        clients
+            .iter()
+            .filter(|row| !is_known(row))
+            .map(describe_client),
+    );
+    let consumers = source.get("consumers").await.unwrap_or_default();
+    let exclusive = rows(&consumers)
+        .iter()
+        .filter(|row| row["exclusive"] == true);
+    let exclusive = exclusive.map(|row| {
+        format!(
+            "'{}' in vhost '{}'",
+            text(&row["queue"], "name"),
+            text(&row["queue"], "vhost")
+        )
+    });
+    report(
+        warnings,
+        "Messages move only after the exclusive consumer has left the source, in",
+        exclusive,
+    );
+    let owners = source.get("queues?columns=owner_pid_details").await?;
+    let owns_queue = |client: &&Value| {
+        rows(&owners)
+            .iter()
+            .any(|queue| queue["owner_pid_details"]["name"] == client["name"])
+    };
+    report(
+        warnings,
+        "These clients have exclusive queues; move them together with their publishers",
+        clients.iter().filter(owns_queue).map(describe_client),
+    );
+    warnings.push(
+        "Direct reply-to does not cross the bridge: move requesters and their responders together"
+            .to_owned(),
+    );
+    Ok(())
+}

@@ -1,0 +1,149 @@
+//! Keeps the order of a queue whose publishers move before its backlog has.
+//!
+//! While the source may have older messages, new publishes are stored in a holding queue. Afterwards a bridge moves them to their queue.
+//! Publishers wait only for the last of them. The holding queue and its bridge stay until the end, so a late publish is never lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use leveret_amqp::value::{long_string, table};
+use leveret_core::{Broker, DirectClient};
+use leveret_topology::{MIGRATION_HOLDS, PublishHold, QueueRecord, SettingsCommand};
+
+use super::bridge::{self, BridgeHandle, BridgePlan, BridgeProgress, Direction};
+use super::record::change_setting;
+
+/// Publishers are made to wait only when the holding queue is shorter than this, and for at most [`RELEASE_TIMEOUT`].
+const RELEASE_BELOW: u64 = 2000;
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+const RELEASE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+pub(crate) fn holding_queue(queue: &QueueRecord) -> String {
+    format!("leveret.migration.hold.{}", queue.id.0)
+}
+
+/// The hold on one queue.
+#[derive(Default)]
+pub(crate) struct Hold {
+    bridge: Option<BridgeHandle>,
+}
+
+async fn set_hold(
+    node: &Arc<Broker>,
+    queue: &QueueRecord,
+    blocks: Option<bool>,
+) -> Result<(), String> {
+    let hold = blocks.map(|blocks| PublishHold {
+        holding_queue: holding_queue(queue),
+        blocks,
+    });
+    if node
+        .topology()
+        .read(|topology| topology.publish_hold(&queue.vhost, &queue.name))
+        == hold
+    {
+        return Ok(());
+    }
+    let (component, vhost, name) = (
+        MIGRATION_HOLDS.to_owned(),
+        queue.vhost.to_string(),
+        queue.name.clone(),
+    );
+    let command = match hold {
+        Some(hold) => SettingsCommand::PutParameter {
+            component,
+            vhost,
+            name,
+            value: hold.to_parameter(),
+        },
+        None => SettingsCommand::DeleteParameter {
+            component,
+            vhost,
+            name,
+        },
+    };
+    change_setting(node, command).await
+}
+
+impl Hold {
+    /// Returns whether publishes go straight to the queue.
+    pub fn is_released(&self, node: &Broker, queue: &QueueRecord) -> bool {
+        self.bridge.is_some()
+            && node
+                .topology()
+                .read(|topology| topology.publish_hold(&queue.vhost, &queue.name).is_none())
+    }
+
+    pub async fn begin(&mut self, node: &Arc<Broker>, queue: &QueueRecord) -> Result<(), String> {
+        self.bridge = None;
+        let (client, name) = (
+            DirectClient::operator(node, &queue.vhost),
+            holding_queue(queue),
+        );
+        if client.queue(&name).is_none() {
+            // A held message whose own TTL ends is dead-lettered as it would be in its queue.
+            let target = queue.dead_letter.iter();
+            let target = target.flat_map(|to| {
+                [
+                    ("x-dead-letter-exchange", Some(&to.exchange)),
+                    ("x-dead-letter-routing-key", to.routing_key.as_ref()),
+                ]
+            });
+            let arguments = target
+                .filter_map(|(key, value)| Some((key, long_string(value?))))
+                .chain([("x-queue-type", long_string("classic"))]);
+            client
+                .import_queue(name, true, false, table(arguments))
+                .await
+                .map_err(|error| error.text)?;
+        }
+        set_hold(node, queue, Some(false)).await
+    }
+
+    /// Takes the next step towards the release. Returns the number of messages that are still held.
+    pub async fn release(
+        &mut self,
+        node: &Arc<Broker>,
+        queue: &QueueRecord,
+    ) -> Result<u64, String> {
+        let client = DirectClient::operator(node, &queue.vhost);
+        let Some((_, holding)) = client.queue(&holding_queue(queue)) else {
+            return set_hold(node, queue, None).await.map(|()| 0);
+        };
+        self.bridge.get_or_insert_with(|| {
+            let plan = BridgePlan {
+                queue: (queue.vhost.to_string(), queue.name.clone()),
+                direction: Direction::Held(holding.name.clone()),
+                prefetch: 1000,
+                waits_for_consumers: false,
+                has_dead_letter_exchange: false,
+                stream: None,
+            };
+            bridge::start(node, plan, BridgeProgress::default())
+        });
+        let count = async || {
+            client
+                .counts(&holding)
+                .await
+                .map(|[ready, unsettled, _]| ready + unsettled)
+                .map_err(|error| error.text)
+        };
+        let held = count().await?;
+        if held >= RELEASE_BELOW || self.is_released(node, queue) {
+            return Ok(held);
+        }
+        set_hold(node, queue, Some(true)).await?;
+        let drained = timeout(RELEASE_TIMEOUT, async {
+            let is_flushed = node.flush_publishers(&holding).await;
+            while is_flushed && count().await != Ok(0) {
+                sleep(RELEASE_CHECK_INTERVAL).await;
+            }
+            is_flushed
+        });
+        let is_drained = drained.await == Ok(true);
+        set_hold(node, queue, (!is_drained).then_some(false)).await?;
+        Ok(if is_drained { 0 } else { held.max(1) })
+    }
+}

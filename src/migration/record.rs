@@ -1,0 +1,123 @@
+//! A migration's state in the topology: two global parameters with JSON texts. The API writes the request, and the job writes the status.
+
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use leveret_amqp::value::{as_text, long_string};
+use leveret_api_types::migration::{MigrationPhase, MigrationRequest, MigrationStatus};
+use leveret_core::{Broker, DirectClient};
+use leveret_topology::{MIGRATION, SettingsCommand, TopologyCommand};
+
+const STATUS: &str = "leveret-migration-status";
+const NO_KEY: &str = "this node cannot use the cluster's key, which protects the source's password; give all nodes the same secret";
+
+/// What the operator has asked for.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct JobRecord {
+    pub started_at: u64,
+    /// The source's URL, without credentials.
+    pub source: String,
+    pub is_aborted: bool,
+    /// The request, encrypted with the cluster's key.
+    sealed_request: String,
+}
+
+fn read<T: DeserializeOwned>(node: &Broker, name: &str) -> Option<T> {
+    let text = node
+        .topology()
+        .read(|topology| topology.global(name).and_then(as_text).map(str::to_owned))?;
+    serde_json::from_str(&text).ok()
+}
+
+async fn store(node: &Arc<Broker>, name: &str, value: &impl Serialize) -> Result<(), String> {
+    let value = long_string(&serde_json::to_string(value).map_err(|error| error.to_string())?);
+    change_setting(
+        node,
+        SettingsCommand::PutGlobal {
+            name: name.to_owned(),
+            value,
+        },
+    )
+    .await
+}
+
+pub(crate) async fn change_setting(
+    node: &Arc<Broker>,
+    command: SettingsCommand,
+) -> Result<(), String> {
+    let changed = DirectClient::operator(node, "")
+        .change_topology(TopologyCommand::Settings(command))
+        .await;
+    changed.map(drop).map_err(|error| error.text)
+}
+
+impl JobRecord {
+    pub fn new(
+        node: &Broker,
+        request: &MigrationRequest,
+        source: String,
+        started_at: u64,
+    ) -> Result<Self, String> {
+        let request = serde_json::to_string(request).map_err(|error| error.to_string())?;
+        let sealed_request = STANDARD.encode(node.seal_secret(MIGRATION, &request).ok_or(NO_KEY)?);
+        Ok(Self {
+            started_at,
+            source,
+            is_aborted: false,
+            sealed_request,
+        })
+    }
+
+    pub fn read(node: &Broker) -> Option<Self> {
+        read(node, MIGRATION)
+    }
+
+    pub async fn store(&self, node: &Arc<Broker>) -> Result<(), String> {
+        store(node, MIGRATION, self).await
+    }
+
+    pub fn request(&self, node: &Broker) -> Result<MigrationRequest, String> {
+        let request = STANDARD
+            .decode(&self.sealed_request)
+            .ok()
+            .and_then(|sealed| node.open_secret(MIGRATION, &sealed));
+        serde_json::from_str(&request.ok_or(NO_KEY)?).map_err(|error| error.to_string())
+    }
+}
+
+/// Returns the progress of the cluster's latest migration, which is at most a few seconds old.
+#[must_use]
+pub fn status(node: &Broker) -> Option<MigrationStatus> {
+    let JobRecord {
+        started_at,
+        source,
+        is_aborted,
+        ..
+    } = JobRecord::read(node)?;
+    let stored =
+        read::<MigrationStatus>(node, STATUS).filter(|status| status.started_at == started_at);
+    let mut status = stored.unwrap_or(MigrationStatus {
+        started_at,
+        source,
+        ..MigrationStatus::default()
+    });
+    if !status.phase.has_ended() {
+        status.phase = if is_aborted {
+            MigrationPhase::Aborting
+        } else {
+            MigrationPhase::Running
+        };
+    }
+    Some(status)
+}
+
+pub(crate) async fn store_status(
+    node: &Arc<Broker>,
+    status: &MigrationStatus,
+) -> Result<(), String> {
+    store(node, STATUS, status).await
+}

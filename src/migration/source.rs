@@ -1,0 +1,254 @@
+//! Reads the source's management API. Its statistics are up to five seconds old.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use leveret_api_types::migration::{MigrationRequest, SideCounts};
+use leveret_base::text::percent_encode;
+use leveret_core::Broker;
+use leveret_endpoint::BrokerUri;
+use leveret_net::http_client::HttpClient;
+use leveret_net::tls::{TlsClientOptions, build_client, build_verifying_client};
+use leveret_topology::Pattern;
+
+/// The client-provided name of the migration's connections starts with this.
+pub(crate) const CONNECTION_NAME: &str = "Leveret migration";
+const TIMEOUT: Duration = Duration::from_secs(20);
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
+const QUEUE_COLUMNS: &str = "vhost,name,type,exclusive,auto_delete,arguments,effective_policy_definition,messages_ready,\
+                             messages_unacknowledged,message_bytes,consumers";
+
+/// Returns a string field of a row, or an empty string.
+pub(crate) fn text<'a>(row: &'a Value, key: &str) -> &'a str {
+    row[key].as_str().unwrap_or_default()
+}
+
+/// Returns the rows of a list, or none for any other value.
+pub(crate) fn rows(list: &Value) -> &[Value] {
+    list.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+/// A queue's vhost and name.
+pub(crate) type QueueKey = (String, String);
+
+/// A row of the source's list of queues.
+pub(crate) struct SourceQueue(pub Value);
+
+impl SourceQueue {
+    pub fn key(&self) -> QueueKey {
+        (
+            text(&self.0, "vhost").to_owned(),
+            text(&self.0, "name").to_owned(),
+        )
+    }
+
+    pub fn title(&self) -> String {
+        format!(
+            "'{}' in vhost '{}'",
+            text(&self.0, "name"),
+            text(&self.0, "vhost")
+        )
+    }
+
+    pub fn number(&self, key: &str) -> u64 {
+        self.0[key].as_u64().unwrap_or(0)
+    }
+
+    pub fn counts(&self) -> SideCounts {
+        SideCounts {
+            ready: self.number("messages_ready"),
+            unacknowledged: self.number("messages_unacknowledged"),
+            consumers: self.number("consumers"),
+        }
+    }
+
+    /// Returns whether an argument or a policy sets `key`.
+    pub fn has(&self, key: &str) -> bool {
+        [
+            &self.0["arguments"][format!("x-{key}")],
+            &self.0["effective_policy_definition"][key],
+        ]
+        .iter()
+        .any(|value| !value.is_null() && **value != false)
+    }
+
+    pub fn is_stream(&self) -> bool {
+        self.0["type"] == "stream"
+    }
+
+    /// Returns whether messages may be meant to wait in it until they expire.
+    pub fn is_delay_queue(&self) -> bool {
+        self.has("message-ttl") && self.has("dead-letter-exchange")
+    }
+
+    /// Returns why neither the queue nor its messages are migrated.
+    pub fn skip_reason(&self) -> Option<&'static str> {
+        let reasons = [
+            (self.0["exclusive"] == true, "exclusive"),
+            (self.0["auto_delete"] == true, "auto-delete"),
+            (
+                text(&self.0, "name").starts_with("amq."),
+                "named by the broker",
+            ),
+            (
+                self.has("internal-purpose"),
+                "it belongs to a federation link",
+            ),
+        ];
+        reasons
+            .into_iter()
+            .find_map(|(applies, reason)| applies.then_some(reason))
+    }
+}
+
+/// The broker that is being migrated.
+pub(crate) struct Source {
+    /// Its URL, without credentials.
+    pub address: String,
+    /// The queues whose order the operator wants kept.
+    pub ordered: Option<Pattern>,
+    url: String,
+    /// The user, password and host of the URL, as they were written.
+    login: String,
+    host: String,
+    request: MigrationRequest,
+    client: HttpClient,
+}
+
+impl Source {
+    pub fn new(node: &Broker, request: &MigrationRequest) -> Result<Self, String> {
+        let expected = "the source must be a URL such as http://USER:PASSWORD@HOST:15672, with `/`, `?`, `#` and `@` percent-encoded in the password";
+        let (scheme, rest) = request
+            .from
+            .split_once("://")
+            .filter(|(scheme, _)| ["http", "https"].contains(scheme))
+            .ok_or(expected)?;
+        let (login, rest) = rest
+            .rsplit_once('@')
+            .filter(|(login, _)| !login.contains(['/', '?', '#']))
+            .ok_or(expected)?;
+        let rest = rest
+            .split('#')
+            .next()
+            .unwrap_or_default()
+            .trim_end_matches('/')
+            .trim_end_matches("/api");
+        let authority = rest.split('/').next().unwrap_or_default();
+        let host = authority
+            .rsplit_once(':')
+            .filter(|(_, port)| !port.contains(']'))
+            .map_or(authority, |(host, _)| host);
+        if let Some(pattern) = &request.ordered {
+            Pattern::check(pattern)
+                .map_err(|error| format!("--ordered is not a regular expression: {error}"))?;
+        }
+        let options = TlsClientOptions {
+            authorities: request.cacertfile.as_ref().map(Into::into),
+            ..TlsClientOptions::default()
+        };
+        let tls = if scheme == "https" {
+            build_verifying_client(&options)
+        } else {
+            build_client(&options)
+        };
+        Ok(Self {
+            address: format!("{scheme}://{rest}"),
+            ordered: request.ordered.clone().map(Pattern::new),
+            url: format!("{scheme}://{login}@{rest}"),
+            login: login.to_owned(),
+            host: host.to_owned(),
+            request: request.clone(),
+            client: HttpClient::with_tls(
+                &node.supervisor,
+                TIMEOUT,
+                Arc::new(tls.map_err(|error| error.to_string())?),
+            ),
+        })
+    }
+
+    pub async fn get(&self, path: &str) -> Result<Value, String> {
+        let (address, name) = (&self.address, path.split('?').next().unwrap_or_default());
+        let response = self
+            .client
+            .get(&format!("{}/api/{path}", self.url), RESPONSE_BYTES_MAX)
+            .await;
+        match response.map_err(|error| format!("cannot reach {address}: {error}"))? {
+            (200, body) => serde_json::from_slice(&body).map_err(|_| {
+                format!("{address} is not a RabbitMQ management API: it sent no JSON")
+            }),
+            (401 | 403, _) => Err(format!(
+                "{address} refused the login for /api/{name}: check the password, and that the user is an administrator"
+            )),
+            (status, _) => Err(format!(
+                "{address} responded to /api/{name} with status {status}"
+            )),
+        }
+    }
+
+    pub async fn queues(&self) -> Result<Vec<SourceQueue>, String> {
+        let list = self.get(&format!("queues?columns={QUEUE_COLUMNS}")).await?;
+        Ok(rows(&list).iter().cloned().map(SourceQueue).collect())
+    }
+
+    /// Returns the connections other than the migration's and the source's own.
+    pub async fn clients(&self) -> Result<Vec<Value>, String> {
+        let list = self
+            .get("connections?columns=name,user,vhost,protocol,type,client_properties")
+            .await?;
+        let is_client = |row: &&Value| {
+            row["type"] != "direct"
+                && !text(&row["client_properties"], "connection_name").starts_with(CONNECTION_NAME)
+        };
+        Ok(rows(&list).iter().filter(is_client).cloned().collect())
+    }
+
+    /// Returns the number of messages in delayed-message exchanges.
+    pub async fn delayed_messages(&self) -> Result<u64, String> {
+        let list = self.get("exchanges?columns=messages_delayed").await?;
+        Ok(rows(&list)
+            .iter()
+            .filter_map(|row| row["messages_delayed"].as_u64())
+            .sum())
+    }
+
+    /// Returns the source's AMQP address. The default port is the one that the source reports.
+    pub async fn amqp_uri(&self) -> Result<BrokerUri, String> {
+        let uri = match &self.request.amqp {
+            Some(uri) => uri.clone(),
+            None => {
+                let overview = self.get("overview").await?;
+                let port = |protocol| {
+                    rows(&overview["listeners"])
+                        .iter()
+                        .find(|one| one["protocol"] == protocol)?["port"]
+                        .as_u64()
+                };
+                let (login, host) = (&self.login, &self.host);
+                match (port("amqp/ssl").zip(self.request.cacertfile.as_ref()), port("amqp")) {
+                    (Some((port, file)), _) => format!("amqps://{login}@{host}:{port}?verify=verify_peer&cacertfile={}", percent_encode(file)),
+                    (None, Some(port)) if self.address.starts_with("http:") => format!("amqp://{login}@{host}:{port}"),
+                    _ => return Err("give the source's AMQP address with --amqp, or its CA certificates with --cacertfile".to_owned()),
+                }
+            }
+        };
+        let uri = BrokerUri::parse(&uri).map_err(|error| error.to_string())?;
+        uri.host
+            .is_some()
+            .then_some(uri)
+            .ok_or_else(|| "--amqp must name a host".to_owned())
+    }
+}
+
+/// Describes a row of the list of connections.
+pub(crate) fn describe_client(row: &Value) -> String {
+    let name =
+        Some(text(&row["client_properties"], "connection_name")).filter(|name| !name.is_empty());
+    format!(
+        "{} (user '{}'{})",
+        text(row, "name"),
+        text(row, "user"),
+        name.map(|name| format!(", '{name}'")).unwrap_or_default()
+    )
+}

@@ -1,0 +1,173 @@
+//! Recognises messages that a federation link forwards for the second time, because its connection or its node failed (feature level 6).
+//!
+//! A link numbers each message by its position in the source queue. A source may deliver these numbers in any order, so the broker set
+//! remembers the numbers themselves rather than the highest one. It remembers each number together with the queue that stored it.
+//!
+//! Invariant: a number counts as a duplicate only for a queue that has stored it. Exceeding a limit can cause a duplicate, never a loss.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::command::{DeduplicationKey, Enqueue, Source};
+use super::effect::{Effect, Effects};
+use super::machine::SetMachine;
+use leveret_base::{ClusterLevel, Millis, QueueId};
+
+/// The most numbers that are remembered for one source.
+const NUMBERS_PER_SOURCE_MAX: usize = 1 << 16;
+/// The most numbers of all sources together, at about 50 bytes each. Many sources share them equally.
+const NUMBERS_MAX: usize = 1 << 19;
+const SOURCES_MAX: usize = 4096;
+/// A source that has been idle for this long is forgotten when a new one appears.
+const IDLE_MAX: Millis = Millis(24 * 3_600_000);
+
+/// A source's ID, the time of its last message, and its remembered numbers, oldest first.
+pub(super) type StoredSource = (u128, Millis, VecDeque<(u64, QueueId)>);
+
+#[derive(Default)]
+struct SourceHistory {
+    last_used: Millis,
+    /// The numbers with their queues, oldest first.
+    order: VecDeque<(u64, QueueId)>,
+    stored: BTreeSet<(u64, QueueId)>,
+}
+
+impl SourceHistory {
+    fn truncate(&mut self, limit: usize) {
+        while self.order.len() > limit
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.stored.remove(&oldest);
+        }
+    }
+}
+
+/// The messages that links have recently forwarded to the queues of one broker set.
+#[derive(Default)]
+pub(super) struct ForwardedMessages(BTreeMap<u128, SourceHistory>);
+
+impl ForwardedMessages {
+    fn contains(&self, key: DeduplicationKey, queue: QueueId) -> bool {
+        let source = self.0.get(&key.name);
+        source.is_some_and(|source| source.stored.contains(&(key.number, queue)))
+    }
+
+    fn insert(&mut self, key: DeduplicationKey, queue: QueueId, now: Millis) {
+        if !self.0.contains_key(&key.name) {
+            self.make_room_for_source(now);
+        }
+        let limit = numbers_per_source(self.0.len());
+        let source = self.0.entry(key.name).or_default();
+        source.last_used = now;
+        source.order.push_back((key.number, queue));
+        source.stored.insert((key.number, queue));
+        source.truncate(limit);
+    }
+
+    fn make_room_for_source(&mut self, now: Millis) {
+        self.0
+            .retain(|_, source| now.since(source.last_used) < IDLE_MAX);
+        if self.0.len() >= SOURCES_MAX {
+            let oldest = self.0.iter().min_by_key(|(_, source)| source.last_used);
+            if let Some(name) = oldest.map(|(name, _)| *name) {
+                self.0.remove(&name);
+            }
+        }
+        let limit = numbers_per_source(self.0.len() + 1);
+        for source in self.0.values_mut() {
+            source.truncate(limit);
+            source.order.shrink_to(2 * limit);
+        }
+    }
+
+    pub fn to_stored(&self) -> Vec<StoredSource> {
+        let sources = self.0.iter();
+        sources
+            .map(|(name, source)| (*name, source.last_used, source.order.clone()))
+            .collect()
+    }
+
+    pub fn from_stored(sources: Vec<StoredSource>) -> Self {
+        let history = |(name, last_used, order): StoredSource| {
+            let stored = order.iter().copied().collect();
+            (
+                name,
+                SourceHistory {
+                    last_used,
+                    order,
+                    stored,
+                },
+            )
+        };
+        Self(sources.into_iter().map(history).collect())
+    }
+}
+
+fn numbers_per_source(sources: usize) -> usize {
+    (NUMBERS_MAX / sources.max(1)).min(NUMBERS_PER_SOURCE_MAX)
+}
+
+impl SetMachine {
+    /// Enqueues one message from a link, unless its queue has already stored it. A duplicate is still confirmed.
+    pub(super) fn enqueue_forwarded(
+        &mut self,
+        source: Source,
+        run: Enqueue,
+        key: DeduplicationKey,
+        effects: &mut Effects,
+    ) {
+        if self.forwarded.contains(key, run.queue) {
+            if let Some(queue) = self.queues.get_mut(&run.queue) {
+                queue.counters.duplicates += 1;
+            }
+            return;
+        }
+        let before = effects.len();
+        self.enqueue(source, 0, run, effects);
+        let is_refused = effects[before..]
+            .iter()
+            .any(|effect| matches!(effect, Effect::Refused(_)));
+        if self.level >= ClusterLevel::SIXTH && !is_refused && self.queues.contains_key(&run.queue)
+        {
+            self.forwarded.insert(key, run.queue, self.context.now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    fn key(name: usize, number: usize) -> DeduplicationKey {
+        DeduplicationKey {
+            name: name as u128,
+            number: number as u64,
+            first: None,
+            forwarded: true,
+        }
+    }
+
+    #[test]
+    fn a_lower_number_or_another_queue_is_not_a_duplicate() {
+        let mut messages = ForwardedMessages::default();
+        messages.insert(key(1, 9), QueueId(1), Millis(0));
+        let messages = ForwardedMessages::from_stored(messages.to_stored());
+        assert!(messages.contains(key(1, 9), QueueId(1)));
+        assert!(!messages.contains(key(1, 8), QueueId(1)));
+        assert!(!messages.contains(key(1, 9), QueueId(2)));
+        assert!(!messages.contains(key(2, 9), QueueId(1)));
+    }
+
+    #[test]
+    fn a_busy_source_does_not_displace_another_and_memory_is_bounded() {
+        let (mut messages, queue) = (ForwardedMessages::default(), QueueId(1));
+        messages.insert(key(0, 0), queue, Millis(0));
+        (0..=NUMBERS_PER_SOURCE_MAX)
+            .for_each(|number| messages.insert(key(1, number), queue, Millis(1)));
+        assert!(messages.contains(key(0, 0), queue) && messages.contains(key(1, 1), queue));
+        assert!(!messages.contains(key(1, 0), queue));
+        (2..100).for_each(|name| messages.insert(key(name, 0), queue, Millis(1)));
+        assert_eq!(messages.0[&1].stored.len(), NUMBERS_MAX / 100);
+        messages.insert(key(100, 0), queue, IDLE_MAX);
+        assert!(!messages.contains(key(0, 0), queue) && messages.contains(key(2, 0), queue));
+    }
+}
