@@ -308,6 +308,7 @@ fn report(status: &MigrationStatus) -> String {
             .iter()
             .map(|problem| format!("not copied: {problem}")),
     );
-    lines.extend(status.resumed.then(|| "The migration was interrupted in this cluster, so the counts of moved messages may be low.".to_owned()));
+    let resumed = "The migration was interrupted in this cluster, so the counts of moved messages may be low.";
+    lines.extend(status.resumed.then(|| resumed.to_owned()));
     lines.join("\n") + "\n"
 }

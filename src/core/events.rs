@@ -1,8 +1,8 @@
 //! The event exchange `amq.rabbitmq.event`, with the routing keys and headers of RabbitMQ's plugin. An event has no body.
 //!
 //! The exchange exists only once an operator has asked for it, because its events describe every vhost. The node on which something
-//! happens publishes the event, from one task and without a confirm. At most [`PENDING_MAX`] events wait for that task, and further ones are
-//! dropped and logged. Events about connections are in `clients`, and those about definitions in `definitions`.
+//! happens publishes the event, from one task and without a confirm. At most [`PENDING_MAX`] events wait for that task, and further ones
+//! are dropped and logged. Events about connections are in `clients`, and those about definitions in `definitions`.
 
 mod clients;
 mod definitions;

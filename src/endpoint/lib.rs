@@ -289,7 +289,9 @@ impl Endpoint {
         self.inbox().is_calling = true;
         let answer = tokio::select! {
             answer = self.run_until(|this| (this.inbox().requests == 0).then(|| this.inbox().answers.pop_back())) => answer,
-            () = tokio::time::sleep(REQUEST_TIMEOUT), if is_remote => Err(EndpointError::Other("the broker did not answer a request in time")),
+            () = tokio::time::sleep(REQUEST_TIMEOUT), if is_remote => {
+                Err(EndpointError::Other("the broker did not answer a request in time"))
+            }
         };
         self.inbox().is_calling = false;
         answer?.unwrap_or(Err(UNEXPECTED_ANSWER))

@@ -64,6 +64,12 @@ pub struct InvalidUri {
 }
 
 impl BrokerUri {
+    /// Returns the local vhost that the URI opens without credentials. The user who stores the URI must have access to it.
+    #[must_use]
+    pub fn trusted_vhost(&self) -> Option<&str> {
+        (self.host.is_none() && self.login.is_none()).then_some(&*self.vhost)
+    }
+
     /// Returns the URI of a vhost in this cluster, for the broker's own use.
     #[must_use]
     pub fn local(vhost: &str) -> Self {

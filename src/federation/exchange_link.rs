@@ -90,7 +90,7 @@ impl ExchangeLink {
             [upstream.cluster_name(), uri.vhost.clone()],
         );
         if uri.host.is_some() && downstream == site {
-            let warning = "the upstream has the same cluster name as this cluster, so messages that have crossed a link are dropped as loops";
+            let warning = "the upstream has this cluster's name, so messages that have crossed a link are dropped as loops";
             worker.status.progress().warning = Some(warning.to_owned());
         }
         let mut link = Self {

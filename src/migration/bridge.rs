@@ -317,10 +317,8 @@ impl Bridge {
                 });
             }
             let (demand, room) = self.destination(relay).await?;
-            let (is_delay_queue, room) = (
-                self.progress.lock().is_delay_queue,
-                [room[0].min(self.stream_room()), room[1]],
-            );
+            let is_delay_queue = self.progress.lock().is_delay_queue;
+            let room = [room[0].min(self.stream_room()), room[1]];
             let is_full =
                 room[0] == 0 || (demand.ready > 0 && waiting.as_ref().map_or(0, size) >= room[1]);
             let (prefetch, state) = match others {

@@ -150,7 +150,10 @@ async fn check_access(
         )
         .await
         {
-            return check.errors.push(format!("Cannot connect to vhost '{vhost}'; give the user all permissions there, or check --amqp: {error}"));
+            let advice = "give the user all permissions there, or check --amqp";
+            return check.errors.push(format!(
+                "Cannot connect to vhost '{vhost}'; {advice}: {error}"
+            ));
         }
     }
 }

@@ -119,7 +119,8 @@ pub(crate) struct Source {
 
 impl Source {
     pub fn new(node: &Broker, request: &MigrationRequest) -> Result<Self, String> {
-        let expected = "the source must be a URL such as http://USER:PASSWORD@HOST:15672, with `/`, `?`, `#` and `@` percent-encoded in the password";
+        let expected = "the source must be a URL such as http://USER:PASSWORD@HOST:15672, \
+            with `/`, `?`, `#` and `@` percent-encoded in the password";
         let (scheme, rest) = request
             .from
             .split_once("://")
@@ -227,7 +228,10 @@ impl Source {
                 };
                 let (login, host) = (&self.login, &self.host);
                 match (port("amqp/ssl").zip(self.request.cacertfile.as_ref()), port("amqp")) {
-                    (Some((port, file)), _) => format!("amqps://{login}@{host}:{port}?verify=verify_peer&cacertfile={}", percent_encode(file)),
+                    (Some((port, file)), _) => {
+ let file = percent_encode(file);
+ format!("amqps://{login}@{host}:{port}?verify=verify_peer&cacertfile={file}")
+}
                     (None, Some(port)) if self.address.starts_with("http:") => format!("amqp://{login}@{host}:{port}"),
                     _ => return Err("give the source's AMQP address with --amqp, or its CA certificates with --cacertfile".to_owned()),
                 }

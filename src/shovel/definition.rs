@@ -180,11 +180,4 @@ impl ShovelDefinition {
         }
         properties
     }
-
-    /// Returns the local vhosts that the shovel uses without credentials. The user who defines it must have access to them.
-    pub fn trusted_vhosts(&self) -> impl Iterator<Item = &str> {
-        let uris = self.source_uris.iter().chain(&self.destination_uris);
-        let local = uris.filter(|uri| uri.host.is_none() && uri.login.is_none());
-        local.map(|uri| &*uri.vhost)
-    }
 }

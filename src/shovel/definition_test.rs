@@ -41,7 +41,8 @@ fn parses_the_web_ui_move_messages_definition() {
     assert_eq!(definition.delete_after, DeleteAfter::QueueLength);
     assert_eq!(definition.ack_mode, AckMode::OnConfirm);
     assert_eq!(definition.prefetch, 7);
-    assert_eq!(definition.trusted_vhosts().collect::<Vec<_>>(), ["/", "/"]);
+    assert_eq!(definition.source_uris[0].trusted_vhost(), Some("/"));
+    assert_eq!(definition.destination_uris[0].trusted_vhost(), Some("/"));
     let places = [
         ("src-queue", "a".to_owned()),
         ("dest-queue", "b".to_owned()),
@@ -93,7 +94,12 @@ fn uri_may_be_a_string_or_a_list() {
     let definition = read(&[("src-uri", AMQPValue::FieldArray(many))]).unwrap();
     assert_eq!(definition.source_uris.len(), 2);
     // A URI with credentials is checked at login instead.
-    assert_eq!(definition.trusted_vhosts().collect::<Vec<_>>(), ["/"]);
+    assert!(
+        definition
+            .source_uris
+            .iter()
+            .all(|uri| uri.trusted_vhost().is_none())
+    );
 }
 
 #[test]

@@ -3,7 +3,9 @@
 pub mod cmq;
 pub mod faults;
 pub mod load;
+pub mod rabbitmq;
 pub mod raw;
+pub mod site;
 pub mod sqs;
 pub mod web;
 

@@ -89,6 +89,13 @@ fn loggable_body(request: &ApiRequest) -> Option<String> {
                 .map(|(key, value)| (key.to_owned(), value.cloned().unwrap_or_default()))
                 .collect()
         }
+        // Leave out the source's addresses, which contain its login. The migration logs the source itself.
+        "leveret" if request.path.get(1).is_some_and(|what| what == "migration") => {
+            let options = ["dry_run", "ordered", "streams", "quiet_period"].into_iter();
+            options
+                .filter_map(|key| Some((key.to_owned(), body.get(key)?.clone())))
+                .collect()
+        }
         "leveret" if body["messages"].is_array() => {
             // The messages may include their full content, so log only their number.
             let mut body = body;

@@ -92,7 +92,8 @@ fn row(api: &Api, view: &LinkView) -> Value {
         LinkState::Running => {
             let name = view.definition.connection_name();
             row["local_connection"] = json!(name);
-            row["local_channel"] = json!({"name": format!("{name} (1)"), "number": 1, "node": api.names.node, "vhost": key.vhost, "state": "running"});
+            let channel = format!("{name} (1)");
+            row["local_channel"] = json!({"name": channel, "number": 1, "node": api.names.node, "vhost": key.vhost, "state": "running"});
         }
         LinkState::Starting => {}
     }

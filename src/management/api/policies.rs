@@ -10,6 +10,7 @@ use super::error::ApiError;
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult, json as values, limits, no_effect, put_response};
 use leveret_base::text::mask_uri;
+use leveret_endpoint::BrokerUri;
 use leveret_federation::{POLICY_KEYS, UPSTREAM_SETS, UPSTREAMS, Upstream, set_members};
 use leveret_pubsub::topics::{SUBSCRIPTIONS, Subscription, TOPICS, Topic};
 use leveret_shovel::{COMPONENT, ShovelDefinition};
@@ -455,11 +456,7 @@ fn check_local_access(
         }
         _ => Vec::new(),
     };
-    for vhost in uris
-        .iter()
-        .filter(|uri| uri.host.is_none() && uri.login.is_none())
-        .map(|uri| &uri.vhost)
-    {
+    for vhost in uris.iter().filter_map(BrokerUri::trusted_vhost) {
         if !context.has_vhost_access(vhost) {
             let user = &context.caller.name;
             let text = format!("user \"{user}\" may not connect to vhost \"{vhost}\"");

@@ -1,0 +1,115 @@
+//! `leveret migrate` against a real RabbitMQ.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use compat_tests::{Broker, binary, skip_on_external_broker};
+use lapin::types::AMQPValue;
+use serde_json::json;
+
+use crate::common::connect;
+use crate::common::rabbitmq::RabbitMq;
+use crate::common::site::{Client, Site, numbered};
+
+fn migrate(broker: &Broker, arguments: &[&str]) -> Result<String, String> {
+    let mut command = Command::new("timeout");
+    command.arg("300").arg(binary());
+    command
+        .arg("--data-dir")
+        .arg(broker.data_dir().join("data"));
+    command
+        .arg("--config")
+        .arg(broker.data_dir().join("test.conf"));
+    let output = command.arg("migrate").args(arguments).output().unwrap();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if output.status.success() {
+        Ok(text)
+    } else {
+        Err(text)
+    }
+}
+
+/// Checks that every message of `sent` arrives as it was published. A crash may duplicate messages.
+async fn assert_arrive(client: &Client, sent: &[String], was_returned: bool) {
+    let mut missing: BTreeSet<&[u8]> = sent.iter().map(String::as_bytes).collect();
+    let received = client.receive_until(|received| {
+        if let Some(last) = received.last() {
+            missing.remove(&*last.data);
+        }
+        missing.is_empty()
+    });
+    for message in received.await {
+        // RabbitMQ can put a message into one queue only through an exchange of its own, so an abort names the exchange in a header.
+        let headers = message.properties.headers().as_ref();
+        let exchange = match headers.and_then(|headers| headers.inner().get("x-original-exchange"))
+        {
+            Some(AMQPValue::LongString(exchange)) if was_returned => exchange.to_string(),
+            _ => message.exchange.to_string(),
+        };
+        assert_eq!(
+            (&*exchange, message.routing_key.as_str()),
+            ("orders", "order.new")
+        );
+        assert_eq!(*message.properties.delivery_mode(), Some(2));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: installs and starts RabbitMQ"]
+async fn a_migration_can_be_checked_aborted_and_resumed_after_a_crash() {
+    if skip_on_external_broker("starting two brokers") {
+        return;
+    }
+    let Some(rabbitmq) = RabbitMq::start() else {
+        return;
+    };
+    let (old, url) = (&rabbitmq.site, rabbitmq.site.management_url());
+    old.declare("orders", "billing");
+    old.write(
+        "PUT",
+        "users/ann",
+        &json!({"password": "secret", "tags": ""}),
+    );
+    old.write(
+        "PUT",
+        "permissions/%2f/ann",
+        &json!({"configure": ".*", "write": ".*", "read": ".*"}),
+    );
+    let sent = numbered("order", 3000);
+    let at_old = old.open("billing").await;
+    at_old.publish("orders", "order.new", &sent[..500]).await;
+
+    let broker = Broker::start();
+    let new = Site::of(&broker);
+    let refused = migrate(&broker, &["--from", &url.replace(":guest@", ":s3cret@")]).unwrap_err();
+    assert!(!refused.contains("s3cret"), "{refused}");
+    let check = migrate(&broker, &["--from", &url, "--dry-run"]).unwrap();
+    assert!(check.contains("Nothing was changed"), "{check}");
+    assert!(new.list("queues").is_empty());
+
+    migrate(&broker, &["--from", &url, "--detach"]).unwrap();
+    let at_new = new.open("billing").await;
+    at_new.wait_for_ready(500).await;
+    at_new
+        .publish("orders", "order.new", &sent[500..1000])
+        .await;
+    at_new.close().await;
+    migrate(&broker, &["--abort"]).unwrap();
+    assert_eq!(new.open("billing").await.ready().await, 0);
+    assert_arrive(&at_old, &sent[..1000], true).await;
+
+    at_old.publish("orders", "order.new", &sent[1000..]).await;
+    assert!(!broker.log().contains("guest:guest") && !broker.log().contains("s3cret"));
+    let mut broker = Broker::start();
+    let new = Site::of(&broker);
+    let start = ["--from", &url, "--quiet-period", "1"];
+    migrate(&broker, &[&start[..], &["--detach"]].concat()).unwrap();
+    new.open("billing").await.wait_for_ready(1).await;
+    broker.restart();
+    at_old.close().await;
+    let report = migrate(&broker, &start).unwrap();
+    assert!(report.contains("billing"), "{report}");
+    assert_eq!(old.open("billing").await.ready().await, 0);
+    assert_arrive(&new.open("billing").await, &sent[1000..], false).await;
+    connect(&new.uri().replace("guest:guest", "ann:secret")).await;
+}
