@@ -13,7 +13,7 @@ use leveret_queue::set::Delivery;
 
 use super::connection::{Connection, Work};
 use super::consumer::LocalConsumer;
-use super::lease_pool::{Claim, LeasePool, LeasePools};
+use super::lease_pool::{ClaimOutcome, LeasePool, LeasePools};
 
 /// A consumer's or get holder's use of its queue's pool.
 #[derive(Debug, Default)]
@@ -94,21 +94,21 @@ impl Connection {
         let (mut claimed, mut needs_flush) = (0, false);
         while (claimed as u64) < room {
             match pool.claim(consumer, false, end) {
-                Claim::Message(delivery, body, flush) => {
+                ClaimOutcome::Message(delivery, body, flush) => {
                     self.work
                         .insert(claimed, Work::Deliver(set, delivery, body));
                     (claimed, needs_flush) = (claimed + 1, needs_flush || flush);
                     continue;
                 }
-                Claim::Empty(_) if entry.pool.is_waiting => {}
-                Claim::Empty(_) => {
+                ClaimOutcome::Empty(_) if entry.pool.is_waiting => {}
+                ClaimOutcome::Empty(_) => {
                     entry.pool.is_waiting = true;
                     self.consumers
                         .pool_waiters
                         .push((entry.queue, PoolWaiter::Consumer(consumer)));
                     pool.notify(&self.context.mailbox);
                 }
-                Claim::Closed => entry.pool.pool = None,
+                ClaimOutcome::Closed => entry.pool.pool = None,
             }
             break;
         }
@@ -153,7 +153,7 @@ impl Connection {
                 .unwrap_or(0)
         };
         match pool.claim(holder, no_ack, u64::MAX) {
-            Claim::Message(delivery, _, needs_flush) => {
+            ClaimOutcome::Message(delivery, _, needs_flush) => {
                 self.node.stats.claimed.inc();
                 let ready = ready_from(delivery.first_no + 1);
                 match needs_flush {
@@ -162,7 +162,7 @@ impl Connection {
                 }
                 PooledGet::Message(delivery, ready)
             }
-            Claim::Empty(next) if ready_from(next) > 0 => {
+            ClaimOutcome::Empty(next) if ready_from(next) > 0 => {
                 let (channel, queue) = (entry.channel, queue.to_owned());
                 self.consumers.pool_waiters.push((
                     id,
@@ -176,7 +176,7 @@ impl Connection {
                 self.context.mark_for_flush(set);
                 PooledGet::Waiting
             }
-            Claim::Empty(_) | Claim::Closed => {
+            ClaimOutcome::Empty(_) | ClaimOutcome::Closed => {
                 pool.close();
                 entry.pool.pool = None;
                 PooledGet::NoPool

@@ -210,7 +210,8 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.core().ready()
     }
 
-    /// Returns whether the node is shutting down, so that the front end must close the connection. [`Self::ready`] completes when it begins.
+    /// Returns whether the node is shutting down, so that the front end must close the connection. [`Self::ready`] completes when it
+    /// begins.
     #[inline]
     pub fn is_stopping(&self) -> bool {
         self.connection.rare.is_stopping()

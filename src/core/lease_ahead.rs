@@ -9,8 +9,8 @@
 //! All are recalled before the client requeues a message, so that it is delivered next. Deliveries that arrive until the recall is applied
 //! are stale.
 //!
-//! Invariants: messages are sent in the order of their delivery numbers, and no client holds more than its prefetch. `leveret_queue` decides
-//! whether other consumers are taking messages.
+//! Invariants: messages are sent in the order of their delivery numbers, and no client holds more than its prefetch. `leveret_queue`
+//! decides whether other consumers are taking messages.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -131,7 +131,7 @@ struct PoolState {
 }
 
 /// The result of a claim.
-pub(super) enum Claim {
+pub(super) enum ClaimOutcome {
     /// A message, its body if the broker set is remote, and whether the pipe must be flushed so that the pool is refilled in time.
     Message(Delivery, Option<Bytes>, bool),
     /// No message is left. The next will have at least this delivery number.
@@ -177,17 +177,17 @@ impl LeasePool {
     }
 
     /// Leases the first message to `consumer`, unless its delivery number is `end` or higher.
-    pub fn claim(&self, consumer: ConsumerId, no_ack: bool, end: u64) -> Claim {
+    pub fn claim(&self, consumer: ConsumerId, no_ack: bool, end: u64) -> ClaimOutcome {
         let mut state = self.lock();
         if state.closed.is_some() {
-            return Claim::Closed;
+            return ClaimOutcome::Closed;
         }
         let next = state
             .messages
             .front()
             .map_or(state.end, |(run, _)| run.first_no);
         let Some((run, body)) = (next < end).then(|| state.messages.pop_front()).flatten() else {
-            return Claim::Empty(next);
+            return ClaimOutcome::Empty(next);
         };
         if let Some(rest) = run.from_no(run.first_no + 1) {
             state.messages.push_front((rest, body.clone()));
@@ -205,7 +205,7 @@ impl LeasePool {
         if needs_flush {
             state.unflushed_claims = 0;
         }
-        Claim::Message(
+        ClaimOutcome::Message(
             Delivery {
                 consumer,
                 count: 1,

@@ -425,13 +425,13 @@ mod tests {
             .log_categories
             .push(("ra".to_owned(), LogLevel::Debug));
         let directives = filter(&config).unwrap().to_string();
-        assert_eq!(directives, "openraft=debug,lapin=off,info");
+        assert_eq!(directives, "openraft=debug,info");
         config.log_level = LogLevel::Debug;
         config
             .log_categories
             .push(("h2".to_owned(), LogLevel::Debug));
         let directives = filter(&config).unwrap().to_string();
-        let want = "openraft=debug,leveret=debug,lapin=off,h2=debug,info";
+        let want = "openraft=debug,leveret=debug,h2=debug,info";
         assert_eq!(directives, want);
         config
             .log_categories

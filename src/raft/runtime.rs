@@ -1,4 +1,5 @@
-//! The async runtime that openraft runs on: tokio, with a cheaper [watch channel](super::watch) and [inline](leveret_runtime::inline) tasks.
+//! The async runtime that openraft runs on: tokio, with a cheaper [watch channel](super::watch) and [inline](leveret_runtime::inline)
+//! tasks.
 
 use std::time::Duration;
 

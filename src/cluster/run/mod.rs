@@ -1,7 +1,8 @@
 //! The control plane: cluster membership, replica placement, leadership and queue placement.
 //!
 //! The `controller` changes the records as the `planner` decides, and `reconcile` makes this node match them. `formation`, `rejoin` and
-//! `departed` add and remove nodes. `presence` limits how long an unreachable node trusts its leases. The data path is in [`leveret_replication`].
+//! `departed` add and remove nodes. `presence` limits how long an unreachable node trusts its leases. The data path is in
+//! [`leveret_replication`].
 
 pub(super) mod addresses;
 pub(super) mod backup;

@@ -341,7 +341,6 @@ fn every_rabbitmq_key_is_applied_ignored_or_refused_with_a_reason() {
         collect_statistics_interval = 5000
         default_worker_pool_size = 4
         erlang.K = true
-        event_exchange.vhost = /
         log.connection.file = connection.log
         log.connection.rotation.count = 3
         log.console.formatter.json.field_map = time:ts
