@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use compat_tests::{Broker, binary, skip_on_external_broker};
+use compat_tests::{Broker, binary, eventually, skip_on_external_broker};
 use lapin::types::AMQPValue;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::common::connect;
 use crate::common::rabbitmq::RabbitMq;
-use crate::common::site::{Client, Site, numbered};
+use crate::common::site::{Client, LINK_TIMEOUT, Site, bodies, numbered};
 
 fn migrate(broker: &Broker, arguments: &[&str]) -> Result<String, String> {
     let mut command = Command::new("timeout");
@@ -112,4 +112,70 @@ async fn a_migration_can_be_checked_aborted_and_resumed_after_a_crash() {
     assert_eq!(old.open("billing").await.ready().await, 0);
     assert_arrive(&new.open("billing").await, &sent[1000..], false).await;
     connect(&new.uri().replace("guest:guest", "ann:secret")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: installs and starts RabbitMQ"]
+async fn length_limits_delay_queues_and_streams_survive_a_migration() {
+    if skip_on_external_broker("starting two brokers") {
+        return;
+    }
+    let Some(rabbitmq) = RabbitMq::start() else {
+        return;
+    };
+    let (old, url) = (&rabbitmq.site, rabbitmq.site.management_url());
+    let sent = numbered("order", 15);
+    let at_old = old.open("due").await;
+    let delay = json!({"x-message-ttl": 8000, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "due"});
+    let queues = [
+        ("limited", json!({"x-max-length": 10})),
+        ("delay", delay),
+        ("log", json!({"x-queue-type": "stream"})),
+    ];
+    for (queue, arguments) in queues {
+        old.write(
+            "PUT",
+            &format!("queues/%2f/{queue}"),
+            &json!({"durable": true, "arguments": arguments}),
+        );
+        at_old.publish("", queue, &sent[..10]).await;
+    }
+
+    let broker = Broker::start();
+    let new = Site::of(&broker);
+    let start = [
+        "--from",
+        &url,
+        "--streams",
+        "--quiet-period",
+        "1",
+        "--detach",
+    ];
+    let check = migrate(&broker, &start).unwrap();
+    for queue in ["'limited'", "'delay'", "'log'"] {
+        assert!(check.contains(queue), "no warning about {queue}: {check}");
+    }
+    let depth = |queue: &str| {
+        let mut queues = new.list("queues").into_iter();
+        queues.find(|row| row["name"] == queue)?["messages"].as_u64()
+    };
+    // The bridge must not push the oldest messages out of a full queue.
+    eventually(LINK_TIMEOUT, || (depth("limited")? == 10).then_some(()));
+    at_old.publish("", "limited", &sent[10..]).await;
+    let mut limited = Vec::new();
+    eventually(LINK_TIMEOUT, || {
+        let get = json!({"count": 100, "ackmode": "ack_requeue_false", "encoding": "auto"});
+        let (_, text) = new.request("POST", "queues/%2f/limited/get", &get.to_string());
+        let messages: Vec<Value> = serde_json::from_str(&text).unwrap();
+        limited.extend(
+            messages
+                .iter()
+                .map(|message| message["payload"].as_str().unwrap().to_owned()),
+        );
+        (limited.last() == Some(&sent[14])).then_some(())
+    });
+    assert_eq!(limited, sent);
+
+    assert_eq!(bodies(&new.open("due").await.receive(10).await), sent[..10]);
+    eventually(LINK_TIMEOUT, || (depth("log")? == 10).then_some(()));
 }

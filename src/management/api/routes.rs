@@ -233,10 +233,10 @@ const TABLE: &[ApiRoute] = table! {
     "shovels/vhost/{v}/*" "shovel {3} in vhost {2}":
         GET Policy shovels::get(vhost, name), DELETE Policy "delete" shovels::delete(vhost, name);
     "shovels/vhost/{v}/*/restart" "shovel {3} in vhost {2}": DELETE Policy "restart" shovels::restart_anywhere(vhost, name);
-    "federation-links": GET Monitor federation::list_all();
-    "federation-links/{v}": GET Monitor federation::list_all();
-    "federation-links/state/down": GET Monitor federation::list_all();
-    "federation-links/{v}/state/down": GET Monitor federation::list_all();
+    "federation-links": GET Any federation::list_all();
+    "federation-links/{v}": GET Any federation::list_all();
+    "federation-links/state/down": GET Any federation::list_all();
+    "federation-links/{v}/state/down": GET Any federation::list_all();
     "federation-links/vhost/{v}/*/*/restart" "federation link {3} in vhost {2}": DELETE Policy "restart" federation::restart(vhost, id);
     // Leveret does not have these features, so their lists are empty.
     "stream/connections": GET Any overview::empty_list();
