@@ -327,6 +327,12 @@ pub fn parameter_commands(
     if !COMPONENTS.contains(&component) {
         return Err(invalid(&format!("component {component} not found")));
     }
+    if component == UPSTREAMS
+        && let Some(uri) = value.get("uri")
+        && !(uri.is_string() || uri.is_array())
+    {
+        return Err(invalid(&format!("uri should be list, actually was {uri}")));
+    }
     if component == COMPONENT {
         ShovelDefinition::parse(name, &values::to_amqp(value)?)
             .map_err(|reason| invalid(&reason))?;
@@ -449,11 +455,10 @@ fn check_local_access(
                 .map_err(|reason| invalid(&reason))?;
             [shovel.source_uris, shovel.destination_uris].concat()
         }
-        UPSTREAMS => {
-            Upstream::parse(vhost, name, &values::to_amqp(value)?)
-                .map_err(|reason| invalid(&reason))?
-                .uris
-        }
+        // `parameter_commands` refuses an invalid upstream, and gives the reason.
+        UPSTREAMS => Upstream::parse(vhost, name, &values::to_amqp(value)?)
+            .map(|upstream| upstream.uris)
+            .unwrap_or_default(),
         _ => Vec::new(),
     };
     for vhost in uris.iter().filter_map(BrokerUri::trusted_vhost) {
