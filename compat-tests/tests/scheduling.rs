@@ -248,7 +248,11 @@ async fn a_disk_alarm_blocks_only_the_publishers_whose_queue_cannot_move() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
-    let cluster = start(&[("leveret.cluster.balance.window", "3")]);
+    // The controller only advises. Otherwise it could move set 1's replica to a node without the alarm before anyone is blocked.
+    let cluster = start(&[
+        ("leveret.cluster.balance.window", "3"),
+        ("leveret.cluster.balance", "advise"),
+    ]);
     let free = queue_in_first_set(&cluster, 3, "free", FieldTable::default(), false).await;
     queue_in_first_set(
         &cluster,
@@ -269,10 +273,13 @@ async fn a_disk_alarm_blocks_only_the_publishers_whose_queue_cannot_move() {
     logged(
         &cluster,
         &[
-            "the controller is moving queue 'free'",
+            "the controller advises moving queue 'free'",
             "set 1 has a disk alarm",
         ],
     );
+    eventually(TIMEOUT, || {
+        cluster.run_cluster_command(3, &["move", "free", "3"]).ok()
+    });
     eventually(TIMEOUT, || {
         cluster
             .log(3)
