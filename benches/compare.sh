@@ -4,6 +4,7 @@
 #   benches/compare.sh [NAME=BROKER]...       default: rabbitmq=rabbitmq leveret=target/release/leveret
 #
 # BROKER is the path of a Leveret binary, or `rabbitmq` for the installed RabbitMQ. The script starts these on separate ports.
+# BROKER can be `floor`, a server that makes only the unavoidable system calls (leveret-bench/src/floor.rs). It has one queue.
 # BROKER can also be HOST:PORT,PID of a broker that already runs on this host, such as LavinMQ.
 #
 # Environment variables: ROUNDS, SECONDS_EACH, WARMUP, BENCH, PORT, CASES (a pattern that selects workloads by title), KEEP=1.
@@ -95,6 +96,13 @@ start_leveret() { # name port binary
   fi
 }
 
+start_floor() { # name port
+  "${on_broker_cores[@]}" "$bench" --port "$2" --serve-floor "$dir/$1/log" > "$dir/$1/out" 2>&1 &
+  pid[$1]=$!
+  started+=($!)
+  ready "$1"
+}
+
 start_elasticmq() { # name port
   local home=$dir/$1
   echo '<project><modelVersion>4.0.0</modelVersion><groupId>leveret</groupId><artifactId>peer</artifactId><version>1</version>
@@ -139,6 +147,7 @@ for argument; do
   address[$name]=127.0.0.1:$port
   case $broker in
     rabbitmq) start_rabbitmq "$name" "$port" ;;
+    floor) start_floor "$name" "$port" ;;
     elasticmq) start_elasticmq "$name" "$port" ;;
     *:*,*) address[$name]=${broker%,*} pid[$name]=${broker##*,} ;;
     *) if [ "${NODES:-1}" = 3 ]; then start_cluster "$name" "$port" "$broker"; else start_leveret "$name" "$port" "$broker"; fi ;;

@@ -7,6 +7,7 @@
 
 mod connection;
 mod cpu;
+mod floor;
 mod options;
 mod run;
 mod sqs;
@@ -26,7 +27,11 @@ use run::{Consumed, Shared, histogram};
 
 fn main() -> ExitCode {
     let options = Options::parse();
-    match bench(&options) {
+    let result = match &options.serve_floor {
+        Some(log) => floor::serve(([127, 0, 0, 1], options.port).into(), log).map_err(Error::Io),
+        None => bench(&options),
+    };
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error}");

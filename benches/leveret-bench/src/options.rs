@@ -105,6 +105,9 @@ pub struct Options {
     /// Print the report as one line of JSON
     #[arg(long)]
     pub json: bool,
+    /// Generate no load, but serve it on --port with the fewest system calls possible, writing to this new file
+    #[arg(long, value_name = "FILE")]
+    pub serve_floor: Option<std::path::PathBuf>,
 }
 
 impl Options {
