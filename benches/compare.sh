@@ -230,15 +230,16 @@ measure '1 KiB, 10 queues' "$both" --size 1024 --queues 10 --publishers 10 --con
 measure '1 KiB, publish only' 'published_per_s=published/s;broker_cpu_us_per_message=CPU us' --size 1024 --publish-only "${durable[@]}"
 backlog=20000 measure '1 KiB, prefetch 1' "$cost" --queue-type quorum --ack-every 1 --prefetch 1
 everyday=(--queue-type quorum --write-each --ack-every 1)
-switches="$cost;broker_context_switches_per_message=switches"
+switches="$cost;broker_kernel_us_per_message=kernel us;broker_context_switches_per_message=switches"
 measure 'everyday, 1 waiting publisher' "$switches" "${everyday[@]}" --confirm 1 --prefetch 10
 measure 'everyday, 100 waiting publishers' "$switches" "${everyday[@]}" --confirm 1 --publishers 100 --consumers 10 --prefetch 10
 measure 'everyday, 50 workers' "published_per_s=published/s;$switches" "${everyday[@]}" --confirm 100 --consumers 50 --prefetch 1
 measure 'everyday, transactions of 10' "$switches" "${everyday[@]}" --tx 10 --prefetch 100
 backlog=10000 measure 'everyday, basic.get' "$switches" "${everyday[@]}" --get
 measure 'everyday, 256 KiB' "$switches" "${everyday[@]}" --size 262144 --confirm 16 --prefetch 16
+measure 'everyday, pipelined' "$switches" --queue-type quorum --write-each
 for rate in 1000 10000; do
-  measure "1 KiB, $rate a second" "confirm_us.p50=confirm p50 us;consume_us.p50=delivery p50 us;consume_us.p99=delivery p99 us;$stolen;$switches" \
+  measure "everyday, $rate a second" "confirm_us.p50=confirm p50 us;consume_us.p50=delivery p50 us;consume_us.p99=delivery p99 us;$stolen;$switches" \
     --size 1024 --write-each --rate "$rate" --queue-type quorum --confirm 1000 --ack-every 1 --prefetch 1000
 done
 # A publisher without confirms outruns any consumer, so the only fair measure is a fixed number of messages, all consumed.

@@ -180,6 +180,9 @@ impl Connection {
 
     /// Lets the requests of a client that has left finish, or abandons those that cannot finish soon.
     async fn end_requests(&mut self) {
+        for work in std::mem::take(&mut self.rare.waiting) {
+            self.spawn_task(work);
+        }
         let cluster = &self.node.cluster;
         for (set, seqs) in self.context.publisher.confirms.unconfirmed() {
             // The client has no confirm for these, so it will publish them again elsewhere.

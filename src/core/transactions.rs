@@ -108,7 +108,7 @@ impl Connection {
             .collect();
         let (abort, aborted) = oneshot::channel();
         self.transactions.commits.insert(channel, abort);
-        self.spawn_task(async move {
+        self.wait_for(async move {
             let applied = async {
                 for answer in answers {
                     answer.reply().await.ok()?;

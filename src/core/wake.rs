@@ -25,6 +25,8 @@ pub(super) struct RareEvents {
     waker: Waker,
     commands: mpsc::UnboundedReceiver<ConnectionCommand>,
     pub posted: mpsc::UnboundedReceiver<Box<Posted>>,
+    /// Requests that wait for replies, at most one for each channel. Spawning them as tasks would wake another thread.
+    pub waiting: Vec<BoxedTask<Option<Posted>>>,
     alarm_changed: BoxedTask<watch::Receiver<Alarm>>,
     /// `None` once the node is stopping.
     stopping: Option<BoxedTask>,
@@ -58,6 +60,7 @@ impl RareEvents {
             waker,
             commands,
             posted,
+            waiting: Vec::new(),
             alarm_changed: alarm_changed(alarm),
             stopping: Some(Box::pin(node.supervisor.stopped())),
             timer: None,
@@ -98,6 +101,34 @@ impl Connection {
             return Box::pin(self.ready_or_resumed()).await;
         }
         poll_fn(|context| self.poll_mailbox(context)).await;
+    }
+
+    /// Like [`Self::spawn_task`], for frequent work that only waits for replies. The connection polls it itself.
+    pub(super) fn wait_for(&mut self, work: impl Future<Output = Option<Posted>> + Send + 'static) {
+        let mut work: BoxedTask<Option<Posted>> = Box::pin(work);
+        match work
+            .as_mut()
+            .poll(&mut Context::from_waker(&self.rare.waker))
+        {
+            Poll::Pending => self.rare.waiting.push(work),
+            Poll::Ready(None) => {}
+            // The front end expects its answer only after it has made the request.
+            Poll::Ready(Some(posted)) => drop(self.post.send(Box::new(posted))),
+        }
+    }
+
+    fn poll_waiting(&mut self, context: &mut Context<'_>) {
+        let mut waiting = std::mem::take(&mut self.rare.waiting);
+        waiting.retain_mut(|work| {
+            let Poll::Ready(posted) = work.as_mut().poll(context) else {
+                return true;
+            };
+            self.take_events();
+            self.work.extend(posted.map(Work::Posted));
+            false
+        });
+        waiting.append(&mut self.rare.waiting);
+        self.rare.waiting = waiting;
     }
 
     fn deadlines(&self) -> [Option<Instant>; 3] {
@@ -150,6 +181,7 @@ impl Connection {
             self.take_events();
             self.work.push_back(Work::Posted(*posted));
         }
+        self.poll_waiting(context);
         while let Poll::Ready(Some(command)) = self.rare.commands.poll_recv(context) {
             self.handle_command(command);
         }

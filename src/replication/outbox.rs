@@ -306,6 +306,16 @@ impl<R> Outbox<R> {
         self.in_flight.load(Ordering::Acquire)
     }
 
+    /// Returns whether the proposer should seal the pending commands now. If not, it is woken when a batch has been applied.
+    #[must_use]
+    pub fn may_send(&self) -> bool {
+        match self.in_flight() {
+            0 => true,
+            limits::ENTRIES_IN_FLIGHT_MAX.. => false,
+            _ => self.inner.lock().is_worth_sending(Instant::now()),
+        }
+    }
+
     /// Seals the next pending batch and marks it as in flight. Returns `None` if there is nothing to send.
     pub fn seal(&self, stamp: Millis) -> Option<Bytes> {
         let mut inner = self.inner.lock();

@@ -135,3 +135,23 @@ fn deferred_command_is_sent_with_the_next_command_or_kick() {
     outbox.kick();
     assert!(seals() && !seals());
 }
+
+#[tokio::test(start_paused = true)]
+async fn small_batch_waits_for_those_in_flight_unless_they_are_slow() {
+    let (outbox, client) = (Outbox::<()>::new(SetId(1), PIPE), Arc::default());
+    for _ in 0..8 {
+        outbox.applied(outbox.applied_seq() + outbox.in_flight() as u64);
+        publish(&outbox, &client, 20_000);
+        assert!(outbox.may_send(), "nothing is in flight");
+        outbox.seal(Millis(1)).unwrap();
+    }
+    publish(&outbox, &client, 1_000);
+    assert!(!outbox.may_send());
+    publish(&outbox, &client, 19_000);
+    assert!(outbox.may_send(), "it is as large as the recent ones");
+    outbox.seal(Millis(1)).unwrap();
+    publish(&outbox, &client, 1_000);
+    assert!(!outbox.may_send());
+    tokio::time::advance(std::time::Duration::from_millis(1)).await;
+    assert!(outbox.may_send());
+}

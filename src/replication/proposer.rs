@@ -1,7 +1,7 @@
 //! Moves the commands in a broker set's outbox to its leader, by proposing them locally or by forwarding them.
 //!
-//! The proposer takes everything that is pending, and never waits for more or for a timer. While the maximum number of entries is in
-//! flight, the next batch grows. An idle leader proposes a tick when the state machine's next deadline passes.
+//! The proposer takes everything that is pending, and never waits for more or for a timer. While entries are in flight, the next batch
+//! grows until [`Outbox::may_send`] holds. An idle leader proposes a tick when the state machine's next deadline passes.
 //!
 //! Everything that is not yet applied is resent after a leader change, after a broken connection, or if no batch is applied for
 //! [`RESEND_TIMEOUT`]. The pipe's sequence numbers make duplicates harmless.
@@ -17,7 +17,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use leveret_base::limits::ENTRIES_IN_FLIGHT_MAX;
 use leveret_base::{Millis, NodeId};
 use leveret_queue::set::{Command, Reply};
 use leveret_raft::{Group, Leadership};
@@ -191,7 +190,7 @@ impl<R: Send + 'static> Proposer<R> {
                 }
             }
         }
-        while outbox.in_flight() < ENTRIES_IN_FLIGHT_MAX
+        while outbox.may_send()
             && let Some(now) = self.clock.now()
             && let Some(payload) = outbox.seal(now)
         {
@@ -294,7 +293,7 @@ fn send<R>(outbox: &Outbox<R>, batches: &mpsc::UnboundedSender<Bytes>) {
     }
     // The leader sets the timestamp.
     while sent
-        && outbox.in_flight() < ENTRIES_IN_FLIGHT_MAX
+        && outbox.may_send()
         && let Some(payload) = outbox.seal(Millis(0))
     {
         sent = batches.send(payload).is_ok();

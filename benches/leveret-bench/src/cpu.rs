@@ -5,10 +5,19 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 /// User and system time of these processes, in seconds; a process that is gone counts as 0.
 pub fn process_seconds(pids: &[u32]) -> f64 {
-    pids.iter()
-        .filter_map(|pid| ticks(&format!("/proc/{pid}/stat")))
-        .sum::<f64>()
-        / TICKS_PER_SECOND
+    sum_seconds(pids, |[user, system]| user + system)
+}
+
+/// System time of these processes, in seconds.
+pub fn kernel_seconds(pids: &[u32]) -> f64 {
+    sum_seconds(pids, |[_, system]| system)
+}
+
+fn sum_seconds(pids: &[u32], select: fn([f64; 2]) -> f64) -> f64 {
+    let times = pids
+        .iter()
+        .filter_map(|pid| ticks(&format!("/proc/{pid}/stat")));
+    times.map(select).sum::<f64>() / TICKS_PER_SECOND
 }
 
 /// The context switches of the threads that these processes have now, voluntary or not.
@@ -32,7 +41,7 @@ pub fn context_switches(pids: &[u32]) -> u64 {
 
 /// User and system time of this process, in seconds.
 pub fn own_seconds() -> f64 {
-    ticks("/proc/self/stat").unwrap_or(0.0) / TICKS_PER_SECOND
+    process_seconds(&[std::process::id()])
 }
 
 /// Steal time in seconds, summed over all cores: the time for which the hypervisor did not run them.
@@ -45,14 +54,14 @@ pub fn steal_seconds() -> f64 {
     ticks.unwrap_or(0.0) / TICKS_PER_SECOND
 }
 
-/// Sums fields 14 and 15 (`utime` and `stime`), counting from the parenthesis that ends the command name.
-fn ticks(path: &str) -> Option<f64> {
+/// Returns fields 14 and 15 (`utime` and `stime`), counting from the parenthesis that ends the command name.
+fn ticks(path: &str) -> Option<[f64; 2]> {
     let stat = std::fs::read_to_string(path).ok()?;
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace().skip(11);
     let user: f64 = fields.next()?.parse().ok()?;
     let system: f64 = fields.next()?.parse().ok()?;
-    Some(user + system)
+    Some([user, system])
 }
 
 /// Resident memory of these processes, MB.

@@ -48,6 +48,8 @@ struct Report {
     refused: u64,
     consumed: u64,
     broker_us: f64,
+    /// The part of `broker_us` that is spent in the kernel.
+    kernel_us: f64,
     /// The broker's context switches per message.
     broker_switches: f64,
     own_us: f64,
@@ -131,6 +133,7 @@ fn bench(options: &Options) -> Result<(), Error> {
         cpu::steal_seconds(),
     );
     let switches = cpu::context_switches(&options.pids);
+    let kernel = cpu::kernel_seconds(&options.pids);
     let limit = if by_count {
         Duration::MAX
     } else {
@@ -142,6 +145,7 @@ fn bench(options: &Options) -> Result<(), Error> {
         cpu::process_seconds(&options.pids) - broker,
         cpu::own_seconds() - own,
     );
+    let kernel = cpu::kernel_seconds(&options.pids) - kernel;
     let switches = cpu::context_switches(&options.pids).saturating_sub(switches);
     shared.measuring.store(false, Ordering::Relaxed);
     shared.stop.store(true, Ordering::Relaxed);
@@ -152,6 +156,7 @@ fn bench(options: &Options) -> Result<(), Error> {
         refused: shared.refused.load(Ordering::Relaxed),
         consumed: after.consumed - before.consumed,
         broker_us: 0.0,
+        kernel_us: 0.0,
         broker_switches: 0.0,
         own_us: 0.0,
         stolen_ms_per_s: (cpu::steal_seconds() - stolen) * 1e3 / seconds,
@@ -164,6 +169,7 @@ fn bench(options: &Options) -> Result<(), Error> {
     };
     let messages = report.published.max(report.consumed).max(1) as f64;
     report.broker_us = broker * 1e6 / messages;
+    report.kernel_us = kernel * 1e6 / messages;
     report.broker_switches = switches as f64 / messages;
     report.own_us = own * 1e6 / messages;
     for thread in publishers {
@@ -279,7 +285,7 @@ fn print(options: &Options, report: &Report) {
         println!(
             "{{\"seconds\":{:.3},\"published_per_s\":{:.0},\"confirmed_per_s\":{:.0},\"consumed_per_s\":{:.0},\
              \"refused\":{},\"broker_cpu_us_per_message\":{:.3},\"own_cpu_us_per_message\":{:.3},\"broker_grew_mb\":{:.1},\
-             \"broker_context_switches_per_message\":{:.3},\
+             \"broker_context_switches_per_message\":{:.3},\"broker_kernel_us_per_message\":{:.3},\
              \"confirm_us\":{},\"consume_us\":{},\"disorder\":{},\"repeats\":{},\"gaps\":{},\"stolen_ms_per_s\":{:.0}}}",
             report.seconds,
             rate(report.published),
@@ -290,6 +296,7 @@ fn print(options: &Options, report: &Report) {
             report.own_us,
             report.broker_grew_mb,
             report.broker_switches,
+            report.kernel_us,
             latency(&report.confirm),
             latency(&report.consume),
             report.out_of_order,

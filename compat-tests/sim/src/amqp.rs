@@ -20,6 +20,8 @@ pub enum Field {
     True,
 }
 
+pub const GET_EMPTY: MethodId = (60, 72);
+
 /// A method or delivery from the broker.
 #[derive(Debug)]
 pub enum Incoming {
@@ -206,6 +208,15 @@ impl Client {
         self.call((60, 20), &consume).await
     }
 
+    /// Sends basic.get with an acknowledgement. The response is a delivery, or [`GET_EMPTY`].
+    pub fn get(&self, queue: &str) {
+        let mut get = BytesMut::new();
+        get.put_u16(0);
+        short(&mut get, queue);
+        get.put_u8(0);
+        self.send(CHANNEL, (60, 70), &get);
+    }
+
     /// Publishes to a queue by its name.
     pub fn publish(&self, queue: &str, id: &str, headers: &[(&str, Field)], body: &str) {
         let mut publish = BytesMut::new();
@@ -300,8 +311,10 @@ impl Client {
 
     fn handle_method(&mut self, ids: MethodId, mut arguments: Bytes) -> Option<Incoming> {
         match ids {
-            (60, 60) => {
-                take_short(&mut arguments);
+            (60, 60 | 71) => {
+                if ids.1 == 60 {
+                    take_short(&mut arguments);
+                }
                 self.partial = Some(PartialDelivery {
                     tag: arguments.get_u64(),
                     redelivered: arguments.get_u8() == 1,

@@ -1,11 +1,13 @@
 //! An AMQP consumer of one queue. Each time it connects, the seed chooses its node, its prefetch and whether it uses acks.
+//!
+//! Some consumers poll with `basic.get` instead of subscribing, so that their node opens a lease pool while the queue has a backlog.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::amqp::{Client, Incoming};
+use crate::amqp::{Client, GET_EMPTY, Incoming};
 use crate::clients::{RETRY_EVERY, connect, pause, wait_for_phase};
 use crate::history::{Delivery, MessageId};
 use crate::plan::Scenario;
@@ -14,6 +16,7 @@ use crate::world::{Phase, World};
 
 /// Bytes that may wait unread for a consumer with acks.
 const BUFFER_BYTES: usize = 16 << 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 struct Consumer {
     world: World,
@@ -21,6 +24,7 @@ struct Consumer {
     number: u64,
     queue: usize,
     acks: bool,
+    polls: bool,
     /// Deliveries in progress: the time at which each is done, its tag, and its message.
     working: VecDeque<(Instant, u64, MessageId)>,
 }
@@ -50,8 +54,14 @@ pub async fn run(world: World, queue: usize) {
         // A message that is written to a consumer without acks is consumed, so it must not wait in the node.
         let buffer_bytes = prefetch.map_or(usize::MAX, |_| BUFFER_BYTES);
         let at = world.any_node();
+        // The stall check applies to subscriptions, and polling would change the load that the scheduler sees.
+        let plan = &world.plan;
+        let polls = prefetch == Some(1)
+            && plan.queues[queue].serves_all()
+            && !plan.only_outage
+            && plan.scenario != Scenario::Scheduling;
         if let Some(mut client) = connect(&world, at, buffer_bytes).await
-            && client.consume(name, prefetch).await.is_some()
+            && (polls || client.consume(name, prefetch).await.is_some())
         {
             let number = world.client();
             world.note(&format!(
@@ -64,6 +74,7 @@ pub async fn run(world: World, queue: usize) {
                 number,
                 queue,
                 acks: prefetch.is_some(),
+                polls,
                 working: VecDeque::new(),
             };
             world.with(|state| state.history.consumer_starts(number, at, queue));
@@ -78,6 +89,7 @@ pub async fn run(world: World, queue: usize) {
 impl Consumer {
     /// Takes deliveries until the consumer ends, and returns the reason.
     async fn consume(&mut self) -> String {
+        self.poll();
         loop {
             let done = self.working.front().map(|work| work.0);
             tokio::select! {
@@ -86,11 +98,16 @@ impl Consumer {
                     Some(Incoming::Delivered { tag, redelivered, body }) => self.on_delivery(tag, redelivered, &body),
                     Some(Incoming::Cancelled) => return "cancelled".to_owned(),
                     Some(Incoming::Closed(why)) => return why,
+                    Some(Incoming::Reply(GET_EMPTY)) => {
+                        sleep(POLL_INTERVAL).await;
+                        self.poll();
+                    }
                     Some(_) => {}
                     None => return "its connection is lost".to_owned(),
                 },
                 () = sleep_until(done.unwrap_or_else(Instant::now)), if done.is_some() => {
                     self.settle();
+                    self.poll();
                     // The check for overlapping deliveries requires consumers that read without delay.
                     // Stalls would also keep the load from being constant.
                     let plan = &self.world.plan;
@@ -103,6 +120,12 @@ impl Consumer {
                     }
                 }
             }
+        }
+    }
+
+    fn poll(&self) {
+        if self.polls {
+            self.client.get(&self.world.plan.queues[self.queue].name);
         }
     }
 
