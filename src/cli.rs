@@ -18,6 +18,7 @@ mod redrive;
 mod rescue;
 pub mod server;
 mod settle;
+mod test_login;
 mod trace;
 
 use std::cell::RefCell;
@@ -44,6 +45,7 @@ pub use peek_rewind::{PeekArgs, RewindArgs, peek, rewind};
 pub use redrive::{RedriveArgs, redrive};
 pub use rescue::rescue;
 pub use settle::{SettleArgs, settle};
+pub use test_login::{TestLoginArgs, test_login};
 pub use trace::{TraceArgs, trace};
 
 /// A replicated message broker that RabbitMQ clients use unchanged.
@@ -140,6 +142,8 @@ pub enum Command {
     Peek(PeekArgs),
     /// Deliver again the retained messages that were published since a given time (requires x-rewind)
     Rewind(RewindArgs),
+    /// Try a login, and show each authentication backend's verdict and the resulting permissions
+    TestLogin(TestLoginArgs),
     /// Stop a queue's deliveries. It still accepts messages, and its consumers stay connected
     Pause(PauseArgs),
     /// Restart the deliveries of a paused queue

@@ -11,6 +11,7 @@
 //! creates no directory.
 
 pub mod classic;
+mod classic_auth;
 pub mod cluster;
 mod data_dir;
 pub mod document;
@@ -180,6 +181,8 @@ pub struct Config {
     pub anonymous: Option<(String, String)>,
     /// The certificate field that holds the user name for EXTERNAL logins. Default the distinguished name.
     pub name_from: NameFrom,
+    /// The authentication backends. Default the internal one alone.
+    pub auth: leveret_auth::AuthSettings,
     /// Connection limits and server properties. [`Self::access`] fills in the offered mechanisms.
     pub session: SessionConfig,
     /// Maximum number of connections to this node. Default unlimited.
@@ -327,6 +330,7 @@ impl Default for Config {
     fn default() -> Self {
         Self {
             data_dir: PathBuf::from("./data"),
+            auth: leveret_auth::AuthSettings::default(),
             listeners: vec![SocketAddr::new(ANY, AMQP_PORT)],
             tls_listeners: Vec::new(),
             tls: TlsOptions::default(),

@@ -65,6 +65,17 @@ fn main() -> ExitCode {
         Some(Command::Rewind(args)) => {
             run_with_config(&cli.options, |loaded| cli::rewind(&loaded.config, &args))
         }
+        Some(Command::TestLogin(args)) => match cli.options.load() {
+            Ok(loaded) => match cli::test_login(&loaded.config, args) {
+                Ok((text, true)) => print_output(&text),
+                Ok((text, false)) => {
+                    print_output(&text);
+                    ExitCode::FAILURE
+                }
+                Err(error) => fail(&error),
+            },
+            Err(error) => fail(&error),
+        },
         Some(Command::Pause(args)) => run_with_config(&cli.options, |loaded| {
             cli::set_paused(&loaded.config, &args, true)
         }),

@@ -152,6 +152,7 @@ impl AmqpConnection {
                     .reset(tokio::time::Instant::now() + Duration::from_millis(wait));
             }
             let may_read = !self.client.is_backpressured()
+                && self.login.is_none()
                 && self.session().wants_input()
                 && !self.session().is_closed()
                 && self.session().output().len() < OUTPUT_HIGH;
@@ -176,7 +177,7 @@ impl AmqpConnection {
                     Err(error) => return CloseCause::Lost(Some(error)),
                 },
                 () = self.client.ready() => {}
-                result = pending_login(&mut self.login) => self.finish_login(result),
+                result = pending_login(&mut self.login) => self.finish_login_step(result),
                 () = coalescing_delay(coalesce_reads) => {}
                 () = wire.peer_closed(), if is_blocked => return CloseCause::Lost(None),
                 () = &mut timer => {
@@ -211,10 +212,16 @@ impl AmqpConnection {
         self.client.report_statistics();
     }
 
+    /// Returns whether an earlier request has to end before the next can start.
+    #[inline]
+    pub(crate) fn is_paused(&self) -> bool {
+        self.client.is_paused() || self.login.is_some()
+    }
+
     /// Passes the session's requests to the core, until one has to wait. Returns whether there was any.
     pub(crate) fn handle_requests(&mut self) -> bool {
         let mut handled = false;
-        while !self.client.is_paused()
+        while !self.is_paused()
             && let Some(request) = self.session().poll_request()
         {
             handled = true;
@@ -224,8 +231,8 @@ impl AmqpConnection {
                     mechanism,
                     credentials,
                 } => self.start_login(mechanism, credentials),
-                Request::Open { vhost } => self.open(&vhost),
-                Request::UpdateSecret { .. } => self.update_secret(),
+                Request::Open { vhost } => self.start_open(vhost),
+                Request::UpdateSecret { secret } => self.update_secret(secret),
                 Request::CloseConnection => self.client.release(),
             }
         }

@@ -9,12 +9,18 @@ use leveret_session::{ConnectionAnswer, Credentials};
 
 use crate::connection::AmqpConnection;
 
-pub(crate) type PendingLogin = Pin<Box<dyn Future<Output = Result<Principal, LoginError>> + Send>>;
+/// The result of a step that may wait for an authentication backend.
+pub(crate) enum LoginOutcome {
+    LoggedIn(Result<Principal, LoginError>),
+    /// The backend has decided about this vhost.
+    MayOpen(String),
+    Renewed(Result<Principal, BrokerError>),
+}
+
+pub(crate) type PendingLogin = Pin<Box<dyn Future<Output = LoginOutcome> + Send>>;
 
 /// Waits for the login in progress, or forever if there is none.
-pub(crate) async fn pending_login(
-    login: &mut Option<PendingLogin>,
-) -> Result<Principal, LoginError> {
+pub(crate) async fn pending_login(login: &mut Option<PendingLogin>) -> LoginOutcome {
     match login {
         Some(login) => login.await,
         None => std::future::pending().await,
@@ -35,13 +41,26 @@ impl AmqpConnection {
                 credentials,
                 peer,
                 tls: tls.as_deref(),
+                vhost: None,
+                client_id: None,
             };
-            broker.login(request).await
+            LoginOutcome::LoggedIn(broker.login(request).await)
         }));
     }
 
-    pub(crate) fn finish_login(&mut self, result: Result<Principal, LoginError>) {
+    pub(crate) fn finish_login_step(&mut self, outcome: LoginOutcome) {
         self.login = None;
+        match outcome {
+            LoginOutcome::LoggedIn(result) => self.finish_login(result),
+            LoginOutcome::MayOpen(vhost) => self.open(&vhost),
+            LoginOutcome::Renewed(user) => {
+                let result = user.and_then(|user| self.client.reauthorize(user));
+                self.answer(result, ConnectionAnswer::Done);
+            }
+        }
+    }
+
+    fn finish_login(&mut self, result: Result<Principal, LoginError>) {
         self.user = result.ok();
         let answer = match &self.user {
             Some(user) => ConnectionAnswer::LoggedIn {
@@ -53,7 +72,18 @@ impl AmqpConnection {
         self.session().answer(answer);
     }
 
-    pub(crate) fn open(&mut self, vhost: &str) {
+    pub(crate) fn start_open(&mut self, vhost: String) {
+        let Some(user) = self.user.clone().filter(|user| user.remote().is_some()) else {
+            return self.open(&vhost);
+        };
+        let broker = Arc::clone(self.client.broker());
+        self.login = Some(Box::pin(async move {
+            broker.await_vhost_decision(&user, &vhost).await;
+            LoginOutcome::MayOpen(vhost)
+        }));
+    }
+
+    fn open(&mut self, vhost: &str) {
         let (user, tls) = (self.user.take().unwrap_or_default(), self.tls.clone());
         let session = self.session();
         let info = ConnectionInfo {
@@ -70,10 +100,12 @@ impl AmqpConnection {
         self.answer(result, ConnectionAnswer::Opened);
     }
 
-    /// Internal users keep their password. As in RabbitMQ 4.3, the user's permissions are checked again.
-    pub(crate) fn update_secret(&mut self) {
-        let result = self.client.reauthorize();
-        self.answer(result, ConnectionAnswer::Done);
+    /// Only a token is replaced. As in RabbitMQ 4.3, every user's permissions are checked again.
+    pub(crate) fn update_secret(&mut self, secret: bytes::Bytes) {
+        let renewal = self.client.renew_login(secret);
+        self.login = Some(Box::pin(
+            async move { LoginOutcome::Renewed(renewal.await) },
+        ));
     }
 
     fn answer(&mut self, result: Result<(), BrokerError>, success: ConnectionAnswer) {

@@ -52,7 +52,7 @@ impl AmqpConnection {
             let before = self.input.len();
             self.client.frontend().handle_input(&mut self.input, now);
             let had_requests = self.handle_requests();
-            self.input_refused = !self.session().wants_input() || self.client.is_paused();
+            self.input_refused = !self.session().wants_input() || self.is_paused();
             if self.input.is_empty()
                 || self.input_refused
                 || (!had_requests && self.input.len() == before)
@@ -63,7 +63,7 @@ impl AmqpConnection {
     }
 
     pub(crate) fn wants_input(&mut self) -> bool {
-        self.session().wants_input() && !self.client.is_backpressured()
+        self.session().wants_input() && !self.client.is_backpressured() && self.login.is_none()
     }
 
     /// Returns whether work that was waiting for output space can continue.

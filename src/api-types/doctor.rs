@@ -87,6 +87,8 @@ pub enum FindingKind {
     Federation,
     /// A policy or parameter has no effect.
     Setting,
+    /// An authentication backend is failing.
+    Authentication,
     /// A kind that only a newer release knows.
     #[serde(other)]
     Other,
@@ -107,7 +109,7 @@ impl Severity {
 
 impl FindingKind {
     /// All kinds.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::Majority,
         Self::Node,
         Self::Disk,
@@ -123,6 +125,7 @@ impl FindingKind {
         Self::Placement,
         Self::Federation,
         Self::Setting,
+        Self::Authentication,
         Self::Other,
     ];
 
@@ -144,6 +147,7 @@ impl FindingKind {
             Self::Placement => "placement",
             Self::Federation => "federation",
             Self::Setting => "setting",
+            Self::Authentication => "authentication",
             Self::Other => "other",
         }
     }

@@ -8,6 +8,7 @@ pub mod configuration;
 pub mod control;
 pub mod doctor;
 pub mod keys;
+pub mod login_test;
 pub mod messages;
 pub mod migration;
 pub mod rabbitmq;

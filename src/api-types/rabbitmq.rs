@@ -18,7 +18,13 @@ pub enum PluginListener {
 pub const EVENT_PLUGIN: &str = "rabbitmq_event_exchange";
 
 /// The plugins whose features are built in, each with the listener that it needs. A plugin without a listener is always enabled.
-pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 22] = [
+pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 28] = [
+    ("oauth2_client", None),
+    ("rabbitmq_auth_backend_cache", None),
+    ("rabbitmq_auth_backend_http", None),
+    ("rabbitmq_auth_backend_internal_loopback", None),
+    ("rabbitmq_auth_backend_ldap", None),
+    ("rabbitmq_auth_backend_oauth2", None),
     ("rabbitmq_auth_mechanism_ssl", None),
     ("rabbitmq_consistent_hash_exchange", None),
     ("rabbitmq_delayed_message_exchange", None),

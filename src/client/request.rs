@@ -18,6 +18,8 @@ pub enum Credentials {
         /// Password, never logged.
         password: Bytes,
     },
+    /// An HTTP bearer token, never logged.
+    Token(Bytes),
     /// EXTERNAL: the client's TLS certificate. The SASL response is ignored.
     Certificate,
     /// ANONYMOUS: no credentials.
@@ -31,6 +33,7 @@ impl std::fmt::Debug for Credentials {
                 .debug_struct("Password")
                 .field("user", user)
                 .finish_non_exhaustive(),
+            Self::Token(_) => f.write_str("Token"),
             Self::Certificate => f.write_str("Certificate"),
             Self::Anonymous => f.write_str("Anonymous"),
         }

@@ -102,6 +102,40 @@ const RENAMED: &[(&str, &str)] = &[
     ("rabbitmq_prometheus.ssl_config.ssl_opts", "prometheus.ssl"),
     ("rabbitmq_prometheus.ssl_config", "prometheus.ssl"),
     ("rabbitmq_prometheus", "prometheus"),
+    ("rabbitmq_web_dispatch", "http_dispatch"),
+    (
+        "rabbitmq_auth_backend_ldap.vhost_access_query",
+        "auth_ldap.queries.vhost_access",
+    ),
+    (
+        "rabbitmq_auth_backend_ldap.resource_access_query",
+        "auth_ldap.queries.resource_access",
+    ),
+    (
+        "rabbitmq_auth_backend_ldap.topic_access_query",
+        "auth_ldap.queries.topic_access",
+    ),
+    (
+        "rabbitmq_auth_backend_ldap.tag_queries",
+        "auth_ldap.queries.tags",
+    ),
+    (
+        "rabbitmq_auth_backend_ldap.pool_size",
+        "auth_ldap.connection_pool_size",
+    ),
+    (
+        "rabbitmq_auth_backend_oauth2.extra_scopes_source",
+        "auth_oauth2.additional_scopes_key",
+    ),
+    (
+        "rabbitmq_auth_backend_oauth2.key_config.cacertfile",
+        "auth_oauth2.https.cacertfile",
+    ),
+    (
+        "rabbitmq_auth_backend_oauth2.key_config.peer_verification",
+        "auth_oauth2.https.verify",
+    ),
+    ("rabbitmq_auth_backend_oauth2.key_config", "auth_oauth2"),
     ("rabbitmq_auth_backend_ldap", "auth_ldap"),
     ("rabbitmq_auth_backend_http", "auth_http"),
     ("rabbitmq_auth_backend_oauth2", "auth_oauth2"),
@@ -232,7 +266,8 @@ impl ClassicSettings {
     fn add_setting(&mut self, application: &str, key: &str, value: &ErlangTerm) {
         let path = format!("{application}.{key}");
         // The legacy `log_levels` covers only some of the log settings, so it does not replace them.
-        if key != "log_levels" {
+        // The same holds for the OAuth 2 backend's `key_config`.
+        if !matches!(key, "log_levels" | "key_config") {
             self.replaced.push(conf_key(&path));
         }
         self.value(&path, value);
@@ -243,7 +278,9 @@ impl ClassicSettings {
         if !leads_to_keys(&key) {
             return self.add_note(path, UNKNOWN);
         }
-        if let Some(assignments) = convert_special_form(&key, value) {
+        if let Some(assignments) =
+            super::classic_auth::convert(&key, value).or_else(|| convert_special_form(&key, value))
+        {
             for (suffix, text) in assignments {
                 let key = match suffix.is_empty() {
                     true => key.clone(),
@@ -307,7 +344,9 @@ fn conf_key(path: &str) -> String {
 fn pair(term: &ErlangTerm) -> Option<(&str, &ErlangTerm, usize)> {
     match term {
         ErlangTerm::Tuple(parts, line) => match &parts[..] {
-            [ErlangTerm::Atom(name), value] => Some((name.as_str(), value, *line)),
+            [ErlangTerm::Atom(name) | ErlangTerm::Text(name), value] => {
+                Some((name.as_str(), value, *line))
+            }
             _ => None,
         },
         _ => None,
@@ -315,7 +354,7 @@ fn pair(term: &ErlangTerm) -> Option<(&str, &ErlangTerm, usize)> {
 }
 
 /// Converts a scalar term to its `rabbitmq.conf` spelling.
-fn scalar(term: &ErlangTerm) -> Option<String> {
+pub(super) fn scalar(term: &ErlangTerm) -> Option<String> {
     match term {
         ErlangTerm::Atom(text) | ErlangTerm::Text(text) | ErlangTerm::Number(text) => {
             Some(text.clone())
@@ -363,11 +402,6 @@ fn convert_special_form(key: &str, value: &ErlangTerm) -> Option<Vec<(String, St
             let patterns = patterns.iter().map(scalar).collect::<Option<Vec<_>>>()?;
             Some(names.into_iter().zip(patterns).collect())
         }
-        // Of an `{authentication, authorisation}` pair of backends, use the first.
-        ("auth_backends", ErlangTerm::List(all)) => numbered(all, |one| match one {
-            ErlangTerm::Tuple(parts, _) => parts.first().and_then(scalar),
-            _ => scalar(one),
-        }),
         ("cluster_formation.classic_config.nodes", ErlangTerm::Tuple(parts, _)) => match &parts[..]
         {
             [ErlangTerm::List(nodes), ..] => numbered(nodes, scalar),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use super::keys::auth::AuthDraft;
 use super::keys::declarations::DeclarationsDraft;
 use super::keys::defaults::VhostDefaultsDraft;
 use super::keys::logs;
@@ -38,6 +39,7 @@ pub struct ConfigDraft {
     pub(super) declarations: DeclarationsDraft,
     pub(super) log: logs::LogFileDraft,
     pub(super) otlp: OtlpDraft,
+    pub(super) auth: AuthDraft,
     /// The credential validator: backend name, minimum length and pattern.
     pub(super) validator: (String, u64, String),
     /// The passphrase that decrypts encrypted values.
@@ -133,6 +135,7 @@ impl ConfigDraft {
             declarations: DeclarationsDraft::default(),
             log: logs::LogFileDraft::default(),
             otlp: OtlpDraft::default(),
+            auth: AuthDraft::default(),
             validator: (String::new(), 1, String::new()),
             passphrase: Passphrase::new(""),
             cluster: cluster::ClusterDraft::default(),
@@ -210,6 +213,7 @@ impl ConfigDraft {
             ("password_regexp", _) => PasswordRule::Like(self.validator.2),
             _ => PasswordRule::Any,
         };
+        self.auth.finish(&mut self.config.auth)?;
         self.config.otlp = self.otlp.finish()?;
         self.declarations.finish(&mut self.config)?;
         self.config.log_file = self.log.finish();

@@ -86,7 +86,8 @@ fn redact(key: &str, value: &str) -> String {
         let host = rest.split('/').next().unwrap_or_default();
         host.contains('@')
     });
-    let hidden = is_secret(key) || address || value.starts_with("encrypted:");
+    let is_inline_key = key.contains("signing_keys") && value.trim_start().starts_with('{');
+    let hidden = is_secret(key) || is_inline_key || address || value.starts_with("encrypted:");
     match hidden && !value.is_empty() {
         true => HIDDEN.into(),
         false => value.into(),

@@ -2,11 +2,17 @@
 
 use super::keys::{ConfigKey, all};
 
-/// Returns the row for a key, and the segment that matched its first `$` placeholder.
+/// Returns the row for a key, and the segment that matched its first `$` placeholder. If the pattern has `$entry`, see
+/// [`split_entry`].
 #[must_use]
 pub fn find(key: &str) -> Option<(&'static ConfigKey, String)> {
     let key_parts = segments(key);
     all().find_map(|row| match_row(row, &key_parts).map(|name| (row, name)))
+}
+
+/// Splits the name that [`find`] returns into the first placeholder's segment and that of `$entry`.
+pub(super) fn split_entry(names: &str) -> (&str, &str) {
+    names.split_once('\0').unwrap_or((names, ""))
 }
 
 /// Splits a key at its dots, except those escaped with a backslash.
@@ -46,9 +52,12 @@ fn match_pattern(pattern: &str, key_parts: &[String]) -> Option<String> {
         match (wanted.next(), key_parts.next()) {
             (None, None) => return Some(name.unwrap_or_default()),
             // User names and tags may contain dots, so these final placeholders take all remaining segments.
-            (Some("$user" | "$tag"), Some(part)) if !part.is_empty() => {
+            (Some("$user" | "$tag" | "$rest"), Some(part)) if !part.is_empty() => {
                 let rest = key_parts.fold(part.clone(), |all, part| format!("{all}.{part}"));
                 return Some(name.unwrap_or(rest));
+            }
+            (Some("$entry"), Some(part)) if !part.is_empty() => {
+                name = Some(format!("{}\0{part}", name.unwrap_or_default()))
             }
             (Some(w), Some(part)) if w.starts_with('$') && !part.is_empty() => {
                 name.get_or_insert_with(|| part.clone());
@@ -77,13 +86,15 @@ pub fn leads_to_keys(key: &str) -> bool {
 pub fn nearest(key: &str) -> Option<String> {
     let key_parts: Vec<&str> = key.split('.').collect();
     // Each candidate comes with the length that scales the typo tolerance: the whole key, or the part before an unrestricted `*`.
-    let candidates = all().flat_map(|row| {
-        let prefix = row.pattern.trim_end_matches('*');
-        let named = row.names().map(move |name| format!("{prefix}{name}"));
-        let named = named.map(|known| (known, key.len()));
-        let wildcard = (row.pattern.to_owned(), key.len().min(prefix.len()));
-        named.chain(row.names.is_empty().then_some(wildcard))
-    });
+    let candidates = all()
+        .filter(|row| !row.pattern.ends_with("$rest"))
+        .flat_map(|row| {
+            let prefix = row.pattern.trim_end_matches('*');
+            let named = row.names().map(move |name| format!("{prefix}{name}"));
+            let named = named.map(|known| (known, key.len()));
+            let wildcard = (row.pattern.to_owned(), key.len().min(prefix.len()));
+            named.chain(row.names.is_empty().then_some(wildcard))
+        });
     let (mut completion, mut best) = (None, (usize::MAX, None));
     for (known, length) in candidates {
         // Replace the wildcards with the corresponding segments of the unknown key.

@@ -17,6 +17,37 @@ pub enum ErlangTerm {
     Tuple(Vec<ErlangTerm>, usize),
 }
 
+/// Writes the term so that [`read`] returns it again.
+impl std::fmt::Display for ErlangTerm {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let quoted = |text: &str, quote: char| {
+            format!(
+                "{quote}{}{quote}",
+                text.replace('\\', "\\\\")
+                    .replace(quote, &format!("\\{quote}"))
+            )
+        };
+        let joined = |members: &[Self]| {
+            members
+                .iter()
+                .map(Self::to_string)
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
+        let is_bare = |word: &str| {
+            word.starts_with(char::is_lowercase)
+                && word.chars().all(|c| c.is_alphanumeric() || c == '_')
+        };
+        match self {
+            Self::Atom(word) if !is_bare(word) => f.write_str(&quoted(word, '\'')),
+            Self::Atom(word) | Self::Number(word) => f.write_str(word),
+            Self::Text(text) => f.write_str(&quoted(text, '"')),
+            Self::List(members) => write!(f, "[{}]", joined(members)),
+            Self::Tuple(members, _) => write!(f, "{{{}}}", joined(members)),
+        }
+    }
+}
+
 /// A syntax error: the line number and a description.
 pub type TermError = (usize, String);
 

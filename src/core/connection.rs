@@ -17,6 +17,7 @@ use leveret_cluster::{Event, Outbox, ReadError};
 use leveret_queue::set::{Delivery, Reply};
 use leveret_topology::Principal;
 
+use super::authorization::AuthorizationState;
 use super::clients::{Client, ConnectionCommand};
 use super::consumer::Consumers;
 use super::context::{ClientContext, Endpoints};
@@ -96,6 +97,7 @@ pub(super) struct Connection<F: ?Sized = dyn Frontend> {
     /// The request that is waiting for a queue to be switched to another broker set.
     pub paused: Option<Box<PausedRequest>>,
     pub transactions: Transactions,
+    pub authorization: AuthorizationState,
     pub work: VecDeque<Work>,
     events: Vec<Event>,
     pub consumers: Consumers,
@@ -148,6 +150,7 @@ impl<F> Connection<F> {
             },
             exclusive: HashSet::default(),
             reply_bytes: Arc::default(),
+            authorization: AuthorizationState::default(),
             tasks: JoinSet::new(),
             abandoned: CancellationToken::new(),
             loading: None,

@@ -59,9 +59,9 @@ impl Connection {
         let (record, arguments) = match checked {
             Ok(checked) => checked,
             Err(error) => {
-                return self
-                    .frontend
-                    .answer_channel(channel, ChannelAnswer::Failed(error));
+                return self.fail_or_retry(channel, error, || {
+                    leveret_client::ChannelRequest::Consume(request.clone())
+                });
             }
         };
         let consumer = self.add_consumer(channel, &record, record.set(), HolderKind::Opening);

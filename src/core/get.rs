@@ -104,9 +104,10 @@ impl Connection {
         let record = match found {
             Ok(record) => record,
             Err(error) => {
-                return self
-                    .frontend
-                    .answer_channel(channel, ChannelAnswer::Failed(error));
+                return self.fail_or_retry(channel, error, || leveret_client::ChannelRequest::Get {
+                    queue: queue.to_owned(),
+                    no_ack,
+                });
             }
         };
         if record.kind == QueueKind::Quorum && self.node.cluster.config_of(&record).single_active {

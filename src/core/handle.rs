@@ -15,7 +15,8 @@ use super::send::Publication;
 
 /// One connection's access to the broker. The front end's task owns it, so the API adds no task, channel or copy to a message's path.
 ///
-/// A front end logs the client in with [`Broker::login`], calls [`Self::open`], and then repeats these steps:
+/// A front end logs the client in with [`Broker::login`], awaits [`Broker::await_vhost_decision`], calls [`Self::open`], and then repeats
+/// these steps:
 ///
 /// 1. [`Self::drain`] passes confirms, answers and deliveries to the [`Frontend`].
 /// 2. Unless [`Self::is_backpressured`], the front end reads requests and passes them to [`Self::request`] or [`Self::publish`].
@@ -84,12 +85,20 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.core().open(user, vhost, info)
     }
 
-    /// Checks the user's permissions again, and cancels the consumers of queues that the user may no longer read.
+    /// Checks a new secret, such as a renewed token. Pass the resulting user to [`Self::reauthorize`].
+    pub fn renew_login(
+        &mut self,
+        secret: bytes::Bytes,
+    ) -> leveret_runtime::BoxedTask<Result<Principal, BrokerError>> {
+        self.core().renew_login(secret)
+    }
+
+    /// Continues as `user`, and cancels the consumers of queues that the user may no longer read.
     ///
     /// # Errors
     /// `NotAllowed` if the user has lost access to the vhost.
-    pub fn reauthorize(&mut self) -> Result<(), BrokerError> {
-        self.core().reauthorize()
+    pub fn reauthorize(&mut self, user: Principal) -> Result<(), BrokerError> {
+        self.core().reauthorize(user)
     }
 
     /// Starts a request: subscribe, cancel, fetch, settle, commit, or change the topology. [`Frontend::answer_channel`] receives the
@@ -162,7 +171,7 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.core().grant_credit(consumer, count);
     }
 
-    /// Returns whether a publish is waiting for its queue to move. Further requests would only be queued behind it.
+    /// Returns whether a request waits for its queue to move or for a permission. Further requests would only be queued behind it.
     #[inline]
     pub fn is_paused(&self) -> bool {
         self.connection.paused.is_some()

@@ -25,6 +25,7 @@ mod alarm_scope;
 mod answers;
 mod attempts;
 mod audit_events;
+mod authorization;
 mod claim;
 mod clients;
 mod close;
@@ -94,6 +95,7 @@ mod wake;
 
 pub use admission::MessageOrigin;
 pub use attempts::ReceiveAttempts;
+pub use authorization::CREDENTIAL_EXPIRED;
 pub use clients::{
     AcceptedConnection, ChannelView, Client, ConnectionDetails, ConnectionInfo, ConsumerView,
     watch_access,

@@ -1,12 +1,12 @@
 //! Authentication for every protocol: the chain of authenticators, the login throttle and the loopback rule. Secrets are never logged.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use leveret_base::{Clock, SystemClock};
+use leveret_base::{BrokerError, Clock, ErrorCode, SystemClock};
 use leveret_client::Credentials;
 use leveret_net::wire::TlsView;
 use leveret_topology::Principal;
@@ -43,6 +43,10 @@ pub struct LoginRequest<'a> {
     pub peer: SocketAddr,
     /// The connection's TLS session, if any.
     pub tls: Option<&'a TlsView>,
+    /// The vhost, if the protocol names it together with the credentials.
+    pub vhost: Option<&'a str>,
+    /// The client ID of an MQTT client.
+    pub client_id: Option<&'a str>,
 }
 
 /// The reason that a login failed. It is meant for the log, because it could help an attacker.
@@ -69,11 +73,42 @@ pub enum LoginError {
 }
 
 /// The identity that a client claims.
+#[derive(Clone)]
 pub struct ClaimedIdentity {
     /// The user name.
     pub user: String,
     /// `None` if a verified client certificate names the user.
     pub password: Option<String>,
+    /// Whether the password is known to be a token, which no other kind of backend may see.
+    pub is_token: bool,
+    /// The kind of protocol.
+    pub transport: LoginTransport,
+    /// The client's address.
+    pub peer: IpAddr,
+    /// See [`LoginRequest::vhost`].
+    pub vhost: Option<String>,
+    /// See [`LoginRequest::client_id`].
+    pub client_id: Option<String>,
+}
+
+impl ClaimedIdentity {
+    /// Creates the claim of a connection from localhost.
+    #[must_use]
+    pub fn local(user: String, password: Option<String>) -> Self {
+        let (transport, peer) = (
+            LoginTransport::Connection,
+            std::net::Ipv4Addr::LOCALHOST.into(),
+        );
+        Self {
+            user,
+            password,
+            is_token: false,
+            transport,
+            peer,
+            vhost: None,
+            client_id: None,
+        }
+    }
 }
 
 /// An authentication backend.
@@ -97,6 +132,7 @@ impl Authenticator for InternalAuthenticator {
     ) -> BoxFuture<'a, Option<Principal>> {
         let principal = broker.cluster.topology.read(|topology| {
             let user = match &claim.password {
+                _ if claim.is_token => None,
                 Some(password) => topology.authenticate(&claim.user, password),
                 None => topology.user(&claim.user),
             };
@@ -139,9 +175,9 @@ impl Broker {
         if transport == LoginTransport::Request && recent_failures() >= FAILED_REQUESTS_MAX {
             return Err(LoginError::Throttled);
         }
-        let claim = self.claimed_identity(request.credentials, request.tls);
+        let claim = self.claimed_identity(&request);
         let result = match &claim {
-            Ok(claim) => self.authenticate_from(claim, peer).await,
+            Ok(claim) => self.authenticate_from(claim).await,
             Err(error) => Err(*error),
         };
         self.count_login(transport, result.is_ok());
@@ -174,6 +210,41 @@ impl Broker {
         result
     }
 
+    /// Checks a connection's new secret, and returns the user to pass to [`crate::ClientHandle::reauthorize`]. A token must be replaced by
+    /// a valid token for the same user. Other users keep their login, whatever the secret is.
+    ///
+    /// # Errors
+    /// `NotAllowed` if the token is refused.
+    pub async fn renew_login(
+        &self,
+        user: Principal,
+        secret: &[u8],
+        peer: SocketAddr,
+    ) -> Result<Principal, BrokerError> {
+        if !user.has_token() {
+            return Ok(user);
+        }
+        let claim = ClaimedIdentity::local(
+            user.name().to_owned(),
+            Some(String::from_utf8_lossy(secret).into_owned()),
+        );
+        let claim = ClaimedIdentity {
+            is_token: true,
+            peer: peer.ip().to_canonical(),
+            ..claim
+        };
+        let reason = match self.authenticate(&claim).await {
+            Some(renewed) if renewed.name() == user.name() => return Ok(renewed),
+            Some(_) => "it is for another user",
+            None => "no backend accepted it",
+        };
+        tracing::warn!(%peer, "the new token of user '{user}' was refused: {reason}");
+        Err(BrokerError::new(
+            ErrorCode::NotAllowed,
+            "New secret was refused by one of the backends",
+        ))
+    }
+
     /// Records the login of a request that is signed with an access key. Its front end checks the signature, whose format belongs to the
     /// protocol. The request then acts as [`Self::access_key_user`].
     pub fn record_signed_login(&self, peer: &dyn std::fmt::Display, succeeded: bool) {
@@ -191,16 +262,12 @@ impl Broker {
         Principal::internal(name, tags.unwrap_or_default())
     }
 
-    async fn authenticate_from(
-        &self,
-        claim: &ClaimedIdentity,
-        peer: SocketAddr,
-    ) -> Result<Principal, LoginError> {
+    async fn authenticate_from(&self, claim: &ClaimedIdentity) -> Result<Principal, LoginError> {
         let principal = self
             .authenticate(claim)
             .await
             .ok_or(LoginError::InvalidCredentials)?;
-        let is_remote = !peer.ip().to_canonical().is_loopback();
+        let is_remote = !claim.peer.is_loopback();
         let loopback_users = &self.access.load().loopback_users;
         if is_remote && loopback_users.iter().any(|user| user == principal.name()) {
             return Err(LoginError::LoopbackOnly);
@@ -208,17 +275,13 @@ impl Broker {
         Ok(principal)
     }
 
-    fn claimed_identity(
-        &self,
-        credentials: Credentials,
-        tls: Option<&TlsView>,
-    ) -> Result<ClaimedIdentity, LoginError> {
-        let (user, password) = match credentials {
-            Credentials::Password { user, password } => {
-                (user, Some(String::from_utf8_lossy(&password).into_owned()))
-            }
+    fn claimed_identity(&self, request: &LoginRequest<'_>) -> Result<ClaimedIdentity, LoginError> {
+        let text = |secret: &[u8]| Some(String::from_utf8_lossy(secret).into_owned());
+        let (user, password) = match &request.credentials {
+            Credentials::Password { user, password } => (user.clone(), text(password)),
+            Credentials::Token(token) => (String::new(), text(token)),
             Credentials::Certificate => {
-                let certificate = tls.and_then(|tls| tls.peer.as_ref());
+                let certificate = request.tls.and_then(|tls| tls.peer.as_ref());
                 let user = certificate.ok_or(LoginError::NoCertificate)?.user.clone();
                 (user.ok_or(LoginError::NoCertificateName)?, None)
             }
@@ -228,7 +291,15 @@ impl Broker {
                 (user, Some(password))
             }
         };
-        Ok(ClaimedIdentity { user, password })
+        Ok(ClaimedIdentity {
+            user,
+            password,
+            is_token: matches!(request.credentials, Credentials::Token(_)),
+            transport: request.transport,
+            peer: request.peer.ip().to_canonical(),
+            vhost: request.vhost.map(str::to_owned),
+            client_id: request.client_id.map(str::to_owned),
+        })
     }
 
     fn count_login(&self, transport: LoginTransport, succeeded: bool) {

@@ -1,4 +1,5 @@
 //! Publishes that wait while their queue is switched to another broker set (see `leveret_cluster`), or while its set's disks are full.
+//! Requests that wait for a decision of the user's authentication backend are kept in the same way.
 //!
 //! The connection keeps the request, and its front end reads nothing further until the topology changes, so publishes stay in order.
 
@@ -7,11 +8,12 @@ use std::sync::Arc;
 use leveret_base::ChannelId;
 use leveret_client::{ChannelRequest, PublishRequest, Settlement};
 
+use leveret_runtime::BoxedTask;
+
 use super::connection::Connection;
 use super::node::Broker;
 
 /// A request that waits for the end of a switch.
-#[derive(Debug)]
 pub(super) struct PausedRequest {
     channel: ChannelId,
     publishes: Vec<PublishRequest>,
@@ -19,6 +21,8 @@ pub(super) struct PausedRequest {
     settlements: Option<Vec<Settlement>>,
     /// A version of the topology in which the switch was in progress.
     pub version: u64,
+    /// The wait for missing decisions, until it ends.
+    pub fetch: Option<BoxedTask>,
     /// Requests that the front end made before it noticed the pause.
     later: Vec<(ChannelId, ChannelRequest)>,
 }
@@ -37,12 +41,35 @@ impl Connection {
             publishes,
             settlements,
             version,
+            fetch: None,
             later: Vec::new(),
         }));
         if self.waits_for_disk {
             self.update_blocked();
             self.frontend.block_publisher();
         }
+    }
+
+    /// Keeps publishes or another request until `fetch` has ended.
+    pub(super) fn pause_for_decisions(
+        &mut self,
+        fetch: BoxedTask,
+        channel: ChannelId,
+        publishes: Vec<PublishRequest>,
+        request: Option<ChannelRequest>,
+    ) {
+        let later = request
+            .map(|request| (channel, request))
+            .into_iter()
+            .collect();
+        self.paused = Some(Box::new(PausedRequest {
+            channel,
+            publishes,
+            settlements: None,
+            version: u64::MAX,
+            fetch: Some(fetch),
+            later,
+        }));
     }
 
     /// Routes the paused request and all later ones again, because other broker sets may be full now.
@@ -74,7 +101,8 @@ impl Connection {
     pub(super) fn resume(&mut self) {
         let node = &self.node;
         let may_resume = |paused: &mut Box<PausedRequest>| {
-            paused.version != node.cluster.topology.version() || node.supervisor.is_stopping()
+            (paused.fetch.is_none() && paused.version != node.cluster.topology.version())
+                || node.supervisor.is_stopping()
         };
         let Some(paused) = self.paused.take_if(may_resume) else {
             return;

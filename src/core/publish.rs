@@ -29,6 +29,10 @@ impl Connection {
                     return self.pause(channel, rest.collect(), None, version);
                 }
                 Err(error) => {
+                    if let Some(fetch) = self.fetch_for(&error) {
+                        let rest = std::iter::once(publish).chain(publishes);
+                        return self.pause_for_decisions(fetch, channel, rest.collect(), None);
+                    }
                     return self
                         .frontend
                         .fail_channel(channel, error, FailedOperation::Publish);
@@ -61,8 +65,12 @@ impl Connection {
         {
             return Ok(Some(version));
         }
-        let tally = &mut self.context.tally;
-        tally.received(channel, publish.body.size, publish.confirm.is_some());
+        // A publish that waits for a permission is counted when it is retried.
+        if route.is_ok() || self.context.caller.user.remote().is_none() {
+            self.context
+                .tally
+                .received(channel, publish.body.size, publish.confirm.is_some());
+        }
         let ticket = publish
             .confirm
             .map(|number| ConfirmTicket { number, tx: false });

@@ -12,8 +12,8 @@ use leveret_client::{self as client, ChannelAnswer};
 use leveret_cluster::SetHandle;
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{
-    DeclareQueue, Permission, Principal, QueueKind, QueueRecord, Resource, TopologyCommand,
-    TopologyReply, check_owner,
+    DeclareQueue, Permission, Principal, QueueKind, QueueRecord, Resource, Topology,
+    TopologyCommand, TopologyReply, check_owner,
 };
 use leveret_trace as trace;
 
@@ -69,15 +69,34 @@ impl Caller {
         queue: &str,
         permission: Permission,
     ) -> Result<Arc<QueueRecord>, BrokerError> {
-        self.node.cluster.topology.read(|topology| {
-            let resource = Resource::Queue(queue);
-            topology.check_permission(&self.user, &self.vhost, resource, permission)?;
-            let record = topology
-                .shared_queue(&self.vhost, queue)
-                .ok_or_else(|| no_queue(queue, &self.vhost))?;
-            check_owner(record, self.session)?;
-            Ok(Arc::clone(record))
-        })
+        self.node
+            .cluster
+            .topology
+            .read(|topology| self.find_queue_in(topology, queue, permission))
+    }
+
+    /// Like [`Self::find_queue`], but waits for the decision of a remote backend.
+    async fn await_queue(
+        &self,
+        queue: &str,
+        permission: Permission,
+    ) -> Result<Arc<QueueRecord>, BrokerError> {
+        self.authorized(|topology| self.find_queue_in(topology, queue, permission))
+            .await
+    }
+
+    fn find_queue_in(
+        &self,
+        topology: &Topology,
+        queue: &str,
+        permission: Permission,
+    ) -> Result<Arc<QueueRecord>, BrokerError> {
+        topology.check_permission(&self.user, &self.vhost, Resource::Queue(queue), permission)?;
+        let record = topology
+            .shared_queue(&self.vhost, queue)
+            .ok_or_else(|| no_queue(queue, &self.vhost))?;
+        check_owner(record, self.session)?;
+        Ok(Arc::clone(record))
     }
 
     /// Handles `queue.declare`. Also returns the queue's ID if it is exclusive to this connection.
@@ -89,13 +108,15 @@ impl Caller {
             return Ok((self.declare_reply_to(request.queue)?, None));
         }
         if request.passive {
-            let record = self.node.cluster.topology.read(|topology| {
-                let (vhost, queue) = (&self.vhost, &request.queue);
-                topology.check_any_permission(&self.user, vhost, Resource::Queue(queue))?;
-                topology
-                    .check_queue_passive(vhost, queue, self.session)
-                    .cloned()
-            })?;
+            let record = self
+                .authorized(|topology| {
+                    let (vhost, queue) = (&self.vhost, &request.queue);
+                    topology.check_any_permission(&self.user, vhost, Resource::Queue(queue))?;
+                    topology
+                        .check_queue_passive(vhost, queue, self.session)
+                        .cloned()
+                })
+                .await?;
             return Ok((self.declare_ok(&record).await?, None));
         }
         let (record, created) = self.declare_record(request).await?;
@@ -171,7 +192,7 @@ impl Caller {
         } else {
             request.queue
         };
-        self.node.cluster.topology.read(|topology| {
+        self.authorized(|topology| {
             let resource = Resource::Queue(&name);
             topology.check_permission(&self.user, &self.vhost, resource, Permission::Configure)?;
             let limit = self.node.options.objects.queues;
@@ -184,7 +205,8 @@ impl Caller {
                 }
                 _ => Ok(()),
             }
-        })?;
+        })
+        .await?;
         self.require_message_groups(&name, &request.arguments, Duration::ZERO)
             .await?;
         let cluster = &self.node.cluster;
@@ -211,11 +233,11 @@ impl Caller {
             user: String::new(),
         };
         self.node.stats.queues_declared.inc();
-        let existing = cluster.topology.read(|topology| {
+        let existing = self.authorized(|topology| {
             let existing = topology.authorize_queue_declaration(&self.user, &declare);
             existing.map(Option::<&QueueRecord>::cloned)
         });
-        if let Some(record) = existing? {
+        if let Some(record) = existing.await? {
             return Ok((record, false));
         }
         match self
@@ -281,7 +303,7 @@ impl Caller {
 
     /// Handles `queue.purge`.
     pub async fn purge(&self, queue: &str) -> Result<ChannelAnswer, BrokerError> {
-        let record = self.find_queue(queue, Permission::Read)?;
+        let record = self.await_queue(queue, Permission::Read).await?;
         let purge = Command::Purge { queue: record.id };
         self.send_purge(&record, &purge).await
     }
@@ -291,7 +313,7 @@ impl Caller {
         if self.node.level() < ClusterLevel::SIXTH {
             return self.purge(queue).await;
         }
-        let record = self.find_queue(queue, Permission::Read)?;
+        let record = self.await_queue(queue, Permission::Read).await?;
         for set in record.sets() {
             self.node.send_feature_level(self.set(set)?);
         }
@@ -332,7 +354,7 @@ impl Caller {
         if_unused: bool,
         if_empty: bool,
     ) -> Result<ChannelAnswer, BrokerError> {
-        let record = match self.find_queue(queue, Permission::Configure) {
+        let record = match self.await_queue(queue, Permission::Configure).await {
             Ok(record) => record,
             Err(error) if error.code == ErrorCode::NotFound => return Ok(ChannelAnswer::Count(0)),
             Err(error) => return Err(error),

@@ -170,19 +170,19 @@ impl Caller {
         &self,
         request: client::ExchangeDeclaration,
     ) -> Result<ChannelAnswer, BrokerError> {
-        let topology = &self.node.cluster.topology;
         self.create_event_exchange_on_use(&request.exchange).await?;
         if request.passive {
-            topology.read(|t| {
+            self.authorized(|t| {
                 let name = &request.exchange;
                 if !name.is_empty() {
                     t.check_any_permission(&self.user, &self.vhost, Resource::Exchange(name))?;
                 }
                 t.check_exchange_passive(&self.vhost, name).map(drop)
-            })?;
+            })
+            .await?;
             return Ok(ChannelAnswer::Done);
         }
-        topology.read(|t| {
+        self.authorized(|t| {
             let (name, limit) = (&request.exchange, self.node.options.objects.exchanges);
             t.check_declare_exchange(&self.user, &self.vhost, &request.kind, name)?;
             match limit.filter(|limit| t.exchange_count() >= u64::from(*limit)) {
@@ -195,7 +195,7 @@ impl Caller {
                 }
                 _ => Ok(()),
             }
-        })?;
+        }).await?;
         let pipe = self.node.cluster.pipe;
         let name = request.exchange.clone();
         let declare = DeclareExchange {
@@ -210,7 +210,10 @@ impl Caller {
             node: pipe.node,
             incarnation: pipe.incarnation,
         };
-        if topology.read(|t| t.authorize_exchange_declaration(&self.user, &declare))? {
+        if self
+            .authorized(|t| t.authorize_exchange_declaration(&self.user, &declare))
+            .await?
+        {
             return Ok(ChannelAnswer::Done);
         }
         self.change_topology(TopologyCommand::DeclareExchange(declare))
@@ -224,10 +227,8 @@ impl Caller {
         name: String,
         if_unused: bool,
     ) -> Result<ChannelAnswer, BrokerError> {
-        self.node
-            .cluster
-            .topology
-            .read(|t| t.check_delete_exchange(&self.user, &self.vhost, &name))?;
+        self.authorized(|t| t.check_delete_exchange(&self.user, &self.vhost, &name))
+            .await?;
         let vhost = self.vhost.to_string();
         self.change_topology(TopologyCommand::DeleteExchange {
             vhost,
@@ -257,8 +258,8 @@ impl Caller {
             arguments: request.arguments,
             session: self.session,
         };
-        let topology = &self.node.cluster.topology;
-        topology.read(|t| t.check_bind(&self.user, &command))?;
+        self.authorized(|t| t.check_bind(&self.user, &command))
+            .await?;
         self.change_binding(command, bind).await?;
         Ok(ChannelAnswer::Done)
     }

@@ -139,6 +139,8 @@ pub(super) struct RouteCache {
     random: u64,
     /// Whether a migration holds back the publishes to any queue, once that has been looked up.
     has_holds: Option<bool>,
+    /// The end of the first decision of a remote backend that the cache rests on.
+    pub valid_until: Option<tokio::time::Instant>,
     /// The queues of the routes that were resolved, including those no longer cached.
     pub published: Arc<PublishedQueues>,
 }
@@ -248,7 +250,7 @@ pub(super) fn extract_partitioned(
 impl RouteCache {
     /// Forgets all routes and permissions.
     pub fn clear(&mut self) {
-        (self.last, self.has_holds) = (None, None);
+        (self.last, self.has_holds, self.valid_until) = (None, None, None);
         self.cached.clear();
         self.allowed.clear();
     }
@@ -295,6 +297,10 @@ impl RouteCache {
         publish: &RouteRequest<'_>,
         cacheable: bool,
     ) -> Result<Arc<Route>, BrokerError> {
+        if let Some(remote) = publish.user.remote() {
+            let end = tokio::time::Instant::now() + remote.valid_for();
+            self.valid_until = Some(self.valid_until.map_or(end, |until| until.min(end)));
+        }
         let topology = node.topology();
         let name = String::from_utf8_lossy(publish.exchange);
         let mut keys: Vec<&[u8]> = vec![publish.routing_key];

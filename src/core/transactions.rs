@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use leveret_base::{BrokerError, ChannelId, ErrorCode, HashMap, HashSet, QueueId};
-use leveret_client::{ChannelAnswer, PublishRequest, Settlement};
+use leveret_client::{ChannelAnswer, ChannelRequest, PublishRequest, Settlement};
 use leveret_queue::set::Command;
 
 use super::connection::{Connection, Posted};
@@ -57,7 +57,11 @@ impl Connection {
                 }
                 ChannelAnswer::Done
             }
-            Err(error) => ChannelAnswer::Failed(error),
+            Err(error) => {
+                return self.fail_or_retry(channel, error, || {
+                    ChannelRequest::CheckPublish(Box::new(publish.clone()))
+                });
+            }
         };
         self.frontend.answer_channel(channel, answer);
     }

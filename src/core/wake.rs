@@ -131,19 +131,26 @@ impl Connection {
         self.rare.waiting = waiting;
     }
 
-    fn deadlines(&self) -> [Option<Instant>; 3] {
+    fn deadlines(&self) -> [Option<Instant>; 5] {
         [
             self.consumers.report_sent_at,
             self.consumers.recall_at,
             self.context.pushed.deferred_deadline,
+            self.context.publisher.routes.valid_until,
+            self.authorization.token_check_at,
         ]
     }
 
     /// Also waits for the body that is being read, for room in an outbox, and for the queue of a paused request.
     async fn ready_or_resumed(&mut self) {
         let (node, full) = (Arc::clone(&self.node), self.full_outbox.clone());
-        let paused = self.paused.as_ref().map(|paused| paused.version);
+        let paused = self
+            .paused
+            .as_ref()
+            .filter(|paused| paused.fetch.is_none())
+            .map(|paused| paused.version);
         let event = poll_fn(|context| match self.poll_loading(context) {
+            Poll::Pending if self.poll_decisions(context) => Poll::Ready(()),
             Poll::Pending => self.poll_mailbox(context),
             ready => ready,
         });
@@ -152,6 +159,16 @@ impl Connection {
             () = async { if let Some(outbox) = &full { outbox.wait_for_room().await } }, if full.is_some() => {}
             () = node.cluster.topology.changed_since(paused.unwrap_or(0)), if paused.is_some() => {}
         }
+    }
+
+    /// Returns whether the decisions that a paused request waits for have just arrived.
+    fn poll_decisions(&mut self, context: &mut Context<'_>) -> bool {
+        let fetch = self.paused.as_mut().map(|paused| &mut paused.fetch);
+        fetch.is_some_and(|fetch| {
+            fetch
+                .take_if(|fetch| fetch.as_mut().poll(context).is_ready())
+                .is_some()
+        })
     }
 
     fn poll_loading(&mut self, context: &mut Context<'_>) -> Poll<()> {
@@ -205,7 +222,7 @@ impl Connection {
 
     fn handle_deadlines(&mut self) {
         let now = Instant::now();
-        let [report_sent, recall, flush] =
+        let [report_sent, recall, flush, routes_end, check_token] =
             self.deadlines().map(|at| at.is_some_and(|at| at <= now));
         if report_sent {
             self.consumers.report_sent_at = None;
@@ -216,6 +233,12 @@ impl Connection {
         }
         if flush {
             self.context.flush_deferred();
+        }
+        if routes_end {
+            self.context.publisher.routes.clear();
+        }
+        if check_token {
+            self.check_token();
         }
     }
 }

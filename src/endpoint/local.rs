@@ -80,6 +80,8 @@ async fn log_in(
         },
         peer,
         tls: None,
+        vhost: None,
+        client_id: None,
     };
     let user = node.login(request).await;
     user.map_err(|_| BrokerError::new(ErrorCode::AccessRefused, LOGIN_REFUSED))
@@ -109,6 +111,7 @@ impl LocalEndpoint {
             NominalPort::reserve().ok_or(EndpointError::Other("too many local connections"))?;
         let endpoints = port.endpoints();
         let user = log_in(node, uri, endpoints.peer).await?;
+        node.await_vhost_decision(&user, &uri.vhost).await;
         let client =
             ClientHandle::new(node.accept_connection(), endpoints, LocalChannel::default());
         let mut endpoint = Self {

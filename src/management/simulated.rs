@@ -25,7 +25,7 @@ pub fn simulated_services(node: &Arc<Broker>) -> Box<dyn ClusterServices> {
         node_tags: Vec::new(),
     };
     let api = Api::new(
-        Arc::clone(node),
+        (Arc::clone(node), Arc::default()),
         names,
         AlarmLimits::new(u64::MAX, 0, PathBuf::new()),
         Vec::new(),

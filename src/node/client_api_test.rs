@@ -205,6 +205,8 @@ async fn login(
         credentials,
         peer: SocketAddr::from((peer, 1)),
         tls: None,
+        vhost: None,
+        client_id: None,
     };
     node.node().login(request).await
 }

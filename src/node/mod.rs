@@ -85,6 +85,9 @@ pub enum NodeError {
         /// The cause.
         error: TlsError,
     },
+    /// An authentication backend's settings or files are unusable.
+    #[error(transparent)]
+    Authentication(#[from] leveret_auth::AuthSetupError),
     /// The configured definitions could not be imported.
     #[error("definitions in {path}: {why}", path = path.display())]
     Definitions {
@@ -162,6 +165,7 @@ impl Running {
         let what = "leveret.http.push.cacertfile";
         let trust = trust.map_err(|error| NodeError::Tls { what, error })?;
         let (front, core) = (Supervisor::default(), Supervisor::default());
+        let authentication = leveret_auth::Authentication::new(&config.auth, &front)?;
         let peers = Supervisor::default();
         let inter_node_tls = peer_tls(&config.cluster.tls)?;
         let security = PeerSecurity::new(&config.cluster.secret, inter_node_tls)
@@ -205,6 +209,7 @@ impl Running {
             trace::start(trace_options(&config), move || alarms.own().disk, &core),
             front.clone(),
         );
+        authentication.install(&node);
         front.spawn("access", broker::watch_access(Arc::clone(&node)));
         front.spawn(
             "moves of traced queues",
@@ -220,7 +225,7 @@ impl Running {
         let shovels = Shovels::new(Arc::clone(&node), config.shovels_predeclared);
         front.spawn("shovels", shovel::run(Arc::clone(&shovels)));
         let api = Api::new(
-            Arc::clone(&node),
+            (Arc::clone(&node), authentication),
             names.clone(),
             limits.clone(),
             bound_listeners.descriptions(config.cluster.listener),

@@ -101,7 +101,7 @@ impl Permissions {
 }
 
 /// A kind of permission.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Permission {
     /// Declare, delete.
     Configure,
@@ -112,7 +112,9 @@ pub enum Permission {
 }
 
 impl Permission {
-    fn name(self) -> &'static str {
+    /// Returns RabbitMQ's name for it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
         match self {
             Self::Configure => "configure",
             Self::Write => "write",
@@ -150,6 +152,12 @@ impl Topology {
     #[must_use]
     pub fn vhost_access(&self, user: &Principal, vhost: &str) -> bool {
         self.has_vhost(vhost) && user.authorizer().allows_vhost(self, user.name(), vhost)
+    }
+
+    /// Describes a user's permissions for an operator.
+    #[must_use]
+    pub fn describe_permissions(&self, user: &Principal) -> Vec<String> {
+        user.authorizer().describe(self, user.name())
     }
 
     /// Checks a user's permission on a resource, whether or not the resource exists.
@@ -214,21 +222,25 @@ impl Topology {
             return Ok(());
         }
         let authorizer = user.authorizer();
+        // Every key is checked, so that the decisions of a remote backend are fetched together.
+        let mut result = Ok(());
         for key in keys {
             let key = String::from_utf8_lossy(key);
             let topic = TopicKey {
                 exchange,
                 key: &key,
             };
-            if !authorizer.allows_topic(self, user.name(), vhost, topic, permission) {
+            if !authorizer.allows_topic(self, user.name(), vhost, topic, permission)
+                && result.is_ok()
+            {
                 let text = format!(
                     "{} access to topic '{key}' in {} refused for user '{user}'",
                     permission.name(),
                     exchange_title(vhost, exchange)
                 );
-                return Err(BrokerError::new(ErrorCode::AccessRefused, text));
+                result = Err(BrokerError::new(ErrorCode::AccessRefused, text));
             }
         }
-        Ok(())
+        result
     }
 }

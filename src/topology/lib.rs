@@ -80,7 +80,7 @@ pub use pattern::{Pattern, PatternError};
 pub use pause::PauseQueue;
 pub use policy::{ApplyTo, EffectivePolicy, Policy, PolicyError, PolicyScope, validate_policy};
 pub use policy_keys::{format_erlang_term, max_age_s};
-pub use principal::{Authorizer, Principal, TopicKey};
+pub use principal::{Authorizer, Principal, RemoteDecisions, TopicKey};
 pub use queue_settings::{QueueSettings, UpdateQueue};
 pub use record::{
     BindingRef, DeadLetterTarget, ExchangeName, Part, PartState, QueueDefaults, QueueKind,

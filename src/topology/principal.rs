@@ -1,14 +1,19 @@
 //! The identity that a login establishes, and the source of its permissions.
 
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
+
+use leveret_base::Millis;
 
 use super::Topology;
 use super::access::{OPERATOR, Permission, Resource};
 
 /// Decides what a [`Principal`] may do. Each authentication backend has its own implementation.
 ///
-/// The methods run under the topology's read lock, so they must not block. A backend that needs I/O does it at login.
+/// The methods run under the topology's read lock, so they must not block. A backend that needs I/O does it at login, or in
+/// [`RemoteDecisions::fetch`].
 pub trait Authorizer: fmt::Debug + Send + Sync {
     /// Returns whether `user` may connect to `vhost`.
     fn allows_vhost(&self, topology: &Topology, user: &str, vhost: &str) -> bool;
@@ -32,7 +37,35 @@ pub trait Authorizer: fmt::Debug + Send + Sync {
         topic: TopicKey<'_>,
         permission: Permission,
     ) -> bool;
+
+    /// Returns the table of decisions, if they come from a server.
+    fn remote(&self) -> Option<&dyn RemoteDecisions> {
+        None
+    }
+
+    /// Describes the user's permissions for an operator.
+    fn describe(&self, _topology: &Topology, _user: &str) -> Vec<String> {
+        Vec::new()
+    }
 }
+
+/// The decisions of a backend that is asked about each resource.
+///
+/// A check without a valid decision is a miss: it denies, and records its query. A caller whose check failed while the number of misses
+/// grew calls [`Self::fetch`], and then repeats the check.
+pub trait RemoteDecisions: Send + Sync {
+    /// Returns the number of misses so far.
+    fn misses(&self) -> u64;
+
+    /// Asks the backend the recorded queries. One that fails is denied.
+    fn fetch(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
+
+    /// Returns the time for which the current permissions may be remembered.
+    fn valid_for(&self) -> Duration;
+}
+
+/// The most times that an operation is repeated for missing decisions. Its last result stands.
+const FETCHES_MAX: usize = 16;
 
 /// A routing key on a topic exchange.
 #[derive(Clone, Copy, Debug)]
@@ -47,28 +80,51 @@ pub struct TopicKey<'a> {
 #[derive(Clone, Debug)]
 pub struct Principal(Arc<PrincipalData>);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct PrincipalData {
     name: String,
     tags: Vec<String>,
-    authorizer: Box<dyn Authorizer>,
+    authorizer: Arc<dyn Authorizer>,
+    is_internal: bool,
+    /// Set if the user logged in with a token: its expiry, if it has one.
+    token: Option<Option<Millis>>,
 }
 
 impl Principal {
     /// Creates a principal whose permissions come from `authorizer`.
     pub fn new(name: &str, tags: Vec<String>, authorizer: impl Authorizer + 'static) -> Self {
+        Self::with_shared_authorizer(name, tags, Arc::new(authorizer))
+    }
+
+    /// Like [`Self::new`], for an authorizer that has other owners.
+    pub fn with_shared_authorizer(
+        name: &str,
+        tags: Vec<String>,
+        authorizer: Arc<dyn Authorizer>,
+    ) -> Self {
         Self(Arc::new(PrincipalData {
             name: name.to_owned(),
             tags,
-            authorizer: Box::new(authorizer),
+            authorizer,
+            is_internal: false,
+            token: None,
         }))
+    }
+
+    /// Records that the user logged in with a token, which expires at this time of the wall clock.
+    #[must_use]
+    pub fn with_token(mut self, expires_at: Option<Millis>) -> Self {
+        Arc::make_mut(&mut self.0).token = Some(expires_at);
+        self
     }
 
     /// Creates a principal whose permissions are those of the topology's user `name` at the time of each check. If there is no such user,
     /// everything is denied.
     #[must_use]
     pub fn internal(name: &str, tags: Vec<String>) -> Self {
-        Self::new(name, tags, InternalAuthorizer)
+        let mut user = Self::new(name, tags, InternalAuthorizer);
+        Arc::make_mut(&mut user.0).is_internal = true;
+        user
     }
 
     /// Returns the node's operator, who has every permission in every vhost. The broker's own workers act as the operator too.
@@ -109,6 +165,54 @@ impl Principal {
     #[must_use]
     pub fn may_impersonate(&self) -> bool {
         self.is_operator() || self.tags().iter().any(|tag| tag == "impersonator")
+    }
+
+    /// Returns whether the permissions are those of the topology's user. A user of another backend may have the same name as one.
+    #[must_use]
+    pub fn is_internal(&self) -> bool {
+        self.0.is_internal
+    }
+
+    /// Returns whether the user logged in with a token.
+    #[must_use]
+    pub fn has_token(&self) -> bool {
+        self.0.token.is_some()
+    }
+
+    /// Returns the expiry of the user's token, by the wall clock.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<Millis> {
+        self.0.token.flatten()
+    }
+
+    /// Returns the table of decisions, if the user's permissions come from a server.
+    #[must_use]
+    pub fn remote(&self) -> Option<&dyn RemoteDecisions> {
+        self.0.authorizer.remote()
+    }
+
+    /// Runs an operation that checks the user's permissions before it changes anything. If it lacked a decision and `may_repeat` accepts
+    /// its result, fetches the decision and runs it again.
+    pub async fn with_decisions<T, F: Future<Output = T>>(
+        &self,
+        mut operation: impl FnMut() -> F,
+        may_repeat: impl Fn(&T) -> bool,
+    ) -> T {
+        let mut fetches = 0;
+        loop {
+            let misses = self.remote().map(RemoteDecisions::misses);
+            let result = operation().await;
+            match self
+                .remote()
+                .filter(|remote| Some(remote.misses()) != misses)
+            {
+                Some(remote) if fetches < FETCHES_MAX && may_repeat(&result) => {
+                    remote.fetch().await
+                }
+                _ => return result,
+            }
+            fetches += 1;
+        }
     }
 
     pub(super) fn authorizer(&self) -> &dyn Authorizer {
@@ -176,6 +280,29 @@ impl Authorizer for InternalAuthorizer {
         let user = topology.user(user);
         let permissions = user.and_then(|user| user.permissions.get(vhost));
         permissions.is_some_and(|granted| granted.get(permission).matches(topology.level, name))
+    }
+
+    fn describe(&self, topology: &Topology, user: &str) -> Vec<String> {
+        let Some(user) = topology.user(user) else {
+            return Vec::new();
+        };
+        let permissions = user.permissions.iter().map(|(vhost, granted)| {
+            let [configure, write, read] =
+                [Permission::Configure, Permission::Write, Permission::Read]
+                    .map(|one| granted.pattern(one));
+            format!("vhost '{vhost}': configure '{configure}', write '{write}', read '{read}'")
+        });
+        let topics = user
+            .topic_permissions
+            .iter()
+            .map(|((vhost, exchange), granted)| {
+                format!(
+                    "vhost '{vhost}', topics of '{exchange}': write '{}', read '{}'",
+                    granted.write.source(),
+                    granted.read.source()
+                )
+            });
+        permissions.chain(topics).collect()
     }
 
     /// As in RabbitMQ, a user without topic permissions on an exchange may use any key.

@@ -254,7 +254,7 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "management.disable_basic_auth",
         "switch",
         "false",
-        "disable HTTP Basic authentication; there is no other method, so only unauthenticated checks remain available",
+        "disable HTTP Basic authentication; only bearer tokens and unauthenticated checks remain",
         |d, _, v| {
             d.config.api.front.without_basic = value::switch(v)?;
             Ok(None)
@@ -412,9 +412,6 @@ pub(super) const REST: [ConfigKey; 5] = [
         "db_cache_multiplier definitions.require_json_extension delegate_count http.hide_allow_header http_log_dir rates_mode",
         "require_auth_for_api_reference restrictions.quorum_queue_replica_operations.disabled",
         "sample_retention_policies.$section.$interval credential_encryption_secret enable_uaa uaa_client_id uaa_location",
-        "oauth_enabled oauth_disable_basic_auth oauth_provider_url oauth_client_id oauth_client_secret oauth_response_type",
-        "oauth_metadata_url oauth_scopes oauth_initiated_logon_type oauth_authorization_endpoint_params.$name",
-        "oauth_token_endpoint_params.$name oauth_resource_servers.$name.$key oauth_resource_servers.$name.$key.$name",
     ]),
     ignored("management.tcp.*", HTTP_API).named(&[HTTP_SERVER]),
     ignored("management.listener.*", HTTP_API).named(&[

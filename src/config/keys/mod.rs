@@ -7,6 +7,7 @@
 //! Each subject has one file of rows, whose setters write to a [`super::draft`]. docs/configuration.md is generated from these rows.
 
 mod accepted;
+pub(super) mod auth;
 mod balance;
 pub(super) mod declarations;
 pub(super) mod defaults;
@@ -131,10 +132,33 @@ const HTTP_SERVER: &str = "backlog compress idle_timeout inactivity_timeout max_
 pub type Chapter = (&'static str, &'static [ConfigKey]);
 
 /// Every key by subject, in the order in which patterns are tried.
-pub static CHAPTERS: [Chapter; 20] = [
+pub static CHAPTERS: [Chapter; 34] = [
     ("AMQP listeners", network::KEYS),
     ("TLS for AMQP", network::AMQP_TLS),
     ("Users and logins", users::KEYS),
+    (
+        "Authentication backends, the cache and the HTTP backend",
+        auth::KEYS,
+    ),
+    ("TLS for the HTTP backend", auth::HTTP_TLS),
+    ("LDAP", auth::ldap::KEYS),
+    ("TLS for LDAP", auth::ldap::TLS_KEYS),
+    ("OAuth 2: checks of tokens", auth::oauth::TOKENS),
+    ("OAuth 2: the resource server", auth::oauth::SERVER),
+    ("OAuth 2: the provider", auth::oauth::PROVIDER),
+    ("OAuth 2: TLS for the provider", auth::oauth::PROVIDER_TLS),
+    ("OAuth 2: the web UI", auth::oauth::BROWSER),
+    ("OAuth 2: further resource servers", auth::oauth::SERVERS),
+    ("OAuth 2: further providers", auth::oauth::PROVIDERS),
+    (
+        "OAuth 2: TLS for further providers",
+        auth::oauth::PROVIDERS_TLS,
+    ),
+    (
+        "OAuth 2: the web UI with several resource servers",
+        auth::oauth::BROWSERS,
+    ),
+    ("Other keys of authentication backends", auth::REST),
     ("Defaults for new vhosts", defaults::KEYS),
     ("Limits", limits::KEYS),
     ("Queues and exchanges", objects::KEYS),

@@ -3,11 +3,9 @@
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
 use super::defaults::regex;
-use super::{ConfigKey, Remark, ignored, refused, set, text};
+use super::{ConfigKey, Remark, ignored, set, text};
 use leveret_net::tls::{AlternativeName, NameFrom};
 use leveret_topology::Hashing;
-
-const INTERNAL_BACKEND_ONLY: &str = "only the internal authentication backend is supported";
 
 pub(super) static KEYS: &[ConfigKey] = &[
     set(
@@ -161,30 +159,10 @@ pub(super) static KEYS: &[ConfigKey] = &[
         },
     )
     .live(),
-    set(
-        "auth_backends.$n",
-        "internal",
-        "internal",
-        "authentication backend; only the internal user database is supported",
-        |_, _, v| internal(v),
-    ),
-    refused("auth_backends.$n.*", INTERNAL_BACKEND_ONLY).named(&["authn authz"]),
-    set(
-        "http_dispatch.auth_backends.$n",
-        "internal",
-        "internal",
-        "authentication backend of the management API and the metrics endpoint",
-        |_, _, v| internal(v),
-    ),
-    refused("http_dispatch.auth_backends.$n.*", INTERNAL_BACKEND_ONLY).named(&["authn authz"]),
     ignored(
         "http_dispatch.access_log_dir",
         "there is no separate HTTP access log",
     ),
-    ignored("auth_oauth2.*", INTERNAL_BACKEND_ONLY),
-    ignored("auth_ldap.*", INTERNAL_BACKEND_ONLY),
-    ignored("auth_http.*", INTERNAL_BACKEND_ONLY),
-    ignored("auth_cache.*", INTERNAL_BACKEND_ONLY),
     set(
         "password_hashing_module",
         "rabbit_password_hashing_sha256, rabbit_password_hashing_sha512",
@@ -240,12 +218,6 @@ pub(super) static KEYS: &[ConfigKey] = &[
 fn pattern(field: &mut String, value: &str) -> Result<Remark, Expected> {
     *field = regex(value)?;
     Ok(None)
-}
-
-fn internal(value: &str) -> Result<Remark, Expected> {
-    value::one_of(value, &["internal", "rabbit_auth_backend_internal"])
-        .map(|_| None)
-        .map_err(|_| "internal (other backends are not supported)".to_owned())
 }
 
 fn set_membership(list: &mut Vec<String>, name: &str, on: bool) -> Result<Remark, Expected> {

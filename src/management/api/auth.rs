@@ -1,4 +1,4 @@
-//! Authentication for the management API: HTTP Basic credentials, and the meaning of user tags. Passwords and headers are never logged.
+//! Authentication for the management API: HTTP Basic credentials, bearer tokens, and the meaning of user tags. Passwords and headers are never logged.
 
 use std::net::SocketAddr;
 
@@ -38,6 +38,11 @@ impl ApiUser {
         self.tags.iter().any(|tag| tags.contains(&&**tag))
     }
 
+    /// Returns whether this is the topology's user `name`. A user of another backend may have the same name.
+    pub fn is_internal_user(&self, name: &str) -> bool {
+        self.principal.is_internal() && self.name == name
+    }
+
     /// Returns whether the user may change everything.
     pub fn is_administrator(&self) -> bool {
         self.has_any_tag(&["administrator"])
@@ -58,11 +63,11 @@ impl ApiUser {
     }
 }
 
-/// Returns the user name and password from a Basic `Authorization` header.
+/// Returns the password or token in the `Authorization` header.
 ///
 /// # Errors
 /// 401 if there are none, and 400 if they are malformed.
-fn credentials(headers: &HeaderMap) -> Result<(String, String), ApiError> {
+fn credentials(headers: &HeaderMap, allows_basic: bool) -> Result<Credentials, ApiError> {
     let mut error = ApiError::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized");
     let header = headers.get(header::AUTHORIZATION);
     let header = header.and_then(|value| value.to_str().ok());
@@ -70,14 +75,20 @@ fn credentials(headers: &HeaderMap) -> Result<(String, String), ApiError> {
         .unwrap_or_default()
         .split_once(' ')
         .unwrap_or_default();
-    if !scheme.eq_ignore_ascii_case("basic") {
-        error.challenge = !scheme.eq_ignore_ascii_case("bearer");
+    if scheme.eq_ignore_ascii_case("bearer") {
+        return Ok(Credentials::Token(rest.trim().to_owned().into()));
+    }
+    if !scheme.eq_ignore_ascii_case("basic") || !allows_basic {
+        error.challenge = allows_basic;
         return Err(error);
     }
     let text = STANDARD.decode(rest.trim()).ok();
     let text = text.and_then(|bytes| String::from_utf8(bytes).ok());
     match text.as_deref().and_then(|text| text.split_once(':')) {
-        Some((user, password)) => Ok((user.to_owned(), password.to_owned())),
+        Some((user, password)) => Ok(Credentials::Password {
+            user: user.to_owned(),
+            password: password.to_owned().into(),
+        }),
         None => Err(ApiError::bad_request("malformed credentials")),
     }
 }
@@ -90,30 +101,28 @@ pub async fn authenticate(
     node: &Broker,
     headers: &HeaderMap,
     peer: SocketAddr,
+    allows_basic: bool,
 ) -> Result<ApiUser, ApiError> {
-    let (user, password) = credentials(headers)?;
-    login(node, user, password, peer).await
+    login(node, credentials(headers, allows_basic)?, peer).await
 }
 
-/// Authenticates a user name and password. The user must have one of the management tags.
+/// Authenticates a password or token. The user must have one of the management tags.
 ///
 /// # Errors
 /// The same as [`authenticate`].
 pub async fn login(
     node: &Broker,
-    user: String,
-    password: String,
+    credentials: Credentials,
     peer: SocketAddr,
 ) -> Result<ApiUser, ApiError> {
     let request = LoginRequest {
         transport: LoginTransport::Request,
         mechanism: "HTTP",
-        credentials: Credentials::Password {
-            user,
-            password: password.into(),
-        },
+        credentials,
         peer,
         tls: None,
+        vhost: None,
+        client_id: None,
     };
     let principal = node.login(request).await.map_err(|error| match error {
         LoginError::Throttled => ApiError::new(

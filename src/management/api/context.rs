@@ -36,7 +36,11 @@ impl Context {
             return Err(ApiError::not_authorised("Not_Authorized"));
         }
         let peer = SocketAddr::new(self.peer, 0);
-        auth::login(self.node(), user.to_owned(), password.to_owned(), peer).await
+        let credentials = leveret_client::Credentials::Password {
+            user: user.to_owned(),
+            password: password.to_owned().into(),
+        };
+        auth::login(self.node(), credentials, peer).await
     }
 
     pub(super) fn path(&self) -> Vec<&str> {

@@ -11,6 +11,9 @@ use super::encoding::Encoding;
 use super::response::success_response;
 use super::{ApiError, ApiResponse, page};
 
+/// The redirect URI that identity providers have registered for RabbitMQ's UI.
+const OAUTH_CALLBACK_PATH: &str = "/js/oidc-oauth/login-callback.html";
+
 /// Path prefix, response headers, CORS and other settings of the management API and UI.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FrontendOptions {
@@ -70,6 +73,9 @@ impl FrontendOptions {
         let path = self.unprefixed(request.uri().path()).ok()?;
         match *request.method() {
             Method::GET | Method::HEAD if path.is_empty() => Some(self.redirect_to_root()),
+            Method::GET if path == OAUTH_CALLBACK_PATH => {
+                Some(self.redirect_to_page(&format!("?{}", request.uri().query()?)))
+            }
             Method::GET | Method::HEAD => page::file(path, request.headers()),
             Method::OPTIONS if matches!(path, "" | "/") => {
                 let methods = ApiResponse::Allowed("HEAD, GET, OPTIONS".to_owned());
@@ -85,6 +91,16 @@ impl FrontendOptions {
         if let Ok(root) = HeaderValue::from_str(&format!("{}/", self.prefix)) {
             response.headers_mut().insert(header::LOCATION, root);
             *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+        }
+        response
+    }
+
+    /// Redirects to the UI, and passes it a query or a fragment.
+    pub(super) fn redirect_to_page(&self, suffix: &str) -> Response<Body> {
+        let mut response = Response::new(Body::empty());
+        if let Ok(page) = HeaderValue::from_str(&format!("{}/{suffix}", self.prefix)) {
+            response.headers_mut().insert(header::LOCATION, page);
+            *response.status_mut() = StatusCode::SEE_OTHER;
         }
         response
     }

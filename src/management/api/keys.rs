@@ -50,7 +50,7 @@ fn row(key: &AccessKey) -> AccessKeyRow {
 }
 
 fn may_manage(context: &Context, user: &str) -> bool {
-    context.caller.is_administrator() || context.caller.name == user
+    context.caller.is_administrator() || context.caller.is_internal_user(user)
 }
 
 pub async fn list_all(context: &Context) -> HandlerResult {

@@ -34,6 +34,7 @@ mod keys;
 mod limits;
 mod list;
 mod log;
+mod logins;
 mod message_actions;
 mod messages;
 mod migration;
@@ -113,6 +114,7 @@ use self::routes::RequiredAccess;
 use self::samples::Samples;
 use super::NodeDescription;
 use super::host::ProcessHandle;
+use leveret_auth::Authentication;
 use leveret_base::text::percent_encode;
 use leveret_core::{Broker, ClaimedIdentity, alarm};
 use leveret_federation::Federation;
@@ -180,6 +182,7 @@ pub struct Api {
     pub(super) doctor: Doctor,
     shovels: Arc<Shovels>,
     pub(super) federation: Arc<Federation>,
+    pub(super) authentication: Arc<Authentication>,
     host: Arc<ProcessHandle>,
     events: ClusterEvents,
     push_stats: Arc<PushStats>,
@@ -208,7 +211,7 @@ impl Api {
     /// Creates the API for a node that has started.
     #[must_use]
     pub fn new(
-        node: Arc<Broker>,
+        (node, authentication): (Arc<Broker>, Arc<Authentication>),
         names: NodeDescription,
         limits: alarm::AlarmLimits,
         listeners: Vec<Listener>,
@@ -219,6 +222,7 @@ impl Api {
         Arc::new(Self {
             federation: Federation::new(Arc::clone(&node)),
             node,
+            authentication,
             names,
             limits,
             listeners,
@@ -298,10 +302,7 @@ pub(super) async fn handle_operator_request(
 
 /// Whether the user name and password are valid.
 pub(super) async fn authenticates(api: &Api, user: &str, password: &str) -> bool {
-    let claim = ClaimedIdentity {
-        user: user.to_owned(),
-        password: Some(password.to_owned()),
-    };
+    let claim = ClaimedIdentity::local(user.to_owned(), Some(password.to_owned()));
     api.node.authenticate(&claim).await.is_some()
 }
 
@@ -319,7 +320,7 @@ pub(super) async fn authorize_metrics(
     headers: &HeaderMap,
     peer: SocketAddr,
 ) -> Result<(), Box<Response<Body>>> {
-    let result = auth::authenticate(node, headers, peer)
+    let result = auth::authenticate(node, headers, peer, true)
         .await
         .and_then(|result| match result.is_monitor() {
             true => Ok(()),
@@ -349,9 +350,13 @@ async fn api_response(
     let front = api.options.front.clone();
     let front = peer.map(|_| front);
     let page = front.as_ref().and_then(|front| front.page(&request));
-    let mut response = match page {
-        Some(page) => page,
-        None => {
+    let mut response = match (
+        page,
+        peer.filter(|_| logins::is_posted_token(&api, &request)),
+    ) {
+        (Some(page), _) => page,
+        (None, Some(peer)) => logins::accept_posted_token(&api, request, peer).await,
+        (None, None) => {
             let request = parse_request(request, front.as_ref(), &api.options).await;
             let api_response = match request {
                 Ok(request) => {
@@ -476,11 +481,9 @@ async fn dispatch(
     let caller = match peer {
         None => ApiUser::operator(),
         Some(_) if is_public => ApiUser::default(),
-        Some(_) if front.without_basic => {
-            let status = StatusCode::UNAUTHORIZED;
-            return Err(ApiError::new(status, "not_authorized", "Not_Authorized"));
+        Some(peer) => {
+            auth::authenticate(&api.node, &request.headers, peer, !front.without_basic).await?
         }
-        Some(peer) => auth::authenticate(&api.node, &request.headers, peer).await?,
     };
     let ranges = SampleRanges::from_request(&request)?;
     let context = Arc::new(Context {
@@ -494,7 +497,15 @@ async fn dispatch(
         warnings: Mutex::default(),
     });
     let shared = Arc::clone(&context);
-    let handler = async move { route.handle(endpoint, &shared).await };
+    // A handler checks permissions before it changes anything, so one that was refused for a missing decision can run again.
+    let handler = async move {
+        let may_repeat = |result: &HandlerResult| result.is_err() || shared.is_method("GET");
+        shared
+            .caller
+            .principal
+            .with_decisions(|| route.handle(endpoint, &shared), may_repeat)
+            .await
+    };
     let limit = context.api.time_limits().request;
     let result = context.node().run_request(limit, disconnected, handler);
     let result = audit::audit_action(&context, route.audit_action(endpoint), async {

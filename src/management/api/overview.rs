@@ -54,10 +54,6 @@ pub async fn whoami(context: &Context) -> HandlerResult {
     context.object_response(user_row(context, &context.caller))
 }
 
-pub async fn auth(_: &Context) -> HandlerResult {
-    Ok(ApiResponse::Json(json!({"oauth_enabled": false})))
-}
-
 pub async fn version(context: &Context) -> HandlerResult {
     Ok(ApiResponse::Json(json!(context.api.names.version)))
 }
@@ -218,7 +214,7 @@ pub async fn login(context: &Context) -> HandlerResult {
 }
 
 fn user_row(context: &Context, user_info: &ApiUser) -> Value {
-    let mut row = json!({"name": user_info.name, "tags": user_info.tags, "is_internal_user": true});
+    let mut row = json!({"name": user_info.name, "tags": user_info.tags, "is_internal_user": user_info.operator || user_info.principal.is_internal()});
     if let Some(minutes) = context.api.options.front.session_minutes {
         row["login_session_timeout"] = json!(minutes);
     }

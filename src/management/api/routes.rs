@@ -10,9 +10,9 @@ use std::pin::Pin;
 use super::error::ApiError;
 use super::{
     Context, HandlerResult, balance, bindings, configuration, connections, definitions, doctor,
-    events, exchanges, federation, health, import, keys, limits, log, message_actions, messages,
-    migration, nodes, overview, peek, permissions, policies, queue_pause, queue_settings, queues,
-    quorum, receipts, sets, shovels, topics, trace, users, vhosts,
+    events, exchanges, federation, health, import, keys, limits, log, logins, message_actions,
+    messages, migration, nodes, overview, peek, permissions, policies, queue_pause, queue_settings,
+    queues, quorum, receipts, sets, shovels, topics, trace, users, vhosts,
 };
 
 /// The access that an endpoint requires.
@@ -80,7 +80,7 @@ macro_rules! table {
 const TABLE: &[ApiRoute] = table! {
     "overview": GET Any overview::overview();
     "whoami": GET Any overview::whoami();
-    "auth": GET Public overview::auth();
+    "auth": GET Public logins::describe();
     "version": GET Public overview::version();
     "cluster-name" "the cluster's name": GET Any overview::name(), PUT Admin "set" overview::rename();
     "extensions": GET Any overview::extensions();
@@ -247,6 +247,9 @@ const TABLE: &[ApiRoute] = table! {
     "stream/consumers": GET Any overview::empty_list();
     "stream/consumers/{v}": GET Any overview::empty_list();
 
+    "leveret/auth-cache" "the authentication cache": DELETE Admin "clear" logins::clear_cache();
+    "leveret/oauth/*": POST Public "" logins::browser_step(step);
+    "leveret/test-login" "a login": POST Admin "test" logins::test();
     "leveret/doctor": GET Monitor doctor::get_report();
     "leveret/sets": GET Monitor sets::set_status();
     "leveret/balance": GET Monitor balance::get_report();

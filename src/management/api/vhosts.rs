@@ -219,7 +219,7 @@ pub async fn write(context: &Context, name: &str) -> HandlerResult {
         let defaults = &context.api.options.vhost_defaults;
         defaults.apply(context.node(), name).await?;
     }
-    if !existed && !context.caller.operator {
+    if !existed && context.caller.principal.is_internal() {
         grant_full_permissions(context, name).await?;
     }
     put_response(existed)

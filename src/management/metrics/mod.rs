@@ -8,6 +8,7 @@
 //! over nodes are correct. The size of `/metrics` does not depend on the number of queues. The per-object endpoints have a line per object
 //! and family, and at most [`SCRAPES_MAX`] such scrapes are written at a time.
 
+mod auth_backends;
 mod federation;
 mod health;
 mod node;
@@ -199,6 +200,7 @@ async fn aggregated(State(state): State<Arc<MetricsState>>) -> Response {
     trace::write_metrics(&mut text, &state);
     node::shovels(&mut text, &state);
     federation::write_metrics(&mut text, &state);
+    auth_backends::write_metrics(&mut text, &state);
     text_response(text.finish())
 }
 

@@ -1,4 +1,4 @@
-//! Findings about federation links, the migration, and settings that have no effect.
+//! Findings about federation links, authentication backends, the migration, and settings that have no effect.
 
 use super::super::{Api, no_effect};
 use super::FINDINGS_PER_KIND_MAX;
@@ -16,6 +16,41 @@ pub fn link_findings(api: &Api) -> Vec<Finding> {
         Some(finding.next("Check the upstream's URI, credentials and queues. To see all links: rabbitmqctl federation_status"))
     });
     findings.take(FINDINGS_PER_KIND_MAX).collect()
+}
+
+/// Returns the findings about this node's authentication backends.
+pub fn backend_findings(api: &Api) -> Vec<Finding> {
+    let findings = api
+        .authentication
+        .status()
+        .into_iter()
+        .filter_map(|status| {
+            let (since, error) = status.failing?;
+            let (severity, effect) = match status.backend {
+                "oauth2" => (
+                    Severity::Warning,
+                    "only tokens with a signing key that the node already has are accepted",
+                ),
+                _ => (
+                    Severity::Critical,
+                    "logins and permission checks that depend on it are denied",
+                ),
+            };
+            let about = format!(
+                "{} backend on {}",
+                format!("{} {}", status.backend, status.provider).trim_end(),
+                api.names.node
+            );
+            let what = format!(
+                "it has been failing for {} s, so {effect}: {error}",
+                since.elapsed().as_secs()
+            );
+            let finding = Finding::new(severity, FindingKind::Authentication, about, what);
+            Some(finding.next(
+                "Check the server and the route to it. To try a login: leveret test-login USER",
+            ))
+        });
+    findings.collect()
 }
 
 /// Returns the findings that follow from the topology.

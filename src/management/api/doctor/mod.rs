@@ -262,7 +262,12 @@ pub async fn local_report(api: &Api, request: &Value) -> Value {
         leaders.insert(set, json!(leader.map(|leader| leader.0)));
     }
     let facts = collect_node_facts(api, threshold).await;
-    let findings = [findings::node_findings(&facts), links::link_findings(api)].concat();
+    let findings = [
+        findings::node_findings(&facts),
+        links::link_findings(api),
+        links::backend_findings(api),
+    ]
+    .concat();
     json!({
         "release": env!("CARGO_PKG_VERSION"),
         "knows": supported_level.0,

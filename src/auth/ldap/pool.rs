@@ -1,0 +1,257 @@
+//! The connections to the LDAP servers.
+//!
+//! A connection serves one request at a time, and every request starts with a bind, so no request inherits another's identity. A request
+//! goes to the server that last worked, and to the next ones if that fails or uses up its share of the time limit.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, Scope, SearchEntry, SearchResult};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+
+use leveret_net::tls::ClientConfig;
+use leveret_runtime::Supervisor;
+
+use crate::backend::{BackendRefusal, BackendResult};
+use crate::chain::AuthSetupError;
+use crate::settings::LdapSettings;
+
+/// Result codes of RFC 4511.
+const SUCCESS: u32 = 0;
+const NO_SUCH_OBJECT: u32 = 32;
+const INVALID_DN_SYNTAX: u32 = 34;
+const INAPPROPRIATE_AUTHENTICATION: u32 = 48;
+const INVALID_CREDENTIALS: u32 = 49;
+/// Some servers report a locked account with one of these two.
+const CONSTRAINT_VIOLATION: u32 = 19;
+const UNWILLING_TO_PERFORM: u32 = 53;
+
+/// An open connection.
+pub(super) struct LdapSession {
+    ldap: Ldap,
+    server: usize,
+    logs_queries: bool,
+    /// Whether the socket failed, as opposed to an operation that the server refused.
+    is_broken: bool,
+    /// Dropping it ends the task that drives the socket.
+    _driver: tokio::sync::oneshot::Sender<()>,
+}
+
+impl LdapSession {
+    fn broken(&mut self, error: &ldap3::LdapError) -> BackendRefusal {
+        self.is_broken = true;
+        BackendRefusal::failed(error)
+    }
+
+    /// Binds with a password, or anonymously if both are empty.
+    pub async fn bind(&mut self, name: &str, password: &str) -> BackendResult<()> {
+        let result = self
+            .ldap
+            .simple_bind(name, password)
+            .await
+            .map_err(|error| self.broken(&error))?;
+        if self.logs_queries {
+            tracing::info!(name, code = result.rc, "LDAP bind");
+        }
+        let reason = || format!("the bind as {name:?} ended with {result}");
+        match result.rc {
+            SUCCESS => Ok(()),
+            INVALID_CREDENTIALS
+            | INVALID_DN_SYNTAX
+            | NO_SUCH_OBJECT
+            | INAPPROPRIATE_AUTHENTICATION
+            | CONSTRAINT_VIOLATION
+            | UNWILLING_TO_PERFORM => Err(BackendRefusal::Denied(reason())),
+            _ => Err(BackendRefusal::Failed(reason())),
+        }
+    }
+
+    /// Returns the matching entries, with the values of `attribute` only. A base that does not exist has none. A referral is an error.
+    pub async fn search(
+        &mut self,
+        base: &str,
+        scope: Scope,
+        filter: &str,
+        attribute: Option<&str>,
+    ) -> BackendResult<Vec<SearchEntry>> {
+        let found = self
+            .ldap
+            .search(base, scope, filter, [attribute.unwrap_or("1.1")])
+            .await;
+        let SearchResult(entries, result) = found.map_err(|error| self.broken(&error))?;
+        if self.logs_queries {
+            tracing::info!(
+                base,
+                filter,
+                code = result.rc,
+                entries = entries.len(),
+                "LDAP search"
+            );
+        }
+        let reason = || format!("the search in {base:?} ended with {result}");
+        match result.rc {
+            SUCCESS | NO_SUCH_OBJECT => {
+                Ok(entries.into_iter().map(SearchEntry::construct).collect())
+            }
+            INVALID_DN_SYNTAX => Err(BackendRefusal::Denied(reason())),
+            _ => Err(BackendRefusal::Failed(reason())),
+        }
+    }
+}
+
+pub(super) struct LdapPool {
+    urls: Vec<String>,
+    tls: Option<Arc<ClientConfig>>,
+    use_starttls: bool,
+    logs_queries: bool,
+    /// Each server's share of a request's time limit.
+    attempt_timeout: Duration,
+    current: AtomicUsize,
+    /// The most recently used connection is last.
+    idle: Mutex<Vec<(LdapSession, Instant)>>,
+    supervisor: Supervisor,
+}
+
+fn server_url(server: &str, settings: &LdapSettings) -> String {
+    let scheme = if settings.use_tls { "ldaps" } else { "ldap" };
+    match server.parse::<std::net::Ipv6Addr>() {
+        Ok(address) => format!("{scheme}://[{address}]:{}", settings.port),
+        Err(_) if server.contains(':') => format!("{scheme}://{server}"),
+        Err(_) => format!("{scheme}://{server}:{}", settings.port),
+    }
+}
+
+impl LdapPool {
+    pub fn new(
+        settings: &LdapSettings,
+        limit: Duration,
+        supervisor: &Supervisor,
+    ) -> Result<Self, AuthSetupError> {
+        let servers = u32::try_from(settings.servers.len()).unwrap_or(u32::MAX);
+        let no_servers = || {
+            AuthSetupError::new(
+                "auth_ldap.servers",
+                "the LDAP backend needs at least one server",
+            )
+        };
+        let tls = (settings.use_tls || settings.use_starttls)
+            .then(|| settings.tls.client_config())
+            .transpose();
+        Ok(Self {
+            urls: settings
+                .servers
+                .iter()
+                .map(|server| server_url(server, settings))
+                .collect(),
+            tls: tls.map_err(|error| AuthSetupError::new("auth_ldap.ssl_options", error))?,
+            use_starttls: settings.use_starttls,
+            logs_queries: settings.logs_queries,
+            // The last attempt ends just before the request does, so that its error names the server.
+            attempt_timeout: limit
+                .mul_f32(0.95)
+                .checked_div(servers)
+                .ok_or_else(no_servers)?,
+            current: AtomicUsize::new(0),
+            idle: Mutex::default(),
+            supervisor: supervisor.clone(),
+        })
+    }
+
+    pub fn close_idle(&self, longer_than: Duration) {
+        self.idle
+            .lock()
+            .retain(|(_, since)| since.elapsed() < longer_than);
+    }
+
+    /// Runs `request` with `input` on a connection. It may run again on another one.
+    pub async fn run<I: Sync, T>(
+        &self,
+        input: &I,
+        request: for<'a> fn(&'a I, &'a mut LdapSession) -> BoxFuture<'a, BackendResult<T>>,
+    ) -> BackendResult<T> {
+        let (first, mut errors) = (self.current.load(Relaxed), Vec::new());
+        for server in (0..self.urls.len()).map(|offset| (first + offset) % self.urls.len()) {
+            let attempt = timeout(self.attempt_timeout, self.run_on(server, input, request)).await;
+            let timed_out = |_| {
+                Err(BackendRefusal::Failed(format!(
+                    "no response within {} ms",
+                    self.attempt_timeout.as_millis()
+                )))
+            };
+            match attempt.unwrap_or_else(timed_out) {
+                Err(BackendRefusal::Failed(error)) => {
+                    errors.push(format!("{}: {error}", self.urls[server]))
+                }
+                result => {
+                    if self.current.swap(server, Relaxed) != server && !errors.is_empty() {
+                        tracing::warn!(
+                            server = self.urls[server],
+                            errors = errors.join("; "),
+                            "switched to another LDAP server"
+                        );
+                    }
+                    return result;
+                }
+            }
+        }
+        Err(BackendRefusal::Failed(errors.join("; ")))
+    }
+
+    async fn run_on<I: Sync, T>(
+        &self,
+        server: usize,
+        input: &I,
+        request: for<'a> fn(&'a I, &'a mut LdapSession) -> BoxFuture<'a, BackendResult<T>>,
+    ) -> BackendResult<T> {
+        let mut pooled = self.take_idle(server);
+        loop {
+            let (is_reused, mut session) = match pooled.take() {
+                Some(session) => (true, session),
+                None => (false, self.connect(server).await?),
+            };
+            let result = request(input, &mut session).await;
+            match (session.is_broken, is_reused) {
+                // The server may have closed the idle connection.
+                (true, true) => continue,
+                (true, false) => {}
+                (false, _) => self.idle.lock().push((session, Instant::now())),
+            }
+            return result;
+        }
+    }
+
+    /// Takes an idle connection to `server`, and closes those to other servers.
+    fn take_idle(&self, server: usize) -> Option<LdapSession> {
+        let mut idle = self.idle.lock();
+        idle.retain(|(session, _)| session.server == server);
+        idle.pop().map(|(session, _)| session)
+    }
+
+    async fn connect(&self, server: usize) -> BackendResult<LdapSession> {
+        let mut settings = LdapConnSettings::new().set_starttls(self.use_starttls);
+        if let Some(tls) = &self.tls {
+            settings = settings.set_config(Arc::clone(tls));
+        }
+        let (connection, ldap) = LdapConnAsync::with_settings(settings, &self.urls[server])
+            .await
+            .map_err(BackendRefusal::failed)?;
+        let (driver, dropped) = tokio::sync::oneshot::channel();
+        self.supervisor
+            .spawn_cancellable("LDAP connection", async move {
+                tokio::select! {
+                    _ = connection.drive() => {}
+                    _ = dropped => {}
+                }
+            });
+        Ok(LdapSession {
+            ldap,
+            server,
+            logs_queries: self.logs_queries,
+            is_broken: false,
+            _driver: driver,
+        })
+    }
+}
