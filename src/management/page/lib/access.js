@@ -10,6 +10,8 @@ import { pattern } from './pattern.js';
  * @returns {Promise<any[] | null>}
  */
 export async function ownPermissions(api, user, leveret) {
+  // The permissions of other backends are not in the broker's list.
+  if (!user.isInternal) return null;
   if (user.can('administrator')) return api.maybe(path`users/${user.name}/permissions`);
   return leveret ? api.maybe('leveret/permissions') : null;
 }

@@ -20,15 +20,22 @@ export const path = (texts, ...parts) => String.raw({ raw: texts }, ...parts.map
 
 // The storage key includes the path, because one host may serve several brokers under different paths.
 const KEY = `leveret.login ${new URL('.', document.baseURI).pathname}`;
+const GRANT_KEY = `${KEY} grant`;
+export const SESSION_EXPIRED = 'Your session has expired. Log in again.';
 /** Optional API paths that returned 404. They are not requested again. @type {Set<string>} */
 const missingPaths = new Set();
-let authorization = storedAuthorization();
+let authorization = stored(KEY);
+/** @typedef {import('./oauth.js').Grant} Grant */
+/** Null unless the user logged in with OAuth 2. @type {Grant | null} */
+let grant = JSON.parse(stored(GRANT_KEY) || 'null');
+let grantHandlers = { changed: () => {}, renew: async () => {} };
 /** Called with the reason when the broker rejects the credentials or another tab logs out. @type {(reason: string) => void} */
 let onLoggedOut = () => {};
 
-function storedAuthorization() {
+/** @param {string} key */
+function stored(key) {
   try {
-    return sessionStorage.getItem(KEY) ?? '';
+    return sessionStorage.getItem(key) ?? '';
   } catch {
     return '';
   }
@@ -47,12 +54,14 @@ let awaitingLogin = false;
 let passwordChange = Promise.resolve();
 tabs.onmessage = ({ data }) => {
   if (data === 'who?') {
-    if (authorization) tabs.postMessage(authorization);
+    login.tellOtherTabs();
   } else if (data === 'out') {
     if (authorization) onLoggedOut('');
   } else if (awaitingLogin) {
-    login.store(data);
+    login.store(data.authorization ?? data, data.grant);
     resolveLogin();
+  } else if (grant && data.grant?.id === grant.id && data.grant.renewals > grant.renewals) {
+    login.store(data.authorization, data.grant);
   }
 };
 
@@ -67,10 +76,16 @@ export const login = {
     if (authorization) return;
     awaitingLogin = true;
     const reply = new Promise((resolve) => (resolveLogin = resolve));
-    tabs.postMessage('who?');
+    login.askOtherTabs();
     const timer = setTimeout(onSlow, 150);
     await reply;
     clearTimeout(timer);
+  },
+  askOtherTabs() {
+    tabs.postMessage('who?');
+  },
+  tellOtherTabs() {
+    if (authorization) tabs.postMessage(grant ? { authorization, grant } : authorization);
   },
   /** @param {string} user @param {string} password */
   as(user, password) {
@@ -96,17 +111,34 @@ export const login = {
   forget() {
     login.store('');
   },
-  /** @param {string} value */
-  store(value) {
+  /** @param {string} value the `Authorization` header @param {Grant | null} [newGrant] */
+  store(value, newGrant = null) {
     authorization = value;
+    grant = newGrant;
+    grantHandlers.changed();
     if (value) awaitingLogin = false;
     missingPaths.clear();
     try {
       if (value) sessionStorage.setItem(KEY, value);
       else sessionStorage.removeItem(KEY);
+      if (grant) sessionStorage.setItem(GRANT_KEY, JSON.stringify(grant));
+      else sessionStorage.removeItem(GRANT_KEY);
     } catch {
       // Without storage, the credentials last until the page is reloaded.
     }
+  },
+  grant: () => grant,
+  /** @param {Grant} newGrant */
+  updateGrant(newGrant) {
+    login.store(authorization, newGrant);
+  },
+  /**
+   * `changed` is called now and whenever the grant changes. `renew` tries to replace the access token.
+   * @param {typeof grantHandlers} handlers
+   */
+  onGrant(handlers) {
+    grantHandlers = handlers;
+    handlers.changed();
   },
   /** @param {(reason: string) => void} handler */
   onLoggedOut(handler) {
@@ -165,15 +197,42 @@ export class Api {
   }
 
   /**
+   * Sends a request with the user's credentials. Logs the user out if the broker rejects them and they cannot be renewed.
    * @typedef {{ query?: Query, body?: unknown, headers?: Record<string, string> }} Options
    * @param {string} method
    * @param {string} endpoint relative to `api/`
    * @param {Options} options
+   * @param {boolean} [mayRenew] whether to renew an expired or rejected access token
    * @returns {Promise<any>}
    */
-  async send(method, endpoint, options) {
-    const { query = {}, body, headers = {} } = options;
+  async send(method, endpoint, options, mayRenew = true) {
+    // An expired token would count as a failed login, and the broker throttles those.
+    if (mayRenew && grant?.expiresAt && grant.expiresAt <= Date.now()) await grantHandlers.renew();
     const sentAuthorization = authorization;
+    try {
+      return await this.sendAnonymously(method, endpoint, { ...options, headers: { authorization, ...options.headers } });
+    } catch (error) {
+      // The API reports missing permissions as `not_authorised`, and a failed login as `not_authorized`.
+      if (!(error instanceof ApiError) || error.status !== 401 || error.kind === 'not_authorised') throw error;
+      if (endpoint === 'whoami' && !grant) throw error;
+      if (method === 'GET') await passwordChange;
+      if (mayRenew && sentAuthorization === authorization) await grantHandlers.renew();
+      // After a logout, a late response must not replace the login page and its message.
+      if (!authorization) throw error;
+      if (sentAuthorization !== authorization) return this.send(method, endpoint, options, false);
+      if (endpoint !== 'whoami') onLoggedOut(grant ? SESSION_EXPIRED : 'Your credentials are no longer valid. Log in again.');
+      throw error;
+    }
+  }
+
+  /**
+   * Like `send`, but does not add the user's credentials.
+   * @param {string} method
+   * @param {string} endpoint
+   * @param {Options} [options]
+   * @returns {Promise<any>}
+   */
+  async sendAnonymously(method, endpoint, { query = {}, body, headers = {} } = {}) {
     const parameters = Object.entries(query).filter(([, value]) => value !== undefined && value !== '');
     const search = new URLSearchParams(parameters.map(([name, value]) => [name, String(value)])).toString();
     const isRead = method === 'GET';
@@ -181,7 +240,7 @@ export class Api {
     const expiry = new AbortController();
     const signal = isRead && this.signal ? AbortSignal.any([this.signal, expiry.signal]) : expiry.signal;
     /** @type {RequestInit} */
-    const request = { method, headers: { authorization, ...headers }, signal };
+    const request = { method, headers, signal };
     if (body !== undefined) {
       request.body = JSON.stringify(body);
       request.headers = { ...request.headers, 'content-type': 'application/json' };
@@ -200,18 +259,11 @@ export class Api {
     }
     if (response.ok) return result;
     const reason = Array.isArray(result?.reason) ? result.reason.join('; ') : result?.reason;
-    const error = new ApiError(
+    throw new ApiError(
       response.status,
       result?.error ?? '',
       reason || `The broker responded with HTTP ${response.status} ${response.statusText}.`,
     );
-    // The API reports missing permissions as `not_authorised`, and a failed login as `not_authorized`.
-    if (response.status === 401 && error.kind !== 'not_authorised' && endpoint !== 'whoami') {
-      if (isRead) await passwordChange;
-      if (sentAuthorization !== authorization && authorization) return this.send(method, endpoint, options);
-      onLoggedOut('Your credentials are no longer valid. Log in again.');
-    }
-    throw error;
   }
 }
 

@@ -34,6 +34,7 @@
  * @typedef {object} User
  * @property {string} name
  * @property {string[]} tags
+ * @property {boolean} isInternal False for a user of another backend, who is unrelated to an internal user with the same name.
  * @property {(tag: Tag) => boolean} can Whether the user's tags grant the access of this tag.
  *
  * @typedef {object} Page
@@ -80,8 +81,9 @@ const GRANTED_BY = {
   administrator: ['administrator'],
 };
 
-/** @param {{ name: string, tags: string[] | string }} identity @returns {User} */
+/** @param {{ name: string, tags: string[] | string, is_internal_user?: boolean }} identity @returns {User} */
 export function userOf(identity) {
   const tags = Array.isArray(identity.tags) ? identity.tags : identity.tags.split(',');
-  return { name: identity.name, tags, can: (tag) => tags.some((one) => GRANTED_BY[tag].includes(one)) };
+  const isInternal = identity.is_internal_user !== false;
+  return { name: identity.name, tags, isInternal, can: (tag) => tags.some((one) => GRANTED_BY[tag].includes(one)) };
 }

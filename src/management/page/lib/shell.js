@@ -1,10 +1,11 @@
 // The application shell: login, menu, virtual host selector and automatic refresh. One page visit is active at a time.
 import { allows, ownPermissions } from './access.js';
-import { Api, ApiError, login, path } from './api.js';
+import { Api, ApiError, login, path, SESSION_EXPIRED } from './api.js';
 import { element, h, render } from './dom.js';
 import { form } from './form.js';
 import { time } from './format.js';
 import { showShortcuts, installShortcuts } from './keys.js';
+import { beginLogin, finishLogin, loadLoginOptions, loginOptions, providerLogoutUrl } from './oauth.js';
 import { userOf } from './page.js';
 import { find } from './router.js';
 import { secondaryRequests } from './secondary.js';
@@ -50,8 +51,28 @@ export async function start(nav) {
   window.addEventListener('hashchange', () => visit());
   document.addEventListener('visibilitychange', () => !document.hidden && period > 0 && refresh());
   installShortcuts(menu);
+  await loadLoginOptions();
+  let isNewToken;
+  try {
+    isNewToken = await finishLogin();
+  } catch (error) {
+    return showLogin(/** @type {Error} */ (error).message);
+  }
   await login.find(() => showLogin());
-  await startSession().catch((error) => showLogin(error.status === 401 ? '' : error.message));
+  await startSession().catch((error) => {
+    if (error.status !== 401) showLogin(error.message);
+    else if (login.grant()) showRefusedToken(error, isNewToken);
+    else showLogin();
+  });
+}
+
+/** @param {ApiError} error @param {boolean} isNewToken */
+function showRefusedToken(error, isNewToken) {
+  const logoutUrl = providerLogoutUrl();
+  login.forget();
+  if (error.kind === 'not_authorised') showLogin(`This account may not use the management UI: ${error.message}.`, logoutUrl);
+  else if (isNewToken) showLogin('The broker refused the token of the identity provider. The broker’s log has the reason.', logoutUrl);
+  else showLogin(SESSION_EXPIRED);
 }
 
 /** Loads the user's identity and starts the session. Throws if the broker rejects the credentials. */
@@ -97,8 +118,49 @@ function endSession(reason) {
   showLogin(reason);
 }
 
-/** Shows the login form. @param {string} [reason] */
-function showLogin(reason) {
+function logOut() {
+  const logoutUrl = providerLogoutUrl();
+  login.end();
+  endSession('');
+  if (logoutUrl) location.assign(logoutUrl);
+}
+
+/**
+ * Shows the login page.
+ * @param {string} [reason]
+ * @param {string} [logoutUrl] lets a refused user choose another account, because the identity provider would reuse the same one
+ */
+function showLogin(reason, logoutUrl) {
+  const { servers, offersPassword, known } = loginOptions;
+  const page = element(
+    h(
+      'main',
+      { class: 'login' },
+      logo(),
+      h('h1', 'Log in'),
+      reason && h('p', { class: 'failure', role: 'alert' }, reason),
+      servers.map(providerButton),
+      logoutUrl && h('a', { href: logoutUrl, 'data-testid': 'provider-logout' }, 'Log out of the identity provider'),
+      servers.length > 0 && offersPassword && h('p', { class: 'hint' }, 'Or log in with a password:'),
+      offersPassword && passwordForm(),
+    ),
+  );
+  document.title = 'Log in';
+  document.querySelectorAll('dialog, .toast').forEach((one) => one.remove());
+  document.body.replaceChildren(page);
+  /** @type {HTMLElement | null} */ (page.querySelector('button, [name=username]'))?.focus();
+  if (!known) loadLoginOptions().then(() => page.isConnected && loginOptions.servers.length > 0 && showLogin(reason, logoutUrl));
+}
+
+/** @param {import('./oauth.js').ResourceServer} server */
+const providerButton = (server) =>
+  h(
+    'button',
+    { class: 'primary', 'data-testid': 'oauth-login', onclick: () => beginLogin(server).catch((error) => showLogin(error.message)) },
+    `Log in with ${server.label ?? server.id}`,
+  );
+
+function passwordForm() {
   const fields = /** @type {import('./form.js').Field[]} */ ([
     { name: 'username', label: 'Username', required: true },
     { name: 'password', label: 'Password', kind: 'password' },
@@ -121,14 +183,7 @@ function showLogin(reason) {
   });
   loginForm.querySelector('[name=username]')?.setAttribute('autocomplete', 'username');
   loginForm.querySelector('[name=password]')?.setAttribute('autocomplete', 'current-password');
-  document.title = 'Log in';
-  document.querySelectorAll('dialog, .toast').forEach((one) => one.remove());
-  document.body.replaceChildren(
-    element(
-      h('main', { class: 'login' }, logo(), h('h1', 'Log in'), reason && h('p', { class: 'failure', role: 'alert' }, reason), loginForm),
-    ),
-  );
-  /** @type {HTMLElement | null} */ (loginForm.querySelector('[name=username]'))?.focus();
+  return loginForm;
 }
 
 const logo = () => h('img', { class: 'logo', src: 'icon.svg', alt: '', width: 28, height: 28 });
@@ -247,18 +302,7 @@ function drawShell() {
         '?',
       ),
       h('span', { class: 'user', 'data-testid': 'user', title: user.tags.join(', ') }, user.name),
-      h(
-        'button',
-        {
-          class: 'quiet',
-          'data-testid': 'logout',
-          onclick: () => {
-            login.end();
-            endSession('');
-          },
-        },
-        'Log out',
-      ),
+      h('button', { class: 'quiet', 'data-testid': 'logout', onclick: logOut }, 'Log out'),
     ),
   );
   render(

@@ -18,6 +18,7 @@ export default {
 /** @param {Page} page */
 function list(page) {
   const isAdmin = page.user.can('administrator');
+  const mayCreate = isAdmin || page.user.isInternal;
 
   /** @param {any[]} keys */
   async function remove(keys) {
@@ -50,7 +51,12 @@ function list(page) {
     actions: [{ label: 'Delete', danger: true, run: remove }],
     empty: empty(
       'There are no access keys.',
-      h('p', { class: 'hint' }, 'Clients of the SQS, SNS and CMQ APIs sign their requests with an access key. Create one below.'),
+      h(
+        'p',
+        { class: 'hint' },
+        'Clients of the SQS, SNS and CMQ APIs sign their requests with an access key. ',
+        mayCreate ? 'Create one below.' : 'Only internal users can have one.',
+      ),
     ),
   });
 
@@ -63,7 +69,7 @@ function list(page) {
             {
               name: 'user',
               label: 'User',
-              value: page.user.name,
+              value: page.user.isInternal ? page.user.name : '',
               required: true,
               hint: 'The key has this user’s permissions.',
               suggest: async (/** @type {string} */ text) =>
@@ -87,7 +93,7 @@ function list(page) {
   return async () => [
     h('div', { class: 'title' }, h('h1', 'Access Keys')),
     keys.show(await page.api.get('leveret/keys')),
-    section('add-key', 'Create an access key', add, { open: false }),
+    mayCreate && section('add-key', 'Create an access key', add, { open: false }),
   ];
 }
 

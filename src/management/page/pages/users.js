@@ -75,7 +75,7 @@ function list(page) {
     const text = [
       h('p', names.slice(0, 8).join(', '), names.length > 8 && ` and ${number(names.length - 8)} more`),
       h('p', 'Their connections will be closed. The queues and exchanges that they declared are kept.'),
-      names.includes(page.user.name) && h('p', h('strong', 'You are logged in as one of these users.')),
+      names.some((name) => isOwnAccount(page, name)) && h('p', h('strong', 'You are logged in as one of these users.')),
     ];
     const action = `Delete ${plural(names.length, 'user')}`;
     if (!(await confirm({ title: `${action}?`, text, action, type: names.length > 20 ? String(names.length) : undefined }))) return false;
@@ -227,7 +227,7 @@ function userPage(page) {
     const text = [
       h('p', count > 0 ? [h('strong', plural(count, 'connection')), ' of this user will be closed.'] : 'This user has no connections.'),
       h('p', 'The queues and exchanges that this user declared are kept.'),
-      name === page.user.name && h('p', h('strong', 'You are logged in as this user.')),
+      isOwnAccount(page, name) && h('p', h('strong', 'You are logged in as this user.')),
     ];
     if (
       (await confirm({ title: `Delete ${name}?`, text, action: 'Delete user' })) &&
@@ -282,6 +282,9 @@ function userPage(page) {
   };
 }
 
+/** @param {Page} page @param {string} name */
+const isOwnAccount = (page, name) => page.user.isInternal && name === page.user.name;
+
 /** @param {Page} page @param {any} user */
 const updateForm = (page, user) =>
   form({
@@ -314,7 +317,7 @@ const updateForm = (page, user) =>
         ? secretOf({ login, ...typed })
         : { password_hash: now.password_hash, ...(now.hashing_algorithm ? { hashing_algorithm: now.hashing_algorithm } : {}) };
       const change = () => page.api.put(at, { tags, ...secret });
-      await (login === 'password' && user.name === page.user.name ? session.renew(user.name, typed.password, change) : change());
+      await (login === 'password' && isOwnAccount(page, user.name) ? session.renew(user.name, typed.password, change) : change());
       page.refresh();
       return `User ${user.name} updated.`;
     },
