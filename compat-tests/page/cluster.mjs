@@ -28,6 +28,8 @@ class Node {
   constructor(directory, host, hosts, more) {
     this.host = host;
     this.name = `rabbit@${host}`;
+    /** The node's API and embedded UI. */
+    this.url = `http://${host}:15672${more['management.path_prefix'] ?? ''}/`;
     this.directory = join(directory, host);
     mkdirSync(this.directory);
     const settings = {
@@ -66,7 +68,7 @@ class Node {
   }
 
   api(method, where, body) {
-    return api(method, where, body, undefined, `http://${this.host}:15672/`);
+    return api(method, where, body, undefined, this.url);
   }
 
   /** Waits until this node responds and reports `count` running nodes. */
@@ -81,7 +83,7 @@ class Node {
 
 /** Serves the working copy of the UI in front of a node. */
 async function serveUi(node) {
-  const server = spawn(process.execPath, [join(import.meta.dirname, 'serve.mjs'), '--broker', `http://${node.host}:15672`, '--port', '0'], {
+  const server = spawn(process.execPath, [join(import.meta.dirname, 'serve.mjs'), '--broker', node.url, '--port', '0'], {
     stdio: ['ignore', 'pipe', 'inherit'],
   });
   const [line] = await once(createInterface({ input: server.stdout }), 'line');

@@ -2,7 +2,7 @@
 //
 //     npm run serve -- [--broker http://127.0.0.1:15672] [--port 8080] [--prefix /x]
 //
-// Requests below `api/` are proxied to the broker.
+// Requests below `api/` and the OAuth 2 callbacks are proxied to the broker.
 import { createHash } from 'node:crypto';
 import { readdir, readFile } from 'node:fs/promises';
 import http from 'node:http';
@@ -24,6 +24,7 @@ const TYPES = {
   '.css': 'text/css; charset=utf-8',
   '.svg': 'image/svg+xml',
 };
+const OAUTH_CALLBACKS = ['js/oidc-oauth/login-callback.html', 'login'];
 const POLICY =
   "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
 
@@ -31,7 +32,7 @@ const server = http.createServer(async (request, response) => {
   const { pathname, search } = new URL(request.url, 'http://page');
   if (!pathname.startsWith(`${values.prefix}/`)) return end(response, 404, 'text/plain', 'Not found');
   const path = pathname.slice(values.prefix.length + 1);
-  if (path.startsWith('api/')) return forward(request, response, `/${path}${search}`);
+  if (path.startsWith('api/') || OAUTH_CALLBACKS.includes(path)) return forward(request, response, `${path}${search}`);
   if (path === 'pages.json') {
     const names = (await readdir(join(ROOT, 'pages'))).filter((name) => name.endsWith('.js'));
     return end(response, 200, 'application/json', JSON.stringify(names.sort()));
@@ -59,6 +60,8 @@ function end(response, status, type, content, headers = {}) {
 function forward(request, response, path) {
   const { method, headers } = request;
   const onward = http.request(new URL(path, values.broker), { method, headers }, (upstream) => {
+    // The broker redirects the callbacks to its own path prefix.
+    if (upstream.statusCode === 303) upstream.headers.location = upstream.headers.location.replace(/^[^?#]*/, `${values.prefix}/`);
     response.writeHead(upstream.statusCode, upstream.headers);
     upstream.pipe(response);
   });
