@@ -8,6 +8,7 @@ mod common;
 
 mod alarms;
 mod amqprs;
+mod auth_backends;
 mod backup;
 mod certificates;
 mod cli;

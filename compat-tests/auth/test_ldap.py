@@ -1,0 +1,88 @@
+"""The LDAP backend's connections. Logins and queries are in `verdicts.py`."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from brokers import access_refused, chain
+from directory import PASSWORD, PEOPLE, READER, Directory, group
+from processes import wait_for
+
+LDAP = chain("ldap")
+
+
+@pytest.fixture
+def own_directory(tmp_path, authority):
+    with Directory(tmp_path / "slapd", authority) as server:
+        yield server
+
+
+@pytest.mark.parametrize("switch", ["use_ssl", "use_starttls"])
+def test_password_is_not_sent_to_an_untrusted_server(start, own_directory, switch):
+    port = own_directory.tls_port if switch == "use_ssl" else own_directory.port
+    settings = LDAP | own_directory.settings() | {"auth_ldap.port": port, f"auth_ldap.{switch}": "true"}
+    assert not start(settings).accepts("alice", PASSWORD)
+    assert "BIND" not in own_directory.log()
+    assert start(settings | {"auth_ldap.ssl_options.verify": "verify_none"}).accepts("alice", PASSWORD)
+
+
+@pytest.mark.parametrize("lookup", [{"user_bind_pattern": "cn=${username}," + PEOPLE}, {"dn_lookup_bind": "anon"}], ids=["after", "before"])
+def test_dn_lookup_after_or_before_the_bind_finds_the_dn_for_queries(start, directory, lookup):
+    settings = {"user_dn_pattern": "id-${username}", "dn_lookup_attribute": "uid", "dn_lookup_base": PEOPLE, **lookup}
+    settings["queries.resource_access"] = f'{{in_group, "{group("admins")}"}}'
+    node = start(LDAP | directory.settings() | {f"auth_ldap.{key}": value for key, value in settings.items()})
+    node.channel("alice", PASSWORD).queue_declare("orders", durable=True)
+    with access_refused():
+        node.channel("bob", PASSWORD).queue_declare("orders", durable=True)
+    assert not any(node.accepts(name, PASSWORD) for name in ["ali*", "alice)(uid=*", r"\61lice"])
+
+
+def test_domain_login_fills_the_active_directory_variables(start, directory):
+    node = start(LDAP | directory.settings() | {"auth_ldap.user_dn_pattern": "cn=${ad_user},ou=${ad_domain},dc=example,dc=com"})
+    assert node.accepts(r"people\alice", PASSWORD)
+    assert not node.accepts(r"groups\alice", PASSWORD)
+
+
+def test_ldap_authorises_an_internal_user(start, directory):
+    account = {"auth_ldap.other_bind": "anon", "auth_ldap.queries.resource_access": '{equals, "${name}", "${username}"}'}
+    channel = start(chain(("internal", "ldap")) | directory.settings() | account).channel("guest", "guest")
+    channel.queue_declare("guest", durable=True)
+    with access_refused():
+        channel.queue_declare("other", durable=True)
+
+
+def test_wrong_service_account_password_is_a_failure_of_the_backend(start, directory):
+    node = start(LDAP | directory.settings() | {"auth_ldap.other_bind.user_dn": READER, "auth_ldap.other_bind.password": "wrong"})
+    assert not node.accepts("alice", PASSWORD)
+    assert node.metric("up", "ldap") == 0
+
+
+def test_second_server_takes_over_from_a_frozen_or_stopped_one(start, own_directory, directory):
+    servers = {f"auth_ldap.servers.{number}": f"127.0.0.1:{one.port}" for number, one in enumerate([own_directory, directory], 1)}
+    settings = LDAP | directory.settings() | servers
+    impatient, node = start(settings | {"auth_ldap.timeout": 1000}), start(settings)
+    assert node.accepts("dave", PASSWORD)
+    assert "cn=dave" in own_directory.log()
+    with own_directory.frozen():
+        wait_for(lambda: impatient.accepts("dave", PASSWORD), "a login at the second server")
+    own_directory.stop()
+    assert node.accepts("dave", PASSWORD)
+
+
+def test_query_that_fails_denies_even_under_not_and_a_restart_heals_it(start, own_directory):
+    query = f"{{'not', {{in_group, \"{group('admins')}\"}}}}"
+    node = start(LDAP | own_directory.settings() | {"auth_ldap.queries.resource_access": query})
+    connection = node.connect("bob", PASSWORD)
+    own_directory.stop()
+    with access_refused():
+        connection.channel().queue_declare("during", durable=True)
+    own_directory.start()
+    connection.channel().queue_declare("after", durable=True)
+
+
+def test_concurrent_logins_share_the_pool_and_keep_their_own_verdicts(start, own_directory):
+    node = start(LDAP | own_directory.settings() | {"auth_ldap.connection_pool_size": 2})
+    with ThreadPoolExecutor(12) as pool:
+        verdicts = pool.map(lambda password: node.accepts("alice", password), [PASSWORD, PASSWORD, "wrong"] * 8)
+        assert list(verdicts) == [True, True, False] * 8
+    assert 1 <= sum("ACCEPT" in line and f":{own_directory.port})" in line for line in own_directory.log().splitlines()) <= 2
