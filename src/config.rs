@@ -12,6 +12,7 @@
 
 pub mod classic;
 mod classic_auth;
+mod classic_names;
 pub mod cluster;
 mod data_dir;
 pub mod document;
@@ -22,6 +23,7 @@ pub mod in_force;
 pub mod keys;
 pub mod lookup;
 mod otlp;
+pub mod protocols;
 pub mod read;
 pub mod references;
 pub mod secret;
@@ -128,6 +130,8 @@ pub struct Config {
     pub proxy_protocol: bool,
     /// Socket options of AMQP connections.
     pub socket: SocketOptions,
+    /// MQTT and STOMP. By default, none of their listeners is open.
+    pub protocols: protocols::ProtocolsConfig,
     /// Metrics listeners, without and with TLS. Default `[::]:15692` and none.
     pub prometheus: [Option<SocketAddr>; 2],
     /// TLS options of the metrics listener.
@@ -257,7 +261,14 @@ impl Config {
             ("leveret.http.ssl", self.http[1].is_none(), &self.http_tls),
         ];
         let served = all.into_iter().filter(|(_, disabled, _)| !disabled);
-        served.map(|(key, _, options)| (key, options))
+        let plugins = self
+            .protocols
+            .plugins
+            .iter()
+            .filter(|plugin| plugin.enabled && !plugin.addresses[1].is_empty());
+        served
+            .map(|(key, _, options)| (key, options))
+            .chain(plugins.map(|plugin| (plugin.tls_prefix, &plugin.tls)))
     }
 
     /// Returns the resident memory and the free disk space, in bytes, at which publishers are blocked.
@@ -337,6 +348,7 @@ impl Default for Config {
             tls_handshake_timeout_ms: 5_000,
             proxy_protocol: false,
             socket: SocketOptions::default(),
+            protocols: protocols::ProtocolsConfig::default(),
             prometheus: [Some(SocketAddr::new(ANY, PROMETHEUS_PORT)), None],
             prometheus_tls: TlsOptions::default(),
             prometheus_options: MetricsOptions::default(),

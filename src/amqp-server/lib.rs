@@ -1,10 +1,9 @@
-//! The AMQP 0-9-1 front end: listeners, and one task for each connection.
+//! The AMQP 0-9-1 front end: one task for each connection.
 //!
 //! `leveret-session` does the framing, the handshake and the error codes. This crate gives it a socket, and passes its requests to the
 //! client API of `leveret-core`.
 
 mod connection;
-mod listener;
 mod login;
 #[cfg(feature = "sim")]
 pub mod pipe;
@@ -17,8 +16,7 @@ use parking_lot::Mutex;
 use leveret_amqp::{AMQPValue, LongString};
 use leveret_core::Broker;
 use leveret_session::SessionConfig;
-
-pub use listener::{AmqpListenerOptions, accept};
+use leveret_transport::{ConnectionHandler, IncomingConnection};
 
 /// The server property that holds the cluster name.
 const CLUSTER_NAME: &str = "cluster_name";
@@ -44,6 +42,27 @@ impl AmqpServer {
     pub fn new(broker: Arc<Broker>, settings: AmqpSettings) -> Arc<Self> {
         let settings = Mutex::new(settings);
         Arc::new(Self { broker, settings })
+    }
+
+    /// Returns the function that serves a listener's connections.
+    #[must_use]
+    pub fn handler(self: &Arc<Self>) -> ConnectionHandler {
+        let server = Arc::clone(self);
+        Arc::new(
+            move |IncomingConnection {
+                      accepted,
+                      wire,
+                      endpoints,
+                  }| {
+                Box::pin(connection::run(
+                    Arc::clone(&server),
+                    accepted,
+                    wire,
+                    endpoints,
+                    None,
+                ))
+            },
+        )
     }
 
     /// Replaces the settings for new connections.

@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use leveret_base::BrokerError;
+use leveret_base::{BrokerError, Clock, SystemClock};
 use leveret_core::{ConnectionInfo, LoginError, LoginRequest, LoginTransport, Principal};
 use leveret_session::{ConnectionAnswer, Credentials};
 
@@ -50,6 +50,7 @@ impl AmqpConnection {
 
     pub(crate) fn finish_login_step(&mut self, outcome: LoginOutcome) {
         self.login = None;
+        self.session().note_time(SystemClock.now());
         match outcome {
             LoginOutcome::LoggedIn(result) => self.finish_login(result),
             LoginOutcome::MayOpen(vhost) => self.open(&vhost),

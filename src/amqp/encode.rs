@@ -150,6 +150,7 @@ pub fn basic_return(
 /// Content header of class 60 with `body_size` octets to follow. Empty `properties` are written as no flags.
 #[inline]
 pub fn content_header(out: &mut BytesMut, channel: ChannelId, body_size: u64, properties: &[u8]) {
+    let properties = &*super::native::without_section(properties);
     out.reserve(24 + properties.len());
     let size_offset = begin_frame(out, 2, channel);
     out.extend_from_slice(&[0, 60, 0, 0]);

@@ -100,6 +100,11 @@ pub(super) fn check(bytes: &[u8]) -> bool {
     list.is_empty() || has_extensions
 }
 
+/// Returns the bytes that follow the 14 properties.
+pub(super) fn after_list(bytes: &[u8]) -> Option<&[u8]> {
+    bytes.get(locate(bytes, KINDS.len() - 1)?.end..)
+}
+
 /// The location of a property in the encoded bytes.
 struct PropertySpan {
     flags: u16,
@@ -142,6 +147,19 @@ fn value(bytes: &[u8], index: usize) -> Option<&[u8]> {
     Some(split_property(KINDS[index], list)?.0)
 }
 
+/// Returns the delivery mode in encoded properties.
+#[must_use]
+#[inline]
+pub fn delivery_mode(bytes: &[u8]) -> Option<u8> {
+    value(bytes, 3)?.first().copied()
+}
+
+/// Returns the headers in encoded properties.
+#[must_use]
+pub fn headers_in(bytes: &[u8]) -> Headers<'_> {
+    Headers(value(bytes, HEADERS).unwrap_or_default())
+}
+
 #[inline]
 pub(super) fn priority(bytes: &[u8]) -> Option<u8> {
     value(bytes, PRIORITY)?.first().copied()
@@ -172,7 +190,7 @@ impl RawProperties {
     #[must_use]
     #[inline]
     pub fn delivery_mode(&self) -> Option<u8> {
-        self.value(3)?.first().copied()
+        delivery_mode(&self.0)
     }
 
     /// Priority as sent, 0 to 255.
@@ -240,7 +258,7 @@ impl RawProperties {
     /// The headers in the sender's order, duplicates included.
     #[must_use]
     pub fn iter_headers(&self) -> Headers<'_> {
-        Headers(self.value(HEADERS).unwrap_or_default())
+        headers_in(&self.0)
     }
 
     /// Decodes the first header with this name, without decoding any other.
@@ -260,9 +278,18 @@ impl RawProperties {
     #[must_use]
     pub fn decode(&self) -> Properties {
         Properties {
+            headers: self.headers(),
+            ..self.decode_without_headers()
+        }
+    }
+
+    /// All properties but the headers.
+    #[must_use]
+    pub fn decode_without_headers(&self) -> Properties {
+        Properties {
             content_type: self.text(0),
             content_encoding: self.text(1),
-            headers: self.headers(),
+            headers: None,
             delivery_mode: self.delivery_mode(),
             priority: self.priority(),
             correlation_id: self.correlation_id(),

@@ -12,13 +12,100 @@ pub enum PluginListener {
     Management,
     /// The metrics endpoint.
     Prometheus,
+    /// MQTT over TCP.
+    Mqtt,
+    /// STOMP over TCP.
+    Stomp,
+    /// MQTT over WebSocket.
+    WebMqtt,
+    /// STOMP over WebSocket.
+    WebStomp,
+}
+
+impl PluginListener {
+    /// Every listener.
+    pub const ALL: [Self; 6] = [
+        Self::Management,
+        Self::Prometheus,
+        Self::Mqtt,
+        Self::Stomp,
+        Self::WebMqtt,
+        Self::WebStomp,
+    ];
+
+    /// Returns the plugin's name, the protocol's name for people, and the listener's names without and with TLS.
+    const fn names(self) -> [&'static str; 4] {
+        match self {
+            Self::Management => ["rabbitmq_management", "HTTP API", "http", "https"],
+            Self::Prometheus => [
+                "rabbitmq_prometheus",
+                "Prometheus",
+                "http/prometheus",
+                "https/prometheus",
+            ],
+            Self::Mqtt => ["rabbitmq_mqtt", "MQTT", "mqtt", "mqtt/ssl"],
+            Self::Stomp => ["rabbitmq_stomp", "STOMP", "stomp", "stomp/ssl"],
+            Self::WebMqtt => [
+                "rabbitmq_web_mqtt",
+                "Web MQTT",
+                "http/web-mqtt",
+                "https/web-mqtt",
+            ],
+            Self::WebStomp => [
+                "rabbitmq_web_stomp",
+                "Web STOMP",
+                "http/web-stomp",
+                "https/web-stomp",
+            ],
+        }
+    }
+
+    /// Returns the name of the plugin that provides the listener in RabbitMQ.
+    #[must_use]
+    pub const fn plugin(self) -> &'static str {
+        self.names()[0]
+    }
+
+    /// Returns the protocol's name for people. The protocol of a connection begins with it.
+    #[must_use]
+    pub const fn title(self) -> &'static str {
+        self.names()[1]
+    }
+
+    /// Returns the listener's names in the management API, without and with TLS.
+    #[must_use]
+    pub const fn listener_names(self) -> [&'static str; 2] {
+        [self.names()[2], self.names()[3]]
+    }
+
+    /// Whether the listener is open unless a list of plugins omits it. The others can be enabled and disabled while the node runs.
+    #[must_use]
+    pub const fn is_default(self) -> bool {
+        matches!(self, Self::Management | Self::Prometheus)
+    }
+
+    /// Whether it is a WebSocket listener.
+    #[must_use]
+    pub const fn provides_websocket(self) -> bool {
+        matches!(self, Self::WebMqtt | Self::WebStomp)
+    }
+
+    /// Whether enabling this listener's plugin also enables `other`.
+    #[must_use]
+    pub fn implies(self, other: Self) -> bool {
+        self == other
+            || matches!(
+                (self, other),
+                (Self::WebMqtt, Self::Mqtt) | (Self::WebStomp, Self::Stomp)
+            )
+    }
 }
 
 /// The plugin that provides `amq.rabbitmq.event`. Enabling it explicitly creates that exchange.
 pub const EVENT_PLUGIN: &str = "rabbitmq_event_exchange";
 
 /// The plugins whose features are built in, each with the listener that it needs. A plugin without a listener is always enabled.
-pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 28] = [
+pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 32] = [
     ("oauth2_client", None),
     ("rabbitmq_auth_backend_cache", None),
     ("rabbitmq_auth_backend_http", None),
@@ -42,6 +129,7 @@ pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 28] = [
     ),
     ("rabbitmq_management", Some(PluginListener::Management)),
     ("rabbitmq_management_agent", None),
+    ("rabbitmq_mqtt", Some(PluginListener::Mqtt)),
     ("rabbitmq_peer_discovery_common", None),
     ("rabbitmq_peer_discovery_dns", None),
     ("rabbitmq_peer_discovery_k8s", None),
@@ -58,7 +146,10 @@ pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 28] = [
         "rabbitmq_shovel_prometheus",
         Some(PluginListener::Prometheus),
     ),
+    ("rabbitmq_stomp", Some(PluginListener::Stomp)),
     ("rabbitmq_web_dispatch", None),
+    ("rabbitmq_web_mqtt", Some(PluginListener::WebMqtt)),
+    ("rabbitmq_web_stomp", Some(PluginListener::WebStomp)),
 ];
 
 /// Unsupported plugins that implicitly enable a listener's plugin in RabbitMQ. Listing one of them starts that listener.

@@ -58,6 +58,7 @@ pub struct Authentication {
     backends: BTreeMap<BackendKind, Arc<dyn Backend>>,
     /// The remote backends that are also used behind the cache.
     cached: BTreeMap<BackendKind, Arc<CachedBackend>>,
+    http: Option<Arc<HttpBackend>>,
     ldap: Option<Arc<LdapBackend>>,
     oauth: Option<Arc<OAuthBackend>>,
     health: Vec<Arc<BackendHealth>>,
@@ -80,7 +81,8 @@ impl Authentication {
             let http = HttpBackend::new(settings, supervisor)
                 .map_err(|error| AuthSetupError::new("auth_http.ssl_options", error))?;
             all.health.push(Arc::clone(&http.health));
-            all.backends.insert(BackendKind::Http, http);
+            all.backends
+                .insert(BackendKind::Http, all.http.insert(http).clone());
         }
         if settings.uses(BackendKind::Ldap) {
             let ldap = all.ldap.insert(LdapBackend::new(settings, supervisor)?);
@@ -127,7 +129,8 @@ impl Authentication {
             let ldap = futures_util::future::join_all(self.ldap.iter().map(LdapBackend::maintain));
             let oauth =
                 futures_util::future::join_all(self.oauth.iter().map(|oauth| oauth.maintain()));
-            tokio::join!(ldap, oauth, tokio::time::sleep(MAINTENANCE_INTERVAL));
+            let http = futures_util::future::join_all(self.http.iter().map(HttpBackend::maintain));
+            tokio::join!(http, ldap, oauth, tokio::time::sleep(MAINTENANCE_INTERVAL));
         }
     }
 

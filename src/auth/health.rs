@@ -11,6 +11,9 @@ use leveret_runtime::Supervisor;
 
 use crate::backend::{BackendRefusal, BackendResult};
 
+/// The longest that a caller waits for a backend that is already failing, so that the next backend in a chain gets its turn in time.
+const FAILING_WAIT_MAX: Duration = Duration::from_secs(2);
+
 /// The state of a backend on this node, for metrics and `leveret doctor`.
 #[derive(Clone, Debug, Default)]
 pub struct BackendStatus {
@@ -66,12 +69,24 @@ impl BackendHealth {
         self: &Arc<Self>,
         request: impl Future<Output = BackendResult<T>> + Send + 'static,
     ) -> BackendResult<T> {
+        let Some((_, error)) = self.status().failing else {
+            return self.run_to_its_end(request).await;
+        };
+        let result = tokio::time::timeout(FAILING_WAIT_MAX, self.run_to_its_end(request)).await;
+        result.unwrap_or(Err(BackendRefusal::Failed(error)))
+    }
+
+    async fn run_to_its_end<T: Send + 'static>(
+        self: &Arc<Self>,
+        request: impl Future<Output = BackendResult<T>> + Send + 'static,
+    ) -> BackendResult<T> {
         let (started, limit) = (Instant::now(), self.timeout);
         let timed_out =
             move || BackendRefusal::Failed(format!("no response within {} ms", limit.as_millis()));
         let Ok(Ok(permit)) =
             timeout_at(started + limit, Arc::clone(&self.permits).acquire_owned()).await
         else {
+            self.record(started, Some(&timed_out()));
             return Err(timed_out());
         };
         let health = Arc::clone(self);

@@ -77,6 +77,25 @@ impl HttpBackend {
         }))
     }
 
+    /// While the service is failing, checks whether it responds to a request about no vhost for no user.
+    pub async fn maintain(self: &Arc<Self>) {
+        if self.health.status().failing.is_some() {
+            // The result is recorded as the backend's health.
+            drop(
+                self.ask(
+                    VHOST,
+                    encode_form([
+                        ("username", ""),
+                        ("vhost", ""),
+                        ("tags", ""),
+                        ("ip", "127.0.0.1"),
+                    ]),
+                )
+                .await,
+            );
+        }
+    }
+
     /// Sends a request, and returns the words after `allow`.
     async fn ask(self: &Arc<Self>, path: usize, form: String) -> BackendResult<Vec<String>> {
         let backend = Arc::clone(self);
@@ -121,8 +140,7 @@ fn parse_response(status: u16, body: &str) -> BackendResult<Vec<String>> {
     {
         "allow" => Ok(words.map(str::to_owned).collect()),
         "deny" => Err(BackendRefusal::Denied(format!(
-            "the service responded '{}'",
-            body.trim().escape_debug()
+            "the service responded '{body}'"
         ))),
         // The body is not quoted, because an error page may repeat the request with its password.
         _ => Err(BackendRefusal::failed(
@@ -160,6 +178,7 @@ impl Backend for HttpBackend {
                         BackendRefusal::Denied(
                             hidden
                                 .unwrap_or(reason)
+                                .replace(char::is_control, " ")
                                 .chars()
                                 .take(REASON_CHARS_MAX)
                                 .collect(),

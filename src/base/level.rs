@@ -48,7 +48,7 @@ impl ClusterLevel {
         ),
         (
             Self::SIXTH,
-            "Expiry of abandoned commands, ordered moves, paused and fair queues, complete SQS purges, SMS, and safe membership changes",
+            "Expiry of abandoned commands, ordered moves, paused and fair queues, full SQS purges, SMS, MQTT, and safe membership changes",
         ),
     ];
 }

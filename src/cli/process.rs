@@ -307,6 +307,7 @@ impl Process<'_> {
                 ProcessEvent::Command(command) => match command.command {
                     ProcessCommand::Stop | ProcessCommand::StopApp => return (None, Some(command)),
                     ProcessCommand::StartApp => respond(command, Ok(())),
+                    ProcessCommand::ApplyPlugins => respond(command, self.apply_plugins(running)),
                     ProcessCommand::MemoryHighWatermark(_) | ProcessCommand::DiskFreeLimit(_) => {
                         let result = self.set_watermark(&command.command, running);
                         respond(command, result);
@@ -399,7 +400,9 @@ impl Process<'_> {
                 ProcessCommand::LogLevel(_) | ProcessCommand::RotateLogs => {
                     self.handle_common_command(command, "")
                 }
-                ProcessCommand::MemoryHighWatermark(_) | ProcessCommand::DiskFreeLimit(_) => {
+                ProcessCommand::MemoryHighWatermark(_)
+                | ProcessCommand::DiskFreeLimit(_)
+                | ProcessCommand::ApplyPlugins => {
                     self.handle_common_command(
                         command,
                         "the broker is stopped; start it with 'rabbitmqctl start_app'",
@@ -437,6 +440,27 @@ impl Process<'_> {
         self.standing = MembershipStatus::default();
         tracing::warn!("node reset on request; all of its data was deleted");
         Ok(())
+    }
+
+    /// Reads which protocol plugins are enabled, and starts and stops them.
+    fn apply_plugins(&mut self, running: &Running) -> Result<(), String> {
+        let new = self
+            .options
+            .load()
+            .map_err(|problems| problems.to_string())?;
+        for (plugin, new) in self
+            .loaded
+            .config
+            .protocols
+            .plugins
+            .iter_mut()
+            .zip(&new.config.protocols.plugins)
+        {
+            plugin.enabled = new.enabled;
+        }
+        running
+            .apply_plugins(&new.config)
+            .map_err(|error| error.to_string())
     }
 
     /// Reloads the configuration and applies the live keys.

@@ -28,7 +28,7 @@ pub struct TestLoginArgs {
     certificate: bool,
     /// Use the backends of the management API
     #[arg(long)]
-    management: bool,
+    management_api: bool,
     /// Check only this virtual host
     #[arg(short = 'p', long)]
     vhost: Option<String>,
@@ -65,7 +65,7 @@ pub fn test_login(config: &Config, args: TestLoginArgs) -> Result<(String, bool)
         user,
         password,
         certificate,
-        management,
+        management_api: management,
         vhost,
         queue,
         exchange,

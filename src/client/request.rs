@@ -302,6 +302,29 @@ pub struct Settlement {
     pub outcome: SettleOutcome,
 }
 
+impl Settlement {
+    /// Adds one lease to a list of settlements, and extends the last of them if it can.
+    pub fn append(
+        settlements: &mut Vec<Self>,
+        Lease { consumer, no }: Lease,
+        outcome: SettleOutcome,
+    ) {
+        match settlements.last_mut() {
+            Some(last)
+                if (last.consumer, last.last + 1, last.outcome) == (consumer, no, outcome) =>
+            {
+                last.last = no
+            }
+            _ => settlements.push(Self {
+                consumer,
+                first: no,
+                last: no,
+                outcome,
+            }),
+        }
+    }
+}
+
 /// How a client ends a lease, in any protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SettleOutcome {

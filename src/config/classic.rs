@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use super::classic_names::RENAMED;
 use super::file::{Assignment, ConfigLocation};
 use super::keys::Effect;
 use super::lookup::{find, leads_to_keys};
@@ -15,147 +16,6 @@ const UNKNOWN: &str =
     "this Erlang-term setting is not supported; rabbitmq.conf may have an equivalent key";
 const ERLANG_RUNTIME_ARGUMENT: &str =
     "it is an argument for the Erlang runtime, which Leveret does not use";
-
-/// Settings that have a different name in `rabbitmq.conf`. The first matching prefix applies.
-const RENAMED: &[(&str, &str)] = &[
-    ("rabbit.tcp_listeners", "listeners.tcp"),
-    ("rabbit.ssl_listeners", "listeners.ssl"),
-    ("rabbit.num_tcp_acceptors", "num_acceptors.tcp"),
-    ("rabbit.num_ssl_acceptors", "num_acceptors.ssl"),
-    (
-        "rabbit.cluster_nodes",
-        "cluster_formation.classic_config.nodes",
-    ),
-    (
-        "rabbit.cluster_formation.peer_discovery_dns",
-        "cluster_formation.dns",
-    ),
-    (
-        "rabbit.cluster_formation.peer_discovery_k8s",
-        "cluster_formation.k8s",
-    ),
-    ("rabbit.writer_gc_threshold", "socket_writer.gc_threshold"),
-    ("rabbit.definitions.local_path", "definitions.local.path"),
-    ("rabbit.definitions.url", "definitions.https.url"),
-    ("rabbit.definitions.ssl_options", "definitions.tls"),
-    ("rabbit.product_name", "product.name"),
-    ("rabbit.product_version", "product.version"),
-    ("rabbit.log_root", "log.dir"),
-    ("rabbit.log.console.enabled", "log.console"),
-    ("rabbit.log.file.file", "log.file"),
-    ("rabbit.log.categories", "log"),
-    ("rabbit.log_levels", "log"),
-    (
-        "rabbit.classic_queue_default_version",
-        "classic_queue.default_version",
-    ),
-    ("rabbit", ""),
-    (
-        "rabbitmq_management.tcp_config.cowboy_opts",
-        "management.tcp",
-    ),
-    ("rabbitmq_management.tcp_config", "management.tcp"),
-    (
-        "rabbitmq_management.ssl_config.cowboy_opts",
-        "management.ssl",
-    ),
-    ("rabbitmq_management.ssl_config", "management.ssl"),
-    (
-        "rabbitmq_management.listener.cowboy_opts",
-        "management.listener.server",
-    ),
-    (
-        "rabbitmq_management.max_http_body_size",
-        "management.http.max_body_size",
-    ),
-    (
-        "rabbitmq_management.cors_allow_origins",
-        "management.cors.allow_origins",
-    ),
-    (
-        "rabbitmq_management.cors_max_age",
-        "management.cors.max_age",
-    ),
-    (
-        "rabbitmq_management.content_security_policy",
-        "management.csp.policy",
-    ),
-    (
-        "rabbitmq_management.strict_transport_security",
-        "management.hsts.policy",
-    ),
-    (
-        "rabbitmq_management.disable_management_stats",
-        "management.disable_stats",
-    ),
-    ("rabbitmq_management", "management"),
-    ("rabbitmq_management_agent", "management_agent"),
-    (
-        "rabbitmq_prometheus.tcp_config.cowboy_opts",
-        "prometheus.tcp",
-    ),
-    ("rabbitmq_prometheus.tcp_config", "prometheus.tcp"),
-    (
-        "rabbitmq_prometheus.ssl_config.cowboy_opts",
-        "prometheus.ssl",
-    ),
-    ("rabbitmq_prometheus.ssl_config.ssl_opts", "prometheus.ssl"),
-    ("rabbitmq_prometheus.ssl_config", "prometheus.ssl"),
-    ("rabbitmq_prometheus", "prometheus"),
-    ("rabbitmq_web_dispatch", "http_dispatch"),
-    (
-        "rabbitmq_auth_backend_ldap.vhost_access_query",
-        "auth_ldap.queries.vhost_access",
-    ),
-    (
-        "rabbitmq_auth_backend_ldap.resource_access_query",
-        "auth_ldap.queries.resource_access",
-    ),
-    (
-        "rabbitmq_auth_backend_ldap.topic_access_query",
-        "auth_ldap.queries.topic_access",
-    ),
-    (
-        "rabbitmq_auth_backend_ldap.tag_queries",
-        "auth_ldap.queries.tags",
-    ),
-    (
-        "rabbitmq_auth_backend_ldap.pool_size",
-        "auth_ldap.connection_pool_size",
-    ),
-    (
-        "rabbitmq_auth_backend_oauth2.extra_scopes_source",
-        "auth_oauth2.additional_scopes_key",
-    ),
-    (
-        "rabbitmq_auth_backend_oauth2.key_config.cacertfile",
-        "auth_oauth2.https.cacertfile",
-    ),
-    (
-        "rabbitmq_auth_backend_oauth2.key_config.peer_verification",
-        "auth_oauth2.https.verify",
-    ),
-    ("rabbitmq_auth_backend_oauth2.key_config", "auth_oauth2"),
-    ("rabbitmq_auth_backend_ldap", "auth_ldap"),
-    ("rabbitmq_auth_backend_http", "auth_http"),
-    ("rabbitmq_auth_backend_oauth2", "auth_oauth2"),
-    ("rabbitmq_auth_backend_cache", "auth_cache"),
-    ("rabbitmq_mqtt", "mqtt"),
-    ("rabbitmq_stomp", "stomp"),
-    ("rabbitmq_web_mqtt", "web_mqtt"),
-    ("rabbitmq_web_stomp", "web_stomp"),
-    ("rabbitmq_federation", "federation"),
-    ("ra", "raft"),
-    ("kernel.net_ticktime", "net_ticktime"),
-    (
-        "kernel.inet_dist_listen_min",
-        "distribution.listener.port_range.min",
-    ),
-    (
-        "kernel.inet_dist_listen_max",
-        "distribution.listener.port_range.max",
-    ),
-];
 
 /// Erlang-term settings, translated to `rabbitmq.conf` keys.
 #[derive(Debug, Default)]
@@ -386,12 +246,14 @@ fn convert_special_form(key: &str, value: &ErlangTerm) -> Option<Vec<(String, St
         let texts = texts.map(|(at, one)| Some(((at + 1).to_string(), text(one)?)));
         texts.collect::<Option<Vec<_>>>()
     };
+    let is_listeners = key.ends_with("listeners.tcp") || key.ends_with("listeners.ssl");
     match (key, value) {
-        (
-            "listeners.tcp" | "listeners.ssl" | "management.cors.allow_origins",
-            ErlangTerm::List(all),
-        ) if all.is_empty() => Some(vec![own_value("none")]),
-        ("listeners.tcp" | "listeners.ssl", ErlangTerm::List(all)) => numbered(all, listener),
+        (_, ErlangTerm::List(all))
+            if all.is_empty() && (is_listeners || key == "management.cors.allow_origins") =>
+        {
+            Some(vec![own_value("none")])
+        }
+        (_, ErlangTerm::List(all)) if is_listeners => numbered(all, listener),
         ("loopback_users", ErlangTerm::List(users)) => {
             let users: Option<Vec<_>> = users.iter().map(enabled).collect();
             Some([vec![own_value("none")], users?].concat())

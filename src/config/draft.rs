@@ -10,6 +10,7 @@ use super::keys::logs;
 use super::keys::network::{AMQP, HTTP, MANAGEMENT, PROMETHEUS};
 use super::keys::users::name_from;
 use super::otlp::OtlpDraft;
+use super::protocols::ProtocolsDraft;
 use super::secret::Passphrase;
 use super::value::{self, Expected};
 use super::{
@@ -28,8 +29,9 @@ pub struct ConfigDraft {
     pub(super) no_listeners: bool,
     pub(super) tls_listeners: BTreeMap<String, String>,
     pub(super) mechanisms: BTreeMap<(u64, String), Option<String>>,
-    /// TLS settings, indexed by [`AMQP`], [`MANAGEMENT`], [`PROMETHEUS`] and [`HTTP`].
-    pub(super) tls: [TlsDraft; 4],
+    /// TLS settings, indexed by [`AMQP`], [`MANAGEMENT`], [`PROMETHEUS`] and [`HTTP`], followed by those of Web MQTT and Web STOMP.
+    pub(super) tls: [TlsDraft; 6],
+    pub(super) protocols: ProtocolsDraft,
     /// HTTP listener settings, indexed like `tls`. The AMQP element is unused.
     pub(super) web: [HttpListenerDraft; 4],
     pub(super) anonymous: (Option<String>, Option<String>),
@@ -127,6 +129,7 @@ impl ConfigDraft {
             tls_listeners: BTreeMap::new(),
             mechanisms: BTreeMap::new(),
             tls: Default::default(),
+            protocols: ProtocolsDraft::default(),
             web: Default::default(),
             anonymous: (guest(), guest()),
             name_from: (String::new(), AlternativeName::default(), 0),
@@ -176,11 +179,24 @@ impl ConfigDraft {
             addresses(&self.listeners)
         };
         self.config.tls_listeners = addresses(&self.tls_listeners);
-        let [amqp, management, prometheus, http] = self.tls;
+        let [amqp, management, prometheus, http, web_mqtt, web_stomp] = self.tls;
         self.config.tls = amqp.finish("ssl_options")?;
         self.config.management_tls = management.finish("management.ssl")?;
         self.config.prometheus_tls = prometheus.finish("prometheus.ssl")?;
         self.config.http_tls = http.finish("leveret.http.ssl")?;
+        let node_tls = || self.config.tls.clone();
+        let tls = [
+            node_tls(),
+            node_tls(),
+            web_mqtt.finish("web_mqtt.ssl")?,
+            web_stomp.finish("web_stomp.ssl")?,
+        ];
+        self.protocols.finish(
+            &mut self.config.protocols,
+            tls,
+            ip,
+            self.config.session.max_message_size,
+        )?;
         let [_, web_management, web_prometheus, web_http] = self.web;
         let ports = [MANAGEMENT_PORT, MANAGEMENT_TLS_PORT];
         self.config.management = web_management.finish(&self.config.management_tls, ports);

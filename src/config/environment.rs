@@ -115,6 +115,7 @@ pub(super) fn apply(
     }
     let plugins = EnabledPlugins::read(env, notes, &mut errors);
     draft.left_out = plugins::LISTENER_PLUGINS.map(|(listener, _)| !plugins.allows(listener));
+    draft.protocols.enabled = plugins.clone();
     draft.config.event_exchange |= plugins
         .listed
         .iter()

@@ -31,7 +31,10 @@ pub(super) struct AuthorizationState {
 
 impl Broker {
     /// Runs a permission check under the topology's lock. If the user's backend is remote, first waits for the decisions that it needs.
-    pub(super) async fn authorized<T, E>(
+    ///
+    /// # Errors
+    /// The error of `check`.
+    pub async fn authorized<T, E>(
         &self,
         user: &Principal,
         check: impl Fn(&Topology) -> Result<T, E>,

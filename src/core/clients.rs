@@ -207,7 +207,9 @@ pub struct AcceptedConnection(Arc<Broker>);
 
 impl AcceptedConnection {
     #[inline]
-    pub(super) fn broker(&self) -> &Arc<Broker> {
+    /// Returns the broker that accepted it.
+    #[must_use]
+    pub fn broker(&self) -> &Arc<Broker> {
         &self.0
     }
 }

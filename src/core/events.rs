@@ -100,7 +100,7 @@ impl BrokerEvent {
 
 /// The vhost of the event exchange, and the events that wait to be published.
 #[derive(Default)]
-pub(super) struct EventOutlet {
+pub(super) struct PendingEvents {
     open: OnceLock<(String, mpsc::Sender<BrokerEvent>)>,
     drops_logged: LogLimit,
 }

@@ -104,9 +104,11 @@ impl Connection {
         let record = match found {
             Ok(record) => record,
             Err(error) => {
-                return self.fail_or_retry(channel, error, || leveret_client::ChannelRequest::Get {
-                    queue: queue.to_owned(),
-                    no_ack,
+                return self.fail_or_retry(channel, error, || {
+                    leveret_client::ChannelRequest::Get {
+                        queue: queue.to_owned(),
+                        no_ack,
+                    }
                 });
             }
         };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use leveret_base::{BrokerError, ChannelId, ConsumerId};
-use leveret_client::{Body, ChannelRequest, Frontend, LinkOptions, PublishRequest};
+use leveret_client::{Body, ChannelRequest, Frontend, LinkOptions, PublishRequest, SourceSequence};
 use leveret_topology::Principal;
 
 use super::admission::{MessageOrigin, admit};
@@ -67,6 +67,11 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         &self.connection.context.caller.user
     }
 
+    /// Returns the ID that identifies the connection in the cluster.
+    pub fn session_id(&self) -> leveret_base::SessionId {
+        self.connection.context.caller.session
+    }
+
     /// Returns the vhost. It is empty until [`Self::open`].
     pub fn vhost(&self) -> &str {
         &self.connection.context.caller.vhost
@@ -123,7 +128,34 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         mandatory: bool,
         confirm: Option<u64>,
     ) -> Result<(), BrokerError> {
-        self.forward(channel, message, mandatory, confirm, None)
+        self.publish_once(channel, message, mandatory, confirm, None)
+    }
+
+    /// Like [`Self::publish`]. A queue that has recently stored a message with this `sequence` confirms it without storing it again.
+    ///
+    /// # Errors
+    /// The same as for [`Self::publish`].
+    pub fn publish_once(
+        &mut self,
+        channel: ChannelId,
+        message: Publication,
+        mandatory: bool,
+        confirm: Option<u64>,
+        sequence: Option<SourceSequence>,
+    ) -> Result<(), BrokerError> {
+        let link = sequence.map(|_| {
+            Box::new(LinkOptions {
+                queue: None,
+                sequence,
+            })
+        });
+        self.admit_and_publish(
+            channel,
+            (message, MessageOrigin::Client),
+            mandatory,
+            confirm,
+            link,
+        )
     }
 
     /// Like [`Self::publish`]. With `link`, the message is one that another broker has accepted, so its size and `user_id` are not checked.
@@ -143,6 +175,17 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         } else {
             MessageOrigin::Client
         };
+        self.admit_and_publish(channel, (message, origin), mandatory, confirm, link)
+    }
+
+    fn admit_and_publish(
+        &mut self,
+        channel: ChannelId,
+        (message, origin): (Publication, MessageOrigin),
+        mandatory: bool,
+        confirm: Option<u64>,
+        link: Option<Box<LinkOptions>>,
+    ) -> Result<(), BrokerError> {
         let size = message.body.len();
         let caller = &self.connection.context.caller;
         let (admitted, properties) = admit(caller, origin, &message.properties, size)?;

@@ -67,6 +67,7 @@ mod paused;
 mod peek;
 mod pick;
 mod polls;
+mod protocol_counters;
 mod publish;
 mod publish_options;
 mod published_queues;
@@ -84,6 +85,7 @@ mod requests;
 mod resources;
 mod routes;
 mod send;
+mod sessions;
 mod settle;
 mod stats;
 mod stream;
@@ -114,7 +116,7 @@ pub use leveret_client::{Frontend, SettleOutcome};
 pub use leveret_cluster::{DecryptedAccessKey, RunnerAssignments};
 pub use leveret_queue::set::{QueueDemand, QueueStats};
 pub use leveret_topology::Principal;
-pub use links::{SEQUENCE_HEADER_ARGUMENT, take_sequence};
+pub use links::{SEQUENCE_HEADER_ARGUMENT, read_sequence, take_sequence};
 pub use login::{
     Authenticator, ClaimedIdentity, InternalAuthenticator, LoginError, LoginRequest, LoginTransport,
 };
@@ -124,6 +126,7 @@ pub use meters::{
 pub use node::{AccessConfig, Broker, NodeOptions, ObjectLimits};
 pub use peek::{PeekPage, PeekQuery, PeekedMessage, peek_local};
 pub use pick::{MOVED_COUNT, MessageLocation, PickAction, PickOutcome};
+pub use protocol_counters::{ProtocolCounter, ProtocolHistogram, QueueTypeCounter};
 pub use publish_options::fifo;
 pub use published_queues::PublishedQueues;
 pub use queue_move_trace::trace_queue_moves;
@@ -131,4 +134,4 @@ pub use receipt::parse_outcome;
 pub use receive::{ReceiptResult, ReceiveRequest, ReceivedMessage};
 pub use reply_relay::run as run_relay;
 pub use send::{LONG_CONFIRM_TIMEOUT, PendingPublishes, Publication};
-pub use stats::{QueueType, QueueTypeCounter, Stats};
+pub use stats::{QueueType, Stats};

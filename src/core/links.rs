@@ -1,4 +1,4 @@
-//! What federation links and migrations need from the core: the position of a delivery, the demand of a queue, and where to run.
+//! Support for federation links and migrations: the position of a delivery, the demand of a queue, and where to run.
 
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::{BrokerError, Position, QueueId, SetId};
@@ -26,12 +26,21 @@ pub(super) fn with_sequence(
 
 /// Removes the header that [`SEQUENCE_HEADER_ARGUMENT`] requested, and returns its content.
 pub fn take_sequence(properties: &mut RawProperties, header: &str) -> Option<SourceSequence> {
-    let AMQPValue::ByteArray(value) = properties.header(header.as_bytes())? else {
-        return None;
-    };
+    let sequence = read_sequence(&properties.0, header)?;
     *properties = properties
         .without_header(header.as_bytes())
         .without_empty_headers();
+    Some(sequence)
+}
+
+/// Returns the content of that header in encoded properties.
+#[must_use]
+pub fn read_sequence(properties: &[u8], header: &str) -> Option<SourceSequence> {
+    let (_, value) =
+        leveret_amqp::headers_in(properties).find(|(name, _)| *name == header.as_bytes())?;
+    let AMQPValue::ByteArray(value) = value.decode()? else {
+        return None;
+    };
     let (source, number) = value.as_slice().split_first_chunk()?;
     Some(SourceSequence {
         source: u128::from_be_bytes(*source),

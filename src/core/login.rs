@@ -180,7 +180,16 @@ impl Broker {
             Ok(claim) => self.authenticate_from(claim).await,
             Err(error) => Err(*error),
         };
-        self.count_login(transport, result.is_ok());
+        if request.client_id.is_some() {
+            let counts = [true, result.is_ok(), result.is_err()];
+            for (family, is_counted) in self.stats.mqtt_auth_attempts.iter().zip(counts) {
+                family
+                    .with_label_values(&["mqtt"])
+                    .inc_by(is_counted.into());
+            }
+        } else {
+            self.count_login(transport, result.is_ok());
+        }
         let user = || -> String {
             claim
                 .iter()
@@ -272,7 +281,10 @@ impl Broker {
         if is_remote && loopback_users.iter().any(|user| user == principal.name()) {
             return Err(LoginError::LoopbackOnly);
         }
-        Ok(principal)
+        Ok(match &claim.client_id {
+            Some(client_id) => principal.with_client_id(client_id),
+            None => principal,
+        })
     }
 
     fn claimed_identity(&self, request: &LoginRequest<'_>) -> Result<ClaimedIdentity, LoginError> {

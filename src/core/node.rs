@@ -22,7 +22,7 @@ use super::alarm::{Alarm, Alarms};
 use super::attempts::ReceiveAttempts;
 use super::clients::Clients;
 use super::descriptors::DescriptorBudget;
-use super::events::EventOutlet;
+use super::events::PendingEvents;
 use super::lease_pool::LeasePools;
 use super::log_limit::LogLimit;
 use super::login::{Authenticator, InternalAuthenticator};
@@ -129,7 +129,7 @@ pub struct Broker {
     /// Serialises reads of exchange histories, because a reader briefly leases every message in one.
     pub(super) history_lock: tokio::sync::Mutex<()>,
     /// The events that wait for the event exchange.
-    pub(super) events: EventOutlet,
+    pub(super) events: PendingEvents,
     /// Whether new client connections are refused.
     suspended: watch::Sender<bool>,
 }
@@ -144,13 +144,18 @@ impl Broker {
     /// Waits up to `upgrade_timeout` for the feature level that supports message groups, and returns whether it was reached. A newly formed
     /// cluster is given at least [`INITIAL_LEVEL_TIMEOUT`].
     pub async fn await_message_groups(&self, upgrade_timeout: Duration) -> bool {
+        self.await_level(ClusterLevel::FIFTH, upgrade_timeout).await
+    }
+
+    /// Like [`Self::await_message_groups`], for any feature level.
+    pub async fn await_level(&self, level: ClusterLevel, upgrade_timeout: Duration) -> bool {
         let limit = match self.cluster.is_new() {
             true => INITIAL_LEVEL_TIMEOUT.max(upgrade_timeout),
             false => upgrade_timeout,
         };
         let mut changes = self.cluster.topology.changes();
         let enabled = async {
-            while self.level() < ClusterLevel::FIFTH {
+            while self.level() < level {
                 if changes.changed().await.is_err() {
                     return false;
                 }
@@ -200,7 +205,7 @@ impl Broker {
             timeouts_logged: LogLimit::default(),
             oversized_logged: LogLimit::default(),
             history_lock: tokio::sync::Mutex::new(()),
-            events: EventOutlet::default(),
+            events: PendingEvents::default(),
             suspended: watch::Sender::new(false),
         })
     }

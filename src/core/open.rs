@@ -25,6 +25,7 @@ impl Connection {
             )));
         }
         let name = info.name.clone();
+        self.context.tally.protocol = super::protocol_counters::ProtocolLabel::of(info.protocol);
         self.register(&user, vhost, info).map_err(refused)?;
         let Endpoints { peer, local } = self.endpoints;
         if !name.is_empty() {

@@ -294,7 +294,10 @@ impl Caller {
 
     /// Deletes every partition of queues that were removed from the topology. The deletes run concurrently, so that they share a few log
     /// entries instead of each waiting for the disk.
-    async fn drop_all_contents(&self, deleted: &[QueueRecord]) -> Result<(), SetUnavailable> {
+    pub(super) async fn drop_all_contents(
+        &self,
+        deleted: &[QueueRecord],
+    ) -> Result<(), SetUnavailable> {
         let mut parts = Vec::new();
         for record in deleted {
             let local = record.parts.is_empty().then(|| record.set());

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use prometheus::core::Collector;
 use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
+    HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
 };
 
 use super::descriptors::ListenerKind;
+use super::protocol_counters::{ProtocolCounter, ProtocolHistogram, QueueTypeCounter};
 use leveret_topology::QueueKind;
 
 /// The node's Prometheus metrics.
@@ -31,13 +32,13 @@ pub struct Stats {
     pub auth_attempts: IntCounter,
     pub auth_attempts_succeeded: IntCounter,
     pub auth_attempts_failed: IntCounter,
-    pub received: IntCounter,
-    pub received_confirm: IntCounter,
-    pub routed: IntCounter,
+    pub received: ProtocolCounter,
+    pub received_confirm: ProtocolCounter,
+    pub routed: ProtocolCounter,
     pub enqueued: IntCounter,
-    pub confirmed: IntCounter,
-    pub unroutable_dropped: IntCounter,
-    pub unroutable_returned: IntCounter,
+    pub confirmed: ProtocolCounter,
+    pub unroutable_dropped: ProtocolCounter,
+    pub unroutable_returned: ProtocolCounter,
     pub delivered: QueueTypeCounter,
     pub delivered_manual: QueueTypeCounter,
     pub delivered_auto: QueueTypeCounter,
@@ -55,7 +56,9 @@ pub struct Stats {
     pub http_auth_attempts: IntCounter,
     pub http_auth_attempts_succeeded: IntCounter,
     pub http_auth_attempts_failed: IntCounter,
-    pub message_size: Histogram,
+    pub message_size: ProtocolHistogram,
+    /// The login attempts of MQTT clients: all, successful and failed ones.
+    pub mqtt_auth_attempts: [IntCounterVec; 3],
     /// Durations of SQS, SNS and CMQ requests, by API, action and outcome.
     pub queue_requests: HistogramVec,
     /// Push deliveries to topic subscriptions, by protocol and outcome.
@@ -97,31 +100,12 @@ impl QueueType {
         }
     }
 
-    fn label(self) -> &'static str {
+    pub(super) fn label(self) -> &'static str {
         match self {
             Self::Classic => "rabbit_classic_queue",
             Self::Quorum => "rabbit_quorum_queue",
             Self::Stream => "rabbit_stream_queue",
         }
-    }
-}
-
-/// A counter for each queue type.
-#[derive(Debug)]
-pub struct QueueTypeCounter([IntCounter; 3]);
-
-impl QueueTypeCounter {
-    /// Increases the counter of one queue type.
-    pub fn add(&self, kind: QueueType, by: u64) {
-        if by > 0 {
-            self.0[kind as usize].inc_by(by);
-        }
-    }
-
-    /// Returns the sum over all queue types.
-    #[must_use]
-    pub fn get(&self) -> u64 {
-        self.0.iter().map(IntCounter::get).sum()
     }
 }
 
@@ -163,15 +147,17 @@ impl MetricRegistrar {
         self.add(IntGauge::new(name, help))
     }
 
-    fn amqp_counter(&self, name: &str, help: &str) -> IntCounter {
-        let family = IntCounterVec::new(Opts::new(name, help), &["protocol"]);
-        self.add(family).with_label_values(&["amqp091"])
+    fn message_counter(&self, name: &str, help: &str) -> ProtocolCounter {
+        ProtocolCounter::new(self.add(IntCounterVec::new(Opts::new(name, help), &["protocol"])))
     }
 
-    /// Returns the counters for AMQP and HTTP, in that order.
-    fn protocol_counters(&self, name: &str, help: &str) -> [IntCounter; 2] {
+    /// Returns the counters for AMQP and HTTP, in that order, and their family.
+    fn protocol_counters(&self, name: &str, help: &str) -> ([IntCounter; 2], IntCounterVec) {
         let family = self.add(IntCounterVec::new(Opts::new(name, help), &["protocol"]));
-        ["amqp091", "http"].map(|amqp_counter| family.with_label_values(&[amqp_counter]))
+        (
+            ["amqp091", "http"].map(|protocol| family.with_label_values(&[protocol])),
+            family,
+        )
     }
 
     /// Returns the dead-letter counter for a reason. State machines do not distinguish queue types or strategies, so everything is counted
@@ -193,10 +179,7 @@ impl MetricRegistrar {
 
     fn queue_type_counter(&self, name: &str, help: &str) -> QueueTypeCounter {
         let family = IntCounterVec::new(Opts::new(name, help), &["protocol", "queue_type"]);
-        let family = self.add(family);
-        QueueTypeCounter(
-            QueueType::ALL.map(|kind| family.with_label_values(&["amqp091", kind.label()])),
-        )
+        QueueTypeCounter::new(self.add(family))
     }
 }
 
@@ -204,20 +187,20 @@ impl Default for Stats {
     fn default() -> Self {
         let registrar = MetricRegistrar(Registry::new());
         let size = HistogramOpts::new("rabbitmq_message_size_bytes", "Size of messages received")
-            .buckets(SIZE_BOUNDS.to_vec())
-            .const_label("protocol", "amqp091");
+            .buckets(SIZE_BOUNDS.to_vec());
         let requests = HistogramOpts::new(
             "leveret_queue_requests_seconds",
             "Duration of SQS, SNS and CMQ requests, including long polling",
         );
         let requests = requests.buckets(SECONDS_BOUNDS.to_vec());
-        let [auth_attempts, http_auth_attempts] =
+        let ([auth_attempts, http_auth_attempts], attempts) =
             registrar.protocol_counters("rabbitmq_auth_attempts_total", "Login attempts");
-        let [auth_attempts_succeeded, http_auth_attempts_succeeded] = registrar.protocol_counters(
-            "rabbitmq_auth_attempts_succeeded_total",
-            "Logins that succeeded",
-        );
-        let [auth_attempts_failed, http_auth_attempts_failed] = registrar
+        let ([auth_attempts_succeeded, http_auth_attempts_succeeded], successes) = registrar
+            .protocol_counters(
+                "rabbitmq_auth_attempts_succeeded_total",
+                "Logins that succeeded",
+            );
+        let ([auth_attempts_failed, http_auth_attempts_failed], failures) = registrar
             .protocol_counters("rabbitmq_auth_attempts_failed_total", "Logins that failed");
         let refused = Opts::new(
             "leveret_connections_refused_total",
@@ -243,15 +226,15 @@ impl Default for Stats {
             http_auth_attempts,
             http_auth_attempts_succeeded,
             http_auth_attempts_failed,
-            received: registrar.amqp_counter(
+            received: registrar.message_counter(
                 "rabbitmq_global_messages_received_total",
                 "Messages received from publishers",
             ),
-            received_confirm: registrar.amqp_counter(
+            received_confirm: registrar.message_counter(
                 "rabbitmq_global_messages_received_confirm_total",
                 "Messages received from publishers in confirm mode",
             ),
-            routed: registrar.amqp_counter(
+            routed: registrar.message_counter(
                 "rabbitmq_global_messages_routed_total",
                 "Messages routed to queues",
             ),
@@ -259,15 +242,15 @@ impl Default for Stats {
                 "rabbitmq_queue_messages_published_total",
                 "Messages published into queues",
             ),
-            confirmed: registrar.amqp_counter(
+            confirmed: registrar.message_counter(
                 "rabbitmq_global_messages_confirmed_total",
                 "Messages confirmed",
             ),
-            unroutable_dropped: registrar.amqp_counter(
+            unroutable_dropped: registrar.message_counter(
                 "rabbitmq_global_messages_unroutable_dropped_total",
                 "Unroutable messages that were dropped",
             ),
-            unroutable_returned: registrar.amqp_counter(
+            unroutable_returned: registrar.message_counter(
                 "rabbitmq_global_messages_unroutable_returned_total",
                 "Unroutable messages that were returned to the publisher",
             ),
@@ -321,7 +304,8 @@ impl Default for Stats {
                 "rabbitmq_channel_messages_unconfirmed",
                 "Published but not yet confirmed messages",
             ),
-            message_size: registrar.add(Histogram::with_opts(size)),
+            message_size: ProtocolHistogram::new(registrar.add(HistogramVec::new(size, &["protocol"]))),
+            mqtt_auth_attempts: [attempts, successes, failures],
             queue_requests: registrar.add(HistogramVec::new(requests, &["api", "action", "outcome"])),
             pushes: registrar.add(IntCounterVec::new(
                 Opts::new(
@@ -353,19 +337,27 @@ impl Stats {
     #[must_use]
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
     pub fn message_sizes(&self) -> Vec<(Option<u64>, u64)> {
-        let families = self.message_size.collect();
-        let metrics = families.iter().flat_map(|family| family.get_metric());
-        let mut buckets = Vec::new();
-        for histogram in metrics.map(|metric| metric.get_histogram()) {
+        let bounds = SIZE_BOUNDS
+            .iter()
+            .map(|bound| Some(*bound as u64))
+            .chain([None]);
+        let mut buckets: Vec<_> = bounds.map(|bound| (bound, 0)).collect();
+        for metric in self
+            .message_size
+            .family()
+            .collect()
+            .iter()
+            .flat_map(|family| family.get_metric())
+        {
+            let histogram = metric.get_histogram();
+            let cumulative = histogram
+                .get_bucket()
+                .iter()
+                .map(|bucket| bucket.cumulative_count())
+                .chain([histogram.get_sample_count()]);
             let mut below = 0;
-            for bucket in histogram.get_bucket() {
-                let bound = bucket.upper_bound();
-                let count = bucket.cumulative_count();
-                buckets.push((bound.is_finite().then_some(bound as u64), count - below));
-                below = count;
-            }
-            if buckets.last().is_none_or(|(bound, _)| bound.is_some()) {
-                buckets.push((None, histogram.get_sample_count().saturating_sub(below)));
+            for ((_, count), total) in buckets.iter_mut().zip(cumulative) {
+                *count += total.saturating_sub(std::mem::replace(&mut below, total));
             }
         }
         buckets

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use leveret_base::{ChannelId, HashMap};
 
 use super::meters::{ChannelMeter, ExchangeMeter, MessageCounter, MessageCounts, VhostMeter};
+use super::protocol_counters::ProtocolLabel;
 use super::stats::{QueueType, Stats};
 
 /// The number of queue types.
@@ -24,6 +25,8 @@ struct ChannelEntry {
 /// The counts of one connection that have not been added to the shared meters yet.
 #[derive(Debug, Default)]
 pub struct Tally {
+    /// The protocol under which the messages are counted.
+    pub protocol: ProtocolLabel,
     channel: ChannelId,
     current: MessageCounts,
     totals: MessageCounts,
@@ -202,11 +205,11 @@ impl Tally {
             }
         }
         if let [(size, 1)] = self.sizes[..] {
-            stats.message_size.observe(size as f64);
+            stats.message_size.of(self.protocol).observe(size as f64);
             self.sizes.clear();
         } else if !self.sizes.is_empty() {
             // A local histogram, which is added to the node's when it is dropped.
-            let sizes = stats.message_size.local();
+            let sizes = stats.message_size.of(self.protocol).local();
             for (size, count) in self.sizes.drain(..) {
                 (0..count).for_each(|_| sizes.observe(size as f64));
             }
@@ -245,13 +248,15 @@ impl Tally {
             (MessageCounter::DropUnroutable, &stats.unroutable_dropped),
             (MessageCounter::ReturnUnroutable, &stats.unroutable_returned),
         ] {
-            if totals.get(count) > 0 {
-                counter.inc_by(totals.get(count));
-            }
+            counter.add(self.protocol, totals.get(count));
         }
+        stats
+            .received_confirm
+            .add(self.protocol, std::mem::take(&mut self.received_confirm));
+        stats
+            .routed
+            .add(self.protocol, std::mem::take(&mut self.routed));
         let pairs = [
-            (&stats.received_confirm, &mut self.received_confirm),
-            (&stats.routed, &mut self.routed),
             (&stats.enqueued, &mut self.enqueued),
             (&stats.packets_in, &mut self.reads),
             (&stats.packets_out, &mut self.writes),
@@ -263,11 +268,11 @@ impl Tally {
         }
         for (kind, by_queue_type) in QueueType::ALL.into_iter().zip(&mut self.by_queue_type) {
             let [manual, auto, redelivered, acked] = std::mem::take(by_queue_type);
-            stats.delivered.add(kind, manual + auto);
-            stats.delivered_manual.add(kind, manual);
-            stats.delivered_auto.add(kind, auto);
-            stats.redelivered.add(kind, redelivered);
-            stats.acknowledged.add(kind, acked);
+            stats.delivered.add_for(self.protocol, kind, manual + auto);
+            stats.delivered_manual.add_for(self.protocol, kind, manual);
+            stats.delivered_auto.add_for(self.protocol, kind, auto);
+            stats.redelivered.add_for(self.protocol, kind, redelivered);
+            stats.acknowledged.add_for(self.protocol, kind, acked);
         }
     }
 

@@ -397,6 +397,7 @@ impl Shared {
         // Log rotation is not audited, so that the new log file starts empty.
         let audit_text = match body.is_empty() {
             _ if verb == "rotate_logs" => None,
+            _ if verb == "apply_plugins" => Some("apply the list of enabled plugins".to_owned()),
             true => Some(format!("{verb} the node")),
             false => Some(format!("{verb} {}", Name(&body))),
         };
@@ -407,6 +408,7 @@ impl Shared {
             "reset" => ProcessCommand::Reset,
             "join" => ProcessCommand::Join(body),
             "log_level" => ProcessCommand::LogLevel(body),
+            "apply_plugins" => ProcessCommand::ApplyPlugins,
             "rotate_logs" => ProcessCommand::RotateLogs,
             "memory_high_watermark" => ProcessCommand::MemoryHighWatermark(body),
             "disk_free_limit" => ProcessCommand::DiskFreeLimit(body),

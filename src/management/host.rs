@@ -32,6 +32,8 @@ pub enum ProcessCommand {
     Join(String),
     /// Set the log level.
     LogLevel(String),
+    /// Start and stop the protocol plugins, as the list of enabled plugins now says.
+    ApplyPlugins,
     /// Start a new log file.
     RotateLogs,
     /// Set the memory alarm threshold, such as `relative 0.4` or `absolute 1GB`, until the next start.

@@ -173,6 +173,22 @@ impl Wire {
         self.close();
     }
 
+    /// Like [`Self::linger`], but first tells the client that nothing more will be sent.
+    pub async fn shut_down_and_linger(mut self) {
+        if let Some(tls) = &mut self.tls {
+            tls.connection.send_close_notify();
+            // The client may be gone.
+            drop(tls.flush(&self.stream));
+        }
+        #[cfg(not(feature = "sim"))]
+        if socket2::SockRef::from(&self.stream)
+            .shutdown(std::net::Shutdown::Write)
+            .is_ok()
+        {
+            self.linger().await;
+        }
+    }
+
     /// Completes when the client has closed its side, even if unread input remains.
     pub async fn peer_closed(&self) {
         loop {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 
 use crate::config::Config;
-use leveret_amqp_server::{AmqpListenerOptions, AmqpServer, accept};
+use leveret_amqp_server::AmqpServer;
 use leveret_core::{Broker, ListenerKind, raise_descriptor_limit};
 use leveret_http::WebListener;
 use leveret_management::api::{self, Api, Listener};
@@ -18,6 +18,7 @@ use leveret_net::socket::{self, SocketOptions};
 use leveret_net::tls::{TlsError, TlsOptions, TlsServer};
 use leveret_runtime::Supervisor;
 use leveret_sqs::QueueApi;
+use leveret_transport::{ListenerOptions, accept};
 
 use super::NodeError;
 
@@ -115,7 +116,7 @@ pub struct BoundListeners {
     metrics: [Option<BoundSocket>; 2],
     http: [Option<BoundSocket>; 2],
     /// Options for accepting AMQP connections.
-    entry: AmqpListenerOptions,
+    entry: ListenerOptions,
     /// The TLS configuration of all listeners.
     pub tls: Arc<TlsServers>,
 }
@@ -139,7 +140,10 @@ pub fn bind(address: SocketAddr, options: &SocketOptions) -> Result<TcpListener,
 }
 
 /// Binds an address and also returns the actual one, which differs if the port is 0.
-fn bind_socket(address: SocketAddr, options: &SocketOptions) -> Result<BoundSocket, NodeError> {
+pub(super) fn bind_socket(
+    address: SocketAddr,
+    options: &SocketOptions,
+) -> Result<BoundSocket, NodeError> {
     let listener = bind(address, options)?;
     let at = listener.local_addr();
     let at = at.map_err(|error| NodeError::Listen { address, error })?;
@@ -190,12 +194,14 @@ impl BoundListeners {
             management: bind_http(config.management)?,
             metrics: bind_http(config.prometheus)?,
             http: bind_http_queues(config)?,
-            entry: AmqpListenerOptions {
+            entry: ListenerOptions {
                 tls: None,
                 proxy: config.proxy_protocol,
                 tls_timeout: Duration::from_millis(config.tls_handshake_timeout_ms),
                 proxy_timeout: Duration::from_millis(config.session.handshake_timeout.0),
                 socket: config.socket,
+                protocol: "AMQP",
+                slots: None,
             },
             tls: Arc::new(tls),
         })
@@ -275,16 +281,22 @@ impl BoundListeners {
         for (address, socket) in self.plain {
             tracing::info!("started TCP listener on {address}");
             let entry = self.entry.clone();
-            front.spawn("listener", accept(Arc::clone(amqp), socket, entry));
+            front.spawn(
+                "listener",
+                accept(Arc::clone(node), socket, entry, amqp.handler()),
+            );
         }
         for (address, socket) in self.with_tls {
             tracing::info!("started TLS (SSL) listener on {address}");
             let tls = self.tls.amqp.clone();
-            let entry = AmqpListenerOptions {
+            let entry = ListenerOptions {
                 tls,
                 ..self.entry.clone()
             };
-            front.spawn("listener", accept(Arc::clone(amqp), socket, entry));
+            front.spawn(
+                "listener",
+                accept(Arc::clone(node), socket, entry, amqp.handler()),
+            );
         }
         if let Some(command) = first_access_key_hint(node) {
             tracing::info!(

@@ -17,6 +17,7 @@ pub mod identity;
 #[cfg(test)]
 mod limits_test;
 mod listeners;
+mod protocols;
 #[cfg(test)]
 mod receive_test;
 mod store;
@@ -56,6 +57,7 @@ pub use about::about;
 use definitions::{HttpObjects, configure_default_vhost, import_definitions, start_event_exchange};
 use identity::{DataDirectory, IdentityError, StoredIdentity};
 use listeners::{BoundListeners, HttpServices, TlsServers, bind};
+use protocols::{BoundPlugin, ProtocolServers};
 use store::{group_options, seed};
 
 /// Time that each phase of a shutdown may take, such as closing the connections.
@@ -136,6 +138,7 @@ pub struct Running {
     cluster: Arc<Cluster>,
     node: Arc<Broker>,
     amqp: Arc<AmqpServer>,
+    protocols: ProtocolServers,
     limits: alarm::AlarmLimits,
     tls: Arc<TlsServers>,
     security: PeerSecurity,
@@ -160,6 +163,7 @@ impl Running {
             NodeError::Identity(IdentityError::Io { path, error })
         })?;
         let bound_listeners = BoundListeners::open(&config)?;
+        let bound_plugins = BoundPlugin::open_enabled(&config)?;
         let tls = Arc::clone(&bound_listeners.tls);
         let trust = TrustedRoots::read(config.push_authorities.as_deref());
         let what = "leveret.http.push.cacertfile";
@@ -277,6 +281,7 @@ impl Running {
         let listeners = bound_listeners.descriptions(None);
         let amqp = AmqpServer::new(Arc::clone(&node), amqp_settings);
         bound_listeners.serve(&node, &amqp, web, &front);
+        let protocols = ProtocolServers::start(&node, &served, &config, bound_plugins);
         control.set_running(served);
         Ok(Self {
             front,
@@ -285,6 +290,7 @@ impl Running {
             cluster,
             node,
             amqp,
+            protocols,
             limits,
             tls,
             security,
@@ -302,7 +308,12 @@ impl Running {
     /// Applies the reloadable settings: certificates, limits, watermarks and login settings. Unusable certificates are logged, and the
     /// previous ones stay in use.
     pub fn reload(&self, config: &Config) {
-        for (what, error) in self.tls.reload(config) {
+        for (what, error) in self
+            .tls
+            .reload(config)
+            .into_iter()
+            .chain(self.protocols.reload_tls(config))
+        {
             tracing::error!(%error, "{what} keeps its previous certificate: the new certificate or key is unusable");
         }
         match peer_tls(&config.cluster.tls) {
@@ -316,6 +327,17 @@ impl Running {
         self.node.set_access(config.access());
         self.amqp.reload(config.amqp_settings());
         self.limit(config.watermarks());
+        if let Err(error) = self.apply_plugins(config) {
+            tracing::error!(%error, "could not start a plugin");
+        }
+    }
+
+    /// Starts the MQTT and STOMP plugins that `config` enables, and stops the others.
+    ///
+    /// # Errors
+    /// A port is in use or a certificate is unusable.
+    pub fn apply_plugins(&self, config: &Config) -> Result<(), NodeError> {
+        self.protocols.apply_enabled(config)
     }
 
     /// Sets the memory and free disk space watermarks in bytes, and re-evaluates the alarms immediately.

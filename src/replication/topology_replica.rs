@@ -31,6 +31,7 @@ pub struct SharedTopology {
     policies_version: AtomicU64,
     access_version: AtomicU64,
     changes: watch::Sender<u64>,
+    mqtt_progress: watch::Sender<(u64, u64, Option<Millis>)>,
     /// The state machine's clock, in milliseconds.
     clock: AtomicU64,
     /// Read-locked from routing a publish until it is in its outbox.
@@ -81,6 +82,12 @@ impl SharedTopology {
         self.changes.subscribe()
     }
 
+    /// Subscribes to changes of [`leveret_topology::MqttState::progress`], which do not change the version.
+    #[must_use]
+    pub fn mqtt_progress(&self) -> watch::Receiver<(u64, u64, Option<Millis>)> {
+        self.mqtt_progress.subscribe()
+    }
+
     /// Changes whenever a queue's placement changes.
     #[must_use]
     pub fn parts_version(&self) -> u64 {
@@ -110,6 +117,13 @@ impl SharedTopology {
             shared.store(version, Ordering::Release);
         }
         self.set_version(topology.version());
+        self.publish_mqtt_progress(topology);
+    }
+
+    fn publish_mqtt_progress(&self, topology: &Topology) {
+        let progress = topology.mqtt().progress();
+        self.mqtt_progress
+            .send_if_modified(|known| std::mem::replace(known, progress) != progress);
     }
 
     fn set_version(&self, version: u64) {
@@ -309,6 +323,8 @@ impl TopologyReplica {
             version.fetch_add(1 << 32, Ordering::AcqRel);
         }
         self.shared.set_version(version);
+        self.shared
+            .read(|topology| self.shared.publish_mqtt_progress(topology));
         // Replies to commands in skipped entries will never arrive.
         let applied = self.last_seq(self.outbox.pipe());
         if applied > 0 {

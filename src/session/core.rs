@@ -67,7 +67,8 @@ impl Core {
     /// otherwise ignores a consumer's smaller `frame_max` for properties, because most clients accept the larger frame.
     #[inline]
     pub fn send_delivered_content(&mut self, channel: ChannelId, properties: &[u8], body: &[u8]) {
-        let mut properties = self.config.stamps.on_delivery(properties, self.now);
+        let visible = leveret_amqp::native::without_section(properties);
+        let mut properties = self.config.stamps.on_delivery(&visible, self.now);
         if !fits_frame(&properties, self.frame_max)
             && !fits_frame(&properties, self.config.frame_max)
         {

@@ -130,6 +130,8 @@ impl Session {
             return Err(connection_failure(ReplyCode::SyntaxError, text, 11));
         };
         self.state = SessionState::LoggingIn;
+        // The authentication backends have timeouts of their own. A fallback must get its turn after a backend that hangs.
+        self.timers.handshake_done();
         self.mechanism.clone_from(&mechanism);
         let login = Request::Login {
             mechanism,
@@ -185,6 +187,8 @@ impl Session {
                 self.core.user = user;
                 self.core.impersonator = impersonator;
                 self.state = SessionState::Tuning;
+                self.timers
+                    .restart_handshake(self.core.now.plus(self.core.config.handshake_timeout));
                 let tune = Class::Tune(Tune {
                     channel_max: self.core.config.channel_max,
                     frame_max: self.core.config.frame_max,

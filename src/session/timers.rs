@@ -59,6 +59,10 @@ impl Timers {
         }
     }
 
+    pub fn restart_handshake(&mut self, until: Millis) {
+        self.handshake_at = Some(until);
+    }
+
     pub fn handshake_done(&mut self) {
         self.handshake_at = None;
     }

@@ -229,6 +229,7 @@ impl Topology {
             let topic = TopicKey {
                 exchange,
                 key: &key,
+                client_id: user.client_id(),
             };
             if !authorizer.allows_topic(self, user.name(), vhost, topic, permission)
                 && result.is_ok()

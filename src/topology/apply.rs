@@ -14,6 +14,7 @@ use leveret_queue::Meta;
 impl Topology {
     /// Applies one command. Only the time in `meta` is used, for creation and modification timestamps.
     pub fn apply(&mut self, meta: Meta, command: TopologyCommand) -> TopologyReply {
+        self.mqtt.now = meta.now;
         self.dispatch(meta.now, command)
             .unwrap_or_else(TopologyReply::Failed)
     }
@@ -73,6 +74,7 @@ impl Topology {
             TopologyCommand::UpdateQueue(command) => self.update_queue(now, command),
             TopologyCommand::PauseQueue(command) => Ok(self.pause_queue(command)),
             TopologyCommand::Scheduling(command) => Ok(self.change_scheduling(command)),
+            TopologyCommand::Mqtt(command) => self.change_mqtt(command),
             TopologyCommand::SetAccount { vhost, account } => self.set_account(vhost, account),
             TopologyCommand::SetPermissions {
                 user,
@@ -184,6 +186,7 @@ impl Topology {
         }
         self.parameters.retain(|(_, vhost, _), _| vhost != name);
         self.keys.retain(|_, key| key.vhost != name);
+        self.mqtt.remove_vhost(name);
         self.release_account(name);
         self.access_version = self.access_version.wrapping_add(1);
         self.bump_version();

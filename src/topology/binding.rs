@@ -119,6 +119,31 @@ impl Topology {
             .collect()
     }
 
+    /// Returns the keys and arguments of the bindings from an exchange to a queue. It does not visit the exchange's other bindings.
+    pub fn bindings_between(
+        &self,
+        vhost: &str,
+        exchange: &str,
+        queue: leveret_base::QueueId,
+    ) -> impl Iterator<Item = (&str, &FieldTable)> {
+        let first = BindingKey {
+            target: Target::Queue(queue),
+            key: String::new(),
+            arguments: Vec::new(),
+        };
+        let source = self
+            .vhosts
+            .get(vhost)
+            .and_then(|vhost| vhost.exchanges.get(exchange));
+        let bindings = source
+            .map(|source| source.bindings.range(first..))
+            .into_iter()
+            .flatten();
+        bindings
+            .take_while(move |(key, _)| key.target == Target::Queue(queue))
+            .map(|(key, arguments)| (key.key.as_str(), arguments))
+    }
+
     fn target_of(&self, vhost: &Vhost, destination: &Destination) -> Option<Target> {
         match destination {
             Destination::Queue(name) => vhost

@@ -199,6 +199,8 @@ pub enum TopologyCommand {
     PauseQueue(PauseQueue),
     /// Changes the state that the controller schedules by.
     Scheduling(SchedulingCommand),
+    /// Changes an MQTT session or a retained message.
+    Mqtt(super::MqttCommand),
     /// Sets a vhost's account number. Reply: `Done` or `Failed`.
     SetAccount { vhost: String, account: u64 },
 }

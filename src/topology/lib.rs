@@ -29,6 +29,7 @@ mod members;
 #[cfg(test)]
 mod members_test;
 mod migration;
+mod mqtt;
 mod parts;
 mod password;
 mod pattern;
@@ -75,6 +76,10 @@ pub use keys::{AccessKey, KeyCommand};
 pub use layout::{Layout, NodeProfile, NodeRole, TOPOLOGY_VOTERS, ZONES_MIN, without_even_voter};
 pub use members::{Formation, MembersCommand, NodeRecord, NodeState, SetRecord};
 pub use migration::{MIGRATION, MIGRATION_HOLDS, PublishHold};
+pub use mqtt::{
+    MqttCommand, MqttMessage, MqttSessionChange, MqttSessionKey, MqttSessionRecord, MqttState,
+    MqttWill, RetainedLimits, mqtt_queue_names, mqtt_shared_queue_name,
+};
 pub use password::{Hashing, hash_password};
 pub use pattern::{Pattern, PatternError};
 pub use pause::PauseQueue;
@@ -115,6 +120,7 @@ pub struct Topology {
     sets: BTreeMap<SetId, SetRecord>,
     retirements: retirement::Retirements,
     runners: Runners,
+    mqtt: MqttState,
     scheduling: scheduling::Scheduling,
     users: BTreeMap<String, User>,
     /// Access keys by id.
@@ -202,6 +208,7 @@ impl Topology {
             sets: BTreeMap::new(),
             retirements: retirement::Retirements::default(),
             runners: Runners::default(),
+            mqtt: MqttState::default(),
             scheduling: scheduling::Scheduling::default(),
             users: BTreeMap::new(),
             keys: BTreeMap::new(),

@@ -193,6 +193,7 @@ impl Topology {
         address: &str,
         token: u64,
     ) -> Result<NodeId, BrokerError> {
+        self.release_mqtt_sessions(None, u64::MAX);
         let others: Vec<NodeId> = self.nodes.keys().copied().collect();
         self.add_node(name.to_owned(), address.to_owned(), token)?;
         let founder = self.last_node;
@@ -269,6 +270,7 @@ impl Topology {
 
     /// Deletes the queues and exchanges owned by the incarnations of `node` up to `incarnation`.
     pub(super) fn close_node(&mut self, node: NodeId, incarnation: u64) -> Removed {
+        self.release_mqtt_sessions(Some(node), incarnation);
         let mut removed = Removed::default();
         let owned = self.queues.values().filter(|queue| {
             queue.node == node && queue.incarnation <= incarnation && queue.is_local()

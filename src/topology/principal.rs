@@ -74,6 +74,8 @@ pub struct TopicKey<'a> {
     pub exchange: &'a str,
     /// The routing key or binding key.
     pub key: &'a str,
+    /// The client ID of an MQTT client, or empty.
+    pub client_id: &'a str,
 }
 
 /// An authenticated user. Every permission check takes one. Clones share their data.
@@ -86,6 +88,7 @@ struct PrincipalData {
     tags: Vec<String>,
     authorizer: Arc<dyn Authorizer>,
     is_internal: bool,
+    client_id: Box<str>,
     /// Set if the user logged in with a token: its expiry, if it has one.
     token: Option<Option<Millis>>,
 }
@@ -107,8 +110,20 @@ impl Principal {
             tags,
             authorizer,
             is_internal: false,
+            client_id: Box::default(),
             token: None,
         }))
+    }
+
+    /// Sets the value of `{client_id}` in topic permissions.
+    #[must_use]
+    pub fn with_client_id(mut self, client_id: &str) -> Self {
+        Arc::make_mut(&mut self.0).client_id = client_id.into();
+        self
+    }
+
+    pub(super) fn client_id(&self) -> &str {
+        &self.0.client_id
     }
 
     /// Records that the user logged in with a token, which expires at this time of the wall clock.
@@ -329,7 +344,7 @@ impl Authorizer for InternalAuthorizer {
                     Permission::Read => &granted.read,
                     Permission::Write | Permission::Configure => &granted.write,
                 };
-                pattern.matches_with(topology.level, [user, vhost, ""], topic.key)
+                pattern.matches_with(topology.level, [user, vhost, topic.client_id], topic.key)
             })
     }
 }

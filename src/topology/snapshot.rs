@@ -8,7 +8,7 @@
 //! - Version 4 is written at feature levels 2 and 3, and appends the level.
 //! - Version 5 is written at feature levels 4 and 5, and also appends access keys, queue settings and account numbers.
 //! - Version 6 is written from feature level 6 on, and also appends the pause states of queues, the retiring sets, the nodes of
-//!   shovels, the layout of the nodes and the scheduling state.
+//!   shovels, the layout of the nodes, the scheduling state, and the state of MQTT if there is any.
 
 use std::sync::Arc;
 
@@ -122,6 +122,7 @@ impl Topology {
             self.retirements.encode(&mut out);
             self.runners.encode(&mut out);
             self.put_scheduling(&mut out);
+            self.mqtt.encode(&mut out);
         }
         out
     }
@@ -212,6 +213,7 @@ impl Topology {
             topology.retirements = super::retirement::Retirements::decode(reader)?;
             topology.runners = super::Runners::decode(reader)?;
             topology.get_scheduling(reader)?;
+            topology.mqtt = super::MqttState::decode(reader)?;
         }
         topology.assign_missing_accounts();
         topology.match_all_policies();

@@ -37,6 +37,19 @@ impl LdapBackend {
                 "it must be set, because dn_lookup_attribute is",
             ));
         }
+        let mut queries = settings
+            .access_queries
+            .iter()
+            .chain(settings.tag_queries.iter().map(|(_, query)| query));
+        if settings.group_lookup_base.is_none()
+            && settings.dn_lookup_base.is_none()
+            && queries.any(LdapQuery::has_nested_groups)
+        {
+            return Err(AuthSetupError::new(
+                "auth_ldap.group_lookup_base",
+                "it must be set, because a query uses in_group_nested",
+            ));
+        }
         Ok(Arc::new(Self {
             pool: LdapPool::new(&settings, timeout, supervisor)?,
             health: BackendHealth::new("ldap", "", settings.pool_size, timeout, supervisor),

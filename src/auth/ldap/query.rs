@@ -39,6 +39,18 @@ pub enum LdapQuery {
     Matches(LdapText, LdapText),
 }
 
+impl LdapQuery {
+    pub(super) fn has_nested_groups(&self) -> bool {
+        match self {
+            Self::InNestedGroup(..) => true,
+            Self::For(cases) => cases.iter().any(|(.., query)| query.has_nested_groups()),
+            Self::Not(query) => query.has_nested_groups(),
+            Self::And(queries) | Self::Or(queries) => queries.iter().any(Self::has_nested_groups),
+            _ => false,
+        }
+    }
+}
+
 /// A query whose result is any number of strings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LdapText {

@@ -145,7 +145,7 @@ impl TokenProvider {
         })?;
         find().ok_or_else(|| match id {
             Some(id) => BackendRefusal::Denied(format!(
-                "no signing key has the ID {:?}",
+                "no supported signing key has the ID {:?}",
                 id.chars().take(64).collect::<String>()
             )),
             None => BackendRefusal::denied(

@@ -57,6 +57,14 @@ pub static COMMANDS: &[CommandSpec] = &[
     ),
     spec(
         CTL,
+        "clear_auth_backend_cache",
+        "",
+        "",
+        "Clears the cache of authentication results on all nodes",
+        clear_auth_cache,
+    ),
+    spec(
+        CTL,
         "hash_password",
         "password?",
         "",
@@ -198,6 +206,12 @@ fn add_user(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     }
     let value = json!({"status": "ok", "node": call.node(), "message": USER_ADDED});
     Ok(CommandOutput::Notice(USER_ADDED.to_owned(), value))
+}
+
+fn clear_auth_cache(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    call.banner("Will clear rabbitmq_auth_backend_cache cache on all nodes...");
+    call.change("DELETE", "/api/leveret/auth-cache", None)?;
+    Ok(CommandOutput::Nothing)
 }
 
 fn delete_user(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

@@ -49,6 +49,30 @@ pub static COMMANDS: &[CommandSpec] = &[
         "Lists client connections",
         list,
     ),
+    spec(
+        BOTH,
+        "list_mqtt_connections",
+        "column*",
+        "",
+        "Lists MQTT connections",
+        list,
+    ),
+    spec(
+        BOTH,
+        "list_web_mqtt_connections",
+        "column*",
+        "",
+        "Lists Web MQTT connections",
+        list,
+    ),
+    spec(
+        BOTH,
+        "list_stomp_connections",
+        "column*",
+        "",
+        "Lists STOMP and Web STOMP connections",
+        list,
+    ),
     spec(BOTH, "list_channels", "column*", "", "Lists channels", list),
     spec(
         BOTH,
@@ -244,6 +268,26 @@ pub fn connections(call: &Invocation) -> Result<Vec<Value>, CommandFailure> {
     Ok(rows)
 }
 
+/// Returns the connections whose protocol begins with one of `protocols`.
+fn connections_of(call: &Invocation, protocols: &[&str]) -> Result<Vec<Value>, CommandFailure> {
+    let mut rows = connections(call)?;
+    rows.retain(|row| {
+        row["protocol"]
+            .as_str()
+            .is_some_and(|own| protocols.iter().any(|name| own.starts_with(name)))
+    });
+    for row in &mut rows {
+        row["conn_name"] = row["name"].clone();
+        row["session_id"] = row["client_properties"]["session_id"].clone();
+        row["version"] = json!(
+            row["protocol"]
+                .as_str()
+                .and_then(|name| name.rsplit(' ').next())
+        );
+    }
+    Ok(rows)
+}
+
 fn channels(call: &Invocation, _: &[&str]) -> Result<Vec<Value>, CommandFailure> {
     let mut rows = call.list("/api/channels")?;
     for row in &mut rows {
@@ -335,7 +379,7 @@ struct ListCommand {
     rows: fn(&Invocation, &[&str]) -> Result<Vec<Value>, CommandFailure>,
 }
 
-const LISTS: [ListCommand; 7] = [
+const LISTS: [ListCommand; 10] = [
     ListCommand {
         command: "list_queues",
         title: "Listing queues for vhost {} ...",
@@ -378,7 +422,28 @@ const LISTS: [ListCommand; 7] = [
         title: "Listing connections ...",
         known: &[CONNECTION_COLUMNS],
         default_columns: &["user", "peer_host", "peer_port", "state"],
-        rows: |call, _| connections(call),
+        rows: |call, _| connections_of(call, &["AMQP", "Direct"]),
+    },
+    ListCommand {
+        command: "list_mqtt_connections",
+        title: "Listing MQTT connections ...",
+        known: &[CONNECTION_COLUMNS, &["client_id", "conn_name"]],
+        default_columns: &["client_id", "conn_name"],
+        rows: |call, _| connections_of(call, &["MQTT"]),
+    },
+    ListCommand {
+        command: "list_web_mqtt_connections",
+        title: "Listing Web MQTT connections ...",
+        known: &[CONNECTION_COLUMNS, &["client_id", "conn_name"]],
+        default_columns: &["client_id", "conn_name"],
+        rows: |call, _| connections_of(call, &["Web MQTT"]),
+    },
+    ListCommand {
+        command: "list_stomp_connections",
+        title: "Listing STOMP connections ...",
+        known: &[CONNECTION_COLUMNS, &["session_id", "conn_name", "version"]],
+        default_columns: &["session_id", "conn_name"],
+        rows: |call, _| connections_of(call, &["STOMP", "Web STOMP"]),
     },
     ListCommand {
         command: "list_channels",

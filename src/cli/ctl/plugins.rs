@@ -1,12 +1,14 @@
 //! `rabbitmq-plugins` commands. Leveret has no plugins: a feature is either built in or unsupported.
 //!
-//! Only the management and metrics listeners depend on the enabled plugins file, so a command writes that file only to switch one of them.
+//! Only listeners depend on the enabled plugins file, so a command writes that file only to switch one of them.
 
 use leveret::config::environment::plugins::{
-    EnabledPlugins, LISTENER_PLUGINS, is_built_in, listener_of,
+    EnabledPlugins, LISTENER_PLUGINS, is_built_in, starts,
 };
-use leveret_api_types::rabbitmq::{BUILT_IN_PLUGINS, EVENT_PLUGIN, TOLERATED_PLUGINS};
-use serde_json::{Value, json};
+use leveret_api_types::rabbitmq::{
+    BUILT_IN_PLUGINS, EVENT_PLUGIN, PluginListener, TOLERATED_PLUGINS,
+};
+use serde_json::json;
 
 use super::call::Invocation;
 use super::client::{api_path, decode};
@@ -29,7 +31,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "enable",
         "plugin*",
         "all online offline",
-        "Enables built-in plugins; a listener starts when the node restarts",
+        "Enables built-in plugins; the management and Prometheus listeners start when the node restarts",
         change,
     ),
     spec(
@@ -37,7 +39,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "disable",
         "plugin*",
         "all online offline",
-        "Disables the management or Prometheus listener when the node restarts",
+        "Disables listeners; the management and Prometheus listeners stop when the node restarts",
         change,
     ),
     spec(
@@ -96,11 +98,8 @@ fn list(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         (false, false) => "normal",
     };
     call.banner(format!("Listing plugins with pattern \"{pattern}\" ..."));
-    let (enabled, running, version) = (
-        call.plugins.enabled(),
-        running_plugins(call),
-        rabbitmq_version(call),
-    );
+    let (running, version) = (running_plugins(call), rabbitmq_version(call));
+    let enabled = current_plugins(call, running.as_deref()).enabled();
     // Every enabled plugin counts as explicitly enabled, so `-e` lists the same ones as `-E`.
     let only_enabled = call.is_set("enabled") || call.is_set("implicitly-enabled");
     let names = BUILT_IN_PLUGINS.iter().map(|(name, _)| *name);
@@ -181,17 +180,44 @@ fn named_plugins(call: &Invocation) -> Result<Vec<&str>, CommandFailure> {
     Ok(names)
 }
 
+fn default_list() -> Vec<String> {
+    LISTENER_PLUGINS.map(|(_, name)| name.to_owned()).to_vec()
+}
+
+/// Returns the plugins among `names` that a running node can start and stop.
+fn protocol_plugins<'a>(names: impl Iterator<Item = &'a str> + Clone) -> Vec<&'static str> {
+    let protocols = PluginListener::ALL
+        .into_iter()
+        .filter(|listener| !listener.is_default());
+    protocols
+        .map(PluginListener::plugin)
+        .filter(|plugin| names.clone().any(|name| name == *plugin))
+        .collect()
+}
+
+/// Returns the enabled plugins. Without a list, these include the protocols that the running node's configuration enables.
+fn current_plugins(call: &Invocation, running: Option<&[String]>) -> EnabledPlugins {
+    let (mut current, running) = (call.plugins.clone(), running.unwrap_or_default());
+    let protocols = protocol_plugins(running.iter().map(String::as_str));
+    if current.listed.is_none() && !current.from_variable && !protocols.is_empty() {
+        current.listed = Some(
+            default_list()
+                .into_iter()
+                .chain(protocols.into_iter().map(str::to_owned))
+                .collect(),
+        );
+    }
+    current
+}
+
 /// Returns the list that results from `enable`, `disable` or `set`.
-fn changed_list(call: &Invocation, names: &[&str]) -> Vec<String> {
-    let everything = || LISTENER_PLUGINS.map(|(_, name)| name.to_owned()).to_vec();
-    let mut list = call.plugins.listed.clone().unwrap_or_else(everything);
+fn changed_list(call: &Invocation, current: &EnabledPlugins, names: &[&str]) -> Vec<String> {
+    let mut list = current.listed.clone().unwrap_or_else(default_list);
     if call.name == "disable" {
         // As in RabbitMQ, disabling a plugin also disables those that depend on it.
         let loses_listener = |plugin: &str| {
-            let mut providers = LISTENER_PLUGINS.iter();
-            providers.any(|(listener, provider)| {
-                names.contains(provider) && listener_of(plugin) == Some(*listener)
-            })
+            let mut listeners = PluginListener::ALL.into_iter();
+            listeners.any(|listener| names.contains(&listener.plugin()) && starts(plugin, listener))
         };
         list.retain(|plugin| !names.contains(&plugin.as_str()) && !loses_listener(plugin));
         return list;
@@ -206,7 +232,11 @@ fn changed_list(call: &Invocation, names: &[&str]) -> Vec<String> {
 }
 
 /// Stores a list that starts or stops a listener. Returns the plugins that are configured afterwards.
-fn store(call: &Invocation, wanted: EnabledPlugins) -> Result<EnabledPlugins, CommandFailure> {
+fn store(
+    call: &Invocation,
+    wanted: EnabledPlugins,
+    changes_protocols: bool,
+) -> Result<EnabledPlugins, CommandFailure> {
     let file = wanted.file.display();
     if wanted.from_variable {
         call.warn_no_effect(
@@ -215,8 +245,8 @@ fn store(call: &Invocation, wanted: EnabledPlugins) -> Result<EnabledPlugins, Co
         );
         return Ok(call.plugins.clone());
     }
-    // The default file applies to every node on this host, so it is never created implicitly.
-    if call.plugins.listed.is_none() && !wanted.file_is_specified {
+    // The default file applies to every node on this host, so it is created only to switch a protocol.
+    if call.plugins.listed.is_none() && !wanted.file_is_specified && !changes_protocols {
         let reason = format!("all built-in plugins are enabled while {file} does not exist");
         call.warn_no_effect(call.name, &reason);
         return Ok(call.plugins.clone());
@@ -230,7 +260,12 @@ fn store(call: &Invocation, wanted: EnabledPlugins) -> Result<EnabledPlugins, Co
     // The file is written in place, because it may be a mount point.
     let written = std::fs::write(&wanted.file, format!("[{}].\n", atoms.join(",")));
     written.map_err(|error| {
-        CommandFailure::error(exit::SOFTWARE, format!("cannot write {file}: {error}"))
+        CommandFailure::error(
+            exit::SOFTWARE,
+            format!(
+                "cannot write {file}: {error}; RABBITMQ_ENABLED_PLUGINS_FILE selects another file"
+            ),
+        )
     })?;
     Ok(wanted)
 }
@@ -248,11 +283,14 @@ fn change(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         "{verb} plugins on node {node}:\n{}",
         names.join("\n")
     ));
+    let running = running_plugins(call).filter(|_| !call.is_set("offline"));
+    let current = current_plugins(call, running.as_deref());
     let wanted = EnabledPlugins {
-        listed: Some(changed_list(call, &names)),
+        listed: Some(changed_list(call, &current, &names)),
         ..call.plugins.clone()
     };
-    let (before, wanted_names) = (call.plugins.enabled(), wanted.enabled());
+    let (before, wanted_names) = (current.enabled(), wanted.enabled());
+    let protocols = |names: &[&str]| protocol_plugins(names.iter().copied());
     if call.name == "disable" {
         for name in names
             .iter()
@@ -264,7 +302,7 @@ fn change(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     // The event exchange is part of the cluster's definitions. A node that is not running reads the file when it starts.
     let mut must_store = false;
     if names.contains(&EVENT_PLUGIN) && !call.is_set("all") {
-        let is_online = !call.is_set("offline") && running_plugins(call).is_some();
+        let is_online = running.is_some();
         if is_online {
             call.change(
                 if call.name == "disable" {
@@ -280,32 +318,60 @@ fn change(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     }
     let after = match wanted_names == before && !must_store {
         true => wanted_names,
-        false => store(call, wanted)?.enabled(),
+        false => store(call, wanted, protocols(&wanted_names) != protocols(&before))?.enabled(),
     };
-    let (mode, result) = match after == before {
-        true if call.is_set("offline") => ("offline", "Plugin configuration unchanged."),
-        true => ("online", "Plugin configuration unchanged."),
-        false => (
+    let only_in = |one: &[&'static str], other: &[&str]| -> Vec<&'static str> {
+        one.iter()
+            .copied()
+            .filter(|name| !other.contains(name))
+            .collect()
+    };
+    let (mut started, mut stopped) = (Vec::new(), Vec::new());
+    if let Some(running) = &running {
+        let (running, wanted) = (
+            protocol_plugins(running.iter().map(String::as_str)),
+            protocols(&after),
+        );
+        (started, stopped) = (only_in(&wanted, &running), only_in(&running, &wanted));
+        if running != wanted {
+            call.send_process_command("apply_plugins", "")?;
+        }
+    }
+    let (enabled, disabled) = (only_in(&after, &before), only_in(&before, &after));
+    let needs_restart = enabled
+        .iter()
+        .chain(&disabled)
+        .any(|name| running.is_none() || protocols(&[name]).is_empty());
+    let (mode, result) = match (needs_restart, started.len(), stopped.len()) {
+        (true, ..) => (
             "offline",
-            "Offline change; changes will take effect at broker restart.",
+            "Offline change; changes will take effect at broker restart.".to_owned(),
+        ),
+        (_, 0, 0) => (
+            if call.is_set("offline") {
+                "offline"
+            } else {
+                "online"
+            },
+            "Plugin configuration unchanged.".to_owned(),
+        ),
+        (_, started, 0) => ("online", format!("started {started} plugins.")),
+        (_, 0, stopped) => ("online", format!("stopped {stopped} plugins.")),
+        (_, started, stopped) => (
+            "online",
+            format!("stopped {stopped} plugins and started {started} plugins."),
         ),
     };
     let text = format!(
         "The following plugins have been configured:\n  {}\nApplying plugin configuration to {node}...\n{result}",
         after.join("\n  ")
     );
-    let only_in = |one: &[&str], other: &[&str]| -> Value {
-        one.iter()
-            .copied()
-            .filter(|name| !other.contains(name))
-            .collect()
-    };
     let value = json!({
         "mode": mode,
-        "started": [],
-        "stopped": [],
-        "enabled": only_in(&after, &before),
-        "disabled": only_in(&before, &after),
+        "started": started,
+        "stopped": stopped,
+        "enabled": enabled,
+        "disabled": disabled,
         "set": after,
     });
     Ok(CommandOutput::TextAndJson(text, value))

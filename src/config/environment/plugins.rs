@@ -1,4 +1,4 @@
-//! The list of enabled plugins, which decides whether the management and metrics listeners start.
+//! The list of enabled plugins, which decides which listeners start besides those of AMQP.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use crate::config::terms::{self, ErlangTerm};
 
 const DEFAULT_FILE: &str = "/etc/rabbitmq/enabled_plugins";
 
-/// Each listener, and the plugin that provides it in RabbitMQ.
+/// Each listener that is open by default, and the plugin that provides it in RabbitMQ.
 pub const LISTENER_PLUGINS: [(PluginListener, &str); 2] = [
     (PluginListener::Management, "rabbitmq_management"),
     (PluginListener::Prometheus, "rabbitmq_prometheus"),
@@ -27,7 +27,7 @@ pub struct EnabledPlugins {
     pub file_is_specified: bool,
     /// Whether `RABBITMQ_ENABLED_PLUGINS` overrides the file.
     pub from_variable: bool,
-    /// The listed plugins. Without a list, every built-in plugin is enabled.
+    /// The listed plugins. Without a list, every built-in plugin is enabled, except those of MQTT and STOMP.
     pub listed: Option<Vec<String>>,
 }
 
@@ -37,9 +37,13 @@ pub fn is_built_in(name: &str) -> bool {
     BUILT_IN_PLUGINS.iter().any(|(known, _)| *known == name)
 }
 
-/// Returns the listener that starts if this plugin is listed.
+/// Whether listing this plugin starts this listener.
 #[must_use]
-pub fn listener_of(name: &str) -> Option<PluginListener> {
+pub fn starts(name: &str, listener: PluginListener) -> bool {
+    listener_of(name).is_some_and(|own| own.implies(listener))
+}
+
+fn listener_of(name: &str) -> Option<PluginListener> {
     let dependent = DEPENDENT_PLUGINS.map(|(name, listener)| (name, Some(listener)));
     let mut all = BUILT_IN_PLUGINS.into_iter().chain(dependent);
     all.find(|(known, _)| *known == name)?.1
@@ -49,9 +53,11 @@ impl EnabledPlugins {
     /// Whether the list lets this listener start.
     #[must_use]
     pub fn allows(&self, listener: PluginListener) -> bool {
-        let needs_it = |name: &String| listener_of(name) == Some(listener);
-        let listed = self.listed.as_ref();
-        listed.is_none_or(|names| names.iter().any(needs_it))
+        match &self.listed {
+            Some(names) => names.iter().any(|name| starts(name, listener)),
+            // The variable's only value without a list is `ALL`.
+            None => listener.is_default() || self.from_variable,
+        }
     }
 
     /// Returns the built-in plugins that are enabled.

@@ -17,6 +17,8 @@ pub(super) mod logs;
 pub(super) mod network;
 mod objects;
 mod own;
+mod protocol_listeners;
+mod protocols;
 mod queues;
 pub(super) mod users;
 
@@ -132,9 +134,17 @@ const HTTP_SERVER: &str = "backlog compress idle_timeout inactivity_timeout max_
 pub type Chapter = (&'static str, &'static [ConfigKey]);
 
 /// Every key by subject, in the order in which patterns are tried.
-pub static CHAPTERS: [Chapter; 34] = [
+pub static CHAPTERS: [Chapter; 42] = [
     ("AMQP listeners", network::KEYS),
     ("TLS for AMQP", network::AMQP_TLS),
+    ("MQTT listeners", protocol_listeners::MQTT_KEYS),
+    ("MQTT", protocols::MQTT),
+    ("STOMP listeners", protocol_listeners::STOMP_KEYS),
+    ("STOMP", protocols::STOMP),
+    ("Web MQTT listeners", protocol_listeners::WEB_MQTT_KEYS),
+    ("TLS for Web MQTT", network::WEB_MQTT_TLS),
+    ("Web STOMP listeners", protocol_listeners::WEB_STOMP_KEYS),
+    ("TLS for Web STOMP", network::WEB_STOMP_TLS),
     ("Users and logins", users::KEYS),
     (
         "Authentication backends, the cache and the HTTP backend",
@@ -208,10 +218,11 @@ mod tests {
         let mut draft = ConfigDraft::new("rabbit@localhost".to_owned());
         let mut set = 0;
         for row in all() {
-            // Setting a TLS port or address enables that listener, even with the default value.
-            let enables_tls =
-                row.pattern.ends_with(".ssl.port") || row.pattern.ends_with(".ssl.ip");
-            let plain = !row.pattern.contains('$') && !row.default.contains(' ') && !enables_tls;
+            // Setting the port or address of a listener that is off enables it, even with the default value.
+            let is_address = row.pattern.ends_with(".port") || row.pattern.ends_with(".ip");
+            let enables =
+                is_address && (row.pattern.contains(".ssl.") || row.pattern.starts_with("web_"));
+            let plain = !row.pattern.contains('$') && !row.default.contains(' ') && !enables;
             if let (Effect::Set(f), true) = (row.effect, plain && !row.default.is_empty()) {
                 f(&mut draft, "", row.default).unwrap_or_else(|e| panic!("{}: {e}", row.pattern));
                 set += 1;

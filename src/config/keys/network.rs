@@ -8,6 +8,9 @@ use leveret_net::tls::{TlsVersion, is_cipher};
 const CHOSEN_AUTOMATICALLY: &str = "Leveret chooses this value itself";
 const NO_RENEGOTIATION: &str = "rustls neither renegotiates nor falls back";
 const NO_SUCH_OPTION: &str = "rustls has no such option";
+/// RabbitMQ's socket options that have no row of their own.
+pub(super) const SOCKET_REST: &str = "buffer delay_send dontroute exit_on_close fd high_msgq_watermark high_watermark linger.on \
+                                      linger.timeout low_msgq_watermark low_watermark port priority send_timeout send_timeout_close tos";
 
 pub(super) static KEYS: &[ConfigKey] = &[
     set(
@@ -139,10 +142,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         },
     ),
     ignored("tcp_listen_options", "this socket option is not configurable"),
-    ignored("tcp_listen_options.*", CHOSEN_AUTOMATICALLY).named(&[
-        "buffer delay_send dontroute exit_on_close fd high_msgq_watermark high_watermark linger.on linger.timeout",
-        "low_msgq_watermark low_watermark port priority send_timeout send_timeout_close tos",
-    ]),
+    ignored("tcp_listen_options.*", CHOSEN_AUTOMATICALLY).named(&[SOCKET_REST]),
     ignored("num_acceptors.*", CHOSEN_AUTOMATICALLY).named(&["tcp ssl"]),
     ignored("reverse_dns_lookups", "client addresses are not resolved to host names"),
     ignored(
@@ -299,6 +299,8 @@ pub(in crate::config) const AMQP: usize = 0;
 pub(in crate::config) const MANAGEMENT: usize = 1;
 pub(in crate::config) const PROMETHEUS: usize = 2;
 pub(in crate::config) const HTTP: usize = 3;
+const WEB_MQTT: usize = 4;
+const WEB_STOMP: usize = 5;
 
 pub(super) static AMQP_TLS: &[ConfigKey] = tls_keys!("ssl_options", AMQP, &[TLS_REST]);
 pub(super) static MANAGEMENT_TLS: &[ConfigKey] =
@@ -308,3 +310,5 @@ pub(super) static MANAGEMENT_OLD_TLS: &[ConfigKey] =
 pub(super) static PROMETHEUS_TLS: &[ConfigKey] =
     tls_keys!("prometheus.ssl", PROMETHEUS, &[TLS_REST, HTTP_SERVER]);
 pub(super) static HTTP_TLS: &[ConfigKey] = tls_keys!("leveret.http.ssl", HTTP, &[TLS_REST]);
+pub(super) static WEB_MQTT_TLS: &[ConfigKey] = tls_keys!("web_mqtt.ssl", WEB_MQTT, &[TLS_REST]);
+pub(super) static WEB_STOMP_TLS: &[ConfigKey] = tls_keys!("web_stomp.ssl", WEB_STOMP, &[TLS_REST]);

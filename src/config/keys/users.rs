@@ -136,14 +136,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "dns",
         "type of subject alternative name to use",
         |d, _, v| {
-            d.name_from.1 = match v {
-                "dns" => AlternativeName::Dns,
-                "ip" => AlternativeName::Ip,
-                "email" => AlternativeName::Email,
-                "uri" => AlternativeName::Uri,
-                "other_name" => AlternativeName::Other,
-                _ => return Err("dns, ip, email, uri or other_name".to_owned()),
-            };
+            d.name_from.1 = alternative_name(v)?;
             Ok(None)
         },
     )
@@ -253,5 +246,16 @@ pub(in crate::config) fn name_from(from: &str, kind: AlternativeName, index: usi
         "common_name" => NameFrom::CommonName,
         "subject_alternative_name" | "subject_alt_name" => NameFrom::AlternativeName(kind, index),
         _ => NameFrom::DistinguishedName,
+    }
+}
+
+pub(super) fn alternative_name(v: &str) -> Result<AlternativeName, value::Expected> {
+    match v {
+        "dns" => Ok(AlternativeName::Dns),
+        "ip" => Ok(AlternativeName::Ip),
+        "email" => Ok(AlternativeName::Email),
+        "uri" => Ok(AlternativeName::Uri),
+        "other_name" => Ok(AlternativeName::Other),
+        _ => Err("dns, ip, email, uri or other_name".to_owned()),
     }
 }

@@ -352,7 +352,6 @@ fn every_rabbitmq_key_is_applied_ignored_or_refused_with_a_reason() {
         management.http_log_dir = /var/log
         message_store_shutdown_timeout = 600000
         motd_file = /etc/motd
-        mqtt.vhost = /
         product.name = Rabbit
         prometheus.filter_aggregated_queue_metrics_pattern = ^amq
         prometheus.tcp.idle_timeout = 120000
@@ -363,12 +362,10 @@ fn every_rabbitmq_key_is_applied_ignored_or_refused_with_a_reason() {
         socket_writer.gc_threshold = off
         ssl_allow_poodle_attack = false
         ssl_options = none
-        stomp.default_user = x
         stream.initial_credits = 50000
         tcp_listen_options = none
         tracing.dir = /var/log
         vhost_restart_strategy = continue
-        web_mqtt.tcp.port = 15675
     ";
     let loaded = Case::new().load(text).unwrap();
     let keys = text.lines().filter(|line| !line.trim().is_empty()).count();
@@ -381,9 +378,7 @@ fn every_rabbitmq_key_is_applied_ignored_or_refused_with_a_reason() {
     for line in [
         "trust_store.directory = /x",
         "message_interceptors.incoming.none_of_ours = true",
-        "auth_backends.1.authn = http",
         "definitions.https.url = https://x",
-        "mqtt.listeners.tcp.1 = 1883",
         "stream.listeners.tcp.1 = 5552",
     ] {
         let problems = Case::new().load(line).unwrap_err().to_string();

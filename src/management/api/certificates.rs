@@ -45,7 +45,7 @@ fn expiring(api: &Api, until_s: i64) -> Vec<Value> {
         soon.map(|one| date_and_time(u64::try_from(one.expires_s).unwrap_or_default()))
             .collect()
     };
-    let rows = api.listeners.iter().filter_map(|listener| {
+    let rows = api.listeners().filter_map(|listener| {
         let certificates = listener.tls.as_ref()?.certificates();
         let own = expiry_dates(&certificates.own.1);
         let authorities = certificates.authorities.as_ref();
@@ -80,7 +80,7 @@ pub fn all(api: &Api) -> Vec<ListenerCertificates> {
         });
         rows.collect()
     };
-    let rows = api.listeners.iter().filter_map(|listener| {
+    let rows = api.listeners().filter_map(|listener| {
         let certificates = listener.tls.as_ref()?.certificates();
         let authorities = certificates.authorities.as_ref();
         Some(ListenerCertificates {

@@ -284,6 +284,13 @@ fn row(api: &Api, client: &Client, ranges: SampleRanges) -> Value {
         "channels": client.channels.load(Ordering::Relaxed),
     });
     row["client_properties"] = values::from_table(&client.properties);
+    if let Some(client_id) = row["client_properties"]
+        .get("client_id")
+        .filter(|_| client.protocol.contains("MQTT"))
+        .cloned()
+    {
+        row["client_id"] = client_id;
+    }
     let tls = client.tls.as_deref();
     let peer = tls.and_then(|tls| tls.peer.as_ref());
     for (key, value) in [

@@ -49,7 +49,7 @@ pub async fn port(context: &Context, port: &str) -> HandlerResult {
     let port: u16 = port
         .parse()
         .map_err(|_| ApiError::bad_request(format!("Invalid port: {port}")))?;
-    let listeners = context.api.listeners.iter();
+    let listeners = context.api.listeners();
     let ports: Vec<u16> = listeners.map(|one| one.address.port()).collect();
     match ports.contains(&port) {
         true => ok(json!({"port": port})),
@@ -93,7 +93,7 @@ pub async fn in_service(context: &Context) -> HandlerResult {
 /// Checks that the node is ready to serve clients.
 pub async fn ready(context: &Context) -> HandlerResult {
     in_service(context).await?;
-    let mut listeners = context.api.listeners.iter();
+    let mut listeners = context.api.listeners();
     if !listeners.any(|one| one.protocol.starts_with("amqp")) {
         return failed("no active listeners for AMQP/AMQPS", json!({}));
     }
@@ -215,18 +215,21 @@ fn normalize_protocol(protocol: &str) -> String {
         "http" | "management" | "ui" => "http",
         "https" | "management-tls" => "https",
         "prometheus" | "http/prometheus" => "http/prometheus",
+        "mqtt3.1" | "mqtt3.1.1" | "mqtt5" | "mqtt5.0" | "mqtt310" | "mqtt311" => "mqtt",
+        "mqtts" | "mqtt+tls" | "mqtt+ssl" => "mqtt/ssl",
+        "stomp1.0" | "stomp1.1" | "stomp1.2" | "stomp10" | "stomp11" | "stomp12" => "stomp",
+        "stomps" | "stomp+tls" | "stomp+ssl" => "stomp/ssl",
+        "web-mqtt" | "web_mqtt" | "webmqtt" => "http/web-mqtt",
+        "web-mqtt/tls" | "web-mqtt/ssl" | "web_mqtt/ssl" => "https/web-mqtt",
+        "web-stomp" | "web_stomp" | "webstomp" => "http/web-stomp",
+        "web-stomp/tls" | "web-stomp/ssl" | "web_stomp/ssl" => "https/web-stomp",
         other => other,
     }
     .to_owned()
 }
 
 pub async fn protocols(context: &Context, wanted: &str) -> HandlerResult {
-    let active: Vec<&str> = context
-        .api
-        .listeners
-        .iter()
-        .map(|one| one.protocol)
-        .collect();
+    let active: Vec<&str> = context.api.listeners().map(|one| one.protocol).collect();
     let wanted: Vec<String> = wanted.split(',').map(normalize_protocol).collect();
     let missing: Vec<&String> = wanted
         .iter()

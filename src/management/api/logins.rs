@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::response::error_response;
-use super::{Api, ApiResponse, Context, HandlerResult, auth, request};
+use super::{Api, ApiResponse, Context, HandlerResult, auth, peers, request};
 use leveret_api_types::login_test::LoginTest;
 use leveret_auth::{BrowserLogin, BrowserLoginError};
 use leveret_base::text::percent_encode;
@@ -113,8 +113,25 @@ pub async fn test(context: &Context) -> HandlerResult {
     )))
 }
 
-/// `DELETE /api/leveret/auth-cache`
+/// `DELETE /api/leveret/auth-cache` clears the cache of every node. It fails if a node did not answer.
 pub async fn clear_cache(context: &Context) -> HandlerResult {
-    context.api.authentication.clear_cache();
-    Ok(ApiResponse::NoContent)
+    peers::query_all(context, &json!({"what": "clear auth cache"})).await;
+    let missing: Vec<String> = context.unreachable_nodes.lock().iter().cloned().collect();
+    if missing.is_empty() {
+        return Ok(ApiResponse::NoContent);
+    }
+    let reason = format!(
+        "the cache was cleared, except on these unreachable nodes: {}",
+        missing.join(", ")
+    );
+    Err(ApiError::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "service_unavailable",
+        reason,
+    ))
+}
+
+pub fn clear_local_cache(api: &Api) -> Value {
+    api.authentication.clear_cache();
+    json!(true)
 }

@@ -162,7 +162,7 @@ impl Default for ApiOptions {
 #[derive(Clone, Debug)]
 pub struct Listener {
     /// `amqp`, `amqp/ssl`, `http`, `https`, `http/prometheus`, `https/prometheus`, `http/queues`, `https/queues`,
-    /// `clustering`.
+    /// `clustering`, or the name of an MQTT or STOMP listener.
     pub protocol: &'static str,
     /// The address.
     pub address: SocketAddr,
@@ -175,7 +175,7 @@ pub struct Api {
     node: Arc<Broker>,
     names: NodeDescription,
     limits: alarm::AlarmLimits,
-    listeners: Vec<Listener>,
+    listeners: Mutex<Vec<Listener>>,
     options: ApiOptions,
     started: Instant,
     samples: Samples,
@@ -225,7 +225,7 @@ impl Api {
             authentication,
             names,
             limits,
-            listeners,
+            listeners: Mutex::new(listeners),
             options,
             started: Instant::now(),
             samples: Samples::default(),
@@ -242,6 +242,22 @@ impl Api {
     #[must_use]
     pub fn push_stats(&self) -> Arc<PushStats> {
         Arc::clone(&self.push_stats)
+    }
+
+    fn listeners(&self) -> impl Iterator<Item = Listener> + use<> {
+        self.listeners.lock().clone().into_iter()
+    }
+
+    /// Records that a plugin has opened a listener.
+    pub fn add_listener(&self, listener: Listener) {
+        self.listeners.lock().push(listener);
+    }
+
+    /// Records that the listeners with these protocols are closed.
+    pub fn remove_listeners(&self, protocols: &[&str]) {
+        self.listeners
+            .lock()
+            .retain(|listener| !protocols.contains(&listener.protocol));
     }
 
     /// Returns the time limits of all HTTP listeners.

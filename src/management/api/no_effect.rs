@@ -181,12 +181,6 @@ pub fn parameter_warnings(
         .collect()
 }
 
-/// Returns a warning if a global parameter configures a feature that Leveret does not have.
-pub fn global_warning(name: &str) -> Option<String> {
-    name.starts_with("mqtt_")
-        .then(|| format!("the global parameter '{name}' has no effect: MQTT is not supported"))
-}
-
 /// Returns the warnings about all policies and parameters.
 pub fn all_warnings(topology: &Topology) -> Vec<String> {
     let policies = topology
@@ -207,10 +201,5 @@ pub fn all_warnings(topology: &Topology) -> Vec<String> {
             &values::from_amqp(value),
         ));
     }
-    warnings.extend(
-        topology
-            .globals()
-            .filter_map(|(name, _)| global_warning(name)),
-    );
     warnings
 }

@@ -227,14 +227,9 @@ fn runtime_fields(api: &Api) -> Value {
 
 /// Returns the names of the RabbitMQ plugins whose features this node provides.
 fn plugins(api: &Api) -> Vec<&'static str> {
-    let serves = |suffix: &str| {
-        api.listeners
-            .iter()
-            .any(|one| one.protocol.ends_with(suffix))
-    };
-    let is_running = |listener| match listener {
-        PluginListener::Management => serves("http") || serves("https"),
-        PluginListener::Prometheus => serves("prometheus"),
+    let is_running = |plugin: PluginListener| {
+        api.listeners()
+            .any(|one| plugin.listener_names().contains(&one.protocol))
     };
     let running = BUILT_IN_PLUGINS
         .iter()

@@ -355,7 +355,7 @@ fn listener_row(api: &Api, listener: &Listener) -> Value {
 pub fn contexts(api: &Api) -> Value {
     let prefix = &api.options.front.prefix;
     let path = if prefix.is_empty() { "/" } else { prefix };
-    let http = api.listeners.iter();
+    let http = api.listeners();
     let http = http.filter(|listener| matches!(listener.protocol, "http" | "https"));
     http.map(|listener| {
         json!({
@@ -374,7 +374,7 @@ pub fn contexts(api: &Api) -> Value {
 /// Returns this node's contribution to the overview.
 pub fn local_overview(api: &Api, ranges: SampleRanges) -> Value {
     let stats = &api.node.stats;
-    let listeners = api.listeners.iter();
+    let listeners = api.listeners();
     json!({
         "sums": {
             "message_stats": api.samples.messages(api, ranges),
@@ -386,7 +386,7 @@ pub fn local_overview(api: &Api, ranges: SampleRanges) -> Value {
                 "consumers": stats.consumers.get(),
             },
         },
-        "listeners": listeners.map(|one| listener_row(api, one)).collect::<Vec<_>>(),
+        "listeners": listeners.map(|one| listener_row(api, &one)).collect::<Vec<_>>(),
         "contexts": contexts(api),
     })
 }

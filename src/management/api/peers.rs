@@ -17,7 +17,7 @@ use super::error::ApiError;
 use super::history::SampleRanges;
 use super::{
     Api, ApiResponse, Context, HandlerResult, channels, configuration, connections, exchanges,
-    list, nodes, overview,
+    list, logins, nodes, overview,
 };
 use super::{
     doctor, events, federation, health, internal, log, peek, queue_stats, sets, shovels, topics,
@@ -154,6 +154,7 @@ async fn handle_request(api: &Arc<Api>, request: &Value) -> Value {
         ("exchanges", Some(rows)) => exchanges::local_stats(api, rows, ranges),
         ("queues", Some(rows)) => queue_stats::local_stats(api, rows, ranges),
         ("subscriptions", Some(rows)) => topics::local_stats(api, rows),
+        ("clear auth cache", _) => logins::clear_local_cache(api),
         ("reset", _) => overview::reset_local(api),
         ("attempts", _) => overview::local_attempts(api, request["reset"] == true),
         ("alarms", _) => health::local_alarm_rows(api).into(),

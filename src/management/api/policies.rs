@@ -532,7 +532,6 @@ pub async fn write_global(context: &Context, name: &str) -> HandlerResult {
     let body = context.request.object()?;
     body.require(&["value"])?;
     let value = values::to_amqp(body.0.get("value").unwrap_or(&Value::Null))?;
-    context.warn(no_effect::global_warning(name));
     let name = name.to_owned();
     let set = SettingsCommand::PutGlobal { name, value };
     context

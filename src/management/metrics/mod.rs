@@ -11,6 +11,7 @@
 mod auth_backends;
 mod federation;
 mod health;
+mod mqtt;
 mod node;
 mod objects;
 mod queues;
@@ -201,6 +202,7 @@ async fn aggregated(State(state): State<Arc<MetricsState>>) -> Response {
     node::shovels(&mut text, &state);
     federation::write_metrics(&mut text, &state);
     auth_backends::write_metrics(&mut text, &state);
+    mqtt::write_metrics(&mut text, &state);
     text_response(text.finish())
 }
 

@@ -266,6 +266,7 @@ impl TopologyCommand {
             Self::Keys(command) => command.encode(out),
             Self::PauseQueue(command) => command.encode(out),
             Self::Scheduling(command) => command.encode(out),
+            Self::Mqtt(command) => command.encode(out),
             Self::UpdateQueue(command) => command.encode(out),
             Self::SetAccount { vhost, account } => {
                 put_text(out, vhost);
@@ -296,6 +297,7 @@ impl TopologyCommand {
             Self::SetAccount { .. } => 19,
             Self::PauseQueue(_) => 20,
             Self::Scheduling(_) => 80,
+            Self::Mqtt(_) => 81,
         }
     }
 
@@ -305,7 +307,7 @@ impl TopologyCommand {
         match self {
             Self::Keys(_) | Self::UpdateQueue(_) | Self::SetAccount { .. } => ClusterLevel::FOURTH,
             Self::Members(MembersCommand::SetProfile { .. }) => ClusterLevel::SIXTH,
-            Self::PauseQueue(_) | Self::Scheduling(_) => ClusterLevel::SIXTH,
+            Self::PauseQueue(_) | Self::Scheduling(_) | Self::Mqtt(_) => ClusterLevel::SIXTH,
             Self::DeclareExchange(declare) if declare.name == crate::EVENT_EXCHANGE => {
                 ClusterLevel::SIXTH
             }
@@ -379,6 +381,7 @@ impl TopologyCommand {
                 account: reader.varint()?,
             },
             20 => Self::PauseQueue(PauseQueue::decode(reader)?),
+            81 => Self::Mqtt(crate::MqttCommand::decode(reader)?),
             80 => Self::Scheduling(SchedulingCommand::decode(reader)?),
             other => return Err(CodecError::UnknownTag(other)),
         })

@@ -327,7 +327,7 @@ fn failed_shovels(api: &Api) -> Vec<FailedShovel> {
 /// Returns the certificates of all TLS listeners, including their CA certificates.
 pub fn certificates(api: &Api) -> Vec<Certificate> {
     let mut all = Vec::new();
-    for listener in &api.listeners {
+    for listener in api.listeners() {
         let Some(tls) = &listener.tls else { continue };
         let certificates = tls.certificates();
         for (path, chain) in [&certificates.own]

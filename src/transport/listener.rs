@@ -1,4 +1,4 @@
-//! Accepts AMQP connections and spawns a task for each. That task first reads the PROXY header and performs the TLS handshake.
+//! Accepts connections and spawns a task for each. That task first reads the PROXY header and performs the TLS handshake.
 //!
 //! Both steps have a timeout, and a handshake in progress holds no more memory than rustls's buffers. A slow client cannot delay another
 //! one.
@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use leveret_core::{AcceptedConnection, Broker, ConnectionSlot, Endpoints, ListenerKind};
@@ -17,15 +17,39 @@ use leveret_net::proxy;
 use leveret_net::socket::{SocketOptions, bind, canonical};
 use leveret_net::tls::{self, TlsServer};
 use leveret_net::wire::Wire;
-
-use crate::{AmqpServer, connection};
+use leveret_runtime::BoxedTask;
 
 /// The pause after `accept` fails for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The transport settings of one AMQP listener.
+/// A connection whose transport is ready for the protocol's first byte.
+pub struct IncomingConnection {
+    /// Its share of the node's connection limit.
+    pub accepted: AcceptedConnection,
+    /// The socket.
+    pub wire: Wire,
+    /// The addresses.
+    pub endpoints: Endpoints,
+}
+
+impl IncomingConnection {
+    /// Returns a name from the client's certificate: the one that logins use, unless `from` selects another. It is empty if the certificate
+    /// has no such name, and `None` without a certificate.
+    #[must_use]
+    pub fn certificate_name(&self, from: Option<tls::NameFrom>) -> Option<String> {
+        let view = self
+            .wire
+            .view(from.unwrap_or_else(|| self.accepted.broker().access.load().name_from))?;
+        Some(view.peer.as_ref()?.user.clone().unwrap_or_default())
+    }
+}
+
+/// Serves one connection of a listener's protocol.
+pub type ConnectionHandler = Arc<dyn Fn(IncomingConnection) -> BoxedTask + Send + Sync>;
+
+/// The transport settings of one listener.
 #[derive(Clone, Debug, Default)]
-pub struct AmqpListenerOptions {
+pub struct ListenerOptions {
     /// The TLS configuration, if the listener uses TLS.
     pub tls: Option<Arc<TlsServer>>,
     /// Whether each connection starts with a PROXY protocol header from a load balancer.
@@ -36,6 +60,10 @@ pub struct AmqpListenerOptions {
     pub proxy_timeout: Duration,
     /// The socket options.
     pub socket: SocketOptions,
+    /// The protocol's name for the log.
+    pub protocol: &'static str,
+    /// One permit for each connection that the listener's plugin may have.
+    pub slots: Option<Arc<Semaphore>>,
 }
 
 /// Accepts connections until the node stops. While the node is suspended the socket is closed, so that clients are refused and try another
@@ -43,19 +71,21 @@ pub struct AmqpListenerOptions {
 ///
 /// The future is boxed, so that this crate compiles it with full optimisation. Otherwise the calling crate would compile it.
 pub fn accept(
-    server: Arc<AmqpServer>,
+    broker: Arc<Broker>,
     listener: TcpListener,
-    options: AmqpListenerOptions,
-) -> BoxFuture<'static, ()> {
-    Box::pin(accept_connections(server, listener, options))
+    options: ListenerOptions,
+    handler: ConnectionHandler,
+) -> BoxedTask {
+    Box::pin(accept_connections(broker, listener, options, handler))
 }
 
 async fn accept_connections(
-    server: Arc<AmqpServer>,
+    broker: Arc<Broker>,
     mut listener: TcpListener,
-    options: AmqpListenerOptions,
+    options: ListenerOptions,
+    handler: ConnectionHandler,
 ) {
-    let node = &server.broker;
+    let node = &broker;
     let Ok(address) = listener.local_addr() else {
         return;
     };
@@ -78,23 +108,33 @@ async fn accept_connections(
                 let Some(slot) = node.admit_connection(ListenerKind::Amqp) else {
                     continue;
                 };
+                let Ok(permit) = options
+                    .slots
+                    .clone()
+                    .map(Semaphore::try_acquire_owned)
+                    .transpose()
+                else {
+                    tracing::warn!(%peer, "refusing a {} connection: the plugin has reached its max_connections", options.protocol);
+                    continue;
+                };
                 if let Err(error) = stream.set_nodelay(options.socket.nodelay) {
                     tracing::debug!(%peer, %error, "client disconnected while its connection was being accepted");
                     continue;
                 }
-                let accepted = node.accept_connection();
-                let serve = serve(
-                    Arc::clone(&server),
-                    accepted,
+                // Boxed, so that an open connection does not keep the space of the TLS handshake.
+                let incoming = Box::pin(open_transport(
+                    node.accept_connection(),
                     stream,
                     peer,
                     Arc::clone(&options),
-                    slot,
+                ));
+                node.supervisor.spawn_inline(
+                    "connection",
+                    serve(incoming, Arc::clone(&handler), (slot, permit)),
                 );
-                node.supervisor.spawn_inline("connection", serve);
             }
             Err(error) => {
-                tracing::warn!(%error, "could not accept an AMQP connection");
+                tracing::warn!(%error, protocol = options.protocol, "could not accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -115,7 +155,7 @@ async fn rebind_when_resumed(
         match bind(address, options) {
             Ok(listener) => return Some(listener),
             Err(error) => {
-                tracing::error!(%address, %error, "cannot reopen the AMQP listener; retrying");
+                tracing::error!(%address, %error, "cannot reopen a listener; retrying");
                 tokio::select! {
                     () = tokio::time::sleep(ACCEPT_PAUSE) => {}
                     () = node.supervisor.stopping() => return None,
@@ -126,40 +166,53 @@ async fn rebind_when_resumed(
 }
 
 async fn serve(
-    server: Arc<AmqpServer>,
+    incoming: BoxedTask<Option<IncomingConnection>>,
+    handler: ConnectionHandler,
+    _slots: (ConnectionSlot, Option<OwnedSemaphorePermit>),
+) {
+    let connection = incoming.await.map(&*handler);
+    if let Some(connection) = connection {
+        connection.await;
+    }
+}
+
+async fn open_transport(
     accepted: AcceptedConnection,
     stream: TcpStream,
     peer: SocketAddr,
-    options: Arc<AmqpListenerOptions>,
-    _slot: ConnectionSlot,
-) {
+    options: Arc<ListenerOptions>,
+) -> Option<IncomingConnection> {
     let local = stream.local_addr().unwrap_or(peer);
     let mut ends = Endpoints {
         peer: canonical(peer),
         local: canonical(local),
     };
     let transport = tokio::select! {
-        // Boxed, because the TLS handshake's future is larger than all the rest of a connection.
-        transport = Box::pin(accept_transport(stream, &options, &mut ends)) => transport,
-        () = server.broker.supervisor.stopping() => Err(io::ErrorKind::ConnectionAborted.into()),
+        transport = accept_transport(stream, &options, &mut ends) => transport,
+        () = accepted.broker().supervisor.stopping() => Err(io::ErrorKind::ConnectionAborted.into()),
     };
-    let (peer, local) = (ends.peer, ends.local);
+    let (peer, local, protocol) = (ends.peer, ends.local, options.protocol);
     match transport {
         Ok(wire) => {
-            tracing::debug!("accepting AMQP connection {peer} -> {local}");
-            connection::run(server, accepted, wire, ends, None).await;
+            tracing::debug!("accepting {protocol} connection {peer} -> {local}");
+            Some(IncomingConnection {
+                accepted,
+                wire,
+                endpoints: ends,
+            })
         }
         Err(error) => {
             use io::ErrorKind::{ConnectionAborted, ConnectionReset, UnexpectedEof};
             // Health checks open a socket and close it without sending anything.
             match error.kind() {
                 UnexpectedEof | ConnectionReset | ConnectionAborted => {
-                    tracing::debug!(%peer, %error, "client disconnected before the AMQP handshake");
+                    tracing::debug!(%peer, %error, "client disconnected before the {protocol} handshake");
                 }
                 _ => {
-                    tracing::warn!(%peer, %error, "closing a connection that failed before the AMQP handshake")
+                    tracing::warn!(%peer, %error, "closing a connection that failed before the {protocol} handshake")
                 }
             }
+            None
         }
     }
 }
@@ -167,7 +220,7 @@ async fn serve(
 /// Reads the PROXY header and performs the TLS handshake, if the listener uses them.
 async fn accept_transport(
     mut stream: TcpStream,
-    options: &AmqpListenerOptions,
+    options: &ListenerOptions,
     ends: &mut Endpoints,
 ) -> io::Result<Wire> {
     if options.proxy {

@@ -1,0 +1,658 @@
+//! Messages to the client: live ones from its queues, and retained ones for a new subscription.
+//!
+//! At most `window` messages at QoS 1 and 2 are unacknowledged, and later ones wait in order. In a persistent session, the packet
+//! identifier at QoS 1 is derived from the message's position in its queue. It is therefore the same after a reconnect, without being stored.
+
+use std::borrow::Cow;
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::BufMut;
+
+use leveret_base::{Clock, Millis, WallClock};
+use leveret_client::{
+    ChannelRequest, Lease, OutgoingMessage, SettleOutcome, Settlement, SourceSequence,
+};
+use leveret_core::read_sequence;
+use leveret_topology::MqttMessage;
+use leveret_transport::SessionRequest;
+
+use super::{COMMITS, MqttRequest, MqttSession};
+use crate::codec::encode::{self, OutgoingPublish, put_variable_integer};
+use crate::codec::{AckKind, MqttVersion, SubscriptionOptions, property, reason};
+use crate::flows::{OutboundFlow, QOS_2_IDS};
+use crate::message::{NativeSection, put_mqtt_properties, qos_of, remaining_expiry_s};
+use crate::subscription::{MqttSubscription, SessionQueue};
+use crate::tasks::MqttTask;
+use crate::topic::{literal_prefix, matches};
+
+/// The header in which the core passes a message's identity. It replaces any header of that name, and no client sees it.
+pub(super) const SEQUENCE_HEADER: &str = "x-mqtt-position";
+/// The number of flows and of received messages from earlier connections that a session remembers beyond its window.
+const STALE_MAX: usize = 512;
+/// The most topics that are remembered to keep an outdated retained message from following a live one.
+const NEWER_TOPICS_MAX: usize = 10_000;
+const RETAINED_SCANS_MAX: usize = 20_000;
+
+/// Output that may have to wait until the flows are stored.
+pub(super) enum GatedOutput {
+    Ack(AckKind, u16, u8),
+    Publish(Vec<u8>),
+    /// Acknowledges a message that the client has received at QoS 2.
+    Settle(Lease, SourceSequence),
+}
+
+/// The source of a delivery.
+#[derive(Clone, Copy, Default)]
+struct DeliveryOrigin {
+    /// `None` if there is nothing to settle.
+    lease: Option<Lease>,
+    /// Known in a persistent session.
+    identity: Option<SourceSequence>,
+}
+
+struct WaitingPublish {
+    packet: Vec<u8>,
+    id_offset: usize,
+    qos: u8,
+    origin: DeliveryOrigin,
+}
+
+/// The retained messages that new subscriptions have not been sent yet.
+#[derive(Default)]
+struct RetainedBacklog {
+    /// Each filter with its options, and the topic at which its next page starts.
+    scans: VecDeque<(Box<str>, SubscriptionOptions, Option<String>)>,
+    page: VecDeque<(MqttMessage, Option<Millis>)>,
+    is_reading: bool,
+    /// Whether a SUBACK is outstanding.
+    is_subscribing: bool,
+    /// The topics whose newer retained message has been delivered live.
+    newer_topics: BTreeSet<String>,
+}
+
+#[derive(Default)]
+pub(super) struct OutboundState {
+    pub window: u16,
+    last_id: u16,
+    /// The packet identifiers that this connection has sent, with their origins, oldest first.
+    in_flight: VecDeque<(u16, DeliveryOrigin)>,
+    waiting: VecDeque<WaitingPublish>,
+    retained: Option<Box<RetainedBacklog>>,
+    /// The acknowledgements at QoS 2 that wait for a commit, and the messages of the commit in progress.
+    uncommitted: Vec<(Lease, SourceSequence)>,
+    committing: Vec<SourceSequence>,
+}
+
+impl OutboundState {
+    pub fn unacknowledged(&self) -> usize {
+        self.in_flight.len() + self.waiting.len()
+    }
+
+    pub fn begin_subscribing(&mut self) {
+        self.retained.get_or_insert_default().is_subscribing = true;
+    }
+
+    pub fn end_subscribing(&mut self) {
+        self.retained
+            .iter_mut()
+            .for_each(|retained| retained.is_subscribing = false);
+    }
+
+    pub fn request_retained(&mut self, subscription: &MqttSubscription) {
+        let scans = &mut self.retained.get_or_insert_default().scans;
+        if scans.len() < RETAINED_SCANS_MAX {
+            scans.push_back((
+                subscription.name.clone(),
+                subscription.options,
+                Some(literal_prefix(&subscription.name).to_owned()),
+            ));
+        }
+    }
+
+    pub fn add_retained(&mut self, page: Vec<(MqttMessage, Option<Millis>)>, next: Option<String>) {
+        if let Some(retained) = &mut self.retained {
+            (retained.page, retained.is_reading) = (page.into(), false);
+            retained
+                .scans
+                .front_mut()
+                .into_iter()
+                .for_each(|scan| scan.2.clone_from(&next));
+        }
+    }
+
+    pub fn has_retained(&self) -> bool {
+        self.retained
+            .as_ref()
+            .is_some_and(|retained| !retained.page.is_empty())
+    }
+
+    /// Returns the request that commits acknowledgements, or that reads more retained messages.
+    pub fn next_request(&mut self) -> Option<MqttRequest> {
+        if self.committing.is_empty() && !self.uncommitted.is_empty() {
+            let mut settlements = Vec::new();
+            for (lease, identity) in self.uncommitted.drain(..) {
+                Settlement::append(&mut settlements, lease, SettleOutcome::Ack);
+                self.committing.push(identity);
+            }
+            return Some(SessionRequest::Channel(
+                COMMITS,
+                ChannelRequest::Commit {
+                    publishes: Vec::new(),
+                    settlements,
+                },
+            ));
+        }
+        let retained = self.retained.as_mut().filter(|retained| {
+            !retained.is_subscribing && !retained.is_reading && retained.page.is_empty()
+        })?;
+        while let Some((filter, _, next)) = retained.scans.front() {
+            if let Some(first) = next.clone() {
+                retained.is_reading = true;
+                return Some(SessionRequest::Task(MqttTask::ReadRetained(
+                    filter.clone(),
+                    first,
+                )));
+            }
+            retained.scans.pop_front();
+        }
+        self.retained = None;
+        None
+    }
+
+    fn take_in_flight(&mut self, id: u16) -> Option<DeliveryOrigin> {
+        let at = self.in_flight.iter().position(|(sent, _)| *sent == id)?;
+        self.in_flight.remove(at).map(|(_, origin)| origin)
+    }
+
+    /// Returns a free packet identifier for QoS 1, if the message may use one.
+    fn qos_1_id(&mut self, identity: Option<SourceSequence>) -> Option<u16> {
+        let is_free = |id: &u16| self.in_flight.iter().all(|(sent, _)| sent != id);
+        if let Some(SourceSequence { source, number }) = identity {
+            let hash =
+                (number ^ (source as u64).rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            return Some((hash >> 48) as u16 | !QOS_2_IDS).filter(is_free);
+        }
+        self.last_id = (1..=QOS_2_IDS)
+            .map(|step| self.last_id.wrapping_add(step) | !QOS_2_IDS)
+            .find(is_free)?;
+        Some(self.last_id)
+    }
+}
+
+/// The way in which a session's subscriptions want one message.
+#[derive(Default)]
+struct MatchedOptions {
+    qos: u8,
+    retain_as_published: bool,
+    /// The encoded Subscription Identifiers.
+    properties: Vec<u8>,
+}
+
+impl MatchedOptions {
+    fn add(&mut self, options: SubscriptionOptions) {
+        (self.qos, self.retain_as_published) = (
+            self.qos.max(options.qos),
+            self.retain_as_published | options.retain_as_published,
+        );
+        if let Some(id) = options.id {
+            self.properties.put_u8(property::SUBSCRIPTION_ID);
+            put_variable_integer(&mut self.properties, id as usize);
+        }
+    }
+}
+
+impl MqttSession {
+    fn settle(&mut self, lease: Option<Lease>, outcome: SettleOutcome) {
+        lease
+            .into_iter()
+            .for_each(|lease| Settlement::append(&mut self.settlements, lease, outcome));
+    }
+
+    /// Sends output now, unless it or earlier output waits until `needs_saves` changes of the flows are stored.
+    pub(super) fn send_in_order(&mut self, needs_saves: u64, output: GatedOutput) {
+        match self.gated.is_empty() && needs_saves <= self.saves.stored {
+            true => self.send_gated(output),
+            false => self.gated.push_back((needs_saves, output)),
+        }
+    }
+
+    fn send_gated(&mut self, output: GatedOutput) {
+        match output {
+            GatedOutput::Ack(kind, id, code) => {
+                self.send(|out, version| encode::ack(out, version, kind, id, code))
+            }
+            GatedOutput::Publish(packet) => self.send(|out, _| out.put_slice(&packet)),
+            GatedOutput::Settle(lease, identity) => {
+                self.outbound.uncommitted.push((lease, identity))
+            }
+        }
+    }
+
+    /// Returns the topic to deliver and the options of the matching subscriptions, or `None` if the message is not for this client.
+    fn match_subscriptions<'a>(
+        &self,
+        queue: &SessionQueue,
+        key: &[u8],
+        section: &NativeSection<'a>,
+    ) -> Option<(Cow<'a, str>, MatchedOptions)> {
+        let mapping = self.settings.mapping;
+        let is_of_queue = |subscription: &&MqttSubscription| match queue {
+            SessionQueue::Own(index) => {
+                !subscription.is_shared() && usize::from(subscription.options.qos.min(1)) == *index
+            }
+            shared => subscription.is_shared() && subscription.queue() == *shared,
+        };
+        let candidates = || self.subscriptions.iter().filter(is_of_queue);
+        let original = section
+            .topic
+            .filter(|topic| mapping.key(topic).as_bytes() == key);
+        let original = original
+            .filter(|topic| candidates().any(|subscription| matches(subscription.filter(), topic)));
+        let topic = original.map_or_else(|| Cow::Owned(mapping.topic(key)), Cow::Borrowed);
+        // A filter with a dot also receives what its binding key matches, as in RabbitMQ.
+        let is_match = |filter: &str| {
+            matches(filter, &topic)
+                || (original.is_none()
+                    && filter.contains(['.', '*'])
+                    && matches(&mapping.filter(&mapping.key(filter)), &topic))
+        };
+        let (mut options, mut is_matched, mut is_wanted) =
+            (MatchedOptions::default(), false, false);
+        for subscription in candidates().filter(|subscription| is_match(subscription.filter())) {
+            is_matched = true;
+            if !subscription.options.no_local || section.publisher != Some(&self.client_id) {
+                is_wanted = true;
+                options.add(subscription.options);
+            }
+        }
+        if !is_matched {
+            // Another binding has routed it, or the subscription has been removed since.
+            (options.qos, is_wanted) = (1, !topic.starts_with('$'));
+        }
+        is_wanted.then_some((topic, options))
+    }
+
+    pub(super) fn on_delivery(
+        &mut self,
+        consumer: usize,
+        lease: Lease,
+        redelivered: bool,
+        message: OutgoingMessage<'_>,
+    ) {
+        let no_ack = self.consumers[consumer].no_ack;
+        let identity = (self.is_persistent && !no_ack)
+            .then(|| read_sequence(message.properties, SEQUENCE_HEADER))
+            .flatten();
+        let origin = DeliveryOrigin {
+            lease: (!no_ack).then_some(lease),
+            identity,
+        };
+        let flows = self.flows.as_deref().zip(identity);
+        if let Some((_, identity)) =
+            flows.filter(|(flows, identity)| flows.received.contains(identity))
+        {
+            return self.send_in_order(self.saves.wanted, GatedOutput::Settle(lease, identity));
+        }
+        let is_resent = flows.is_some_and(|(flows, identity)| flows.id_of(identity).is_some());
+        let section = NativeSection::of(message.properties);
+        let Some((topic, mut options)) = self.match_subscriptions(
+            &self.consumers[consumer].queue,
+            message.routing_key,
+            &section,
+        ) else {
+            return self.settle(origin.lease, SettleOutcome::Ack);
+        };
+        options.qos = if is_resent {
+            2
+        } else {
+            options.qos.min(qos_of(message.properties, &section)) * u8::from(!no_ack)
+        };
+        if let Some(retained) = self
+            .outbound
+            .retained
+            .as_mut()
+            .filter(|retained| section.retain && retained.newer_topics.len() < NEWER_TOPICS_MAX)
+        {
+            retained.newer_topics.insert(topic.to_string());
+        }
+        let expiry_s = remaining_expiry_s(message.properties, &section, || WallClock.now());
+        if expiry_s == Some(0) && !is_resent {
+            return self.settle(origin.lease, SettleOutcome::Ack);
+        }
+        let retain = section.retain && options.retain_as_published;
+        let publish = OutgoingPublish {
+            topic: &topic,
+            qos: options.qos,
+            retain,
+            is_duplicate: redelivered,
+            properties: None,
+            payload: message.body,
+        };
+        let properties =
+            self.outgoing_properties(options.properties, message.properties, &section, expiry_s);
+        self.send_publish(
+            &OutgoingPublish {
+                properties: properties.as_deref(),
+                ..publish
+            },
+            origin,
+            false,
+        );
+    }
+
+    fn outgoing_properties(
+        &self,
+        mut out: Vec<u8>,
+        stored: &[u8],
+        section: &NativeSection<'_>,
+        expiry_s: Option<u32>,
+    ) -> Option<Vec<u8>> {
+        (self.version == Some(MqttVersion::V5)).then(|| {
+            if let Some(seconds) = expiry_s {
+                out.put_u8(property::MESSAGE_EXPIRY);
+                out.put_u32(seconds);
+            }
+            put_mqtt_properties(&mut out, stored, section, self.settings.mapping);
+            out
+        })
+    }
+
+    /// Sends a message, or lets it wait for the window. A retained message is offered only when the window has room, and goes first.
+    fn send_publish(
+        &mut self,
+        publish: &OutgoingPublish<'_>,
+        origin: DeliveryOrigin,
+        is_retained: bool,
+    ) {
+        if publish.size() > self.packet_bytes_max as usize {
+            return self.settle(origin.lease, SettleOutcome::Reject);
+        }
+        let is_next = self.gated.is_empty() && (is_retained || self.outbound.waiting.is_empty());
+        let is_unordered =
+            publish.qos == 0 && origin.lease.is_none() && self.outbound.retained.is_none();
+        let is_direct = is_unordered || (is_next && (publish.qos < 2 || !self.is_persistent));
+        match is_direct
+            .then(|| self.start_flow(publish.qos, origin))
+            .flatten()
+        {
+            Some(id) => self.send(|out, _| {
+                out.reserve(publish.size());
+                publish.encode(out, id);
+            }),
+            None => {
+                let mut packet = Vec::with_capacity(publish.size());
+                publish.encode(&mut packet, 0);
+                let waiting = WaitingPublish {
+                    packet,
+                    id_offset: publish.id_offset(),
+                    qos: publish.qos,
+                    origin,
+                };
+                if publish.qos == 0 && origin.lease.is_none() {
+                    self.send_in_order(0, GatedOutput::Publish(waiting.packet));
+                } else if is_retained {
+                    self.outbound.waiting.push_front(waiting);
+                } else {
+                    self.outbound.waiting.push_back(waiting);
+                }
+            }
+        }
+    }
+
+    /// Takes a place in the window, and returns the packet identifier. A message at QoS 0 needs neither, and is settled.
+    fn start_flow(&mut self, qos: u8, origin: DeliveryOrigin) -> Option<u16> {
+        let id = match qos {
+            0 => {
+                self.settle(origin.lease, SettleOutcome::Ack);
+                return Some(0);
+            }
+            _ if self.outbound.in_flight.len() >= self.outbound.window.into() => return None,
+            1 => self.outbound.qos_1_id(origin.identity)?,
+            _ => match origin
+                .identity
+                .and_then(|identity| self.flows().id_of(identity))
+            {
+                Some(id) => id,
+                None => {
+                    let id = self.flows().free_id()?;
+                    self.flows()
+                        .outbound
+                        .insert(id, OutboundFlow::Sent(origin.identity));
+                    self.require_save();
+                    id
+                }
+            },
+        };
+        self.outbound.in_flight.push_back((id, origin));
+        Some(id)
+    }
+
+    /// Sends what has been waiting for stored flows, for the window, or for room in the output.
+    pub(super) fn send_waiting_output(&mut self) {
+        while self
+            .gated
+            .front()
+            .is_some_and(|(needs_saves, _)| *needs_saves <= self.saves.stored)
+        {
+            self.gated
+                .pop_front()
+                .into_iter()
+                .for_each(|(_, output)| self.send_gated(output));
+        }
+        let mut is_first = true;
+        loop {
+            // A retained message goes before live ones that have not waited, so that a busy topic cannot hold it back.
+            let has_retained = !std::mem::take(&mut is_first) && self.send_retained();
+            let Some((qos, origin)) = self
+                .outbound
+                .waiting
+                .front()
+                .map(|waiting| (waiting.qos, waiting.origin))
+            else {
+                if has_retained || self.send_retained() {
+                    continue;
+                }
+                return;
+            };
+            let Some((id, mut waiting)) = self
+                .start_flow(qos, origin)
+                .and_then(|id| Some((id, self.outbound.waiting.pop_front()?)))
+            else {
+                return;
+            };
+            if qos > 0 {
+                waiting.packet[waiting.id_offset..][..2].copy_from_slice(&id.to_be_bytes());
+            }
+            self.send_in_order(
+                if qos == 2 { self.saves.wanted } else { 0 },
+                GatedOutput::Publish(waiting.packet),
+            );
+        }
+    }
+
+    /// Offers the next retained message, and returns whether there was one that had room.
+    fn send_retained(&mut self) -> bool {
+        let has_room = self.io.output.has_room()
+            && self.gated.is_empty()
+            && self.outbound.in_flight.len() < self.outbound.window.into();
+        let Some(retained) = self.outbound.retained.as_mut().filter(|_| has_room) else {
+            return false;
+        };
+        let (Some((message, expires_at)), Some((_, options, _))) =
+            (retained.page.pop_front(), retained.scans.front())
+        else {
+            return false;
+        };
+        let expiry_s = expires_at.map(|at| {
+            u32::try_from(at.since(WallClock.now()).0.div_ceil(1000)).unwrap_or(u32::MAX)
+        });
+        if expiry_s != Some(0) && !retained.newer_topics.contains(&message.topic) {
+            let (section, mut matched) = (
+                NativeSection::of(&message.properties),
+                MatchedOptions::default(),
+            );
+            matched.add(*options);
+            let qos = matched.qos.min(qos_of(&message.properties, &section));
+            let properties = self.outgoing_properties(
+                matched.properties,
+                &message.properties,
+                &section,
+                expiry_s,
+            );
+            let (topic, properties, payload) =
+                (&message.topic, properties.as_deref(), &message.body);
+            self.send_publish(
+                &OutgoingPublish {
+                    topic,
+                    qos,
+                    retain: true,
+                    is_duplicate: false,
+                    properties,
+                    payload,
+                },
+                DeliveryOrigin::default(),
+                true,
+            );
+        }
+        true
+    }
+
+    pub(super) fn on_delivery_acknowledged(&mut self, kind: AckKind, id: u16, code: u8) {
+        let outcome = if code < reason::UNSPECIFIED_ERROR {
+            SettleOutcome::Ack
+        } else {
+            SettleOutcome::Reject
+        };
+        let flow = self
+            .flows
+            .as_ref()
+            .and_then(|flows| flows.outbound.get(&id).copied());
+        match (kind, flow) {
+            (AckKind::PubAck, None) => {
+                let lease = self
+                    .outbound
+                    .take_in_flight(id)
+                    .and_then(|origin| origin.lease);
+                self.settle(lease, outcome);
+            }
+            (AckKind::PubRec, Some(OutboundFlow::Sent(identity)))
+                if outcome == SettleOutcome::Ack =>
+            {
+                self.release(id, identity)
+            }
+            (AckKind::PubRec, Some(OutboundFlow::Sent(_)))
+            | (AckKind::PubComp, Some(OutboundFlow::Released)) => {
+                // This is stored with the next change. Until then, a reconnect only repeats a PUBREL.
+                self.flows().outbound.remove(&id);
+                let lease = self
+                    .outbound
+                    .take_in_flight(id)
+                    .and_then(|origin| origin.lease);
+                self.settle(lease, outcome);
+            }
+            (AckKind::PubRec, _) if outcome == SettleOutcome::Ack => {
+                let code = if flow.is_some() {
+                    reason::SUCCESS
+                } else {
+                    reason::PACKET_ID_NOT_FOUND
+                };
+                self.send_in_order(
+                    self.saves.wanted,
+                    GatedOutput::Ack(AckKind::PubRel, id, code),
+                );
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles the PUBREC for a message. It keeps its place in the window until PUBCOMP.
+    fn release(&mut self, id: u16, identity: Option<SourceSequence>) {
+        let received_max = usize::from(self.outbound.window) + STALE_MAX;
+        let flows = self.flows();
+        flows.outbound.insert(id, OutboundFlow::Released);
+        flows.received.extend(identity);
+        flows
+            .received
+            .drain(..flows.received.len().saturating_sub(received_max));
+        self.require_save();
+        let mut lease = self
+            .outbound
+            .in_flight
+            .iter_mut()
+            .find(|(sent, _)| *sent == id)
+            .and_then(|(_, origin)| origin.lease.take());
+        // A client may answer the PUBLISH of an earlier connection while the message waits to be sent again.
+        if let Some(at) = self
+            .outbound
+            .waiting
+            .iter()
+            .position(|waiting| identity.is_some() && waiting.origin.identity == identity)
+        {
+            lease = self
+                .outbound
+                .waiting
+                .remove(at)
+                .and_then(|waiting| waiting.origin.lease);
+        }
+        match lease.zip(identity) {
+            Some((lease, identity)) => {
+                self.send_in_order(self.saves.wanted, GatedOutput::Settle(lease, identity))
+            }
+            None => self.settle(lease, SettleOutcome::Ack),
+        }
+        self.send_in_order(
+            self.saves.wanted,
+            GatedOutput::Ack(AckKind::PubRel, id, reason::SUCCESS),
+        );
+    }
+
+    /// Forgets the received messages whose acknowledgements are now committed.
+    pub(super) fn on_committed(&mut self) {
+        let committed = std::mem::take(&mut self.outbound.committing);
+        if self.io.closed.is_none() {
+            self.flows()
+                .received
+                .retain(|identity| !committed.contains(identity));
+        }
+    }
+
+    /// Continues the exchanges of an earlier connection that had reached PUBREL. If many messages were sent and have since left their
+    /// queue, some are released too, so that the client frees their identifiers.
+    pub(super) fn resend_releases(&mut self) {
+        let Some(flows) = &mut self.flows else {
+            return;
+        };
+        let excess = flows
+            .outbound
+            .len()
+            .saturating_sub(usize::from(self.settings.prefetch) + STALE_MAX);
+        let mut by_age: Vec<_> = flows
+            .outbound
+            .values_mut()
+            .filter(|flow| **flow != OutboundFlow::Released)
+            .collect();
+        by_age.sort_by_key(|flow| {
+            if let OutboundFlow::Sent(Some(identity)) = flow {
+                identity.number
+            } else {
+                0
+            }
+        });
+        by_age
+            .into_iter()
+            .take(excess)
+            .for_each(|flow| *flow = OutboundFlow::Released);
+        for id in flows
+            .outbound
+            .iter()
+            .filter(|(_, flow)| **flow == OutboundFlow::Released)
+            .map(|(id, _)| *id)
+            .collect::<Vec<_>>()
+        {
+            self.outbound
+                .in_flight
+                .push_back((id, DeliveryOrigin::default()));
+            self.send_gated(GatedOutput::Ack(AckKind::PubRel, id, reason::SUCCESS));
+        }
+    }
+}

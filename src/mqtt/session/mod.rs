@@ -1,0 +1,468 @@
+//! One MQTT connection as a state machine without I/O.
+//!
+//! A client's PUBLISH, SUBSCRIBE, UNSUBSCRIBE and DISCONNECT packets become steps, which run in order. Its acknowledgements and pings are
+//! handled as soon as they are parsed. Output that depends on stored QoS 2 state waits in `gated`, together with all acknowledgements and
+//! deliveries behind it.
+
+mod connect;
+mod deliver;
+mod frontend;
+mod publish;
+mod subscribe;
+#[cfg(test)]
+mod test;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+
+use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, Millis};
+use leveret_client::{ChannelRequest, Settlement};
+use leveret_topology::{MqttMessage, MqttSessionChange};
+use leveret_transport::{
+    CloseCode, LoginFailure, ProtocolSession, SessionIo, SessionLogin, SessionRequest,
+};
+
+pub use self::connect::MqttPeer;
+use self::deliver::{GatedOutput, OutboundState};
+use self::publish::{InboundState, PendingPublish};
+use crate::MqttSettings;
+use crate::codec::{
+    AckKind, ClientPacket, MqttVersion, SubscriptionOptions, decode_packet, encode, reason,
+};
+use crate::flows::Qos2Flows;
+use crate::subscription::{MqttSubscription, SessionQueue};
+use crate::tasks::{MqttTask, MqttTaskResult};
+
+/// The channel of all requests but one. MQTT has no channels, so it is never opened.
+const MAIN: ChannelId = ChannelId(0);
+/// The channel on which acknowledgements at QoS 2 are committed.
+const COMMITS: ChannelId = ChannelId(1);
+/// No more packets are parsed while this many steps, bytes of messages or unanswered publishes are waiting.
+const STEPS_MAX: usize = 256;
+const STEP_BYTES_MAX: usize = 1024 * 1024;
+const UNANSWERED_MAX: usize = 4096;
+
+/// The reason that [`leveret_client::Frontend::shut_down`] gets when another connection has taken the session.
+pub(crate) const TAKEN_OVER: &str = "another connection has taken the session over";
+
+type MqttRequest = SessionRequest<MqttTask>;
+
+/// One part of the work for a packet.
+enum MqttStep {
+    Login(Box<SessionLogin>),
+    /// A task or request whose answer the later steps wait for.
+    Task(Box<MqttTask>),
+    Request(Box<ChannelRequest>),
+    /// Declares a queue unless it exists, and consumes from it.
+    UseQueue(SessionQueue, u8),
+    Consume(SessionQueue, u8),
+    Publish(Box<PendingPublish>),
+    /// Sends CONNACK with these properties.
+    Accept(bool, Vec<u8>),
+    Subscribe(Box<(String, SubscriptionOptions)>),
+    Unsubscribe(String),
+    /// The end of one filter's steps: its reason code, and the subscription that it replaces or removes.
+    FilterDone(u8, Box<(Box<str>, Option<MqttSubscription>)>),
+    /// Sends SUBACK, or else UNSUBACK.
+    Acknowledge(u16, bool),
+    Disconnect(u8, Option<u32>),
+}
+
+/// The answer that the steps are waiting for.
+enum Awaited {
+    Answer,
+    Consumer(SessionQueue, u8),
+}
+
+/// One of the session's consumers.
+struct SessionConsumer {
+    id: ConsumerId,
+    queue: SessionQueue,
+    /// Whether its deliveries need no settlement, so that they are all at QoS 0.
+    no_ack: bool,
+}
+
+/// The stored copy of the QoS 2 flows.
+#[derive(Default)]
+struct SaveProgress {
+    /// The number of changes that must be stored, and of those that are.
+    wanted: u64,
+    stored: u64,
+    is_saving: bool,
+}
+
+/// The state of one MQTT connection.
+pub struct MqttSession {
+    io: SessionIo,
+    settings: Arc<MqttSettings>,
+    /// Until CONNECT.
+    peer: Option<Box<MqttPeer>>,
+    version: Option<MqttVersion>,
+    client_id: Box<str>,
+    /// Whether CONNACK has accepted the connection.
+    is_accepted: bool,
+    /// Whether the session has been requested, so that it must be given up.
+    has_requested_session: bool,
+    /// The Session Expiry Interval. `None` is for ever.
+    expiry: Option<Millis>,
+    /// Whether the session outlives the connection, as decided by CONNECT.
+    is_persistent: bool,
+    discards_will: bool,
+    is_blocked: bool,
+    packet_bytes_max: u32,
+    steps: VecDeque<MqttStep>,
+    step_bytes: usize,
+    awaited: Option<Awaited>,
+    /// The reason codes for the next SUBACK or UNSUBACK.
+    codes: Vec<u8>,
+    subscriptions: Vec<MqttSubscription>,
+    consumers: Vec<SessionConsumer>,
+    /// Whether each of the session's own queues exists.
+    has_queue: [bool; 2],
+    settlements: Vec<Settlement>,
+    flows: Option<Box<Qos2Flows>>,
+    saves: SaveProgress,
+    gated: VecDeque<(u64, GatedOutput)>,
+    inbound: InboundState,
+    outbound: OutboundState,
+}
+
+impl MqttSession {
+    /// Creates a session that waits for CONNECT.
+    #[must_use]
+    pub fn new(settings: Arc<MqttSettings>, peer: MqttPeer) -> Self {
+        Self {
+            io: SessionIo::default(),
+            settings,
+            peer: Some(Box::new(peer)),
+            version: None,
+            client_id: Box::default(),
+            is_accepted: false,
+            has_requested_session: false,
+            expiry: Some(Millis(0)),
+            is_persistent: false,
+            discards_will: false,
+            is_blocked: false,
+            packet_bytes_max: u32::MAX,
+            steps: VecDeque::new(),
+            step_bytes: 0,
+            awaited: None,
+            codes: Vec::new(),
+            subscriptions: Vec::new(),
+            consumers: Vec::new(),
+            has_queue: [false; 2],
+            settlements: Vec::new(),
+            flows: None,
+            saves: SaveProgress::default(),
+            gated: VecDeque::new(),
+            inbound: InboundState::default(),
+            outbound: OutboundState::default(),
+        }
+    }
+
+    pub(crate) fn client_id(&self) -> &str {
+        &self.client_id
+    }
+
+    /// Returns the change that gives the session up, once the connection has ended.
+    pub(crate) fn last_change(&self) -> Option<MqttSessionChange> {
+        self.has_requested_session
+            .then(|| MqttSessionChange::Disconnect {
+                expiry: self.expiry,
+                discards_will: self.discards_will || !self.is_accepted,
+                flows: self.flows.as_ref().map(|flows| flows.encode()),
+            })
+    }
+
+    fn version(&self) -> MqttVersion {
+        self.version.unwrap_or(MqttVersion::V311)
+    }
+
+    fn flows(&mut self) -> &mut Qos2Flows {
+        self.flows.get_or_insert_default()
+    }
+
+    /// Records that the flows must be stored before any later output is sent.
+    fn require_save(&mut self) {
+        self.saves.wanted += u64::from(self.is_persistent);
+    }
+
+    fn send(&mut self, write: impl FnOnce(&mut BytesMut, MqttVersion)) {
+        let version = self.version();
+        if self.io.closed.is_none() {
+            self.io.output.send(|out| write(out, version));
+        }
+    }
+
+    /// Ends the connection, and tells the client why if its version allows that.
+    fn fail(&mut self, code: u8, text: &str) {
+        let properties = encode::reason_string(text, self.packet_bytes_max as usize);
+        match (self.is_accepted, self.version) {
+            (true, Some(MqttVersion::V5)) => {
+                self.send(|out, _| encode::disconnect(out, code, &properties))
+            }
+            (false, Some(_)) => {
+                self.send(|out, version| encode::connack(out, version, false, code, &properties))
+            }
+            (false, None) if code == reason::UNSUPPORTED_VERSION => {
+                self.send(|out, version| encode::connack(out, version, false, code, &[]))
+            }
+            _ => {}
+        }
+        let close_code = if code == reason::MALFORMED_PACKET {
+            CloseCode::ProtocolError
+        } else {
+            CloseCode::Normal
+        };
+        self.io.close(
+            format!("client ID '{:.100}': {text}", self.client_id),
+            close_code,
+        );
+    }
+
+    /// Handles the failure of the request or task that the steps were waiting for.
+    fn on_step_failed(&mut self, error: &BrokerError) {
+        let code = match error.code {
+            ErrorCode::AccessRefused | ErrorCode::NotAllowed => reason::NOT_AUTHORIZED,
+            ErrorCode::ResourceError => reason::QUOTA_EXCEEDED,
+            ErrorCode::PreconditionFailed if error.text.ends_with("is reached") => {
+                reason::QUOTA_EXCEEDED
+            }
+            ErrorCode::ConnectionForced | ErrorCode::InternalError if !self.is_accepted => {
+                reason::SERVER_UNAVAILABLE
+            }
+            _ => reason::UNSPECIFIED_ERROR,
+        };
+        match self.steps.iter().position(|step| {
+            matches!(
+                step,
+                MqttStep::FilterDone(..) | MqttStep::Publish(_) | MqttStep::Accept(..)
+            )
+        }) {
+            Some(at) if matches!(self.steps[at], MqttStep::FilterDone(..)) => {
+                self.fail_filter(at, code, error)
+            }
+            Some(at) if matches!(self.steps[at], MqttStep::Publish(_)) => {
+                self.on_retain_failed(at, error)
+            }
+            _ => self.fail(code, &error.text),
+        }
+    }
+
+    fn handle_packet(&mut self, packet: ClientPacket) {
+        match packet {
+            ClientPacket::Connect(connect) => self.on_connect(*connect),
+            ClientPacket::Publish(publish) => self.on_publish(publish),
+            ClientPacket::Ack(AckKind::PubRel, id, _) => self.on_release(id),
+            ClientPacket::Ack(kind, id, code) => self.on_delivery_acknowledged(kind, id, code),
+            ClientPacket::Subscribe(id, filters) => {
+                self.steps.extend(
+                    filters
+                        .into_iter()
+                        .map(|filter| MqttStep::Subscribe(Box::new(filter))),
+                );
+                self.steps.push_back(MqttStep::Acknowledge(id, true));
+            }
+            ClientPacket::Unsubscribe(id, filters) => {
+                self.steps
+                    .extend(filters.into_iter().map(MqttStep::Unsubscribe));
+                self.steps.push_back(MqttStep::Acknowledge(id, false));
+            }
+            ClientPacket::Ping => self.send(|out, _| encode::pingresp(out)),
+            ClientPacket::Disconnect(code, expiry_s) => {
+                self.steps.push_back(MqttStep::Disconnect(code, expiry_s))
+            }
+        }
+    }
+
+    /// Runs a step, and returns its request if it has one.
+    fn run_step(&mut self, step: MqttStep) -> Option<MqttRequest> {
+        let request = match step {
+            MqttStep::Publish(publish) => return self.publish(*publish),
+            MqttStep::Consume(queue, qos) => return Some(self.consume(queue, qos)),
+            MqttStep::Login(login) => Some(SessionRequest::Login(login)),
+            MqttStep::Request(request) => Some(SessionRequest::Channel(MAIN, *request)),
+            MqttStep::Task(task) => {
+                self.has_requested_session = true;
+                Some(SessionRequest::Task(*task))
+            }
+            other => {
+                self.run_local_step(other);
+                None
+            }
+        };
+        self.awaited = request.as_ref().map(|_| Awaited::Answer);
+        request
+    }
+
+    fn run_local_step(&mut self, step: MqttStep) {
+        match step {
+            MqttStep::UseQueue(queue, qos) => self.use_queue(queue, qos),
+            MqttStep::Accept(is_present, properties) => self.accept(is_present, &properties),
+            MqttStep::Subscribe(filter) => self.subscribe(&filter.0, filter.1),
+            MqttStep::Unsubscribe(filter) => self.unsubscribe(&filter),
+            MqttStep::FilterDone(code, change) => {
+                self.finish_filter(code, &change.0, change.1.is_some())
+            }
+            MqttStep::Acknowledge(id, is_subscribe) => self.acknowledge_filters(id, is_subscribe),
+            MqttStep::Disconnect(code, expiry_s) => self.on_disconnect(code, expiry_s),
+            _ => {}
+        }
+    }
+
+    fn next_step(&mut self) -> Option<MqttStep> {
+        let must_wait = match self.steps.front()? {
+            MqttStep::Publish(publish) => {
+                self.is_blocked || publish.needs_saves > self.saves.stored
+            }
+            // Acknowledgements that came before it must reach their queues.
+            MqttStep::Disconnect(..) => !self.settlements.is_empty() || !self.gated.is_empty(),
+            _ => false,
+        };
+        if must_wait || self.awaited.is_some() {
+            None
+        } else {
+            self.steps.pop_front()
+        }
+    }
+
+    fn may_parse(&self) -> bool {
+        let has_room = self.steps.len() < STEPS_MAX
+            && self.step_bytes < STEP_BYTES_MAX
+            && self.gated.len() < UNANSWERED_MAX;
+        let is_ending = matches!(self.steps.back(), Some(MqttStep::Disconnect(..)));
+        (self.is_accepted || self.version.is_none())
+            && has_room
+            && self.inbound.unanswered() < UNANSWERED_MAX
+            && !is_ending
+    }
+
+    /// Returns a request that no step waits for. They come last, so that each covers all the packets of one read.
+    fn background_request(&mut self) -> Option<MqttRequest> {
+        if !self.settlements.is_empty() {
+            return Some(SessionRequest::Channel(
+                MAIN,
+                ChannelRequest::Settle(std::mem::take(&mut self.settlements)),
+            ));
+        }
+        if self.saves.wanted > self.saves.stored
+            && !std::mem::replace(&mut self.saves.is_saving, true)
+        {
+            return Some(SessionRequest::Task(MqttTask::SaveFlows(
+                self.flows().encode(),
+                self.saves.wanted,
+            )));
+        }
+        self.outbound.next_request()
+    }
+
+    /// Frees the memory that only a busy connection needs.
+    fn release_idle_memory(&mut self) {
+        if self.steps.is_empty() && self.steps.capacity() > 4 {
+            self.steps = VecDeque::new();
+        }
+    }
+
+    fn on_retained_page(&mut self, page: Vec<(MqttMessage, Option<Millis>)>, next: Option<String>) {
+        self.outbound.add_retained(page, next);
+    }
+}
+
+impl ProtocolSession for MqttSession {
+    type Task = MqttTask;
+    type TaskResult = MqttTaskResult;
+
+    const NAME: &'static str = "MQTT";
+
+    fn io(&mut self) -> &mut SessionIo {
+        &mut self.io
+    }
+
+    fn poll_request(&mut self, input: &mut BytesMut) -> Option<MqttRequest> {
+        self.io.needs_input = false;
+        while self.io.closed.is_none() {
+            if let Some(step) = self.next_step() {
+                match self.run_step(step) {
+                    Some(request) => return Some(request),
+                    None => continue,
+                }
+            }
+            if !self.may_parse() {
+                break;
+            }
+            match decode_packet(
+                input,
+                self.version,
+                self.settings.packet_bytes_max[usize::from(self.is_accepted)],
+            ) {
+                Ok(Some(packet)) => self.handle_packet(packet),
+                Ok(None) => {
+                    self.io.needs_input = true;
+                    break;
+                }
+                Err((code, text)) => self.fail(code, text),
+            }
+        }
+        if self.io.closed.is_some() {
+            return (!self.settlements.is_empty())
+                .then(|| self.background_request())
+                .flatten();
+        }
+        self.send_waiting_output();
+        self.io.is_settled =
+            self.steps.is_empty() && self.awaited.is_none() && self.gated.is_empty();
+        self.release_idle_memory();
+        self.background_request()
+    }
+
+    fn logged_in(&mut self, result: Result<(), LoginFailure>) {
+        self.awaited = None;
+        result.unwrap_or_else(|failure| self.refuse_login(&failure));
+    }
+
+    fn task_done(&mut self, result: MqttTaskResult) {
+        match result {
+            MqttTaskResult::Saved(Ok(count)) => {
+                (self.saves.stored, self.saves.is_saving) = (count, false);
+                self.send_waiting_output();
+            }
+            MqttTaskResult::Saved(Err(error)) if error.code == ErrorCode::ResourceLocked => {
+                self.fail(reason::SESSION_TAKEN_OVER, TAKEN_OVER)
+            }
+            MqttTaskResult::Saved(Err(error)) => self.fail(reason::UNSPECIFIED_ERROR, &error.text),
+            MqttTaskResult::Retained(page, next) => self.on_retained_page(page, next),
+            MqttTaskResult::Step(result) => {
+                self.awaited = None;
+                match result {
+                    Ok(Some(resumed)) => self.on_session_opened(*resumed),
+                    Ok(None) => {}
+                    Err(error) => self.on_step_failed(&error),
+                }
+            }
+        }
+    }
+
+    fn has_pending_output(&self) -> bool {
+        self.outbound.has_retained()
+    }
+
+    fn timed_out(&mut self) {
+        self.fail(
+            reason::KEEP_ALIVE_TIMEOUT,
+            "the client was silent for longer than its keep-alive allows",
+        );
+    }
+
+    fn stop(&mut self) {
+        self.fail(
+            if self.is_accepted {
+                reason::SERVER_SHUTTING_DOWN
+            } else {
+                reason::SERVER_UNAVAILABLE
+            },
+            "the node is shutting down",
+        );
+    }
+}

@@ -1,0 +1,181 @@
+//! A subscription, and the binding that stores it.
+
+use bytes::{BufMut, Bytes};
+
+use leveret_amqp::value::{as_int, as_text, long_string, table};
+use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_topology::mqtt_shared_queue_name;
+
+use crate::codec::{MqttVersion, SubscriptionOptions};
+use crate::topic::{KEY_BYTES_MAX, SHARE_PREFIX, TopicMapping, is_valid_filter};
+
+const OPTIONS: &str = "x-mqtt-subscription-opts";
+/// Holds a filter that its binding key does not lead back to.
+const FILTER: &str = "x-mqtt-filter";
+
+/// One of the queues that a session consumes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SessionQueue {
+    /// Its own queue for QoS 0 (index 0), or for QoS 1 and 2 (index 1).
+    Own(usize),
+    /// The queue of a shared subscription.
+    Shared(Box<str>),
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct MqttSubscription {
+    /// The filter as the client wrote it, with any `$share/GROUP/`.
+    pub name: Box<str>,
+    pub options: SubscriptionOptions,
+    /// The arguments of a binding that was found on a reconnect.
+    pub stored_arguments: Option<Box<FieldTable>>,
+}
+
+impl MqttSubscription {
+    /// Returns `None` if the filter is invalid, or too long for a binding key.
+    pub fn new(
+        name: &str,
+        mut options: SubscriptionOptions,
+        mapping: TopicMapping,
+    ) -> Option<Self> {
+        if let Some(shared) = name.strip_prefix(SHARE_PREFIX) {
+            shared
+                .split_once('/')
+                .filter(|(group, _)| !group.is_empty() && !group.contains(['+', '#']))?;
+            // A member's unfinished deliveries go to the other members, which QoS 2 does not allow.
+            options.qos = options.qos.min(1);
+        }
+        let subscription = Self {
+            name: name.into(),
+            options,
+            stored_arguments: None,
+        };
+        (is_valid_filter(subscription.filter())
+            && mapping.key(subscription.filter()).len() <= KEY_BYTES_MAX)
+            .then_some(subscription)
+    }
+
+    pub fn is_shared(&self) -> bool {
+        self.name.starts_with(SHARE_PREFIX)
+    }
+
+    /// Returns the filter without `$share/GROUP/`.
+    pub fn filter(&self) -> &str {
+        self.name
+            .strip_prefix(SHARE_PREFIX)
+            .and_then(|shared| shared.split_once('/'))
+            .map_or(&self.name, |(_, filter)| filter)
+    }
+
+    pub fn queue(&self) -> SessionQueue {
+        match self.name.strip_prefix(SHARE_PREFIX) {
+            Some(shared) => SessionQueue::Shared(mqtt_shared_queue_name(shared).into()),
+            None => SessionQueue::Own(self.options.qos.min(1).into()),
+        }
+    }
+
+    /// Returns the arguments of its binding. They are RabbitMQ's, which has none before MQTT 5.0.
+    pub fn arguments(&self, version: MqttVersion, mapping: TopicMapping) -> FieldTable {
+        if let Some(stored) = &self.stored_arguments {
+            return (**stored).clone();
+        }
+        let (
+            key,
+            SubscriptionOptions {
+                qos,
+                no_local,
+                retain_as_published,
+                retain_handling,
+                id,
+            },
+        ) = (mapping.key(self.filter()), self.options);
+        let mut arguments = Vec::from_iter(
+            (mapping.filter(&key) != self.filter()).then(|| (FILTER, long_string(self.filter()))),
+        );
+        if version == MqttVersion::V5 || qos == 2 {
+            let options = [
+                ("qos", AMQPValue::ShortShortUInt(qos)),
+                (
+                    "retain-handling",
+                    AMQPValue::ShortShortUInt(retain_handling),
+                ),
+                ("no-local", AMQPValue::Boolean(no_local)),
+                (
+                    "retain-as-published",
+                    AMQPValue::Boolean(retain_as_published),
+                ),
+            ];
+            let options = table(
+                options
+                    .into_iter()
+                    .chain(id.map(|id| ("id", AMQPValue::LongUInt(id)))),
+            );
+            arguments.extend([
+                ("x-binding-key", long_string(&key)),
+                (OPTIONS, AMQPValue::FieldTable(options)),
+            ]);
+        }
+        table(arguments.into_iter().filter(|_| !self.is_shared()))
+    }
+
+    /// Reads a binding of the session's own queue number `queue`.
+    pub fn from_binding(
+        queue: usize,
+        key: &str,
+        arguments: &FieldTable,
+        mapping: TopicMapping,
+    ) -> Self {
+        let options = match arguments.inner().get(OPTIONS) {
+            Some(AMQPValue::FieldTable(options)) => Some(options.inner()),
+            _ => None,
+        };
+        let number = |name: &str| options.and_then(|options| as_int(options.get(name)?));
+        let flag = |name: &str| {
+            options.and_then(|options| options.get(name)) == Some(&AMQPValue::Boolean(true))
+        };
+        let options = SubscriptionOptions {
+            qos: if queue == 0 {
+                0
+            } else {
+                1 + u8::from(number("qos") == Some(2))
+            },
+            no_local: flag("no-local"),
+            retain_as_published: flag("retain-as-published"),
+            retain_handling: number("retain-handling").unwrap_or(0).clamp(0, 2) as u8,
+            id: number("id")
+                .and_then(|id| u32::try_from(id).ok())
+                .filter(|id| (1..1 << 28).contains(id)),
+        };
+        let name = arguments
+            .inner()
+            .get(FILTER)
+            .and_then(as_text)
+            .map_or_else(|| mapping.filter(key), str::to_owned);
+        Self {
+            name: name.into(),
+            options,
+            stored_arguments: Some(Box::new(arguments.clone())),
+        }
+    }
+
+    /// Encodes a shared subscription for its session's record: the options byte, the identifier or 0, and the name.
+    pub fn encode(&self) -> Bytes {
+        let mut out = vec![self.options.to_byte()];
+        out.put_u32(self.options.id.unwrap_or(0));
+        out.put_slice(self.name.as_bytes());
+        out.into()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (&[options, ref id @ ..], name) = bytes.split_first_chunk::<5>()?;
+        let options = SubscriptionOptions::from_byte(
+            options,
+            Some(u32::from_be_bytes(*id)).filter(|id| *id != 0),
+        );
+        Some(Self {
+            name: std::str::from_utf8(name).ok()?.into(),
+            options,
+            stored_arguments: None,
+        })
+    }
+}

@@ -1,0 +1,466 @@
+//! One STOMP connection as a state machine without I/O.
+//!
+//! A frame becomes a few steps, and the next frame is parsed only when they are done. Frames therefore take effect in order. A SEND does
+//! not wait for its confirm, so its RECEIPT may follow those of later frames.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::{Bytes, BytesMut};
+
+use leveret_amqp::value::{long_string, table};
+use leveret_base::{ChannelId, ConsumerId};
+use leveret_client::{ChannelRequest, Credentials, Lease};
+use leveret_core::{ConnectionInfo, LoginError};
+use leveret_transport::{
+    CloseCode, LoginFailure, ProtocolSession, SessionIo, SessionLogin, SessionPublish,
+    SessionRequest,
+};
+
+use crate::StompSettings;
+use crate::commands::{PendingSend, SessionStep, StepAnswer, StompSubscription, StompTransaction};
+use crate::error::StompError;
+use crate::frame::{FrameWriter, StompFrame, StompParser};
+
+pub(crate) const CHANNEL: ChannelId = ChannelId(1);
+const VERSIONS: [&str; 3] = ["1.0", "1.1", "1.2"];
+const PROTOCOLS: [[&str; 3]; 2] = [
+    ["STOMP 1.0", "STOMP 1.1", "STOMP 1.2"],
+    ["Web STOMP 1.0", "Web STOMP 1.1", "Web STOMP 1.2"],
+];
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum ConnectState {
+    Waiting,
+    /// The user name and the vhost, for an error.
+    LoggingIn(Box<(String, String)>),
+    Connected,
+}
+
+/// The facts about a connection that are known before its first frame.
+#[derive(Debug, Default)]
+pub struct StompPeer {
+    /// Whether it uses WebSocket.
+    pub is_web: bool,
+    /// Whether the client presented a certificate.
+    pub has_certificate: bool,
+    /// The credentials of the WebSocket request, which replace those of CONNECT.
+    pub credentials: Option<(String, String)>,
+}
+
+/// The state of one STOMP connection.
+pub struct StompSession {
+    pub(crate) io: SessionIo,
+    pub(crate) settings: Arc<StompSettings>,
+    peer: StompPeer,
+    parser: StompParser,
+    pub(crate) state: ConnectState,
+    /// The index in [`VERSIONS`].
+    pub(crate) version: usize,
+    pub(crate) id: String,
+    /// The heartbeat intervals that the broker sends at and expects, in ms.
+    heartbeats: [u64; 2],
+    pub(crate) steps: VecDeque<SessionStep>,
+    /// The use of the answer that the session is waiting for.
+    pub(crate) awaited: Option<StepAnswer>,
+    /// The receipt of the frame whose steps are running.
+    pub(crate) receipt: Option<Bytes>,
+    pub(crate) is_blocked: bool,
+    pub(crate) declared: BTreeSet<String>,
+    /// The queue of each `/temp-queue` name.
+    pub(crate) reply_queues: BTreeMap<Bytes, String>,
+    pub(crate) subscriptions: BTreeMap<ConsumerId, StompSubscription>,
+    pub(crate) prefetch: u16,
+    /// Deliveries by their tag.
+    pub(crate) unacked: BTreeMap<u64, (ConsumerId, Lease)>,
+    pub(crate) last_tag: u64,
+    pub(crate) transactions: BTreeMap<Bytes, StompTransaction>,
+    /// The number of publishes, of those that are not confirmed, and the receipts that wait for a confirm.
+    pub(crate) published: u64,
+    pub(crate) unconfirmed: u64,
+    pub(crate) receipts: BTreeMap<u64, Bytes>,
+}
+
+impl StompSession {
+    /// Creates a session that waits for CONNECT.
+    #[must_use]
+    pub fn new(settings: Arc<StompSettings>, peer: StompPeer) -> Self {
+        Self {
+            io: SessionIo::default(),
+            settings,
+            peer,
+            parser: StompParser::default(),
+            state: ConnectState::Waiting,
+            version: 0,
+            id: format!(
+                "session-{}",
+                URL_SAFE_NO_PAD.encode(rand::random::<[u8; 16]>())
+            ),
+            heartbeats: [0; 2],
+            steps: VecDeque::new(),
+            awaited: None,
+            receipt: None,
+            is_blocked: false,
+            declared: BTreeSet::new(),
+            reply_queues: BTreeMap::new(),
+            subscriptions: BTreeMap::new(),
+            prefetch: 0,
+            unacked: BTreeMap::new(),
+            last_tag: 0,
+            transactions: BTreeMap::new(),
+            published: 0,
+            unconfirmed: 0,
+            receipts: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn send(
+        &mut self,
+        command: &str,
+        body: &[u8],
+        headers: impl FnOnce(&mut FrameWriter<'_>),
+    ) {
+        if self.io.closed.is_none() {
+            self.io.output.send(|out| {
+                let mut frame = FrameWriter::new(out, command);
+                headers(&mut frame);
+                frame.end(body, self.settings.trailing_lf);
+            });
+        }
+    }
+
+    pub(crate) fn send_receipt(&mut self, id: &[u8]) {
+        self.send("RECEIPT", b"", |frame| {
+            frame.header("receipt-id", id);
+        });
+    }
+
+    /// Sends an ERROR with one further header.
+    pub(crate) fn send_error(&mut self, error: &StompError, header: Option<(&str, &[u8])>) {
+        self.send("ERROR", error.detail.as_bytes(), |frame| {
+            frame
+                .header("message", &error.message)
+                .header("content-type", "text/plain")
+                .header("version", VERSIONS.join(","));
+            header.into_iter().for_each(|(name, value)| {
+                frame.header(name, value);
+            });
+        });
+        if error.is_fatal {
+            self.io.close(
+                format!("{}: {:.200}", error.message, error.detail.trim_end()),
+                CloseCode::Normal,
+            );
+        }
+    }
+
+    /// Reports that the current frame has failed, and drops its remaining steps.
+    pub(crate) fn fail(&mut self, error: &StompError) {
+        let receipt = self.receipt.take();
+        self.steps.clear();
+        self.send_error(error, receipt.as_deref().map(|id| ("receipt-id", id)));
+    }
+
+    fn handle_frame(&mut self, mut frame: StompFrame) -> Result<(), StompError> {
+        if self.version == 0 {
+            frame
+                .headers
+                .iter_mut()
+                .for_each(|(_, value)| *value = value.slice_ref(value.trim_ascii_start()));
+        }
+        match (&frame.command[..], &self.state) {
+            (b"CONNECT" | b"STOMP", ConnectState::Waiting) => self.connect(&frame, true),
+            (b"CONNECT" | b"STOMP", _) => Err(StompError::new(
+                "Illegal command",
+                "The connection is already established",
+            )
+            .fatal()),
+            (_, ConnectState::Connected) => {
+                self.receipt = frame.header("receipt").map(|id| Bytes::copy_from_slice(id));
+                self.handle_command(&frame)
+            }
+            _ if self.settings.implicit_connect && !self.peer.is_web => {
+                self.connect(&StompFrame::default(), false)?;
+                self.steps.push_back(SessionStep::Frame(Box::new(frame)));
+                Ok(())
+            }
+            _ => Err(StompError::new(
+                "Illegal command",
+                "You must log in using CONNECT first",
+            )),
+        }
+    }
+
+    fn connect(&mut self, frame: &StompFrame, is_explicit: bool) -> Result<(), StompError> {
+        let accepted = frame
+            .text("accept-version")
+            .unwrap_or_else(|| VERSIONS[0].to_owned());
+        let version = VERSIONS
+            .iter()
+            .rposition(|version| accepted.split(',').any(|one| one.trim() == *version));
+        let mismatch = || {
+            StompError::new(
+                "Version mismatch",
+                format!("Supported versions are {}\n", VERSIONS.join(",")),
+            )
+        };
+        self.version = version.ok_or_else(mismatch)?;
+        self.heartbeats =
+            parse_heartbeats(frame).ok_or_else(|| StompError::processing("heart-beat"))?;
+        let settings = &self.settings;
+        let (user, password) = self
+            .peer
+            .credentials
+            .clone()
+            .map(|(user, password)| (user, password.into()))
+            .unwrap_or_else(|| {
+                let password = frame
+                    .header("passcode")
+                    .map_or(settings.default_password.as_bytes(), |password| password);
+                (
+                    frame
+                        .text("login")
+                        .unwrap_or_else(|| settings.default_user.clone()),
+                    Bytes::copy_from_slice(password),
+                )
+            });
+        let uses_certificate = settings.certificate_login
+            && self.peer.has_certificate
+            && frame.header("login").is_none();
+        let vhost = frame
+            .text("host")
+            .unwrap_or_else(|| settings.default_vhost.clone());
+        let properties = [
+            ("product", long_string("STOMP client")),
+            ("session_id", long_string(&self.id)),
+        ];
+        let info = ConnectionInfo {
+            protocol: PROTOCOLS[usize::from(self.peer.is_web)][self.version],
+            mechanism: if uses_certificate {
+                "EXTERNAL"
+            } else {
+                "PLAIN"
+            }
+            .to_owned(),
+            properties: Arc::new(table(properties.into_iter().chain([(
+                "implicit_connect",
+                leveret_amqp::AMQPValue::Boolean(!is_explicit),
+            )]))),
+            heartbeat_s: self.heartbeats[1] / 1000,
+            ..ConnectionInfo::default()
+        };
+        self.state = ConnectState::LoggingIn(Box::new((user.clone(), vhost.clone())));
+        let credentials = if uses_certificate {
+            Credentials::Certificate
+        } else {
+            Credentials::Password { user, password }
+        };
+        self.steps
+            .push_back(SessionStep::Login(Box::new(SessionLogin {
+                credentials,
+                vhost,
+                client_id: None,
+                info,
+            })));
+        self.steps.push_back(SessionStep::Request(Box::new((
+            ChannelRequest::Open,
+            StepAnswer::Ignored,
+        ))));
+        self.steps
+            .extend(is_explicit.then_some(SessionStep::Connected));
+        Ok(())
+    }
+
+    fn send_connected(&mut self) {
+        let ([sends, expects], version) = (self.heartbeats, VERSIONS[self.version]);
+        let (server, id) = (self.settings.server.clone(), self.id.clone());
+        self.send("CONNECTED", b"", |frame| {
+            server.into_iter().for_each(|server| {
+                frame.header("server", server);
+            });
+            frame
+                .header("session", id)
+                .header("heart-beat", format!("{sends},{expects}"))
+                .header("version", version);
+        });
+        let interval = |ms: u64| (ms > 0).then(|| Duration::from_millis(ms));
+        (self.io.heartbeat, self.io.silence_limit) =
+            (interval(sends / 2), interval(expects * 5 / 2));
+    }
+
+    /// Runs a step, and returns its request if it has one.
+    fn run_step(&mut self, step: SessionStep) -> Option<SessionRequest<Infallible>> {
+        match step {
+            SessionStep::Login(login) => {
+                self.awaited = Some(StepAnswer::Ignored);
+                return Some(SessionRequest::Login(login));
+            }
+            SessionStep::Request(request) => {
+                self.awaited = Some(request.1);
+                return Some(SessionRequest::Channel(CHANNEL, request.0));
+            }
+            SessionStep::Settle(settlements) => {
+                return Some(SessionRequest::Channel(
+                    CHANNEL,
+                    ChannelRequest::Settle(settlements),
+                ));
+            }
+            SessionStep::Send(send) => return Some(self.publish(*send)),
+            SessionStep::Acknowledge(acknowledgement) => {
+                if let Err(error) = self.acknowledge(acknowledgement) {
+                    self.fail(&error);
+                }
+            }
+            SessionStep::Frame(frame) => {
+                if let Err(error) = self.handle_frame(*frame) {
+                    self.fail(&error);
+                }
+            }
+            SessionStep::Connected => self.send_connected(),
+            SessionStep::Disconnect => {
+                self.receipt
+                    .take()
+                    .into_iter()
+                    .for_each(|id| self.send_receipt(&id));
+                self.io.close("", CloseCode::Normal);
+            }
+        }
+        None
+    }
+
+    fn publish(
+        &mut self,
+        PendingSend {
+            mut message,
+            temp_queue,
+            receipt,
+        }: PendingSend,
+    ) -> SessionRequest<Infallible> {
+        if let Some(queue) = temp_queue.and_then(|name| self.reply_queues.get(&name)) {
+            message.properties = message.properties.with_reply_to(queue.as_bytes());
+        }
+        self.published += 1;
+        self.unconfirmed += 1;
+        self.receipts.extend(receipt.map(|id| (self.published, id)));
+        SessionRequest::Publish(
+            CHANNEL,
+            SessionPublish {
+                message,
+                mandatory: false,
+                confirm: Some(self.published),
+                sequence: None,
+            },
+        )
+    }
+}
+
+/// Returns the intervals that the broker sends at and expects. As in RabbitMQ, they are whole seconds.
+fn parse_heartbeats(frame: &StompFrame) -> Option<[u64; 2]> {
+    let text = frame.text("heart-beat").unwrap_or_else(|| "0,0".to_owned());
+    let (sends, expects) = text.split_once(',')?;
+    let interval = |text: &str| {
+        text.trim()
+            .parse::<u32>()
+            .ok()
+            .map(|ms| u64::from(ms / 1000).max((ms > 0).into()) * 1000)
+    };
+    Some([interval(expects)?, interval(sends)?])
+}
+
+impl ProtocolSession for StompSession {
+    type Task = Infallible;
+    type TaskResult = Infallible;
+
+    const NAME: &'static str = "STOMP";
+
+    fn io(&mut self) -> &mut SessionIo {
+        &mut self.io
+    }
+
+    fn poll_request(&mut self, input: &mut BytesMut) -> Option<SessionRequest<Infallible>> {
+        (self.io.needs_input, self.io.is_settled) = (false, false);
+        while self.io.closed.is_none() && self.awaited.is_none() {
+            let must_wait = |step: &SessionStep| match step {
+                SessionStep::Send(_) => self.is_blocked,
+                SessionStep::Disconnect => self.unconfirmed > 0,
+                _ => false,
+            };
+            if self.steps.front().is_some_and(must_wait) {
+                return None;
+            }
+            if let Some(step) = self.steps.pop_front() {
+                match self.run_step(step) {
+                    Some(request) => return Some(request),
+                    None => continue,
+                }
+            }
+            self.receipt
+                .take()
+                .into_iter()
+                .for_each(|id| self.send_receipt(&id));
+            let limits = &self.settings.frame_bytes_max;
+            match self.parser.parse(
+                input,
+                limits[usize::from(self.state == ConnectState::Connected)],
+            ) {
+                Ok(Some(frame)) => self
+                    .handle_frame(frame)
+                    .unwrap_or_else(|error| self.fail(&error)),
+                Ok(None) => {
+                    (self.io.needs_input, self.io.is_settled) = (true, true);
+                    break;
+                }
+                Err(reason) => {
+                    self.send_error(
+                        &StompError::new("Invalid frame", format!("{reason}\n")),
+                        None,
+                    );
+                    self.io.close(reason, CloseCode::InvalidPayload);
+                }
+            }
+        }
+        None
+    }
+
+    fn logged_in(&mut self, result: Result<(), LoginFailure>) {
+        self.awaited = None;
+        let next = if result.is_ok() {
+            ConnectState::Connected
+        } else {
+            ConnectState::Waiting
+        };
+        if let (ConnectState::LoggingIn(names), Err(failure)) =
+            (std::mem::replace(&mut self.state, next), result)
+        {
+            let (user, vhost) = *names;
+            let detail = match failure {
+                LoginFailure::Credentials(LoginError::LoopbackOnly) => {
+                    "non-loopback access denied".to_owned()
+                }
+                LoginFailure::Credentials(_) => format!("Access refused for user '{user}'"),
+                LoginFailure::UnknownVhost | LoginFailure::AccessRefused => {
+                    format!("Virtual host '{vhost}' access denied")
+                }
+                LoginFailure::Limit(text) => text,
+            };
+            self.fail(&StompError::new("Bad CONNECT", detail));
+        }
+    }
+
+    fn task_done(&mut self, result: Infallible) {
+        match result {}
+    }
+
+    fn send_heartbeat(&mut self) {
+        self.io.output.send(|out| out.extend_from_slice(b"\n"));
+    }
+
+    fn timed_out(&mut self) {
+        self.io
+            .close("missed heartbeats from the client", CloseCode::Normal);
+    }
+}

@@ -1,0 +1,291 @@
+use super::*;
+use crate::{DeclareQueue, MembersCommand, TopologyCommand};
+use leveret_base::SetId;
+use leveret_base::coding::Reader;
+use leveret_queue::Meta;
+
+const NODE: PipeId = PipeId {
+    node: NodeId(1),
+    incarnation: 1,
+};
+
+/// A topology that is rebuilt from its snapshot before each command, and gets each command through its encoding.
+struct Replica(Topology);
+
+impl Replica {
+    fn new() -> Self {
+        let mut topology = Topology::new();
+        topology.add_vhost("/", String::new());
+        topology.level = ClusterLevel::SIXTH;
+        Self(topology)
+    }
+
+    fn apply(&mut self, now: u64, command: TopologyCommand) -> Result<Vec<String>, ErrorCode> {
+        let (snapshot, mut bytes) = (self.0.snapshot(), Vec::new());
+        self.0.restore(&snapshot).unwrap();
+        command.encode(&mut bytes);
+        assert_eq!(
+            TopologyCommand::decode(&mut Reader::new(&bytes)).unwrap(),
+            command
+        );
+        match self.0.apply(
+            Meta {
+                index: 1,
+                now: Millis(now),
+            },
+            command,
+        ) {
+            TopologyReply::Removed(removed) => {
+                Ok(removed.queues.into_iter().map(|queue| queue.name).collect())
+            }
+            TopologyReply::Failed(error) => Err(error.code),
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    fn mqtt(&mut self, now: u64, command: MqttCommand) -> Result<Vec<String>, ErrorCode> {
+        self.apply(now, TopologyCommand::Mqtt(command))
+    }
+
+    fn change(
+        &mut self,
+        now: u64,
+        client: &str,
+        session: u64,
+        change: MqttSessionChange,
+    ) -> Result<Vec<String>, ErrorCode> {
+        self.mqtt(
+            now,
+            MqttCommand::Session(("/".into(), client.into()), SessionId(session), change),
+        )
+    }
+
+    fn declare(&mut self, name: &str) {
+        let declare = DeclareQueue {
+            vhost: "/".into(),
+            name: name.into(),
+            server_named: false,
+            durable: true,
+            exclusive: false,
+            auto_delete: false,
+            arguments: leveret_amqp::FieldTable::default(),
+            session: SessionId(0),
+            node: NODE.node,
+            incarnation: 1,
+            sets: vec![SetId(1)],
+            relaxed: false,
+            user: String::new(),
+        };
+        self.apply(0, TopologyCommand::DeclareQueue(declare))
+            .unwrap();
+    }
+
+    fn wills(&self) -> usize {
+        self.0.mqtt.due_wills().count()
+    }
+}
+
+fn message(topic: &str, body: &'static str, ttl: Option<u64>) -> MqttMessage {
+    MqttMessage {
+        topic: topic.into(),
+        properties: Bytes::new(),
+        body: body.into(),
+        ttl: ttl.map(Millis),
+    }
+}
+
+fn connect(clean_start: bool, expiry: u64, will_delay: Option<u64>) -> MqttSessionChange {
+    let will = |delay| MqttWill {
+        message: message("w", "x", None),
+        exchange: "e".into(),
+        routing_key: "w".into(),
+        retain: true,
+        delay,
+    };
+    MqttSessionChange::Connect {
+        node: NODE,
+        clean_start,
+        expiry: Some(Millis(expiry)),
+        will: will_delay.map(Millis).map(will).map(Box::new),
+    }
+}
+
+fn disconnect(expiry: u64, discards_will: bool) -> MqttSessionChange {
+    MqttSessionChange::Disconnect {
+        expiry: Some(Millis(expiry)),
+        discards_will,
+        flows: Some("last".into()),
+    }
+}
+
+#[test]
+fn takeover_keeps_the_flows_and_fences_the_old_owner() {
+    let mut replica = Replica::new();
+    replica
+        .change(0, "c", 1, connect(false, 100, None))
+        .unwrap();
+    replica
+        .change(0, "c", 1, MqttSessionChange::SaveFlows("one".into()))
+        .unwrap();
+    let version = replica.0.version();
+    replica
+        .change(5, "c", 2, connect(false, 100, None))
+        .unwrap();
+    assert_eq!(
+        replica.0.mqtt.displaced_since(0),
+        (1, Some(vec![SessionId(1)]))
+    );
+    assert_eq!(
+        replica.change(6, "c", 1, disconnect(0, true)),
+        Err(ErrorCode::ResourceLocked)
+    );
+    assert_eq!(
+        replica.0.mqtt.displaced_since(0),
+        (1, None),
+        "a restored replica knows only the count"
+    );
+    let record = replica.0.mqtt.session(&("/".into(), "c".into())).unwrap();
+    assert_eq!(
+        (
+            &record.flows[..],
+            record.is_resumed,
+            &record.earlier_owners[..]
+        ),
+        (&b"one"[..], true, &[SessionId(1)][..])
+    );
+    assert_eq!(replica.0.version(), version, "route caches stay valid");
+}
+
+#[test]
+fn will_is_due_after_its_delay_unless_the_session_resumes_first() {
+    // The delay, the session's expiry, the next connection's clean start, and the number of wills after that.
+    for (delay, expiry, clean_start, expected) in [
+        (0, 100, false, 1),
+        (50, 100, false, 0),
+        (50, 100, true, 1),
+        (50, 0, false, 1),
+        (5, 100, false, 1),
+    ] {
+        let mut replica = Replica::new();
+        replica
+            .change(0, "c", 1, connect(true, expiry, Some(delay)))
+            .unwrap();
+        replica
+            .change(10, "c", 1, disconnect(expiry, false))
+            .unwrap();
+        replica
+            .change(20, "c", 2, connect(clean_start, 100, Some(0)))
+            .unwrap();
+        replica.change(30, "c", 2, disconnect(100, true)).unwrap();
+        assert_eq!(replica.wills(), expected, "{delay} {expiry} {clean_start}");
+    }
+}
+
+#[test]
+fn sessions_of_a_lost_node_publish_their_wills_and_expire_with_their_queues() {
+    let mut replica = Replica::new();
+    replica
+        .change(0, "c", 1, connect(true, 100, Some(30)))
+        .unwrap();
+    replica.declare("mqtt-subscription-cqos1");
+    replica
+        .apply(
+            10,
+            TopologyCommand::Members(MembersCommand::CloseNode {
+                node: NODE.node,
+                incarnation: 1,
+            }),
+        )
+        .unwrap();
+    assert_eq!(
+        (replica.mqtt(39, MqttCommand::Expire), replica.wills()),
+        (Ok(vec![]), 0)
+    );
+    assert_eq!(
+        (replica.mqtt(40, MqttCommand::Expire), replica.wills()),
+        (Ok(vec![]), 1)
+    );
+    assert_eq!(replica.0.mqtt.next_deadline(), Some(Millis(110)));
+    assert_eq!(
+        replica.mqtt(110, MqttCommand::Expire),
+        Ok(vec!["mqtt-subscription-cqos1".into()])
+    );
+    replica
+        .mqtt(110, MqttCommand::WillsPublished(vec![0]))
+        .unwrap();
+    assert_eq!((replica.wills(), replica.0.mqtt.totals()), (0, [0; 3]));
+}
+
+#[test]
+fn shared_queue_goes_with_its_last_session() {
+    let mut replica = Replica::new();
+    let share = |subscription: Option<&'static str>| MqttSessionChange::Share {
+        queue: "q".into(),
+        subscription: subscription.map(Bytes::from),
+    };
+    for (client, session) in [("a", 1), ("b", 2), ("b", 2)] {
+        replica
+            .change(0, client, session, connect(true, 0, None))
+            .unwrap();
+        replica
+            .change(0, client, session, share(Some("s")))
+            .unwrap();
+    }
+    replica.declare("q");
+    assert_eq!(replica.change(1, "a", 1, share(None)), Ok(vec![]));
+    assert_eq!(
+        replica.change(1, "b", 2, disconnect(0, true)),
+        Ok(vec!["q".into()])
+    );
+}
+
+#[test]
+fn retained_messages_are_limited_replaced_and_expired() {
+    let mut replica = Replica::new();
+    let mut retain = |message| {
+        replica
+            .mqtt(
+                0,
+                MqttCommand::Retain(
+                    "/".into(),
+                    message,
+                    RetainedLimits {
+                        messages: 2,
+                        bytes: 8,
+                    },
+                ),
+            )
+            .is_ok()
+    };
+    let messages = [
+        ("a", "1", None),
+        ("b", "2", Some(5)),
+        ("c", "3", None),
+        ("a", "too long", None),
+        ("c", "4", None),
+    ];
+    assert_eq!(
+        messages.map(|(topic, body, ttl)| retain(message(topic, body, ttl))),
+        [true, true, false, false, true]
+    );
+    let topics = |replica: &Replica| {
+        replica
+            .0
+            .mqtt
+            .retained_from("/", "")
+            .map(|(message, _)| message.topic.clone())
+            .collect::<String>()
+    };
+    assert_eq!(topics(&replica), "bc", "an outdated value does not stay");
+    replica.mqtt(5, MqttCommand::Expire).unwrap();
+    assert_eq!(
+        (topics(&replica), replica.0.mqtt.totals()),
+        ("c".into(), [0, 1, 2])
+    );
+}
+
+#[test]
+fn long_client_ids_get_distinct_queue_names() {
+    let [one, other] = ["a", "b"].map(|end| mqtt_queue_names(&("é".repeat(200) + end))[1].clone());
+    assert!(one != other && one.len() <= QUEUE_NAME_BYTES_MAX && one.ends_with("qos1"));
+}

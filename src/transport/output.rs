@@ -1,0 +1,49 @@
+//! A session's output buffer, which wraps each packet in a WebSocket message if the connection uses WebSocket.
+
+use bytes::BytesMut;
+
+use crate::websocket::{BINARY, TEXT, put_frame_header};
+
+/// Deliveries wait while this much output is unsent.
+const ROOM_BYTES: usize = 256 * 1024;
+
+/// The bytes that wait to be sent to a client.
+#[derive(Debug, Default)]
+pub struct SessionOutput {
+    pub(crate) bytes: BytesMut,
+    /// Set for WebSocket: whether a packet that is valid UTF-8 is sent as text.
+    pub(crate) prefers_text: Option<bool>,
+}
+
+impl SessionOutput {
+    /// Appends the packet that `write` produces.
+    #[inline]
+    pub fn send(&mut self, write: impl FnOnce(&mut BytesMut)) {
+        let start = self.bytes.len();
+        write(&mut self.bytes);
+        if let Some(prefers_text) = self.prefers_text {
+            self.wrap(start, prefers_text);
+        }
+    }
+
+    fn wrap(&mut self, start: usize, prefers_text: bool) {
+        let length = self.bytes.len() - start;
+        // A browser closes the connection if a text message is not UTF-8.
+        let is_text = prefers_text && simdutf8::basic::from_utf8(&self.bytes[start..]).is_ok();
+        put_frame_header(&mut self.bytes, if is_text { TEXT } else { BINARY }, length);
+        let header = self.bytes.len() - start - length;
+        self.bytes[start..].rotate_right(header);
+    }
+
+    /// Returns whether another delivery may be appended.
+    #[must_use]
+    #[inline]
+    pub fn has_room(&self) -> bool {
+        self.bytes.len() < ROOM_BYTES
+    }
+
+    /// Takes up to `count` unsent bytes, for a caller that has no socket.
+    pub fn take(&mut self, count: usize) -> Vec<u8> {
+        self.bytes.split_to(count.min(self.bytes.len())).to_vec()
+    }
+}

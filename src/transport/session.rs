@@ -1,0 +1,125 @@
+//! The interface between a protocol's state machine and the connection loop.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+
+use leveret_base::{BrokerError, ChannelId};
+use leveret_client::{ChannelRequest, Credentials, Frontend, SourceSequence};
+use leveret_core::{ConnectionInfo, LoginError, Publication};
+
+use crate::{CloseCode, SessionOutput};
+
+/// A client's credentials, and the vhost that it wants.
+#[derive(Debug)]
+pub struct SessionLogin {
+    /// The credentials.
+    pub credentials: Credentials,
+    /// The vhost.
+    pub vhost: String,
+    /// MQTT's client ID.
+    pub client_id: Option<String>,
+    /// The description of the connection. The loop adds its TLS session.
+    pub info: ConnectionInfo,
+}
+
+/// The reason why a [`SessionLogin`] failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LoginFailure {
+    /// The credentials were refused.
+    Credentials(LoginError),
+    /// The vhost does not exist.
+    UnknownVhost,
+    /// The user may not use the vhost.
+    AccessRefused,
+    /// A connection limit is reached.
+    Limit(String),
+}
+
+/// A message from the client.
+#[derive(Clone)]
+pub struct SessionPublish {
+    /// The message.
+    pub message: Publication,
+    /// Whether [`Frontend::return_message`] reports that it is unroutable.
+    pub mandatory: bool,
+    /// The number of its confirm, if one is wanted.
+    pub confirm: Option<u64>,
+    /// Lets the queues recognise the message if the client sends it again.
+    pub sequence: Option<SourceSequence>,
+}
+
+/// An operation that a session asks the loop to perform.
+pub enum SessionRequest<T> {
+    /// Answer: [`ProtocolSession::logged_in`].
+    Login(Box<SessionLogin>),
+    /// A request of the client API, which is answered through [`Frontend`].
+    Channel(ChannelId, ChannelRequest),
+    /// A publish. A message that is refused at once is reported to [`Frontend::fail_channel`] before the next request is polled.
+    Publish(ChannelId, SessionPublish),
+    /// An operation of the protocol's own. Answer: [`ProtocolSession::task_done`].
+    Task(T),
+}
+
+/// The state that a session shares with the loop.
+#[derive(Debug, Default)]
+pub struct SessionIo {
+    /// The bytes for the client.
+    pub output: SessionOutput,
+    /// Whether the session has used all the input that it has, and could use more.
+    pub needs_input: bool,
+    /// Whether the session has nothing left to do for the input that it has used.
+    pub is_settled: bool,
+    /// The longest silence that the client is allowed.
+    pub silence_limit: Option<Duration>,
+    /// The longest silence that the client allows.
+    pub heartbeat: Option<Duration>,
+    /// Set when the session has ended: the reason for the log, which is empty after a normal close, and the code for WebSocket.
+    pub closed: Option<(String, CloseCode)>,
+}
+
+impl SessionIo {
+    /// Ends the connection once the output is sent. The first reason stands.
+    pub fn close(&mut self, reason: impl Into<String>, code: CloseCode) {
+        self.closed.get_or_insert_with(|| (reason.into(), code));
+    }
+}
+
+/// One connection's protocol, as a state machine without I/O.
+pub trait ProtocolSession: Frontend + Sized + 'static {
+    /// See [`SessionRequest::Task`].
+    type Task: Send;
+    /// The result of a task.
+    type TaskResult: Send + 'static;
+
+    /// The protocol's name for the log.
+    const NAME: &'static str;
+
+    /// Returns the state that the loop uses.
+    fn io(&mut self) -> &mut SessionIo;
+
+    /// Parses as much input as the next request needs, and returns that request. It is not called while an earlier publish is paused.
+    fn poll_request(&mut self, input: &mut BytesMut) -> Option<SessionRequest<Self::Task>>;
+
+    /// Receives the result of the login.
+    fn logged_in(&mut self, result: Result<(), LoginFailure>);
+
+    /// Receives the result of a task.
+    fn task_done(&mut self, result: Self::TaskResult);
+
+    /// Returns whether output is waiting in the session for [`SessionOutput::has_room`].
+    fn has_pending_output(&self) -> bool {
+        false
+    }
+
+    /// Sends a heartbeat.
+    fn send_heartbeat(&mut self) {}
+
+    /// Ends the session, because the client has exceeded [`SessionIo::silence_limit`].
+    fn timed_out(&mut self);
+
+    /// Ends the session, because the node is stopping.
+    fn stop(&mut self) {
+        self.shut_down(&BrokerError::shutdown().text);
+    }
+}
