@@ -1,0 +1,57 @@
+"""Leveret and RabbitMQ nodes with the listeners of MQTT and STOMP."""
+
+import contextlib
+import json
+
+import brokers
+from processes import DEADLINE, free_port, wait_for
+
+LISTENER_KEYS = {
+    "mqtt": "mqtt.listeners.tcp.default",
+    "stomp": "stomp.listeners.tcp.default",
+    "web_mqtt": "web_mqtt.tcp.listener",
+    "web_stomp": "web_stomp.tcp.listener",
+}
+
+
+class ProtocolListeners:
+    """Gives a node all four listeners. `ports` has their ports by the names in `LISTENER_KEYS`."""
+
+    def __init__(self, directory, settings=None, advanced="[]."):
+        self.ports = {name: free_port() for name in LISTENER_KEYS}
+        listeners = {key: f"127.0.0.1:{self.ports[name]}" for name, key in LISTENER_KEYS.items()}
+        timeouts = {"mqtt.login_timeout": DEADLINE * 1000, "stomp.login_timeout": DEADLINE * 1000}
+        super().__init__(directory, listeners | timeouts | (settings or {}), advanced)
+
+
+class Leveret(ProtocolListeners, brokers.Leveret):
+    pass
+
+
+class RabbitMQ(ProtocolListeners, brokers.RabbitMQ):
+    PLUGINS = "management mqtt stomp web_mqtt web_stomp"
+
+
+def is_replicated(node, size):
+    """Returns whether there is a broker set for each node, and every set is on all of its members."""
+    status = json.loads(node.cli("cluster", "status", "--json")[1])
+    groups = {(replica["set"], replica["node"]): replica["group"] for replica in status["replicas"] if replica["applied"]}
+    members = {one["id"]: one["members"] for one in status["sets"]} | {0: [one["id"] for one in status["nodes"]]}
+    is_planned = len(status["sets"]) == size and all(len(ids) >= min(size, 3) for ids in members.values())
+    return is_planned and all(groups.get((number, member)) == ids for number, ids in members.items() for member in ids)
+
+
+@contextlib.contextmanager
+def cluster(directory, size, settings=None):
+    """Yields the nodes of a new cluster. `node.stop()` kills one, and `node.start()` starts it again."""
+    addresses = [f"127.0.0.1:{free_port()}" for _ in range(size)]
+    with contextlib.ExitStack() as stack:
+        nodes = []
+        for number, address in enumerate(addresses):
+            own = {"leveret.cluster.secret": "a secret for tests only", "leveret.cluster.listener": address}
+            own |= {"leveret.cluster.join": addresses[0]} if number else {}
+            node = Leveret(directory / f"node{number}", own | (settings or {}))
+            node.environment["RABBITMQ_NODENAME"] = f"node{number}@localhost"
+            nodes.append(stack.enter_context(node.start()))
+        wait_for(lambda: is_replicated(nodes[0], size), "every broker set to have its replicas")
+        yield nodes
