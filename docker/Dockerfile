@@ -41,8 +41,8 @@ ENV RABBITMQ_MNESIA_BASE=/var/lib/rabbitmq/mnesia HOME=/var/lib/rabbitmq
 WORKDIR /var/lib/rabbitmq
 VOLUME /var/lib/rabbitmq
 USER rabbitmq
-# AMQP, SQS/SNS/CMQ, the HTTP API, metrics and inter-node traffic.
-EXPOSE 5671 5672 9324 9325 15671 15672 15691 15692 25672
+# MQTT, AMQP, SQS/SNS/CMQ, the HTTP API, Web STOMP, Web MQTT, metrics, inter-node traffic and STOMP.
+EXPOSE 1883 8883 5671 5672 9324 9325 15671 15672 15673 15674 15675 15676 15691 15692 25672 61613 61614
 HEALTHCHECK --interval=10s --timeout=10s --start-period=60s --retries=3 CMD ["leveret", "check"]
 ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["rabbitmq-server"]
