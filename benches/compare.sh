@@ -12,6 +12,7 @@
 # BROKER_CORES and BENCH_CORES pin the started brokers and the load generator to cores, in the format of `taskset -c`.
 # SQS=1 measures the Amazon SQS API instead of AMQP. BROKER can then be `elasticmq`, which is fetched with Maven and warmed up for
 # JVM_WARMUP seconds.
+# PROTOCOL=mqtt or PROTOCOL=stomp measures that protocol. With MQTT, BROKER can be `mosquitto` (the program in MOSQUITTO).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -25,6 +26,7 @@ bench=${BENCH:-target/release/leveret-bench}
 first_port=${PORT:-26672}
 cases=${CASES:-}
 sqs=${SQS:-}
+protocol=${PROTOCOL:-}
 key=(AKIDbench secret-of-the-benchmark)
 on_broker_cores=(${BROKER_CORES:+taskset -c "$BROKER_CORES"})
 on_bench_cores=(${BENCH_CORES:+taskset -c "$BENCH_CORES"})
@@ -62,16 +64,30 @@ bench() { # name options...
   timeout 900 "${on_bench_cores[@]}" "$bench" --host "${to%:*}" --port "${to##*:}" --json "${pids[@]}" "$@" 2>>"$dir/progress"
 }
 
+plugin_settings() { # port
+  [ -z "$protocol" ] || printf '%s\n' "$protocol.listeners.tcp.default = 127.0.0.1:$1" "$protocol.tcp_listen_options.backlog = 4096"
+}
+
+start_mosquitto() { # name port
+  printf '%s\n' "listener $(($2 + 4)) 127.0.0.1" 'allow_anonymous true' "user $(id -un)" 'set_tcp_nodelay true' 'max_inflight_messages 10' \
+    'max_queued_messages 0' 'persistence true' "persistence_location $dir/$1/" > "$dir/$1/conf"
+  "${on_broker_cores[@]}" "${MOSQUITTO:-mosquitto}" -c "$dir/$1/conf" > "$dir/$1/out" 2>&1 &
+  pid[$1]=$!
+  started+=($!)
+  ready "$1"
+}
+
 start_rabbitmq() { # name port
-  local home=$dir/$1 node="bench$$-$2@localhost" server=${RABBITMQ_SERVER:-rabbitmq-server} known
+  local home=$dir/$1 node="bench$$-$2@localhost" server=${RABBITMQ_SERVER:-rabbitmq-server} known plugins=NONE
+  [ -z "$protocol" ] || plugins=rabbitmq_$protocol
   # The packaged wrapper switches to another user, so run the underlying script.
   known=/usr/lib/rabbitmq/bin/rabbitmq-server
   if [ -x $known ] && [ "$server" = rabbitmq-server ]; then server=$known; fi
-  : > "$home/empty.conf"
+  plugin_settings $(($2 + 4)) > "$home/rabbitmq.conf"
   HOME="$home" RABBITMQ_NODENAME="$node" RABBITMQ_NODE_PORT="$2" RABBITMQ_NODE_IP_ADDRESS=127.0.0.1 \
     RABBITMQ_DIST_PORT=$(($2 + 20000 > 65000 ? $2 - 5000 : $2 + 20000)) RABBITMQ_MNESIA_BASE="$home/mnesia" \
-    RABBITMQ_LOG_BASE="$home/log" RABBITMQ_CONFIG_FILE="$home/empty" RABBITMQ_ENABLED_PLUGINS_FILE="$home/plugins" \
-    RABBITMQ_ENABLED_PLUGINS=NONE "${on_broker_cores[@]}" "$server" > "$home/out" 2>&1 &
+    RABBITMQ_LOG_BASE="$home/log" RABBITMQ_CONFIG_FILE="$home/rabbitmq" RABBITMQ_ENABLED_PLUGINS_FILE="$home/plugins" \
+    RABBITMQ_ENABLED_PLUGINS="$plugins" "${on_broker_cores[@]}" "$server" > "$home/out" 2>&1 &
   started+=($!)
   ready "$1"
   # The node's name is in the process's environment, not among its arguments.
@@ -84,6 +100,7 @@ start_leveret() { # name port binary
   local home=$dir/$1
   printf '%s\n' "listeners.tcp.default = 127.0.0.1:$2" "prometheus.tcp.ip = 127.0.0.1" "prometheus.tcp.port = $(($2 + 1))" \
     "management.tcp.ip = 127.0.0.1" "management.tcp.port = $(($2 + 2))" > "$home/conf"
+  plugin_settings $(($2 + 4)) >> "$home/conf"
   # Releases without the HTTP queue APIs reject this key.
   if grep -aq 'leveret\.http\.tcp' "$3"; then echo "leveret.http.tcp.port = $(($2 + 3))" >> "$home/conf"; fi
   "${on_broker_cores[@]}" "$3" --data-dir "$home/data" --config "$home/conf" > "$home/out" 2>&1 &
@@ -131,8 +148,11 @@ start_cluster() { # name port binary
 }
 
 ready() { # name
+  local probe=(--count 1 --purge --delete)
+  [ "$protocol" != mqtt ] || probe=(--mqtt 0 --transient --rate 10 --warmup 0 --seconds 0)
+  [ "$protocol" != stomp ] || probe=(--stomp --rate 10 --warmup 0 --seconds 0)
   for _ in $(seq 120); do
-    if bench "$1" --count 1 --queue-prefix ready --purge --delete > /dev/null; then return; fi
+    if bench "$1" --queue-prefix ready "${probe[@]}" > /dev/null; then return; fi
     sleep 0.5
   done
   fail "$1 did not become ready"
@@ -144,9 +164,10 @@ for argument; do
   port=$((first_port + 50 * ${#names[@]}))
   names+=("$name")
   mkdir -p "$dir/$name"
-  address[$name]=127.0.0.1:$port
+  address[$name]=127.0.0.1:$((port ${protocol:++ 4}))
   case $broker in
     rabbitmq) start_rabbitmq "$name" "$port" ;;
+    mosquitto) start_mosquitto "$name" "$port" ;;
     floor) start_floor "$name" "$port" ;;
     elasticmq) start_elasticmq "$name" "$port" ;;
     *:*,*) address[$name]=${broker%,*} pid[$name]=${broker##*,} ;;
@@ -214,6 +235,19 @@ if [ -n "$sqs" ]; then
     for senders in 8 32 128; do
       measure "$size B, $((3 * senders)) connections" "$cost;$stolen" --size $size --publishers $senders --consumers $((2 * senders))
     done
+  done
+  exit
+fi
+if [ "$protocol" = mqtt ]; then
+  idle=${IDLE:-10000}
+  rounds=1 measure "$idle clean sessions" 'broker_grew_mb=MB more;idle_opened_s=seconds' --mqtt 0 --transient --idle "$idle" --rate 1
+  measure 'QoS 1, 100 to 100' "published_per_s=published/s;$cost" \
+    --mqtt 1 --publishers 100 --consumers 100 --queues 100 --confirm 10 --size 100
+  measure 'QoS 0, 1 to 1,000' "$cost;consume_us.p99=delivery p99 us" --mqtt 0 --transient --consumers 1000 --rate 20 --size 100
+  exit
+elif [ "$protocol" = stomp ]; then
+  for window in 1 1000; do
+    measure "STOMP, $window receipts pending" "published_per_s=published/s;$cost" --stomp --queue-type quorum --confirm $window
   done
   exit
 fi

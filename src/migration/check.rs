@@ -303,18 +303,29 @@ async fn check_clients(
         .iter()
         .flat_map(|node| rows(&node["enabled_plugins"]))
         .filter_map(Value::as_str);
-    let missing = plugins.filter(|name| !BUILT_IN_PLUGINS.iter().any(|(known, _)| known == name));
-    let (logins, missing): (Vec<_>, Vec<_>) = missing
-        .map(str::to_owned)
-        .partition(|name| name.contains("auth_backend"));
-    report(warnings, "Leveret does not have these plugins", missing);
+    let plugins: Vec<String> = plugins.map(str::to_owned).collect();
+    let named = |wanted: fn(&str) -> bool| plugins.iter().filter(move |name| wanted(name)).cloned();
     report(
         warnings,
-        "Only the source's own users are copied, and Leveret does not have these login backends",
-        logins,
+        "Leveret does not have these plugins",
+        named(|name| !BUILT_IN_PLUGINS.iter().any(|(known, _)| *known == name)),
     );
-    let other_protocol =
-        |row: &&Value| !["", "AMQP 0-9-1", "AMQP 0-9"].contains(&text(row, "protocol"));
+    report(
+        warnings,
+        "Only the source's own users are copied; copy the configuration of these login backends to Leveret yourself",
+        named(|name| name.contains("auth_backend")),
+    );
+    report(
+        warnings,
+        "Enable these plugins in Leveret too; retained MQTT messages are not copied",
+        named(|name| name.ends_with("_mqtt") || name.ends_with("_stomp")),
+    );
+    let other_protocol = |row: &&Value| {
+        let protocol = text(row, "protocol");
+        !(["", "AMQP 0-9-1", "AMQP 0-9"].contains(&protocol)
+            || protocol.contains("MQTT")
+            || protocol.contains("STOMP"))
+    };
     let unsupported = clients
         .iter()
         .filter(other_protocol)

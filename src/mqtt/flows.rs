@@ -26,10 +26,20 @@ pub struct InboundFlow {
     pub is_attempted: bool,
 }
 
+/// The retained messages that a subscription has not received yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RetainedPosition {
+    pub filter: Box<str>,
+    /// The first topic whose message is not acknowledged.
+    pub topic: String,
+    /// The number of messages from that topic on that have been sent.
+    pub sent: usize,
+}
+
 /// A message to the client that it has not completed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutboundFlow {
-    /// The PUBLISH may have been sent. A retained message has no identity.
+    /// The PUBLISH may have been sent. Only the messages of a persistent session have an identity.
     Sent(Option<SourceSequence>),
     /// The client has received it, and PUBREL may have been sent.
     Released,
@@ -41,6 +51,7 @@ pub struct Qos2Flows {
     pub outbound: BTreeMap<u16, OutboundFlow>,
     /// Messages that the client has received and that may still be in their queue, oldest first.
     pub received: VecDeque<SourceSequence>,
+    pub retained: Vec<RetainedPosition>,
     last_id: u16,
 }
 
@@ -97,10 +108,15 @@ impl Qos2Flows {
         self.received
             .iter()
             .for_each(|message| put_message(&mut out, *message));
+        for position in &self.retained {
+            out.put_blob(position.filter.as_bytes());
+            out.put_blob(position.topic.as_bytes());
+            out.put_varint(position.sent as u64);
+        }
         out.into()
     }
 
-    /// A retained message cannot be sent again, so its exchange continues with PUBREL.
+    /// A message without an identity cannot be sent again, so its exchange continues with PUBREL.
     pub fn decode(bytes: &[u8]) -> Result<Self, Truncated> {
         let reader = &mut Reader::new(bytes);
         let mut flows = Self {
@@ -132,6 +148,14 @@ impl Qos2Flows {
         flows.received = (0..received)
             .map(|_| get_message(reader))
             .collect::<Result<_, _>>()?;
+
+        while !reader.is_empty() {
+            flows.retained.push(RetainedPosition {
+                filter: reader.text()?.into(),
+                topic: reader.text()?,
+                sent: reader.varint()? as usize,
+            });
+        }
         Ok(flows)
     }
 }
@@ -149,6 +173,11 @@ mod test {
         let mut flows = Qos2Flows {
             last_id: QOS_2_IDS,
             received: [message].into(),
+            retained: vec![RetainedPosition {
+                filter: "a/#".into(),
+                topic: "a/b".into(),
+                sent: 2,
+            }],
             ..Qos2Flows::default()
         };
         flows.inbound.insert(

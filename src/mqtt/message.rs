@@ -186,8 +186,10 @@ pub fn stored_properties(
     );
     if let Some(properties) = &publish.properties {
         add_amqp_view(&mut amqp, &mut headers, properties, publisher.mapping);
+        // Only a message with a native section passes its expiry on to MQTT subscribers.
+        let has_expiry = properties.message_expiry_s.is_some();
         section.properties =
-            Some(&properties.forwarded[..]).filter(|forwarded| !forwarded.is_empty());
+            Some(&properties.forwarded[..]).filter(|forwarded| has_expiry || !forwarded.is_empty());
         if let Some((seconds, now)) = properties
             .message_expiry_s
             .and_then(|seconds| Some((seconds, now()?)))

@@ -177,7 +177,9 @@ mod test {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 2000, ..ProptestConfig::default() })]
 
         #[test]
-        fn escaped_keys_route_exactly_the_matching_topics(filter in "([a.*%]|\\+|)(/([a.*]|\\+|)){0,2}(/#)?", topic in "[a.*%]?(/[a.*]?){0,3}") {
+        fn escaped_keys_route_exactly_the_matching_topics(
+            filter in "([a.*%]|\\+|)(/([a.*]|\\+|)){0,2}(/#)?", topic in "[a.*%]?(/[a.*]?){0,3}"
+        ) {
             prop_assume!(is_valid_filter(&filter) && is_valid_name(&topic));
             let mapping = TopicMapping { sparkplug: false, escapes: true };
             let (binding, key) = (mapping.key(&filter), mapping.key(&topic));

@@ -17,6 +17,7 @@ pub mod identity;
 #[cfg(test)]
 mod limits_test;
 mod listeners;
+mod options;
 mod protocols;
 #[cfg(test)]
 mod receive_test;
@@ -34,29 +35,28 @@ use std::time::Duration;
 
 use crate::config::Config;
 use leveret_amqp_server::AmqpServer;
-use leveret_base::Millis;
 use leveret_cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, PeerTls};
 use leveret_cluster::{
     self as cluster, Cluster, ClusterOptions, FormationError, JoinRequest, KnownToPeers,
     LeaveReason, MembershipStatus, StartError, UpgradeOptions,
 };
 use leveret_core::{self as broker, Broker, NodeOptions, Stats, alarm};
-use leveret_log::OsDisk;
+use leveret_management::MetricsState;
 use leveret_management::api::{self, Api};
 use leveret_management::control::{ControlSocket, SOCKET};
-use leveret_management::{MetricsState, NodeDescription};
 use leveret_net::socket::SocketOptions;
 use leveret_net::tls::TlsError;
-use leveret_pubsub::push::{self, PushOptions, TrustedRoots};
+use leveret_pubsub::push::{self, TrustedRoots};
 use leveret_runtime::Supervisor;
 use leveret_shovel::{self as shovel, Shovels};
 use leveret_sqs::QueueApi;
-use leveret_trace::{self as trace, TraceOptions};
+use leveret_trace::{self as trace};
 
 pub use about::about;
 use definitions::{HttpObjects, configure_default_vhost, import_definitions, start_event_exchange};
 use identity::{DataDirectory, IdentityError, StoredIdentity};
 use listeners::{BoundListeners, HttpServices, TlsServers, bind};
+use options::{names, push_options, trace_options};
 use protocols::{BoundPlugin, ProtocolServers};
 use store::{group_options, seed};
 
@@ -395,42 +395,6 @@ impl Running {
                 tracing::warn!("abandoning work in progress, because too few nodes are reachable for a quorum");
             }
         }
-    }
-}
-
-/// Collects the node's names, version and tags.
-fn names(config: &Config, cluster_id: String) -> NodeDescription {
-    NodeDescription {
-        node: config.node_name.clone(),
-        cluster_id,
-        version: config.advertised("version"),
-        product: config.advertised("product"),
-        default_queue_type: config.default_queue_type.clone(),
-        cluster_tags: config.tags[0].clone(),
-        node_tags: config.tags[1].clone(),
-    }
-}
-
-/// Builds the options for push delivery from topics.
-fn push_options(config: &Config) -> PushOptions {
-    PushOptions {
-        guard: config.push.clone(),
-        authorities: config.push_authorities.clone(),
-        mail: config.mail.clone(),
-        sms: config.sms.clone(),
-        region: config.queues_http.region.clone(),
-    }
-}
-
-/// Builds the options for message traces.
-fn trace_options(config: &Config) -> TraceOptions {
-    TraceOptions {
-        dir: config.data_dir.join("trace"),
-        disk: Arc::new(OsDisk),
-        bytes_max: config.trace_bytes_max,
-        age_max: Millis(config.trace_age_max_ms),
-        collector: config.otlp.clone(),
-        node: config.node_name.clone(),
     }
 }
 

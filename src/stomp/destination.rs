@@ -112,7 +112,12 @@ impl StompDestination {
         } else {
             &prefix[1..]
         };
-        let is_named = |parsed: &Self| !matches!(parsed, Self::Queue(name) | Self::ExistingQueue(name) | Self::Exchange(name, _) if name.is_empty());
+        let is_named = |parsed: &Self| match parsed {
+            Self::Queue(name) | Self::ExistingQueue(name) | Self::Exchange(name, _) => {
+                !name.is_empty()
+            }
+            _ => true,
+        };
         parsed
             .filter(is_named)
             .ok_or_else(|| invalid(format!("'{rest}' is not a valid {kind} destination\n")))

@@ -298,7 +298,9 @@ mod test {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn written_frame_is_parsed_back(name in "[a:\\\\\r\n]{1,4}", value in "[a:\\\\\r\n ]{0,6}", body: Vec<u8>, read_size in 1..40usize) {
+        fn written_frame_is_parsed_back(
+            name in "[a:\\\\\r\n]{1,4}", value in "[a:\\\\\r\n ]{0,6}", body: Vec<u8>, read_size in 1..40usize
+        ) {
             let mut bytes = BytesMut::new();
             FrameWriter::new(&mut bytes, "SEND").header(&name, &value).end(&body, true);
             let frames = parse_all(&bytes, read_size, 1000).unwrap();
@@ -306,7 +308,9 @@ mod test {
         }
 
         #[test]
-        fn result_does_not_depend_on_how_the_input_is_split(text in "(SEND|content-length|[:\\\\\r\n\0n1]|\n\n){0,30}", read_size in 1..9usize) {
+        fn result_does_not_depend_on_how_the_input_is_split(
+            text in "(SEND|content-length|[:\\\\\r\n\0n1]|\n\n){0,30}", read_size in 1..9usize
+        ) {
             prop_assert_eq!(parse_all(text.as_bytes(), read_size, 40).ok(), parse_all(text.as_bytes(), 1, 40).ok());
         }
     }

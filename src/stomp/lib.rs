@@ -1,7 +1,7 @@
 //! The STOMP front end: versions 1.0 to 1.2 as RabbitMQ speaks them, over TCP and WebSocket.
 //!
-//! A connection is one channel of the client API. `frame` is the codec, and `session`, `commands` and `frontend` are the state machine. None
-//! of them does I/O.
+//! A connection is one channel of the client API. `frame` is the codec, and `session`, `commands` and `frontend` are the state machine.
+//! None of them does I/O.
 
 mod commands;
 mod destination;

@@ -1,4 +1,4 @@
-//! A load generator for any AMQP 0-9-1 broker, and any server of Amazon SQS: rates, latencies, and the broker's CPU per message.
+//! A load generator for any server of AMQP 0-9-1, MQTT, STOMP or Amazon SQS: rates, latencies, and the broker's CPU per message.
 #![allow(
     clippy::print_stdout,
     clippy::cast_precision_loss,
@@ -9,6 +9,7 @@ mod connection;
 mod cpu;
 mod floor;
 mod options;
+mod plugins;
 mod run;
 mod sqs;
 mod waiting;
@@ -57,6 +58,8 @@ struct Report {
     stolen_ms_per_s: f64,
     /// Growth of the broker's resident memory since before the first queue was declared.
     broker_grew_mb: f64,
+    /// The time that it took to open the idle connections.
+    idle_opened_s: f64,
     confirm: Histogram<u64>,
     consume: Histogram<u64>,
     out_of_order: u64,
@@ -82,8 +85,14 @@ fn counts(shared: &Shared) -> Counts {
 fn bench(options: &Options) -> Result<(), Error> {
     let resident = cpu::resident_mb(&options.pids);
     prepare(options)?;
-    let idle = (0..options.idle).map(|_| Connection::open(options).map(|idle| idle.socket));
-    let _idle = idle.collect::<Result<Vec<_>, _>>()?;
+    let opening = Instant::now();
+    let _idle: Box<dyn std::any::Any> = if options.uses_plugin() {
+        Box::new(sqs::block_on(plugins::subscribe(options.clone(), true))?)
+    } else {
+        let idle = (0..options.idle).map(|_| Connection::open(options).map(|idle| idle.socket));
+        Box::new(idle.collect::<Result<Vec<_>, _>>()?)
+    };
+    let idle_opened_s = opening.elapsed().as_secs_f64();
     let shared = Shared::new();
     let quota = |number: u32| {
         let publishers = u64::from(options.publishers);
@@ -92,7 +101,16 @@ fn bench(options: &Options) -> Result<(), Error> {
     };
     let mut publishers = Vec::new();
     let mut consumers = Vec::new();
-    if !options.publish_only {
+    if options.uses_plugin() {
+        let clients = sqs::block_on(plugins::subscribe(options.clone(), false))?;
+        let (consume, publish) = (
+            plugins::consume(clients, shared.clone()),
+            plugins::publish(options.clone(), shared.clone()),
+        );
+        consumers.push(std::thread::spawn(|| sqs::block_on(consume)));
+        publishers.push(std::thread::spawn(|| sqs::block_on(publish)));
+    }
+    if !options.publish_only && !options.uses_plugin() {
         for number in 0..options.consumers {
             let (options, shared) = (options.clone(), shared.clone());
             consumers.push(std::thread::spawn(move || match options.sqs {
@@ -101,7 +119,7 @@ fn bench(options: &Options) -> Result<(), Error> {
             }));
         }
     }
-    if !options.consume_only {
+    if !options.consume_only && !options.uses_plugin() {
         for number in 0..options.publishers {
             let (options, shared, quota) = (options.clone(), shared.clone(), quota(number));
             let work = move || match options.sqs {
@@ -161,6 +179,7 @@ fn bench(options: &Options) -> Result<(), Error> {
         own_us: 0.0,
         stolen_ms_per_s: (cpu::steal_seconds() - stolen) * 1e3 / seconds,
         broker_grew_mb: cpu::resident_mb(&options.pids) - resident,
+        idle_opened_s,
         confirm: histogram(),
         consume: histogram(),
         out_of_order: 0,
@@ -190,6 +209,8 @@ fn bench(options: &Options) -> Result<(), Error> {
     }
     if options.delete && options.sqs {
         sqs::block_on(sqs::delete(options.clone()))?;
+    } else if options.delete && options.uses_plugin() {
+        sqs::block_on(plugins::delete_sessions(options.clone()))?;
     } else if options.delete {
         each_queue(options, |connection, queue| {
             connection.out.method(CHANNEL, 50, 40, |out| {
@@ -222,6 +243,9 @@ fn each_queue(
 }
 
 fn prepare(options: &Options) -> Result<(), Error> {
+    if options.uses_plugin() {
+        return Ok(());
+    }
     if options.sqs {
         return sqs::block_on(sqs::prepare(options.clone()));
     }
@@ -285,7 +309,7 @@ fn print(options: &Options, report: &Report) {
         println!(
             "{{\"seconds\":{:.3},\"published_per_s\":{:.0},\"confirmed_per_s\":{:.0},\"consumed_per_s\":{:.0},\
              \"refused\":{},\"broker_cpu_us_per_message\":{:.3},\"own_cpu_us_per_message\":{:.3},\"broker_grew_mb\":{:.1},\
-             \"broker_context_switches_per_message\":{:.3},\"broker_kernel_us_per_message\":{:.3},\
+             \"broker_context_switches_per_message\":{:.3},\"broker_kernel_us_per_message\":{:.3},\"idle_opened_s\":{:.3},\
              \"confirm_us\":{},\"consume_us\":{},\"disorder\":{},\"repeats\":{},\"gaps\":{},\"stolen_ms_per_s\":{:.0}}}",
             report.seconds,
             rate(report.published),
@@ -297,6 +321,7 @@ fn print(options: &Options, report: &Report) {
             report.broker_grew_mb,
             report.broker_switches,
             report.kernel_us,
+            report.idle_opened_s,
             latency(&report.confirm),
             latency(&report.consume),
             report.out_of_order,

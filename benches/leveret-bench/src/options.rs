@@ -2,7 +2,20 @@
 
 use clap::Parser;
 
-/// A load generator for AMQP 0-9-1 brokers, and servers of Amazon SQS: publishers and consumers, each on a connection of its own.
+/// The options that neither MQTT nor STOMP supports.
+const AMQP_ONLY: [&str; 9] = [
+    "sqs",
+    "count",
+    "tx",
+    "get",
+    "verify",
+    "publish_only",
+    "consume_only",
+    "write_each",
+    "message_ids",
+];
+
+/// A load generator for AMQP 0-9-1, MQTT, STOMP and Amazon SQS: publishers and consumers, each on a connection of its own.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "leveret-bench", version)]
 pub struct Options {
@@ -21,6 +34,12 @@ pub struct Options {
     /// Speak Amazon SQS, in batches of ten; user and password are an access key's id and secret
     #[arg(long)]
     pub sqs: bool,
+    /// Speak MQTT 3.1.1 at this QoS; --queues is the number of topics, and --transient selects clean sessions
+    #[arg(long, value_name = "QOS", value_parser = clap::value_parser!(u8).range(0..=1), conflicts_with_all = AMQP_ONLY)]
+    pub mqtt: Option<u8>,
+    /// Speak STOMP 1.2, with a receipt for each message
+    #[arg(long, conflicts_with_all = AMQP_ONLY, conflicts_with = "mqtt")]
+    pub stomp: bool,
     /// Virtual host
     #[arg(long, default_value = "/")]
     pub vhost: String,
@@ -30,7 +49,7 @@ pub struct Options {
     /// Consuming connections
     #[arg(long, default_value_t = 1)]
     pub consumers: u32,
-    /// Connections with one channel each that are open all the while and do nothing
+    /// Connections with one channel (with MQTT, one subscription) each that are open all the while and do nothing
     #[arg(long, default_value_t = 0)]
     pub idle: u32,
     /// Queues; publishers and consumers are spread over them
@@ -111,6 +130,11 @@ pub struct Options {
 }
 
 impl Options {
+    /// Whether the protocol is MQTT or STOMP.
+    pub fn uses_plugin(&self) -> bool {
+        self.mqtt.is_some() || self.stomp
+    }
+
     /// The queue of a publisher or consumer.
     pub fn queue(&self, number: u32) -> String {
         format!("{}{}", self.queue_prefix, number % self.queues)

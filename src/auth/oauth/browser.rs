@@ -220,7 +220,8 @@ impl BrowserLogin {
         ))
     }
 
-    /// Takes `resource` and `redirect_uri`. Returns the `url` to send the browser to, and the `state` and `code_verifier` that it must keep.
+    /// Takes `resource` and `redirect_uri`. Returns the `url` to send the browser to, and the `state` and `code_verifier` that it must
+    /// keep.
     ///
     /// # Errors
     /// [`BrowserLoginError`].

@@ -25,8 +25,8 @@ pub static VARIABLES: &[(&str, &str)] = &[
     ),
     (
         "RABBITMQ_ENABLED_PLUGINS_FILE",
-        "list of plugins, default `/etc/rabbitmq/enabled_plugins`; if it exists, `rabbitmq_management` and \
-         `rabbitmq_prometheus` are enabled only if they are listed, or required by a listed plugin",
+        "list of plugins, default `/etc/rabbitmq/enabled_plugins`; if it exists, the management, Prometheus, MQTT \
+         and STOMP listeners open only if their plugins are listed, or required by a listed plugin",
     ),
     (
         "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",

@@ -256,7 +256,7 @@ macro_rules! web_keys {
                 |d, _, v| set_websocket(d, $at, |options| assign(&mut options.hsts, header_value(v))),
             ),
             ignored(concat!($prefix, ".ws_opts.compress"), "WebSocket messages are not compressed"),
-            ignored(concat!($prefix, ".ws_opts.max_frame_size"), "the protocol's own size limit applies; WebSocket frames are not buffered"),
+            ignored(concat!($prefix, ".ws_opts.max_frame_size"), "the protocol's own size limit applies"),
             ignored(concat!($prefix, ".use_file_handle_cache"), HTTP_TUNING),
             ignored(concat!($prefix, ".cowboy_opts.*"), HTTP_TUNING).named(&[
                 "idle_timeout timeout max_keepalive max_headers max_empty_lines",

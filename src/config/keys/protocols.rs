@@ -29,29 +29,183 @@ fn unlimited_or(v: &str) -> Result<u64, Expected> {
 }
 
 pub(super) static MQTT: &[ConfigKey] = &[
-    set("mqtt.allow_anonymous", "switch", "true", "log in a client without credentials as `anonymous_login_user`", |d, _, v| assign(&mut d.config.protocols.mqtt.allows_anonymous, value::switch(v))),
-    set("mqtt.vhost", "name", "/", "vhost of clients whose user name, port and certificate select none", |d, _, v| text(&mut d.config.protocols.mqtt.vhost, v)),
-    set("mqtt.ignore_colons_in_username", "switch", "false", "do not read a user name as `vhost:user`", |d, _, v| assign(&mut d.config.protocols.mqtt.ignores_colons, value::switch(v))),
-    set("mqtt.exchange", "name", "amq.topic", "topic exchange for publishing and subscribing; it must exist in each vhost", |d, _, v| assign(&mut d.config.protocols.mqtt.exchange, name(v).map(Into::into))),
-    set("mqtt.max_session_expiry_interval_seconds", "seconds, or infinity", "86400", "longest time for which a session outlives its connection", |d, _, v| assign(&mut d.config.protocols.mqtt.session_expiry_max_s, match v { "infinity" => Ok(u32::MAX), _ => value::number_u32(v, 0) })),
-    set("mqtt.prefetch", "count", "10", "maximum number of unacknowledged QoS 1 and 2 deliveries to a client; 0 leaves the limit to the client", |d, _, v| assign(&mut d.config.protocols.mqtt.prefetch, value::number_u16(v).map(|count| if count == 0 { u16::MAX } else { count }))),
-    set("mqtt.durable_queue_type", "classic, quorum", "classic", "type that the QoS 1 queues of persistent sessions report; both are replicated", |d, _, v| assign(&mut d.config.protocols.mqtt.uses_quorum_queues, value::one_of(v, &["classic", "quorum"]).map(|word| word == "quorum"))),
-    set("mqtt.disconnect_on_unauthorized", "switch", "true", "close the connection when a publish or subscription is not permitted", |d, _, v| assign(&mut d.config.protocols.mqtt.disconnects_unauthorized, value::switch(v))),
-    set("mqtt.max_packet_size_unauthenticated", "bytes", "65536", "largest CONNECT packet", |d, _, v| assign(&mut d.config.protocols.mqtt.packet_bytes_max[0], size(v, PACKET_BYTES_MAX))),
-    set("mqtt.max_packet_size_authenticated", "bytes", "16777216", "largest packet after CONNECT; at most `max_message_size`", |d, _, v| { d.protocols.packet_size_is_set = true; assign(&mut d.config.protocols.mqtt.packet_bytes_max[1], size(v, PACKET_BYTES_MAX)) }),
-    set("mqtt.topic_alias_maximum", "count", "16", "number of topic aliases that a client may use", |d, _, v| assign(&mut d.config.protocols.mqtt.topic_aliases_max, value::number_u16(v))),
-    set("mqtt.mailbox_soft_limit", "count", "200", "number of QoS 0 messages that wait for a slow client with a clean session; 0 is unlimited", |d, _, v| assign(&mut d.config.protocols.mqtt.qos0_backlog_max, value::number_u32(v, 0))),
-    set("mqtt.sparkplug", "switch", "false", "keep the dot of a first level such as `spBv1.0`", |d, _, v| assign(&mut d.config.protocols.mqtt.mapping.sparkplug, value::switch(v))),
-    set("leveret.mqtt.escape_topics", "switch", "false", "percent-encode `.`, `*` and `%` in routing keys, so that a dot in a topic does not separate levels", |d, _, v| assign(&mut d.config.protocols.mqtt.mapping.escapes, value::switch(v))),
-    set("mqtt.retained_message_store", "a store's name", "rabbit_mqtt_retained_msg_store_dets", "`…_noop` retains nothing; `…_dets` and `…_ets` both select the replicated store", |d, _, v| { let kind = v.strip_prefix("rabbit_mqtt_retained_msg_store_").filter(|kind| ["dets", "ets", "noop"].contains(kind)); let expected = || "rabbit_mqtt_retained_msg_store_dets, _ets or _noop".to_owned(); assign(&mut d.config.protocols.mqtt.retains, kind.map(|kind| kind != "noop").ok_or_else(expected)) }),
-    set("mqtt.retained_message_store.max_messages", "count, or infinity", "100000", "maximum number of retained messages in a vhost", |d, _, v| assign(&mut d.config.protocols.mqtt.retained_limits.messages, unlimited_or(v))),
-    set("mqtt.retained_message_store.max_size_bytes", "bytes, or infinity", "134217728", "maximum size of a vhost's retained messages, which every node holds in memory", |d, _, v| assign(&mut d.config.protocols.mqtt.retained_limits.bytes, unlimited_or(v))),
-    set("mqtt.ssl_cert_login", "switch", "false", "log in a client without credentials by its certificate", |d, _, v| assign(&mut d.config.protocols.mqtt.certificate_login, value::switch(v))),
-    set("mqtt.ssl_cert_client_id_from", "distinguished_name, subject_alternative_name", "", "field of the client certificate that the client ID must equal", |d, _, v| assign(&mut d.protocols.client_id_from.0, value::one_of(v, &["distinguished_name", "subject_alternative_name"]))),
-    set("mqtt.ssl_cert_login_san_type", "dns, ip, email, uri, other_name", "dns", "type of that subject alternative name", |d, _, v| assign(&mut d.protocols.client_id_from.1, alternative_name(v))),
-    set("mqtt.ssl_cert_login_san_index", "count", "0", "index of that name, if there are several of its type", |d, _, v| assign(&mut d.protocols.client_id_from.2, value::number_u16(v).map(Into::into))),
-    set("mqtt.message_interceptors.incoming.set_client_id_annotation.enabled", "switch", "false", "add the header `x-opt-mqtt-client-id` to published messages", |d, _, v| assign(&mut d.config.protocols.mqtt.adds_client_id, value::switch(v))),
-    set("mqtt.login_timeout", "ms, or infinity", "10000", "time within which CONNECT must arrive", |d, _, v| assign(&mut d.config.protocols.mqtt.login_timeout, timeout(v))),
+    set(
+        "mqtt.allow_anonymous",
+        "switch",
+        "true",
+        "log in a client without credentials as `anonymous_login_user`",
+        |d, _, v| assign(&mut d.config.protocols.mqtt.allows_anonymous, value::switch(v)),
+    ),
+    set(
+        "mqtt.vhost",
+        "name",
+        "/",
+        "vhost of clients whose user name, port and certificate select none",
+        |d, _, v| text(&mut d.config.protocols.mqtt.vhost, v),
+    ),
+    set(
+        "mqtt.ignore_colons_in_username",
+        "switch",
+        "false",
+        "do not read a user name as `vhost:user`",
+        |d, _, v| assign(&mut d.config.protocols.mqtt.ignores_colons, value::switch(v)),
+    ),
+    set(
+        "mqtt.exchange",
+        "name",
+        "amq.topic",
+        "topic exchange for publishing and subscribing; it must exist in each vhost",
+        |d, _, v| assign(&mut d.config.protocols.mqtt.exchange, name(v).map(Into::into)),
+    ),
+    set(
+        "mqtt.max_session_expiry_interval_seconds",
+        "seconds, or infinity",
+        "86400",
+        "longest time for which a session outlives its connection",
+        |d, _, v| {
+            let seconds = if v == "infinity" { Ok(u32::MAX) } else { value::number_u32(v, 0) };
+            assign(&mut d.config.protocols.mqtt.session_expiry_max_s, seconds)
+        },
+    ),
+    set(
+        "mqtt.prefetch",
+        "count",
+        "10",
+        "maximum number of unacknowledged QoS 1 and 2 deliveries to a client; 0 leaves the limit to the client",
+        |d, _, v| {
+            let count = value::number_u16(v)?;
+            assign(&mut d.config.protocols.mqtt.prefetch, Ok(if count == 0 { u16::MAX } else { count }))
+        },
+    ),
+    set(
+        "mqtt.durable_queue_type",
+        "classic, quorum",
+        "classic",
+        "type that the QoS 1 queues of persistent sessions report; both are replicated",
+        |d, _, v| {
+            let word = value::one_of(v, &["classic", "quorum"])?;
+            assign(&mut d.config.protocols.mqtt.uses_quorum_queues, Ok(word == "quorum"))
+        },
+    ),
+    set(
+        "mqtt.disconnect_on_unauthorized",
+        "switch",
+        "true",
+        "close the connection when a publish or subscription is not permitted",
+        |d, _, v| assign(&mut d.config.protocols.mqtt.disconnects_unauthorized, value::switch(v)),
+    ),
+    set(
+        "mqtt.max_packet_size_unauthenticated",
+        "bytes",
+        "65536",
+        "largest CONNECT packet",
+        |d, _, v| assign(&mut d.config.protocols.mqtt.packet_bytes_max[0], size(v, PACKET_BYTES_MAX)),
+    ),
+    set(
+        "mqtt.max_packet_size_authenticated",
+        "bytes",
+        "16777216",
+        "largest packet after CONNECT; at most `max_message_size`",
+        |d, _, v| {
+            d.protocols.packet_size_is_set = true;
+            assign(&mut d.config.protocols.mqtt.packet_bytes_max[1], size(v, PACKET_BYTES_MAX))
+        },
+    ),
+    set(
+        "mqtt.topic_alias_maximum",
+        "count",
+        "16",
+        "number of topic aliases that a client may use",
+        |d, _, v| assign(&mut d.config.protocols.mqtt.topic_aliases_max, value::number_u16(v)),
+    ),
+    set(
+        "mqtt.mailbox_soft_limit",
+        "count",
+        "200",
+        "number of QoS 0 messages that wait for a slow client with a clean session; 0 is unlimited",
+        |d, _, v| assign(&mut d.config.protocols.mqtt.qos0_backlog_max, value::number_u32(v, 0)),
+    ),
+    set(
+        "mqtt.sparkplug",
+        "switch",
+        "false",
+        "keep the dot of a first level such as `spBv1.0`",
+        |d, _, v| assign(&mut d.config.protocols.mqtt.mapping.sparkplug, value::switch(v)),
+    ),
+    set(
+        "leveret.mqtt.escape_topics",
+        "switch",
+        "false",
+        "percent-encode `.`, `*` and `%` in routing keys, so that a dot in a topic does not separate levels",
+        |d, _, v| assign(&mut d.config.protocols.mqtt.mapping.escapes, value::switch(v)),
+    ),
+    set(
+        "mqtt.retained_message_store",
+        "a store's name",
+        "rabbit_mqtt_retained_msg_store_dets",
+        "`…_noop` retains nothing; `…_dets` and `…_ets` both select the replicated store",
+        |d, _, v| {
+            let kind = v.strip_prefix("rabbit_mqtt_retained_msg_store_").filter(|kind| ["dets", "ets", "noop"].contains(kind));
+            let expected = || "rabbit_mqtt_retained_msg_store_dets, _ets or _noop".to_owned();
+            assign(&mut d.config.protocols.mqtt.retains, kind.map(|kind| kind != "noop").ok_or_else(expected))
+        },
+    ),
+    set(
+        "mqtt.retained_message_store.max_messages",
+        "count, or infinity",
+        "100000",
+        "maximum number of retained messages in a vhost",
+        |d, _, v| assign(&mut d.config.protocols.mqtt.retained_limits.messages, unlimited_or(v)),
+    ),
+    set(
+        "mqtt.retained_message_store.max_size_bytes",
+        "bytes, or infinity",
+        "134217728",
+        "maximum size of a vhost's retained messages, which every node holds in memory",
+        |d, _, v| assign(&mut d.config.protocols.mqtt.retained_limits.bytes, unlimited_or(v)),
+    ),
+    set(
+        "mqtt.ssl_cert_login",
+        "switch",
+        "false",
+        "log in a client without credentials by its certificate",
+        |d, _, v| assign(&mut d.config.protocols.mqtt.certificate_login, value::switch(v)),
+    ),
+    set(
+        "mqtt.ssl_cert_client_id_from",
+        "distinguished_name, subject_alternative_name",
+        "",
+        "field of the client certificate that the client ID must equal",
+        |d, _, v| assign(&mut d.protocols.client_id_from.0, value::one_of(v, &["distinguished_name", "subject_alternative_name"])),
+    ),
+    set(
+        "mqtt.ssl_cert_login_san_type",
+        "dns, ip, email, uri, other_name",
+        "dns",
+        "type of that subject alternative name",
+        |d, _, v| assign(&mut d.protocols.client_id_from.1, alternative_name(v)),
+    ),
+    set(
+        "mqtt.ssl_cert_login_san_index",
+        "count",
+        "0",
+        "index of that name, if there are several of its type",
+        |d, _, v| assign(&mut d.protocols.client_id_from.2, value::number_u16(v).map(Into::into)),
+    ),
+    set(
+        "mqtt.message_interceptors.incoming.set_client_id_annotation.enabled",
+        "switch",
+        "false",
+        "add the header `x-opt-mqtt-client-id` to published messages",
+        |d, _, v| assign(&mut d.config.protocols.mqtt.adds_client_id, value::switch(v)),
+    ),
+    set(
+        "mqtt.login_timeout",
+        "ms, or infinity",
+        "10000",
+        "time within which CONNECT must arrive",
+        |d, _, v| assign(&mut d.config.protocols.mqtt.login_timeout, timeout(v)),
+    ),
     set("mqtt.subscription_ttl", "ms", "", "an older form of `mqtt.max_session_expiry_interval_seconds`", |d, _, v| {
         let seconds = match v {
             "undefined" => Ok(u32::MAX),

@@ -124,10 +124,7 @@ fn error_names_the_key_line_and_expected_value() {
             "definitions.import_backend = https",
             "not fetched over HTTPS",
         ),
-        (
-            "auth_backends.1 = ldap",
-            "`auth_backends.1` expects internal",
-        ),
+        ("auth_backends.1 = kerberos", "`auth_backends.1` expects"),
         (
             "auth_mechanisms.1 = RABBIT-CR-DEMO",
             "at least one supported mechanism",

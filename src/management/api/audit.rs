@@ -96,6 +96,15 @@ fn loggable_body(request: &ApiRequest) -> Option<String> {
                 .filter_map(|key| Some((key.to_owned(), body.get(key)?.clone())))
                 .collect()
         }
+        // Leave out the password or token of a login test, and the codes and tokens of a browser's login.
+        "leveret"
+            if request
+                .path
+                .get(1)
+                .is_some_and(|what| what == "test-login" || what == "oauth") =>
+        {
+            json!({"user": body.get("user")?})
+        }
         "leveret" if body["messages"].is_array() => {
             // The messages may include their full content, so log only their number.
             let mut body = body;
@@ -166,6 +175,14 @@ mod test {
             r#"{"user":"u","secret":"hidden","x":{"secret":"hidden"}}"#,
         );
         assert_eq!(key.unwrap(), r#"{"user":"u"}"#);
+        assert_eq!(
+            loggable_body("leveret/test-login", r#"{"user":"u","password":"hidden"}"#).unwrap(),
+            r#"{"user":"u"}"#
+        );
+        assert_eq!(
+            loggable_body("leveret/oauth/token", r#"{"refresh_token":"hidden"}"#),
+            None
+        );
         let permissions = r#"{"configure":".*"}"#;
         assert_eq!(
             loggable_body("permissions/v/u", permissions).unwrap(),

@@ -1,4 +1,5 @@
-//! Authentication for the management API: HTTP Basic credentials, bearer tokens, and the meaning of user tags. Passwords and headers are never logged.
+//! Authentication for the management API: HTTP Basic credentials, bearer tokens, and the meaning of user tags. Passwords and headers are
+//! never logged.
 
 use std::net::SocketAddr;
 

@@ -214,7 +214,9 @@ pub async fn login(context: &Context) -> HandlerResult {
 }
 
 fn user_row(context: &Context, user_info: &ApiUser) -> Value {
-    let mut row = json!({"name": user_info.name, "tags": user_info.tags, "is_internal_user": user_info.operator || user_info.principal.is_internal()});
+    let is_internal = user_info.operator || user_info.principal.is_internal();
+    let mut row =
+        json!({"name": user_info.name, "tags": user_info.tags, "is_internal_user": is_internal});
     if let Some(minutes) = context.api.options.front.session_minutes {
         row["login_session_timeout"] = json!(minutes);
     }

@@ -47,7 +47,9 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn publish_is_decoded_only_when_it_is_complete(topic in "\\PC{0,20}", qos in 0..3u8, retain: bool, payload in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn publish_is_decoded_only_when_it_is_complete(
+        topic in "\\PC{0,20}", qos in 0..3u8, retain: bool, payload in prop::collection::vec(any::<u8>(), 0..300)
+    ) {
         let properties = b"\x26\x00\x01k\x00\x01v\x01\x01";
         let publish = OutgoingPublish { topic: &topic, qos, retain, is_duplicate: true, properties: Some(properties), payload: &payload };
         let mut bytes = Vec::new();
@@ -61,7 +63,9 @@ proptest! {
     }
 
     #[test]
-    fn complete_packet_is_always_decided(first: u8, body in prop::collection::vec(prop_oneof![0..4u8, any::<u8>()], 0..40), version in 0..4usize) {
+    fn complete_packet_is_always_decided(
+        first: u8, body in prop::collection::vec(prop_oneof![0..4u8, any::<u8>()], 0..40), version in 0..4usize
+    ) {
         let version = [None, Some(MqttVersion::V310), Some(MqttVersion::V311), Some(MqttVersion::V5)][version];
         prop_assert_ne!(decode(&[&[first, body.len() as u8], &body[..]].concat(), version), Ok(None));
     }

@@ -256,6 +256,15 @@ impl MqttSession {
         };
         (self.has_queue, self.subscriptions) = (opened.has_queue, opened.subscriptions);
         self.flows = Qos2Flows::decode(&opened.flows).ok().map(Box::new);
+        for position in self.flows.iter().flat_map(|flows| &flows.retained) {
+            if let Some(subscription) = self
+                .subscriptions
+                .iter()
+                .find(|subscription| subscription.name == position.filter)
+            {
+                self.outbound.request_retained(subscription, Some(position));
+            }
+        }
         // The identifiers in flight must stay the same until the session ends.
         self.is_persistent |= opened.is_resumed;
         self.steps

@@ -167,7 +167,8 @@ impl MqttSession {
     }
 
     /// Returns the change that gives the session up, once the connection has ended.
-    pub(crate) fn last_change(&self) -> Option<MqttSessionChange> {
+    pub(crate) fn last_change(&mut self) -> Option<MqttSessionChange> {
+        self.note_retained_positions();
         self.has_requested_session
             .then(|| MqttSessionChange::Disconnect {
                 expiry: self.expiry,
@@ -182,6 +183,13 @@ impl MqttSession {
 
     fn flows(&mut self) -> &mut Qos2Flows {
         self.flows.get_or_insert_default()
+    }
+
+    fn note_retained_positions(&mut self) {
+        let positions = self.outbound.retained_positions();
+        if self.is_persistent && (self.flows.is_some() || !positions.is_empty()) {
+            self.flows().retained = positions;
+        }
     }
 
     /// Records that the flows must be stored before any later output is sent.
@@ -347,15 +355,27 @@ impl MqttSession {
                 ChannelRequest::Settle(std::mem::take(&mut self.settlements)),
             ));
         }
-        if self.saves.wanted > self.saves.stored
-            && !std::mem::replace(&mut self.saves.is_saving, true)
+        if let Some(request) = self.outbound.next_request() {
+            return Some(request);
+        }
+        let are_stored = self
+            .flows
+            .as_ref()
+            .is_some_and(|flows| !flows.retained.is_empty());
+        if self.saves.wanted == self.saves.stored
+            && are_stored != self.outbound.wants_retained_positions(are_stored)
         {
-            return Some(SessionRequest::Task(MqttTask::SaveFlows(
+            self.require_save();
+        }
+        (self.saves.wanted > self.saves.stored
+            && !std::mem::replace(&mut self.saves.is_saving, true))
+        .then(|| {
+            self.note_retained_positions();
+            SessionRequest::Task(MqttTask::SaveFlows(
                 self.flows().encode(),
                 self.saves.wanted,
-            )));
-        }
-        self.outbound.next_request()
+            ))
+        })
     }
 
     /// Frees the memory that only a busy connection needs.

@@ -220,7 +220,7 @@ impl MqttSession {
             .find(wants_retained)
             .filter(|_| self.settings.retains)
         {
-            self.outbound.request_retained(subscription);
+            self.outbound.request_retained(subscription, None);
         }
     }
 

@@ -182,7 +182,22 @@ impl KeyPattern {
     #[must_use]
     pub fn matches(&self, key: &[u8]) -> bool {
         let mut matched = false;
-        self.0.matches(key, &mut |_| matched = true);
+        self.0
+            .matches(key, &mut |targets| matched |= !targets.is_empty());
         matched
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::KeyPattern;
+
+    #[test]
+    fn key_that_is_only_the_start_of_a_pattern_does_not_match() {
+        let pattern = KeyPattern::new(b"orders.*.paid");
+        assert_eq!(
+            ["orders", "orders.eu", "orders.eu.paid"].map(|key| pattern.matches(key.as_bytes())),
+            [false, false, true]
+        );
     }
 }

@@ -159,7 +159,8 @@ mod test {
 
     #[test]
     fn query_keeps_its_meaning_when_it_is_written_out_and_read_again() {
-        let written = r#"{for, [{permission, read, {'not', {match, {attribute, "${user_dn}", "ou"}, "^a\\.\"${name}"}}}, {vhost, <<"/">>, true}]}."#;
+        let written = r#"{for, [{permission, read, {'not', {match, {attribute, "${user_dn}", "ou"}, "^a\\.\"${name}"}}},
+            {vhost, <<"/">>, true}]}."#;
         let text = LdapText::Attribute("${user_dn}".into(), "ou".into());
         let not = LdapQuery::Not(Box::new(LdapQuery::Matches(
             text,

@@ -1,37 +1,35 @@
 //! Messages to the client: live ones from its queues, and retained ones for a new subscription.
 //!
 //! At most `window` messages at QoS 1 and 2 are unacknowledged, and later ones wait in order. In a persistent session, the packet
-//! identifier at QoS 1 is derived from the message's position in its queue. It is therefore the same after a reconnect, without being stored.
+//! identifier at QoS 1 is derived from the message's position in its queue. It is therefore the same after a reconnect, without being
+//! stored.
+
+mod acknowledgements;
+mod retained;
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::BufMut;
 
-use leveret_base::{Clock, Millis, WallClock};
+use leveret_base::{Clock, WallClock};
 use leveret_client::{
     ChannelRequest, Lease, OutgoingMessage, SettleOutcome, Settlement, SourceSequence,
 };
 use leveret_core::read_sequence;
-use leveret_topology::MqttMessage;
 use leveret_transport::SessionRequest;
 
+use self::retained::RetainedBacklog;
 use super::{COMMITS, MqttRequest, MqttSession};
 use crate::codec::encode::{self, OutgoingPublish, put_variable_integer};
-use crate::codec::{AckKind, MqttVersion, SubscriptionOptions, property, reason};
+use crate::codec::{AckKind, MqttVersion, SubscriptionOptions, property};
 use crate::flows::{OutboundFlow, QOS_2_IDS};
 use crate::message::{NativeSection, put_mqtt_properties, qos_of, remaining_expiry_s};
 use crate::subscription::{MqttSubscription, SessionQueue};
-use crate::tasks::MqttTask;
-use crate::topic::{literal_prefix, matches};
+use crate::topic::matches;
 
 /// The header in which the core passes a message's identity. It replaces any header of that name, and no client sees it.
 pub(super) const SEQUENCE_HEADER: &str = "x-mqtt-position";
-/// The number of flows and of received messages from earlier connections that a session remembers beyond its window.
-const STALE_MAX: usize = 512;
-/// The most topics that are remembered to keep an outdated retained message from following a live one.
-const NEWER_TOPICS_MAX: usize = 10_000;
-const RETAINED_SCANS_MAX: usize = 20_000;
 
 /// Output that may have to wait until the flows are stored.
 pub(super) enum GatedOutput {
@@ -57,19 +55,6 @@ struct WaitingPublish {
     origin: DeliveryOrigin,
 }
 
-/// The retained messages that new subscriptions have not been sent yet.
-#[derive(Default)]
-struct RetainedBacklog {
-    /// Each filter with its options, and the topic at which its next page starts.
-    scans: VecDeque<(Box<str>, SubscriptionOptions, Option<String>)>,
-    page: VecDeque<(MqttMessage, Option<Millis>)>,
-    is_reading: bool,
-    /// Whether a SUBACK is outstanding.
-    is_subscribing: bool,
-    /// The topics whose newer retained message has been delivered live.
-    newer_topics: BTreeSet<String>,
-}
-
 #[derive(Default)]
 pub(super) struct OutboundState {
     pub window: u16,
@@ -88,44 +73,6 @@ impl OutboundState {
         self.in_flight.len() + self.waiting.len()
     }
 
-    pub fn begin_subscribing(&mut self) {
-        self.retained.get_or_insert_default().is_subscribing = true;
-    }
-
-    pub fn end_subscribing(&mut self) {
-        self.retained
-            .iter_mut()
-            .for_each(|retained| retained.is_subscribing = false);
-    }
-
-    pub fn request_retained(&mut self, subscription: &MqttSubscription) {
-        let scans = &mut self.retained.get_or_insert_default().scans;
-        if scans.len() < RETAINED_SCANS_MAX {
-            scans.push_back((
-                subscription.name.clone(),
-                subscription.options,
-                Some(literal_prefix(&subscription.name).to_owned()),
-            ));
-        }
-    }
-
-    pub fn add_retained(&mut self, page: Vec<(MqttMessage, Option<Millis>)>, next: Option<String>) {
-        if let Some(retained) = &mut self.retained {
-            (retained.page, retained.is_reading) = (page.into(), false);
-            retained
-                .scans
-                .front_mut()
-                .into_iter()
-                .for_each(|scan| scan.2.clone_from(&next));
-        }
-    }
-
-    pub fn has_retained(&self) -> bool {
-        self.retained
-            .as_ref()
-            .is_some_and(|retained| !retained.page.is_empty())
-    }
-
     /// Returns the request that commits acknowledgements, or that reads more retained messages.
     pub fn next_request(&mut self) -> Option<MqttRequest> {
         if self.committing.is_empty() && !self.uncommitted.is_empty() {
@@ -142,26 +89,14 @@ impl OutboundState {
                 },
             ));
         }
-        let retained = self.retained.as_mut().filter(|retained| {
-            !retained.is_subscribing && !retained.is_reading && retained.page.is_empty()
-        })?;
-        while let Some((filter, _, next)) = retained.scans.front() {
-            if let Some(first) = next.clone() {
-                retained.is_reading = true;
-                return Some(SessionRequest::Task(MqttTask::ReadRetained(
-                    filter.clone(),
-                    first,
-                )));
-            }
-            retained.scans.pop_front();
-        }
-        self.retained = None;
-        None
+        self.next_retained_request()
     }
 
     fn take_in_flight(&mut self, id: u16) -> Option<DeliveryOrigin> {
         let at = self.in_flight.iter().position(|(sent, _)| *sent == id)?;
-        self.in_flight.remove(at).map(|(_, origin)| origin)
+        let (_, origin) = self.in_flight.remove(at)?;
+        self.acknowledge_retained(origin.identity);
+        Some(origin)
     }
 
     /// Returns a free packet identifier for QoS 1, if the message may use one.
@@ -307,13 +242,8 @@ impl MqttSession {
         } else {
             options.qos.min(qos_of(message.properties, &section)) * u8::from(!no_ack)
         };
-        if let Some(retained) = self
-            .outbound
-            .retained
-            .as_mut()
-            .filter(|retained| section.retain && retained.newer_topics.len() < NEWER_TOPICS_MAX)
-        {
-            retained.newer_topics.insert(topic.to_string());
+        if section.retain {
+            self.outbound.note_live_retained(&topic);
         }
         let expiry_s = remaining_expiry_s(message.properties, &section, || WallClock.now());
         if expiry_s == Some(0) && !is_resent {
@@ -467,192 +397,6 @@ impl MqttSession {
                 if qos == 2 { self.saves.wanted } else { 0 },
                 GatedOutput::Publish(waiting.packet),
             );
-        }
-    }
-
-    /// Offers the next retained message, and returns whether there was one that had room.
-    fn send_retained(&mut self) -> bool {
-        let has_room = self.io.output.has_room()
-            && self.gated.is_empty()
-            && self.outbound.in_flight.len() < self.outbound.window.into();
-        let Some(retained) = self.outbound.retained.as_mut().filter(|_| has_room) else {
-            return false;
-        };
-        let (Some((message, expires_at)), Some((_, options, _))) =
-            (retained.page.pop_front(), retained.scans.front())
-        else {
-            return false;
-        };
-        let expiry_s = expires_at.map(|at| {
-            u32::try_from(at.since(WallClock.now()).0.div_ceil(1000)).unwrap_or(u32::MAX)
-        });
-        if expiry_s != Some(0) && !retained.newer_topics.contains(&message.topic) {
-            let (section, mut matched) = (
-                NativeSection::of(&message.properties),
-                MatchedOptions::default(),
-            );
-            matched.add(*options);
-            let qos = matched.qos.min(qos_of(&message.properties, &section));
-            let properties = self.outgoing_properties(
-                matched.properties,
-                &message.properties,
-                &section,
-                expiry_s,
-            );
-            let (topic, properties, payload) =
-                (&message.topic, properties.as_deref(), &message.body);
-            self.send_publish(
-                &OutgoingPublish {
-                    topic,
-                    qos,
-                    retain: true,
-                    is_duplicate: false,
-                    properties,
-                    payload,
-                },
-                DeliveryOrigin::default(),
-                true,
-            );
-        }
-        true
-    }
-
-    pub(super) fn on_delivery_acknowledged(&mut self, kind: AckKind, id: u16, code: u8) {
-        let outcome = if code < reason::UNSPECIFIED_ERROR {
-            SettleOutcome::Ack
-        } else {
-            SettleOutcome::Reject
-        };
-        let flow = self
-            .flows
-            .as_ref()
-            .and_then(|flows| flows.outbound.get(&id).copied());
-        match (kind, flow) {
-            (AckKind::PubAck, None) => {
-                let lease = self
-                    .outbound
-                    .take_in_flight(id)
-                    .and_then(|origin| origin.lease);
-                self.settle(lease, outcome);
-            }
-            (AckKind::PubRec, Some(OutboundFlow::Sent(identity)))
-                if outcome == SettleOutcome::Ack =>
-            {
-                self.release(id, identity)
-            }
-            (AckKind::PubRec, Some(OutboundFlow::Sent(_)))
-            | (AckKind::PubComp, Some(OutboundFlow::Released)) => {
-                // This is stored with the next change. Until then, a reconnect only repeats a PUBREL.
-                self.flows().outbound.remove(&id);
-                let lease = self
-                    .outbound
-                    .take_in_flight(id)
-                    .and_then(|origin| origin.lease);
-                self.settle(lease, outcome);
-            }
-            (AckKind::PubRec, _) if outcome == SettleOutcome::Ack => {
-                let code = if flow.is_some() {
-                    reason::SUCCESS
-                } else {
-                    reason::PACKET_ID_NOT_FOUND
-                };
-                self.send_in_order(
-                    self.saves.wanted,
-                    GatedOutput::Ack(AckKind::PubRel, id, code),
-                );
-            }
-            _ => {}
-        }
-    }
-
-    /// Handles the PUBREC for a message. It keeps its place in the window until PUBCOMP.
-    fn release(&mut self, id: u16, identity: Option<SourceSequence>) {
-        let received_max = usize::from(self.outbound.window) + STALE_MAX;
-        let flows = self.flows();
-        flows.outbound.insert(id, OutboundFlow::Released);
-        flows.received.extend(identity);
-        flows
-            .received
-            .drain(..flows.received.len().saturating_sub(received_max));
-        self.require_save();
-        let mut lease = self
-            .outbound
-            .in_flight
-            .iter_mut()
-            .find(|(sent, _)| *sent == id)
-            .and_then(|(_, origin)| origin.lease.take());
-        // A client may answer the PUBLISH of an earlier connection while the message waits to be sent again.
-        if let Some(at) = self
-            .outbound
-            .waiting
-            .iter()
-            .position(|waiting| identity.is_some() && waiting.origin.identity == identity)
-        {
-            lease = self
-                .outbound
-                .waiting
-                .remove(at)
-                .and_then(|waiting| waiting.origin.lease);
-        }
-        match lease.zip(identity) {
-            Some((lease, identity)) => {
-                self.send_in_order(self.saves.wanted, GatedOutput::Settle(lease, identity))
-            }
-            None => self.settle(lease, SettleOutcome::Ack),
-        }
-        self.send_in_order(
-            self.saves.wanted,
-            GatedOutput::Ack(AckKind::PubRel, id, reason::SUCCESS),
-        );
-    }
-
-    /// Forgets the received messages whose acknowledgements are now committed.
-    pub(super) fn on_committed(&mut self) {
-        let committed = std::mem::take(&mut self.outbound.committing);
-        if self.io.closed.is_none() {
-            self.flows()
-                .received
-                .retain(|identity| !committed.contains(identity));
-        }
-    }
-
-    /// Continues the exchanges of an earlier connection that had reached PUBREL. If many messages were sent and have since left their
-    /// queue, some are released too, so that the client frees their identifiers.
-    pub(super) fn resend_releases(&mut self) {
-        let Some(flows) = &mut self.flows else {
-            return;
-        };
-        let excess = flows
-            .outbound
-            .len()
-            .saturating_sub(usize::from(self.settings.prefetch) + STALE_MAX);
-        let mut by_age: Vec<_> = flows
-            .outbound
-            .values_mut()
-            .filter(|flow| **flow != OutboundFlow::Released)
-            .collect();
-        by_age.sort_by_key(|flow| {
-            if let OutboundFlow::Sent(Some(identity)) = flow {
-                identity.number
-            } else {
-                0
-            }
-        });
-        by_age
-            .into_iter()
-            .take(excess)
-            .for_each(|flow| *flow = OutboundFlow::Released);
-        for id in flows
-            .outbound
-            .iter()
-            .filter(|(_, flow)| **flow == OutboundFlow::Released)
-            .map(|(id, _)| *id)
-            .collect::<Vec<_>>()
-        {
-            self.outbound
-                .in_flight
-                .push_back((id, DeliveryOrigin::default()));
-            self.send_gated(GatedOutput::Ack(AckKind::PubRel, id, reason::SUCCESS));
         }
     }
 }
