@@ -41,6 +41,7 @@ mod otlp;
 mod outages;
 mod page;
 mod prometheus;
+mod protocols;
 mod purges;
 mod python_clients;
 mod released;
