@@ -128,6 +128,7 @@ export const login = {
     }
   },
   grant: () => grant,
+  usesToken: () => authorization.startsWith('Bearer '),
   /** @param {Grant} newGrant */
   updateGrant(newGrant) {
     login.store(authorization, newGrant);

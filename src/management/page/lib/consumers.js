@@ -1,5 +1,9 @@
-// Consumer lag columns, shared by all consumer lists. They are omitted if the broker does not report lag.
+// The links and lag columns of all consumer lists. The columns are omitted if the broker does not report lag.
+import { to } from './components.js';
 import { age, number, rate } from './format.js';
+
+/** Returns the route of a consumer's channel. An MQTT consumer has no channel, so it leads to its connection. @param {any} details */
+export const channelRoute = (details) => (details.number === 0 ? to.connection(details.connection_name) : to.channel(details.name));
 
 /** @param {import('./page.js').Page} page @returns {import('./table.js').Column[]} */
 export const lagColumns = (page) =>

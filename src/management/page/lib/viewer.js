@@ -1,5 +1,6 @@
 // The message viewer: a dialog that shows one message at a time, with its payload, dead-letter history and actions.
-import { path } from './api.js';
+import { login, path } from './api.js';
+import { channelRoute } from './consumers.js';
 import { act, open } from './dialog.js';
 import { element, h, render } from './dom.js';
 import { age, bytes, date, number, plural } from './format.js';
@@ -15,7 +16,7 @@ export const headersOf = (message) => message.properties.headers ?? {};
 /** @param {any} message */
 export const consumerOf = ({ consumer }) =>
   consumer?.channel_details?.name
-    ? link(to.channel(consumer.channel_details.name), consumer.consumer_tag)
+    ? link(channelRoute(consumer.channel_details), consumer.consumer_tag)
     : (consumer?.consumer_tag ?? 'disconnected');
 
 /** The entries of a message's x-death header, most recent first. @param {any} message @returns {any[]} */
@@ -190,7 +191,8 @@ function save(message) {
 }
 
 /**
- * Builds a curl command that publishes the same message. curl prompts for the password.
+ * Builds a curl command that publishes the same message. curl prompts for the password. After an OAuth 2 login, the command takes
+ * a token from the variable `TOKEN`.
  * @param {string} vhost
  * @param {any} message
  * @param {string} user
@@ -200,5 +202,6 @@ function curlCommand(vhost, message, user) {
   const url = new URL(path`api/exchanges/${vhost}/${message.exchange || 'amq.default'}/publish`, document.baseURI);
   const body = JSON.stringify({ routing_key, payload, payload_encoding, properties: without(properties, 'user_id') });
   const quoted = `'${user.replaceAll("'", `'\\''`)}'`;
-  return `curl -u ${quoted} -H 'content-type: application/json' -d @- '${url.href.replaceAll("'", '%27')}' <<'MESSAGE'\n${body}\nMESSAGE\n`;
+  const credentials = login.usesToken() ? '-H "authorization: Bearer $TOKEN"' : `-u ${quoted}`;
+  return `curl ${credentials} -H 'content-type: application/json' -d @- '${url.href.replaceAll("'", '%27')}' <<'MESSAGE'\n${body}\nMESSAGE\n`;
 }

@@ -5,6 +5,7 @@ import { act, actEach, confirm, toast } from '../lib/dialog.js';
 import { element, h } from '../lib/dom.js';
 import { age, argument, bytes, date, number, plural } from '../lib/format.js';
 import { badge, empty, facts, link, section, to } from '../lib/components.js';
+import { without } from '../lib/message.js';
 import { notLoaded } from '../lib/secondary.js';
 import { table } from '../lib/table.js';
 import { columns as channelColumns, wrappedName } from './channels.js';
@@ -30,11 +31,14 @@ const byteRate = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '
 /** @param {any} connection */
 const product = ({ client_properties: client = {} }) => [client.product, client.version].filter(Boolean).join(' ');
 
+/** The name that a client gave itself. For MQTT it is the client ID. @param {any} connection @returns {string | undefined} */
+const clientNameOf = ({ user_provided_name: name, client_properties: client }) => name ?? client?.connection_name ?? client?.client_id;
+
 /**
  * Derives an application name by masking numbers and hashes: worker-1 and worker-2 match, as do orders-7f9c4 and orders-b21d0.
  * @param {any} connection
  */
-export const applicationName = ({ user_provided_name: name }) => (name ?? '').replace(/(?=[a-f]*\d)[0-9a-f]{5,}|\d+/gi, '*');
+export const applicationName = (connection) => (clientNameOf(connection) ?? '').replace(/(?=[a-f]*\d)[0-9a-f]{5,}|\d+/gi, '*');
 
 /** The attributes by which connections can be grouped. @type {Record<string, { label: string, of: (connection: any) => string }>} */
 const GROUPS = {
@@ -48,6 +52,7 @@ const GROUPS = {
 const columns = () => [
   { id: 'name', label: 'Name', show: (one) => link(to.connection(one.name), wrappedName(one.name)) },
   { id: 'user_provided_name', label: 'Client name' },
+  { id: 'client_properties.client_id', label: 'Client ID', title: 'The client ID of an MQTT connection' },
   { id: 'container_id', label: 'Container ID', hidden: true },
   { id: 'vhost', label: 'Virtual host', hidden: true },
   { id: 'node', label: 'Node', hidden: true },
@@ -90,6 +95,8 @@ const columns = () => [
 const FIELDS = {
   name: 'name',
   client: 'user_provided_name',
+  client_id: 'client_properties.client_id',
+  protocol: 'protocol',
   product: 'client_properties.product',
   user: 'user',
   vhost: 'vhost',
@@ -106,7 +113,7 @@ const FIELDS = {
 const VIEWS = [
   { name: 'All connections', view: { pattern: '', sort: '', reverse: false } },
   { name: 'Publishing blocked', view: { pattern: 'held!=' } },
-  { name: 'Without a channel', view: { pattern: 'channels=0', sort: 'connected_at' } },
+  { name: 'Without a channel', view: { pattern: 'channels=0 protocol!~mqtt', sort: 'connected_at' } },
 ];
 /** The maximum number of connections in one bulk request. */
 const BATCH_SIZE = 10_000;
@@ -258,7 +265,7 @@ const reasonLabel = (field) => h('label', { class: 'field' }, h('span', 'Reason 
 
 /** @param {any[]} connections */
 const describeConnections = (connections) =>
-  connections.length === 1 ? (connections[0].user_provided_name ?? connections[0].name) : plural(connections.length, 'connection');
+  connections.length === 1 ? (clientNameOf(connections[0]) ?? connections[0].name) : plural(connections.length, 'connection');
 
 /**
  * Applies an action to many connections with bulk requests.
@@ -355,19 +362,18 @@ function connectionPage(page) {
       page.api.get(at, chart.query('data_rates')),
       page.secondary('channels', () => page.api.get(`${at}/channels`)),
     ]);
-    const { connection_name: clientName, capabilities, ...client } = connection.client_properties ?? {};
+    const { capabilities, ...client } = without(connection.client_properties ?? {}, 'connection_name');
     const unackedCount = open?.reduce(
       (/** @type {number} */ sum, /** @type {any} */ channel) => sum + (channel.messages_unacknowledged ?? 0),
       0,
     );
     const mayClose = page.user.can('administrator') || connection.user === page.user.name;
-    const name = connection.user_provided_name ?? clientName;
     return [
       h('p', { class: 'crumbs' }, link('#/connections', 'Connections')),
       h(
         'div',
         { class: 'title' },
-        h('h1', name || connection.name),
+        h('h1', clientNameOf(connection) || connection.name),
         stateOf(connection.state),
         blockedBadge(connection),
         connection.ssl && badge('TLS', 'good'),
@@ -387,7 +393,8 @@ function connectionPage(page) {
         ),
       ),
       section('connection-details', 'Details', details(connection)),
-      section('connection-channels', 'Channels', open ? channels.show(open) : notLoaded(), { count: open?.length }),
+      !connection.protocol?.includes('MQTT') &&
+        section('connection-channels', 'Channels', open ? channels.show(open) : notLoaded(), { count: open?.length }),
       section(
         'connection-client',
         'Client properties',
@@ -455,6 +462,7 @@ const details = (one) =>
       ['Virtual host', one.vhost],
       ['Node', one.node && link(to.node(one.node), one.node)],
       ['Protocol', one.protocol],
+      ['Client ID', one.client_properties?.client_id],
       ['Container ID', one.container_id],
       ['Connected at', one.connected_at && `${date(one.connected_at)}, ${age(Date.now() - one.connected_at)} ago`],
     ]),

@@ -1,5 +1,5 @@
 // The consumers of all queues, with the arguments and filters that they subscribed with.
-import { lagColumns } from '../lib/consumers.js';
+import { channelRoute, lagColumns } from '../lib/consumers.js';
 import { h } from '../lib/dom.js';
 import { args, badge, empty, link, to } from '../lib/components.js';
 import { table } from '../lib/table.js';
@@ -34,7 +34,7 @@ function list(page) {
   const consumers = table(page, {
     id: 'all-consumers',
     label: 'consumers',
-    key: (one) => `${one.channel_details?.name} ${one.consumer_tag}`,
+    key: (one) => `${one.channel_details?.name} ${one.consumer_tag} ${one.queue?.name}`,
     path: () => page.within('consumers'),
     // Other brokers return this list unpaginated, and its rows have no `name` to filter by.
     fields: page.leveret ? FIELDS : undefined,
@@ -45,7 +45,7 @@ function list(page) {
       {
         id: 'channel_details.name',
         label: 'Channel',
-        show: ({ channel_details: channel }) => channel?.name && link(to.channel(channel.name), wrappedName(channel.name)),
+        show: ({ channel_details: channel }) => channel?.name && link(channelRoute(channel), wrappedName(channel.name)),
       },
       { id: 'channel_details.user', label: 'User name' },
       { id: 'channel_details.node', label: 'Node', hidden: true },

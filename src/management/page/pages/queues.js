@@ -2,7 +2,7 @@
 import { path } from '../lib/api.js';
 import { bindings } from '../lib/bindings.js';
 import { charts, counterSeries } from '../lib/chart.js';
-import { lagColumns } from '../lib/consumers.js';
+import { channelRoute, lagColumns } from '../lib/consumers.js';
 import { addQueueForm } from '../lib/declare.js';
 import { act, actEach, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
@@ -377,7 +377,7 @@ const consumerTable = (page) =>
       {
         id: 'channel_details.name',
         label: 'Channel',
-        show: (one) => one.channel_details?.name && link(to.channel(one.channel_details.name), one.channel_details.name),
+        show: (one) => one.channel_details?.name && link(channelRoute(one.channel_details), one.channel_details.name),
       },
       { id: 'consumer_tag', label: 'Consumer tag', show: (one) => h('code', one.consumer_tag) },
       { id: 'channel_details.user', label: 'User', hidden: true },
