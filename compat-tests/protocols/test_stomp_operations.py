@@ -1,0 +1,166 @@
+"""Listings, metrics, alarms, limits, tracing and the loss of a node."""
+
+import contextlib
+import http.client
+import json
+from urllib.parse import quote
+
+import pytest
+
+import nodes
+from processes import DEADLINE, wait_for
+from stomp_fixtures import StompClients
+from stomp_wire import encode
+
+pytest_plugins = ["stomp_fixtures"]
+
+
+def ctl(node, *arguments):
+    status, output = node.cli("ctl", *arguments)
+    assert status == 0, output
+    return output
+
+
+def metric(node, name, protocol):
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", node.metrics_port, timeout=DEADLINE)) as client:
+        client.request("GET", "/metrics")
+        lines = client.getresponse().read().decode().splitlines()
+    lines = [line for line in lines if line.startswith(f"rabbitmq_global_{name}{{") and f'protocol="{protocol}"' in line]
+    return sum(float(line.split()[-1]) for line in lines)
+
+
+@pytest.fixture
+def own(tmp_path):
+    """Clients of a node that no other test uses."""
+    with nodes.Leveret(tmp_path).start() as node, StompClients(node) as clients:
+        yield clients
+
+
+@pytest.mark.parametrize(("listener", "version", "protocol"), [("stomp", "1.1", "STOMP 1.1"), ("web_stomp", "1.2", "Web STOMP 1.2")])
+def test_the_api_lists_a_connection_with_its_channel_and_consumer(stomp, name, queue, listener, version, protocol):
+    client = stomp.connect({"accept-version": version}, listener).subscribe(queue, {"id": "a", "ack": "client", "prefetch-count": 7})
+    client.publish(queue, b"")
+    client.message()
+    row = stomp.row_of(client)
+    assert (row["protocol"], row["user"], row["vhost"]) == (protocol, "guest", "/")
+    path = f"connections/{quote(row['name'])}"
+
+    def unacknowledged():
+        return [channel.get("messages_unacknowledged") for channel in stomp.node.api("GET", f"{path}/channels")]
+
+    wait_for(lambda: unacknowledged() == [1], "one channel with one unacknowledged message", stomp.timeout)
+    [consumer] = wait_for(lambda: stomp.queue(name).get("consumer_details"), "the consumer to be listed", stomp.timeout)
+    assert (consumer["consumer_tag"], consumer["prefetch_count"], consumer["ack_required"]) == ("T_a", 7, True)
+    assert consumer["channel_details"]["connection_name"] == row["name"]
+    stomp.node.api("DELETE", path)
+    assert {frame.command for frame in client.remaining()} <= {"ERROR"}
+    wait_for(lambda: stomp.node.request("GET", path)[0] == 404, "the connection to leave the list", stomp.timeout)
+
+
+@pytest.mark.parametrize("kind", ["users", "vhosts"])
+def test_deleting_its_user_or_vhost_closes_a_connection(stomp, name, kind):
+    stomp.node.api("PUT", f"vhosts/{name}", {})
+    stomp.node.add_user(name, "secret")
+    client = stomp.connect({"host": name} if kind == "vhosts" else {"login": name, "passcode": "secret"})
+    stomp.row_of(client)
+    stomp.node.api("DELETE", f"{kind}/{name}")
+    assert {frame.command for frame in client.remaining()} <= {"ERROR"}
+
+
+def test_a_vhosts_connection_limit_applies(leveret_stomp, name):
+    leveret_stomp.node.api("PUT", f"vhosts/{name}", {})
+    leveret_stomp.node.api("PUT", f"vhost-limits/{name}/max-connections", {"value": 1})
+    leveret_stomp.connect({"host": name})
+    error = leveret_stomp.open().refused("CONNECT", {"host": name})
+    assert error["message"] == "Bad CONNECT" and b"limit" in error.body
+
+
+def test_the_command_line_lists_stomp_connections_apart_from_amqp(own):
+    client = own.connect({"accept-version": "1.1"})
+    [row] = json.loads(ctl(own.node, "list_stomp_connections", "--formatter", "json"))
+    assert row == {"session_id": client.connected["session"], "conn_name": own.row_of(client)["name"]}
+    expected = {"version": "1.1", "auth_login": "guest", "implicit_connect": False, "peer_port": client.stream.port, "ssl": False}
+    assert json.loads(ctl(own.node, "list_stomp_connections", *expected, "--formatter", "json")) == [expected]
+    assert json.loads(ctl(own.node, "list_connections", "--formatter", "json")) == []
+
+
+def test_metrics_count_by_protocol_version(own, queue):
+    client = own.connect({"accept-version": "1.1"}).subscribe(queue, {"ack": "client"})
+    client.publish(queue, b"1", b"2", b"3")
+    client.request("ACK", {"message-id": client.take(3)[1]["message-id"]})
+    expected = {f"messages_{event}_total": 3 for event in ["received", "routed", "confirmed", "delivered"]}
+    expected |= {"messages_acknowledged_total": 2, "publishers": 1, "consumers": 1}
+
+    def counts(protocol):
+        return {name: metric(own.node, name, protocol) for name in expected}
+
+    wait_for(lambda: counts("STOMP 1.1") == expected, f"the counts to be {expected}")
+    assert not any(counts("amqp091").values()) and not any(counts("STOMP 1.2").values())
+    client.disconnect()
+    wait_for(lambda: counts("STOMP 1.1") == expected | {"publishers": 0, "consumers": 0}, "the gauges to fall")
+
+
+@pytest.mark.parametrize("listener", ["stomp", "web_stomp"])
+def test_a_memory_alarm_blocks_senders_but_not_consumers(own, queue, listener):
+    sender = own.connect(listener=listener)
+    sender.publish(queue, b"before")
+    ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1")
+
+    def is_blocked():
+        sender.send("SEND", {"destination": "/topic/unroutable"})
+        return own.row_of(sender)["state"] == "blocked"
+
+    wait_for(is_blocked, "the sender to be blocked")
+    sender.send("SEND", {"destination": queue, "receipt": "held"}, b"during")
+    consumer = own.connect().subscribe(queue, {"ack": "client"})
+    consumer.ack(consumer.message())
+    assert not consumer.messages
+    ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1000GB")
+    assert sender.expect("RECEIPT")["receipt-id"] == "held"
+    assert consumer.bodies(1) == [b"during"]
+
+
+def test_a_trace_follows_a_message_from_send_to_acknowledgement(leveret_stomp, name, queue):
+    leveret_stomp.node.api("PUT", f"policies/%2F/{name}", {"pattern": f"^{name}$", "definition": {"trace": True}})
+    client = leveret_stomp.connect().subscribe(queue, {"id": "a", "ack": "client"})
+    client.publish(queue, b"", headers={"amqp-message-id": name})
+    client.nack(client.message())
+    client.ack(client.message())
+
+    def events():
+        found = leveret_stomp.node.api("GET", f"leveret/trace/%2F?message_id={name}")["items"]
+        return len(found) >= 5 and found
+
+    found = wait_for(events, "five events")
+    assert sorted(event["event"] for event in found) == ["acked", "delivered", "delivered", "published", "requeued"]
+    connections = {event["connection"] for event in found if event["event"] in ("published", "delivered")}
+    assert connections == {leveret_stomp.row_of(client)["name"]}
+    assert {event["consumer_tag"] for event in found if event["event"] == "delivered"} == {"T_a"}
+
+
+def test_a_header_enables_tracing_for_one_message(leveret_stomp, queue):
+    client = leveret_stomp.connect().subscribe(queue)
+    client.publish(queue, b"", headers={"x-trace": "true"})
+    assert "x-message-uid" in client.message().headers
+
+
+def test_a_stopping_node_tells_its_clients(own):
+    clients = [own.connect(listener=listener) for listener in ["stomp", "web_stomp"]]
+    own.node.process.terminate()
+    assert [[frame["message"] for frame in client.remaining()] for client in clients] == [["connection_forced"]] * 2
+
+
+def test_no_receipted_message_is_lost_with_its_node(tmp_path):
+    destinations, durable = ["/queue/work", "/topic/news"], {"id": "news", "durable": "true", "auto-delete": "false"}
+    with nodes.cluster(tmp_path, 3) as members, StompClients(members[0]) as doomed, StompClients(members[1]) as surviving:
+        surviving.connect().subscribe(destinations[1], durable).disconnect()
+        sender = doomed.connect()
+        wait_for(lambda: members[0].api("GET", "exchanges/%2F/amq.topic/bindings/source"), "the binding to reach the node")
+        headers = [{"destination": destinations[number % 2], "persistent": "true", "receipt": number} for number in range(1000)]
+        sender.stream.write(b"".join(encode("SEND", one, b"%d" % one["receipt"]) for one in headers))
+        receipts = [sender.expect("RECEIPT") for _ in range(100)]
+        members[0].stop()
+        missing = {frame["receipt-id"].encode() for frame in receipts + sender.remaining()}
+        reader = surviving.connect().subscribe(destinations[0]).subscribe(destinations[1], durable)
+        while missing:
+            missing.discard(reader.message().body)
