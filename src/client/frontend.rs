@@ -82,6 +82,11 @@ pub trait Frontend: Send {
         true
     }
 
+    /// Returns the number of messages that may wait for a no-ack consumer while there is no room, if older ones may be dropped.
+    fn backlog_limit(&self, _consumer: ConsumerId) -> Option<u32> {
+        None
+    }
+
     /// Returns whether the front end has stopped reading because publishers are blocked.
     fn is_blocked(&self) -> bool;
 

@@ -97,6 +97,8 @@ pub enum ChannelRequest {
     /// Does nothing. The front end uses it to hold back a method until the publishes before it have been admitted or refused.
     /// Answer: `Done`, immediately.
     Pass,
+    /// Waits until the other reachable nodes route by the bindings that this node knows. Answer: `Done`.
+    AwaitPeers,
     /// The channel was closed by the client or by an error: drop its consumers and release its leases. Answer: `Done`, after which close-ok
     /// or channel.close is sent.
     Close,

@@ -200,6 +200,8 @@ pub struct Clients {
     table: Mutex<Table>,
     /// The number of connections, including those that have not opened a vhost yet.
     accepted: AtomicU32,
+    /// The beginnings of the names of protocols whose plugins have been disabled.
+    pub(super) disabled_protocols: Mutex<Vec<&'static str>>,
 }
 
 /// A connection that counts towards the node's limit and metrics until this is dropped.

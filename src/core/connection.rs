@@ -99,6 +99,8 @@ pub(super) struct Connection<F: ?Sized = dyn Frontend> {
     pub transactions: Transactions,
     pub authorization: AuthorizationState,
     pub work: VecDeque<Work>,
+    /// The length of `work` when it was last examined for deliveries to drop.
+    pub checked_backlog: usize,
     events: Vec<Event>,
     pub consumers: Consumers,
     pub exclusive: HashSet<QueueId>,
@@ -143,6 +145,7 @@ impl<F> Connection<F> {
             paused: None,
             transactions: Transactions::default(),
             work: VecDeque::new(),
+            checked_backlog: 0,
             events: Vec::new(),
             consumers: Consumers {
                 parts_version: node.cluster.topology.parts_version(),

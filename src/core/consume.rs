@@ -42,8 +42,16 @@ impl Connection {
             stream: record.kind == QueueKind::Stream,
             ..LocalConsumer::new(channel, set, kind, record.id, consumer)
         };
-        self.consumers.all.insert(consumer, entry);
+        self.consumers.all.insert(consumer, Box::new(entry));
         consumer
+    }
+
+    pub(super) fn count_consumers(&self, change: i64) {
+        self.node.stats.consumers.add(change);
+        self.node
+            .stats
+            .consumers_by_protocol
+            .add(self.context.tally.protocol, change);
     }
 
     pub(super) fn consume(&mut self, channel: ChannelId, request: &ConsumeRequest) {
@@ -65,10 +73,11 @@ impl Connection {
             }
         };
         let consumer = self.add_consumer(channel, &record, record.set(), HolderKind::Opening);
-        self.node.stats.consumers.inc();
+        self.count_consumers(1);
         self.consumers
             .credit
             .extend(request.credit.map(|credit| (consumer, credit)));
+        self.consumers.may_drop |= request.no_ack && record.set().is_local();
         let window = request.no_ack || request.prefetch == 0;
         let reads = arguments.reads_retained(&record);
         let receipts = arguments.receipts && !request.no_ack && self.level() >= ClusterLevel::THIRD;
@@ -173,8 +182,8 @@ impl Connection {
             no_ack: true,
             ..LocalConsumer::new(channel, set, HolderKind::Replies, queue, consumer)
         };
-        self.consumers.all.insert(consumer, entry);
-        self.node.stats.consumers.inc();
+        self.consumers.all.insert(consumer, Box::new(entry));
+        self.count_consumers(1);
         self.node.start_reply_relay();
         let token = self.node.replies.open(
             self.node.cluster.node(),

@@ -188,8 +188,8 @@ impl LocalConsumer {
 /// The consumers of a connection.
 #[derive(Default)]
 pub(super) struct Consumers {
-    /// All consumers, including cancelled ones that still have unsettled messages.
-    pub all: BTreeMap<ConsumerId, LocalConsumer>,
+    /// All consumers, including cancelled ones that still have unsettled messages. They are boxed, because a tree node has room for 11.
+    pub all: BTreeMap<ConsumerId, Box<LocalConsumer>>,
     /// The holder of the `basic.get` leases for each channel, queue and partition.
     pub holders: HashMap<(ChannelId, QueueId, SetId), ConsumerId>,
     /// The remaining link credit of the consumers that use it.
@@ -202,6 +202,8 @@ pub(super) struct Consumers {
     pub deletion_events: HashMap<ConsumerId, super::events::BrokerEvent>,
     /// The placement version at which the consumers were last attached to their queues' partitions.
     pub parts_version: u64,
+    /// Whether any consumer is a no-ack consumer of an in-memory queue, whose front end may drop messages.
+    pub may_drop: bool,
     /// Whether any channel has its own prefetch limit.
     pub has_channel_limit: bool,
     /// The deadline for reporting messages that were sent to no-ack consumers.
@@ -500,7 +502,7 @@ impl Connection {
                 HolderKind::Open | HolderKind::Opening | HolderKind::Replies
             )
         {
-            self.node.stats.consumers.dec();
+            self.count_consumers(-1);
         }
         if let Some(token) = self.consumers.reply_tokens.remove(&consumer) {
             self.node.replies.close(&token);

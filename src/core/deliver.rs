@@ -52,6 +52,9 @@ impl Connection {
                 }
             }
         }
+        if self.consumers.may_drop {
+            self.drop_excess_backlog();
+        }
     }
 
     /// Delivers a run. Returns the undelivered remainder if it has to wait.

@@ -26,6 +26,7 @@ mod answers;
 mod attempts;
 mod audit_events;
 mod authorization;
+mod backlog;
 mod claim;
 mod clients;
 mod close;
@@ -126,7 +127,9 @@ pub use meters::{
 pub use node::{AccessConfig, Broker, NodeOptions, ObjectLimits};
 pub use peek::{PeekPage, PeekQuery, PeekedMessage, peek_local};
 pub use pick::{MOVED_COUNT, MessageLocation, PickAction, PickOutcome};
-pub use protocol_counters::{ProtocolCounter, ProtocolHistogram, QueueTypeCounter};
+pub use protocol_counters::{
+    ProtocolCounter, ProtocolGauge, ProtocolHistogram, ProtocolLabel, QueueTypeCounter,
+};
 pub use publish_options::fifo;
 pub use published_queues::PublishedQueues;
 pub use queue_move_trace::trace_queue_moves;

@@ -69,7 +69,9 @@ fn trace_id_for(
     let (mut requested, mut uid) = (traces == TraceMode::Always, None);
     for (name, value) in properties.iter_headers() {
         if name == b"x-trace" {
-            requested |= value.decode() == Some(AMQPValue::Boolean(true));
+            // MQTT and STOMP have only text.
+            requested |= value.decode() == Some(AMQPValue::Boolean(true))
+                || (value.tag, value.bytes) == (b'S', b"true");
         } else if name == Uid::HEADER.as_bytes() {
             uid = Uid::parse(value.bytes).filter(|_| value.tag == b'S');
         }

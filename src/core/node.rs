@@ -120,6 +120,8 @@ pub struct Broker {
     pub supervisor: Supervisor,
     /// The file descriptors that client connections may use.
     pub(super) descriptors: DescriptorBudget,
+    /// The topology version that the other nodes were last asked to reach. It is locked while they are asked.
+    pub(super) version_on_peers: tokio::sync::Mutex<u64>,
     /// Publishers without a connection that wait for outbox space.
     pub(super) back_pressure: BackPressure,
     /// Limits the log lines about requests that time out.
@@ -201,6 +203,7 @@ impl Broker {
             trace,
             supervisor,
             descriptors: DescriptorBudget::default(),
+            version_on_peers: tokio::sync::Mutex::default(),
             back_pressure: BackPressure::default(),
             timeouts_logged: LogLimit::default(),
             oversized_logged: LogLimit::default(),

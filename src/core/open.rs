@@ -9,6 +9,24 @@ use super::clients::ConnectionInfo;
 use super::connection::Connection;
 use super::context::Endpoints;
 
+const PLUGIN_DISABLED: &str = "the plugin was disabled";
+
+impl crate::Broker {
+    /// Allows or forbids the protocols whose names begin with `name`. Forbidding them closes their connections.
+    pub fn allow_protocol(&self, name: &'static str, is_allowed: bool) {
+        let mut disabled = self.clients.disabled_protocols.lock();
+        disabled.retain(|other| *other != name);
+        if !is_allowed {
+            disabled.push(name);
+            self.clients
+                .all()
+                .iter()
+                .filter(|client| client.protocol.starts_with(name))
+                .for_each(|client| client.close(PLUGIN_DISABLED));
+        }
+    }
+}
+
 impl Connection {
     /// Checks the node's connection limit first, and then vhost access and the vhost and user limits.
     pub(super) fn open(
@@ -23,6 +41,16 @@ impl Connection {
             return Err(refused(format!(
                 "connection refused: node connection limit ({limit}) is reached"
             )));
+        }
+        if self
+            .node
+            .clients
+            .disabled_protocols
+            .lock()
+            .iter()
+            .any(|name| info.protocol.starts_with(name))
+        {
+            return Err(refused(PLUGIN_DISABLED.to_owned()));
         }
         let name = info.name.clone();
         self.context.tally.protocol = super::protocol_counters::ProtocolLabel::of(info.protocol);

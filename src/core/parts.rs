@@ -297,7 +297,7 @@ impl Connection {
         let counted = entry.kind != HolderKind::Part;
         entry.kind = HolderKind::Cancelled;
         if counted {
-            self.node.stats.consumers.dec();
+            self.count_consumers(-1);
         }
     }
 

@@ -1,6 +1,7 @@
 //! Message counters that have a series for each protocol. A protocol's series appear when it is first used, and AMQP's at startup.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use prometheus::core::{MetricVec, MetricVecBuilder};
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec};
@@ -24,7 +25,8 @@ pub struct ProtocolLabel(u8);
 
 impl ProtocolLabel {
     /// Returns the label for [`crate::ConnectionInfo::protocol`].
-    pub(super) fn of(protocol: &str) -> Self {
+    #[must_use]
+    pub fn of(protocol: &str) -> Self {
         Self(
             PROTOCOLS
                 .iter()
@@ -137,5 +139,30 @@ impl ProtocolHistogram {
 
     pub(super) fn family(&self) -> &HistogramVec {
         &self.0.family
+    }
+}
+
+/// A count for each protocol that can also fall.
+#[derive(Debug)]
+pub struct ProtocolGauge(PerProtocol<(), AtomicI64>);
+
+impl Default for ProtocolGauge {
+    fn default() -> Self {
+        Self(PerProtocol::new((), |(), _| AtomicI64::new(0)))
+    }
+}
+
+impl ProtocolGauge {
+    /// Changes the count of a protocol.
+    pub fn add(&self, protocol: ProtocolLabel, by: i64) {
+        self.0.of(protocol).fetch_add(by, Ordering::Relaxed);
+    }
+
+    /// Returns the label and the count of each protocol that has been used.
+    pub fn all(&self) -> impl Iterator<Item = (&'static str, i64)> {
+        PROTOCOLS
+            .iter()
+            .zip(&self.0.series)
+            .filter_map(|((_, label), count)| Some((*label, count.get()?.load(Ordering::Relaxed))))
     }
 }

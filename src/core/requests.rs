@@ -3,6 +3,8 @@
 //!
 //! Checks run in RabbitMQ's order: permission, existence, ownership, then other rules.
 
+use std::sync::Arc;
+
 use futures_util::StreamExt;
 
 use leveret_base::{BrokerError, ChannelId, ErrorCode, QueueId};
@@ -85,6 +87,13 @@ impl Connection {
             }
             ChannelRequest::Close => self.close_channel(channel),
             ChannelRequest::Pass => self.frontend.answer_channel(channel, ChannelAnswer::Done),
+            ChannelRequest::AwaitPeers => {
+                let node = Arc::clone(&self.node);
+                self.answer_later(channel, async move {
+                    node.await_topology_on_peers().await;
+                    Ok(ChannelAnswer::Done)
+                });
+            }
             ChannelRequest::Commit {
                 publishes,
                 settlements,

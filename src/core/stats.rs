@@ -22,6 +22,8 @@ pub struct Stats {
     pub connections: IntGauge,
     pub channels: IntGauge,
     pub consumers: IntGauge,
+    /// The same, for each protocol.
+    pub consumers_by_protocol: crate::ProtocolGauge,
     pub connections_opened: IntCounter,
     pub connections_closed: IntCounter,
     pub channels_opened: IntCounter,
@@ -211,6 +213,7 @@ impl Default for Stats {
             connections: registrar.gauge("rabbitmq_connections", "Connections currently open"),
             channels: registrar.gauge("rabbitmq_channels", "Channels currently open"),
             consumers: registrar.gauge("rabbitmq_consumers", "Consumers currently connected"),
+            consumers_by_protocol: crate::ProtocolGauge::default(),
             connections_opened: registrar
                 .counter("rabbitmq_connections_opened_total", "Connections opened"),
             connections_closed: registrar

@@ -25,6 +25,8 @@ const HAS_PROPERTIES: u8 = 32;
 const REPLY_TO_TOPIC: &str = "x-reply-to-topic";
 const CORRELATION_ID: &str = "x-correlation-id";
 const CLIENT_ID: &str = "x-opt-mqtt-client-id";
+/// The longest expiration that a queue accepts: ten years.
+const EXPIRATION_MAX_S: u32 = 315_360_000;
 const SHORT_BYTES_MAX: usize = 255;
 
 /// The content of a native section.
@@ -140,9 +142,11 @@ fn add_amqp_view(
             .as_ref()
             .map(|topic| (REPLY_TO_TOPIC.to_owned(), long_string(&mapping.key(topic)))),
     );
-    amqp.expiration = properties
-        .message_expiry_s
-        .map(|seconds| (u64::from(seconds) * 1000).to_string().into());
+    amqp.expiration = properties.message_expiry_s.map(|seconds| {
+        (u64::from(seconds.min(EXPIRATION_MAX_S)) * 1000)
+            .to_string()
+            .into()
+    });
     // These two names would route the message.
     let visible = properties
         .user_properties
@@ -244,6 +248,7 @@ fn header_text(value: AMQPValue) -> Option<Vec<u8>> {
     Some(
         match value {
             AMQPValue::LongString(text) => return Some(text.as_bytes().to_vec()),
+            AMQPValue::ByteArray(bytes) => return Some(bytes.as_slice().to_vec()),
             AMQPValue::Boolean(flag) => flag.to_string(),
             AMQPValue::Float(number) => number.to_string(),
             AMQPValue::Double(number) => number.to_string(),

@@ -9,9 +9,10 @@ use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, SessionId};
 use leveret_core::{Broker, ClientHandle};
 use leveret_runtime::BoxedTask;
 use leveret_topology::{
-    MqttCommand, MqttMessage, MqttSessionChange, MqttSessionKey, MqttWill, Permission, Principal,
-    Resource, Topology, TopologyCommand, mqtt_queue_names,
+    MqttCommand, MqttMessage, MqttSessionChange, MqttSessionKey, MqttState, MqttWill, Permission,
+    Principal, Resource, Topology, TopologyCommand, mqtt_queue_names,
 };
+use leveret_transport::ProtocolSession;
 
 use crate::MqttServer;
 use crate::session::{MqttSession, TAKEN_OVER};
@@ -22,6 +23,10 @@ use crate::topic::{literal_prefix, matches};
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for giving a session up while the node stops. After that, the cluster releases the node's sessions itself.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that a connection has to give its session up, before the next one takes it.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The longest time for which a connection with a will waits for earlier wills to be published.
+const WILLS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The bounds of one page of retained messages: the topics that are examined under the topology's lock, and the bytes returned.
 const PAGE_TOPICS_MAX: usize = 512;
 const PAGE_BYTES_MAX: usize = 256 * 1024;
@@ -140,6 +145,36 @@ impl SessionOwner {
         self.broker().authorized(&self.user, check).await
     }
 
+    /// Waits for a condition whose changes are not signalled, for at most `limit`.
+    async fn poll_until(&self, limit: Duration, condition: impl Fn(&MqttState) -> bool) {
+        let (start, topology) = (tokio::time::Instant::now(), self.broker().topology());
+        while !topology.read(|topology| condition(topology.mqtt())) && start.elapsed() < limit {
+            tokio::time::sleep(Duration::from_millis(1) + start.elapsed() / 4).await;
+        }
+    }
+
+    /// Lets the session's owner handle a DISCONNECT that it has received, and store its state. An owner on a lost node is not asked.
+    async fn ask_owner_to_leave(&self) -> Result<(), BrokerError> {
+        let owner_of = |state: &MqttState| state.session(&self.key).and_then(|record| record.owner);
+        let owner = self
+            .broker()
+            .topology()
+            .read(|topology| owner_of(topology.mqtt()));
+        if owner.is_some_and(|(_, pipe)| {
+            !self
+                .broker()
+                .cluster
+                .unreachable_nodes()
+                .contains_key(&pipe.node)
+        }) {
+            self.submit(self.command(MqttSessionChange::AskOwnerToLeave))
+                .await?;
+            self.poll_until(LEAVE_TIMEOUT, |state| owner_of(state) != owner)
+                .await;
+        }
+        Ok(())
+    }
+
     async fn open(
         &self,
         clean_start: bool,
@@ -180,6 +215,8 @@ impl SessionOwner {
             );
             will = None;
         }
+        self.ask_owner_to_leave().await?;
+        let has_will = will.is_some();
         self.submit(self.command(MqttSessionChange::Connect {
             node: broker.cluster.pipe,
             clean_start,
@@ -187,6 +224,19 @@ impl SessionOwner {
             will,
         }))
         .await?;
+        if has_will {
+            // The will of this client's last connection must not follow, or overwrite, the messages of this one.
+            let end = broker
+                .topology()
+                .read(|topology| topology.mqtt().progress().1);
+            self.poll_until(WILLS_TIMEOUT, |state| {
+                state
+                    .due_wills()
+                    .next()
+                    .is_none_or(|(number, ..)| number >= end)
+            })
+            .await;
+        }
         // A takeover from here on finds the connection in the list, and an earlier one shows in the record.
         self.server.owners.lock().insert(self.session);
         let read = broker

@@ -138,6 +138,7 @@ impl ProtocolServers {
         let slots = plugin
             .max_connections
             .map(|count| Arc::new(Semaphore::new(count as usize)));
+        self.broker.allow_protocol(kind.title(), true);
         let mut tasks = Vec::new();
         for (address, socket, uses_tls) in sockets {
             let tls = tls.clone().filter(|_| uses_tls);
@@ -206,15 +207,7 @@ impl ProtocolServers {
         running.tasks.iter().for_each(AbortHandle::abort);
         self.api.remove_listeners(&running.kind.listener_names());
         let title = running.kind.title();
-        for client in self
-            .broker
-            .clients
-            .all()
-            .iter()
-            .filter(|client| client.protocol.starts_with(title))
-        {
-            client.close("the plugin was disabled");
-        }
+        self.broker.allow_protocol(title, false);
         tracing::info!("stopped the {title} listeners");
     }
 

@@ -34,6 +34,8 @@ pub(crate) enum SessionStep {
     Send(Box<PendingSend>),
     Acknowledge(Acknowledgement),
     Settle(Vec<Settlement>),
+    /// Waits until every SEND is confirmed, so that the receipt of a COMMIT covers its messages.
+    FinishCommit,
     /// Waits until every SEND is confirmed.
     Disconnect,
 }
@@ -73,8 +75,9 @@ pub(crate) struct StompSubscription {
     pub tag: String,
     pub id: Option<Bytes>,
     pub mode: AckMode,
-    /// The queue of a subscription to a topic, which a durable UNSUBSCRIBE deletes.
-    pub topic_queue: Option<String>,
+    pub queue: String,
+    /// Whether it is a subscription to a topic, whose queue a durable UNSUBSCRIBE deletes.
+    pub is_topic: bool,
 }
 
 impl StompSubscription {
@@ -164,19 +167,30 @@ impl StompSession {
         ))));
     }
 
-    fn on_send(&mut self, frame: &StompFrame) -> Result<(), StompError> {
-        let (destination, properties) = (StompDestination::of(frame)?, properties_of(frame)?);
-        self.check_transaction(frame)?;
-        if let StompDestination::Queue(name) = &destination
-            && !self.declared.contains(name)
-        {
-            self.request(ChannelRequest::DeclareQueue(
-                destination.declaration(frame)?,
-            ));
+    /// Declares a `/queue` destination at its first use. Later frames need not repeat its arguments.
+    fn declare_once(
+        &mut self,
+        name: &str,
+        destination: &StompDestination,
+        frame: &StompFrame,
+    ) -> Result<(), StompError> {
+        if !self.declared.contains_key(name) {
+            let declaration = destination.declaration(frame)?;
             if self.declared.len() >= DECLARED_MAX {
                 self.declared.clear();
             }
-            self.declared.insert(name.clone());
+            self.declared
+                .insert(name.to_owned(), declaration.auto_delete);
+            self.request(ChannelRequest::DeclareQueue(declaration));
+        }
+        Ok(())
+    }
+
+    fn on_send(&mut self, frame: &StompFrame) -> Result<(), StompError> {
+        let (destination, properties) = (StompDestination::of(frame)?, properties_of(frame)?);
+        self.check_transaction(frame)?;
+        if let StompDestination::Queue(name) = &destination {
+            self.declare_once(name, &destination, frame)?;
         }
         let temp_queue = properties
             .reply_to
@@ -229,7 +243,8 @@ impl StompSession {
             tag: format!("T_{}", String::from_utf8_lossy(&name)),
             id: Some(name.clone()),
             mode: AckMode::Auto,
-            topic_queue: None,
+            queue: queue.clone(),
+            is_topic: false,
         };
         self.steps.push_front(consume(
             queue.clone(),
@@ -281,7 +296,9 @@ impl StompSession {
         self.prefetch = number(frame, "prefetch-count")?.unwrap_or(self.prefetch);
         let queue = match &destination {
             StompDestination::ExistingQueue(name) => name.clone(),
-            StompDestination::Queue(name) if self.declared.contains(name) => name.clone(),
+            StompDestination::Queue(name) => self
+                .declare_once(name, &destination, frame)
+                .map(|()| name.clone())?,
             _ => {
                 let declaration = destination.declaration(frame)?;
                 let queue = declaration.queue.clone();
@@ -290,14 +307,15 @@ impl StompSession {
             }
         };
         // The consumer comes first, so that an auto-delete queue goes away if the binding is refused.
-        let topic_queue = matches!(destination, StompDestination::Topic(_)).then(|| queue.clone());
+        let is_topic = matches!(destination, StompDestination::Topic(_));
         self.steps.push_back(consume(
             queue.clone(),
             StompSubscription {
                 tag,
                 id,
                 mode,
-                topic_queue,
+                queue: queue.clone(),
+                is_topic,
             },
             self.prefetch,
             arguments,
@@ -311,6 +329,9 @@ impl StompSession {
                 routing_key,
                 arguments: FieldTable::default(),
             }));
+            if frame.header("receipt").is_some() {
+                self.request(ChannelRequest::AwaitPeers);
+            }
         }
         Ok(())
     }
@@ -339,10 +360,12 @@ impl StompSession {
             ChannelRequest::Cancel { consumer },
             StepAnswer::Cancelled(consumer),
         ))));
-        let queue = self.subscriptions[&consumer]
-            .topic_queue
-            .clone()
-            .filter(|_| is_durable(frame) == Some(true));
+        let subscription = &self.subscriptions[&consumer];
+        if self.declared.get(&subscription.queue) == Some(&true) {
+            self.declared.remove(&subscription.queue);
+        }
+        let queue = (subscription.is_topic && is_durable(frame) == Some(true))
+            .then(|| subscription.queue.clone());
         queue.into_iter().for_each(|queue| {
             self.request(ChannelRequest::DeleteQueue {
                 queue,
@@ -506,7 +529,16 @@ impl StompSession {
             .filter(|_| command == "COMMIT")
             .unwrap_or_default()
             .steps;
-        self.steps.extend(steps);
+        let has_receipt = self.receipt.is_some()
+            && steps
+                .iter()
+                .any(|step| matches!(step, SessionStep::Send(_)));
+        self.committing_after = has_receipt.then_some(self.published);
+        self.steps.extend(
+            steps
+                .into_iter()
+                .chain(has_receipt.then_some(SessionStep::FinishCommit)),
+        );
         Ok(())
     }
 }

@@ -39,6 +39,6 @@ impl StompError {
 impl From<BrokerError> for StompError {
     fn from(error: BrokerError) -> Self {
         let name = error.code.name();
-        Self::new(&name.to_lowercase(), format!("{name} - {}\n", error.text)).fatal()
+        Self::new(&name.to_lowercase(), format!("{name} - {}", error.text)).fatal()
     }
 }

@@ -97,7 +97,11 @@ impl Frontend for StompSession {
     /// A client that asked for no receipt is not told, like an AMQP publisher without confirms.
     fn nack_publish(&mut self, _: ChannelId, number: u64) {
         self.unconfirmed = self.unconfirmed.saturating_sub(1);
-        if let Some(receipt) = self.receipts.remove(&number) {
+        let of_commit = self
+            .receipt
+            .clone()
+            .filter(|_| self.committing_after.is_some_and(|before| number > before));
+        if let Some(receipt) = self.receipts.remove(&number).or(of_commit) {
             let error = StompError::new(
                 "Message not confirmed",
                 "A queue refused the message, or it may not have been stored.\n",
@@ -118,7 +122,7 @@ impl Frontend for StompSession {
                 header,
             );
             // The queue may be gone, so it is declared again on its next use.
-            self.declared.clear();
+            self.declared.remove(&subscription.queue);
         }
     }
 

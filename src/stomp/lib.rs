@@ -94,7 +94,7 @@ pub fn handler(
     let serve = move |incoming: IncomingConnection, mut upgrade: Option<AcceptedUpgrade>| {
         let mut peer = StompPeer {
             is_web: upgrade.is_some(),
-            has_certificate: incoming.certificate_name(None).is_some(),
+            certificate_name: incoming.certificate_name(None),
             credentials: None,
         };
         if let Some(upgrade) = &mut upgrade {

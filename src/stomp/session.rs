@@ -3,7 +3,7 @@
 //! A frame becomes a few steps, and the next frame is parsed only when they are done. Frames therefore take effect in order. A SEND does
 //! not wait for its confirm, so its RECEIPT may follow those of later frames.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,8 +46,8 @@ pub(crate) enum ConnectState {
 pub struct StompPeer {
     /// Whether it uses WebSocket.
     pub is_web: bool,
-    /// Whether the client presented a certificate.
-    pub has_certificate: bool,
+    /// The user name in its certificate, if it has presented one.
+    pub certificate_name: Option<String>,
     /// The credentials of the WebSocket request, which replace those of CONNECT.
     pub credentials: Option<(String, String)>,
 }
@@ -70,7 +70,10 @@ pub struct StompSession {
     /// The receipt of the frame whose steps are running.
     pub(crate) receipt: Option<Bytes>,
     pub(crate) is_blocked: bool,
-    pub(crate) declared: BTreeSet<String>,
+    /// The queues that it has declared, and whether each is auto-delete.
+    pub(crate) declared: BTreeMap<String, bool>,
+    /// While a COMMIT with a receipt runs: the number of publishes before it.
+    pub(crate) committing_after: Option<u64>,
     /// The queue of each `/temp-queue` name.
     pub(crate) reply_queues: BTreeMap<Bytes, String>,
     pub(crate) subscriptions: BTreeMap<ConsumerId, StompSubscription>,
@@ -105,7 +108,8 @@ impl StompSession {
             awaited: None,
             receipt: None,
             is_blocked: false,
-            declared: BTreeSet::new(),
+            declared: BTreeMap::new(),
+            committing_after: None,
             reply_queues: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
             prefetch: 0,
@@ -162,6 +166,7 @@ impl StompSession {
     pub(crate) fn fail(&mut self, error: &StompError) {
         let receipt = self.receipt.take();
         self.steps.clear();
+        self.committing_after = None;
         self.send_error(error, receipt.as_deref().map(|id| ("receipt-id", id)));
     }
 
@@ -229,7 +234,7 @@ impl StompSession {
                 )
             });
         let uses_certificate = settings.certificate_login
-            && self.peer.has_certificate
+            && self.peer.certificate_name.is_some()
             && frame.header("login").is_none();
         let vhost = frame
             .text("host")
@@ -253,7 +258,13 @@ impl StompSession {
             heartbeat_s: self.heartbeats[1] / 1000,
             ..ConnectionInfo::default()
         };
-        self.state = ConnectState::LoggingIn(Box::new((user.clone(), vhost.clone())));
+        let name = self
+            .peer
+            .certificate_name
+            .take()
+            .filter(|_| uses_certificate)
+            .unwrap_or_else(|| user.clone());
+        self.state = ConnectState::LoggingIn(Box::new((name, vhost.clone())));
         let credentials = if uses_certificate {
             Credentials::Certificate
         } else {
@@ -321,6 +332,7 @@ impl StompSession {
                 }
             }
             SessionStep::Connected => self.send_connected(),
+            SessionStep::FinishCommit => self.committing_after = None,
             SessionStep::Disconnect => {
                 self.receipt
                     .take()
@@ -386,7 +398,7 @@ impl ProtocolSession for StompSession {
         while self.io.closed.is_none() && self.awaited.is_none() {
             let must_wait = |step: &SessionStep| match step {
                 SessionStep::Send(_) => self.is_blocked,
-                SessionStep::Disconnect => self.unconfirmed > 0,
+                SessionStep::Disconnect | SessionStep::FinishCommit => self.unconfirmed > 0,
                 _ => false,
             };
             if self.steps.front().is_some_and(must_wait) {

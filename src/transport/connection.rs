@@ -34,6 +34,7 @@ const OUTPUT_HIGH: usize = 1024 * 1024;
 const YIELD_AFTER_BYTES: usize = 256 * 1024;
 /// The time for sending the last output of a session that has ended, and for the client to close its socket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+const LAST_TASK_DELAY_MAX: Duration = Duration::from_millis(200);
 /// The time for handling the last input of a client that has left.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const NO_DEADLINE: Duration = Duration::from_secs(3600);
@@ -276,6 +277,14 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                     (self.deadline, self.last_received) =
                         (deadline.filter(|_| result.is_err()), Instant::now());
                 }
+                if result.is_ok() && !self.session().client_id().is_empty() {
+                    let Endpoints { peer, local } = self.client.endpoints();
+                    tracing::info!(
+                        "accepted {} connection {peer} -> {local} for client ID '{:.100}'",
+                        S::NAME,
+                        printable(self.session().client_id())
+                    );
+                }
                 self.session().logged_in(result);
             }
         }
@@ -446,10 +455,14 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
     fn log_close(&mut self) {
         let Endpoints { peer, local } = self.client.endpoints();
         let (user, name) = (self.client.user().to_string(), S::NAME);
-        let endpoints = format!(
+        let mut endpoints = format!(
             "{peer} -> {local}, vhost: '{}', user: '{user}'",
             self.client.vhost()
         );
+        let client_id = self.session().client_id();
+        if !client_id.is_empty() {
+            endpoints += &format!(", client ID: '{:.100}'", printable(client_id));
+        }
         match self
             .session()
             .io()
@@ -460,7 +473,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             Some("") => tracing::info!("closing {name} connection ({endpoints})"),
             Some(reason) => tracing::warn!(
                 "closing {name} connection ({endpoints}): {}",
-                reason.escape_debug()
+                printable(reason)
             ),
             None if user.is_empty() => tracing::debug!(%peer, "client left before it logged in"),
             None => tracing::warn!(
@@ -486,15 +499,34 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 }
             }
         };
-        let last_task = async {
-            if let Some(task) = last_task {
-                task.await;
-            }
+        // The last task may announce the client's end, which should follow its last messages. An unavailable queue must not delay it long.
+        let release = async {
+            let mut closing = std::pin::pin!(client.close());
+            let is_closed = timeout(LAST_TASK_DELAY_MAX, &mut closing).await.is_ok();
+            let finish = async {
+                if !is_closed {
+                    closing.await;
+                }
+            };
+            tokio::join!(biased; last_task.unwrap_or_else(|| Box::pin(async {})), finish);
         };
         Box::pin(async {
-            tokio::join!(biased; client.close(), last_task, close_socket);
+            tokio::join!(biased; release, close_socket);
         })
     }
+}
+
+/// Escapes control characters, so that a client's text stays on one line of the log.
+fn printable(text: &str) -> String {
+    text.chars()
+        .map(|one| {
+            if one.is_control() {
+                one.escape_debug().to_string()
+            } else {
+                one.to_string()
+            }
+        })
+        .collect()
 }
 
 fn next_completion<T>(tasks: &mut Vec<BoxedTask<T>>) -> impl Future<Output = T> + Send {

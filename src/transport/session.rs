@@ -95,6 +95,11 @@ pub trait ProtocolSession: Frontend + Sized + 'static {
     /// The protocol's name for the log.
     const NAME: &'static str;
 
+    /// Returns the name that the client has given itself, for the log. It may be empty.
+    fn client_id(&self) -> &str {
+        ""
+    }
+
     /// Returns the state that the loop uses.
     fn io(&mut self) -> &mut SessionIo;
 

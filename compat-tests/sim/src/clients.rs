@@ -14,7 +14,7 @@ use crate::amqp::Client;
 use crate::node::{NodeRequest, Services};
 use crate::plan::Scenario;
 use crate::world::{Phase, World};
-use crate::{backup, consumer, operator, publisher, removals, sqs};
+use crate::{backup, consumer, mqtt, operator, publisher, removals, sqs};
 
 /// The pause before a client retries.
 pub const RETRY_EVERY: Duration = Duration::from_millis(100);
@@ -45,6 +45,9 @@ pub async fn run_all(world: World) -> turmoil::Result {
         for at in 0..world.plan.max_nodes {
             tokio::spawn(publisher::run(world.clone(), at, None));
         }
+    }
+    if world.plan.scenario != Scenario::Scheduling && !world.plan.upgrades() {
+        tokio::spawn(mqtt::run(world.clone()));
     }
     for (index, queue) in world.plan.queues.iter().enumerate() {
         for _ in 0..CONSUMERS_PER_QUEUE {
@@ -77,13 +80,23 @@ pub async fn pause(world: &World, ms: std::ops::Range<u64>) {
 
 /// Opens an AMQP connection on which the node may write up to `buffer_bytes` unread bytes. Returns `None` if the node is not serving.
 pub async fn connect(world: &World, at: usize, buffer_bytes: usize) -> Option<Client> {
+    Client::open(open_pipe(world, at, buffer_bytes, NodeRequest::Serve)?).await
+}
+
+/// Opens a connection for the protocol that `serve` selects.
+pub fn open_pipe(
+    world: &World,
+    at: usize,
+    buffer_bytes: usize,
+    serve: fn(pipe::PipeEnd) -> NodeRequest,
+) -> Option<pipe::PipeEnd> {
     let (orders, dead) = world.with(|state| {
         let node = &state.nodes[at];
         (node.orders.clone(), Arc::clone(&node.dead))
     });
     let (client, server) = pipe::pair(buffer_bytes, dead);
-    orders?.send(NodeRequest::Serve(server)).ok()?;
-    Client::open(client).await
+    orders?.send(serve(server)).ok()?;
+    Some(client)
 }
 
 /// Runs a request on a node, as its HTTP server would. Returns `None` if the node is down or does not respond within `limit`. When the

@@ -164,6 +164,9 @@ pub fn consumed(world: &World) -> Result<(), String> {
     if let Some((at, _)) = world.with(|state| state.busy.first().copied()) {
         return Err(format!("n{} waits for confirms", at + 1));
     }
+    if let Some(number) = world.with(|state| state.mqtt_outstanding.first().copied()) {
+        return Err(format!("MQTT message {number} has not arrived"));
+    }
     let lost = world.with(|state| state.history.outstanding(Duration::MAX, Duration::MAX));
     lost.first().map_or(Ok(()), |first| {
         Err(format!(

@@ -1,9 +1,9 @@
 //! A deterministic simulation of a cluster: one to fifty nodes in one thread, with one seed and virtual time.
 //!
 //! Each node runs the real broker without its listeners, with real Raft groups and real logs, over tonic on turmoil's network and over a
-//! disk in memory. The seed chooses the cluster and its queues ([`plan`]). AMQP and SQS [`clients`] then work while [`faults`] occur and an
-//! [`operator`] changes the cluster. After all faults have ended, the cluster must recover and deliver every confirmed message. Finally the
-//! backups of the run are restored and checked. A panic in any task fails the run.
+//! disk in memory. The seed chooses the cluster and its queues ([`plan`]). AMQP, MQTT and SQS [`clients`] then work while [`faults`] occur and
+//! an [`operator`] changes the cluster. After all faults have ended, the cluster must recover and deliver every confirmed message. Finally
+//! the backups of the run are restored and checked. A panic in any task fails the run.
 //!
 //! - `SIM_SEED=n` runs one seed. Otherwise `SIM_SEEDS` seeds (20) run, starting at `SIM_FIRST` (1). Each gets its own process, because the
 //!   seed controls the process-wide RNG.
@@ -23,6 +23,7 @@ mod disk;
 mod faults;
 mod history;
 mod invariants;
+mod mqtt;
 mod net;
 mod node;
 mod operator;

@@ -27,6 +27,9 @@ use leveret::model::topology::{
 use leveret::raft::GroupOptions;
 use leveret::rt::Supervisor;
 use leveret::session::{MessageInterceptors, SessionConfig};
+use leveret_mqtt::{MqttServer, MqttSettings};
+use leveret_net::wire::Wire;
+use leveret_transport::IncomingConnection;
 use tokio::sync::mpsc;
 
 use crate::plan::{DISCONNECTED_TIMEOUT, Plan};
@@ -37,6 +40,8 @@ pub const DATA_DIR: &str = "/data";
 /// The wall clock at the start of a run: 01:00 UTC on [`EPOCH_DAY`].
 const EPOCH_MS: i64 = 1_700_010_000_000;
 const EPOCH_DAY: &str = "20231115";
+/// The salted hash of the password `guest`.
+const GUEST_HASH: &str = "AAAAAS+u9wPMk06jbd9TR/8THqyPjfyNV8eNaWmxQyTyhU6b";
 const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The parts of a node that answer requests without an AMQP connection.
@@ -57,6 +62,8 @@ impl Services {
 pub enum NodeRequest {
     /// An AMQP client connects.
     Serve(pipe::PipeEnd),
+    /// An MQTT client connects.
+    ServeMqtt(pipe::PipeEnd),
     /// A request runs as a task of the node.
     Run(Box<dyn FnOnce(Services) -> BoxFuture<'static, ()> + Send>),
 }
@@ -138,6 +145,8 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
     };
     let node = broker(at, &cluster, &supervisor);
     let amqp = AmqpServer::new(Arc::clone(&node), AmqpSettings::default());
+    let mqtt = MqttServer::new(Arc::clone(&node), MqttSettings::default());
+    supervisor.spawn_cancellable("MQTT sessions", Arc::clone(&mqtt).maintain_sessions());
     let dead_letters = broker::run_set_effects(Arc::clone(&node), effects);
     supervisor.spawn_cancellable("dead letters", dead_letters);
     let alarms = alarm::follow_cluster(Arc::clone(&cluster), Arc::clone(&node.alarms));
@@ -172,6 +181,20 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
             Some(NodeRequest::Serve(end)) => {
                 clients += 1;
                 pipe::serve(&amqp, end, clients);
+            }
+            Some(NodeRequest::ServeMqtt(end)) => {
+                clients += 1;
+                let [peer, local] = [clients, 1883].map(|port| ([127, 0, 0, 1], port).into());
+                let (accepted, endpoints) =
+                    (node.accept_connection(), broker::Endpoints { peer, local });
+                supervisor.spawn(
+                    "simulated connection",
+                    mqtt.handler(None)(IncomingConnection {
+                        accepted,
+                        wire: Wire::plain(end),
+                        endpoints,
+                    }),
+                );
             }
             Some(NodeRequest::Run(handle)) => {
                 supervisor.spawn("simulated request", handle(services.clone()));
@@ -297,7 +320,7 @@ async fn enter_cluster(
         group: group_options(world, at, node, log_settings, dead),
         seed: Some(InitialDefinitions {
             user: "guest".into(),
-            password_hash: String::new(),
+            password_hash: GUEST_HASH.into(),
             tags: Vec::new(),
             vhost: "/".into(),
             permissions: [".*".into(), ".*".into(), ".*".into()],

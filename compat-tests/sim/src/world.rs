@@ -96,6 +96,8 @@ pub struct Counts {
     pub dead_letters: u64,
     /// Successful SQS requests.
     pub sqs: u64,
+    /// MQTT messages that arrived exactly once.
+    pub mqtt: u64,
     /// Successful purges, destructive gets and deletes.
     pub removals: u64,
     /// Sends, purges, gets and deletes that failed, or that their client gave up on.
@@ -146,6 +148,8 @@ pub struct State {
     /// Number of publishers and consumers created so far.
     clients: u64,
     pub violations: Vec<String>,
+    /// The MQTT messages that have been published and have not arrived yet.
+    pub mqtt_outstanding: BTreeSet<u16>,
     pub counts: Counts,
     /// The AMQP publishers that still wait for confirms: their node and their number.
     pub busy: BTreeSet<(usize, u64)>,
@@ -209,6 +213,7 @@ impl World {
             restored: BTreeSet::new(),
             clients: 0,
             violations: Vec::new(),
+            mqtt_outstanding: BTreeSet::new(),
             counts: Counts::default(),
             busy: BTreeSet::new(),
             publishers: BTreeMap::new(),

@@ -278,7 +278,16 @@ fn connections_of(call: &Invocation, protocols: &[&str]) -> Result<Vec<Value>, C
     });
     for row in &mut rows {
         row["conn_name"] = row["name"].clone();
-        row["session_id"] = row["client_properties"]["session_id"].clone();
+        row["connection_state"] = row["state"].clone();
+        (row["auth_login"], row["peer_addr"]) = (row["user"].clone(), row["peer_host"].clone());
+        for name in [
+            "session_id",
+            "implicit_connect",
+            "clean_sess",
+            "user_property",
+        ] {
+            row[name] = row["client_properties"][name].clone();
+        }
         row["version"] = json!(
             row["protocol"]
                 .as_str()
@@ -347,6 +356,24 @@ const CONNECTION_COLUMNS: &[&str] = &[
     "type",
     "reductions",
     "garbage_collection",
+];
+
+const MQTT_COLUMNS: &[&str] = &[
+    "client_id",
+    "conn_name",
+    "clean_sess",
+    "user_property",
+    "connection_state",
+];
+
+const STOMP_COLUMNS: &[&str] = &[
+    "session_id",
+    "conn_name",
+    "version",
+    "auth_login",
+    "implicit_connect",
+    "connection_state",
+    "peer_addr",
 ];
 
 const CHANNEL_COLUMNS: &[&str] = &[
@@ -427,21 +454,21 @@ const LISTS: [ListCommand; 10] = [
     ListCommand {
         command: "list_mqtt_connections",
         title: "Listing MQTT connections ...",
-        known: &[CONNECTION_COLUMNS, &["client_id", "conn_name"]],
+        known: &[CONNECTION_COLUMNS, MQTT_COLUMNS],
         default_columns: &["client_id", "conn_name"],
         rows: |call, _| connections_of(call, &["MQTT"]),
     },
     ListCommand {
         command: "list_web_mqtt_connections",
         title: "Listing Web MQTT connections ...",
-        known: &[CONNECTION_COLUMNS, &["client_id", "conn_name"]],
+        known: &[CONNECTION_COLUMNS, MQTT_COLUMNS],
         default_columns: &["client_id", "conn_name"],
         rows: |call, _| connections_of(call, &["Web MQTT"]),
     },
     ListCommand {
         command: "list_stomp_connections",
         title: "Listing STOMP connections ...",
-        known: &[CONNECTION_COLUMNS, &["session_id", "conn_name", "version"]],
+        known: &[CONNECTION_COLUMNS, STOMP_COLUMNS],
         default_columns: &["session_id", "conn_name"],
         rows: |call, _| connections_of(call, &["STOMP", "Web STOMP"]),
     },

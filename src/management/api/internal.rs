@@ -49,7 +49,7 @@ impl ClusterServices for ApiServices {
     }
 
     fn await_topology_on_peers(&self) -> BoxFuture<'_, ()> {
-        Box::pin(await_topology_on_peers(&self.0))
+        Box::pin(self.0.node.await_topology_on_peers())
     }
 
     fn start_shovel<'a>(
@@ -130,20 +130,7 @@ fn broadcast_attempt(api: &Arc<Api>, queue: QueueId, attempt: &str, received: Ve
     });
 }
 
-async fn await_topology_on_peers(api: &Api) {
-    let cluster = &api.node.cluster;
-    let unreachable = cluster.unreachable_nodes();
-    let peers = cluster.other_nodes().into_iter().map(|(node, ..)| node);
-    let peers: Vec<_> = peers
-        .filter(|node| !unreachable.contains_key(node))
-        .collect();
-    let request = json!({"what": "topology version", "version": cluster.topology.version()});
-    cluster
-        .request_stats(request.to_string().into(), Some(&peers))
-        .await;
-}
-
-/// Handles another node's [`await_topology_on_peers`]. Returns whether this node has reached the version.
+/// Handles another node's [`leveret_core::Broker::await_topology_on_peers`]. Returns whether this node has reached the version.
 pub(super) async fn await_topology_version(api: &Api, request: &Value) -> Value {
     let (topology, wanted) = (
         &api.node.cluster.topology,

@@ -358,10 +358,10 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
         FamilyKind::Gauge,
         "Current number of consumers",
     );
-    text.sample("protocol=\"amqp091\"", consumers);
+    for (protocol, count) in stats.consumers_by_protocol.all() {
+        text.sample(&labels(&[("protocol", protocol)]), count);
+    }
     // A channel that has published is a publisher.
-    let clients = state.node.clients.all();
-    let meters = clients.iter().flat_map(|client| client.meters());
     let publishes = |meter: &std::sync::Arc<leveret_core::ChannelMeter>| {
         meter
             .counts
@@ -369,13 +369,22 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
             .get(leveret_core::MessageCounter::Publish)
             > 0
     };
-    let publishers = meters.filter(publishes).count();
+    let publishers = leveret_core::ProtocolGauge::default();
+    for client in state.node.clients.all() {
+        let count = client.meters().into_iter().filter(publishes).count();
+        publishers.add(
+            leveret_core::ProtocolLabel::of(client.protocol),
+            count as i64,
+        );
+    }
     text.family(
         "global_publishers",
         FamilyKind::Gauge,
         "Current number of publishers",
     );
-    text.sample("protocol=\"amqp091\"", publishers);
+    for (protocol, count) in publishers.all() {
+        text.sample(&labels(&[("protocol", protocol)]), count);
+    }
 }
 
 /// Writes the memory breakdown under RabbitMQ's names. Leveret has no such breakdown, so one category holds all memory.

@@ -305,10 +305,7 @@ impl MqttSession {
         }
         self.discards_will = code == reason::SUCCESS;
         let is_failure = code >= reason::UNSPECIFIED_ERROR;
-        let text = format!(
-            "client ID '{:.100}': the client disconnected with reason code {code:#x}",
-            self.client_id
-        );
+        let text = format!("the client disconnected with reason code {code:#x}");
         self.io
             .close(if is_failure { &text } else { "" }, CloseCode::Normal);
     }

@@ -96,6 +96,13 @@ impl Frontend for MqttSession {
     }
 
     fn shut_down(&mut self, text: &str) {
+        // A client that has sent DISCONNECT is about to leave anyway, and its will must be discarded.
+        if text == TAKEN_OVER
+            && matches!(self.steps.back(), Some(MqttStep::Disconnect(..)))
+            && !self.is_blocked
+        {
+            return;
+        }
         let code = match text {
             _ if !self.is_accepted => reason::SERVER_UNAVAILABLE,
             TAKEN_OVER => reason::SESSION_TAKEN_OVER,
@@ -103,6 +110,14 @@ impl Frontend for MqttSession {
             _ => reason::ADMINISTRATIVE_ACTION,
         };
         self.fail(code, text);
+    }
+
+    fn backlog_limit(&self, consumer: ConsumerId) -> Option<u32> {
+        let is_at_most_once = self
+            .consumers
+            .iter()
+            .any(|known| known.id == consumer && known.no_ack);
+        Some(self.settings.qos0_backlog_max).filter(|limit| *limit > 0 && is_at_most_once)
     }
 
     fn is_blocked(&self) -> bool {

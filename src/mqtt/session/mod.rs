@@ -162,10 +162,6 @@ impl MqttSession {
         }
     }
 
-    pub(crate) fn client_id(&self) -> &str {
-        &self.client_id
-    }
-
     /// Returns the change that gives the session up, once the connection has ended.
     pub(crate) fn last_change(&mut self) -> Option<MqttSessionChange> {
         self.note_retained_positions();
@@ -224,10 +220,7 @@ impl MqttSession {
         } else {
             CloseCode::Normal
         };
-        self.io.close(
-            format!("client ID '{:.100}': {text}", self.client_id),
-            close_code,
-        );
+        self.io.close(text, close_code);
     }
 
     /// Handles the failure of the request or task that the steps were waiting for.
@@ -271,7 +264,10 @@ impl MqttSession {
                         .into_iter()
                         .map(|filter| MqttStep::Subscribe(Box::new(filter))),
                 );
-                self.steps.push_back(MqttStep::Acknowledge(id, true));
+                self.steps.extend([
+                    MqttStep::Request(Box::new(ChannelRequest::AwaitPeers)),
+                    MqttStep::Acknowledge(id, true),
+                ]);
             }
             ClientPacket::Unsubscribe(id, filters) => {
                 self.steps
@@ -395,6 +391,10 @@ impl ProtocolSession for MqttSession {
     type TaskResult = MqttTaskResult;
 
     const NAME: &'static str = "MQTT";
+
+    fn client_id(&self) -> &str {
+        &self.client_id
+    }
 
     fn io(&mut self) -> &mut SessionIo {
         &mut self.io

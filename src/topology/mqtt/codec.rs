@@ -108,6 +108,7 @@ impl MqttSessionChange {
                 out.put_flag(*discards_will);
                 put_option(out, flows.as_ref(), |out, bytes| out.put_blob(bytes));
             }
+            Self::AskOwnerToLeave => out.put_u8(4),
             Self::SaveFlows(flows) => {
                 out.put_u8(2);
                 out.put_blob(flows);
@@ -136,6 +137,7 @@ impl MqttSessionChange {
                 discards_will: reader.flag()?,
                 flows: get_option(reader, get_bytes)?,
             },
+            4 => Self::AskOwnerToLeave,
             2 => Self::SaveFlows(get_bytes(reader)?),
             3 => Self::Share {
                 queue: reader.text()?,

@@ -123,6 +123,8 @@ pub enum MqttSessionChange {
         discards_will: bool,
         flows: Option<Bytes>,
     },
+    /// Tells the owner to leave, so that it can finish its last packets before another connection takes the session.
+    AskOwnerToLeave,
     /// Replaces the packet identifiers in flight.
     SaveFlows(Bytes),
     /// Joins a shared subscription, or with `None` leaves it. Its queue is deleted when the last session leaves.
@@ -135,7 +137,7 @@ pub enum MqttSessionChange {
 /// A change of the MQTT state. Reply: `Removed`, or `Failed`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MqttCommand {
-    /// Fails with `ResourceLocked` unless it connects or comes from the session's owner.
+    /// Fails with `ResourceLocked` unless it connects, asks the owner to leave, or comes from the session's owner.
     Session(MqttSessionKey, SessionId, MqttSessionChange),
     /// Replaces a topic's retained message in a vhost. An empty body deletes it. Beyond the limits it is deleted too, and the command fails
     /// with `ResourceError`.
@@ -292,11 +294,15 @@ impl MqttState {
         record.earlier_owners.truncate(EARLIER_OWNERS_MAX - 1);
         record.earlier_owners.insert(0, owner);
         if is_displaced {
-            self.displaced_count += 1;
-            self.displaced.push_back(owner);
-            self.displaced
-                .drain(..self.displaced.len().saturating_sub(DISPLACED_MAX));
+            self.displace(owner);
         }
+    }
+
+    fn displace(&mut self, owner: SessionId) {
+        self.displaced_count += 1;
+        self.displaced.push_back(owner);
+        self.displaced
+            .drain(..self.displaced.len().saturating_sub(DISPLACED_MAX));
     }
 
     /// Forgets a deleted vhost. Its connections are closed elsewhere, and their wills have nowhere to go.
@@ -332,6 +338,16 @@ impl Topology {
                 if !self.has_vhost(&vhost) =>
             {
                 return Err(no_vhost(&vhost));
+            }
+            MqttCommand::Session(key, session, MqttSessionChange::AskOwnerToLeave) => {
+                if let Some((owner, _)) = self
+                    .mqtt
+                    .session(&key)
+                    .and_then(|record| record.owner)
+                    .filter(|(owner, _)| *owner != session)
+                {
+                    self.mqtt.displace(owner);
+                }
             }
             MqttCommand::Session(key, session, change) => {
                 self.change_mqtt_session(key, session, change, &mut removed)?
@@ -419,6 +435,7 @@ impl Topology {
                 (record.expiry, record.flows) = (expiry, flows.unwrap_or(record.flows));
                 record.will.take_if(|_| discards_will);
             }
+            MqttSessionChange::AskOwnerToLeave => {}
             MqttSessionChange::SaveFlows(flows) => record.flows = flows,
             MqttSessionChange::Share {
                 queue,

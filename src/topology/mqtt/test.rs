@@ -119,6 +119,23 @@ fn disconnect(expiry: u64, discards_will: bool) -> MqttSessionChange {
 }
 
 #[test]
+fn owner_that_is_asked_to_leave_can_still_discard_its_will() {
+    let mut replica = Replica::new();
+    replica
+        .change(0, "c", 1, connect(false, 100, Some(0)))
+        .unwrap();
+    replica
+        .change(1, "c", 2, MqttSessionChange::AskOwnerToLeave)
+        .unwrap();
+    assert_eq!(replica.0.mqtt.displaced_since(0).0, 1);
+    replica.change(2, "c", 1, disconnect(100, true)).unwrap();
+    replica
+        .change(3, "c", 2, connect(false, 100, None))
+        .unwrap();
+    assert_eq!(replica.wills(), 0);
+}
+
+#[test]
 fn takeover_keeps_the_flows_and_fences_the_old_owner() {
     let mut replica = Replica::new();
     replica
