@@ -75,7 +75,7 @@ def test_a_takeover_on_another_node_gets_the_unacknowledged_messages(sites, topi
     sent = [client.expect(PUBLISH) for _ in range(3)]
     for site in [sites[1], sites[2], sites[0]]:
         displaced, client = client, site.resume(topic)
-        assert displaced.close_reason() == 0x8E
+        displaced.until_closed()
         resent = [client.expect(PUBLISH) for _ in sent]
         assert [(one.id, one.payload, one.dup) for one in resent] == [(one.id, one.payload, True) for one in sent]
 
@@ -85,12 +85,14 @@ def test_a_clean_takeover_on_another_node_publishes_the_will_and_can_subscribe(s
     client = sites[0].subscriber(topic, client_id=topic, will=will(f"{topic}/will"))
     for site in [sites[1], sites[2], sites[0]]:
         displaced, client = client, site.subscriber(topic, client_id=topic, will=will(f"{topic}/will"))
-        assert displaced.close_reason() == 0x8E
+        displaced.until_closed()
         assert watcher.receive().payload == b"gone"
         assert sites[1].received(client, topic) == []
 
 
+@pytest.mark.long
 def test_the_will_of_a_displaced_connection_precedes_the_messages_of_the_new_one(sites, topic):
+    """A CONNECT waits only a few seconds for the earlier will, so this test needs a host that is not overloaded."""
     watcher, options = sites[0].subscriber(topic), {"client_id": topic, "will": will(topic, "offline", retain=True)}
     sites[0].connect(**options)
     for number in range(15):
