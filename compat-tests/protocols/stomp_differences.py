@@ -21,6 +21,9 @@ DIFFERENCES = {
     "test_a_refused_message_gets_an_error_instead_of_its_receipt": (
         "RabbitMQ closes without ERROR when a queue refuses a message. Leveret first tells the client which message it was."
     ),
+    "test_a_commit_gets_no_receipt_if_one_of_its_messages_is_refused": (
+        "RabbitMQ sends the RECEIPT of COMMIT before the transaction's messages are stored. Leveret waits, and reports a refusal."
+    ),
     "test_a_failed_subscription_gets_no_receipt": (
         "RabbitMQ sends RECEIPT after the ERROR of a refused SUBSCRIBE. Leveret does not, since a receipt means success."
     ),

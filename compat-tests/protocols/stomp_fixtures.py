@@ -1,6 +1,8 @@
 """Fixtures that run a test against Leveret and, under the marker `peers`, against RabbitMQ.
 
 A test in `stomp_differences.DIFFERENCES` must fail against RabbitMQ, and every other test must pass.
+
+Tests also import this module, so it has the marker PYTEST_DONT_REWRITE.
 """
 
 import contextlib

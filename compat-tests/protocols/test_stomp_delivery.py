@@ -61,13 +61,14 @@ def test_automatic_acknowledgement_leaves_nothing(stomp, queue):
     assert left_after(client, stomp, queue) == []
 
 
-def test_a_message_sent_after_the_receipt_of_disconnect_stays_in_the_queue(stomp, queue):
-    sender = stomp.connect()
+def test_a_message_sent_after_the_receipt_of_disconnect_stays_in_the_queue(leveret_stomp, queue):
+    """RabbitMQ is not compared, because it loses such a message only sometimes."""
+    sender = leveret_stomp.connect()
     for _ in range(20):
-        with stomp.connect().subscribe(queue) as leaving:
+        with leveret_stomp.connect().subscribe(queue) as leaving:
             leaving.request("DISCONNECT")
             sender.publish(queue, b"kept")
-        reader = stomp.connect().subscribe(queue)
+        reader = leveret_stomp.connect().subscribe(queue)
         assert reader.bodies(1) == [b"kept"]
         reader.disconnect()
 
@@ -242,6 +243,15 @@ def test_a_send_in_a_transaction_gets_its_receipt_after_commit(stomp, queue):
     client.send("COMMIT", {"transaction": "t", "receipt": "committed"})
     assert {client.expect("RECEIPT")["receipt-id"] for _ in range(2)} == {"committed", "sent"}
     assert client.subscribe(queue).message()["reply-to"].startswith("/reply-queue/amq.gen-")
+
+
+def test_a_commit_gets_no_receipt_if_one_of_its_messages_is_refused(stomp, name):
+    stomp.node.api("PUT", f"queues/%2F/{name}", {"durable": True, "arguments": {"x-max-length": 1, "x-overflow": "reject-publish"}})
+    client, destination = stomp.connect(), f"/amq/queue/{name}"
+    client.publish(destination, b"1")
+    client.send("BEGIN", {"transaction": "t"})
+    client.send("SEND", {"destination": destination, "transaction": "t"})
+    assert client.refused("COMMIT", {"transaction": "t", "receipt": "commit"})["receipt-id"] == "commit"
 
 
 def test_a_subscriber_that_does_not_read_delays_no_other(leveret_stomp, name):

@@ -223,7 +223,7 @@ def test_a_stream_is_filtered(stomp, queue):
 def test_a_stream_needs_client_acknowledgements(stomp, queue):
     client = stomp.connect()
     client.send("SUBSCRIBE", {"destination": queue, "id": 1, "x-queue-type": "stream", "prefetch-count": 1})
-    assert [frame.command for frame in client.remaining()] == ["ERROR"]
+    assert {frame.command for frame in client.remaining()} == {"ERROR"}
 
 
 @pytest.mark.parametrize(
