@@ -130,7 +130,7 @@ pub struct Config {
     pub proxy_protocol: bool,
     /// Socket options of AMQP connections.
     pub socket: SocketOptions,
-    /// MQTT and STOMP. By default, none of their listeners is open.
+    /// AMQP 1.0 and the protocol plugins. By default, no plugin's listener is open.
     pub protocols: protocols::ProtocolsConfig,
     /// Metrics listeners, without and with TLS. Default `[::]:15692` and none.
     pub prometheus: [Option<SocketAddr>; 2],

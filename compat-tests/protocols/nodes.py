@@ -1,4 +1,4 @@
-"""Leveret and RabbitMQ nodes with the listeners of MQTT and STOMP."""
+"""Leveret and RabbitMQ nodes with the listeners of all protocols."""
 
 import contextlib
 import json
@@ -11,15 +11,20 @@ LISTENER_KEYS = {
     "stomp": "stomp.listeners.tcp.default",
     "web_mqtt": "web_mqtt.tcp.listener",
     "web_stomp": "web_stomp.tcp.listener",
+    "stream": "stream.listeners.tcp.default",
+    "web_amqp": "web_amqp.tcp.listener",
 }
 
 
 class ProtocolListeners:
-    """Gives a node all four listeners. `ports` has their ports by the names in `LISTENER_KEYS`."""
+    """Gives a node its listeners. `ports` has their ports by the names in `LISTENER_KEYS`."""
+
+    LISTENERS = tuple(LISTENER_KEYS)
 
     def __init__(self, directory, settings=None, advanced="[]."):
-        self.ports = {name: free_port() for name in LISTENER_KEYS}
-        listeners = {key: f"127.0.0.1:{self.ports[name]}" for name, key in LISTENER_KEYS.items()}
+        self.ports = {name: free_port() for name in self.LISTENERS}
+        listeners = {LISTENER_KEYS[name]: f"127.0.0.1:{port}" for name, port in self.ports.items()}
+        listeners |= {"stream.advertised_host": "127.0.0.1"}
         timeouts = {"mqtt.login_timeout": DEADLINE * 1000, "stomp.login_timeout": DEADLINE * 1000}
         super().__init__(directory, listeners | timeouts | (settings or {}), advanced)
 
@@ -29,7 +34,9 @@ class Leveret(ProtocolListeners, brokers.Leveret):
 
 
 class RabbitMQ(ProtocolListeners, brokers.RabbitMQ):
-    PLUGINS = "management mqtt stomp web_mqtt web_stomp"
+    PLUGINS = "management mqtt stomp web_mqtt web_stomp stream stream_management"
+    # Only the commercial edition has AMQP 1.0 over WebSocket.
+    LISTENERS = tuple(name for name in LISTENER_KEYS if name != "web_amqp")
 
 
 def is_replicated(node, size):

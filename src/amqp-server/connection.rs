@@ -10,10 +10,11 @@ use std::time::Duration;
 use bytes::BytesMut;
 use tokio::io::Interest;
 
-use leveret_base::{Clock, SystemClock};
-use leveret_core::{AcceptedConnection, ClientHandle, Endpoints, Principal};
+use leveret_base::{Clock, Millis, SystemClock};
+use leveret_core::{ClientHandle, Endpoints, Principal};
 use leveret_net::wire::{TlsView, UNREAD_COUNT_MAX, Wire};
 use leveret_session::{Request, Session};
+use leveret_transport::IncomingConnection;
 
 use crate::AmqpServer;
 use crate::login::{PendingLogin, pending_login};
@@ -53,25 +54,30 @@ pub(crate) struct AmqpConnection {
 /// Runs a connection to its end. If `user` is given, the client's credentials are not checked.
 pub(crate) async fn run(
     server: Arc<AmqpServer>,
-    accepted: AcceptedConnection,
-    mut wire: Wire,
-    endpoints: Endpoints,
+    IncomingConnection {
+        accepted,
+        mut wire,
+        endpoints,
+        received,
+    }: IncomingConnection,
+    started: Millis,
     user: Option<Principal>,
 ) {
     let tls = wire.view(server.broker.access.load().name_from);
-    let session = Session::new(server.session_config(tls.is_some()), SystemClock.now());
+    let session = Session::new(server.session_config(tls.is_some()), started);
     let mut connection = AmqpConnection {
         client: ClientHandle::new(accepted, endpoints, session),
         tls,
         login: None,
         user,
-        input: BytesMut::new(),
-        input_refused: false,
+        input_refused: !received.is_empty(),
+        input: received,
         read_bytes: READ_BYTES_MIN,
         read_since_yield: 0,
         unread: 0,
         sends_small_writes: false,
     };
+    connection.client.count_read(connection.input.len());
     let ended = connection.drive(&mut wire).await;
     // Boxed, so that an open connection does not reserve space for this future.
     Box::pin(finish(connection, wire, ended)).await;

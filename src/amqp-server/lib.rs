@@ -7,6 +7,7 @@ mod connection;
 mod login;
 #[cfg(feature = "sim")]
 pub mod pipe;
+mod protocol_header;
 mod socket;
 
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 use leveret_amqp::{AMQPValue, LongString};
 use leveret_core::Broker;
 use leveret_session::SessionConfig;
-use leveret_transport::{ConnectionHandler, IncomingConnection};
+use leveret_transport::ConnectionHandler;
 
 /// The server property that holds the cluster name.
 const CLUSTER_NAME: &str = "cluster_name";
@@ -44,25 +45,21 @@ impl AmqpServer {
         Arc::new(Self { broker, settings })
     }
 
-    /// Returns the function that serves a listener's connections.
+    /// Returns the function that serves a listener's connections. Those whose protocol header `is_other` recognises go to `other`.
     #[must_use]
-    pub fn handler(self: &Arc<Self>) -> ConnectionHandler {
+    pub fn handler(
+        self: &Arc<Self>,
+        is_other: fn(&[u8]) -> bool,
+        other: ConnectionHandler,
+    ) -> ConnectionHandler {
         let server = Arc::clone(self);
-        Arc::new(
-            move |IncomingConnection {
-                      accepted,
-                      wire,
-                      endpoints,
-                  }| {
-                Box::pin(connection::run(
-                    Arc::clone(&server),
-                    accepted,
-                    wire,
-                    endpoints,
-                    None,
-                ))
-            },
-        )
+        Arc::new(move |incoming| {
+            Box::pin(protocol_header::serve(
+                Arc::clone(&server),
+                incoming,
+                (is_other, Arc::clone(&other)),
+            ))
+        })
     }
 
     /// Replaces the settings for new connections.

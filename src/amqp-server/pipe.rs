@@ -3,9 +3,11 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use leveret_base::{Clock, SystemClock};
 use leveret_core::{Endpoints, Principal};
 pub use leveret_net::pipe::{PipeEnd, pair};
 use leveret_net::wire::Wire;
+use leveret_transport::IncomingConnection;
 
 use crate::{AmqpServer, connection};
 
@@ -19,7 +21,13 @@ pub fn serve(server: &Arc<AmqpServer>, end: PipeEnd, number: u16) {
         server.broker.accept_connection(),
         Some(Principal::operator()),
     );
-    let served = connection::run(Arc::clone(server), accepted, Wire::plain(end), ends, user);
+    let incoming = IncomingConnection {
+        accepted,
+        wire: Wire::plain(end),
+        endpoints: ends,
+        received: bytes::BytesMut::new(),
+    };
+    let served = connection::run(Arc::clone(server), incoming, SystemClock.now(), user);
     server
         .broker
         .supervisor

@@ -20,17 +20,23 @@ pub enum PluginListener {
     WebMqtt,
     /// STOMP over WebSocket.
     WebStomp,
+    /// AMQP 1.0 over WebSocket.
+    WebAmqp,
+    /// The stream protocol.
+    Stream,
 }
 
 impl PluginListener {
     /// Every listener.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 8] = [
         Self::Management,
         Self::Prometheus,
         Self::Mqtt,
         Self::Stomp,
         Self::WebMqtt,
         Self::WebStomp,
+        Self::WebAmqp,
+        Self::Stream,
     ];
 
     /// Returns the plugin's name, the protocol's name for people, and the listener's names without and with TLS.
@@ -43,6 +49,13 @@ impl PluginListener {
                 "http/prometheus",
                 "https/prometheus",
             ],
+            Self::WebAmqp => [
+                "rabbitmq_web_amqp",
+                "Web AMQP",
+                "http/web-amqp",
+                "https/web-amqp",
+            ],
+            Self::Stream => ["rabbitmq_stream", "stream", "stream", "stream/ssl"],
             Self::Mqtt => ["rabbitmq_mqtt", "MQTT", "mqtt", "mqtt/ssl"],
             Self::Stomp => ["rabbitmq_stomp", "STOMP", "stomp", "stomp/ssl"],
             Self::WebMqtt => [
@@ -87,7 +100,7 @@ impl PluginListener {
     /// Whether it is a WebSocket listener.
     #[must_use]
     pub const fn provides_websocket(self) -> bool {
-        matches!(self, Self::WebMqtt | Self::WebStomp)
+        matches!(self, Self::WebMqtt | Self::WebStomp | Self::WebAmqp)
     }
 
     /// Whether enabling this listener's plugin also enables `other`.
@@ -104,9 +117,13 @@ impl PluginListener {
 /// The plugin that provides `amq.rabbitmq.event`. Enabling it explicitly creates that exchange.
 pub const EVENT_PLUGIN: &str = "rabbitmq_event_exchange";
 
+/// The plugin that implies both the stream and the management listener.
+pub const STREAM_MANAGEMENT_PLUGIN: &str = "rabbitmq_stream_management";
+
 /// The plugins whose features are built in, each with the listener that it needs. A plugin without a listener is always enabled.
-pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 32] = [
+pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 36] = [
     ("oauth2_client", None),
+    ("rabbitmq_amqp1_0", None),
     ("rabbitmq_auth_backend_cache", None),
     ("rabbitmq_auth_backend_http", None),
     ("rabbitmq_auth_backend_internal_loopback", None),
@@ -147,14 +164,16 @@ pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 32] = [
         Some(PluginListener::Prometheus),
     ),
     ("rabbitmq_stomp", Some(PluginListener::Stomp)),
+    ("rabbitmq_stream", Some(PluginListener::Stream)),
+    (STREAM_MANAGEMENT_PLUGIN, Some(PluginListener::Stream)),
+    ("rabbitmq_web_amqp", Some(PluginListener::WebAmqp)),
     ("rabbitmq_web_dispatch", None),
     ("rabbitmq_web_mqtt", Some(PluginListener::WebMqtt)),
     ("rabbitmq_web_stomp", Some(PluginListener::WebStomp)),
 ];
 
 /// Unsupported plugins that implicitly enable a listener's plugin in RabbitMQ. Listing one of them starts that listener.
-pub const DEPENDENT_PLUGINS: [(&str, PluginListener); 3] = [
-    ("rabbitmq_stream_management", PluginListener::Management),
+pub const DEPENDENT_PLUGINS: [(&str, PluginListener); 2] = [
     ("rabbitmq_top", PluginListener::Management),
     ("rabbitmq_tracing", PluginListener::Management),
 ];

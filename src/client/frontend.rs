@@ -2,9 +2,10 @@
 
 use std::ops::RangeInclusive;
 
-use leveret_base::{BrokerError, ChannelId, ConsumerId};
+use leveret_amqp::FieldTable;
+use leveret_base::{BrokerError, ChannelId, ConsumerId, Millis};
 
-use crate::{ChannelAnswer, ChannelState, Lease};
+use crate::{ChannelAnswer, ChannelState, CreditReport, Lease};
 
 /// A message on its way to a client. It borrows from the log entry, so the front end copies it only into its output buffer.
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +51,33 @@ pub trait Frontend: Send {
         message: OutgoingMessage<'_>,
     ) -> bool;
 
+    /// Returns whether a consumer with link credit can take another message. If not, a later `SetCredit` resumes its deliveries.
+    fn has_credit(&mut self, _consumer: ConsumerId) -> bool {
+        true
+    }
+
+    /// Receives the report that a `SetCredit` has asked for, with the number of ready messages.
+    fn credit_reported(
+        &mut self,
+        _channel: ChannelId,
+        _consumer: ConsumerId,
+        _report: CreditReport,
+        _available: u64,
+    ) {
+    }
+
+    /// Announces deliveries from a stream that were stored at this time. `end` is the offset after the stream's last message.
+    ///
+    /// Returns whether the front end takes offsets from the leases, whose numbers are one higher. If not, it gets `x-stream-offset`.
+    fn begin_stream_run(&mut self, _consumer: ConsumerId, _stored_at: Millis, _end: u64) -> bool {
+        false
+    }
+
+    /// Returns whether a message from a stream passes the consumer's own filter. One that does not is skipped, and uses no credit.
+    fn selects(&mut self, _consumer: ConsumerId, _message: OutgoingMessage<'_>) -> bool {
+        true
+    }
+
     /// Returns an unroutable mandatory message to its publisher. This precedes the message's confirm.
     fn return_message(&mut self, channel: ChannelId, message: OutgoingMessage<'_>);
 
@@ -89,6 +117,21 @@ pub trait Frontend: Send {
 
     /// Returns whether the front end has stopped reading because publishers are blocked.
     fn is_blocked(&self) -> bool;
+
+    /// Returns whether redelivered messages carry `x-delivery-count` from every type of queue, and not only from quorum queues.
+    fn wants_delivery_counts(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the protocol publishes to queues by name, so that it needs write permission on them instead of on an exchange.
+    fn publishes_to_queues(&self) -> bool {
+        false
+    }
+
+    /// Describes the protocol's own objects, such as links, for the management API.
+    fn describe(&self) -> FieldTable {
+        FieldTable::default()
+    }
 
     /// Describes the open channels for the management API.
     fn channel_states(&self) -> Vec<ChannelState>;

@@ -8,12 +8,13 @@ mod channel_state;
 mod frontend;
 mod interceptors;
 mod request;
+mod sasl;
 
 pub use channel_state::ChannelState;
 pub use frontend::{FailedOperation, Frontend, OutgoingMessage};
 pub use interceptors::MessageInterceptors;
 pub use request::{
-    BindingRequest, Body, ChannelAnswer, ChannelRequest, ConsumeRequest, Credentials,
+    BindingRequest, Body, ChannelAnswer, ChannelRequest, ConsumeRequest, Credentials, CreditReport,
     ExchangeDeclaration, Lease, LinkOptions, PublishRequest, PublishRun, QueueDeclaration,
     SettleOutcome, Settlement, SourceSequence,
 };

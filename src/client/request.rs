@@ -70,6 +70,8 @@ pub enum ChannelRequest {
     UnbindExchange(BindingRequest),
     /// Answer: `QueueDeclared` (its name becomes the channel's last queue) or `Failed`.
     DeclareQueue(QueueDeclaration),
+    /// Like `DeclareQueue`, for a name that the front end has generated. It may begin with `amq.`.
+    DeclareGeneratedQueue(QueueDeclaration),
     /// queue.bind. Answer: `Done` or `Failed`. The empty-name shortcut is already resolved here and below.
     BindQueue(BindingRequest),
     /// queue.unbind. Answer: `Done` or `Failed`.
@@ -99,9 +101,25 @@ pub enum ChannelRequest {
     Pass,
     /// Waits until the other reachable nodes route by the bindings that this node knows. Answer: `Done`.
     AwaitPeers,
+    /// Replaces the link credit of a consumer that has [`ConsumeRequest::credit`]. No answer, but a report is passed to
+    /// [`crate::Frontend::credit_reported`], behind the deliveries that precede it.
+    SetCredit {
+        consumer: ConsumerId,
+        credit: u32,
+        report: Option<CreditReport>,
+    },
     /// The channel was closed by the client or by an error: drop its consumers and release its leases. Answer: `Done`, after which close-ok
     /// or channel.close is sent.
     Close,
+}
+
+/// The moment at which a consumer is told the state of its link credit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CreditReport {
+    /// As soon as the new credit is in force.
+    Echo,
+    /// After the messages that are ready have been delivered. The remaining credit is then removed.
+    Drain,
 }
 
 /// Answer to a channel's request.
@@ -278,7 +296,7 @@ pub struct ConsumeRequest {
     /// A channel-wide limit (qos global=true) is in force.
     pub channel_limited: bool,
     /// The number of deliveries that may be sent before the front end grants more, for protocols with link credit. With `None`, only the
-    /// prefetch limits them.
+    /// prefetch limits them. With credit and no prefetch, the queue leases only as many messages as there is credit (feature level 6).
     pub credit: Option<u32>,
 }
 

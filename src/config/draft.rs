@@ -29,8 +29,8 @@ pub struct ConfigDraft {
     pub(super) no_listeners: bool,
     pub(super) tls_listeners: BTreeMap<String, String>,
     pub(super) mechanisms: BTreeMap<(u64, String), Option<String>>,
-    /// TLS settings, indexed by [`AMQP`], [`MANAGEMENT`], [`PROMETHEUS`] and [`HTTP`], followed by those of Web MQTT and Web STOMP.
-    pub(super) tls: [TlsDraft; 6],
+    /// TLS settings, indexed by [`AMQP`], [`MANAGEMENT`], [`PROMETHEUS`] and [`HTTP`], followed by those of the web plugins.
+    pub(super) tls: [TlsDraft; 7],
     pub(super) protocols: ProtocolsDraft,
     /// HTTP listener settings, indexed like `tls`. The AMQP element is unused.
     pub(super) web: [HttpListenerDraft; 4],
@@ -179,7 +179,15 @@ impl ConfigDraft {
             addresses(&self.listeners)
         };
         self.config.tls_listeners = addresses(&self.tls_listeners);
-        let [amqp, management, prometheus, http, web_mqtt, web_stomp] = self.tls;
+        let [
+            amqp,
+            management,
+            prometheus,
+            http,
+            web_mqtt,
+            web_stomp,
+            web_amqp,
+        ] = self.tls;
         self.config.tls = amqp.finish("ssl_options")?;
         self.config.management_tls = management.finish("management.ssl")?;
         self.config.prometheus_tls = prometheus.finish("prometheus.ssl")?;
@@ -190,6 +198,8 @@ impl ConfigDraft {
             node_tls(),
             web_mqtt.finish("web_mqtt.ssl")?,
             web_stomp.finish("web_stomp.ssl")?,
+            web_amqp.finish("web_amqp.ssl")?,
+            node_tls(),
         ];
         self.protocols.finish(
             &mut self.config.protocols,

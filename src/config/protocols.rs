@@ -1,13 +1,16 @@
-//! The settings of MQTT and STOMP, over TCP and WebSocket.
+//! The settings of the protocols besides AMQP 0-9-1: AMQP 1.0, MQTT, STOMP and the stream protocol.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
+use leveret_amqp10::Amqp10Settings;
 use leveret_api_types::rabbitmq::PluginListener;
 use leveret_mqtt::MqttSettings;
 use leveret_net::socket::SocketOptions;
 use leveret_net::tls::{AlternativeName, TlsOptions};
 use leveret_stomp::StompSettings;
+use leveret_stream::StreamSettings;
 use leveret_transport::WebSocketOptions;
 
 use super::draft::InvalidKey;
@@ -20,13 +23,17 @@ pub(super) const MQTT: usize = 0;
 pub(super) const STOMP: usize = 1;
 pub(super) const WEB_MQTT: usize = 2;
 pub(super) const WEB_STOMP: usize = 3;
+pub(super) const WEB_AMQP: usize = 4;
+pub(super) const STREAM: usize = 5;
 
 /// Each plugin, its ports without and with TLS, and the prefix of its TLS keys.
-const PLUGINS: [(PluginListener, [u16; 2], &str); 4] = [
+const PLUGINS: [(PluginListener, [u16; 2], &str); 6] = [
     (PluginListener::Mqtt, [1883, 8883], "ssl_options"),
     (PluginListener::Stomp, [61613, 61614], "ssl_options"),
     (PluginListener::WebMqtt, [15675, 15676], "web_mqtt.ssl"),
     (PluginListener::WebStomp, [15674, 15673], "web_stomp.ssl"),
+    (PluginListener::WebAmqp, [15678, 15677], "web_amqp.ssl"),
+    (PluginListener::Stream, [5552, 5551], "ssl_options"),
 ];
 
 /// The listeners of one protocol plugin.
@@ -52,15 +59,19 @@ pub struct ProtocolPlugin {
     pub websocket: Option<WebSocketOptions>,
 }
 
-/// The settings of MQTT and STOMP.
+/// The settings of AMQP 1.0, MQTT, STOMP and the stream protocol.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ProtocolsConfig {
     /// `mqtt.*`
     pub mqtt: MqttSettings,
     /// `stomp.*`
     pub stomp: StompSettings,
-    /// The listeners of MQTT, STOMP, Web MQTT and Web STOMP.
-    pub plugins: [ProtocolPlugin; 4],
+    /// The limits of AMQP 1.0. [`super::Config::amqp10_settings`] adds those that it shares with AMQP 0-9-1.
+    pub amqp10: Amqp10Settings,
+    /// `stream.*`
+    pub stream: StreamSettings,
+    /// The listeners of MQTT, STOMP, Web MQTT, Web STOMP, Web AMQP and the stream protocol.
+    pub plugins: [ProtocolPlugin; 6],
 }
 
 impl Default for ProtocolsConfig {
@@ -80,6 +91,8 @@ impl Default for ProtocolsConfig {
         Self {
             mqtt: MqttSettings::default(),
             stomp: StompSettings::default(),
+            amqp10: Amqp10Settings::default(),
+            stream: StreamSettings::default(),
             plugins: PLUGINS.map(plugin),
         }
     }
@@ -99,7 +112,7 @@ pub(super) struct PluginDraft {
 
 #[derive(Debug, Default)]
 pub(super) struct ProtocolsDraft {
-    pub plugins: [PluginDraft; 4],
+    pub plugins: [PluginDraft; 6],
     pub enabled: EnabledPlugins,
     /// The field of a certificate that holds the MQTT client ID, with the type and index of an alternative name.
     pub client_id_from: (String, AlternativeName, usize),
@@ -126,7 +139,7 @@ impl ProtocolsDraft {
     pub fn finish(
         self,
         config: &mut ProtocolsConfig,
-        tls: [TlsOptions; 4],
+        tls: [TlsOptions; 6],
         ip: IpAddr,
         message_bytes_max: u64,
     ) -> Result<(), InvalidKey> {
@@ -177,5 +190,41 @@ impl ProtocolsDraft {
         }
         *packet_max = message_max.min(*packet_max);
         Ok(())
+    }
+}
+
+impl super::Config {
+    /// Returns the settings of AMQP 1.0 connections.
+    #[must_use]
+    pub fn amqp10_settings(&self) -> Amqp10Settings {
+        /// The frame size if `frame_max` sets no limit. A larger message takes several frames.
+        const LARGEST_FRAME_BYTES: u32 = 16 * 1024 * 1024;
+        Amqp10Settings {
+            server_properties: self.session.server_properties.clone(),
+            default_vhost: self.default_vhost.clone(),
+            frame_bytes_max: if self.session.frame_max == 0 {
+                LARGEST_FRAME_BYTES
+            } else {
+                self.session.frame_max
+            },
+            idle_timeout: Duration::from_secs(self.session.heartbeat_s.into()),
+            handshake_timeout: Duration::from_millis(self.session.handshake_timeout.0),
+            ..self.protocols.amqp10.clone()
+        }
+    }
+
+    /// Returns the settings of stream connections.
+    #[must_use]
+    pub fn stream_settings(&self) -> StreamSettings {
+        let Amqp10Settings {
+            server_properties,
+            handshake_timeout,
+            ..
+        } = self.amqp10_settings();
+        StreamSettings {
+            server_properties,
+            handshake_timeout,
+            ..self.protocols.stream.clone()
+        }
     }
 }

@@ -95,6 +95,12 @@ impl Connection {
                     self.detach_consumer(one);
                 }
             }
+            Posted::CreditSet(consumer, report, ready) => {
+                self.on_credit_set(consumer, report, ready)
+            }
+            Posted::StreamRead(consumer, generation, view) => {
+                self.on_stream_read(consumer, generation, view)
+            }
             Posted::Committed(channel) => self.finish_commit(channel),
             Posted::ChannelClosed(channel) => self.channel_closed(channel),
             Posted::AllClosed => self.frontend.released(),
@@ -114,6 +120,7 @@ impl Connection {
         }
         if has_config {
             self.attach_to_new_parts(consumer);
+            self.resume_cursor(consumer);
         }
     }
 }

@@ -42,6 +42,8 @@ pub enum ConnectionCommand {
 pub struct ConnectionDetails {
     /// By number.
     pub channels: Vec<ChannelView>,
+    /// See [`leveret_client::Frontend::describe`].
+    pub protocol: FieldTable,
 }
 
 /// A channel as listings show it.
@@ -117,6 +119,8 @@ pub struct Client {
     pub writes: AtomicU64,
     /// Whether an alarm or an operator blocks it, so that its publishes are not read.
     pub blocked: AtomicBool,
+    /// Whether it has published at all.
+    pub is_publisher: AtomicBool,
     /// The queues to which it has published.
     pub published: Arc<super::PublishedQueues>,
     /// The reason for which an operator has blocked its publishing, independently of alarms.
@@ -424,6 +428,7 @@ impl Connection {
                 published: Arc::clone(&self.context.publisher.routes.published),
                 held: Mutex::default(),
                 meters: Mutex::default(),
+                is_publisher: AtomicBool::new(false),
                 created_versions: (user_version, settings.created_version),
                 command: self.command_sender.clone(),
             });
@@ -501,6 +506,9 @@ impl Connection {
             }
             let blocked = self.frontend.is_blocked();
             client.blocked.store(blocked, Ordering::Relaxed);
+            client
+                .is_publisher
+                .store(self.context.publisher.active, Ordering::Relaxed);
         }
         let frontend = &mut self.frontend;
         self.context.tally.flush(&self.node.stats, |channel| {
@@ -535,6 +543,7 @@ impl Connection {
         };
         ConnectionDetails {
             channels: states.into_iter().map(view).collect(),
+            protocol: self.frontend.describe(),
         }
     }
 

@@ -58,6 +58,10 @@ pub(super) enum Posted {
     ChannelClosed(ChannelId),
     /// The connection's resources have been released.
     AllClosed,
+    /// The broker sets have applied a consumer's link credit, and have this many ready messages.
+    CreditSet(ConsumerId, leveret_client::CreditReport, u64),
+    /// The result of a read by a stream cursor of this generation.
+    StreamRead(ConsumerId, u32, Option<Box<leveret_queue::set::StreamView>>),
     /// A direct reply.
     Reply(DirectReply),
 }
@@ -68,6 +72,8 @@ pub(super) enum Work {
     Deliver(SetId, Delivery, Option<Bytes>),
     /// Send this consumer's buffered or pooled messages, as far as its prefetch allows.
     Next(ConsumerId),
+    /// Read the next messages of this consumer's stream.
+    ReadStream(ConsumerId),
     /// Repeat a `basic.get` that waited for a lease pool.
     Get {
         channel: ChannelId,

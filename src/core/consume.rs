@@ -11,12 +11,14 @@ use leveret_topology::{ConsumerArguments, Permission, QueueKind, QueueRecord, To
 
 use super::connection::{Connection, Posted};
 use super::consumer::{HolderKind, LocalConsumer};
+use super::credit::LinkProgress;
 use super::links::SEQUENCE_HEADER_ARGUMENT;
 use super::node::random_name;
 use super::parts::prefetch_per_part;
 use super::peek::consumer_features_unavailable;
 use super::queues::{channel_error, no_queue};
 use super::stream::check_consume;
+use super::stream_cursor::StreamCursor;
 
 impl Connection {
     /// Registers a new lease holder for a queue, in the node's registry and in this connection.
@@ -78,7 +80,14 @@ impl Connection {
             .credit
             .extend(request.credit.map(|credit| (consumer, credit)));
         self.consumers.may_drop |= request.no_ack && record.set().is_local();
-        let window = request.no_ack || request.prefetch == 0;
+        let is_sixth = self.level() >= ClusterLevel::SIXTH;
+        let has_cursor = is_sixth && record.kind == QueueKind::Stream;
+        let leases_by_credit = is_sixth
+            && !has_cursor
+            && request.credit.is_some()
+            && request.prefetch == 0
+            && !request.no_ack;
+        let window = request.no_ack || request.prefetch == 0 || has_cursor;
         let reads = arguments.reads_retained(&record);
         let receipts = arguments.receipts && !request.no_ack && self.level() >= ClusterLevel::THIRD;
         let header = request
@@ -95,6 +104,8 @@ impl Connection {
             entry.groups = record.has_groups();
             entry.no_ack = request.no_ack;
             entry.window = window;
+            entry.cursor = has_cursor.then(|| Box::new(StreamCursor::new(consumer)));
+            entry.link = leases_by_credit.then(LinkProgress::default);
             entry.prefetch = u32::from(request.prefetch);
             entry.arguments = request.arguments.clone();
             entry.filter = arguments.filter.map(Arc::new);
@@ -109,7 +120,9 @@ impl Connection {
             keep_leases: arguments.keep_leases && !request.no_ack,
             exclusive: request.exclusive && record.kind == QueueKind::Classic,
             priority: arguments.priority,
-            credit: if window {
+            credit: if has_cursor || leases_by_credit {
+                Credit::Window(0)
+            } else if window {
                 Credit::Window(WINDOW_MESSAGES)
             } else {
                 Credit::Prefetch(prefetch_per_part(

@@ -105,6 +105,10 @@ pub(super) struct LocalConsumer {
     pub groups: bool,
     /// Settlements that may not have been sent to the set yet.
     pub unflushed_settlements: u64,
+    /// Set if it reads a stream without leases.
+    pub cursor: Option<Box<super::stream_cursor::StreamCursor>>,
+    /// Set if its broker set leases by its link credit.
+    pub link: Option<super::credit::LinkProgress>,
 }
 
 impl LocalConsumer {
@@ -148,6 +152,8 @@ impl LocalConsumer {
             has_fetched: false,
             groups: false,
             unflushed_settlements: 0,
+            cursor: None,
+            link: None,
         }
     }
 
@@ -224,6 +230,9 @@ impl Connection {
         };
         if !entry.no_ack {
             entry.unsettled += 1;
+        }
+        if entry.cursor.is_some() || entry.link.is_some() {
+            return;
         }
         if !entry.window {
             if entry.unsettled == 1 {
@@ -327,6 +336,7 @@ impl Connection {
                 HolderKind::Opening | HolderKind::Open | HolderKind::Part
             );
             match skipped.held(self.context.caller.session, consumer) {
+                Some(held) if live && held.attached && entry.cursor.is_some() => {}
                 Some(held) if live && held.attached && !stream => {
                     let missed_deliveries = self.missed_deliveries(consumer, held);
                     let missed_deliveries =

@@ -30,6 +30,7 @@ impl Connection {
             match self.work.pop_front() {
                 None => return,
                 Some(Work::Posted(posted)) => self.posted(posted),
+                Some(Work::ReadStream(consumer)) => self.read_stream(consumer),
                 Some(Work::Next(consumer)) => {
                     self.release_buffered(consumer);
                     self.claim_for_consumer(consumer);
@@ -88,19 +89,28 @@ impl Connection {
             self.requeue_delivery(set, &delivery);
             return None;
         };
-        if entry.kind == HolderKind::Opening {
+        // A delivery must not overtake those that are held.
+        if entry.kind == HolderKind::Opening || !entry.early.is_empty() {
             entry.early.push((delivery, body.cloned()));
             return None;
         }
         entry.next_no = delivery.first_no + u64::from(delivery.count);
-        let (channel, no_ack, counts) = (entry.channel, entry.no_ack, entry.has_delivery_counts);
+        let (channel, no_ack) = (entry.channel, entry.no_ack);
+        let counts = entry.has_delivery_counts
+            || (delivery.redelivered && self.frontend.wants_delivery_counts());
         let kind = entry.queue_type();
         let (main, filter) = (entry.main, entry.filter.clone());
         let queue = entry.queue;
         let (reads, receipts) = (entry.reads_retained, entry.receipts);
         let sequence = entry.sequence.clone();
-        let rewrites =
-            sequence.is_some() || reads || receipts || needs_count_headers(counts, &delivery);
+        let stream_end = entry.cursor.as_ref().map(|cursor| cursor.end);
+        // Without leases, the connection applies the prefetch itself.
+        let has_prefetch = stream_end.is_some() && entry.prefetch > 0;
+        let mut prefetch_left = if has_prefetch {
+            u64::from(entry.prefetch).saturating_sub(entry.unsettled)
+        } else {
+            u64::MAX
+        };
         let traced = self.context.firehose_enabled();
         let has_credit = self.consumers.credit.contains_key(&main);
         let mut skipped = 0;
@@ -109,12 +119,24 @@ impl Connection {
         else {
             return Some(delivery);
         };
+        let knows_offsets = stream_end.is_some_and(|end| {
+            self.frontend
+                .begin_stream_run(main, batch::stamp(&payload).unwrap_or_default(), end)
+        });
+        let rewrites = sequence.is_some()
+            || reads
+            || receipts
+            || (!knows_offsets && needs_count_headers(counts, &delivery));
         while delivery.count > 0 {
             if !self.frontend.has_room() {
                 self.settle_skipped(&delivery, skipped);
                 return Some(delivery);
             }
-            if has_credit && self.consumers.credit.get(&main) == Some(&0) {
+            if prefetch_left == 0
+                || (has_credit
+                    && (self.consumers.credit.get(&main) == Some(&0)
+                        || !self.frontend.has_credit(main)))
+            {
                 self.settle_skipped(&delivery, skipped);
                 self.hold_for_credit(delivery, body);
                 return None;
@@ -126,7 +148,14 @@ impl Connection {
                     .as_ref()
                     .is_none_or(|filter| matches_stream_filter(filter, &message.to_message()))
             });
+            let message = message.filter(|message| {
+                !knows_offsets
+                    || self
+                        .frontend
+                        .selects(main, outgoing(message, message.properties))
+            });
             if let Some(message) = message {
+                prefetch_left -= 1;
                 self.settle_skipped(&delivery, std::mem::take(&mut skipped));
                 let lease = Lease {
                     consumer: delivery.consumer,
@@ -158,12 +187,7 @@ impl Connection {
                     main,
                     lease,
                     delivery.redelivered,
-                    OutgoingMessage {
-                        exchange: message.exchange,
-                        routing_key: message.routing_key,
-                        properties: rewritten.as_deref().unwrap_or(message.properties),
-                        body: message.body,
-                    },
+                    outgoing(&message, rewritten.as_deref().unwrap_or(message.properties)),
                 );
                 if !sent {
                     if !no_ack {
@@ -172,7 +196,7 @@ impl Connection {
                     return None;
                 }
                 if has_credit {
-                    self.use_credit(main);
+                    self.use_credit(main, lease);
                 }
                 if receipts {
                     self.remember_receipt_tag(channel, lease);
@@ -239,6 +263,15 @@ impl Connection {
             (Err(error), Some(Work::Deliver(entry_set, delivery, _)))
                 if (*entry_set, delivery.first.index()) == (set, index) =>
             {
+                if let Some(offset) = delivery.offset.filter(|_| {
+                    self.consumers
+                        .all
+                        .get(&delivery.consumer)
+                        .is_some_and(|entry| entry.cursor.is_some())
+                }) {
+                    tracing::debug!(%set, offset, %error, "messages of a stream cannot be read now");
+                    return self.reread(delivery.consumer, offset);
+                }
                 // The lease stays active. When it ends, the messages are redelivered here or on a node with an intact copy.
                 tracing::error!(%set, position = ?delivery.first, %error, "messages cannot be read");
                 self.node.stats.unreadable.inc_by(u64::from(delivery.count));
@@ -291,6 +324,15 @@ impl Connection {
                 .tally
                 .delivered(direct_reply.channel, QueueType::Classic, true, false);
         }
+    }
+}
+
+fn outgoing<'a>(message: &MessageView<'a>, properties: &'a [u8]) -> OutgoingMessage<'a> {
+    OutgoingMessage {
+        exchange: message.exchange,
+        routing_key: message.routing_key,
+        properties,
+        body: message.body,
     }
 }
 

@@ -214,6 +214,11 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.core().grant_credit(consumer, count);
     }
 
+    /// Makes a stream consumer continue at another position. Deliveries that have not reached the front end are dropped.
+    pub fn seek(&mut self, consumer: ConsumerId, start: crate::StreamStart) {
+        self.core().seek(consumer, start);
+    }
+
     /// Returns whether a request waits for its queue to move or for a permission. Further requests would only be queued behind it.
     #[inline]
     pub fn is_paused(&self) -> bool {

@@ -90,6 +90,8 @@ mod sessions;
 mod settle;
 mod stats;
 mod stream;
+mod stream_access;
+mod stream_cursor;
 mod tally;
 mod traced_deliveries;
 mod traced_publishes;
@@ -116,6 +118,9 @@ pub use handle::ClientHandle;
 pub use leveret_client::{Frontend, SettleOutcome};
 pub use leveret_cluster::{DecryptedAccessKey, RunnerAssignments};
 pub use leveret_queue::set::{QueueDemand, QueueStats};
+pub use leveret_queue::set::{
+    StreamQuery, StreamStart, StreamView, TrackingAction, stream_publisher_source,
+};
 pub use leveret_topology::Principal;
 pub use links::{SEQUENCE_HEADER_ARGUMENT, read_sequence, take_sequence};
 pub use login::{
@@ -138,3 +143,4 @@ pub use receive::{ReceiptResult, ReceiveRequest, ReceivedMessage};
 pub use reply_relay::run as run_relay;
 pub use send::{LONG_CONFIRM_TIMEOUT, PendingPublishes, Publication};
 pub use stats::{QueueType, Stats};
+pub use stream_access::TrackingResult;

@@ -63,6 +63,7 @@ impl Connection {
             "connection {peer} -> {local}: user '{user}' authenticated and granted access to vhost '{vhost}'"
         );
         self.context.name = name;
+        self.context.publisher.routes.checks_queues = self.frontend.publishes_to_queues();
         self.set_user(user);
         self.context.caller.vhost = Arc::from(vhost);
         self.emit_connection("connection.created");

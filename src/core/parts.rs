@@ -211,13 +211,16 @@ impl Connection {
         let missing: Vec<SetId> = missing.collect();
         let (channel, no_ack, window) = (entry.channel, entry.no_ack, entry.window);
         let (reads, receipts) = (entry.reads_retained, entry.receipts);
+        let link = entry.link.map(|_| super::credit::LinkProgress::default());
+        let needs_credit =
+            link.is_some() && (!missing.is_empty() || entry.link.is_some_and(|link| link.is_new()));
         let sequence_header = entry.sequence.as_ref().map(|(header, _)| header.clone());
         for set in missing {
             let part = self.add_consumer(channel, &record, set, HolderKind::Part);
             if let Some(entry) = self.consumers.all.get_mut(&part) {
                 entry.main = consumer;
                 entry.no_ack = no_ack;
-                entry.window = window;
+                (entry.window, entry.link) = (window, link);
                 entry.sequence = sequence_header
                     .clone()
                     .map(|header| (header, self.node.source_id(record.id, set)));
@@ -236,6 +239,15 @@ impl Connection {
                 entry.attach_seq = since;
             }
             self.cancel_if_part_missing(set, record.id, part);
+        }
+        if needs_credit
+            && self
+                .consumers
+                .credit
+                .get(&consumer)
+                .is_some_and(|credit| *credit > 0)
+        {
+            self.request_leases(consumer, None);
         }
     }
 

@@ -9,9 +9,11 @@ use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec};
 use super::stats::QueueType;
 
 /// The end of a connection's protocol name, and the `protocol` label that RabbitMQ uses for it. The first also stands for HTTP.
-const PROTOCOLS: [(&str, &str); 7] = [
+const PROTOCOLS: [(&str, &str); 9] = [
     ("AMQP 0-9-1", "amqp091"),
-    ("MQTT 3-1-0", "mqtt310"),
+    ("AMQP 1-0", "amqp10"),
+    ("stream", "stream"),
+    ("MQTT 3-1", "mqtt310"),
     ("MQTT 3-1-1", "mqtt311"),
     ("MQTT 5-0", "mqtt50"),
     ("STOMP 1.0", "STOMP 1.0"),

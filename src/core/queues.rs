@@ -31,6 +31,8 @@ pub(super) struct Caller {
     pub session: SessionId,
     pub user: Principal,
     pub vhost: Arc<str>,
+    /// Whether the queues that it declares have names that the broker has generated.
+    pub may_use_reserved_names: bool,
 }
 
 pub(super) fn channel_error(code: ErrorCode, text: String) -> BrokerError {
@@ -56,6 +58,7 @@ impl Caller {
             session: node.cluster.registry.new_session_id(),
             user,
             vhost: Arc::from(vhost),
+            may_use_reserved_names: false,
         }
     }
 
@@ -186,8 +189,8 @@ impl Caller {
         &self,
         request: client::QueueDeclaration,
     ) -> Result<(QueueRecord, bool), BrokerError> {
-        let server_named = request.queue.is_empty();
-        let name = if server_named {
+        let server_named = request.queue.is_empty() || self.may_use_reserved_names;
+        let name = if request.queue.is_empty() {
             format!("amq.gen-{}", random_name())
         } else {
             request.queue
@@ -396,8 +399,16 @@ impl Caller {
 }
 
 impl Connection {
-    pub(super) fn declare_queue(&mut self, channel: ChannelId, request: client::QueueDeclaration) {
-        let caller = self.caller();
+    pub(super) fn declare_queue(
+        &mut self,
+        channel: ChannelId,
+        request: client::QueueDeclaration,
+        is_generated: bool,
+    ) {
+        let caller = Caller {
+            may_use_reserved_names: is_generated,
+            ..self.caller()
+        };
         self.spawn_task(async move {
             let (answer, exclusive) = match caller.declare(request).await {
                 Ok((answer, exclusive)) => (answer, exclusive),

@@ -87,6 +87,11 @@ impl Connection {
             }
             ChannelRequest::Close => self.close_channel(channel),
             ChannelRequest::Pass => self.frontend.answer_channel(channel, ChannelAnswer::Done),
+            ChannelRequest::SetCredit {
+                consumer,
+                credit,
+                report,
+            } => self.set_credit(consumer, credit, report),
             ChannelRequest::AwaitPeers => {
                 let node = Arc::clone(&self.node);
                 self.answer_later(channel, async move {
@@ -105,7 +110,10 @@ impl Connection {
             ChannelRequest::ConsumeReplies { tag } => self.consume_replies(channel, tag),
             ChannelRequest::Cancel { consumer } => self.cancel(channel, consumer),
             ChannelRequest::Get { queue, no_ack } => self.get(channel, &queue, no_ack),
-            ChannelRequest::DeclareQueue(request) => self.declare_queue(channel, request),
+            ChannelRequest::DeclareQueue(request) => self.declare_queue(channel, request, false),
+            ChannelRequest::DeclareGeneratedQueue(request) => {
+                self.declare_queue(channel, request, true)
+            }
             ChannelRequest::PurgeQueue { queue } => {
                 let (caller, event) = (
                     self.caller(),

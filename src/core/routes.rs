@@ -143,6 +143,8 @@ pub(super) struct RouteCache {
     pub valid_until: Option<tokio::time::Instant>,
     /// The queues of the routes that were resolved, including those no longer cached.
     pub published: Arc<PublishedQueues>,
+    /// See [`leveret_client::Frontend::publishes_to_queues`].
+    pub checks_queues: bool,
 }
 
 /// The parts of a publish that routing needs.
@@ -315,7 +317,15 @@ impl RouteCache {
         let mut traces = TraceMode::Never;
         let (mut switching, mut has_failover) = (None, false);
         let result = topology.read(|topology| {
-            if !allowed {
+            if self.checks_queues {
+                let queue = String::from_utf8_lossy(publish.routing_key);
+                topology.check_permission(
+                    publish.user,
+                    publish.vhost,
+                    Resource::Queue(&queue),
+                    Permission::Write,
+                )?;
+            } else if !allowed {
                 topology.check_permission(
                     publish.user,
                     publish.vhost,

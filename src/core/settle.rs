@@ -41,6 +41,15 @@ impl Connection {
                 outcome,
             } = settlement;
             let requeues = !matches!(outcome, SettleOutcome::Ack | SettleOutcome::Reject);
+            if self.cursor(consumer).is_some() {
+                if let Command::Settle { outcome, .. } =
+                    &settle_command(consumer, first..=last, outcome)
+                {
+                    self.record_settled(consumer, (first, last), outcome);
+                }
+                self.settle_by_cursor(consumer, last - first + 1, outcome);
+                continue;
+            }
             if requeues {
                 // A requeued message must be delivered next, before any that were leased ahead.
                 self.recall(consumer);
@@ -97,8 +106,30 @@ impl Connection {
         }
     }
 
+    /// Settles messages from a stream, which only frees the consumer's prefetch.
+    fn settle_by_cursor(&mut self, consumer: ConsumerId, count: u64, outcome: SettleOutcome) {
+        let Some(entry) = self.consumers.all.get_mut(&consumer) else {
+            return;
+        };
+        entry.unsettled = entry.unsettled.saturating_sub(count);
+        self.context.tally.touch(entry.channel);
+        if outcome == SettleOutcome::Ack {
+            self.context
+                .tally
+                .acked(entry.channel, entry.queue_type(), count);
+        }
+        if entry.kind == HolderKind::Cancelled && entry.unsettled == 0 {
+            self.forget_consumer(consumer);
+        } else if entry.prefetch > 0 && !entry.early.is_empty() {
+            self.resume_cursor(consumer);
+        }
+    }
+
     /// Requeues messages that were leased to a consumer that no longer exists.
     pub(super) fn requeue_delivery(&mut self, set: SetId, delivery: &Delivery) {
+        if self.cursor(delivery.consumer).is_some() {
+            return;
+        }
         let last = delivery.first_no + u64::from(delivery.count) - 1;
         let requeue = settle_command(
             delivery.consumer,

@@ -32,7 +32,7 @@ pub(super) fn check_consume(
     let title = record.title();
     let refuse = |code, text| Err(channel_error(code, text));
     if record.kind == QueueKind::Stream {
-        if request.prefetch == 0 {
+        if request.prefetch == 0 && request.credit.is_none() {
             let text = format!("consumer prefetch count is not set for stream {title}");
             return refuse(ErrorCode::PreconditionFailed, text);
         }
@@ -73,7 +73,12 @@ impl Connection {
         if count == 0 {
             return;
         }
-        let Some(entry) = self.consumers.all.get(&delivery.consumer) else {
+        let Some(entry) = self
+            .consumers
+            .all
+            .get(&delivery.consumer)
+            .filter(|entry| entry.cursor.is_none())
+        else {
             return;
         };
         if entry.no_ack {

@@ -244,6 +244,12 @@ pub fn remaining_expiry_s(
     u32::try_from(remaining_ms.div_ceil(1000)).ok()
 }
 
+pub fn expires_at_once(properties: &[u8]) -> bool {
+    RawProperties(Bytes::copy_from_slice(properties))
+        .expiration()
+        .is_some_and(|ms| ms == "0")
+}
+
 fn header_text(value: AMQPValue) -> Option<Vec<u8>> {
     Some(
         match value {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, SessionId};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, PipeId, SessionId};
 use leveret_core::{Broker, ClientHandle};
 use leveret_runtime::BoxedTask;
 use leveret_topology::{
@@ -154,23 +154,29 @@ impl SessionOwner {
     }
 
     /// Lets the session's owner handle a DISCONNECT that it has received, and store its state. An owner on a lost node is not asked.
-    async fn ask_owner_to_leave(&self) -> Result<(), BrokerError> {
-        let owner_of = |state: &MqttState| state.session(&self.key).and_then(|record| record.owner);
-        let owner = self
-            .broker()
-            .topology()
-            .read(|topology| owner_of(topology.mqtt()));
-        if owner.is_some_and(|(_, pipe)| {
+    ///
+    /// This node may not have learnt of a recent owner yet. A client that uses wills therefore always asks, which also updates the node.
+    async fn ask_owner_to_leave(&self, has_will: bool) -> Result<(), BrokerError> {
+        let is_reachable = |(_, pipe): (SessionId, PipeId)| {
             !self
                 .broker()
                 .cluster
                 .unreachable_nodes()
                 .contains_key(&pipe.node)
-        }) {
+        };
+        let owner_of = |state: &MqttState| state.session(&self.key).and_then(|record| record.owner);
+        let current_owner = || {
+            self.broker()
+                .topology()
+                .read(|topology| owner_of(topology.mqtt()))
+        };
+        if current_owner().map_or(has_will && !self.broker().leads_topology(), is_reachable) {
             self.submit(self.command(MqttSessionChange::AskOwnerToLeave))
                 .await?;
-            self.poll_until(LEAVE_TIMEOUT, |state| owner_of(state) != owner)
-                .await;
+            if let Some(owner) = current_owner().filter(|owner| is_reachable(*owner)) {
+                self.poll_until(LEAVE_TIMEOUT, |state| owner_of(state) != Some(owner))
+                    .await;
+            }
         }
         Ok(())
     }
@@ -215,8 +221,8 @@ impl SessionOwner {
             );
             will = None;
         }
-        self.ask_owner_to_leave().await?;
         let has_will = will.is_some();
+        self.ask_owner_to_leave(has_will).await?;
         self.submit(self.command(MqttSessionChange::Connect {
             node: broker.cluster.pipe,
             clean_start,

@@ -9,7 +9,6 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 
 use crate::config::Config;
-use leveret_amqp_server::AmqpServer;
 use leveret_core::{Broker, ListenerKind, raise_descriptor_limit};
 use leveret_http::WebListener;
 use leveret_management::api::{self, Api, Listener};
@@ -18,7 +17,7 @@ use leveret_net::socket::{self, SocketOptions};
 use leveret_net::tls::{TlsError, TlsOptions, TlsServer};
 use leveret_runtime::Supervisor;
 use leveret_sqs::QueueApi;
-use leveret_transport::{ListenerOptions, accept};
+use leveret_transport::{ConnectionHandler, ListenerOptions, accept};
 
 use super::NodeError;
 
@@ -241,7 +240,7 @@ impl BoundListeners {
     pub fn serve(
         self,
         node: &Arc<Broker>,
-        amqp: &Arc<AmqpServer>,
+        amqp: &ConnectionHandler,
         served: HttpServices,
         front: &Supervisor,
     ) {
@@ -283,7 +282,7 @@ impl BoundListeners {
             let entry = self.entry.clone();
             front.spawn(
                 "listener",
-                accept(Arc::clone(node), socket, entry, amqp.handler()),
+                accept(Arc::clone(node), socket, entry, Arc::clone(amqp)),
             );
         }
         for (address, socket) in self.with_tls {
@@ -295,7 +294,7 @@ impl BoundListeners {
             };
             front.spawn(
                 "listener",
-                accept(Arc::clone(node), socket, entry, amqp.handler()),
+                accept(Arc::clone(node), socket, entry, Arc::clone(amqp)),
             );
         }
         if let Some(command) = first_access_key_hint(node) {

@@ -280,7 +280,13 @@ impl Running {
         #[cfg(test)]
         let listeners = bound_listeners.descriptions(None);
         let amqp = AmqpServer::new(Arc::clone(&node), amqp_settings);
-        bound_listeners.serve(&node, &amqp, web, &front);
+        let amqp10 = leveret_amqp10::handler(&config.amqp10_settings(), None);
+        bound_listeners.serve(
+            &node,
+            &amqp.handler(leveret_amqp10::is_protocol_header, amqp10),
+            web,
+            &front,
+        );
         let protocols = ProtocolServers::start(&node, &served, &config, bound_plugins);
         control.set_running(served);
         Ok(Self {
@@ -332,7 +338,7 @@ impl Running {
         }
     }
 
-    /// Starts the MQTT and STOMP plugins that `config` enables, and stops the others.
+    /// Starts the protocol plugins that `config` enables, and stops the others.
     ///
     /// # Errors
     /// A port is in use or a certificate is unusable.

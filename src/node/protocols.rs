@@ -1,4 +1,5 @@
-//! The listeners of MQTT and STOMP. They belong to plugins, which an operator can enable and disable while the node runs.
+//! The listeners of MQTT, STOMP, Web AMQP and the stream protocol.
+//! They belong to plugins, which an operator can enable and disable while the node runs.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -79,7 +80,9 @@ pub struct ProtocolServers {
     api: Arc<Api>,
     mqtt: Arc<MqttServer>,
     stomp: StompSettings,
-    plugins: [ProtocolPlugin; 4],
+    amqp10: leveret_amqp10::Amqp10Settings,
+    stream: leveret_stream::StreamSettings,
+    plugins: [ProtocolPlugin; 6],
     /// The timeouts of the TLS handshake and of the PROXY header.
     timeouts: [Duration; 2],
     running: Mutex<Vec<RunningPlugin>>,
@@ -110,6 +113,8 @@ impl ProtocolServers {
             api: Arc::clone(api),
             mqtt,
             stomp,
+            amqp10: config.amqp10_settings(),
+            stream: config.stream_settings(),
             plugins: config.protocols.plugins.clone(),
             timeouts: [
                 config.tls_handshake_timeout_ms,
@@ -133,6 +138,8 @@ impl ProtocolServers {
         let (kind, websocket) = (plugin.kind, plugin.websocket.as_ref());
         let handler = match kind {
             PluginListener::Mqtt | PluginListener::WebMqtt => self.mqtt.handler(websocket),
+            PluginListener::WebAmqp => leveret_amqp10::handler(&self.amqp10, websocket),
+            PluginListener::Stream => leveret_stream::handler(&self.stream),
             _ => leveret_stomp::handler(&self.stomp, websocket),
         };
         let slots = plugin

@@ -132,6 +132,8 @@ pub struct SetReplica {
     is_muted: bool,
     time_applying: Duration,
     last_applied_at: Instant,
+    /// The streams whose readers wait for messages. Dropping a sender wakes them.
+    watched_streams: parking_lot::Mutex<BTreeMap<QueueId, tokio::sync::watch::Sender<()>>>,
 }
 
 impl SetReplica {
@@ -149,6 +151,7 @@ impl SetReplica {
             is_muted: false,
             time_applying: Duration::ZERO,
             last_applied_at: Instant::now(),
+            watched_streams: parking_lot::Mutex::default(),
             set: outbox.set(),
             machine,
             outbox,
@@ -294,6 +297,18 @@ impl SetReplica {
             tracing::error!(set = %self.set, index, %error, "a committed entry cannot be applied");
             std::process::abort();
         }
+        for stream in self.machine.take_appended_streams() {
+            self.watched_streams.get_mut().remove(&stream);
+        }
+    }
+
+    /// Returns a receiver that is closed when the stream next receives a message.
+    pub fn watch_stream(&self, stream: QueueId) -> tokio::sync::watch::Receiver<()> {
+        let mut watched = self.watched_streams.lock();
+        if !watched.contains_key(&stream) && watched.len().is_power_of_two() {
+            watched.retain(|_, sender| !sender.is_closed());
+        }
+        watched.entry(stream).or_default().subscribe()
     }
 
     fn apply_batch(&mut self, index: u64, payload: &Bytes) -> Result<(), BatchError> {

@@ -7,7 +7,7 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use super::connection::{ClientInfo, PendingConnectionRequest, Session, SessionState};
 use super::core::{Failure, IntoClass, class_and_method_ids, error};
-use super::{ConnectionAnswer, Request, sasl};
+use super::{ConnectionAnswer, Credentials, Request};
 use leveret_amqp::{AMQPClass, AMQPValue, FieldTable, Method, ReplyCode};
 use leveret_base::{ChannelId, Millis};
 
@@ -125,7 +125,8 @@ impl Session {
             let text = format!("unknown authentication mechanism '{mechanism}'");
             return Err(connection_failure(ReplyCode::CommandInvalid, text, 11));
         }
-        let Some(credentials) = sasl::credentials(&mechanism, start_ok.response.as_bytes()) else {
+        let Some(credentials) = Credentials::from_sasl(&mechanism, start_ok.response.as_bytes())
+        else {
             let text = format!("response of mechanism {mechanism} is malformed");
             return Err(connection_failure(ReplyCode::SyntaxError, text, 11));
         };

@@ -32,7 +32,6 @@ mod frontend;
 mod handshake;
 mod publish;
 mod request;
-mod sasl;
 mod settle;
 mod timers;
 mod topology;

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -30,9 +31,28 @@ pub struct IncomingConnection {
     pub wire: Wire,
     /// The addresses.
     pub endpoints: Endpoints,
+    /// The first bytes, if they have been read to choose the protocol.
+    pub received: BytesMut,
 }
 
 impl IncomingConnection {
+    /// Returns whether it is encrypted.
+    #[must_use]
+    pub fn uses_tls(&self) -> bool {
+        self.wire.view(tls::NameFrom::default()).is_some()
+    }
+
+    /// Returns the SASL mechanisms to offer. A client can present a certificate only over TLS.
+    #[must_use]
+    pub fn sasl_mechanisms(&self) -> Vec<String> {
+        let (mut mechanisms, uses_tls) = (
+            self.accepted.broker().access.load().mechanisms.clone(),
+            self.uses_tls(),
+        );
+        mechanisms.retain(|name| uses_tls || name != "EXTERNAL");
+        mechanisms
+    }
+
     /// Returns a name from the client's certificate: the one that logins use, unless `from` selects another. It is empty if the certificate
     /// has no such name, and `None` without a certificate.
     #[must_use]
@@ -196,6 +216,7 @@ async fn open_transport(
         Ok(wire) => {
             tracing::debug!("accepting {protocol} connection {peer} -> {local}");
             Some(IncomingConnection {
+                received: BytesMut::new(),
                 accepted,
                 wire,
                 endpoints: ends,

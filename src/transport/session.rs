@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
-use leveret_base::{BrokerError, ChannelId};
+use leveret_base::{BrokerError, ChannelId, ClusterLevel};
 use leveret_client::{ChannelRequest, Credentials, Frontend, SourceSequence};
 use leveret_core::{ConnectionInfo, LoginError, Publication};
 
@@ -53,6 +53,16 @@ pub struct SessionPublish {
 pub enum SessionRequest<T> {
     /// Answer: [`ProtocolSession::logged_in`].
     Login(Box<SessionLogin>),
+    /// The first half of a login with SASL: the mechanism and the credentials. Answer: [`ProtocolSession::authenticated`].
+    Authenticate(Box<(String, Credentials)>),
+    /// The second half: the vhost and the description of the connection. Answer: [`ProtocolSession::logged_in`].
+    Open(Box<(String, ConnectionInfo)>),
+    /// Replaces the user's token. Answer: [`ProtocolSession::renewed`].
+    Renew(bytes::Bytes),
+    /// Releases everything that the connection holds. Answer: [`Frontend::released`].
+    Release,
+    /// Makes a stream consumer continue at another position. No answer.
+    Seek(leveret_base::ConsumerId, leveret_core::StreamStart),
     /// A request of the client API, which is answered through [`Frontend`].
     Channel(ChannelId, ChannelRequest),
     /// A publish. A message that is refused at once is reported to [`Frontend::fail_channel`] before the next request is polled.
@@ -95,6 +105,9 @@ pub trait ProtocolSession: Frontend + Sized + 'static {
     /// The protocol's name for the log.
     const NAME: &'static str;
 
+    /// The feature level that the protocol needs.
+    const LEVEL: ClusterLevel = ClusterLevel::FIRST;
+
     /// Returns the name that the client has given itself, for the log. It may be empty.
     fn client_id(&self) -> &str {
         ""
@@ -108,6 +121,15 @@ pub trait ProtocolSession: Frontend + Sized + 'static {
 
     /// Receives the result of the login.
     fn logged_in(&mut self, result: Result<(), LoginFailure>);
+
+    /// Receives the result of [`SessionRequest::Authenticate`].
+    fn authenticated(&mut self, _is_accepted: bool) {}
+
+    /// Receives the result of [`SessionRequest::Renew`].
+    fn renewed(&mut self, _result: Result<(), BrokerError>) {}
+
+    /// Sends the output that the session has been collecting. The loop calls it whenever it has done all that needs no waiting.
+    fn flush_output(&mut self) {}
 
     /// Receives the result of a task.
     fn task_done(&mut self, result: Self::TaskResult);

@@ -191,7 +191,7 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
                     "simulated connection",
                     mqtt.handler(None)(IncomingConnection {
                         accepted,
-                        wire: Wire::plain(end),
+                        wire: Wire::plain(end), received: bytes::BytesMut::new(),
                         endpoints,
                     }),
                 );

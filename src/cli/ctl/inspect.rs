@@ -113,8 +113,12 @@ impl ListenerInfo {
 
     fn purpose(&self) -> &'static str {
         match self.protocol.as_str() {
-            "amqp" => "AMQP 0-9-1",
-            "amqp/ssl" => "AMQP 0-9-1 over TLS",
+            "amqp" => "AMQP 0-9-1 and AMQP 1.0",
+            "amqp/ssl" => "AMQP 0-9-1 and AMQP 1.0 over TLS",
+            "stream" => "stream",
+            "stream/ssl" => "stream over TLS",
+            "http/web-amqp" => "AMQP 1.0 over WebSockets",
+            "https/web-amqp" => "AMQP 1.0 over WebSockets and TLS (HTTPS)",
             "http" => "HTTP API",
             "https" => "HTTP API over TLS (HTTPS)",
             "http/prometheus" => "Prometheus exporter API over HTTP",

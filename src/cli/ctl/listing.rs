@@ -319,7 +319,7 @@ fn consumers(call: &Invocation, _: &[&str]) -> Result<Vec<Value>, CommandFailure
     Ok(rows)
 }
 
-const CONNECTION_COLUMNS: &[&str] = &[
+pub const CONNECTION_COLUMNS: &[&str] = &[
     "pid",
     "name",
     "port",
@@ -449,7 +449,7 @@ const LISTS: [ListCommand; 10] = [
         title: "Listing connections ...",
         known: &[CONNECTION_COLUMNS],
         default_columns: &["user", "peer_host", "peer_port", "state"],
-        rows: |call, _| connections_of(call, &["AMQP", "Direct"]),
+        rows: |call, _| connections_of(call, &["AMQP", "Web AMQP", "Direct"]),
     },
     ListCommand {
         command: "list_mqtt_connections",

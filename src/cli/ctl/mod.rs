@@ -14,6 +14,7 @@ pub mod client;
 mod erlang;
 mod output;
 mod spec;
+mod streams;
 mod table;
 
 mod accounts;

@@ -65,7 +65,7 @@ pub const COMMAND_OPTIONS: [(&str, &str, &str); 9] = [
     (
         "stream_status",
         "tracking",
-        "consumers store their own offsets",
+        "list_stream_tracking shows the stored offsets",
     ),
 ];
 

@@ -20,6 +20,7 @@ pub fn all() -> impl Iterator<Item = &'static CommandSpec> {
         queues::COMMANDS,
         shovels::COMMANDS,
         federation::COMMANDS,
+        super::streams::COMMANDS,
         definitions::COMMANDS,
         status::COMMANDS,
         inspect::COMMANDS,

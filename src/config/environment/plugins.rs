@@ -3,7 +3,9 @@
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
-use leveret_api_types::rabbitmq::{BUILT_IN_PLUGINS, DEPENDENT_PLUGINS, PluginListener};
+use leveret_api_types::rabbitmq::{
+    BUILT_IN_PLUGINS, DEPENDENT_PLUGINS, PluginListener, STREAM_MANAGEMENT_PLUGIN,
+};
 
 use super::{Env, EnvErrors, note};
 use crate::config::read::text_of;
@@ -27,7 +29,7 @@ pub struct EnabledPlugins {
     pub file_is_specified: bool,
     /// Whether `RABBITMQ_ENABLED_PLUGINS` overrides the file.
     pub from_variable: bool,
-    /// The listed plugins. Without a list, every built-in plugin is enabled, except those of MQTT and STOMP.
+    /// The listed plugins. Without a list, every built-in plugin is enabled, except those that open another protocol's listener.
     pub listed: Option<Vec<String>>,
 }
 
@@ -41,6 +43,7 @@ pub fn is_built_in(name: &str) -> bool {
 #[must_use]
 pub fn starts(name: &str, listener: PluginListener) -> bool {
     listener_of(name).is_some_and(|own| own.implies(listener))
+        || (name, listener) == (STREAM_MANAGEMENT_PLUGIN, PluginListener::Management)
 }
 
 fn listener_of(name: &str) -> Option<PluginListener> {

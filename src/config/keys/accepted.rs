@@ -6,9 +6,6 @@ use super::{ConfigKey, TLS_LISTED, TLS_REST, ignored, refused};
 
 const ERLANG: &str =
     "it tunes the Erlang runtime or RabbitMQ's storage, which Leveret does not use";
-const NO_PROTOCOL: &str = "it applies to a protocol that Leveret does not support";
-const NO_STREAMS: &str = "the stream protocol is not supported";
-const NO_LISTENER: &str = "this feature is always off";
 const NO_PLUGIN: &str = "it configures a plugin that Leveret does not support";
 const PLACED: &str = "the broker places queues itself";
 const REPLICATED: &str = "every durable queue is replicated the same way";
@@ -47,10 +44,6 @@ pub(super) static KEYS: &[ConfigKey] = &[
     ignored("classic_queue.default_version", ERLANG),
     ignored("queue_types.*", ALL_TYPES).named(&["classic.enabled quorum.enabled stream.enabled"]),
     ignored("exchange_types.local_random.enabled", ALL_TYPES),
-    ignored("stream.listeners.tcp", NO_LISTENER),
-    ignored("stream.listeners.ssl", NO_LISTENER),
-    refused("stream.listeners.*", NO_STREAMS).named(&["tcp.$n ssl.$n"]),
-    ignored("stream.*", NO_STREAMS),
     ignored("queue_index_embed_msgs_below", ERLANG),
     ignored("queue_index_max_journal_entries", ERLANG),
     ignored("msg_store_file_size_limit", ERLANG),
@@ -119,7 +112,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
     ignored("amqp_client.ssl_options", SHOVEL_TLS),
     ignored("amqp_client.ssl_options.*", SHOVEL_TLS)
         .named(&[TLS_LISTED, TLS_REST, "hostname_verification"]),
-    ignored("amqp10_client.*", NO_PROTOCOL),
+    ignored("amqp10_client.*", "shovels do not speak AMQP 1.0"),
     refused(
         "trust_store.*",
         "clients' certificates are verified by `ssl_options.cacertfile` alone",
@@ -138,8 +131,6 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "deprecated_features.permit.*",
         "it refers to a RabbitMQ feature that Leveret does not have",
     ),
-    ignored("amqp1_0.*", NO_PROTOCOL),
-    ignored("web_amqp.*", NO_PROTOCOL),
     REST[0],
     REST[1],
     REST[2],

@@ -9,7 +9,6 @@ use leveret_base::Millis;
 use std::time::Duration;
 
 const CENTURY_MS: u64 = 100 * 366 * 24 * 3_600_000;
-const NO_PROTOCOL: &str = "it applies to a protocol that Leveret does not support";
 
 pub(super) static KEYS: &[ConfigKey] = &[
     set(
@@ -207,8 +206,6 @@ pub(super) static KEYS: &[ConfigKey] = &[
             Ok(None)
         },
     ),
-    ignored("session_max_per_connection", NO_PROTOCOL),
-    ignored("link_max_per_session", NO_PROTOCOL),
     ignored(
         "vm_memory_calculation_strategy",
         "the resident set size is always used",

@@ -134,9 +134,14 @@ const HTTP_SERVER: &str = "backlog compress idle_timeout inactivity_timeout max_
 pub type Chapter = (&'static str, &'static [ConfigKey]);
 
 /// Every key by subject, in the order in which patterns are tried.
-pub static CHAPTERS: [Chapter; 42] = [
+pub static CHAPTERS: [Chapter; 47] = [
     ("AMQP listeners", network::KEYS),
     ("TLS for AMQP", network::AMQP_TLS),
+    ("AMQP 1.0", protocols::AMQP10),
+    ("Web AMQP listeners", protocol_listeners::WEB_AMQP_KEYS),
+    ("TLS for Web AMQP", network::WEB_AMQP_TLS),
+    ("Stream listeners", protocol_listeners::STREAM_KEYS),
+    ("The stream protocol", protocols::STREAM),
     ("MQTT listeners", protocol_listeners::MQTT_KEYS),
     ("MQTT", protocols::MQTT),
     ("STOMP listeners", protocol_listeners::STOMP_KEYS),

@@ -301,6 +301,7 @@ pub(in crate::config) const PROMETHEUS: usize = 2;
 pub(in crate::config) const HTTP: usize = 3;
 const WEB_MQTT: usize = 4;
 const WEB_STOMP: usize = 5;
+const WEB_AMQP: usize = 6;
 
 pub(super) static AMQP_TLS: &[ConfigKey] = tls_keys!("ssl_options", AMQP, &[TLS_REST]);
 pub(super) static MANAGEMENT_TLS: &[ConfigKey] =
@@ -312,3 +313,4 @@ pub(super) static PROMETHEUS_TLS: &[ConfigKey] =
 pub(super) static HTTP_TLS: &[ConfigKey] = tls_keys!("leveret.http.ssl", HTTP, &[TLS_REST]);
 pub(super) static WEB_MQTT_TLS: &[ConfigKey] = tls_keys!("web_mqtt.ssl", WEB_MQTT, &[TLS_REST]);
 pub(super) static WEB_STOMP_TLS: &[ConfigKey] = tls_keys!("web_stomp.ssl", WEB_STOMP, &[TLS_REST]);
+pub(super) static WEB_AMQP_TLS: &[ConfigKey] = tls_keys!("web_amqp.ssl", WEB_AMQP, &[TLS_REST]);

@@ -1,8 +1,8 @@
-//! Configuration keys for the listeners of MQTT and STOMP, over TCP and WebSocket.
+//! Configuration keys for the listeners of the protocol plugins, over TCP and WebSocket.
 
 use std::time::Duration;
 
-use super::super::protocols::{MQTT, STOMP, WEB_MQTT, WEB_STOMP};
+use super::super::protocols::{MQTT, STOMP, STREAM, WEB_AMQP, WEB_MQTT, WEB_STOMP};
 use super::super::value::{self, Expected};
 use super::http::{ip, set_address};
 use super::{ConfigKey, Remark, ignored, set};
@@ -271,3 +271,5 @@ pub(super) static STOMP_KEYS: &[ConfigKey] = tcp_keys!("stomp", STOMP, "61613", 
 pub(super) static WEB_MQTT_KEYS: &[ConfigKey] = web_keys!("web_mqtt", WEB_MQTT, "15675", "15676");
 pub(super) static WEB_STOMP_KEYS: &[ConfigKey] =
     web_keys!("web_stomp", WEB_STOMP, "15674", "15673");
+pub(super) static WEB_AMQP_KEYS: &[ConfigKey] = web_keys!("web_amqp", WEB_AMQP, "15678", "15677");
+pub(super) static STREAM_KEYS: &[ConfigKey] = tcp_keys!("stream", STREAM, "5552", "5551");

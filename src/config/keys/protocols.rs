@@ -1,4 +1,5 @@
-//! Configuration keys for the behaviour of MQTT and STOMP. Their listeners are in [`super::protocol_listeners`].
+//! Configuration keys for the behaviour of AMQP 1.0, MQTT, STOMP and the stream protocol.
+//! Their listeners are in [`super::protocol_listeners`].
 
 use super::super::protocols::WEB_STOMP;
 use super::super::value::{self, Expected};
@@ -373,5 +374,115 @@ pub(super) static STOMP: &[ConfigKey] = &[
                 value::switch(v),
             )
         },
+    ),
+];
+
+pub(super) static AMQP10: &[ConfigKey] = &[
+    set(
+        "session_max_per_connection",
+        "count",
+        "64",
+        "maximum number of sessions of an AMQP 1.0 connection",
+        |d, _, v| {
+            assign(
+                &mut d.config.protocols.amqp10.sessions_max,
+                value::number(v, 1, 65_535).map(|count| count as u16),
+            )
+        },
+    ),
+    set(
+        "link_max_per_session",
+        "count",
+        "256",
+        "maximum number of links of an AMQP 1.0 session",
+        |d, _, v| {
+            assign(
+                &mut d.config.protocols.amqp10.links_max,
+                value::number_u32(v, 1),
+            )
+        },
+    ),
+    ignored(
+        "amqp1_0.*",
+        "it configures the AMQP 1.0 plugin of RabbitMQ 3, and has no effect in RabbitMQ 4 either",
+    ),
+];
+
+pub(super) static STREAM: &[ConfigKey] = &[
+    set(
+        "stream.advertised_host",
+        "host",
+        "",
+        "host that clients are told to connect to; by default, the host in the node's name",
+        |d, _, v| {
+            assign(
+                &mut d.config.protocols.stream.advertised_hosts[0],
+                name(v).map(Some),
+            )
+        },
+    ),
+    set(
+        "stream.advertised_port",
+        "port",
+        "",
+        "port that clients are told to connect to; by default, the listener's",
+        |d, _, v| {
+            assign(
+                &mut d.config.protocols.stream.advertised_ports[0],
+                value::number_u16(v).map(Some),
+            )
+        },
+    ),
+    set(
+        "stream.advertised_tls_host",
+        "host",
+        "",
+        "the host for connections with TLS; by default, `stream.advertised_host`",
+        |d, _, v| {
+            assign(
+                &mut d.config.protocols.stream.advertised_hosts[1],
+                name(v).map(Some),
+            )
+        },
+    ),
+    set(
+        "stream.advertised_tls_port",
+        "port",
+        "",
+        "the port for connections with TLS",
+        |d, _, v| {
+            assign(
+                &mut d.config.protocols.stream.advertised_ports[1],
+                value::number_u16(v).map(Some),
+            )
+        },
+    ),
+    set(
+        "stream.frame_max",
+        "bytes",
+        "1048576",
+        "largest frame that is offered to clients; 0 allows 512 MiB",
+        |d, _, v| {
+            assign(
+                &mut d.config.protocols.stream.frame_bytes_max,
+                value::number_u32(v, 0),
+            )
+        },
+    ),
+    set(
+        "stream.heartbeat",
+        "seconds",
+        "60",
+        "heartbeat interval that is offered to clients",
+        |d, _, v| {
+            assign(
+                &mut d.config.protocols.stream.heartbeat_s,
+                value::number_u32(v, 0),
+            )
+        },
+    ),
+    ignored(
+        "stream.*",
+        "it tunes RabbitMQ's stream storage or flow control, which Leveret does not use",
     ),
 ];

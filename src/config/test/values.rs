@@ -376,7 +376,6 @@ fn every_rabbitmq_key_is_applied_ignored_or_refused_with_a_reason() {
         "trust_store.directory = /x",
         "message_interceptors.incoming.none_of_ours = true",
         "definitions.https.url = https://x",
-        "stream.listeners.tcp.1 = 5552",
     ] {
         let problems = Case::new().load(line).unwrap_err().to_string();
         assert!(problems.contains("is not supported"), "{problems}");

@@ -47,7 +47,9 @@ pub fn keys(api: &Api, filter: &ClientFilter) -> Vec<ClientKey> {
 }
 
 /// Queries the connections' tasks for their channel details.
-async fn describe_connections(clients: Vec<Arc<Client>>) -> Vec<(Arc<Client>, ConnectionDetails)> {
+pub(super) async fn describe_connections(
+    clients: Vec<Arc<Client>>,
+) -> Vec<(Arc<Client>, ConnectionDetails)> {
     let mut all = Vec::with_capacity(clients.len());
     for chunk in clients.chunks(DESCRIBE_BATCH_SIZE) {
         let requests = chunk.iter().map(|client| client.describe(DESCRIBE_TIMEOUT));

@@ -85,12 +85,6 @@ pub async fn channels_of(context: &Context, name: &str) -> HandlerResult {
     context.list_response(peers::client_rows(context, "channels", &keys, false).await)
 }
 
-/// Lists a connection's AMQP 1.0 sessions. The list is always empty, because AMQP 1.0 is not supported.
-pub async fn sessions_of(context: &Context, name: &str) -> HandlerResult {
-    peers::find_client(context, "connections", name).await?;
-    context.list_response(Vec::new())
-}
-
 /// Returns this node's connections that match the filter.
 pub fn clients(api: &Api, filter: &ClientFilter) -> Vec<Arc<Client>> {
     let matches =
@@ -259,7 +253,7 @@ pub async fn list_for_user(context: &Context, user: &str) -> HandlerResult {
     context.list_response(rows.collect())
 }
 
-fn row(api: &Api, client: &Client, ranges: SampleRanges) -> Value {
+pub(super) fn row(api: &Api, client: &Client, ranges: SampleRanges) -> Value {
     let blocked = client.blocked.load(Ordering::Relaxed);
     let mut row = json!({
         "name": client.name(),
@@ -290,6 +284,13 @@ fn row(api: &Api, client: &Client, ranges: SampleRanges) -> Value {
         .cloned()
     {
         row["client_id"] = client_id;
+    }
+    if let Some(container_id) = row["client_properties"]
+        .get("container_id")
+        .filter(|_| client.protocol.ends_with("1-0"))
+        .cloned()
+    {
+        row["container_id"] = container_id;
     }
     let tls = client.tls.as_deref();
     let peer = tls.and_then(|tls| tls.peer.as_ref());

@@ -64,6 +64,7 @@ mod sample_state;
 mod samples;
 mod sets;
 mod shovels;
+mod streams;
 mod time_parser;
 mod timeline;
 mod topics;

@@ -83,11 +83,6 @@ pub async fn no_op(_: &Context) -> HandlerResult {
     Ok(ApiResponse::NoContent)
 }
 
-/// Handles a list that is always empty in Leveret.
-pub async fn empty_list(context: &Context) -> HandlerResult {
-    context.list_response(Vec::new())
-}
-
 /// Streams a backup as a single file.
 pub async fn backup(context: &Context) -> HandlerResult {
     let backup = context.node().cluster.backup();

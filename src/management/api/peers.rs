@@ -41,7 +41,7 @@ pub struct ClientFilter {
 }
 
 impl ClientFilter {
-    fn to_json(&self) -> Value {
+    pub(super) fn to_json(&self) -> Value {
         json!({"vhost": self.vhost, "user": self.user, "name": self.name})
     }
 
@@ -106,6 +106,11 @@ pub fn serve(api: &Arc<Api>) {
     cluster.stats_service.handler(move |request: Bytes| {
         let api: Weak<Api> = Weak::clone(&api);
         let response = spawn_on_http_runtime(async move {
+            if let Some(api) = api.upgrade()
+                && let Some(view) = api.node.answer_stream_query(&request).await
+            {
+                return view;
+            }
             let request = serde_json::from_slice(&request).unwrap_or(Value::Null);
             let response = match api.upgrade() {
                 Some(api) => handle_request(&api, &request).await,
@@ -155,6 +160,7 @@ async fn handle_request(api: &Arc<Api>, request: &Value) -> Value {
         ("queues", Some(rows)) => queue_stats::local_stats(api, rows, ranges),
         ("subscriptions", Some(rows)) => topics::local_stats(api, rows),
         ("clear auth cache", _) => logins::clear_local_cache(api),
+        ("protocol details", _) => super::streams::local_details(api, &filter, request).await,
         ("reset", _) => overview::reset_local(api),
         ("attempts", _) => overview::local_attempts(api, request["reset"] == true),
         ("alarms", _) => health::local_alarm_rows(api).into(),

@@ -12,7 +12,7 @@ use super::{
     Context, HandlerResult, balance, bindings, configuration, connections, definitions, doctor,
     events, exchanges, federation, health, import, keys, limits, log, logins, message_actions,
     messages, migration, nodes, overview, peek, permissions, policies, queue_pause, queue_settings,
-    queues, quorum, receipts, sets, shovels, topics, trace, users, vhosts,
+    queues, quorum, receipts, sets, shovels, streams, topics, trace, users, vhosts,
 };
 
 /// The access that an endpoint requires.
@@ -199,7 +199,7 @@ const TABLE: &[ApiRoute] = table! {
         GET Any connections::list_for_user(user), DELETE Any "close" connections::close_for_user(user);
     "connections/*" "connection {1}": GET Any connections::one(name), DELETE Any "close" connections::close(name);
     "connections/*/channels": GET Any connections::channels_of(name);
-    "connections/*/sessions": GET Any connections::sessions_of(name);
+    "connections/*/sessions": GET Any streams::sessions_of(name);
     "channels": GET Any connections::channels();
     "channels/*": GET Any connections::channel(name);
 
@@ -238,14 +238,20 @@ const TABLE: &[ApiRoute] = table! {
     "federation-links/state/down": GET Any federation::list_all();
     "federation-links/{v}/state/down": GET Any federation::list_all();
     "federation-links/vhost/{v}/*/*/restart" "federation link {3} in vhost {2}": DELETE Policy "restart" federation::restart(vhost, id);
-    // Leveret does not have these features, so their lists are empty.
-    "stream/connections": GET Any overview::empty_list();
-    "stream/connections/{v}": GET Any overview::empty_list();
-    "stream/publishers": GET Any overview::empty_list();
-    "stream/publishers/{v}": GET Any overview::empty_list();
-    "stream/publishers/{v}/*": GET Any overview::empty_list();
-    "stream/consumers": GET Any overview::empty_list();
-    "stream/consumers/{v}": GET Any overview::empty_list();
+
+    "stream/connections": GET Any streams::connections();
+    "stream/connections/{v}": GET Any streams::connections();
+    "stream/connections/{v}/*": GET Any streams::connection(name);
+    "stream/connections/{v}/*/*": GET Any streams::members_of_connection(name, kind);
+    "stream/publishers": GET Any streams::publishers();
+    "stream/publishers/{v}": GET Any streams::publishers();
+    "stream/publishers/{v}/*": GET Any streams::publishers_of(stream);
+    "stream/consumers": GET Any streams::consumers();
+    "stream/consumers/{v}": GET Any streams::consumers();
+    "stream/super-streams/{v}/*" "super stream {3} in vhost {2}":
+        PUT Vhost "create" streams::put_super_stream(name), DELETE Vhost "delete" streams::delete_super_stream(name);
+    "stream/{v}/*/tracking": GET Vhost streams::tracking(name);
+    "stream/{v}/*/tracking/*" "offset {4} of stream {2} in vhost {1}": DELETE Admin "reset" streams::reset_offset(name, reference);
 
     "leveret/auth-cache" "the authentication cache": DELETE Admin "clear" logins::clear_cache();
     "leveret/oauth/*": POST Public "" logins::browser_step(step);

@@ -371,7 +371,18 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
     };
     let publishers = leveret_core::ProtocolGauge::default();
     for client in state.node.clients.all() {
-        let count = client.meters().into_iter().filter(publishes).count();
+        // A protocol without channels has one publisher for each connection.
+        let (meters, is_publisher) = (
+            client.meters(),
+            client
+                .is_publisher
+                .load(std::sync::atomic::Ordering::Relaxed),
+        );
+        let count = if meters.is_empty() && !client.protocol.starts_with("AMQP") {
+            is_publisher.into()
+        } else {
+            meters.into_iter().filter(publishes).count()
+        };
         publishers.add(
             leveret_core::ProtocolLabel::of(client.protocol),
             count as i64,

@@ -24,8 +24,8 @@ use crate::subscription::SessionQueue;
 use crate::tasks::{MqttTask, OpenedSession};
 
 const PROTOCOLS: [[&str; 3]; 2] = [
-    ["MQTT 3-1-0", "MQTT 3-1-1", "MQTT 5-0"],
-    ["Web MQTT 3-1-0", "Web MQTT 3-1-1", "Web MQTT 5-0"],
+    ["MQTT 3-1", "MQTT 3-1-1", "MQTT 5-0"],
+    ["Web MQTT 3-1", "Web MQTT 3-1-1", "Web MQTT 5-0"],
 ];
 
 /// The facts about a connection that are known before its first packet.

@@ -9,6 +9,7 @@ use leveret_base::{ClusterLevel, ConsumerId, Millis, NodeId, Position, QueueId, 
 use super::config::{decode_config, decode_consumer, encode_config, encode_consumer};
 use super::part::{get_change, put_change};
 use super::reader::get_u128;
+use super::tracking::{get_action, put_action};
 
 pub(super) const PUBLISH: u8 = 1;
 pub(super) const OPAQUE: u8 = 2;
@@ -47,6 +48,8 @@ const PURGE_ALL: u8 = 33;
 const OPEN_POOL: u8 = 34;
 const RESIZE_POOL: u8 = 35;
 const CLAIM: u8 = 36;
+const SET_CREDIT: u8 = 37;
+const TRACK_STREAM: u8 = 38;
 
 /// Encodes any command except a publish, which the builder writes together with its message.
 pub(super) fn encode(out: &mut BytesMut, command: &Command) {
@@ -113,6 +116,22 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
         Command::Unsubscribe { consumer } => {
             out.put_u8(UNSUBSCRIBE);
             out.put_varint(consumer.0);
+        }
+        Command::SetCredit {
+            consumer,
+            until,
+            drain,
+        } => {
+            out.put_u8(SET_CREDIT);
+            out.put_varint(consumer.0);
+            out.put_varint(*until);
+            out.put_flag(*drain);
+        }
+        Command::TrackStream { queue, change } => {
+            out.put_u8(TRACK_STREAM);
+            out.put_varint(queue.0);
+            out.put_blob(change.0.as_bytes());
+            put_action(out, change.1);
         }
         Command::Grant { consumer, add } => {
             out.put_u8(GRANT);
@@ -323,6 +342,15 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
         },
         UNSUBSCRIBE => Command::Unsubscribe {
             consumer: ConsumerId(reader.varint()?),
+        },
+        SET_CREDIT => Command::SetCredit {
+            consumer: ConsumerId(reader.varint()?),
+            until: reader.varint()?,
+            drain: reader.flag()?,
+        },
+        TRACK_STREAM => Command::TrackStream {
+            queue: get_queue(reader)?,
+            change: Box::new((reader.text()?, get_action(reader)?)),
         },
         GRANT => Command::Grant {
             consumer: ConsumerId(reader.varint()?),

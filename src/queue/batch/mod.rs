@@ -32,6 +32,7 @@ mod merge;
 mod message;
 mod part;
 mod reader;
+mod tracking;
 mod writer;
 
 pub use merge::merge;

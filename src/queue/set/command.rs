@@ -1,6 +1,7 @@
 //! The commands of a broker set's state machine. The time and every external decision are inputs that arrive with the command.
 
 use super::part::PartChange;
+use super::tracking::TrackingAction;
 #[cfg(doc)]
 use leveret_base::limits;
 use leveret_base::{
@@ -76,6 +77,18 @@ pub enum Command {
     Unsubscribe { consumer: ConsumerId },
     /// Adds `add` messages of credit to a consumer with [`Credit::Window`].
     Grant { consumer: ConsumerId, add: u32 },
+    /// Lets a consumer with [`Credit::Window`] receive messages up to delivery number `until`. With `drain`, it keeps none of that credit
+    /// beyond the messages that are ready now. `Reply::Counts` or `Reply::NoQueue`. From [`ClusterLevel::SIXTH`] on.
+    SetCredit {
+        consumer: ConsumerId,
+        until: u64,
+        drain: bool,
+    },
+    /// Reads or changes one of a stream's stored offsets, publishers or groups, by its name. From [`ClusterLevel::SIXTH`] on.
+    TrackStream {
+        queue: QueueId,
+        change: Box<(String, TrackingAction)>,
+    },
     /// Allows an acknowledging consumer `count` leases beyond its prefetch while it is the only consumer. Its node buffers them until the
     /// client has settled others. At most [`limits::LEASES_AHEAD_MAX`]; from [`ClusterLevel::FIFTH`] on.
     ReadAhead { consumer: ConsumerId, count: u32 },

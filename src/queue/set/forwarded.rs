@@ -115,6 +115,9 @@ impl SetMachine {
         key: DeduplicationKey,
         effects: &mut Effects,
     ) {
+        if self.enqueue_from_publisher(source, run, key, effects) {
+            return;
+        }
         if self.forwarded.contains(key, run.queue) {
             if let Some(queue) = self.queues.get_mut(&run.queue) {
                 queue.counters.duplicates += 1;

@@ -18,6 +18,7 @@ mod history;
 #[cfg(test)]
 mod invariants;
 mod lease;
+mod link_credit;
 mod live;
 mod machine;
 mod pages;
@@ -39,9 +40,11 @@ mod snapshot;
 mod stored;
 mod stream;
 mod stream_rules;
+mod stream_view;
 #[cfg(test)]
 mod test;
 mod totals;
+mod tracking;
 
 pub use browse::{BrowsedRun, MessageState};
 pub use capacity::{ConsumerCapacity, QueueDemand};
@@ -62,4 +65,6 @@ pub use pages::{MemoryPages, PageError, Pages};
 pub use part::{ConsumerChannel, PartChange, PartStatus};
 pub use pause::PauseState;
 pub use receive::receiver_of;
+pub use stream_view::{ReadFrom, StreamQuery, StreamRun, StreamView};
 pub use totals::{QueueCounters, QueueStats, SetTotals};
+pub use tracking::{TrackingAction, stream_publisher_source};

@@ -61,6 +61,12 @@ impl SetMachine {
                 self.grant(consumer, add, effects);
                 return;
             }
+            Command::SetCredit {
+                consumer,
+                until,
+                drain,
+            } => self.set_credit(consumer, until, drain, effects),
+            Command::TrackStream { queue, change } => self.track_stream(queue, change.0, change.1),
             Command::ReadAhead { consumer, count } => {
                 self.set_read_ahead(consumer, count, effects);
                 return;

@@ -42,6 +42,8 @@ pub(super) struct QueueContext {
     /// Retained messages that are no longer needed, and are released incrementally.
     pub garbage: Vec<StreamIndex>,
     pub garbage_armed: Option<Millis>,
+    /// The streams whose readers must be woken. This is not replicated state.
+    pub appended_streams: BTreeSet<QueueId>,
 }
 
 impl QueueContext {
@@ -139,6 +141,7 @@ pub(super) struct Queue {
     pub contended: Option<(ConsumerId, Millis)>,
     /// The messages that are reserved for one node. `ready` does not count them.
     pub pool: Option<Box<Pool>>,
+    pub tracking: Option<Box<super::tracking::StreamTracking>>,
 }
 
 impl Queue {
@@ -184,6 +187,7 @@ impl Queue {
             part: PartFlags::default(),
             contended: None,
             pool: None,
+            tracking: None,
         }
     }
 

@@ -407,6 +407,16 @@ impl SetMachine {
         let pools: Vec<_> = pools.map(|queue| (queue.id, queue.pool.clone())).collect();
         pools.put(out);
         self.forwarded.to_stored().put(out);
+        let tracked: Vec<_> = self
+            .queues
+            .values()
+            .filter(|queue| queue.tracking.is_some())
+            .collect();
+        tracked.len().put_len(out);
+        for queue in tracked {
+            queue.id.put(out);
+            queue.tracking.put(out);
+        }
     }
 
     fn get_sixth(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -437,6 +447,10 @@ impl SetMachine {
             queue.pool = Stored::get(from)?;
         }
         self.forwarded = ForwardedMessages::from_stored(Stored::get(from)?);
+        for _ in 0..from.varint()? {
+            let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
+            queue.tracking = Stored::get(from)?;
+        }
         Ok(())
     }
 

@@ -77,6 +77,16 @@ macro_rules! fields {
         }
     };
 }
+pub(super) use fields;
+
+impl Stored for String {
+    fn put(&self, out: &mut Out) {
+        out.put_blob(self.as_bytes());
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        from.text()
+    }
+}
 /// Only the positions are stored here, as in the first version. The full runs follow in a later section.
 impl Stored for InFlightRuns {
     fn put(&self, out: &mut Out) {
@@ -526,5 +536,6 @@ fields!(Queue {
     expires_armed
 } + {
     counters, replay_count, replay_bytes, last_history_offset, retention_armed, deduplication, readers, waiting_nodes, tracked,
+    tracking,
     picked_delayed, groups, lanes, unsent, part, contended, pool
 });

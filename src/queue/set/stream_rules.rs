@@ -41,6 +41,7 @@ impl Queue {
             ..run
         };
         stream.push(run, context.store.get_mut());
+        context.appended_streams.insert(self.id);
         if !stream.waiting.is_empty() {
             let waiting = std::mem::take(&mut stream.waiting);
             let ring = self.rotation.entry(Reverse(0)).or_default();

@@ -24,7 +24,9 @@ use super::{COMMITS, MqttRequest, MqttSession};
 use crate::codec::encode::{self, OutgoingPublish, put_variable_integer};
 use crate::codec::{AckKind, MqttVersion, SubscriptionOptions, property};
 use crate::flows::{OutboundFlow, QOS_2_IDS};
-use crate::message::{NativeSection, put_mqtt_properties, qos_of, remaining_expiry_s};
+use crate::message::{
+    NativeSection, expires_at_once, put_mqtt_properties, qos_of, remaining_expiry_s,
+};
 use crate::subscription::{MqttSubscription, SessionQueue};
 use crate::topic::matches;
 
@@ -246,7 +248,8 @@ impl MqttSession {
             self.outbound.note_live_retained(&topic);
         }
         let expiry_s = remaining_expiry_s(message.properties, &section, || WallClock.now());
-        if expiry_s == Some(0) && !is_resent {
+        // The queue delivers a message with an interval of 0 only if the client could take it at once.
+        if expiry_s == Some(0) && !is_resent && !expires_at_once(message.properties) {
             return self.settle(origin.lease, SettleOutcome::Ack);
         }
         let retain = section.retain && options.retain_as_published;

@@ -4,9 +4,10 @@
 //! The socket is read only when the session needs more input, so the input buffer holds at most one packet and one read. An idle
 //! connection has no buffers. What a client sent before it closed its socket is still handled.
 
+mod login;
+
 use std::future::poll_fn;
 use std::io;
-use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -15,14 +16,14 @@ use tokio::io::Interest;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use leveret_client::FailedOperation;
-use leveret_core::{ClientHandle, Endpoints, LoginError, LoginRequest, LoginTransport, Principal};
-use leveret_net::wire::{TlsView, Wire};
+use leveret_core::{ClientHandle, Endpoints, Principal};
+use leveret_net::wire::Wire;
 use leveret_runtime::BoxedTask;
 
+use self::login::LoginStep;
 use crate::websocket::put_close;
 use crate::{
-    AcceptedUpgrade, CloseCode, IncomingConnection, LoginFailure, ProtocolSession, SessionLogin,
-    SessionPublish, SessionRequest,
+    AcceptedUpgrade, CloseCode, IncomingConnection, ProtocolSession, SessionPublish, SessionRequest,
 };
 
 /// The bounds of the read size. It grows while reads fill the buffer.
@@ -40,8 +41,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const NO_DEADLINE: Duration = Duration::from_secs(3600);
 
 enum Completion<R> {
-    /// The result, the request, and the deadline that applied before.
-    Login(Box<(Result<Principal, LoginError>, SessionLogin, Option<Instant>)>),
+    Login(Box<LoginStep>),
     Task(R),
 }
 
@@ -57,6 +57,8 @@ struct SessionConnection<S: ProtocolSession, C> {
     wire: Wire,
     websocket: Option<Box<AcceptedUpgrade>>,
     input: BytesMut,
+    /// The user, between the two halves of a login.
+    user: Option<Principal>,
     read_bytes: usize,
     read_since_yield: usize,
     context: C,
@@ -87,7 +89,8 @@ pub fn run_session<S: ProtocolSession, C: Send + 'static>(
         client: ClientHandle::new(incoming.accepted, incoming.endpoints, session),
         wire: incoming.wire,
         websocket: websocket.map(Box::new),
-        input: BytesMut::new(),
+        input: incoming.received,
+        user: None,
         read_bytes: READ_BYTES_MIN,
         read_since_yield: 0,
         context,
@@ -162,7 +165,10 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                     Err(_) => self.lose(),
                 },
                 () = self.client.ready() => {}
-                completion = next_completion(&mut self.tasks) => self.complete(completion),
+                completion = next_completion(&mut self.tasks) => match completion {
+                    Completion::Login(step) => self.finish_login_step(*step),
+                    Completion::Task(result) => self.session().task_done(result),
+                },
                 () = peer_closed(&self.wire, is_blocked) => return,
                 () = &mut timer => {
                     // A client is not silent while the broker refuses to read from it.
@@ -191,6 +197,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 break;
             }
         }
+        self.session().flush_output();
         self.client.report_statistics();
         let io = self.client.frontend().io();
         if let Some((_, code)) = io.closed.as_ref().filter(|_| !self.is_closing) {
@@ -228,6 +235,11 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                     }
                 }
                 SessionRequest::Login(login) => self.start_login(*login),
+                SessionRequest::Authenticate(login) => self.start_authentication(login.0, login.1),
+                SessionRequest::Open(open) => self.start_open(open.0, open.1),
+                SessionRequest::Renew(secret) => self.start_renewal(secret),
+                SessionRequest::Release => self.client.release(),
+                SessionRequest::Seek(consumer, start) => self.client.seek(consumer, start),
                 SessionRequest::Task(task) => {
                     let task = (self.start_task)(&self.context, &mut self.client, task);
                     self.tasks
@@ -236,73 +248,6 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             }
         }
         started
-    }
-
-    fn start_login(&mut self, mut login: SessionLogin) {
-        let (broker, peer) = (
-            Arc::clone(self.client.broker()),
-            self.client.endpoints().peer,
-        );
-        let tls: Option<Arc<TlsView>> = self.wire.view(broker.access.load().name_from);
-        login.info.tls = tls;
-        // The backends have their own time limits.
-        let deadline = self.deadline.replace(Instant::now() + NO_DEADLINE);
-        self.tasks.push(Box::pin(async move {
-            let request = LoginRequest {
-                transport: LoginTransport::Connection,
-                mechanism: S::NAME,
-                credentials: login.credentials.clone(),
-                peer,
-                tls: login.info.tls.as_deref(),
-                vhost: Some(&login.vhost),
-                client_id: login.client_id.as_deref(),
-            };
-            let result = broker.login(request).await;
-            if let Ok(user) = &result {
-                broker.await_vhost_decision(user, &login.vhost).await;
-            }
-            Completion::Login(Box::new((result, login, deadline)))
-        }));
-    }
-
-    fn complete(&mut self, completion: Completion<S::TaskResult>) {
-        match completion {
-            Completion::Task(result) => self.session().task_done(result),
-            Completion::Login(login) => {
-                let (result, login, deadline) = *login;
-                let result = result
-                    .map_err(LoginFailure::Credentials)
-                    .and_then(|user| self.open(user, login));
-                if !self.is_lost && !self.is_closing {
-                    (self.deadline, self.last_received) =
-                        (deadline.filter(|_| result.is_err()), Instant::now());
-                }
-                if result.is_ok() && !self.session().client_id().is_empty() {
-                    let Endpoints { peer, local } = self.client.endpoints();
-                    tracing::info!(
-                        "accepted {} connection {peer} -> {local} for client ID '{:.100}'",
-                        S::NAME,
-                        printable(self.session().client_id())
-                    );
-                }
-                self.session().logged_in(result);
-            }
-        }
-    }
-
-    fn open(
-        &mut self,
-        user: Principal,
-        SessionLogin { vhost, info, .. }: SessionLogin,
-    ) -> Result<(), LoginFailure> {
-        self.client.open(user.clone(), &vhost, info).map_err(|error| {
-            tracing::warn!(peer = %self.client.endpoints().peer, "{} connection refused: {}", S::NAME, error.text);
-            match self.client.broker().topology().read(|topology| (topology.has_vhost(&vhost), topology.vhost_access(&user, &vhost))) {
-                (false, _) => LoginFailure::UnknownVhost,
-                (true, false) => LoginFailure::AccessRefused,
-                (true, true) => LoginFailure::Limit(error.text),
-            }
-        })
     }
 
     fn read(&mut self) {

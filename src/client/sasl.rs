@@ -6,22 +6,25 @@ use super::Credentials;
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::table_from_body;
 
-/// Parses the credentials in a SASL response. Returns `None` if it is malformed or the mechanism is unsupported.
-pub(super) fn credentials(mechanism: &str, response: &[u8]) -> Option<Credentials> {
-    match mechanism {
-        "PLAIN" => plain(response),
-        "AMQPLAIN" => amqplain(response),
-        "EXTERNAL" => Some(Credentials::Certificate),
-        "ANONYMOUS" => Some(Credentials::Anonymous),
-        _ => None,
+impl Credentials {
+    /// Parses the credentials in a SASL response. Returns `None` if it is malformed or the mechanism is unsupported.
+    #[must_use]
+    pub fn from_sasl(mechanism: &str, response: &[u8]) -> Option<Self> {
+        match mechanism {
+            "PLAIN" => plain(response),
+            "AMQPLAIN" => amqplain(response),
+            "EXTERNAL" => Some(Self::Certificate),
+            "ANONYMOUS" => Some(Self::Anonymous),
+            _ => None,
+        }
     }
 }
 
-/// NUL, user, NUL, password. An authorization identity before the first NUL is malformed, and so is a third NUL.
+/// NUL, user, NUL, password. An authorization identity before the first NUL must be the user, and a third NUL is malformed.
 fn plain(response: &[u8]) -> Option<Credentials> {
     let mut parts = response.split(|byte| *byte == 0);
     let (authorization_id, user, password) = (parts.next()?, parts.next()?, parts.next()?);
-    if !authorization_id.is_empty() || parts.next().is_some() {
+    if !(authorization_id.is_empty() || authorization_id == user) || parts.next().is_some() {
         return None;
     }
     password_credentials(user, password)
@@ -78,7 +81,11 @@ mod test {
             ("ANONYMOUS", b"", Some(Credentials::Anonymous)),
             ("SCRAM-SHA-256", b"", None),
         ] {
-            assert_eq!(credentials(mechanism, response), expected, "{response:?}");
+            assert_eq!(
+                Credentials::from_sasl(mechanism, response),
+                expected,
+                "{response:?}"
+            );
         }
     }
 }

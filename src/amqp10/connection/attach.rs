@@ -1,0 +1,461 @@
+//! `attach`: resolves a link's address, declares what version 1 and dynamic nodes need, and starts the consumer.
+
+use leveret_amqp::value::{long_string, table};
+use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_client::{BindingRequest, ChannelRequest, ConsumeRequest, QueueDeclaration};
+use leveret_topology::QueueKind;
+
+use super::Amqp10Connection;
+use super::incoming::{IncomingLink, LinkTarget};
+use super::jobs::{JobEnd, JobResults, JobStep, declaration};
+use super::outgoing::OutgoingLink;
+use super::session::LinkEnd;
+use crate::address::{Address, queue_address};
+use crate::filter::LinkFilters;
+use crate::frame::{Amqp10Error, error, required};
+use crate::tasks::{Amqp10Task, FoundQueue};
+use crate::types::{Value, descriptor};
+
+const MANAGEMENT_ADDRESS: &str = "/management";
+pub(super) const REPLY_PREFIX: &str = "amq.rabbitmq.reply-to.";
+/// The value of `snd-settle-mode` for a sender that settles every delivery.
+const SETTLED: u8 = 1;
+const OUTCOMES: [&str; 4] = [
+    "amqp:accepted:list",
+    "amqp:rejected:list",
+    "amqp:released:list",
+    "amqp:modified:list",
+];
+const TRANSACTION_CAPABILITIES: [&str; 3] = [
+    "amqp:local-transactions",
+    "amqp:multi-txns-per-ssn",
+    "amqp:multi-ssns-per-txn",
+];
+
+/// An `attach` that has not been answered.
+pub(super) struct PendingAttach {
+    session: u16,
+    handle: u32,
+    attach: Value,
+    /// `None` for the management node, a coordinator, direct replies and the anonymous target.
+    address: Option<Address>,
+    /// The queue that was created for this link, and goes with it.
+    temporary_queue: Option<String>,
+    filters: LinkFilters,
+    is_stream: bool,
+}
+
+impl PendingAttach {
+    fn is_consumer(&self) -> bool {
+        self.attach.field(2).is_true()
+    }
+
+    /// Returns the terminus at the broker's end.
+    fn terminus(&self) -> &Value {
+        self.attach.field(if self.is_consumer() { 5 } else { 6 })
+    }
+
+    fn is_management(&self) -> bool {
+        self.terminus().field(0).text() == Some(MANAGEMENT_ADDRESS)
+    }
+
+    fn sends_settled(&self) -> bool {
+        self.attach.field(3).number() == Some(SETTLED)
+    }
+
+    /// Builds the answering `attach`, with `terminus` at the broker's end.
+    fn answer(&self, terminus: Value, message_bytes_max: u64) -> Value {
+        let own = |index| self.attach.field(index).clone();
+        let mut fields = vec![
+            own(0),
+            own(1),
+            Value::Boolean(!self.is_consumer()),
+            own(3),
+            Value::UByte(0),
+            own(5),
+            own(6),
+        ];
+        fields.resize(14, Value::Null);
+        if self.is_consumer() {
+            (fields[3], fields[4], fields[5], fields[9]) = (
+                Value::UByte(self.sends_settled().into()),
+                own(4),
+                terminus,
+                Value::UInt(0),
+            );
+        } else {
+            (fields[6], fields[10]) = (terminus, Value::ULong(message_bytes_max));
+        }
+        if self.is_stream {
+            fields[11] = Value::symbols(&["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"]);
+        }
+        if self.is_management() {
+            fields[13] = own(13);
+        }
+        Value::composite(descriptor::ATTACH, fields)
+    }
+
+    /// Returns the broker's terminus as it is in effect. `created` is the address of a dynamic node.
+    fn terminus_in_effect(&mut self, created: Option<String>) -> Value {
+        let code = self.terminus().code().unwrap_or(descriptor::TARGET);
+        if code == descriptor::COORDINATOR {
+            return Value::composite(code, [Value::symbols(&TRANSACTION_CAPABILITIES)]);
+        }
+        let mut fields: Vec<_> = (0..if self.is_consumer() { 11 } else { 7 })
+            .map(|index| self.terminus().field(index).clone())
+            .collect();
+        if let Some(address) = created {
+            let properties = [
+                (
+                    "lifetime-policy",
+                    Value::composite(descriptor::DELETE_ON_CLOSE, []),
+                ),
+                ("supported-dist-modes", Value::symbols(&["move"])),
+            ];
+            (fields[0], fields[2], fields[5]) = (
+                Value::String(address),
+                Value::symbol("link-detach"),
+                Value::map(Value::Symbol, properties),
+            );
+        }
+        if self.is_consumer() && !self.is_management() {
+            let accepted = self.filters.accepted.clone();
+            fields[6] = Value::symbol(if self.is_stream { "copy" } else { "move" });
+            fields[7] = if fields[7].is_null() {
+                Value::Null
+            } else {
+                Value::Map(accepted)
+            };
+            fields[8] = Value::composite(descriptor::RELEASED, []);
+            fields[9] = if fields[9].is_null() {
+                Value::symbols(&OUTCOMES)
+            } else {
+                std::mem::take(&mut fields[9])
+            };
+        }
+        Value::composite(code, fields)
+    }
+
+    fn consume(&self, queue: &str) -> JobStep {
+        let property = |name, argument| {
+            Some((
+                argument,
+                AMQPValue::LongLongInt(self.attach.field(13).get(name).number()?),
+            ))
+        };
+        let of_queue = [
+            property("rabbitmq:priority", "x-priority"),
+            property("rabbitmq:consumer-timeout", "x-consumer-timeout"),
+        ];
+        let request = ConsumeRequest {
+            queue: queue.to_owned(),
+            tag: self.handle.to_string(),
+            no_ack: false,
+            exclusive: false,
+            arguments: table(
+                of_queue
+                    .into_iter()
+                    .flatten()
+                    .filter(|_| !self.is_stream)
+                    .chain(self.filters.arguments.iter().cloned()),
+            ),
+            prefetch: 0,
+            channel_limited: false,
+            credit: Some(0),
+        };
+        JobStep::channel(self.session, ChannelRequest::Consume(request))
+    }
+
+    fn declare(&self, queue: &str, is_temporary: bool) -> JobStep {
+        let durable = !is_temporary
+            && self
+                .terminus()
+                .field(1)
+                .number::<u32>()
+                .is_some_and(|durability| durability > 0);
+        let arguments = table([("x-queue-type", long_string("classic"))]);
+        let request = if is_temporary {
+            ChannelRequest::DeclareGeneratedQueue
+        } else {
+            ChannelRequest::DeclareQueue
+        };
+        JobStep::channel(
+            self.session,
+            request(QueueDeclaration {
+                arguments,
+                ..declaration(queue, false, durable, is_temporary)
+            }),
+        )
+    }
+}
+
+fn random_name(prefix: &str) -> String {
+    format!("{prefix}-{:032x}", rand::random::<u128>())
+}
+
+impl Amqp10Connection {
+    pub(super) fn on_attach(&mut self, number: u16, attach: Value) -> Result<(), Amqp10Error> {
+        let handle = required(&attach, 1, "handle")?;
+        let Some((session, _)) = self.open_session(number) else {
+            return Ok(());
+        };
+        if handle > session.handle_max {
+            let text = format!(
+                "link handle value ({handle}) exceeds maximum link handle value ({})",
+                session.handle_max
+            );
+            self.fail(&error("connection:framing-error", text));
+            return Ok(());
+        }
+        if session.links.contains_key(&handle) {
+            return Err(error(
+                "session:handle-in-use",
+                format!("handle {handle} is already associated with a link"),
+            ));
+        }
+        let (address, temporary_queue, filters) = (None, None, LinkFilters::default());
+        let mut pending = Box::new(PendingAttach {
+            session: number,
+            handle,
+            attach,
+            address,
+            temporary_queue,
+            filters,
+            is_stream: false,
+        });
+        match self.plan_attach(&mut pending) {
+            Err(cause) => self.refuse_attach(&pending, &cause),
+            Ok(steps) => match pending
+                .address
+                .as_ref()
+                .and_then(Address::queue)
+                .filter(|_| steps.is_empty())
+            {
+                Some(queue) => self.start_job(
+                    [JobStep::task(Amqp10Task::FindQueue(queue.to_owned()))],
+                    JobEnd::Resolved(pending),
+                ),
+                None => self.start_job(steps, JobEnd::Attached(pending)),
+            },
+        }
+        Ok(())
+    }
+
+    /// Returns the steps of an attach. There are none yet if its address is a queue that must be looked up first.
+    fn plan_attach(&self, pending: &mut PendingAttach) -> Result<Vec<JobStep>, Amqp10Error> {
+        let (terminus, is_consumer, number) =
+            (pending.terminus(), pending.is_consumer(), pending.session);
+        if !pending.attach.field(7).entries().is_empty() {
+            return Err(error("not-implemented", "link recovery is not supported"));
+        }
+        if (terminus.code() == Some(descriptor::COORDINATOR) && !is_consumer)
+            || pending.is_management()
+        {
+            return Ok(Vec::new());
+        }
+        if terminus.field(4).is_true()
+            && is_consumer
+            && terminus.field(10).has_symbol("rabbitmq:volatile-queue")
+        {
+            let consume = JobStep::channel(
+                number,
+                ChannelRequest::ConsumeReplies {
+                    tag: pending.handle.to_string(),
+                },
+            );
+            let refusal = || {
+                error(
+                    "invalid-field",
+                    "a link for direct replies needs snd-settle-mode settled",
+                )
+            };
+            return pending
+                .sends_settled()
+                .then(|| vec![consume])
+                .ok_or_else(refusal);
+        }
+        if terminus.field(4).is_true() {
+            let queue = random_name(&format!(
+                "amq.dyn-{:.24}-{:.24}",
+                self.container_id,
+                pending.attach.field(0).text().unwrap_or_default()
+            ));
+            let steps = [pending.declare(&queue, true)]
+                .into_iter()
+                .chain(is_consumer.then(|| pending.consume(&queue)))
+                .collect();
+            (pending.address, pending.temporary_queue) =
+                (Some(Address::Queue(queue.clone())), Some(queue));
+            return Ok(steps);
+        }
+        if terminus.field(0).is_null() && !is_consumer {
+            return Ok(Vec::new());
+        }
+        let text = terminus.field(0).text().unwrap_or_default();
+        let address = Address::parse(text, !is_consumer)
+            .ok_or_else(|| error("invalid-field", format!("invalid address '{text}'")))?;
+        let steps = match &address {
+            Address::Exchange(source, key) if is_consumer => {
+                let queue = random_name("amq.gen");
+                let (source, routing_key) = (source.clone(), key.clone().unwrap_or_default());
+                let bind = BindingRequest {
+                    source,
+                    destination: queue.clone(),
+                    routing_key,
+                    arguments: FieldTable::default(),
+                };
+                let [bind, spread] = [ChannelRequest::BindQueue(bind), ChannelRequest::AwaitPeers]
+                    .map(|request| JobStep::channel(number, request));
+                let steps = vec![
+                    pending.declare(&queue, true),
+                    bind,
+                    spread,
+                    pending.consume(&queue),
+                ];
+                pending.temporary_queue = Some(queue);
+                steps
+            }
+            Address::Exchange(..) => vec![JobStep::task(Amqp10Task::CheckTarget(address.clone()))],
+            _ => Vec::new(),
+        };
+        pending.address = Some(address);
+        Ok(steps)
+    }
+
+    pub(super) fn on_resolved(
+        &mut self,
+        mut pending: Box<PendingAttach>,
+        found: Option<FoundQueue>,
+    ) {
+        let Some(address) = pending.address.clone() else {
+            return;
+        };
+        let queue = address.queue().unwrap_or_default();
+        let must_declare = found.is_none()
+            && matches!(address, Address::DeclaredQueue(_))
+            && !queue.starts_with(REPLY_PREFIX);
+        pending.is_stream = found.is_some_and(|found| found.record.kind == QueueKind::Stream)
+            && pending.is_consumer();
+        if pending.is_stream {
+            pending.filters = LinkFilters::parse(pending.terminus().field(7));
+        }
+        let last = match pending.is_consumer() {
+            true => pending.consume(queue),
+            false if queue.starts_with(REPLY_PREFIX) => JobStep::channel(
+                pending.session,
+                ChannelRequest::DeclareQueue(declaration(queue, true, false, false)),
+            ),
+            false => JobStep::task(Amqp10Task::CheckTarget(address.clone())),
+        };
+        let steps: Vec<_> = must_declare
+            .then(|| pending.declare(queue, false))
+            .into_iter()
+            .chain([last])
+            .collect();
+        self.start_job(steps, JobEnd::Attached(pending));
+    }
+
+    /// Answers with a null terminus, and detaches.
+    fn refuse_attach(&mut self, pending: &PendingAttach, cause: &Amqp10Error) {
+        if !cause.is_missing_permission() {
+            self.send_in_order(
+                pending.session,
+                pending.answer(Value::Null, self.peer.message_bytes_max),
+            );
+        }
+        if let Some((session, _)) = self.open_session(pending.session) {
+            let link = OutgoingLink {
+                temporary_queue: pending.temporary_queue.clone(),
+                ..OutgoingLink::default()
+            };
+            session
+                .links
+                .insert(pending.handle, LinkEnd::Outgoing(Box::new(link)));
+        }
+        self.fail_link(pending.session, pending.handle, cause);
+    }
+
+    pub(super) fn on_attached(&mut self, mut pending: PendingAttach, results: JobResults) {
+        if let Some(cause) = results.error {
+            return self.refuse_attach(&pending, &cause.into());
+        }
+        let (consumer, token) = results.consumer.unzip();
+        let reply_queue = token
+            .flatten()
+            .map(|token| format!("{REPLY_PREFIX}{token}"));
+        let dynamic_queue = pending
+            .temporary_queue
+            .as_ref()
+            .filter(|_| pending.terminus().field(4).is_true());
+        let terminus = pending.terminus_in_effect(
+            reply_queue
+                .as_ref()
+                .or(dynamic_queue)
+                .map(|queue| queue_address(queue)),
+        );
+        let (name, shown) = (
+            pending
+                .attach
+                .field(0)
+                .text()
+                .unwrap_or_default()
+                .to_owned(),
+            terminus.field(0).text().map(str::to_owned),
+        );
+        self.send_in_order(
+            pending.session,
+            pending.answer(terminus, self.peer.message_bytes_max),
+        );
+        let (is_management, sends_settled, is_consumer) = (
+            pending.is_management(),
+            pending.sends_settled(),
+            pending.is_consumer(),
+        );
+        let is_coordinator = pending.terminus().code() == Some(descriptor::COORDINATOR);
+        let PendingAttach {
+            session: number,
+            handle,
+            attach,
+            address,
+            temporary_queue,
+            filters,
+            is_stream,
+        } = pending;
+        let link = if is_consumer {
+            LinkEnd::Outgoing(Box::new(OutgoingLink {
+                name,
+                address: shown,
+                queue: temporary_queue
+                    .clone()
+                    .or_else(|| address?.queue().map(str::to_owned)),
+                consumer,
+                is_direct: is_management || reply_queue.is_some(),
+                sends_settled: sends_settled || is_management,
+                message_bytes_max: attach.field(10).number().filter(|bytes| *bytes > 0),
+                temporary_queue,
+                filters,
+                is_stream,
+                ..OutgoingLink::default()
+            }))
+        } else {
+            let target = match address {
+                _ if is_management => LinkTarget::Management,
+                _ if is_coordinator => LinkTarget::Coordinator,
+                Some(address) => LinkTarget::fixed(&address),
+                None => LinkTarget::Anonymous,
+            };
+            LinkEnd::Incoming(Box::new(IncomingLink::new(
+                (name, shown),
+                target,
+                &attach,
+                temporary_queue,
+            )))
+        };
+        if let Some((session, _)) = self.open_session(number) {
+            session.links.insert(handle, link);
+            self.consumers
+                .extend(consumer.map(|consumer| (consumer, (number, handle))));
+            self.touch(number);
+        }
+    }
+}

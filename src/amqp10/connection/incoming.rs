@@ -1,0 +1,552 @@
+//! Links from publishers: transfers, their outcomes, and the credit that the broker grants.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use leveret_core::Publication;
+use leveret_transport::{SessionIo, SessionPublish, SessionRequest};
+
+use super::attach::REPLY_PREFIX;
+use super::session::{HeldFrame, INCOMING_WINDOW, LinkEnd, LinkSession, unattached};
+use super::{Amqp10Connection, channel_of, send};
+use crate::address::Address;
+use crate::frame::{Amqp10Error, error, required};
+use crate::message::{MessageConverter, MessageError};
+use crate::types::{Value, descriptor};
+
+/// A publisher's credit. It is restored when half is used, unless as many messages wait for their queues.
+const LINK_CREDIT: u32 = 8192;
+/// The credit of a link to the management node or to a coordinator.
+const CONTROL_CREDIT: u32 = 8;
+const MANAGEMENT_BYTES_MAX: u64 = 128 * 1024;
+/// The most bytes of a session's incomplete messages, in multiples of `max_message_size`.
+const PARTIAL_MESSAGES_MAX: u64 = 4;
+
+pub(super) enum LinkTarget {
+    /// The exchange, the routing key unless it is each message's subject, and whether the address is a queue.
+    Fixed(Bytes, Option<Bytes>, bool),
+    /// Each message has its own address.
+    Anonymous,
+    Management,
+    Coordinator,
+}
+
+impl LinkTarget {
+    pub fn fixed(address: &Address) -> Self {
+        let (exchange, key) = address.route();
+        let is_queue = address
+            .queue()
+            .is_some_and(|queue| !queue.starts_with(REPLY_PREFIX));
+        Self::Fixed(
+            exchange.to_owned().into(),
+            key.map(|key| key.to_owned().into()),
+            is_queue,
+        )
+    }
+}
+
+/// A delivery from the client.
+#[derive(Default)]
+pub(super) struct IncomingDelivery {
+    pub id: u32,
+    pub is_settled: bool,
+    /// Its `state`, which names its transaction.
+    pub state: Value,
+}
+
+pub(super) struct IncomingLink {
+    pub name: String,
+    pub address: Option<String>,
+    pub target: LinkTarget,
+    /// `snd-settle-mode`
+    pub settle_mode: u8,
+    pub delivery_count: u32,
+    pub credit: u32,
+    pub unconfirmed: u32,
+    pub temporary_queue: Option<String>,
+    /// A delivery whose last frame has not arrived.
+    partial: Option<(IncomingDelivery, BytesMut)>,
+    converter: MessageConverter,
+}
+
+impl IncomingLink {
+    pub fn new(
+        (name, address): (String, Option<String>),
+        target: LinkTarget,
+        attach: &Value,
+        temporary_queue: Option<String>,
+    ) -> Self {
+        let (settle_mode, delivery_count) = (
+            attach.field(3).number().unwrap_or(2),
+            attach.field(9).number().unwrap_or(0),
+        );
+        Self {
+            name,
+            address,
+            target,
+            settle_mode,
+            delivery_count,
+            credit: 0,
+            unconfirmed: 0,
+            temporary_queue,
+            partial: None,
+            converter: MessageConverter::default(),
+        }
+    }
+
+    fn flow_fields(&self, handle: u32) -> Vec<Value> {
+        [handle, self.delivery_count, self.credit]
+            .map(Value::UInt)
+            .to_vec()
+    }
+
+    /// Handles a publisher's `flow`, and returns the answer if it wants one.
+    pub fn on_flow(&self, handle: u32, flow: &Value) -> Option<Vec<Value>> {
+        flow.field(9).is_true().then(|| self.flow_fields(handle))
+    }
+
+    /// Adds a frame, and returns the delivery if it is complete.
+    fn assemble(
+        &mut self,
+        transfer: &Value,
+        payload: Bytes,
+    ) -> Result<Option<(IncomingDelivery, Bytes)>, Amqp10Error> {
+        let (mut delivery, mut message) = match self.partial.take() {
+            Some((delivery, _))
+                if transfer
+                    .field(1)
+                    .number()
+                    .is_some_and(|id: u32| id != delivery.id) =>
+            {
+                return Err(error(
+                    "invalid-field",
+                    "a continuation transfer has another delivery-id",
+                ));
+            }
+            Some(partial) => partial,
+            None => {
+                self.credit = self.credit.checked_sub(1).ok_or_else(|| {
+                    error("link:transfer-limit-exceeded", "the link has no credit")
+                })?;
+                self.delivery_count = self.delivery_count.wrapping_add(1);
+                if transfer
+                    .field(3)
+                    .number::<u32>()
+                    .is_some_and(|format| format != 0)
+                {
+                    return Err(error(
+                        "not-implemented",
+                        "only message-format 0 is supported",
+                    ));
+                }
+                (
+                    IncomingDelivery {
+                        id: required(transfer, 1, "delivery-id")?,
+                        ..IncomingDelivery::default()
+                    },
+                    BytesMut::new(),
+                )
+            }
+        };
+        delivery.is_settled |= transfer.field(4).is_true();
+        if !transfer.field(7).is_null() {
+            delivery.state = transfer.field(7).clone();
+        }
+        match (transfer.field(9).is_true(), transfer.field(5).is_true()) {
+            (true, _) => return Ok(None),
+            (_, true) => {
+                message.put_slice(&payload);
+                self.partial = Some((delivery, message));
+                return Ok(None);
+            }
+            _ if self.settle_mode < 2
+                && delivery.is_settled != (self.settle_mode == 1)
+                && !matches!(self.target, LinkTarget::Management) =>
+            {
+                return Err(error(
+                    "invalid-field",
+                    "the transfer's 'settled' flag contradicts the link's snd-settle-mode",
+                ));
+            }
+            _ if message.is_empty() => return Ok(Some((delivery, payload))),
+            _ => message.put_slice(&payload),
+        }
+        Ok(Some((delivery, message.freeze())))
+    }
+
+    fn partial_bytes(&self) -> u64 {
+        self.partial
+            .as_ref()
+            .map_or(0, |(_, bytes)| bytes.len() as u64)
+    }
+
+    /// Converts a message and finds its route. The outer error detaches the link, and the inner one concerns only this message.
+    fn publication(
+        &mut self,
+        message: &Bytes,
+    ) -> Result<Result<Publication, Amqp10Error>, Amqp10Error> {
+        let message = self
+            .converter
+            .convert(message)
+            .map_err(|cause| match cause {
+                MessageError::Malformed(reason) => error(
+                    "decode-error",
+                    format!("failed to parse the message: {reason}"),
+                ),
+                MessageError::InvalidCc => error(
+                    "invalid-field",
+                    "the annotation 'x-cc' must be a list of strings of at most 255 bytes",
+                ),
+            })?;
+        let (exchange, routing_key): (Bytes, Bytes) = match &self.target {
+            LinkTarget::Fixed(exchange, Some(key), _) => (exchange.clone(), key.clone()),
+            LinkTarget::Fixed(exchange, None, _) => {
+                (exchange.clone(), message.subject.unwrap_or_default().into())
+            }
+            _ => {
+                let to = message.to.text();
+                let Some(address) = to
+                    .and_then(|to| Address::parse(to, true))
+                    .filter(|address| address.route().1.is_some())
+                else {
+                    let text = to.map_or(
+                        "anonymous terminus requires 'to' address to be set".to_owned(),
+                        |to| format!("bad 'to' address: {to}"),
+                    );
+                    return Ok(Err(error("precondition-failed", text)));
+                };
+                let (exchange, key) = address.route();
+                (
+                    exchange.to_owned().into(),
+                    key.unwrap_or_default().to_owned().into(),
+                )
+            }
+        };
+        if routing_key.len() > 255 {
+            return Ok(Err(error(
+                "precondition-failed",
+                "a routing key has at most 255 bytes",
+            )));
+        }
+        Ok(Ok(Publication {
+            exchange,
+            routing_key,
+            properties: message.properties,
+            body: message.body,
+        }))
+    }
+}
+
+/// The party that waits for a publish's outcome.
+#[derive(Clone, Copy)]
+pub(super) enum UnconfirmedTransfer {
+    /// A handle and a delivery ID.
+    Link(u32, u32),
+    Transaction(u64),
+}
+
+/// Consecutive deliveries that have the same outcome.
+pub(super) struct OutcomeRange {
+    first: u32,
+    last: u32,
+    /// Null stands for `accepted`, so that the common case allocates nothing.
+    state: Value,
+}
+
+pub(super) fn rejected(cause: &Amqp10Error) -> Value {
+    Value::composite(descriptor::REJECTED, [cause.value()])
+}
+
+impl LinkSession {
+    pub fn incoming(&mut self, handle: u32) -> Option<&mut IncomingLink> {
+        if let LinkEnd::Incoming(link) = self.links.get_mut(&handle)? {
+            Some(link)
+        } else {
+            None
+        }
+    }
+
+    pub fn add_outcome(&mut self, id: u32, state: Value) {
+        match self.outcomes.last_mut() {
+            Some(range) if range.last.wrapping_add(1) == id && id != 0 && range.state == state => {
+                range.last = id
+            }
+            _ => self.outcomes.push(OutcomeRange {
+                first: id,
+                last: id,
+                state,
+            }),
+        }
+    }
+
+    pub fn send_outcomes(&mut self, io: &mut SessionIo) {
+        for OutcomeRange { first, last, state } in self.outcomes.drain(..) {
+            let state = if state.is_null() {
+                Value::composite(descriptor::ACCEPTED, [])
+            } else {
+                state
+            };
+            let last = if first == last {
+                Value::Null
+            } else {
+                Value::UInt(last)
+            };
+            send(
+                io,
+                self.number,
+                &Value::composite(
+                    descriptor::DISPOSITION,
+                    [
+                        Value::Boolean(true),
+                        Value::UInt(first),
+                        last,
+                        Value::Boolean(true),
+                        state,
+                    ],
+                ),
+            );
+        }
+    }
+
+    /// Restores the window and the publishers' credit, or shuts the window while publishers are blocked.
+    pub fn renew_credit(&mut self, io: &mut SessionIo, is_blocked: bool) {
+        let is_low = !is_blocked && self.incoming_window <= INCOMING_WINDOW / 2;
+        if !self.is_ending
+            && (std::mem::replace(&mut self.is_window_shut, is_blocked) != is_blocked || is_low)
+        {
+            self.incoming_window = if is_blocked {
+                self.incoming_window
+            } else {
+                INCOMING_WINDOW
+            };
+            self.send_flow(io, Vec::new());
+        }
+        let mut flows = Vec::new();
+        for (handle, link) in &mut self.links {
+            let LinkEnd::Incoming(link) = link else {
+                continue;
+            };
+            let full = if matches!(
+                link.target,
+                LinkTarget::Management | LinkTarget::Coordinator
+            ) {
+                CONTROL_CREDIT
+            } else {
+                LINK_CREDIT
+            };
+            if link.credit <= full / 2 && link.unconfirmed < full && link.partial.is_none() {
+                link.credit = full;
+                flows.push(link.flow_fields(*handle));
+            }
+        }
+        for fields in flows {
+            // A link's first flow must follow its `attach`. Other flows need not wait for the client to read its deliveries.
+            match self
+                .held
+                .iter()
+                .any(|frame| matches!(frame, HeldFrame::Other(_)))
+            {
+                true => self.held.push_back(HeldFrame::Flow(fields)),
+                false => self.send_flow(io, fields),
+            }
+        }
+    }
+}
+
+impl Amqp10Connection {
+    pub(super) fn on_transfer(
+        &mut self,
+        number: u16,
+        transfer: &Value,
+        payload: Bytes,
+    ) -> Result<(), Amqp10Error> {
+        let (handle, bytes_max) = (
+            required(transfer, 0, "handle")?,
+            self.peer.message_bytes_max,
+        );
+        let Some((session, _)) = self.open_session(number) else {
+            return Ok(());
+        };
+        let violation = || {
+            error(
+                "session:window-violation",
+                "a transfer was sent beyond the session's incoming-window",
+            )
+        };
+        session.incoming_window = session
+            .incoming_window
+            .checked_sub(1)
+            .ok_or_else(violation)?;
+        session.next_incoming_id = session.next_incoming_id.wrapping_add(1);
+        session.remote_outgoing_window = session.remote_outgoing_window.saturating_sub(1);
+        let partial = |link: &LinkEnd| {
+            if let LinkEnd::Incoming(link) = link {
+                link.partial_bytes()
+            } else {
+                0
+            }
+        };
+        if transfer.field(5).is_true()
+            && session.links.values().map(partial).sum::<u64>() > PARTIAL_MESSAGES_MAX * bytes_max
+        {
+            return Err(error(
+                "resource-limit-exceeded",
+                "the session has too many incomplete messages",
+            ));
+        }
+        let link = match session.links.get_mut(&handle) {
+            Some(LinkEnd::Incoming(link)) => link,
+            Some(LinkEnd::Detached) => return Ok(()),
+            _ => return Err(unattached(handle)),
+        };
+        let size = link.partial_bytes() + payload.len() as u64;
+        let bytes_max = if matches!(link.target, LinkTarget::Management) {
+            MANAGEMENT_BYTES_MAX
+        } else {
+            bytes_max
+        };
+        if size > bytes_max {
+            return Err(error(
+                "link:message-size-exceeded",
+                format!("message size ({size} bytes) > maximum message size ({bytes_max} bytes)"),
+            ));
+        }
+        let result = match link.assemble(transfer, payload) {
+            Ok(Some((delivery, message))) => match link.target {
+                LinkTarget::Management => {
+                    let name = link.name.clone();
+                    return self.on_management_request(number, &name, &delivery, &message);
+                }
+                LinkTarget::Coordinator => {
+                    self.on_transaction_request(number, handle, &delivery, &message)
+                }
+                _ => link
+                    .publication(&message)
+                    .and_then(|publication| self.publish(number, handle, &delivery, publication)),
+            },
+            other => other.map(drop),
+        };
+        result.unwrap_or_else(|cause| self.fail_link(number, handle, &cause));
+        Ok(())
+    }
+
+    fn publish(
+        &mut self,
+        number: u16,
+        handle: u32,
+        delivery: &IncomingDelivery,
+        message: Result<Publication, Amqp10Error>,
+    ) -> Result<(), Amqp10Error> {
+        let waiting =
+            (!delivery.is_settled).then_some(UnconfirmedTransfer::Link(handle, delivery.id));
+        let state = match message {
+            Ok(message) if delivery.state.code() == Some(descriptor::TRANSACTIONAL_STATE) => {
+                self.publish_later(&delivery.state, message)?
+            }
+            Ok(message) => {
+                self.start_publish((number, handle), message, waiting);
+                return Ok(());
+            }
+            Err(cause) if delivery.is_settled => return Err(cause),
+            Err(cause) => rejected(&cause),
+        };
+        if let Some((session, _)) = self.open_session(number).filter(|_| !delivery.is_settled) {
+            session.add_outcome(delivery.id, state);
+        }
+        Ok(())
+    }
+
+    pub(super) fn start_publish(
+        &mut self,
+        (number, handle): (u16, u32),
+        message: Publication,
+        waiting: Option<UnconfirmedTransfer>,
+    ) {
+        let Some((session, _)) = self.open_session(number) else {
+            return;
+        };
+        session.published += 1;
+        session.last_handle = handle;
+        let confirm = waiting.map(|_| session.published);
+        session.unconfirmed.extend(confirm.zip(waiting));
+        let link = session.incoming(handle);
+        let mandatory = confirm.is_some()
+            || link
+                .as_ref()
+                .is_some_and(|link| matches!(link.target, LinkTarget::Fixed(.., true)));
+        link.into_iter().for_each(|link| {
+            link.unconfirmed += u32::from(matches!(waiting, Some(UnconfirmedTransfer::Link(..))))
+        });
+        self.requests.push_back(SessionRequest::Publish(
+            channel_of(number),
+            SessionPublish {
+                message,
+                mandatory,
+                confirm,
+                sequence: None,
+            },
+        ));
+    }
+
+    /// Passes a publish's outcome to the party that waits for it. A null state is `accepted`.
+    pub(super) fn answer_publish(&mut self, number: u16, publish: u64, state: Value) {
+        let Some((session, _)) = self.open_session(number) else {
+            return;
+        };
+        match session.unconfirmed.remove(&publish) {
+            Some(UnconfirmedTransfer::Link(handle, id)) => {
+                session
+                    .incoming(handle)
+                    .into_iter()
+                    .for_each(|link| link.unconfirmed -= 1);
+                session.add_outcome(id, state);
+            }
+            Some(UnconfirmedTransfer::Transaction(id)) => self.on_transactional_outcome(id, &state),
+            None => {}
+        }
+    }
+
+    /// Handles an unroutable message, which is the last one that was published.
+    pub(super) fn on_returned(&mut self, number: u16) {
+        let Some((session, _)) = self.open_session(number) else {
+            return;
+        };
+        let (publish, handle) = (session.published, session.last_handle);
+        let is_deleted = session
+            .incoming(handle)
+            .is_some_and(|link| matches!(link.target, LinkTarget::Fixed(.., true)));
+        self.answer_publish(number, publish, Value::composite(descriptor::RELEASED, []));
+        if is_deleted {
+            self.fail_link(
+                number,
+                handle,
+                &error("resource-deleted", "the link's queue has been deleted"),
+            );
+        }
+    }
+
+    /// Handles the refusal of the last message that was published.
+    pub(super) fn on_publish_refused(&mut self, number: u16, cause: &Amqp10Error) {
+        let Some((session, _)) = self.open_session(number) else {
+            return;
+        };
+        let (publish, handle) = (session.published, session.last_handle);
+        let is_anonymous = session
+            .incoming(handle)
+            .is_some_and(|link| matches!(link.target, LinkTarget::Anonymous));
+        let concerns_message = cause.condition == "precondition-failed"
+            || (is_anonymous && cause.condition == "not-found");
+        match session.unconfirmed.get(&publish) {
+            Some(UnconfirmedTransfer::Transaction(_)) => {
+                return self.answer_publish(number, publish, rejected(cause));
+            }
+            Some(_) if concerns_message => {
+                return self.answer_publish(number, publish, rejected(cause));
+            }
+            _ if cause.condition == "not-found" => {
+                self.answer_publish(number, publish, Value::composite(descriptor::RELEASED, []))
+            }
+            _ => {}
+        }
+        self.fail_link(number, handle, cause);
+    }
+}

@@ -1,0 +1,258 @@
+//! One AMQP 1.0 connection as a state machine without I/O.
+//!
+//! A frame that needs answers from the broker becomes a job. Jobs run one at a time, and no frame is parsed meanwhile, so frames take
+//! effect in order. Settlements, credit and confirms are collected, and passed on once for each read.
+
+mod attach;
+mod frontend;
+mod handshake;
+mod incoming;
+mod jobs;
+mod management;
+mod outgoing;
+mod session;
+mod transaction;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::BytesMut;
+
+use leveret_base::{BrokerError, ChannelId, ClusterLevel, ConsumerId, HashMap};
+use leveret_client::{ChannelRequest, Settlement};
+use leveret_transport::{CloseCode, LoginFailure, ProtocolSession, SessionIo, SessionRequest};
+
+use self::handshake::HandshakePhase;
+use self::jobs::{Job, JobEnd, JobStep};
+use self::session::LinkSession;
+use self::transaction::OpenTransaction;
+use crate::frame::{Amqp10Error, IncomingFrame, error, put_frame, take_frame};
+use crate::tasks::{Amqp10Lookup, Amqp10Task};
+use crate::types::{Value, descriptor};
+use crate::{Amqp10Peer, Amqp10Settings};
+
+type Amqp10Request = SessionRequest<Amqp10Task>;
+
+/// Sessions are numbered from 0, and the client API's channels from 1.
+fn channel_of(session: u16) -> ChannelId {
+    ChannelId(session + 1)
+}
+
+/// The state of one AMQP 1.0 connection.
+pub struct Amqp10Connection {
+    io: SessionIo,
+    settings: Arc<Amqp10Settings>,
+    peer: Amqp10Peer,
+    phase: HandshakePhase,
+    container_id: String,
+    /// The largest frame that the client takes.
+    frame_bytes_max: usize,
+    sessions: BTreeMap<u16, LinkSession>,
+    /// The session and the handle of each consumer's link.
+    consumers: HashMap<ConsumerId, (u16, u32)>,
+    jobs: VecDeque<Job>,
+    /// Requests that have no answer.
+    requests: VecDeque<Amqp10Request>,
+    settlements: Vec<Settlement>,
+    /// The sessions that may have flows, dispositions or credit to pass on.
+    touched: Vec<u16>,
+    transactions: BTreeMap<u64, OpenTransaction>,
+    last_transaction: u64,
+    is_blocked: bool,
+    /// The encoded message of the delivery in progress.
+    scratch: BytesMut,
+}
+
+impl Amqp10Connection {
+    /// Creates a connection that waits for its protocol header.
+    #[must_use]
+    pub fn new(settings: Arc<Amqp10Settings>, peer: Amqp10Peer) -> Self {
+        Self {
+            io: SessionIo::default(),
+            settings,
+            peer,
+            phase: HandshakePhase::SaslHeader,
+            container_id: String::new(),
+            frame_bytes_max: 0,
+            sessions: BTreeMap::new(),
+            consumers: HashMap::default(),
+            jobs: VecDeque::new(),
+            requests: VecDeque::new(),
+            settlements: Vec::new(),
+            touched: Vec::new(),
+            transactions: BTreeMap::new(),
+            last_transaction: 0,
+            is_blocked: false,
+            scratch: BytesMut::new(),
+        }
+    }
+
+    fn send(&mut self, channel: u16, performative: &Value) {
+        send(&mut self.io, channel, performative);
+    }
+
+    fn touch(&mut self, session: u16) {
+        if !self.touched.contains(&session) {
+            self.touched.push(session);
+        }
+    }
+
+    /// Ends the connection, and tells the client why if the handshake has got that far.
+    fn fail(&mut self, cause: &Amqp10Error) {
+        if self.phase.may_send_open() {
+            self.send_open();
+        }
+        if self.phase == HandshakePhase::Open {
+            self.send(0, &Value::composite(descriptor::CLOSE, [cause.value()]));
+        }
+        self.io.close(cause.description.clone(), CloseCode::Normal);
+    }
+
+    fn handle_frame(&mut self, frame: IncomingFrame) -> Result<(), Amqp10Error> {
+        match (frame.performative.code(), &self.phase) {
+            _ if frame.performative.is_null() => Ok(()),
+            (Some(descriptor::SASL_INIT), HandshakePhase::SaslInit) if frame.is_sasl => {
+                self.on_sasl_init(&frame.performative)
+            }
+            _ if frame.is_sasl => Err(error(
+                "connection:framing-error",
+                "a SASL frame is not expected",
+            )),
+            (Some(descriptor::OPEN), HandshakePhase::ClientOpen(_)) => {
+                self.on_open(&frame.performative)
+            }
+            (Some(descriptor::BEGIN), HandshakePhase::Open) => {
+                self.on_begin(frame.channel, &frame.performative)
+            }
+            (Some(descriptor::CLOSE), HandshakePhase::Open) => {
+                // The answer follows the release of the connection's messages and exclusive queues.
+                self.pass_on_changes();
+                self.start_job([JobStep::Request(SessionRequest::Release)], JobEnd::Closed);
+                Ok(())
+            }
+            (Some(descriptor::ATTACH..=descriptor::END), HandshakePhase::Open) => {
+                self.on_session_frame(frame)
+            }
+            _ => Err(error(
+                "connection:framing-error",
+                "the frame's performative is unknown, or not expected now",
+            )),
+        }
+    }
+
+    /// Parses a protocol header or a frame. Returns whether there was one.
+    fn parse(&mut self, input: &mut BytesMut) -> Result<bool, Amqp10Error> {
+        if let HandshakePhase::SaslHeader | HandshakePhase::AmqpHeader(_) = self.phase {
+            return Ok(self.take_protocol_header(input));
+        }
+        // A token makes a SASL frame larger than the standard's limit before `open`.
+        let bytes_max = if self.phase == HandshakePhase::Open {
+            self.settings.frame_bytes_max
+        } else {
+            64 * 1024
+        };
+        take_frame(input, bytes_max)?
+            .map_or(Ok(false), |frame| self.handle_frame(frame).map(|()| true))
+    }
+
+    /// Passes on what has been collected: settlements and credit to the broker, and outcomes and flows to the client.
+    fn pass_on_changes(&mut self) {
+        if !self.settlements.is_empty() {
+            let settle = ChannelRequest::Settle(std::mem::take(&mut self.settlements));
+            self.requests
+                .push_back(SessionRequest::Channel(ChannelId(0), settle));
+        }
+        while let Some(number) = self.touched.pop() {
+            self.commit_dispositions(number);
+            if let Some(session) = self.sessions.get_mut(&number) {
+                session.send_outcomes(&mut self.io);
+                session.renew_credit(&mut self.io, self.is_blocked);
+                session.request_credit(&mut self.requests);
+            }
+        }
+    }
+}
+
+fn send(io: &mut SessionIo, channel: u16, performative: &Value) {
+    if io.closed.is_none() {
+        io.output
+            .send(|out| put_frame(out, false, channel, |out| performative.encode(out)));
+    }
+}
+
+impl ProtocolSession for Amqp10Connection {
+    type Task = Amqp10Task;
+    type TaskResult = Amqp10Lookup;
+
+    const NAME: &'static str = "AMQP 1.0";
+    const LEVEL: ClusterLevel = ClusterLevel::SIXTH;
+
+    fn io(&mut self) -> &mut SessionIo {
+        &mut self.io
+    }
+
+    fn poll_request(&mut self, input: &mut BytesMut) -> Option<Amqp10Request> {
+        (self.io.needs_input, self.io.is_settled) = (false, false);
+        loop {
+            if let Some(request) = self
+                .requests
+                .pop_front()
+                .or_else(|| self.next_job_request())
+            {
+                return Some(request);
+            }
+            if self.jobs.is_empty()
+                && self.io.closed.is_none()
+                && !self.io.needs_input
+                && self.requests.is_empty()
+            {
+                match self.parse(input) {
+                    Ok(has_parsed) => self.io.needs_input = !has_parsed,
+                    Err(cause) => self.fail(&cause),
+                }
+            } else if !self.settlements.is_empty() || !self.touched.is_empty() {
+                self.pass_on_changes();
+            } else if self.requests.is_empty() {
+                self.io.is_settled = self.jobs.is_empty();
+                return None;
+            }
+        }
+    }
+
+    fn authenticated(&mut self, is_accepted: bool) {
+        self.answer_job(|results| {
+            results.error = (!is_accepted)
+                .then(|| BrokerError::new(leveret_base::ErrorCode::AccessRefused, "login refused"))
+        });
+    }
+
+    fn logged_in(&mut self, result: Result<(), LoginFailure>) {
+        self.answer_job(|results| results.login = result.err());
+    }
+
+    fn renewed(&mut self, result: Result<(), BrokerError>) {
+        self.answer_job(|results| results.error = result.err());
+    }
+
+    fn task_done(&mut self, result: Amqp10Lookup) {
+        self.answer_job(|results| match result {
+            Amqp10Lookup::Queue(queue) => {
+                results.existed.get_or_insert(queue.is_some());
+                results.queue = queue;
+            }
+            Amqp10Lookup::Target(result) => results.error = result.err(),
+            Amqp10Lookup::Bindings(bindings) => results.bindings = bindings,
+        });
+    }
+
+    fn send_heartbeat(&mut self) {
+        self.io.output.send(|out| put_frame(out, false, 0, |_| ()));
+    }
+
+    fn timed_out(&mut self) {
+        self.fail(&error(
+            "resource-limit-exceeded",
+            "no frame was received within the idle timeout",
+        ));
+    }
+}

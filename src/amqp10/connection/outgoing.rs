@@ -1,0 +1,354 @@
+//! Links to consumers: credit, deliveries, and the client's dispositions.
+
+use std::collections::VecDeque;
+
+use bytes::{BufMut, BytesMut};
+
+use leveret_base::ConsumerId;
+use leveret_client::{
+    ChannelRequest, CreditReport, Lease, OutgoingMessage, SettleOutcome, Settlement,
+};
+use leveret_transport::{SessionIo, SessionRequest};
+
+use super::jobs::{JobEnd, JobStep};
+use super::session::{HeldFrame, LinkEnd, LinkSession};
+use super::{Amqp10Connection, Amqp10Request, channel_of};
+use crate::filter::LinkFilters;
+use crate::frame::{Amqp10Error, error, put_frame, required};
+use crate::message::{DeliveryFacts, put_delivery};
+use crate::types::{Value, descriptor, put_compound, put_uint};
+
+/// The most bytes of a transfer frame that are not the message.
+const TRANSFER_OVERHEAD: usize = 48;
+/// The connection's buffer for one message is freed if it has grown beyond this.
+const SCRATCH_BYTES_MAX: usize = 64 * 1024;
+
+#[derive(Default)]
+pub(super) struct OutgoingLink {
+    pub name: String,
+    pub address: Option<String>,
+    pub queue: Option<String>,
+    pub consumer: Option<ConsumerId>,
+    /// Whether its messages come from no queue: management responses and direct replies. Without credit, they are dropped.
+    pub is_direct: bool,
+    pub is_stream: bool,
+    pub sends_settled: bool,
+    pub message_bytes_max: Option<u64>,
+    pub temporary_queue: Option<String>,
+    pub filters: LinkFilters,
+    pub delivery_count: u32,
+    pub credit: u32,
+    /// The report that the client's last `flow` asks for.
+    pub report: Option<CreditReport>,
+    /// Whether the broker must be told the credit.
+    pub has_new_credit: bool,
+    /// Whether the broker owes a report. New credit waits for it.
+    pub is_reporting: bool,
+    /// Whether a delivery has been held back for lack of credit or of window.
+    pub is_stalled: bool,
+}
+
+impl OutgoingLink {
+    /// Returns the link's fields for a `flow`. A drain uses up the credit.
+    fn report(&mut self, handle: u32, available: u64) -> Option<Vec<Value>> {
+        let is_drain = self.report.take()? == CreditReport::Drain;
+        if is_drain {
+            self.delivery_count = self
+                .delivery_count
+                .wrapping_add(std::mem::take(&mut self.credit));
+        }
+        let counts = [
+            handle,
+            self.delivery_count,
+            self.credit,
+            u32::try_from(available).unwrap_or(u32::MAX),
+        ]
+        .map(Value::UInt);
+        Some(
+            counts
+                .into_iter()
+                .chain([Value::Boolean(is_drain)])
+                .collect(),
+        )
+    }
+
+    /// Handles a consumer's `flow`, and returns the answer if there is one at once.
+    pub fn on_flow(&mut self, handle: u32, flow: &Value) -> Option<Vec<Value>> {
+        if let Some(credit) = flow.field(6).number::<u32>() {
+            self.credit = credit.saturating_sub(
+                self.delivery_count
+                    .wrapping_sub(flow.field(5).number().unwrap_or(0)),
+            );
+        }
+        let echo = (flow.field(9).is_true() || self.report == Some(CreditReport::Echo))
+            .then_some(CreditReport::Echo);
+        self.report = flow
+            .field(8)
+            .is_true()
+            .then_some(CreditReport::Drain)
+            .or(echo);
+        self.has_new_credit = !self.is_direct;
+        self.is_direct.then(|| self.report(handle, 0))?
+    }
+}
+
+/// Returns the settlement for an outcome. A settled delivery without one is released.
+pub(super) fn settle_outcome(state: &Value) -> Option<SettleOutcome> {
+    Some(match state.code() {
+        Some(descriptor::ACCEPTED) => SettleOutcome::Ack,
+        Some(descriptor::REJECTED) => SettleOutcome::Reject,
+        Some(descriptor::MODIFIED) if state.field(1).is_true() => SettleOutcome::Reject,
+        Some(descriptor::MODIFIED) if state.field(0).is_true() => SettleOutcome::RequeueFailed,
+        Some(descriptor::MODIFIED | descriptor::RELEASED | descriptor::RECEIVED) => {
+            SettleOutcome::Requeue
+        }
+        _ => state.is_null().then_some(SettleOutcome::Requeue)?,
+    })
+}
+
+pub(super) fn settled_by_sender(first: u32, last: u32, state: Value) -> Value {
+    Value::composite(
+        descriptor::DISPOSITION,
+        [
+            Value::Boolean(false),
+            Value::UInt(first),
+            Value::UInt(last),
+            Value::Boolean(true),
+            state,
+        ],
+    )
+}
+
+impl LinkSession {
+    pub fn outgoing(&mut self, handle: u32) -> Option<&mut OutgoingLink> {
+        if let LinkEnd::Outgoing(link) = self.links.get_mut(&handle)? {
+            Some(link)
+        } else {
+            None
+        }
+    }
+
+    /// Tells the broker the credit of each link whose credit has changed, or whose deliveries can go on.
+    pub fn request_credit(&mut self, requests: &mut VecDeque<Amqp10Request>) {
+        let can_transfer = self.can_transfer();
+        for link in self.links.values_mut() {
+            let LinkEnd::Outgoing(link) = link else {
+                continue;
+            };
+            let is_due =
+                link.has_new_credit || (link.is_stalled && can_transfer && link.credit > 0);
+            if let Some(consumer) = link.consumer.filter(|_| is_due && !link.is_reporting) {
+                (link.has_new_credit, link.is_stalled, link.is_reporting) =
+                    (false, false, link.report.is_some());
+                let request = ChannelRequest::SetCredit {
+                    consumer,
+                    credit: link.credit,
+                    report: link.report,
+                };
+                requests.push_back(SessionRequest::Channel(channel_of(self.number), request));
+            }
+        }
+    }
+
+    pub fn on_credit_reported(
+        &mut self,
+        io: &mut SessionIo,
+        handle: u32,
+        report: CreditReport,
+        available: u64,
+    ) {
+        let Some(link) = self.outgoing(handle) else {
+            return;
+        };
+        link.is_reporting = false;
+        // The report is repeated if the client has changed its mind, or if messages for a drain still wait for the window.
+        let is_unfinished = report == CreditReport::Drain && link.is_stalled && link.credit > 0;
+        if let Some(fields) = (!link.has_new_credit && !is_unfinished)
+            .then(|| link.report(handle, available))
+            .flatten()
+        {
+            self.send_in_order(io, HeldFrame::Flow(fields));
+        }
+    }
+
+    /// Sends an encoded message on a link that has credit, in frames of at most `frame_bytes_max`.
+    pub fn transfer(
+        &mut self,
+        io: &mut SessionIo,
+        (handle, is_settled): (u32, bool),
+        message: &[u8],
+        frame_bytes_max: usize,
+    ) {
+        if let Some(link) = self.outgoing(handle) {
+            (link.credit, link.delivery_count) =
+                (link.credit - 1, link.delivery_count.wrapping_add(1));
+        }
+        let (id, number) = (self.deliveries as u32, self.number);
+        self.deliveries += 1;
+        let mut parts = message
+            .chunks(frame_bytes_max - TRANSFER_OVERHEAD)
+            .peekable();
+        while let Some(part) = parts.next() {
+            let has_more = parts.peek().is_some();
+            let write = |out: &mut BytesMut| {
+                put_frame(out, false, number, |out| {
+                    put_compound(out, descriptor::TRANSFER, false, |out| {
+                        put_uint(out, handle);
+                        put_uint(out, id);
+                        out.put_slice(&[0xa0, 4]);
+                        out.put_u32(id);
+                        out.put_slice(&[
+                            0x43,
+                            0x42 - u8::from(is_settled),
+                            0x42 - u8::from(has_more),
+                        ]);
+                        6
+                    });
+                    out.put_slice(part);
+                });
+            };
+            if self.can_transfer() {
+                self.count_transfer();
+                io.output.send(write);
+            } else {
+                let mut frame = BytesMut::new();
+                write(&mut frame);
+                self.held.push_back(HeldFrame::Transfer(frame));
+            }
+        }
+    }
+}
+
+impl Amqp10Connection {
+    /// Returns whether the message was sent, or dropped on purpose.
+    pub(super) fn on_delivery(
+        &mut self,
+        consumer: ConsumerId,
+        lease: Lease,
+        is_redelivered: bool,
+        message: OutgoingMessage<'_>,
+    ) -> Option<()> {
+        let (number, handle) = *self
+            .consumers
+            .get(&consumer)
+            .filter(|_| self.io.closed.is_none())?;
+        let session = self.sessions.get_mut(&number)?;
+        let has_backlog = session.held.len() > 16;
+        let link = session
+            .outgoing(handle)
+            .filter(|link| link.credit > 0 && !(link.is_direct && has_backlog))?;
+        self.scratch.clear();
+        put_delivery(
+            &mut self.scratch,
+            message,
+            DeliveryFacts {
+                is_redelivered,
+                offset: link.is_stream.then(|| lease.no - 1),
+            },
+        );
+        if let Some(limit) = link
+            .message_bytes_max
+            .filter(|limit| self.scratch.len() as u64 > *limit)
+        {
+            let text = format!(
+                "message size ({} bytes) > maximum message size ({limit} bytes)",
+                self.scratch.len()
+            );
+            self.end_session(number, Some(&error("link:message-size-exceeded", text)));
+            return None;
+        }
+        let is_settled = link.sends_settled;
+        match (is_settled, link.is_direct) {
+            (true, true) => {}
+            (true, false) => Settlement::append(&mut self.settlements, lease, SettleOutcome::Ack),
+            (false, _) => drop(
+                session
+                    .unsettled
+                    .insert(session.deliveries, (handle, lease)),
+            ),
+        }
+        session.transfer(
+            &mut self.io,
+            (handle, is_settled),
+            &self.scratch,
+            self.frame_bytes_max,
+        );
+        if self.scratch.capacity() > SCRATCH_BYTES_MAX {
+            self.scratch = BytesMut::new();
+        }
+        Some(())
+    }
+
+    pub(super) fn on_disposition(
+        &mut self,
+        number: u16,
+        disposition: &Value,
+    ) -> Result<(), Amqp10Error> {
+        let (is_settled, state) = (disposition.field(3).is_true(), disposition.field(4));
+        let is_progress =
+            !is_settled && (state.is_null() || state.code() == Some(descriptor::RECEIVED));
+        // The broker has already settled whatever a publisher could settle.
+        let Some(session) = self
+            .sessions
+            .get_mut(&number)
+            .filter(|_| disposition.field(0).is_true() && !is_progress)
+        else {
+            return Ok(());
+        };
+        let first: u32 = required(disposition, 1, "first")?;
+        let last = disposition.field(2).number().unwrap_or(first);
+        // Delivery IDs are serial numbers, so an ID stands for the nearest delivery with those low bits.
+        let start = session.deliveries.saturating_add_signed(
+            first
+                .wrapping_sub(session.deliveries as u32)
+                .cast_signed()
+                .into(),
+        );
+        let Ok(span) = u64::try_from(last.wrapping_sub(first).cast_signed()) else {
+            return Err(error(
+                "invalid-field",
+                "a disposition's 'last' is before its 'first'",
+            ));
+        };
+        if state.code() == Some(descriptor::TRANSACTIONAL_STATE) {
+            return self.settle_later(number, start..=start + span, is_settled, state);
+        }
+        let outcome = settle_outcome(state)
+            .ok_or_else(|| error("not-implemented", "the delivery state is unknown"))?;
+        let settlements = if is_settled {
+            &mut self.settlements
+        } else {
+            &mut session.to_commit.0
+        };
+        while let Some((&id, &(_, lease))) = session.unsettled.range(start..=start + span).next() {
+            session.unsettled.remove(&id);
+            Settlement::append(settlements, lease, outcome);
+        }
+        if !is_settled {
+            session
+                .to_commit
+                .1
+                .push(settled_by_sender(first, last, state.clone()));
+        }
+        Ok(())
+    }
+
+    /// Commits the dispositions that the client has left unsettled. The broker settles them once a majority has stored them.
+    pub(super) fn commit_dispositions(&mut self, number: u16) {
+        if let Some(session) = self
+            .sessions
+            .get_mut(&number)
+            .filter(|session| !session.to_commit.1.is_empty())
+        {
+            let (settlements, frames) = std::mem::take(&mut session.to_commit);
+            let commit = ChannelRequest::Commit {
+                publishes: Vec::new(),
+                settlements,
+            };
+            self.start_job(
+                [JobStep::channel(number, commit)],
+                JobEnd::Settled(number, frames),
+            );
+        }
+    }
+}

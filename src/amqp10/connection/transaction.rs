@@ -1,0 +1,370 @@
+//! Local transactions. The connection buffers their messages and settlements until they are discharged.
+//!
+//! A commit publishes the messages, and settles only after every queue has confirmed them. As with `tx.commit`, it is not atomic across
+//! queues: if it fails, some of its messages may have been stored, but none of its settlements is applied.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use leveret_client::{ChannelRequest, Lease, SettleOutcome, Settlement};
+use leveret_core::Publication;
+
+use super::Amqp10Connection;
+use super::incoming::{IncomingDelivery, UnconfirmedTransfer, rejected};
+use super::jobs::{JobEnd, JobStep};
+use super::outgoing::{settle_outcome, settled_by_sender};
+use crate::frame::{Amqp10Error, error};
+use crate::message::sections;
+use crate::types::{Value, descriptor};
+
+const TRANSACTIONS_MAX: usize = 1024;
+/// The most that a connection's transactions buffer together. Each message and settlement counts [`ENTRY_BYTES`] more.
+const BUFFERED_BYTES_MAX: usize = 128 * 1024 * 1024;
+const ENTRY_BYTES: usize = 256;
+
+struct TransactionalSettlement {
+    session: u16,
+    delivery: u64,
+    lease: Lease,
+    outcome: SettleOutcome,
+    /// The outcome to send back, if the client has left the delivery unsettled. It then stays with its link until the commit.
+    unsettled_state: Option<Value>,
+}
+
+#[derive(Default)]
+pub(super) struct OpenTransaction {
+    /// The session and the handle of the link that declared it.
+    coordinator: (u16, u32),
+    messages: VecDeque<Publication>,
+    settlements: Vec<TransactionalSettlement>,
+    bytes: usize,
+    pub unconfirmed: usize,
+    failure: Option<String>,
+}
+
+/// A commit that has not been answered.
+pub(super) struct PendingDischarge {
+    id: u64,
+    session: u16,
+    delivery: u32,
+}
+
+fn unknown_id() -> Amqp10Error {
+    error("transaction:unknown-id", "the transaction does not exist")
+}
+
+fn transaction_id(value: &Value) -> Result<u64, Amqp10Error> {
+    value
+        .field(0)
+        .binary()
+        .and_then(|id| id[..].try_into().ok())
+        .map(u64::from_be_bytes)
+        .ok_or_else(unknown_id)
+}
+
+impl Amqp10Connection {
+    /// Returns the transaction that a state names, and counts `bytes` against the limit. Beyond it, the transaction can only roll back.
+    fn transaction(
+        &mut self,
+        state: &Value,
+        bytes: usize,
+    ) -> Result<&mut OpenTransaction, Amqp10Error> {
+        let total: usize = self
+            .transactions
+            .values()
+            .map(|transaction| transaction.bytes)
+            .sum();
+        let transaction = self
+            .transactions
+            .get_mut(&transaction_id(state)?)
+            .ok_or_else(unknown_id)?;
+        if total + bytes > BUFFERED_BYTES_MAX {
+            let text = "the connection's transactions exceed 128 MiB";
+            transaction.failure = Some(text.to_owned());
+            return Err(error("resource-limit-exceeded", text));
+        }
+        transaction.bytes += bytes;
+        Ok(transaction)
+    }
+
+    /// Buffers a message, and returns its provisional outcome.
+    pub(super) fn publish_later(
+        &mut self,
+        state: &Value,
+        mut message: Publication,
+    ) -> Result<Value, Amqp10Error> {
+        let transaction = self.transaction(
+            state,
+            message.body.len() + message.properties.0.len() + ENTRY_BYTES,
+        )?;
+        // A buffered message must not keep the whole read buffer alive.
+        message.body = Bytes::copy_from_slice(&message.body);
+        transaction.messages.push_back(message);
+        Ok(Value::composite(
+            descriptor::TRANSACTIONAL_STATE,
+            [
+                state.field(0).clone(),
+                Value::composite(descriptor::ACCEPTED, []),
+            ],
+        ))
+    }
+
+    pub(super) fn settle_later(
+        &mut self,
+        number: u16,
+        deliveries: RangeInclusive<u64>,
+        is_settled: bool,
+        state: &Value,
+    ) -> Result<(), Amqp10Error> {
+        let outcome = settle_outcome(state.field(1))
+            .ok_or_else(|| error("not-implemented", "the delivery state is unknown"))?;
+        let Some(session) = self.sessions.get_mut(&number) else {
+            return Ok(());
+        };
+        let unsettled_state = (!is_settled)
+            .then(|| Value::composite(state.field(1).code().unwrap_or(descriptor::RELEASED), []));
+        let settlement = |(&delivery, &(_, lease))| TransactionalSettlement {
+            session: number,
+            delivery,
+            lease,
+            outcome,
+            unsettled_state: unsettled_state.clone(),
+        };
+        let settlements: Vec<_> = session
+            .unsettled
+            .range(deliveries)
+            .map(settlement)
+            .collect();
+        settlements
+            .iter()
+            .filter(|_| is_settled)
+            .for_each(|one| _ = session.unsettled.remove(&one.delivery));
+        self.transaction(state, settlements.len() * ENTRY_BYTES)?
+            .settlements
+            .extend(settlements);
+        Ok(())
+    }
+
+    pub(super) fn on_transaction_request(
+        &mut self,
+        number: u16,
+        handle: u32,
+        delivery: &IncomingDelivery,
+        message: &[u8],
+    ) -> Result<(), Amqp10Error> {
+        let body = sections(message)
+            .flatten()
+            .find(|section| section.code == descriptor::VALUE)
+            .and_then(|section| section.decode().ok());
+        let (request, known) = (body.unwrap_or_default(), |id: &u64| {
+            self.transactions.contains_key(id)
+        });
+        let state = match (request.code(), transaction_id(&request).ok().filter(known)) {
+            (Some(descriptor::DECLARE), _) if !request.field(0).is_null() => rejected(&error(
+                "not-implemented",
+                "distributed transactions are not supported",
+            )),
+            (Some(descriptor::DECLARE), _) if self.transactions.len() >= TRANSACTIONS_MAX => {
+                rejected(&error(
+                    "resource-limit-exceeded",
+                    "a connection has at most 1,024 open transactions",
+                ))
+            }
+            (Some(descriptor::DECLARE), _) => {
+                self.last_transaction += 1;
+                self.transactions.insert(
+                    self.last_transaction,
+                    OpenTransaction {
+                        coordinator: (number, handle),
+                        ..OpenTransaction::default()
+                    },
+                );
+                Value::composite(
+                    descriptor::DECLARED,
+                    [Value::Binary(
+                        self.last_transaction.to_be_bytes().to_vec().into(),
+                    )],
+                )
+            }
+            (Some(descriptor::DISCHARGE), None) => rejected(&unknown_id()),
+            (Some(descriptor::DISCHARGE), Some(id)) => {
+                let discharge = PendingDischarge {
+                    id,
+                    session: number,
+                    delivery: delivery.id,
+                };
+                if request.field(1).is_true() {
+                    self.roll_back(discharge);
+                } else {
+                    self.commit(discharge);
+                }
+                return Ok(());
+            }
+            _ => {
+                return Err(error(
+                    "decode-error",
+                    "a message to a coordinator must be 'declare' or 'discharge'",
+                ));
+            }
+        };
+        self.open_session(number)
+            .into_iter()
+            .for_each(|(session, _)| session.add_outcome(delivery.id, state.clone()));
+        Ok(())
+    }
+
+    fn commit(&mut self, discharge: PendingDischarge) {
+        if let Some(transaction) = self
+            .transactions
+            .get_mut(&discharge.id)
+            .filter(|transaction| transaction.failure.is_none())
+        {
+            transaction.unconfirmed = transaction.messages.len();
+        }
+        self.start_job(
+            [JobStep::AwaitPublishes(discharge.id)],
+            JobEnd::Published(discharge),
+        );
+    }
+
+    /// Starts the next publish of a transaction that is being committed. They go one at a time, so that a refusal finds its message.
+    pub(super) fn publish_next_of(&mut self, id: u64) {
+        let Some(transaction) = self.transactions.get_mut(&id) else {
+            return;
+        };
+        if let Some(message) = transaction.messages.pop_front() {
+            let coordinator = transaction.coordinator;
+            self.start_publish(
+                coordinator,
+                message,
+                Some(UnconfirmedTransfer::Transaction(id)),
+            );
+        }
+    }
+
+    pub(super) fn on_transactional_outcome(&mut self, id: u64, state: &Value) {
+        if let Some(transaction) = self.transactions.get_mut(&id) {
+            transaction.unconfirmed -= 1;
+            if state.code() == Some(descriptor::REJECTED) {
+                transaction.failure = Some(
+                    state
+                        .field(0)
+                        .field(1)
+                        .text()
+                        .unwrap_or_default()
+                        .to_owned(),
+                );
+            }
+        }
+    }
+
+    pub(super) fn on_transaction_published(&mut self, discharge: PendingDischarge) {
+        let Some(transaction) = self.transactions.get(&discharge.id) else {
+            return;
+        };
+        if let Some(reason) = transaction.failure.clone() {
+            self.abandon_transaction(discharge.id);
+            return self.on_discharged(
+                &discharge,
+                Vec::new(),
+                Some(error("transaction:rollback", reason)),
+            );
+        }
+        let (mut settlements, mut frames) = (Vec::new(), Vec::new());
+        for one in self
+            .transactions
+            .remove(&discharge.id)
+            .unwrap_or_default()
+            .settlements
+        {
+            if let Some(state) = one.unsettled_state {
+                let session = self.sessions.get_mut(&one.session).filter(|session| {
+                    session
+                        .unsettled
+                        .get(&one.delivery)
+                        .is_some_and(|(_, lease)| *lease == one.lease)
+                });
+                let Some(session) = session else { continue };
+                session.unsettled.remove(&one.delivery);
+                frames.push((
+                    one.session,
+                    settled_by_sender(one.delivery as u32, one.delivery as u32, state),
+                ));
+            }
+            Settlement::append(&mut settlements, one.lease, one.outcome);
+        }
+        let commit = (!settlements.is_empty()).then(|| {
+            JobStep::channel(
+                discharge.session,
+                ChannelRequest::Commit {
+                    publishes: Vec::new(),
+                    settlements,
+                },
+            )
+        });
+        self.start_job(commit, JobEnd::Discharged(discharge, frames));
+    }
+
+    fn roll_back(&mut self, discharge: PendingDischarge) {
+        self.abandon_transaction(discharge.id);
+        let commit = ChannelRequest::Commit {
+            publishes: Vec::new(),
+            settlements: std::mem::take(&mut self.settlements),
+        };
+        self.start_job(
+            [JobStep::channel(discharge.session, commit)],
+            JobEnd::Discharged(discharge, Vec::new()),
+        );
+    }
+
+    pub(super) fn on_discharged(
+        &mut self,
+        discharge: &PendingDischarge,
+        frames: Vec<(u16, Value)>,
+        failure: Option<Amqp10Error>,
+    ) {
+        frames
+            .into_iter()
+            .for_each(|(number, frame)| self.send_in_order(number, frame));
+        if let Some((session, _)) = self.open_session(discharge.session) {
+            session.add_outcome(
+                discharge.delivery,
+                failure.as_ref().map(rejected).unwrap_or_default(),
+            );
+            self.touch(discharge.session);
+        }
+    }
+
+    /// Drops a transaction's messages, and requeues the deliveries that the client has settled in it.
+    fn abandon_transaction(&mut self, id: u64) {
+        for one in self
+            .transactions
+            .remove(&id)
+            .unwrap_or_default()
+            .settlements
+            .iter()
+            .filter(|one| one.unsettled_state.is_none())
+        {
+            Settlement::append(
+                &mut self.settlements,
+                one.lease,
+                SettleOutcome::RequeueFailed,
+            );
+        }
+    }
+
+    /// Rolls back the transactions of the selected coordinator links.
+    pub(super) fn roll_back_transactions(&mut self, is_selected: impl Fn((u16, u32)) -> bool) {
+        let selected = self
+            .transactions
+            .iter()
+            .filter(|(_, transaction)| is_selected(transaction.coordinator));
+        selected
+            .map(|(id, _)| *id)
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|id| self.abandon_transaction(id));
+    }
+}

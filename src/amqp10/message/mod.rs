@@ -1,0 +1,377 @@
+//! The stored form of an AMQP 1.0 message, and the conversions to and from the other protocols.
+//!
+//! A message is stored like any other: with AMQP 0-9-1 properties, which the broker and the other protocols read, and with the content of
+//! its data sections as the body. Every other byte is in the native section, so that a 1.0 consumer gets the bare message unchanged:
+//!
+//! | Field | Content |
+//! | --- | --- |
+//! | u8 | 0 from AMQP 1.0, 1 from the stream protocol, 2 from the stream protocol and not a valid message |
+//! | varint | The number of 0-9-1 headers that the message had when it was published |
+//! | blob | The sections before the body |
+//! | varint | The number of pieces of the body. Each is a blob that precedes the piece, and the piece's length as a varint |
+//! | rest | The footer |
+
+mod from_basic;
+mod outgoing;
+#[cfg(test)]
+mod test;
+mod to_basic;
+
+use bytes::Bytes;
+
+use leveret_amqp::RawProperties;
+use leveret_amqp::native::{self, NativeFormat};
+use leveret_base::coding::{Reader, Truncated, Writer};
+
+pub(crate) use from_basic::{from_field, from_table};
+pub use outgoing::put_stream_entry;
+pub(crate) use outgoing::{DeliveryFacts, bare_sections, put_delivery};
+pub(crate) use to_basic::to_table;
+
+use crate::types::{DecodeError, Value, ValueDecoder, descriptor, value_length};
+
+/// The `type` property of a message whose body is encoded sections rather than data.
+const ENCODED_BODY: &[u8] = b"amqp-1.0";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum MessageSource {
+    Amqp = 0,
+    Stream = 1,
+    /// The stream protocol does not require its entries to be messages.
+    Opaque = 2,
+}
+
+/// One section of an encoded message.
+#[derive(Clone, Copy)]
+pub(crate) struct Section<'a> {
+    pub code: u64,
+    /// Its offset in the message.
+    start: usize,
+    /// The encoded value, without the descriptor.
+    value: &'a [u8],
+    end: usize,
+}
+
+impl Section<'_> {
+    pub fn decode(&self) -> Result<Value, DecodeError> {
+        ValueDecoder::new(self.value).value()
+    }
+}
+
+/// Returns the sections of a message, without decoding their values. It ends after an error.
+pub(crate) fn sections(message: &[u8]) -> impl Iterator<Item = Result<Section<'_>, DecodeError>> {
+    let mut start = 0;
+    let section = move |start: usize| {
+        let (code, rest) = match &message[start..] {
+            [0, 0x53, code, rest @ ..] => (Some(u64::from(*code)), rest),
+            [0, rest @ ..] => {
+                let mut decoder = ValueDecoder::new(rest);
+                let name = decoder.value()?;
+                (
+                    name.number()
+                        .or_else(|| descriptor::of_symbol(name.text()?)),
+                    decoder.rest,
+                )
+            }
+            _ => (None, &[][..]),
+        };
+        let code = code
+            .filter(|code| (descriptor::HEADER..=descriptor::FOOTER).contains(code))
+            .ok_or("a section is unknown")?;
+        let value = &rest[..value_length(rest)?];
+        Ok(Section {
+            code,
+            start,
+            value,
+            end: message.len() - rest.len() + value.len(),
+        })
+    };
+    std::iter::from_fn(move || {
+        let next: Result<Section<'_>, DecodeError> =
+            (start < message.len()).then(|| section(start))?;
+        start = next.map_or(message.len(), |section| section.end);
+        Some(next)
+    })
+}
+
+/// The decoded sections before the body. One that is absent is null.
+#[derive(Default)]
+pub(crate) struct MessageHead {
+    pub header: Value,
+    pub annotations: Value,
+    pub properties: Value,
+    pub application: Value,
+}
+
+impl MessageHead {
+    fn add(&mut self, section: &Section<'_>) -> Result<(), DecodeError> {
+        let (field, is_list) = match section.code {
+            descriptor::HEADER => (&mut self.header, true),
+            descriptor::MESSAGE_ANNOTATIONS => (&mut self.annotations, false),
+            descriptor::PROPERTIES => (&mut self.properties, true),
+            descriptor::APPLICATION_PROPERTIES => (&mut self.application, false),
+            _ => return Ok(()),
+        };
+        *field = section.decode()?;
+        match (field, is_list) {
+            (Value::List(_), true) | (Value::Map(_), false) | (Value::Null, _) => Ok(()),
+            _ => Err("a section has the wrong type"),
+        }
+    }
+}
+
+/// The parts of a native section.
+struct NativeParts<'a> {
+    source: u8,
+    header_count: u64,
+    head: &'a [u8],
+    /// The pieces and the footer.
+    layout: &'a [u8],
+}
+
+impl<'a> NativeParts<'a> {
+    fn of(properties: &'a [u8]) -> Option<Self> {
+        let reader = &mut Reader::new(native::section(properties, NativeFormat::Amqp10)?);
+        Some(Self {
+            source: reader.u8().ok()?,
+            header_count: reader.varint().ok()?,
+            head: reader.blob().ok()?,
+            layout: reader.rest(),
+        })
+    }
+
+    /// Passes on the bytes from the first body section to the end of the message.
+    fn put_body(&self, mut body: &[u8], mut put: impl FnMut(&[u8])) -> Result<(), Truncated> {
+        let reader = &mut Reader::new(self.layout);
+        for _ in 0..reader.varint()? {
+            put(reader.blob()?);
+            put(body
+                .split_off(..reader.varint()? as usize)
+                .ok_or(Truncated)?);
+        }
+        put(reader.rest());
+        Ok(())
+    }
+}
+
+/// A message from a client, ready to be published.
+#[derive(Clone, Debug)]
+pub struct IncomingMessage {
+    /// The properties to store.
+    pub properties: RawProperties,
+    /// The body to store.
+    pub body: Bytes,
+    pub(crate) to: Value,
+    pub(crate) subject: Option<String>,
+}
+
+/// The reason why a message is not accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MessageError {
+    /// It cannot be decoded.
+    Malformed(DecodeError),
+    /// The annotation `x-cc` is not a list of strings.
+    InvalidCc,
+}
+
+/// Converts the messages of one publisher. It reuses its last result if only the content of the body differs.
+#[derive(Default)]
+pub struct MessageConverter {
+    /// The bytes before the body's content, the length of the whole message, and its converted form.
+    last: Option<(Vec<u8>, usize, IncomingMessage)>,
+}
+
+impl MessageConverter {
+    /// Converts a message that arrived over AMQP 1.0.
+    ///
+    /// # Errors
+    /// [`MessageError`].
+    pub fn convert(&mut self, message: &Bytes) -> Result<IncomingMessage, MessageError> {
+        self.convert_from(message, MessageSource::Amqp, None)
+    }
+
+    /// Converts an entry of the stream protocol, with the filter value that its publisher has given.
+    pub fn convert_stream_entry(
+        &mut self,
+        entry: &Bytes,
+        filter: Option<&[u8]>,
+    ) -> IncomingMessage {
+        self.convert_from(entry, MessageSource::Stream, filter)
+            .unwrap_or_else(|_| {
+                let layout = ([(&[][..], entry.len())], &[][..]);
+                let properties = stored_properties(
+                    &MessageHead::default(),
+                    (MessageSource::Opaque, false, filter),
+                    &[],
+                    (&layout.0, layout.1),
+                );
+                IncomingMessage {
+                    properties,
+                    body: entry.clone(),
+                    to: Value::Null,
+                    subject: None,
+                }
+            })
+    }
+
+    fn convert_from(
+        &mut self,
+        message: &Bytes,
+        source: MessageSource,
+        filter: Option<&[u8]>,
+    ) -> Result<IncomingMessage, MessageError> {
+        if let Some((prefix, length, last)) = &self.last
+            && (*length == message.len() && filter.is_none() && message.starts_with(prefix))
+        {
+            return Ok(IncomingMessage {
+                properties: last.properties.clone(),
+                body: message.slice(prefix.len()..),
+                to: last.to.clone(),
+                subject: last.subject.clone(),
+            });
+        }
+        let ScannedMessage {
+            head,
+            body_start,
+            data,
+            footer_start,
+        } = scan(message).map_err(MessageError::Malformed)?;
+        if !to_basic::has_valid_cc(&head) {
+            return Err(MessageError::InvalidCc);
+        }
+        let (body, pieces, footer) = match &data[..] {
+            [] => (
+                message.slice(body_start..),
+                vec![(&[][..], message.len() - body_start)],
+                &[][..],
+            ),
+            _ => {
+                let content = |(_, content): &(&[u8], &[u8])| message.slice_ref(content);
+                let body = if let [only] = &data[..] {
+                    content(only)
+                } else {
+                    data.iter()
+                        .flat_map(|(_, content)| *content)
+                        .copied()
+                        .collect()
+                };
+                (
+                    body,
+                    data.iter()
+                        .map(|(prefix, content)| (*prefix, content.len()))
+                        .collect(),
+                    &message[footer_start..],
+                )
+            }
+        };
+        let properties = stored_properties(
+            &head,
+            (source, data.is_empty(), filter),
+            &message[..body_start],
+            (&pieces, footer),
+        );
+        let (to, subject) = (
+            head.properties.field(2).clone(),
+            head.properties.field(3).text().map(str::to_owned),
+        );
+        let converted = IncomingMessage {
+            properties,
+            body: Bytes::new(),
+            to,
+            subject,
+        };
+        let prefix_length = message.len() - body.len();
+        if data.len() == 1
+            && footer.is_empty()
+            && filter.is_none()
+            && prefix_length <= REUSED_PREFIX_BYTES_MAX
+        {
+            self.last = Some((
+                message[..prefix_length].to_vec(),
+                message.len(),
+                converted.clone(),
+            ));
+        }
+        Ok(IncomingMessage { body, ..converted })
+    }
+}
+
+const REUSED_PREFIX_BYTES_MAX: usize = 1024;
+
+struct ScannedMessage<'a> {
+    head: MessageHead,
+    body_start: usize,
+    /// The bytes before the content, and the content, of each data section.
+    data: Vec<(&'a [u8], &'a [u8])>,
+    footer_start: usize,
+}
+
+/// Checks the order of the sections, and decodes those before the body.
+fn scan(message: &[u8]) -> Result<ScannedMessage<'_>, DecodeError> {
+    let (mut head, mut data, mut last_code) = (MessageHead::default(), Vec::new(), 0);
+    let (mut body, mut footer_start) = (None, message.len());
+    for section in sections(message) {
+        let section = section?;
+        let may_repeat = matches!(section.code, descriptor::DATA | descriptor::SEQUENCE);
+        if section.code < last_code || (section.code == last_code && !may_repeat) {
+            return Err("the sections are out of order");
+        }
+        last_code = section.code;
+        head.add(&section)?;
+        if section.code == descriptor::FOOTER {
+            footer_start = section.start;
+        } else if section.code >= descriptor::DATA
+            && body.get_or_insert((section.start, section.code)).1 != section.code
+        {
+            return Err("the body has sections of different types");
+        }
+        if section.code == descriptor::DATA {
+            let ([0xa0, _, content @ ..] | [0xb0, _, _, _, _, content @ ..] | [0x40, content @ ..]) =
+                section.value
+            else {
+                return Err("a data section is not binary");
+            };
+            data.push((
+                &message[section.start..section.end - content.len()],
+                content,
+            ));
+            if data.len() > DATA_SECTIONS_MAX {
+                return Err("there are more than 10,000 data sections");
+            }
+        }
+    }
+    let (body_start, _) = body.ok_or("the message has no body")?;
+    Ok(ScannedMessage {
+        head,
+        body_start,
+        data,
+        footer_start,
+    })
+}
+
+const DATA_SECTIONS_MAX: usize = 10_000;
+
+fn stored_properties(
+    head: &MessageHead,
+    (source, is_encoded, filter): (MessageSource, bool, Option<&[u8]>),
+    head_bytes: &[u8],
+    (pieces, footer): (&[(&[u8], usize)], &[u8]),
+) -> RawProperties {
+    let basic = to_basic::properties(head, source, is_encoded, filter);
+    let mut native = Vec::with_capacity(head_bytes.len() + 24);
+    native.push(source as u8);
+    native.put_varint(
+        basic
+            .headers
+            .as_ref()
+            .map_or(0, |headers| headers.inner().len() as u64),
+    );
+    native.put_blob(head_bytes);
+    native.put_varint(pieces.len() as u64);
+    for (prefix, length) in pieces {
+        native.put_blob(prefix);
+        native.put_varint(*length as u64);
+    }
+    native.extend_from_slice(footer);
+    native::with_section(&basic.encode(), NativeFormat::Amqp10, &native)
+}

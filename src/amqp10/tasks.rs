@@ -1,0 +1,185 @@
+//! The lookups in the topology that links and management requests need.
+
+use std::sync::Arc;
+
+use leveret_amqp::value::table_to_bytes;
+use leveret_base::text::percent_encode;
+use leveret_base::{BrokerError, ErrorCode};
+use leveret_core::{Broker, ClientHandle};
+use leveret_runtime::BoxedTask;
+use leveret_topology::{Permission, QueueRecord, Resource, Topology};
+
+use crate::Amqp10Connection;
+use crate::address::Address;
+use crate::message::from_table;
+use crate::types::Value;
+use leveret_amqp::FieldTable;
+
+/// A binding's source, whether its destination is a queue, its destination and its key.
+pub type BindingEnds = (String, bool, String, String);
+
+/// A lookup that a connection requests.
+pub enum Amqp10Task {
+    /// Finds a queue. No permission is needed, so the result must not reach the client by itself.
+    FindQueue(String),
+    /// Checks that the user may publish to an address, and that it exists.
+    CheckTarget(Address),
+    /// Finds the arguments of the bindings with these ends.
+    FindBindings(BindingEnds),
+}
+
+/// A queue, and the names of its leader and of its replicas.
+pub struct FoundQueue {
+    pub(crate) record: Arc<QueueRecord>,
+    leader: Option<String>,
+    replicas: Vec<String>,
+}
+
+/// The result of an [`Amqp10Task`].
+pub enum Amqp10Lookup {
+    /// For `FindQueue`.
+    Queue(Option<FoundQueue>),
+    /// For `CheckTarget`.
+    Target(Result<(), BrokerError>),
+    /// For `FindBindings`.
+    Bindings(Vec<FieldTable>),
+}
+
+impl FoundQueue {
+    /// Returns the queue's description for a management response. Clients rely on these exact types.
+    pub(crate) fn info(&self, messages: u32, consumers: u32) -> Value {
+        let record = &self.record;
+        let fields = [
+            ("name", Value::string(&record.name)),
+            ("vhost", Value::string(&*record.vhost)),
+            ("durable", Value::Boolean(record.durable)),
+            ("auto_delete", Value::Boolean(record.auto_delete)),
+            ("exclusive", Value::Boolean(record.exclusive.is_some())),
+            ("type", Value::string(record.kind.name())),
+            ("arguments", from_table(&record.arguments, Value::String)),
+            (
+                "replicas",
+                Value::Array(self.replicas.iter().map(Value::string).collect()),
+            ),
+            ("message_count", Value::ULong(messages.into())),
+            ("consumer_count", Value::UInt(consumers)),
+        ];
+        Value::map(
+            Value::String,
+            fields.into_iter().chain(
+                self.leader
+                    .as_ref()
+                    .map(|leader| ("leader", Value::string(leader))),
+            ),
+        )
+    }
+}
+
+/// Returns the digest by which a binding's location names its arguments.
+pub(crate) fn arguments_digest(arguments: &FieldTable) -> String {
+    let bytes = table_to_bytes(arguments).unwrap_or_default();
+    if arguments.inner().is_empty() {
+        String::new()
+    } else {
+        format!("{:08x}{:x}", crc32fast::hash(&bytes), bytes.len())
+    }
+}
+
+pub(crate) fn binding_info(
+    (source, to_queue, destination, key): &BindingEnds,
+    arguments: &FieldTable,
+) -> Value {
+    let (short, long) = if *to_queue {
+        ("dstq", "destination_queue")
+    } else {
+        ("dste", "destination_exchange")
+    };
+    let [from, to, by] = [source, destination, key].map(|name| percent_encode(name));
+    let location = format!(
+        "/bindings/src={from};{short}={to};key={by};args={}",
+        arguments_digest(arguments)
+    );
+    let texts = [
+        ("source", source),
+        (long, destination),
+        ("binding_key", key),
+        ("location", &location),
+    ];
+    Value::map(
+        Value::String,
+        texts
+            .map(|(name, text)| (name, Value::string(text)))
+            .into_iter()
+            .chain([("arguments", from_table(arguments, Value::String))]),
+    )
+}
+
+fn find_queue(broker: &Broker, vhost: &str, name: &str) -> Option<FoundQueue> {
+    let record = broker
+        .topology()
+        .read(|topology| topology.shared_queue(vhost, name).cloned())?;
+    let (leader, replicas) = broker.replica_nodes(&record);
+    let name = |node| {
+        broker
+            .topology()
+            .read(|topology| topology.node(node).map(|node| node.name.clone()))
+    };
+    Some(FoundQueue {
+        record,
+        leader: leader.and_then(name),
+        replicas: replicas.into_iter().filter_map(name).collect(),
+    })
+}
+
+pub(crate) fn start_task(
+    _: &(),
+    client: &mut ClientHandle<Amqp10Connection>,
+    task: Amqp10Task,
+) -> BoxedTask<Amqp10Lookup> {
+    let (broker, user, vhost) = (
+        Arc::clone(client.broker()),
+        client.user().clone(),
+        client.vhost().to_owned(),
+    );
+    Box::pin(async move {
+        match task {
+            Amqp10Task::FindQueue(name) => Amqp10Lookup::Queue(find_queue(&broker, &vhost, &name)),
+            Amqp10Task::CheckTarget(address) => {
+                let check = |topology: &Topology| {
+                    let (exchange, _) = address.route();
+                    topology.check_permission(
+                        &user,
+                        &vhost,
+                        Resource::Exchange(exchange),
+                        Permission::Write,
+                    )?;
+                    topology.check_publish(&vhost, exchange.as_bytes())?;
+                    let missing = address
+                        .queue()
+                        .filter(|queue| topology.queue(&vhost, queue).is_none());
+                    missing.map_or(Ok(()), |queue| {
+                        Err(BrokerError::new(
+                            ErrorCode::NotFound,
+                            format!("no queue '{queue}' in vhost '{vhost}'"),
+                        ))
+                    })
+                };
+                Amqp10Lookup::Target(broker.authorized(&user, check).await)
+            }
+            Amqp10Task::FindBindings((source, to_queue, destination, key)) => {
+                broker.topology().read(|topology| {
+                    let all = topology.bindings_from(&vhost, &source);
+                    let found = all.filter(|one| {
+                        (one.to_queue, one.destination, one.routing_key)
+                            == (to_queue, &destination, &key)
+                    });
+                    Amqp10Lookup::Bindings(
+                        found
+                            .map(|one| one.arguments.cloned().unwrap_or_default())
+                            .collect(),
+                    )
+                })
+            }
+        }
+    })
+}

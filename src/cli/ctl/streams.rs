@@ -1,0 +1,345 @@
+//! `rabbitmq-streams` commands for super streams, and for the connections, publishers, consumers and offsets of the stream protocol.
+
+use std::collections::BTreeMap;
+
+use leveret::config::value;
+use serde_json::{Map, Value, json};
+
+use super::call::Invocation;
+use super::client::api_path;
+use super::listing::{CONNECTION_COLUMNS, columns, pid};
+use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::spec::{BOTH, CTL, CommandSpec, STREAMS, spec};
+
+const LISTING: u8 = BOTH | STREAMS;
+const SUPER_STREAM_OPTIONS: &str = "partitions= binding-keys= routing-keys= max-length-bytes= max-age= stream-max-segment-size-bytes= leader-locator= initial-cluster-size=";
+
+pub static COMMANDS: &[CommandSpec] = &[
+    spec(
+        CTL | STREAMS,
+        "add_super_stream",
+        "name",
+        SUPER_STREAM_OPTIONS,
+        "Creates a super stream and its partitions",
+        add_super_stream,
+    ),
+    spec(
+        CTL | STREAMS,
+        "delete_super_stream",
+        "name",
+        "",
+        "Deletes a super stream and its partitions",
+        delete_super_stream,
+    ),
+    spec(
+        LISTING,
+        "list_stream_connections",
+        "column*",
+        "",
+        "Lists the connections of the stream protocol",
+        list_connections,
+    ),
+    spec(
+        LISTING,
+        "list_stream_publishers",
+        "column*",
+        "",
+        "Lists the stream publishers of a vhost",
+        list_publishers,
+    ),
+    spec(
+        LISTING,
+        "list_stream_consumers",
+        "column*",
+        "",
+        "Lists the stream consumers of a vhost",
+        list_consumers,
+    ),
+    spec(
+        LISTING,
+        "list_stream_consumer_groups",
+        "column*",
+        "",
+        "Lists the single active consumer groups of a vhost",
+        list_groups,
+    ),
+    spec(
+        LISTING,
+        "list_stream_group_consumers",
+        "column*",
+        "stream= reference=",
+        "Lists the consumers of a group",
+        list_group_consumers,
+    ),
+    spec(
+        LISTING,
+        "list_stream_tracking",
+        "stream",
+        "all offset writer",
+        "Lists a stream's stored offsets and publishers",
+        list_tracking,
+    ),
+    spec(
+        CTL | STREAMS,
+        "reset_offset",
+        "",
+        "stream= reference=",
+        "Forgets a stored offset",
+        reset_offset,
+    ),
+];
+
+const PUBLISHER_COLUMNS: [&str; 8] = [
+    "connection_pid",
+    "node",
+    "publisher_id",
+    "stream",
+    "reference",
+    "messages_published",
+    "messages_confirmed",
+    "messages_errored",
+];
+const CONSUMER_COLUMNS: [&str; 11] = [
+    "connection_pid",
+    "node",
+    "subscription_id",
+    "stream",
+    "messages_consumed",
+    "offset",
+    "offset_lag",
+    "credits",
+    "active",
+    "activity_status",
+    "properties",
+];
+
+fn required<'a>(call: &'a Invocation, option: &str) -> Result<&'a str, CommandFailure> {
+    call.optional_arg(option)
+        .ok_or_else(|| CommandFailure::usage(format!("--{option} is required")))
+}
+
+fn add_super_stream(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let (name, mut arguments) = (call.arg("name"), Map::new());
+    let invalid = |option: &str, expected: String| {
+        CommandFailure::usage(format!("--{option} expects {expected}"))
+    };
+    for option in [
+        "max-length-bytes",
+        "stream-max-segment-size-bytes",
+        "initial-cluster-size",
+    ] {
+        let number = call
+            .optional_arg(option)
+            .map(value::bytes)
+            .transpose()
+            .map_err(|expected| invalid(option, expected))?;
+        arguments.extend(number.map(|number| (format!("x-{option}"), json!(number))));
+    }
+    arguments.extend(
+        call.optional_arg("max-age")
+            .map(|age| ("x-max-age".to_owned(), json!(max_age(age)))),
+    );
+    arguments.extend(
+        call.optional_arg("leader-locator")
+            .map(|locator| ("x-queue-leader-locator".to_owned(), json!(locator))),
+    );
+    let partitions = call
+        .optional_arg("partitions")
+        .map(|count| value::number_u32(count, 1))
+        .transpose()
+        .map_err(|expected| invalid("partitions", expected))?;
+    let body = json!({"partitions": partitions, "binding-keys": call.optional_arg("binding-keys").or(call.optional_arg("routing-keys")), "arguments": arguments});
+    call.banner("Adding a super stream ...");
+    call.change(
+        "PUT",
+        &api_path(&["stream", "super-streams", call.vhost(), name]),
+        Some(&body),
+    )?;
+    Ok(CommandOutput::Text(format!(
+        "Super stream {name} has been created"
+    )))
+}
+
+/// Converts an ISO 8601 duration, such as `P1DT12H`, to seconds. Any other text is passed on as it is.
+fn max_age(text: &str) -> String {
+    let seconds = |part: &str, units: &[(char, u64)]| {
+        part.split_inclusive(char::is_alphabetic)
+            .try_fold(0_u64, |sum, one| {
+                let (count, factor) = units
+                    .iter()
+                    .find_map(|(unit, factor)| Some((one.strip_suffix(*unit)?, factor)))?;
+                sum.checked_add(count.parse::<u64>().ok()?.checked_mul(*factor)?)
+            })
+    };
+    let total = text
+        .strip_prefix('P')
+        .map(|rest| rest.split_once('T').unwrap_or((rest, "")))
+        .and_then(|(date, time)| {
+            seconds(date, &[('Y', 31_536_000), ('M', 2_592_000), ('D', 86_400)])?
+                .checked_add(seconds(time, &[('H', 3600), ('M', 60), ('S', 1)])?)
+        });
+    total.map_or_else(|| text.to_owned(), |total| format!("{total}s"))
+}
+
+fn delete_super_stream(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let name = call.arg("name");
+    call.banner("Deleting a super stream ...");
+    call.change(
+        "DELETE",
+        &api_path(&["stream", "super-streams", call.vhost(), name]),
+        None,
+    )?;
+    Ok(CommandOutput::Text(format!(
+        "Super stream {name} has been deleted"
+    )))
+}
+
+fn table(
+    call: &Invocation,
+    title: &str,
+    (known, shown): (&[&'static str], &[&'static str]),
+    rows: &[Value],
+) -> Result<CommandOutput, CommandFailure> {
+    let wanted = columns(call, known, shown)?;
+    call.banner(format!("Listing {title} ..."));
+    Ok(CommandOutput::Rows(Rows::of(&wanted, rows)))
+}
+
+fn list_connections(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let mut rows = call.list("/api/stream/connections")?;
+    for row in &mut rows {
+        (row["conn_name"], row["connection_state"], row["heartbeat"]) = (
+            row["name"].clone(),
+            row["state"].clone(),
+            row["timeout"].clone(),
+        );
+    }
+    table(
+        call,
+        "stream connections",
+        (
+            &[
+                CONNECTION_COLUMNS,
+                &["conn_name", "connection_state", "heartbeat"],
+            ]
+            .concat(),
+            &["conn_name"],
+        ),
+        &rows,
+    )
+}
+
+/// Returns the `publishers` or the `consumers` of the vhost, with the names that the command line uses.
+fn members(call: &Invocation, kind: &str) -> Result<Vec<Value>, CommandFailure> {
+    let mut rows = call.list(&api_path(&["stream", kind, call.vhost()]))?;
+    for row in &mut rows {
+        row["connection_name"] = row["connection_details"]["name"].clone();
+        (row["connection_pid"], row["state"]) = (
+            pid(&row["node"], &row["connection_name"], 0),
+            row["activity_status"].clone(),
+        );
+        for counter in ["published", "confirmed", "errored", "consumed"] {
+            row[format!("messages_{counter}")] = row[counter].clone();
+        }
+    }
+    Ok(rows)
+}
+
+fn list_publishers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    table(
+        call,
+        "stream publishers",
+        (&PUBLISHER_COLUMNS, &PUBLISHER_COLUMNS),
+        &members(call, "publishers")?,
+    )
+}
+
+fn list_consumers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    table(
+        call,
+        "stream consumers",
+        (&CONSUMER_COLUMNS, &CONSUMER_COLUMNS),
+        &members(call, "consumers")?,
+    )
+}
+
+/// Returns the consumers of each group, by stream and name.
+fn groups(call: &Invocation) -> Result<BTreeMap<[String; 2], Vec<Value>>, CommandFailure> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for row in members(call, "consumers")?
+        .into_iter()
+        .filter(|row| row["activity_status"] != "up")
+    {
+        let key = [&row["stream"], &row["properties"]["name"]]
+            .map(|text| text.as_str().unwrap_or_default().to_owned());
+        groups.entry(key).or_default().push(row);
+    }
+    Ok(groups)
+}
+
+fn list_groups(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    const COLUMNS: [&str; 4] = ["stream", "reference", "partition_index", "consumers"];
+    let mut rows = Vec::new();
+    for ([stream, reference], consumers) in groups(call)? {
+        let bindings = call.list(&api_path(&["queues", call.vhost(), &stream, "bindings"]))?;
+        let binding = bindings
+            .iter()
+            .find(|binding| binding["source"] == consumers[0]["properties"]["super-stream"]);
+        let index = binding
+            .and_then(|binding| binding["arguments"]["x-stream-partition-order"].as_i64())
+            .unwrap_or(-1);
+        rows.push(json!({"stream": stream, "reference": reference, "partition_index": index, "consumers": consumers.len()}));
+    }
+    table(call, "stream consumer groups", (&COLUMNS, &COLUMNS), &rows)
+}
+
+fn list_group_consumers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    const COLUMNS: [&str; 3] = ["subscription_id", "connection_name", "state"];
+    let key = [
+        required(call, "stream")?.to_owned(),
+        required(call, "reference")?.to_owned(),
+    ];
+    let rows = groups(call)?
+        .remove(&key)
+        .ok_or_else(|| CommandFailure::error(exit::SOFTWARE, "The group does not exist"))?;
+    table(call, "group consumers", (&COLUMNS, &COLUMNS), &rows)
+}
+
+fn list_tracking(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let stream = call.arg("stream");
+    call.banner(format!(
+        "Listing tracking information for stream {stream} ..."
+    ));
+    let (tracking, mut rows) = (
+        call.get(&api_path(&["stream", call.vhost(), stream, "tracking"]))?,
+        Vec::new(),
+    );
+    for (kind, other) in [("offset", "writer"), ("writer", "offset")] {
+        let entries = tracking[format!("{kind}s")]
+            .as_object()
+            .filter(|_| call.is_set(kind) || !call.is_set(other));
+        rows.extend(
+            entries
+                .into_iter()
+                .flatten()
+                .map(|(name, value)| json!({"type": kind, "name": name, "tracking_value": value})),
+        );
+    }
+    Ok(CommandOutput::Rows(Rows::of(
+        &["type", "name", "tracking_value"],
+        &rows,
+    )))
+}
+
+fn reset_offset(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let path = api_path(&[
+        "stream",
+        call.vhost(),
+        required(call, "stream")?,
+        "tracking",
+        required(call, "reference")?,
+    ]);
+    call.banner("Resetting stored offset ...");
+    call.change("DELETE", &path, None)?;
+    Ok(CommandOutput::Text("Done".to_owned()))
+}

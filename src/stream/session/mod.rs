@@ -1,0 +1,397 @@
+//! One connection of the stream protocol as a state machine without I/O.
+//!
+//! A request that needs answers from the broker runs in stages, and no frame is parsed meanwhile, so commands take effect in order.
+
+mod consume;
+mod frontend;
+mod handshake;
+mod publish;
+mod requests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::{BufMut, BytesMut};
+
+use leveret_base::{BrokerError, ChannelId, ClusterLevel, ConsumerId, QueueId};
+use leveret_client::{ChannelRequest, Settlement};
+use leveret_core::StreamView;
+use leveret_topology::QueueRecord;
+use leveret_transport::{CloseCode, LoginFailure, ProtocolSession, SessionIo, SessionRequest};
+
+use self::consume::StreamSubscription;
+use self::handshake::HandshakeStage;
+use self::publish::{StreamPublisher, UnconfirmedRecords};
+use crate::codec::{
+    StreamCommand, StreamRequest, TextMap, code, decode_command, key, put_frame, put_text,
+};
+use crate::tasks::{FoundStream, StreamTask, StreamTaskResult};
+use crate::{EntryReader, StreamSettings, SuperStream};
+
+/// The protocol has no channels, so this one is never opened.
+const CHANNEL: ChannelId = ChannelId(0);
+/// The largest frame before Open. It has room for a token.
+const HANDSHAKE_FRAME_BYTES_MAX: u32 = 64 * 1024;
+
+type BrokerRequest = SessionRequest<StreamTask>;
+
+fn on_channel(request: ChannelRequest) -> BrokerRequest {
+    SessionRequest::Channel(CHANNEL, request)
+}
+
+/// The facts about a connection and its node that are known before its first frame.
+#[derive(Debug, Default)]
+pub struct StreamPeer {
+    /// The SASL mechanisms to offer.
+    pub mechanisms: Vec<String>,
+    /// The name of the cluster.
+    pub cluster: String,
+    /// The host at which clients reach this node.
+    pub host: String,
+    /// The port.
+    pub port: u16,
+}
+
+/// The answers that a request has received.
+#[derive(Default)]
+struct StageResults {
+    /// The response code of the first step that failed.
+    failure: Option<u16>,
+    streams: Vec<FoundStream>,
+    number: Option<u64>,
+    stats: StreamView,
+    super_stream: SuperStream,
+    consumer: Option<ConsumerId>,
+}
+
+/// A request that has not been answered.
+struct PendingRequest {
+    key: u16,
+    correlation: u32,
+    request: StreamRequest,
+    /// The number of stages that have been started. Each is a list of steps.
+    stage: u8,
+    steps: VecDeque<BrokerRequest>,
+    is_waiting: bool,
+    results: StageResults,
+}
+
+/// The state of one connection.
+pub struct StreamSession {
+    io: SessionIo,
+    settings: Arc<StreamSettings>,
+    peer: StreamPeer,
+    stage: HandshakeStage,
+    client_properties: TextMap,
+    /// The SASL mechanism and the user name of the login.
+    login: (String, Option<String>),
+    frame_bytes_max: u32,
+    takes_deliver_v2: bool,
+    pending: Option<Box<PendingRequest>>,
+    /// Requests that nothing waits for.
+    requests: VecDeque<BrokerRequest>,
+    publishers: BTreeMap<u8, StreamPublisher>,
+    /// The publisher and the rest of the Publish frame in progress.
+    publishing: Option<(u8, EntryReader)>,
+    unconfirmed: UnconfirmedRecords,
+    subscriptions: BTreeMap<u8, StreamSubscription>,
+    settlements: Vec<Settlement>,
+    /// The streams whose deletion a task waits for.
+    watched: BTreeSet<QueueId>,
+    /// Counts the broker's own requests, its publishers and the offsets that were stored.
+    counter: u32,
+    is_blocked: bool,
+}
+
+impl StreamSession {
+    /// Creates a session that waits for PeerProperties.
+    #[must_use]
+    pub fn new(settings: Arc<StreamSettings>, peer: StreamPeer) -> Self {
+        Self {
+            io: SessionIo::default(),
+            settings,
+            peer,
+            stage: HandshakeStage::Start,
+            client_properties: Vec::new(),
+            login: (String::new(), None),
+            frame_bytes_max: HANDSHAKE_FRAME_BYTES_MAX,
+            takes_deliver_v2: false,
+            pending: None,
+            requests: VecDeque::new(),
+            publishers: BTreeMap::new(),
+            publishing: None,
+            unconfirmed: UnconfirmedRecords::default(),
+            subscriptions: BTreeMap::new(),
+            settlements: Vec::new(),
+            watched: BTreeSet::new(),
+            counter: 0,
+            is_blocked: false,
+        }
+    }
+
+    fn next_number(&mut self) -> u32 {
+        self.counter = self.counter.wrapping_add(1);
+        self.counter
+    }
+
+    fn send(&mut self, key: u16, write: impl FnOnce(&mut BytesMut)) {
+        if self.io.closed.is_none() {
+            self.io.output.send(|out| put_frame(out, key, 1, write));
+        }
+    }
+
+    fn respond(&mut self, request: &PendingRequest, code: u16, write: impl FnOnce(&mut BytesMut)) {
+        self.send(request.key | key::RESPONSE, |out| {
+            out.put_u32(request.correlation);
+            out.put_u16(code);
+            write(out);
+        });
+    }
+
+    /// Sends Close, and ends the connection.
+    fn fail(&mut self, code: u16, reason: &str) {
+        let correlation = self.next_number();
+        self.flush_output();
+        self.send(key::CLOSE, |out| {
+            out.put_u32(correlation);
+            out.put_u16(code);
+            put_text(out, reason);
+        });
+        self.io.close(reason, CloseCode::Normal);
+    }
+
+    fn watch(&mut self, stream: &QueueRecord) {
+        if self.watched.insert(stream.id) {
+            self.requests
+                .push_back(SessionRequest::Task(StreamTask::AwaitDeletion(stream.id)));
+        }
+    }
+
+    /// Drops a stream's publishers and subscriptions, and tells the client to attach them again.
+    fn drop_stream(&mut self, id: QueueId) {
+        self.flush_output();
+        let mut name = None;
+        self.publishers.retain(|_, publisher| {
+            (publisher.stream.id == id)
+                .then(|| name = Some(publisher.stream.name.clone()))
+                .is_none()
+        });
+        let dropped: Vec<u8> = self
+            .subscriptions
+            .iter()
+            .filter(|(_, one)| one.stream.id == id)
+            .map(|(number, _)| *number)
+            .collect();
+        for subscription in dropped
+            .iter()
+            .filter_map(|number| self.subscriptions.remove(number))
+            .collect::<Vec<_>>()
+        {
+            self.cancel_in_background(subscription.consumer);
+            name = Some(subscription.stream.name.clone());
+        }
+        if let Some(name) = name {
+            self.send(key::METADATA_UPDATE, |out| {
+                out.put_u16(code::STREAM_UNAVAILABLE);
+                put_text(out, &name);
+            });
+        }
+    }
+
+    /// Cancels a consumer on a channel of its own, so that the answer is not taken for that of a request.
+    fn cancel_in_background(&mut self, consumer: ConsumerId) {
+        self.requests.push_back(SessionRequest::Channel(
+            ChannelId(1),
+            ChannelRequest::Cancel { consumer },
+        ));
+    }
+
+    fn handle_command(&mut self, command: StreamCommand) {
+        let (key, correlation, request) = match command {
+            StreamCommand::Heartbeat | StreamCommand::Closed => return,
+            StreamCommand::Tune {
+                frame_max,
+                heartbeat_s,
+            } if self.stage == HandshakeStage::Tuning => {
+                return self.on_tune(frame_max, heartbeat_s);
+            }
+            StreamCommand::Request(key, correlation, request) if self.stage.allows(&request) => {
+                (key, correlation, request)
+            }
+            StreamCommand::Tune { .. } => return,
+            _ if self.stage != HandshakeStage::Open => {
+                return self.fail(
+                    code::UNKNOWN_FRAME,
+                    "the command is not expected during the handshake",
+                );
+            }
+            StreamCommand::Request(..) => {
+                return self.fail(code::UNKNOWN_FRAME, "the connection is already open");
+            }
+            StreamCommand::Publish {
+                publisher,
+                has_filters,
+                entries,
+            } => {
+                return self.publishing = Some((publisher, EntryReader::new(entries, has_filters)));
+            }
+            StreamCommand::Credit {
+                subscription,
+                credit,
+            } => return self.on_credit(subscription, credit),
+            StreamCommand::ConsumerUpdated(correlation, start) => {
+                return self.on_consumer_updated(correlation, start);
+            }
+            StreamCommand::StoreOffset {
+                reference,
+                stream,
+                offset,
+            } => return self.store_offset(reference, stream, offset),
+        };
+        self.start_request(key, correlation, request, StageResults::default());
+    }
+
+    fn start_request(
+        &mut self,
+        key: u16,
+        correlation: u32,
+        request: StreamRequest,
+        results: StageResults,
+    ) {
+        self.advance(Box::new(PendingRequest {
+            key,
+            correlation,
+            request,
+            stage: 0,
+            steps: VecDeque::new(),
+            is_waiting: false,
+            results,
+        }));
+    }
+
+    /// Starts a request's next stage, or responds.
+    fn advance(&mut self, mut pending: Box<PendingRequest>) {
+        while let Some(steps) = self.next_stage(&mut pending) {
+            (pending.stage, pending.steps) = (pending.stage + 1, steps.into());
+            if !pending.steps.is_empty() {
+                return self.pending = Some(pending);
+            }
+        }
+    }
+
+    /// Records the answer to a step. A failure ends its stage.
+    fn answer(&mut self, record: impl FnOnce(&mut StageResults) -> Option<u16>) {
+        let Some(mut pending) = self.pending.take_if(|pending| pending.is_waiting) else {
+            return;
+        };
+        let failure = record(&mut pending.results);
+        (pending.is_waiting, pending.results.failure) =
+            (false, pending.results.failure.or(failure));
+        if failure.is_some() || pending.steps.is_empty() {
+            self.advance(pending)
+        } else {
+            self.pending = Some(pending)
+        }
+    }
+}
+
+impl ProtocolSession for StreamSession {
+    type Task = StreamTask;
+    type TaskResult = StreamTaskResult;
+
+    const NAME: &'static str = "stream";
+    const LEVEL: ClusterLevel = ClusterLevel::SIXTH;
+
+    fn io(&mut self) -> &mut SessionIo {
+        &mut self.io
+    }
+
+    fn poll_request(&mut self, input: &mut BytesMut) -> Option<BrokerRequest> {
+        (self.io.needs_input, self.io.is_settled) = (false, false);
+        while self.io.closed.is_none() {
+            if !self.settlements.is_empty() {
+                return Some(on_channel(ChannelRequest::Settle(std::mem::take(
+                    &mut self.settlements,
+                ))));
+            }
+            if let Some(request) = self.requests.pop_front() {
+                return Some(request);
+            }
+            if let Some(pending) = &mut self.pending {
+                return (!std::mem::replace(&mut pending.is_waiting, true))
+                    .then(|| pending.steps.pop_front())?;
+            }
+            if self.publishing.is_some() {
+                match self.may_publish().then(|| self.next_publish())? {
+                    None => continue,
+                    request => return request,
+                }
+            }
+            match decode_command(
+                input,
+                if self.stage == HandshakeStage::Open {
+                    self.frame_bytes_max
+                } else {
+                    HANDSHAKE_FRAME_BYTES_MAX
+                },
+            ) {
+                Ok(Some(command)) => self.handle_command(command),
+                Ok(None) => {
+                    (self.io.needs_input, self.io.is_settled) = (true, true);
+                    break;
+                }
+                Err((code, reason)) => self.fail(code, reason),
+            }
+        }
+        None
+    }
+
+    fn flush_output(&mut self) {
+        self.send_confirms();
+        self.send_chunks();
+    }
+
+    fn authenticated(&mut self, is_accepted: bool) {
+        self.answer(|_| (!is_accepted).then_some(code::AUTHENTICATION_FAILED));
+    }
+
+    fn logged_in(&mut self, result: Result<(), LoginFailure>) {
+        self.answer(|_| result.err().map(|_| code::VHOST_REFUSED));
+    }
+
+    fn renewed(&mut self, result: Result<(), BrokerError>) {
+        self.answer(|_| result.err().map(|_| code::AUTHENTICATION_FAILED));
+    }
+
+    fn task_done(&mut self, result: StreamTaskResult) {
+        match result {
+            StreamTaskResult::Abandoned => {}
+            StreamTaskResult::Deleted(id) => {
+                self.watched.remove(&id);
+                self.drop_stream(id);
+            }
+            StreamTaskResult::Turn(consumer, is_active) => self.on_turn(consumer, is_active),
+            StreamTaskResult::UpdateTimeout(correlation) => self.on_update_timeout(correlation),
+            of_step => self.answer(|results| {
+                match of_step {
+                    StreamTaskResult::Streams(streams) => results.streams = streams,
+                    StreamTaskResult::Tracked(number) => results.number = number,
+                    StreamTaskResult::Stats(view) => results.stats = view,
+                    StreamTaskResult::SuperStream(found) => results.super_stream = found,
+                    StreamTaskResult::Failed(code) => return Some(code),
+                    _ => {}
+                }
+                None
+            }),
+        }
+    }
+
+    fn send_heartbeat(&mut self) {
+        self.send(key::HEARTBEAT, |_| ());
+    }
+
+    fn timed_out(&mut self) {
+        self.io
+            .close("missed heartbeats from client", CloseCode::Normal);
+    }
+}

@@ -1,0 +1,225 @@
+//! The lookups, tracking operations and waits that a session requests.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use leveret_base::{ConsumerId, QueueId};
+use leveret_core::{Broker, ClientHandle, StreamQuery, StreamView, TrackingAction, TrackingResult};
+use leveret_runtime::BoxedTask;
+use leveret_topology::{Permission, Principal, QueueKind, QueueRecord, Resource, Topology};
+
+use crate::codec::code;
+use crate::{StreamSession, SuperStream};
+
+/// The interval at which a member of a group checks whose turn it is.
+const TURN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The time in which a client must answer a ConsumerUpdate.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A stream, or the response code for not having it.
+pub type FoundStream = Result<Arc<QueueRecord>, u16>;
+
+/// A member of a single active consumer group.
+#[derive(Debug)]
+pub struct GroupMember {
+    pub(crate) stream: Arc<QueueRecord>,
+    pub(crate) group: String,
+    pub(crate) consumer: ConsumerId,
+    /// The stream's index in its super stream, or 0.
+    pub(crate) partition: u32,
+}
+
+/// An operation that a session requests. Those with a member end when its subscription does.
+pub enum StreamTask {
+    /// Finds streams for which the user has this permission, or else any.
+    Find(Vec<String>, Option<Permission>),
+    /// Reads or changes an offset or a publisher. Without the flag, it ends as soon as the command is on its way.
+    Track(Arc<QueueRecord>, String, TrackingAction, bool),
+    /// Reads a stream's offsets.
+    Stats(Arc<QueueRecord>),
+    /// Reads a super stream.
+    FindSuperStream(String),
+    /// Checks that no part of a super stream exists.
+    CheckAbsent(SuperStream),
+    /// Waits until a stream is deleted.
+    AwaitDeletion(QueueId),
+    /// Waits until a member has become active, after it has resigned if the flag is set.
+    AwaitTurn(Weak<GroupMember>, bool),
+    /// Waits until it is another member's turn.
+    AwaitDisplacement(Weak<GroupMember>),
+    /// Waits for the timeout of the ConsumerUpdate with this correlation ID.
+    AwaitUpdateTimeout(u32),
+}
+
+/// The result of a [`StreamTask`]. The first five answer a request's step.
+pub enum StreamTaskResult {
+    Streams(Vec<FoundStream>),
+    Tracked(Option<u64>),
+    Stats(StreamView),
+    SuperStream(SuperStream),
+    /// A response code.
+    Failed(u16),
+    Deleted(QueueId),
+    /// A consumer must become active, or else inactive.
+    Turn(ConsumerId, bool),
+    UpdateTimeout(u32),
+    Abandoned,
+}
+
+async fn find(
+    broker: &Broker,
+    (user, vhost): (&Principal, &str),
+    name: &str,
+    permission: Option<Permission>,
+) -> FoundStream {
+    let check = |topology: &Topology| match permission {
+        Some(permission) => {
+            topology.check_permission(user, vhost, Resource::Queue(name), permission)
+        }
+        None => topology.check_any_permission(user, vhost, Resource::Queue(name)),
+    };
+    broker
+        .authorized(user, check)
+        .await
+        .map_err(|_| code::ACCESS_REFUSED)?;
+    let record = broker
+        .topology()
+        .read(|topology| topology.shared_queue(vhost, name).cloned());
+    record
+        .filter(|record| record.kind == QueueKind::Stream)
+        .ok_or(code::NO_STREAM)
+}
+
+/// Waits until a member becomes active, or with `is_active` until it must resign. Returns `None` if the member has left.
+async fn await_turn(
+    broker: &Broker,
+    member: &Weak<GroupMember>,
+    is_active: bool,
+) -> Option<StreamTaskResult> {
+    loop {
+        let GroupMember {
+            stream,
+            group,
+            consumer,
+            ..
+        } = &*member.upgrade()?;
+        let query = StreamQuery {
+            member: Some((group.clone(), *consumer)),
+            ..StreamQuery::new(stream.id)
+        };
+        let is_due = match broker.view_stream(stream.set(), &query).await {
+            Some(view) if is_active => !view.is_chosen,
+            Some(view) if view.may_activate => {
+                broker
+                    .track_stream(stream, group, TrackingAction::Activate(*consumer))
+                    .await
+                    .ok()?
+                    == TrackingResult::Done
+            }
+            _ => false,
+        };
+        if is_due {
+            return Some(StreamTaskResult::Turn(*consumer, !is_active));
+        }
+        tokio::time::sleep(TURN_CHECK_INTERVAL).await;
+    }
+}
+
+async fn run(
+    broker: &Broker,
+    (user, vhost): (&Principal, &str),
+    task: StreamTask,
+) -> Option<StreamTaskResult> {
+    let topology = broker.topology();
+    Some(match task {
+        StreamTask::Find(names, permission) => {
+            let mut found = Vec::new();
+            for name in names {
+                found.push(find(broker, (user, vhost), &name, permission).await);
+            }
+            StreamTaskResult::Streams(found)
+        }
+        StreamTask::Track(stream, name, action, waits) => {
+            let result = broker.track_stream(&stream, &name, action);
+            match if waits {
+                result.await
+            } else {
+                Ok(TrackingResult::Done)
+            } {
+                Ok(TrackingResult::Found(number)) => StreamTaskResult::Tracked(Some(number)),
+                Ok(TrackingResult::Refused) if matches!(action, TrackingAction::Join(..)) => {
+                    StreamTaskResult::Failed(code::PRECONDITION_FAILED)
+                }
+                Ok(TrackingResult::Done | TrackingResult::Refused) => {
+                    StreamTaskResult::Tracked(None)
+                }
+                Ok(TrackingResult::NoStream) => StreamTaskResult::Failed(code::NO_STREAM),
+                Err(_) => StreamTaskResult::Failed(code::STREAM_UNAVAILABLE),
+            }
+        }
+        StreamTask::Stats(stream) => {
+            let view = broker
+                .view_stream(stream.set(), &StreamQuery::new(stream.id))
+                .await;
+            view.map_or(
+                StreamTaskResult::Failed(code::STREAM_UNAVAILABLE),
+                StreamTaskResult::Stats,
+            )
+        }
+        StreamTask::FindSuperStream(name) => topology
+            .read(|topology| SuperStream::find(topology, vhost, &name))
+            .map_or(
+                StreamTaskResult::Failed(code::NO_STREAM),
+                StreamTaskResult::SuperStream,
+            ),
+        StreamTask::CheckAbsent(wanted) => {
+            match topology.read(|topology| wanted.exists_partly(topology, vhost)) {
+                true => StreamTaskResult::Failed(code::STREAM_EXISTS),
+                false => StreamTaskResult::SuperStream(wanted),
+            }
+        }
+        StreamTask::AwaitDeletion(id) => {
+            topology
+                .until(|topology| topology.queue_by_id(id).is_none())
+                .await;
+            StreamTaskResult::Deleted(id)
+        }
+        StreamTask::AwaitTurn(member, resigns) => {
+            if resigns {
+                let GroupMember {
+                    stream,
+                    group,
+                    consumer,
+                    ..
+                } = &*member.upgrade()?;
+                broker
+                    .track_stream(stream, group, TrackingAction::Resign(*consumer))
+                    .await
+                    .ok()?;
+            }
+            await_turn(broker, &member, false).await?
+        }
+        StreamTask::AwaitDisplacement(member) => await_turn(broker, &member, true).await?,
+        StreamTask::AwaitUpdateTimeout(correlation) => {
+            tokio::time::sleep(UPDATE_TIMEOUT).await;
+            StreamTaskResult::UpdateTimeout(correlation)
+        }
+    })
+}
+
+pub(crate) fn start_task(
+    _: &(),
+    client: &mut ClientHandle<StreamSession>,
+    task: StreamTask,
+) -> BoxedTask<StreamTaskResult> {
+    let (broker, user, vhost) = (
+        Arc::clone(client.broker()),
+        client.user().clone(),
+        client.vhost().to_owned(),
+    );
+    Box::pin(async move {
+        run(&broker, (&user, &vhost), task)
+            .await
+            .unwrap_or(StreamTaskResult::Abandoned)
+    })
+}
