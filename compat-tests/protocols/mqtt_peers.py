@@ -41,7 +41,6 @@ DIFFERENCES = {
         "accepts an invalid CONNECT": r"not_accepted\[(reserved|will (QoS|retain) without|will topic|client ID|Receive|repeated)",
         "accepts bad packets, or gives no reason": r"reason_code\[(?!topic alias)|without_an_answer|cannot_raise|unknown_protocol",
         "accepts invalid filters": r"invalid_filter",
-        "lists version 3.1 as `MQTT 3-1`": r"lists_and_closes_a_connection\[3-",
         "matches `$` topics with a leading wildcard": r"dollar_topic",
         "rebuilds the topic from the routing key": r"dot_or_an_asterisk",
         "acknowledges unroutable messages out of order": r"in_order\[\w+-1|for_each_pipelined",

@@ -196,7 +196,7 @@ def test_a_user_without_permission_on_its_queues_cannot_take_a_session(mqtt, top
 
 
 @pytest.mark.parametrize(
-    ("version", "web", "protocol"), [(V31, False, "MQTT 3-1-0"), (V311, True, "Web MQTT 3-1-1"), (V5, False, "MQTT 5-0")]
+    ("version", "web", "protocol"), [(V31, False, "MQTT 3-1"), (V311, True, "Web MQTT 3-1-1"), (V5, False, "MQTT 5-0")]
 )
 def test_the_api_lists_and_closes_a_connection(mqtt, topic, version, web, protocol):
     watcher, client = mqtt.subscriber(topic), mqtt.connect(topic, version, web=web, keep_alive=600, will=will(topic))

@@ -18,7 +18,7 @@ const FLAG_MASK: u8 = 0b11;
 pub enum NativeFormat {
     /// The QoS, flags, topic and properties of a PUBLISH.
     Mqtt = 1,
-    /// Reserved for the encoded sections of an AMQP 1.0 message, other than its body.
+    /// The encoded sections of an AMQP 1.0 message, other than its body.
     Amqp10 = 2,
 }
 
@@ -64,6 +64,19 @@ pub fn with_section(
     let mut bytes = [&properties.0[..], &[format as u8], section].concat();
     bytes[1] |= HAS_SECTION;
     RawProperties(bytes.into())
+}
+
+/// Appends the native section of `original`, if it has one, to properties that [`crate::Properties::encode`] returned.
+#[must_use]
+pub fn with_section_of(properties: RawProperties, original: &[u8]) -> RawProperties {
+    match tagged_section(original) {
+        [] => properties,
+        tagged => {
+            let mut bytes = [&properties.0[..], tagged].concat();
+            bytes[1] |= HAS_SECTION;
+            RawProperties(bytes.into())
+        }
+    }
 }
 
 #[cfg(test)]

@@ -15,19 +15,22 @@ pub const AMQP_HEADER: &[u8; 8] = b"AMQP\x00\x01\x00\x00";
 pub struct Amqp10Error {
     pub condition: &'static str,
     pub description: String,
+    /// The tag of the delivery that caused it.
+    delivery_tag: Option<Bytes>,
 }
 
 pub fn error(condition: &'static str, description: impl Into<String>) -> Amqp10Error {
     Amqp10Error {
         condition,
         description: description.into(),
+        delivery_tag: None,
     }
 }
 
 impl Amqp10Error {
     pub fn value(&self) -> Value {
         // The frame must fit into the smallest size that a client may choose.
-        let end = (0..=self.description.len().min(380))
+        let end = (0..=self.description.len().min(330))
             .rfind(|end| self.description.is_char_boundary(*end))
             .unwrap_or(0);
         Value::composite(
@@ -35,8 +38,18 @@ impl Amqp10Error {
             [
                 Value::Symbol(format!("amqp:{}", self.condition)),
                 Value::string(&self.description[..end]),
+                self.delivery_tag.clone().map_or(Value::Null, |tag| {
+                    Value::map(Value::Symbol, [("delivery-tag", Value::Binary(tag))])
+                }),
             ],
         )
+    }
+
+    pub fn about_delivery(self, tag: &Value) -> Self {
+        Self {
+            delivery_tag: tag.binary().filter(|tag| tag.len() <= 32).cloned(),
+            ..self
+        }
     }
 
     /// Returns whether a permission is missing. As in RabbitMQ, that ends the session rather than the link.

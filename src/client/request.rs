@@ -60,6 +60,8 @@ pub enum ChannelRequest {
     },
     /// No answer. The front end has already removed the leases from the channel's unacknowledged deliveries.
     Settle(Vec<Settlement>),
+    /// No answer. Adds headers to a leased message, for its later deliveries and its dead letter. It precedes the settlement.
+    Annotate(crate::Lease, std::sync::Arc<FieldTable>),
     /// Answer: `Done` or `Failed`. The core answers even if the client asked for no response.
     DeclareExchange(ExchangeDeclaration),
     /// Answer: `Done` or `Failed`. CR and LF are already stripped from names here and below.

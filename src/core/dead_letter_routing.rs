@@ -12,6 +12,7 @@ use leveret_queue::set::{DeadLetter, DeathReason};
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{GroupUsage, QueueRecord, TraceMode};
 
+use super::annotations::with_annotations;
 use super::dead_letter_rules::{may_cycle, receive_history, target_of};
 use super::death::{DeadLetterProperties, Death, routing_keys};
 use super::message_trace;
@@ -74,6 +75,10 @@ impl LetterRouter<'_> {
             Ok(message) => message,
             Err(error) => return self.unreadable(set, record, &error),
         };
+        message.properties = with_annotations(
+            message.properties,
+            handle.annotations(letter.queue, position, 1).get(&position),
+        );
         let now = WallClock.now();
         let death = Death {
             queue: &record.name,

@@ -137,7 +137,10 @@ impl DeadLetterProperties {
         properties.headers = Some(headers);
         properties.expiration = None;
         Self {
-            properties: properties.encode(),
+            properties: leveret_amqp::native::with_section_of(
+                properties.encode(),
+                &message.properties,
+            ),
             history,
         }
     }

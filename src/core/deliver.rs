@@ -14,6 +14,7 @@ use leveret_cluster::ReadError;
 use leveret_queue::batch::{self, Message, MessageView};
 use leveret_queue::set::Delivery;
 
+use super::annotations::with_annotations;
 use super::connection::{Connection, Loading, Work};
 use super::consumer::HolderKind;
 use super::links::with_sequence;
@@ -123,7 +124,12 @@ impl Connection {
             self.frontend
                 .begin_stream_run(main, batch::stamp(&payload).unwrap_or_default(), end)
         });
+        let handle = self.node.cluster.set(set).filter(|_| delivery.redelivered);
+        let annotated = handle
+            .map(|handle| handle.annotations(queue, delivery.first, delivery.count))
+            .unwrap_or_default();
         let rewrites = sequence.is_some()
+            || !annotated.is_empty()
             || reads
             || receipts
             || (!knows_offsets && needs_count_headers(counts, &delivery));
@@ -162,9 +168,12 @@ impl Connection {
                     no: delivery.first_no,
                 };
                 let rewritten = rewrites.then(|| {
+                    let mut message = message.to_message();
+                    message.properties =
+                        with_annotations(message.properties, annotated.get(&delivery.first));
                     let mut properties = match reads {
-                        true => with_publish_time(&message.to_message(), &payload),
-                        false => with_count_headers(&message.to_message(), counts, &delivery),
+                        true => with_publish_time(&message, &payload),
+                        false => with_count_headers(&message, counts, &delivery),
                     };
                     if let Some((header, source)) = &sequence {
                         properties = with_sequence(

@@ -15,6 +15,7 @@ use leveret_queue::batch;
 use leveret_queue::set::{Command, Delivery, Reply};
 use leveret_topology::{Permission, QueueKind, QueueRecord};
 
+use super::annotations::with_annotations;
 use super::claim::PooledGet;
 use super::connection::{Connection, Posted, Work};
 use super::consumer::HolderKind;
@@ -202,17 +203,18 @@ impl Connection {
             }
             PooledGet::NoPool => return false,
             PooledGet::Message(delivery, ready) => match handle.cached(delivery.first.index()) {
-                Some(payload) => {
-                    self.context
-                        .caller
-                        .get_ok(Ok(payload), (&delivery, ready), record, no_ack)
-                }
+                Some(payload) => self.context.caller.get_ok(
+                    (handle, Ok(payload)),
+                    (&delivery, ready),
+                    record,
+                    no_ack,
+                ),
                 None => {
                     let (caller, handle, record) =
                         (self.caller(), handle.clone(), Arc::clone(record));
                     self.spawn_abandonable_task(async move {
                         let answer = caller.get_ok(
-                            handle.load(delivery.first).await,
+                            (&handle, handle.load(delivery.first).await),
                             (&delivery, ready),
                             &record,
                             no_ack,
@@ -286,7 +288,7 @@ impl Caller {
             None => return Err(BrokerError::shutdown()),
         };
         self.get_ok(
-            handle.load(delivery.first).await,
+            (handle, handle.load(delivery.first).await),
             (&delivery, ready),
             record,
             no_ack,
@@ -301,7 +303,7 @@ impl Caller {
     /// Builds the answer for a message, from the payload of its entry.
     fn get_ok(
         &self,
-        payload: Result<Bytes, ReadError>,
+        (handle, payload): (&SetHandle, Result<Bytes, ReadError>),
         (delivery, ready): (&Delivery, u64),
         record: &QueueRecord,
         no_ack: bool,
@@ -314,8 +316,14 @@ impl Caller {
             channel_error(ErrorCode::InternalError, text)
         };
         let payload = payload.map_err(|error| unreadable(&error))?;
-        let message =
+        let mut message =
             batch::message(&payload, position.slot()).map_err(|error| unreadable(&error))?;
+        if delivery.redelivered {
+            message.properties = with_annotations(
+                message.properties,
+                handle.annotations(record.id, position, 1).get(&position),
+            );
+        }
         stats.record_get(QueueType::of(record.kind), no_ack, delivery.redelivered, 1);
         let counts = record.kind == QueueKind::Quorum;
         let properties =

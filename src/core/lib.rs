@@ -22,6 +22,7 @@
 mod admission;
 pub mod alarm;
 mod alarm_scope;
+mod annotations;
 mod answers;
 mod attempts;
 mod audit_events;

@@ -76,6 +76,7 @@ impl Connection {
             ChannelRequest::Publishes(run) => self.publish_run(channel, &run),
             ChannelRequest::CheckPublish(publish) => self.check_publish(channel, &publish),
             ChannelRequest::Settle(settlements) => self.settle(settlements),
+            ChannelRequest::Annotate(lease, headers) => self.annotate(lease, &headers),
             ChannelRequest::Open => {
                 self.node.stats.channels_opened.inc();
                 self.node.stats.channels.inc();

@@ -48,6 +48,8 @@ pub struct RemoteSet {
     peers: PeerReplicas,
     /// Message bodies that arrived with a reply, such as for `basic.get`, until the caller takes them.
     fetched_bodies: Mutex<HashMap<Position, Bytes>>,
+    /// The annotations that have arrived with deliveries.
+    pub(crate) annotations: Mutex<leveret_queue::set::AnnotatedMessages>,
     leader: watch::Sender<Option<NodeId>>,
     /// The last entry whose events have all been received.
     last_received: AtomicU64,
@@ -108,6 +110,7 @@ impl RemoteSet {
             links,
             peers,
             fetched_bodies: Mutex::default(),
+            annotations: Mutex::default(),
             leader: watch::Sender::new(None),
             last_received: AtomicU64::new(0),
             is_watching: AtomicBool::new(false),
@@ -332,6 +335,9 @@ impl RemoteSet {
                 if let Some(mailbox) = self.registry.mailbox(delivery.consumer) {
                     mailbox.post(Event::Deliver(self.set(), delivery, body));
                 }
+            }
+            PipeEvent::Annotations(queue, position, added) => {
+                self.annotations.lock().merge(queue, position, added)
             }
             PipeEvent::Cancelled(consumer) => {
                 if let Some(mailbox) = self.registry.mailbox(consumer) {

@@ -37,6 +37,12 @@ pub enum PipeEvent {
     Reply(u64, Reply),
     /// Messages leased to a consumer of the node.
     Deliver(Delivery),
+    /// The annotations of a message whose delivery follows.
+    Annotations(
+        QueueId,
+        leveret_base::Position,
+        leveret_queue::set::Annotations,
+    ),
     /// A consumer was cancelled.
     Cancelled(ConsumerId),
     /// A consumer was cancelled because it timed out.

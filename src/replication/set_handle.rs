@@ -289,6 +289,21 @@ impl SetHandle {
         Ok(read.await.map_err(|_| ReadError::Stopping)??)
     }
 
+    /// Returns the annotations that consumers have added to a run of a queue's messages.
+    #[must_use]
+    pub fn annotations(
+        &self,
+        queue: QueueId,
+        first: Position,
+        count: u32,
+    ) -> std::collections::BTreeMap<Position, leveret_queue::set::Annotations> {
+        self.with(|replica| replica.machine().annotations().of(queue, first, count))
+            .unwrap_or_else(|| match self {
+                Self::Remote { remote, .. } => remote.annotations.lock().of(queue, first, count),
+                _ => std::collections::BTreeMap::new(),
+            })
+    }
+
     /// Returns an entry's payload from memory, from disk, or else from another replica. Disk reads include read-ahead, because the
     /// following entries are usually needed next.
     ///

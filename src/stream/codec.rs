@@ -399,7 +399,10 @@ mod test {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 5000, ..ProptestConfig::default() })]
 
         #[test]
-        fn frame_is_decided_exactly_when_it_is_complete(key in 0..33u16, fields in prop::collection::vec(prop_oneof![0..3u8, any::<u8>()], 0..40)) {
+        fn frame_is_decided_exactly_when_it_is_complete(
+            key in 0..33u16,
+            fields in prop::collection::vec(prop_oneof![0..3u8, any::<u8>()], 0..40),
+        ) {
             let mut frame = BytesMut::new();
             put_frame(&mut frame, key, 1, |out| out.put_slice(&fields));
             prop_assert_eq!(decode_command(&mut BytesMut::from(&frame[..frame.len() - 1]), 100), Ok(None));

@@ -1,8 +1,8 @@
 //! The front end for RabbitMQ's stream protocol.
 //!
 //! Every node serves every stream, so Metadata names the node that is asked. An entry is stored as one message, and a sub-entry batch is
-//! expanded when it arrives. Chunks are built at delivery, from a cursor that writes nothing to the log. `codec`, `entries` and `session` do
-//! no I/O, and `tasks` has the operations on the topology and on a stream's tracking state.
+//! expanded when it arrives. Chunks are built at delivery, from a cursor that writes nothing to the log. `codec`, `entries` and `session`
+//! do no I/O, and `tasks` has the operations on the topology and on a stream's tracking state.
 
 mod codec;
 mod definitions;

@@ -236,6 +236,10 @@ impl Frontend for Amqp10Connection {
 
     fn cancel_consumer(&mut self, _: ChannelId, consumer: ConsumerId) {
         if let Some((number, handle)) = self.consumers.remove(&consumer) {
+            self.fail_transactions(
+                number,
+                "the broker cancelled a consumer, and its messages were requeued",
+            );
             self.fail_link(
                 number,
                 handle,

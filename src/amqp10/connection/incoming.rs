@@ -49,6 +49,8 @@ impl LinkTarget {
 pub(super) struct IncomingDelivery {
     pub id: u32,
     pub is_settled: bool,
+    /// Its tag, if the link is anonymous.
+    tag: Value,
     /// Its `state`, which names its transaction.
     pub state: Value,
 }
@@ -141,6 +143,11 @@ impl IncomingLink {
                 (
                     IncomingDelivery {
                         id: required(transfer, 1, "delivery-id")?,
+                        tag: if matches!(self.target, LinkTarget::Anonymous) {
+                            transfer.field(2).clone()
+                        } else {
+                            Value::Null
+                        },
                         ..IncomingDelivery::default()
                     },
                     BytesMut::new(),
@@ -335,19 +342,11 @@ impl LinkSession {
             };
             if link.credit <= full / 2 && link.unconfirmed < full && link.partial.is_none() {
                 link.credit = full;
-                flows.push(link.flow_fields(*handle));
+                flows.push((*handle, link.flow_fields(*handle)));
             }
         }
-        for fields in flows {
-            // A link's first flow must follow its `attach`. Other flows need not wait for the client to read its deliveries.
-            match self
-                .held
-                .iter()
-                .any(|frame| matches!(frame, HeldFrame::Other(_)))
-            {
-                true => self.held.push_back(HeldFrame::Flow(fields)),
-                false => self.send_flow(io, fields),
-            }
+        for (handle, fields) in flows {
+            self.send_in_order(io, handle, HeldFrame::Flow(fields));
         }
     }
 }
@@ -443,10 +442,17 @@ impl Amqp10Connection {
                 self.publish_later(&delivery.state, message)?
             }
             Ok(message) => {
+                if let Some(session) = self
+                    .sessions
+                    .get_mut(&number)
+                    .filter(|session| session.last_tag != delivery.tag)
+                {
+                    session.last_tag = delivery.tag.clone();
+                }
                 self.start_publish((number, handle), message, waiting);
                 return Ok(());
             }
-            Err(cause) if delivery.is_settled => return Err(cause),
+            Err(cause) if delivery.is_settled => return Err(cause.about_delivery(&delivery.tag)),
             Err(cause) => rejected(&cause),
         };
         if let Some((session, _)) = self.open_session(number).filter(|_| !delivery.is_settled) {
@@ -547,6 +553,11 @@ impl Amqp10Connection {
             }
             _ => {}
         }
-        self.fail_link(number, handle, cause);
+        let tag = self
+            .sessions
+            .get(&number)
+            .map(|session| session.last_tag.clone())
+            .unwrap_or_default();
+        self.fail_link(number, handle, &cause.clone().about_delivery(&tag));
     }
 }

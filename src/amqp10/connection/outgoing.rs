@@ -1,9 +1,11 @@
 //! Links to consumers: credit, deliveries, and the client's dispositions.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 
+use leveret_amqp::FieldTable;
 use leveret_base::ConsumerId;
 use leveret_client::{
     ChannelRequest, CreditReport, Lease, OutgoingMessage, SettleOutcome, Settlement,
@@ -15,13 +17,17 @@ use super::session::{HeldFrame, LinkEnd, LinkSession};
 use super::{Amqp10Connection, Amqp10Request, channel_of};
 use crate::filter::LinkFilters;
 use crate::frame::{Amqp10Error, error, put_frame, required};
-use crate::message::{DeliveryFacts, put_delivery};
+use crate::message::{DeliveryFacts, annotation_headers, put_delivery};
 use crate::types::{Value, descriptor, put_compound, put_uint};
 
 /// The most bytes of a transfer frame that are not the message.
 const TRANSFER_OVERHEAD: usize = 48;
 /// The connection's buffer for one message is freed if it has grown beyond this.
 const SCRATCH_BYTES_MAX: usize = 64 * 1024;
+
+/// The most bytes of one outcome's annotations. Each of them counts [`ANNOTATION_OVERHEAD`] more.
+const MODIFIED_BYTES_MAX: usize = 16 * 1024;
+const ANNOTATION_OVERHEAD: usize = 100;
 
 #[derive(Default)]
 pub(super) struct OutgoingLink {
@@ -106,6 +112,33 @@ pub(super) fn settle_outcome(state: &Value) -> Option<SettleOutcome> {
     })
 }
 
+/// Returns the annotations of a `modified` outcome as headers.
+fn modified_annotations(state: &Value) -> Result<Option<Arc<FieldTable>>, Amqp10Error> {
+    let annotations = state.field(2);
+    if state.code() != Some(descriptor::MODIFIED) || annotations.entries().is_empty() {
+        return Ok(None);
+    }
+    if !annotations
+        .entries()
+        .iter()
+        .all(|(name, _)| matches!(name, Value::Symbol(name) if name.starts_with("x-")))
+    {
+        return Err(error(
+            "invalid-field",
+            "the keys of message annotations must be symbols that begin with 'x-'",
+        ));
+    }
+    let mut encoded = BytesMut::new();
+    annotations.encode(&mut encoded);
+    if encoded.len() + annotations.entries().len() * ANNOTATION_OVERHEAD > MODIFIED_BYTES_MAX {
+        return Err(error(
+            "resource-limit-exceeded",
+            "the annotations of an outcome exceed 16 KiB",
+        ));
+    }
+    Ok(Some(Arc::new(annotation_headers(annotations))))
+}
+
 pub(super) fn settled_by_sender(first: u32, last: u32, state: Value) -> Value {
     Value::composite(
         descriptor::DISPOSITION,
@@ -167,7 +200,7 @@ impl LinkSession {
             .then(|| link.report(handle, available))
             .flatten()
         {
-            self.send_in_order(io, HeldFrame::Flow(fields));
+            self.send_in_order(io, handle, HeldFrame::Flow(fields));
         }
     }
 
@@ -187,8 +220,9 @@ impl LinkSession {
         self.deliveries += 1;
         let mut parts = message
             .chunks(frame_bytes_max - TRANSFER_OVERHEAD)
+            .enumerate()
             .peekable();
-        while let Some(part) = parts.next() {
+        while let Some((index, part)) = parts.next() {
             let has_more = parts.peek().is_some();
             let write = |out: &mut BytesMut| {
                 put_frame(out, false, number, |out| {
@@ -213,7 +247,8 @@ impl LinkSession {
             } else {
                 let mut frame = BytesMut::new();
                 write(&mut frame);
-                self.held.push_back(HeldFrame::Transfer(frame));
+                self.held
+                    .push_back((handle, HeldFrame::Transfer(frame, index == 0)));
             }
         }
     }
@@ -310,7 +345,22 @@ impl Amqp10Connection {
                 "a disposition's 'last' is before its 'first'",
             ));
         };
-        if state.code() == Some(descriptor::TRANSACTIONAL_STATE) {
+        let is_transactional = state.code() == Some(descriptor::TRANSACTIONAL_STATE);
+        if let Some(headers) = modified_annotations(if is_transactional {
+            state.field(1)
+        } else {
+            state
+        })? {
+            let annotate = |(_, &(_, lease))| {
+                SessionRequest::Channel(
+                    channel_of(number),
+                    ChannelRequest::Annotate(lease, headers.clone()),
+                )
+            };
+            self.requests
+                .extend(session.unsettled.range(start..=start + span).map(annotate));
+        }
+        if is_transactional {
             return self.settle_later(number, start..=start + span, is_settled, state);
         }
         let outcome = settle_outcome(state)

@@ -25,9 +25,10 @@ pub(super) enum LinkEnd {
     Detached,
 }
 
-/// A frame that waits for the client's window, or behind one that does.
+/// A frame that waits for the client's window, or behind one of the same link that does.
 pub(super) enum HeldFrame {
-    Transfer(BytesMut),
+    /// A `transfer`, and whether it is the first of its delivery.
+    Transfer(BytesMut, bool),
     /// The fields of a `flow` from the handle on.
     Flow(Vec<Value>),
     Other(Value),
@@ -45,7 +46,8 @@ pub(super) struct LinkSession {
     pub remote_incoming_window: u32,
     pub remote_outgoing_window: u32,
     pub links: BTreeMap<u32, LinkEnd>,
-    pub held: VecDeque<HeldFrame>,
+    /// The frames that wait, with their links' handles.
+    pub held: VecDeque<(u32, HeldFrame)>,
     /// The number of deliveries so far. A delivery ID is the low half of it.
     pub deliveries: u64,
     /// The handle and the lease of each unsettled delivery.
@@ -55,8 +57,9 @@ pub(super) struct LinkSession {
     /// The number of publishes so far, and those whose outcome the client waits for.
     pub published: u64,
     pub unconfirmed: BTreeMap<u64, UnconfirmedTransfer>,
-    /// The handle of the last publish.
+    /// The handle of the last publish, and its tag if the link is anonymous.
     pub last_handle: u32,
+    pub last_tag: Value,
     pub outcomes: Vec<OutcomeRange>,
     /// Whether the broker is ending it, or has sent `end`.
     pub is_ending: bool,
@@ -97,24 +100,39 @@ impl LinkSession {
         self.remote_incoming_window -= 1;
     }
 
-    /// Sends a frame, unless it must wait behind a transfer.
-    pub fn send_in_order(&mut self, io: &mut SessionIo, frame: HeldFrame) {
-        self.held.push_back(frame);
-        self.send_held(io);
+    /// Sends a link's frame, unless it must wait behind one of that link's transfers.
+    pub fn send_in_order(&mut self, io: &mut SessionIo, handle: u32, frame: HeldFrame) {
+        match self.held.iter().any(|(of, _)| *of == handle) {
+            true => self.held.push_back((handle, frame)),
+            false => self.send_now(io, frame),
+        }
+    }
+
+    fn send_now(&mut self, io: &mut SessionIo, frame: HeldFrame) {
+        match frame {
+            HeldFrame::Transfer(frame, _) => {
+                self.count_transfer();
+                io.output.send(|out| out.put_slice(&frame));
+            }
+            HeldFrame::Flow(fields) => self.send_flow(io, fields),
+            HeldFrame::Other(performative) => send(io, self.number, &performative),
+        }
     }
 
     fn send_held(&mut self, io: &mut SessionIo) {
-        while !matches!(self.held.front(), Some(HeldFrame::Transfer(_)) if self.remote_incoming_window == 0)
+        while !matches!(self.held.front(), Some((_, HeldFrame::Transfer(..))) if self.remote_incoming_window == 0)
+            && let Some((_, frame)) = self.held.pop_front()
         {
-            match self.held.pop_front() {
-                None => return,
-                Some(HeldFrame::Transfer(frame)) => {
-                    self.count_transfer();
-                    io.output.send(|out| out.put_slice(&frame));
-                }
-                Some(HeldFrame::Flow(fields)) => self.send_flow(io, fields),
-                Some(HeldFrame::Other(performative)) => send(io, self.number, &performative),
-            }
+            self.send_now(io, frame);
+        }
+    }
+
+    /// Drops the rest of a detached link's delivery. One that has not begun must still be sent, because delivery IDs have no gaps.
+    fn drop_held(&mut self, handle: u32) {
+        if !self.held.iter().any(|(of, frame)| {
+            *of == handle && matches!(frame, HeldFrame::Transfer(_, true) | HeldFrame::Other(_))
+        }) {
+            self.held.retain(|(of, _)| *of != handle);
         }
     }
 }
@@ -132,9 +150,19 @@ impl Amqp10Connection {
         ))
     }
 
+    /// Sends an `attach`, a `detach` or a `disposition`.
     pub(super) fn send_in_order(&mut self, number: u16, performative: Value) {
-        if let Some((session, io)) = self.open_session(number) {
-            session.send_in_order(io, HeldFrame::Other(performative));
+        let handle = match performative.code() {
+            Some(descriptor::ATTACH) => performative.field(1).number(),
+            Some(descriptor::DETACH) => performative.field(0).number(),
+            _ => None,
+        };
+        match (self.open_session(number), handle) {
+            (Some((session, io)), Some(handle)) => {
+                session.send_in_order(io, handle, HeldFrame::Other(performative))
+            }
+            (Some((session, io)), None) => session.send_now(io, HeldFrame::Other(performative)),
+            (None, _) => {}
         }
     }
 
@@ -271,7 +299,7 @@ impl Amqp10Connection {
         };
         fields
             .into_iter()
-            .for_each(|fields| session.send_in_order(io, HeldFrame::Flow(fields)));
+            .for_each(|fields| session.send_in_order(io, handle, HeldFrame::Flow(fields)));
         Ok(())
     }
 
@@ -322,9 +350,11 @@ impl Amqp10Connection {
     /// Requeues a link's unsettled messages and deletes its temporary queue, and then sends `detach`.
     fn release_link(&mut self, number: u16, handle: u32, link: LinkEnd, detach: Value) {
         self.commit_dispositions(number);
+        self.keep_for_transactions(number, handle);
         let Some(session) = self.sessions.get_mut(&number) else {
             return;
         };
+        session.drop_held(handle);
         session.send_outcomes(&mut self.io);
         let mut requests = Vec::new();
         let temporary_queue = match link {
@@ -394,6 +424,7 @@ impl Amqp10Connection {
         });
         self.consumers.retain(|_, (of, _)| *of != number);
         self.roll_back_transactions(|(of, _)| of == number);
+        self.fail_transactions(number, "a session ended, and its messages were requeued");
         for queue in temporary_queues {
             self.start_job(
                 [JobStep::channel(number, delete_queue(queue))],

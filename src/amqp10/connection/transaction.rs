@@ -41,6 +41,8 @@ pub(super) struct OpenTransaction {
     settlements: Vec<TransactionalSettlement>,
     bytes: usize,
     pub unconfirmed: usize,
+    /// Whether the last message that was published names a queue. If it has no route, the queue is missing.
+    is_last_for_queue: bool,
     failure: Option<String>,
 }
 
@@ -236,6 +238,7 @@ impl Amqp10Connection {
         };
         if let Some(message) = transaction.messages.pop_front() {
             let coordinator = transaction.coordinator;
+            transaction.is_last_for_queue = message.exchange.is_empty();
             self.start_publish(
                 coordinator,
                 message,
@@ -247,7 +250,9 @@ impl Amqp10Connection {
     pub(super) fn on_transactional_outcome(&mut self, id: u64, state: &Value) {
         if let Some(transaction) = self.transactions.get_mut(&id) {
             transaction.unconfirmed -= 1;
-            if state.code() == Some(descriptor::REJECTED) {
+            if state.code() == Some(descriptor::RELEASED) && transaction.is_last_for_queue {
+                transaction.failure = Some("the queue of a message does not exist".to_owned());
+            } else if state.code() == Some(descriptor::REJECTED) {
                 transaction.failure = Some(
                     state
                         .field(0)
@@ -280,6 +285,7 @@ impl Amqp10Connection {
             .settlements
         {
             if let Some(state) = one.unsettled_state {
+                // The client may have settled the delivery outside the transaction since.
                 let session = self.sessions.get_mut(&one.session).filter(|session| {
                     session
                         .unsettled
@@ -352,6 +358,38 @@ impl Amqp10Connection {
                 one.lease,
                 SettleOutcome::RequeueFailed,
             );
+        }
+    }
+
+    /// Hands a detaching link's unsettled deliveries to the transactions that will settle them, so that they are not requeued.
+    pub(super) fn keep_for_transactions(&mut self, number: u16, handle: u32) {
+        let Some(session) = self.sessions.get_mut(&number) else {
+            return;
+        };
+        for one in self
+            .transactions
+            .values_mut()
+            .flat_map(|transaction| &mut transaction.settlements)
+        {
+            if one.session == number
+                && session.unsettled.get(&one.delivery) == Some(&(handle, one.lease))
+            {
+                session.unsettled.remove(&one.delivery);
+                one.unsettled_state = None;
+            }
+        }
+    }
+
+    /// Makes the transactions that settle a message of this session roll back, because it may have been requeued.
+    pub(super) fn fail_transactions(&mut self, session: u16, reason: &str) {
+        for transaction in self.transactions.values_mut() {
+            if transaction
+                .settlements
+                .iter()
+                .any(|one| one.session == session)
+            {
+                transaction.failure = Some(reason.to_owned());
+            }
         }
     }
 

@@ -26,7 +26,7 @@ use leveret_base::coding::{Reader, Truncated, Writer};
 pub(crate) use from_basic::{from_field, from_table};
 pub use outgoing::put_stream_entry;
 pub(crate) use outgoing::{DeliveryFacts, bare_sections, put_delivery};
-pub(crate) use to_basic::to_table;
+pub(crate) use to_basic::{annotation_headers, to_table};
 
 use crate::types::{DecodeError, Value, ValueDecoder, descriptor, value_length};
 

@@ -7,10 +7,12 @@ use leveret_amqp::{PERSISTENT, RawProperties, headers_in};
 use leveret_client::OutgoingMessage;
 
 use super::{
-    ENCODED_BODY, MessageHead, MessageSource, NativeParts, from_basic, from_field, scan, sections,
+    ENCODED_BODY, MessageHead, MessageSource, NativeParts, annotation_headers, from_basic,
+    from_field, scan, sections,
 };
 use crate::types::{
-    Value, descriptor, map_entries, put_binary_header, put_compound, put_text, put_uint,
+    Value, ValueDecoder, descriptor, map_entries, put_binary_header, put_compound, put_text,
+    put_uint,
 };
 
 /// The facts of one delivery that its header and annotations show.
@@ -98,19 +100,33 @@ fn put_header(out: &mut BytesMut, properties: &[u8], facts: DeliveryFacts, is_de
     });
 }
 
+/// Returns the names of the publisher's annotations that a consumer has replaced with a `modified` outcome. Their headers are current.
+fn replaced_annotations<'a>(properties: &'a [u8], head: &StoredHead<'_>) -> Vec<&'a [u8]> {
+    let original = annotation_headers(
+        &ValueDecoder::new(head.annotations)
+            .value()
+            .unwrap_or_default(),
+    );
+    let original = |name| original.inner().get(std::str::from_utf8(name).ok()?);
+    let replaced = headers_in(properties).filter(|(name, value)| {
+        original(name).is_some_and(|old| value.decode().as_ref() != Some(old))
+    });
+    replaced.map(|(name, _)| name).collect()
+}
+
 /// Writes the annotations that come from 0-9-1 headers, and returns their number. Those that the publisher wrote as 1.0 are left out.
 fn put_header_annotations(
     out: &mut BytesMut,
     properties: &[u8],
     head: Option<&StoredHead<'_>>,
-    is_dead_letter: bool,
+    (is_dead_letter, replaced): (bool, &[&[u8]]),
 ) -> usize {
     let own = head
         .iter()
         .flat_map(|head| map_entries(head.annotations).chain(map_entries(head.application)));
     let own: std::collections::BTreeSet<&[u8]> = own
         .map(|(name, _)| name)
-        .filter(|name| !is_brokers(name, is_dead_letter))
+        .filter(|name| !is_brokers(name, is_dead_letter) && !replaced.contains(name))
         .collect();
     let mut count = 0;
     for (name, value) in
@@ -160,6 +176,12 @@ pub(crate) fn put_delivery(out: &mut BytesMut, message: OutgoingMessage<'_>, fac
         .is_none()
         .then(|| raw(message.properties).decode_without_headers().kind)
         .flatten();
+    let may_be_modified = head
+        .as_ref()
+        .filter(|_| is_dead_letter || facts.is_redelivered);
+    let replaced = may_be_modified
+        .map(|head| replaced_annotations(message.properties, head))
+        .unwrap_or_default();
     put_header(out, message.properties, facts, is_dead_letter);
     put_compound(out, descriptor::MESSAGE_ANNOTATIONS, true, |out| {
         let texts = [
@@ -184,18 +206,24 @@ pub(crate) fn put_delivery(out: &mut BytesMut, message: OutgoingMessage<'_>, fac
         for (_, entry) in head
             .iter()
             .flat_map(|head| map_entries(head.annotations))
-            .filter(|(name, _)| !is_brokers(name, is_dead_letter))
+            .filter(|(name, _)| !is_brokers(name, is_dead_letter) && !replaced.contains(name))
         {
             out.put_slice(entry);
             count += 1;
         }
         if header_count > 0
             && (is_dead_letter
+                || facts.is_redelivered
                 || native
                     .as_ref()
                     .is_none_or(|native| native.header_count != header_count))
         {
-            count += put_header_annotations(out, message.properties, head.as_ref(), is_dead_letter);
+            count += put_header_annotations(
+                out,
+                message.properties,
+                head.as_ref(),
+                (is_dead_letter, &replaced),
+            );
         }
         count * 2
     });

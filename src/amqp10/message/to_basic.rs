@@ -80,6 +80,18 @@ pub(crate) fn to_table(map: &Value) -> FieldTable {
     table(fields(map, 0))
 }
 
+/// Returns whether the other protocols see an annotation as a header of the same name.
+fn is_header(name: &str) -> bool {
+    name.starts_with("x-")
+        && !name.starts_with("x-basic-")
+        && !matches!(name, "x-cc" | "x-exchange" | "x-routing-key" | "x-death")
+}
+
+/// Converts annotations to headers.
+pub(crate) fn annotation_headers(annotations: &Value) -> FieldTable {
+    table(fields(annotations, 0).filter(|(name, _)| is_header(name)))
+}
+
 pub(super) fn has_valid_cc(head: &MessageHead) -> bool {
     match head.annotations.get("x-cc") {
         Value::List(keys) | Value::Array(keys) => keys
@@ -125,8 +137,7 @@ pub(super) fn properties(
     headers.extend(
         fields(&head.annotations, 0).filter_map(|(name, value)| match name {
             "x-cc" => is_checked.then_some(("CC", value)),
-            "x-exchange" | "x-routing-key" | "x-death" => None,
-            _ => (name.starts_with("x-") && !name.starts_with("x-basic-")).then_some((name, value)),
+            _ => is_header(name).then_some((name, value)),
         }),
     );
     headers.extend(filter.map(|value| {

@@ -12,7 +12,8 @@ use super::output::{CommandFailure, CommandOutput, Rows, exit};
 use super::spec::{BOTH, CTL, CommandSpec, STREAMS, spec};
 
 const LISTING: u8 = BOTH | STREAMS;
-const SUPER_STREAM_OPTIONS: &str = "partitions= binding-keys= routing-keys= max-length-bytes= max-age= stream-max-segment-size-bytes= leader-locator= initial-cluster-size=";
+const SUPER_STREAM_OPTIONS: &str = "partitions= binding-keys= routing-keys= max-length-bytes= max-age= \
+    stream-max-segment-size-bytes= leader-locator= initial-cluster-size=";
 
 pub static COMMANDS: &[CommandSpec] = &[
     spec(
@@ -148,7 +149,10 @@ fn add_super_stream(call: &Invocation) -> Result<CommandOutput, CommandFailure> 
         .map(|count| value::number_u32(count, 1))
         .transpose()
         .map_err(|expected| invalid("partitions", expected))?;
-    let body = json!({"partitions": partitions, "binding-keys": call.optional_arg("binding-keys").or(call.optional_arg("routing-keys")), "arguments": arguments});
+    let keys = call
+        .optional_arg("binding-keys")
+        .or(call.optional_arg("routing-keys"));
+    let body = json!({"partitions": partitions, "binding-keys": keys, "arguments": arguments});
     call.banner("Adding a super stream ...");
     call.change(
         "PUT",

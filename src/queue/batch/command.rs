@@ -50,6 +50,7 @@ const RESIZE_POOL: u8 = 35;
 const CLAIM: u8 = 36;
 const SET_CREDIT: u8 = 37;
 const TRACK_STREAM: u8 = 38;
+const ANNOTATE: u8 = 39;
 
 /// Encodes any command except a publish, which the builder writes together with its message.
 pub(super) fn encode(out: &mut BytesMut, command: &Command) {
@@ -126,6 +127,16 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_varint(consumer.0);
             out.put_varint(*until);
             out.put_flag(*drain);
+        }
+        Command::Annotate {
+            consumer,
+            no,
+            annotations,
+        } => {
+            out.put_u8(ANNOTATE);
+            out.put_varint(consumer.0);
+            out.put_varint(*no);
+            super::put_annotations(out, annotations);
         }
         Command::TrackStream { queue, change } => {
             out.put_u8(TRACK_STREAM);
@@ -347,6 +358,11 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
             consumer: ConsumerId(reader.varint()?),
             until: reader.varint()?,
             drain: reader.flag()?,
+        },
+        ANNOTATE => Command::Annotate {
+            consumer: ConsumerId(reader.varint()?),
+            no: reader.varint()?,
+            annotations: super::get_annotations(reader)?,
         },
         TRACK_STREAM => Command::TrackStream {
             queue: get_queue(reader)?,

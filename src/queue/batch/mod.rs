@@ -26,6 +26,7 @@
 //! Flag 1 means that the broker wrote the `x-death` headers, flag 4 that `CC` is ignored, and flag 8 that the message is traced. The CRC is
 //! verified whenever a message is read for delivery. The body is written once and never copied again.
 
+mod annotations;
 mod command;
 mod config;
 mod merge;
@@ -35,6 +36,7 @@ mod reader;
 mod tracking;
 mod writer;
 
+pub use annotations::{get_annotations, put_annotations};
 pub use merge::merge;
 pub use message::{
     Message, MessageError, MessageFlags, MessageParts, MessageView, compact_entry, message, stamp,

@@ -3,7 +3,7 @@ use bytes::Bytes;
 use crate::set::{
     Command, ConsumerConfig, Credit, DeduplicationKey, OriginalPublish, Outcome, PartChange,
     QueueConfig, ReceiptClaim, ReceiveOptions, RetainConfig, Rewind, StreamRules, StreamStart,
-    TimeoutAction, WindowEntry,
+    TimeoutAction, TrackingAction, WindowEntry,
 };
 use leveret_base::{
     ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId,
@@ -372,6 +372,28 @@ fn every_command_round_trips() {
             consumer,
             no: 1 << 40,
             no_ack: true,
+        },
+        Command::SetCredit {
+            consumer,
+            until: 1 << 40,
+            drain: true,
+        },
+        Command::Annotate {
+            consumer,
+            no: 300,
+            annotations: [
+                ("x-é".to_owned(), vec![0, 255]),
+                (String::new(), Vec::new()),
+            ]
+            .into(),
+        },
+        Command::TrackStream {
+            queue: QueueId(3),
+            change: Box::new(("é".to_owned(), TrackingAction::StoreOffset(u64::MAX))),
+        },
+        Command::TrackStream {
+            queue: QueueId(3),
+            change: Box::new((String::new(), TrackingAction::Join(consumer, u32::MAX))),
         },
         Command::ReadAhead {
             consumer,

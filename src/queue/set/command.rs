@@ -84,6 +84,12 @@ pub enum Command {
         until: u64,
         drain: bool,
     },
+    /// Adds annotations to a leased message. There is no reply. From [`ClusterLevel::SIXTH`] on.
+    Annotate {
+        consumer: ConsumerId,
+        no: u64,
+        annotations: super::Annotations,
+    },
     /// Reads or changes one of a stream's stored offsets, publishers or groups, by its name. From [`ClusterLevel::SIXTH`] on.
     TrackStream {
         queue: QueueId,

@@ -111,6 +111,7 @@ impl SetMachine {
                 retained_bytes: 0,
                 garbage: Vec::new(),
                 garbage_armed: None,
+                annotations: super::AnnotatedMessages::default(),
                 appended_streams: BTreeSet::new(),
             },
         }

@@ -1,6 +1,7 @@
 //! The state machine of one broker set: its queues, leases, consumers and clock.
 
 mod active;
+mod annotations;
 mod browse;
 mod capacity;
 mod command;
@@ -46,6 +47,7 @@ mod test;
 mod totals;
 mod tracking;
 
+pub use annotations::{AnnotatedMessages, Annotations};
 pub use browse::{BrowsedRun, MessageState};
 pub use capacity::{ConsumerCapacity, QueueDemand};
 pub use command::{

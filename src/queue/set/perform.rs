@@ -66,6 +66,11 @@ impl SetMachine {
                 until,
                 drain,
             } => self.set_credit(consumer, until, drain, effects),
+            Command::Annotate {
+                consumer,
+                no,
+                annotations,
+            } => return self.annotate(consumer, no, annotations),
             Command::TrackStream { queue, change } => self.track_stream(queue, change.0, change.1),
             Command::ReadAhead { consumer, count } => {
                 self.set_read_ahead(consumer, count, effects);

@@ -42,6 +42,7 @@ pub(super) struct QueueContext {
     /// Retained messages that are no longer needed, and are released incrementally.
     pub garbage: Vec<StreamIndex>,
     pub garbage_armed: Option<Millis>,
+    pub annotations: super::AnnotatedMessages,
     /// The streams whose readers must be woken. This is not replicated state.
     pub appended_streams: BTreeSet<QueueId>,
 }

@@ -66,6 +66,9 @@ impl SetMachine {
                 Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } => {
                     let count = u64::from(piece.run.count);
                     queue.untrack(&piece);
+                    context
+                        .annotations
+                        .remove(queue.id, piece.run.first, piece.run.count);
                     context.totals.acked += count;
                     queue.counters.acked += count;
                     context.live.remove(piece.run.first, count);

@@ -417,6 +417,7 @@ impl SetMachine {
             queue.id.put(out);
             queue.tracking.put(out);
         }
+        self.context.annotations.put(out);
     }
 
     fn get_sixth(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -451,6 +452,7 @@ impl SetMachine {
             let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
             queue.tracking = Stored::get(from)?;
         }
+        self.context.annotations = Stored::get(from)?;
         Ok(())
     }
 

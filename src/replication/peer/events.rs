@@ -10,7 +10,8 @@ use bytes::{BufMut, Bytes};
 
 use crate::ring::PipeEvent;
 use leveret_base::coding::{Reader, Truncated, Writer};
-use leveret_base::{ConsumerId, Millis, NodeId, PipeId, QueueId};
+use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId};
+use leveret_queue::batch::{get_annotations, put_annotations};
 use leveret_queue::set::{OriginalPublish, TimedOut};
 use leveret_raft::PeerFrame;
 
@@ -136,6 +137,7 @@ const AVAILABLE: u8 = 9;
 const DUPLICATE: u8 = 10;
 const RECALLED: u8 = 11;
 const FENCED: u8 = 12;
+const ANNOTATIONS: u8 = 13;
 
 impl PipeEvents {
     /// Encodes the events as a frame: the fields, followed by the bodies, which are not copied.
@@ -239,6 +241,12 @@ fn put_event(out: &mut Vec<u8>, event: &PipeEvent) {
             out.put_u8(DELIVER);
             put_delivery(out, delivery);
         }
+        PipeEvent::Annotations(queue, position, annotations) => {
+            out.put_u8(ANNOTATIONS);
+            out.put_varint(queue.0);
+            out.put_varint(position.0);
+            put_annotations(out, annotations);
+        }
         PipeEvent::Cancelled(consumer) => {
             out.put_u8(CANCELLED);
             out.put_varint(consumer.0);
@@ -280,6 +288,11 @@ fn get_event(reader: &mut Reader<'_>) -> Result<PipeEvent, Truncated> {
         }
         REPLY => PipeEvent::Reply(reader.varint()?, get_reply(reader)?),
         DELIVER => PipeEvent::Deliver(get_delivery(reader)?),
+        ANNOTATIONS => PipeEvent::Annotations(
+            QueueId(reader.varint()?),
+            Position(reader.varint()?),
+            get_annotations(reader)?,
+        ),
         CANCELLED => PipeEvent::Cancelled(ConsumerId(reader.varint()?)),
         TIMED_OUT => PipeEvent::TimedOut(TimedOut {
             consumer: ConsumerId(reader.varint()?),

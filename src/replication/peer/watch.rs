@@ -123,6 +123,17 @@ impl Watch {
         let mut events = Vec::with_capacity(found.len());
         let mut last: Option<(u64, Bytes)> = None;
         for event in found {
+            if let PipeEvent::Deliver(delivery) | PipeEvent::Reply(_, Reply::Got { delivery, .. }) =
+                &event
+                && delivery.redelivered
+                && let Some(Some((queue, annotated))) = self
+                    .handle
+                    .with(|replica| replica.machine().annotations_of(delivery))
+            {
+                events.extend(annotated.into_iter().map(|(position, added)| {
+                    (PipeEvent::Annotations(queue, position, added), Bytes::new())
+                }));
+            }
             let body = match &event {
                 PipeEvent::Deliver(Delivery { first, count, .. }) => {
                     self.messages(*first, *count, &mut last).await

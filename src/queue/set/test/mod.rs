@@ -17,6 +17,7 @@ mod readers;
 mod received;
 mod script;
 mod streams;
+mod tracking;
 mod twin;
 
 use proptest::test_runner::{Config as ProptestConfig, RngSeed};

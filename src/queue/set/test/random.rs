@@ -128,6 +128,16 @@ fn received_outcome() -> impl Strategy<Value = Outcome> {
     prop_oneof![2 => Just(Outcome::Delete), 1 => outcome()]
 }
 
+fn tracking_action() -> impl Strategy<Value = TrackingAction> {
+    prop_oneof![
+        1 => any::<u64>().prop_map(TrackingAction::StoreOffset),
+        1 => prop::sample::select(&[TrackingAction::QueryOffset, TrackingAction::DeleteOffset, TrackingAction::NamePublisher][..]),
+        3 => (consumer(), 0..3u32).prop_map(|(member, partition)| TrackingAction::Join(member, partition)),
+        4 => consumer().prop_map(TrackingAction::Activate),
+        1 => consumer().prop_map(TrackingAction::Resign),
+    ]
+}
+
 pub(super) fn command() -> impl Strategy<Value = Command> {
     let credit = prop_oneof![
         (1..6u32).prop_map(Credit::Prefetch),
@@ -187,6 +197,12 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
             Command::Settle { consumer, first, last: first + more, outcome }
         }),
         3 => (consumer(), 0..9u32).prop_map(|(consumer, add)| Command::Grant { consumer, add }),
+        3 => (consumer(), 0..20u64, any::<bool>()).prop_map(|(consumer, until, drain)| Command::SetCredit { consumer, until, drain }),
+        3 => (consumer(), 1..6u64, "[ab]", any::<u8>())
+            .prop_map(|(consumer, no, name, value)| Command::Annotate { consumer, no, annotations: [(name, vec![value])].into() }),
+        5 => (queue(), "[ab]", tracking_action()).prop_map(|(queue, name, action)| Command::TrackStream {
+            queue, change: Box::new((name, action)),
+        }),
         4 => (consumer(), 0..9u32).prop_map(|(consumer, count)| Command::ReadAhead { consumer, count }),
         3 => (queue(), 0..6u32).prop_map(|(queue, size)| Command::OpenPool { queue, pool: ConsumerId(300), size }),
         1 => (queue(), 0..6u32).prop_map(|(queue, size)| Command::ResizePool { queue, pool: ConsumerId(300), size }),

@@ -19,6 +19,7 @@ mod pool;
 mod purge;
 mod queue;
 mod read_ahead;
+mod tracking;
 
 use observed::ObservedEffects;
 pub(super) use observed::split_runs;
@@ -49,6 +50,7 @@ struct Message {
     due: Option<u64>,
     /// It was purged on its way to a consumer that does not acknowledge.
     purged: bool,
+    annotations: Annotations,
 }
 
 impl Message {
@@ -102,6 +104,7 @@ struct ModelQueue {
     receiving_group: Option<u32>,
     lanes: fair::ModelLanes,
     pool: Option<pool::ModelPool>,
+    tracking: tracking::ModelTracking,
 }
 
 #[derive(Debug)]
@@ -417,6 +420,7 @@ impl ReferenceModel {
                 tracked: None,
                 due: None,
                 purged: false,
+                annotations: Annotations::new(),
             };
             let refuses = q.config.overflow != Overflow::DropHead && !q.is_stream();
             if refuses && q.refuses(run.size) {

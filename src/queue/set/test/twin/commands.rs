@@ -85,6 +85,17 @@ impl ReferenceModel {
                 self.dispatch_all(touched);
                 return self.remove_idle_consumers();
             }
+            Command::SetCredit {
+                consumer,
+                until,
+                drain,
+            } => return self.set_credit(source, consumer, until, drain),
+            Command::Annotate {
+                consumer,
+                no,
+                annotations,
+            } => return self.annotate(consumer, no, annotations),
+            Command::TrackStream { queue, change } => self.track_stream(queue, change.0, change.1),
             Command::ReadAhead { consumer, count } => return self.set_read_ahead(consumer, count),
             Command::Recall { consumer, first } => return self.recall(consumer, first),
             Command::DeadLettered { .. } | Command::Tick => return,

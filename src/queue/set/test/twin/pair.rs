@@ -140,6 +140,21 @@ impl Pair {
             self.machine.queues().collect::<Vec<_>>(),
             self.model.stats()
         );
+        for ModelLease { queue, message, .. } in &self.model.leases {
+            let stored = self
+                .machine
+                .annotations()
+                .of(*queue, message.position, 1)
+                .remove(&message.position)
+                .unwrap_or_default();
+            assert!(
+                message
+                    .annotations
+                    .iter()
+                    .all(|(name, value)| stored.get(name) == Some(value)),
+                "{message:?} has {stored:?}"
+            );
+        }
     }
 }
 

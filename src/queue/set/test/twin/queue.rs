@@ -35,6 +35,7 @@ impl ModelQueue {
             epoch: 0,
             contended: None,
             pool: None,
+            tracking: tracking::ModelTracking::default(),
             waiting_nodes: BTreeMap::new(),
             receiving_group: None,
             lanes: fair::ModelLanes::default(),
