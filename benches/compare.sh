@@ -12,7 +12,7 @@
 # BROKER_CORES and BENCH_CORES pin the started brokers and the load generator to cores, in the format of `taskset -c`.
 # SQS=1 measures the Amazon SQS API instead of AMQP. BROKER can then be `elasticmq`, which is fetched with Maven and warmed up for
 # JVM_WARMUP seconds.
-# PROTOCOL=mqtt or PROTOCOL=stomp measures that protocol. With MQTT, BROKER can be `mosquitto` (the program in MOSQUITTO).
+# PROTOCOL=amqp10, stream, mqtt or stomp measures that protocol. With MQTT, BROKER can be `mosquitto` (the program in MOSQUITTO).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -27,6 +27,8 @@ first_port=${PORT:-26672}
 cases=${CASES:-}
 sqs=${SQS:-}
 protocol=${PROTOCOL:-}
+# AMQP 1.0 needs no plugin.
+plugin=${protocol#amqp10}
 key=(AKIDbench secret-of-the-benchmark)
 on_broker_cores=(${BROKER_CORES:+taskset -c "$BROKER_CORES"})
 on_bench_cores=(${BENCH_CORES:+taskset -c "$BENCH_CORES"})
@@ -65,7 +67,7 @@ bench() { # name options...
 }
 
 plugin_settings() { # port
-  [ -z "$protocol" ] || printf '%s\n' "$protocol.listeners.tcp.default = 127.0.0.1:$1" "$protocol.tcp_listen_options.backlog = 4096"
+  [ -z "$plugin" ] || printf '%s\n' "$plugin.listeners.tcp.default = 127.0.0.1:$1" "$plugin.tcp_listen_options.backlog = 4096"
 }
 
 start_mosquitto() { # name port
@@ -79,7 +81,7 @@ start_mosquitto() { # name port
 
 start_rabbitmq() { # name port
   local home=$dir/$1 node="bench$$-$2@localhost" server=${RABBITMQ_SERVER:-rabbitmq-server} known plugins=NONE
-  [ -z "$protocol" ] || plugins=rabbitmq_$protocol
+  [ -z "$plugin" ] || plugins=rabbitmq_$plugin
   # The packaged wrapper switches to another user, so run the underlying script.
   known=/usr/lib/rabbitmq/bin/rabbitmq-server
   if [ -x $known ] && [ "$server" = rabbitmq-server ]; then server=$known; fi
@@ -151,6 +153,7 @@ ready() { # name
   local probe=(--count 1 --purge --delete)
   [ "$protocol" != mqtt ] || probe=(--mqtt 0 --transient --rate 10 --warmup 0 --seconds 0)
   [ "$protocol" != stomp ] || probe=(--stomp --rate 10 --warmup 0 --seconds 0)
+  [ "$protocol" != stream ] || probe+=(--stream)
   for _ in $(seq 120); do
     if bench "$1" --queue-prefix ready "${probe[@]}" > /dev/null; then return; fi
     sleep 0.5
@@ -164,7 +167,7 @@ for argument; do
   port=$((first_port + 50 * ${#names[@]}))
   names+=("$name")
   mkdir -p "$dir/$name"
-  address[$name]=127.0.0.1:$((port ${protocol:++ 4}))
+  address[$name]=127.0.0.1:$((port ${plugin:++ 4}))
   case $broker in
     rabbitmq) start_rabbitmq "$name" "$port" ;;
     mosquitto) start_mosquitto "$name" "$port" ;;
@@ -206,7 +209,7 @@ measure() { # title "FIELD=its title;..." bench options...
   for round in $(seq "$rounds"); do
     for name in "${names[@]}"; do
       if [ -n "${backlog:-}" ]; then
-        bench "$name" --purge --publish-only --count "$backlog" --queue-type quorum --queue-prefix "c$round-" > /dev/null
+        bench "$name" --purge --publish-only --count "$backlog" "${fill[@]}" --queue-prefix "c$round-" > /dev/null
         fresh=(--consume-only --count "$backlog")
       fi
       json=$(bench "$name" "${fresh[@]}" --delete --warmup "$warmup" --seconds "$each" --queue-prefix "c$round-" "$@") \
@@ -230,6 +233,8 @@ for name in "${names[@]}"; do printf ' %12s %6s' "$name" ratio; done
 echo
 cost='consumed_per_s=consumed/s;broker_cpu_us_per_message=CPU us'
 stolen='stolen_ms_per_s=stolen ms/s'
+# The options that publish a backlog.
+fill=(--queue-type quorum)
 if [ -n "$sqs" ]; then
   for size in 1024 100; do
     for senders in 8 32 128; do
@@ -249,6 +254,15 @@ elif [ "$protocol" = stomp ]; then
   for window in 1 1000; do
     measure "STOMP, $window receipts pending" "published_per_s=published/s;$cost" --stomp --queue-type quorum --confirm $window
   done
+  exit
+elif [ "$protocol" = amqp10 ]; then
+  measure 'AMQP 1.0, 1 KiB' "published_per_s=published/s;$cost" --amqp10 --queue-type quorum
+  measure 'AMQP 0-9-1, 1 KiB' "published_per_s=published/s;$cost" --queue-type quorum
+  exit
+elif [ "$protocol" = stream ]; then
+  fill=(--stream --size 100 --confirm 10000)
+  measure 'stream, 100 B' "published_per_s=published/s;$cost" "${fill[@]}"
+  backlog=${COUNT:-10000000} measure 'stream, replay' "$cost;broker_grew_mb=MB more" "${fill[@]}"
   exit
 fi
 memory 'idle: MB' VmRSS

@@ -1,17 +1,20 @@
-//! A load generator for any server of AMQP 0-9-1, MQTT, STOMP or Amazon SQS: rates, latencies, and the broker's CPU per message.
+//! A load generator for AMQP 0-9-1 and 1.0, MQTT, STOMP, streams and Amazon SQS: rates, latencies, and the broker's CPU per message.
 #![allow(
     clippy::print_stdout,
     clippy::cast_precision_loss,
     reason = "a command line tool that prints its results"
 )]
 
+mod amqp10;
 mod connection;
 mod cpu;
 mod floor;
+mod framed;
 mod options;
 mod plugins;
 mod run;
 mod sqs;
+mod stream;
 mod waiting;
 mod wire;
 
@@ -115,6 +118,8 @@ fn bench(options: &Options) -> Result<(), Error> {
             let (options, shared) = (options.clone(), shared.clone());
             consumers.push(std::thread::spawn(move || match options.sqs {
                 true => sqs::block_on(sqs::consume(options, shared, number)),
+                false if options.amqp10 => amqp10::consume(&options, &shared, number),
+                false if options.stream => stream::consume(&options, &shared, number),
                 false => run::consume(&options, &shared, number),
             }));
         }
@@ -124,6 +129,8 @@ fn bench(options: &Options) -> Result<(), Error> {
             let (options, shared, quota) = (options.clone(), shared.clone(), quota(number));
             let work = move || match options.sqs {
                 true => sqs::block_on(sqs::publish(options, shared, number, quota)),
+                false if options.amqp10 => amqp10::publish(&options, &shared, number, quota),
+                false if options.stream => stream::publish(&options, &shared, number, quota),
                 false => run::publish(&options, &shared, number, quota),
             };
             publishers.push(std::thread::spawn(work));
@@ -211,6 +218,8 @@ fn bench(options: &Options) -> Result<(), Error> {
         sqs::block_on(sqs::delete(options.clone()))?;
     } else if options.delete && options.uses_plugin() {
         sqs::block_on(plugins::delete_sessions(options.clone()))?;
+    } else if options.delete && options.stream {
+        stream::reset(options, true, false)?;
     } else if options.delete {
         each_queue(options, |connection, queue| {
             connection.out.method(CHANNEL, 50, 40, |out| {
@@ -245,6 +254,9 @@ fn each_queue(
 fn prepare(options: &Options) -> Result<(), Error> {
     if options.uses_plugin() {
         return Ok(());
+    }
+    if options.stream {
+        return stream::reset(options, options.purge, true);
     }
     if options.sqs {
         return sqs::block_on(sqs::prepare(options.clone()));

@@ -15,7 +15,20 @@ const AMQP_ONLY: [&str; 9] = [
     "message_ids",
 ];
 
-/// A load generator for AMQP 0-9-1, MQTT, STOMP and Amazon SQS: publishers and consumers, each on a connection of its own.
+/// The options that neither AMQP 1.0 nor the stream protocol supports.
+const NOT_FRAMED: [&str; 9] = [
+    "sqs",
+    "mqtt",
+    "stomp",
+    "idle",
+    "tx",
+    "get",
+    "verify",
+    "write_each",
+    "message_ids",
+];
+
+/// A load generator for AMQP 0-9-1 and 1.0, MQTT, STOMP, streams and Amazon SQS: publishers and consumers, each on a connection of its own.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "leveret-bench", version)]
 pub struct Options {
@@ -40,6 +53,12 @@ pub struct Options {
     /// Speak STOMP 1.2, with a receipt for each message
     #[arg(long, conflicts_with_all = AMQP_ONLY, conflicts_with = "mqtt")]
     pub stomp: bool,
+    /// Speak AMQP 1.0; --prefetch is the link credit
+    #[arg(long, conflicts_with_all = NOT_FRAMED)]
+    pub amqp10: bool,
+    /// Speak the stream protocol; consumers start at the first message
+    #[arg(long, conflicts_with_all = NOT_FRAMED, conflicts_with_all = ["amqp10", "arguments", "prefetch", "ack_every"])]
+    pub stream: bool,
     /// Virtual host
     #[arg(long, default_value = "/")]
     pub vhost: String,
