@@ -56,6 +56,16 @@ pub trait Frontend: Send {
         true
     }
 
+    /// Returns the number of publishers, if the protocol declares them.
+    fn publisher_count(&self) -> Option<usize> {
+        None
+    }
+
+    /// Returns whether a consumer is the active one, if it belongs to a stream's consumer group.
+    fn is_active_member(&self, _consumer: ConsumerId) -> Option<bool> {
+        None
+    }
+
     /// Receives the report that a `SetCredit` has asked for, with the number of ready messages.
     fn credit_reported(
         &mut self,

@@ -74,6 +74,8 @@ pub struct ConsumerView {
     pub arguments: FieldTable,
     /// Its lease in ms, if not the queue's.
     pub visibility: Option<Millis>,
+    /// Whether it is the active one, if it belongs to a stream's consumer group.
+    pub is_active_member: Option<bool>,
 }
 
 /// An open connection.
@@ -121,6 +123,8 @@ pub struct Client {
     pub blocked: AtomicBool,
     /// Whether it has published at all.
     pub is_publisher: AtomicBool,
+    /// Its publishers, if its protocol does not publish on channels.
+    pub publishers: AtomicU64,
     /// The queues to which it has published.
     pub published: Arc<super::PublishedQueues>,
     /// The reason for which an operator has blocked its publishing, independently of alarms.
@@ -429,6 +433,7 @@ impl Connection {
                 held: Mutex::default(),
                 meters: Mutex::default(),
                 is_publisher: AtomicBool::new(false),
+                publishers: AtomicU64::new(0),
                 created_versions: (user_version, settings.created_version),
                 command: self.command_sender.clone(),
             });
@@ -509,6 +514,13 @@ impl Connection {
             client
                 .is_publisher
                 .store(self.context.publisher.active, Ordering::Relaxed);
+            let publishers = self
+                .frontend
+                .publisher_count()
+                .unwrap_or(self.context.publisher.active.into());
+            client
+                .publishers
+                .store(publishers as u64, Ordering::Relaxed);
         }
         let frontend = &mut self.frontend;
         self.context.tally.flush(&self.node.stats, |channel| {
@@ -558,6 +570,7 @@ impl Connection {
                 continue;
             }
             views.push(ConsumerView {
+                is_active_member: self.frontend.is_active_member(*id),
                 id: *id,
                 tag: tag.clone(),
                 queue: entry.queue,

@@ -24,6 +24,7 @@ pub struct Stats {
     pub consumers: IntGauge,
     /// The same, for each protocol.
     pub consumers_by_protocol: crate::ProtocolGauge,
+    pub stream_errors: crate::StreamErrorCounters,
     pub connections_opened: IntCounter,
     pub connections_closed: IntCounter,
     pub channels_opened: IntCounter,
@@ -213,6 +214,7 @@ impl Default for Stats {
             connections: registrar.gauge("rabbitmq_connections", "Connections currently open"),
             channels: registrar.gauge("rabbitmq_channels", "Channels currently open"),
             consumers: registrar.gauge("rabbitmq_consumers", "Consumers currently connected"),
+            stream_errors: crate::StreamErrorCounters::new(|counter| registrar.add(counter)),
             consumers_by_protocol: crate::ProtocolGauge::default(),
             connections_opened: registrar
                 .counter("rabbitmq_connections_opened_total", "Connections opened"),

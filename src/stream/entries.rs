@@ -25,6 +25,7 @@ pub struct PublishedRecord {
 pub struct EntryReader {
     entries: FieldReader,
     has_filters: bool,
+    record_bytes_max: usize,
     /// The publishing ID and the remaining records of the batch in progress, last first.
     batch: (u64, Vec<Bytes>),
 }
@@ -57,12 +58,14 @@ fn records(plain: Bytes, count: u16) -> Option<Vec<Bytes>> {
 }
 
 impl EntryReader {
-    /// Starts at the first entry. `has_filters` is set for version 2 of Publish.
+    /// Starts at the first entry. `has_filters` is set for version 2 of Publish. A batch is invalid as a whole if one of its records is
+    /// larger than `record_bytes_max`.
     #[must_use]
-    pub fn new(entries: Bytes, has_filters: bool) -> Self {
+    pub fn new(entries: Bytes, has_filters: bool, record_bytes_max: usize) -> Self {
         Self {
             entries: FieldReader(entries),
             has_filters,
+            record_bytes_max,
             batch: (0, Vec::new()),
         }
     }
@@ -97,6 +100,11 @@ impl EntryReader {
             id,
             decompress(codec, data, plain_length)
                 .and_then(|plain| records(plain, count))
+                .filter(|records| {
+                    records
+                        .iter()
+                        .all(|record| record.len() <= self.record_bytes_max)
+                })
                 .unwrap_or_default(),
         );
         self.batch.1.reverse();
@@ -168,7 +176,7 @@ mod test {
     }
 
     fn read(entries: Vec<u8>) -> Vec<(u16, Option<Bytes>)> {
-        EntryReader::new(entries.into(), false)
+        EntryReader::new(entries.into(), false, usize::MAX)
             .flatten()
             .map(|record| (record.remaining, record.message))
             .collect()

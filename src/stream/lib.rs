@@ -63,6 +63,9 @@ pub fn handler(settings: &StreamSettings) -> ConnectionHandler {
         let peer = StreamPeer {
             mechanisms: incoming.sasl_mechanisms(),
             cluster: broker.cluster_name(),
+            message_bytes_max: usize::try_from(broker.access.load().max_message_size)
+                .unwrap_or(usize::MAX),
+            errors: broker.stats.stream_errors.clone(),
             host: host
                 .map_or_else(
                     || broker.options.name.rsplit('@').next().unwrap_or_default(),

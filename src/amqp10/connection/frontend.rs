@@ -9,7 +9,7 @@ use leveret_client::{
 };
 use leveret_core::CREDENTIAL_EXPIRED;
 
-use super::incoming::rejected;
+use super::incoming::{LinkTarget, rejected};
 use super::outgoing::OutgoingLink;
 use super::session::{LinkEnd, LinkSession};
 use super::{Amqp10Connection, channel_of};
@@ -196,6 +196,17 @@ impl Frontend for Amqp10Connection {
             .into_iter()
             .for_each(|(session, io)| session.on_credit_reported(io, handle, report, available));
         self.touch(number);
+    }
+
+    fn publisher_count(&self) -> Option<usize> {
+        let publishes = |link: &&LinkEnd| matches!(link, LinkEnd::Incoming(link) if matches!(link.target, LinkTarget::Fixed(..) | LinkTarget::Anonymous));
+        Some(
+            self.sessions
+                .values()
+                .flat_map(|session| session.links.values())
+                .filter(publishes)
+                .count(),
+        )
     }
 
     fn begin_stream_run(&mut self, _: ConsumerId, _: Millis, _: u64) -> bool {

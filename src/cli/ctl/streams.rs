@@ -240,7 +240,12 @@ fn members(call: &Invocation, kind: &str) -> Result<Vec<Value>, CommandFailure> 
         row["connection_name"] = row["connection_details"]["name"].clone();
         (row["connection_pid"], row["state"]) = (
             pid(&row["node"], &row["connection_name"], 0),
-            row["activity_status"].clone(),
+            if row["active"] == true {
+                "active (connected)"
+            } else {
+                "waiting (connected)"
+            }
+            .into(),
         );
         for counter in ["published", "confirmed", "errored", "consumed"] {
             row[format!("messages_{counter}")] = row[counter].clone();

@@ -209,7 +209,8 @@ fn consumer_row(
             .is_none_or(|active_consumer| active_consumer == consumer.id),
         _ => true,
     };
-    let status = match (single, is_active) {
+    let is_active = consumer.is_active_member.unwrap_or(is_active);
+    let status = match (single || consumer.is_active_member.is_some(), is_active) {
         (false, _) => "up",
         (true, true) => "single_active",
         (true, false) => "waiting",

@@ -241,17 +241,17 @@ const TABLE: &[ApiRoute] = table! {
 
     "stream/connections": GET Any streams::connections();
     "stream/connections/{v}": GET Any streams::connections();
-    "stream/connections/{v}/*": GET Any streams::connection(name);
-    "stream/connections/{v}/*/*": GET Any streams::members_of_connection(name, kind);
+    "stream/connections/{v}/*": GET Any streams::connection(vhost, name);
+    "stream/connections/{v}/*/*": GET Any streams::members_of_connection(vhost, name, kind);
     "stream/publishers": GET Any streams::publishers();
     "stream/publishers/{v}": GET Any streams::publishers();
-    "stream/publishers/{v}/*": GET Any streams::publishers_of(stream);
+    "stream/publishers/{v}/*": GET Any streams::publishers_of(vhost, stream);
     "stream/consumers": GET Any streams::consumers();
     "stream/consumers/{v}": GET Any streams::consumers();
     "stream/super-streams/{v}/*" "super stream {3} in vhost {2}":
-        PUT Vhost "create" streams::put_super_stream(name), DELETE Vhost "delete" streams::delete_super_stream(name);
-    "stream/{v}/*/tracking": GET Vhost streams::tracking(name);
-    "stream/{v}/*/tracking/*" "offset {4} of stream {2} in vhost {1}": DELETE Admin "reset" streams::reset_offset(name, reference);
+        PUT Vhost "create" streams::put_super_stream(vhost, name), DELETE Vhost "delete" streams::delete_super_stream(vhost, name);
+    "stream/{v}/*/tracking": GET Vhost streams::tracking(vhost, name);
+    "stream/{v}/*/tracking/*" "offset {4} of stream {2} in vhost {1}": DELETE Admin "reset" streams::reset_offset(vhost, name, reference);
 
     "leveret/auth-cache" "the authentication cache": DELETE Admin "clear" logins::clear_cache();
     "leveret/oauth/*": POST Public "" logins::browser_step(step);

@@ -1,5 +1,7 @@
 //! The objects of AMQP 1.0 and of the stream protocol: sessions, stream connections, publishers, consumers, tracking and super streams.
 
+use std::collections::HashMap;
+
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
@@ -24,14 +26,43 @@ pub async fn local_details(api: &Api, filter: &ClientFilter, request: &Value) ->
                 .as_ref()
                 .is_none_or(|name| *name == client.name())
     });
-    let described = channels::describe_connections(clients).await.into_iter();
-    let row = |(client, details): (
-        std::sync::Arc<leveret_core::Client>,
-        leveret_core::ConnectionDetails,
-    )| {
-        json!({"connection": connections::row(api, &client, SampleRanges::default()), "details": values::from_table(&details.protocol)})
-    };
-    described.map(row).collect()
+    let (mut rows, mut ends) = (Vec::new(), HashMap::new());
+    for (client, described) in channels::describe_connections(clients).await {
+        let mut details = values::from_table(&described.protocol);
+        for consumer in details
+            .get_mut("consumers")
+            .and_then(Value::as_array_mut)
+            .into_iter()
+            .flatten()
+        {
+            let key = (
+                client.vhost.to_string(),
+                consumer["stream"].as_str().unwrap_or_default().to_owned(),
+            );
+            if !ends.contains_key(&key) {
+                ends.insert(key.clone(), end_of_stream(api, &key.0, &key.1).await);
+            }
+            // A consumer without credit does not see the stream grow.
+            if let (Some(end), Some(offset), true) = (
+                ends[&key],
+                consumer["offset"].as_u64(),
+                consumer["consumed"] != 0,
+            ) {
+                consumer["offset_lag"] = end.saturating_sub(offset + 1).into();
+            }
+        }
+        rows.push(json!({"connection": connections::row(api, &client, SampleRanges::default()), "details": details}));
+    }
+    rows.into()
+}
+
+async fn end_of_stream(api: &Api, vhost: &str, name: &str) -> Option<u64> {
+    let (set, id) = api.node.topology().read(|topology| {
+        topology
+            .queue(vhost, name)
+            .map(|stream| (stream.set(), stream.id))
+    })?;
+    Some(api.node.view_stream(set, &StreamQuery::new(id)).await?.end)
 }
 
 /// Returns [`local_details`] from all nodes, as far as the user may see them.
@@ -85,7 +116,7 @@ async fn find_connection(context: &Context, name: &str) -> Result<Value, ApiErro
 }
 
 /// `GET stream/connections/VHOST/NAME`
-pub async fn connection(context: &Context, name: &str) -> HandlerResult {
+pub async fn connection(context: &Context, _vhost: &str, name: &str) -> HandlerResult {
     context.object_response(find_connection(context, name).await?["connection"].take())
 }
 
@@ -109,7 +140,12 @@ fn members(found: &Value, kind: &str) -> Vec<Value> {
 }
 
 /// `GET stream/connections/VHOST/NAME/publishers` and `…/consumers`
-pub async fn members_of_connection(context: &Context, name: &str, kind: &str) -> HandlerResult {
+pub async fn members_of_connection(
+    context: &Context,
+    _vhost: &str,
+    name: &str,
+    kind: &str,
+) -> HandlerResult {
     match kind {
         "publishers" | "consumers" => {
             context.list_response(members(&find_connection(context, name).await?, kind))
@@ -133,7 +169,7 @@ pub async fn publishers(context: &Context) -> HandlerResult {
 }
 
 /// `GET stream/publishers/VHOST/STREAM`
-pub async fn publishers_of(context: &Context, stream: &str) -> HandlerResult {
+pub async fn publishers_of(context: &Context, _vhost: &str, stream: &str) -> HandlerResult {
     list_members(context, "publishers", Some(stream)).await
 }
 
@@ -142,19 +178,19 @@ pub async fn consumers(context: &Context) -> HandlerResult {
     list_members(context, "consumers", None).await
 }
 
-fn find_stream(context: &Context, name: &str) -> Result<QueueRecord, ApiError> {
+fn find_stream(context: &Context, vhost: &str, name: &str) -> Result<QueueRecord, ApiError> {
     let found = context
         .node()
         .topology()
-        .read(|topology| topology.queue(context.vhost()?, name).cloned());
+        .read(|topology| topology.queue(vhost, name).cloned());
     found
         .filter(|record| record.kind == QueueKind::Stream)
         .ok_or_else(ApiError::not_found)
 }
 
 /// `GET stream/VHOST/STREAM/tracking`
-pub async fn tracking(context: &Context, name: &str) -> HandlerResult {
-    let stream = find_stream(context, name)?;
+pub async fn tracking(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    let stream = find_stream(context, vhost, name)?;
     let view = context
         .node()
         .view_stream(
@@ -179,11 +215,16 @@ pub async fn tracking(context: &Context, name: &str) -> HandlerResult {
 }
 
 /// `DELETE stream/VHOST/STREAM/tracking/REFERENCE`
-pub async fn reset_offset(context: &Context, name: &str, reference: &str) -> HandlerResult {
+pub async fn reset_offset(
+    context: &Context,
+    vhost: &str,
+    name: &str,
+    reference: &str,
+) -> HandlerResult {
     match context
         .node()
         .track_stream(
-            &find_stream(context, name)?,
+            &find_stream(context, vhost, name)?,
             reference,
             TrackingAction::DeleteOffset,
         )
@@ -197,8 +238,8 @@ pub async fn reset_offset(context: &Context, name: &str, reference: &str) -> Han
 }
 
 /// Runs the requests that create or delete a super stream, with the user's permissions.
-async fn run(context: &Context, requests: Vec<ChannelRequest>) -> HandlerResult {
-    let direct = context.direct(context.vhost().unwrap_or_default());
+async fn run(context: &Context, vhost: &str, requests: Vec<ChannelRequest>) -> HandlerResult {
+    let direct = context.direct(vhost);
     for request in requests {
         match request {
             ChannelRequest::DeclareExchange(one) => {
@@ -235,7 +276,7 @@ async fn run(context: &Context, requests: Vec<ChannelRequest>) -> HandlerResult 
 }
 
 /// `PUT stream/super-streams/VHOST/NAME`, with `partitions` or `binding-keys`, and the `arguments` of each partition.
-pub async fn put_super_stream(context: &Context, name: &str) -> HandlerResult {
+pub async fn put_super_stream(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     let body = context.request.object()?;
     let keys: Vec<String> = match (body.integer("partitions")?, body.text("binding-keys")?) {
         (Some(_), Some(_)) => {
@@ -264,7 +305,7 @@ pub async fn put_super_stream(context: &Context, name: &str) -> HandlerResult {
     if context
         .node()
         .topology()
-        .read(|topology| wanted.exists_partly(topology, context.vhost().unwrap_or_default()))
+        .read(|topology| wanted.exists_partly(topology, vhost))
     {
         return Err(ApiError::bad_request(format!(
             "the super stream '{name}', or one of its partitions, already exists"
@@ -275,27 +316,27 @@ pub async fn put_super_stream(context: &Context, name: &str) -> HandlerResult {
         "x-queue-type".into(),
         leveret_amqp::value::long_string("stream"),
     );
-    let created = run(context, wanted.creation(&arguments)).await;
+    let created = run(context, vhost, wanted.creation(&arguments)).await;
     if created.is_err() {
         // The first error is the one to report.
-        drop(run(context, wanted.deletion()).await);
+        drop(run(context, vhost, wanted.deletion()).await);
     }
     created
 }
 
 /// `DELETE stream/super-streams/VHOST/NAME`
-pub async fn delete_super_stream(context: &Context, name: &str) -> HandlerResult {
+pub async fn delete_super_stream(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     let found = context
         .node()
         .topology()
-        .read(|topology| SuperStream::find(topology, context.vhost()?, name))
+        .read(|topology| SuperStream::find(topology, vhost, name))
         .ok_or_else(ApiError::not_found)?;
     for (partition, _) in &found.partitions {
-        find_stream(context, partition).map_err(|_| {
+        find_stream(context, vhost, partition).map_err(|_| {
             ApiError::bad_request(format!(
                 "'{partition}' is bound to '{name}', and is not a stream"
             ))
         })?;
     }
-    run(context, found.deletion()).await
+    run(context, vhost, found.deletion()).await
 }

@@ -361,7 +361,7 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
     for (protocol, count) in stats.consumers_by_protocol.all() {
         text.sample(&labels(&[("protocol", protocol)]), count);
     }
-    // A channel that has published is a publisher.
+    // In AMQP 0-9-1, a channel that has published is a publisher.
     let publishes = |meter: &std::sync::Arc<leveret_core::ChannelMeter>| {
         meter
             .counts
@@ -371,17 +371,9 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
     };
     let publishers = leveret_core::ProtocolGauge::default();
     for client in state.node.clients.all() {
-        // A protocol without channels has one publisher for each connection.
-        let (meters, is_publisher) = (
-            client.meters(),
-            client
-                .is_publisher
-                .load(std::sync::atomic::Ordering::Relaxed),
-        );
-        let count = if meters.is_empty() && !client.protocol.starts_with("AMQP") {
-            is_publisher.into()
-        } else {
-            meters.into_iter().filter(publishes).count()
+        let count = match client.protocol {
+            "AMQP 0-9-1" => client.meters().into_iter().filter(publishes).count() as u64,
+            _ => client.publishers.load(std::sync::atomic::Ordering::Relaxed),
         };
         publishers.add(
             leveret_core::ProtocolLabel::of(client.protocol),

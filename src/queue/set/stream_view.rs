@@ -52,7 +52,7 @@ pub struct StreamRun {
 pub struct StreamView {
     /// The offset of the oldest message.
     pub first: u64,
-    /// The offset at which a consumer of `last` would begin.
+    /// The offset at which a consumer of `last` would begin: the first message of the last log entry.
     pub last_run: u64,
     /// The offset of the next message to arrive.
     pub end: u64,
@@ -118,7 +118,24 @@ impl SetMachine {
     pub fn view_stream(&self, query: &StreamQuery) -> Option<StreamView> {
         let (queue, context) = (self.queues.get(&query.queue)?, &self.context);
         let (stream, store) = (queue.stream.as_ref()?, &mut *context.store.lock());
-        let last_run = stream.seek(StreamStart::Last, context.now, store);
+        let mut last_run = stream.seek(StreamStart::Last, context.now, store);
+        // Messages that arrived together are in separate runs if their sizes differ.
+        if query.member.is_none()
+            && query
+                .from
+                .is_none_or(|from| from == ReadFrom::Start(StreamStart::Last))
+        {
+            let entry = stream
+                .find(last_run, store)
+                .map(|span| span.run.first.index());
+            while last_run > stream.first()
+                && let Some(span) = stream
+                    .find(last_run - 1, store)
+                    .filter(|span| Some(span.run.first.index()) == entry)
+            {
+                last_run = span.offset;
+            }
+        }
         let mut view = StreamView {
             first: stream.first(),
             last_run,
@@ -129,6 +146,7 @@ impl SetMachine {
             let start = match from {
                 ReadFrom::Subscription(consumer) => context.consumers.get(&consumer)?.cursor?,
                 ReadFrom::Offset(offset) => offset,
+                ReadFrom::Start(StreamStart::Last) => last_run,
                 ReadFrom::Start(start) => stream.seek(start, context.now, store).min(stream.next),
             };
             let start = start.max(view.first);

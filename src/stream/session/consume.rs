@@ -44,7 +44,7 @@ pub(super) struct StreamSubscription {
     /// In chunks.
     pub credit: u32,
     pub is_active: bool,
-    member: Option<Arc<GroupMember>>,
+    pub member: Option<Arc<GroupMember>>,
     /// The correlation ID of a ConsumerUpdate that has not been answered, and whether it activates.
     update: Option<(u32, bool)>,
     chunk: OpenChunk,
@@ -268,6 +268,7 @@ impl StreamSession {
                 }
             }
         };
+        self.peer.errors.count(refusal);
         self.send(key::CREDIT | key::RESPONSE, |out| {
             out.put_u16(refusal);
             out.put_u8(id);

@@ -64,6 +64,18 @@ impl Frontend for StreamSession {
                 .is_some_and(|subscription| subscription.is_active && subscription.credit > 0)
     }
 
+    fn publisher_count(&self) -> Option<usize> {
+        Some(self.publishers.len())
+    }
+
+    fn is_active_member(&self, consumer: ConsumerId) -> Option<bool> {
+        let subscription = self
+            .subscriptions
+            .values()
+            .find(|subscription| subscription.consumer == consumer)?;
+        subscription.member.as_ref().map(|_| subscription.is_active)
+    }
+
     fn begin_stream_run(&mut self, consumer: ConsumerId, stored_at: Millis, end: u64) -> bool {
         self.subscription_of(consumer)
             .into_iter()

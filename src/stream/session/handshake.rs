@@ -8,10 +8,12 @@ use bytes::BufMut;
 use leveret_amqp::value::{as_text, long_string, table};
 use leveret_client::Credentials;
 use leveret_core::ConnectionInfo;
+use leveret_topology::Permission;
 use leveret_transport::{CloseCode, SessionRequest};
 
 use super::{BrokerRequest, PendingRequest, StreamSession};
 use crate::codec::{StreamRequest, code, key, put_list, put_map, put_text};
+use crate::tasks::StreamTask;
 
 /// The largest frame if neither side has a limit.
 const FRAME_BYTES_MAX: u32 = 512 * 1024 * 1024;
@@ -85,10 +87,24 @@ impl StreamSession {
                 credentials,
             )))]);
         }
-        match credentials {
+        match &credentials {
             _ if self.login.0 != mechanism => Err(code::MECHANISM_CHANGED),
             _ if self.login.1 != user_of(&credentials) => Err(code::USER_CHANGED),
-            Credentials::Password { password, .. } => Ok(vec![SessionRequest::Renew(password)]),
+            Credentials::Password { password, .. } => {
+                let renew = SessionRequest::Renew(password.clone());
+                let streams = self
+                    .publishers
+                    .values()
+                    .map(|publisher| publisher.stream.name.clone())
+                    .collect();
+                let check_publishers =
+                    SessionRequest::Task(StreamTask::Find(streams, Some(Permission::Write)));
+                Ok(vec![
+                    SessionRequest::Authenticate(Box::new((mechanism.to_owned(), credentials))),
+                    renew,
+                    check_publishers,
+                ])
+            }
             _ => Ok(Vec::new()),
         }
     }
@@ -167,6 +183,23 @@ impl StreamSession {
             }
             (StreamRequest::SaslAuthenticate { .. }, _) => {
                 self.respond(pending, outcome, |_| ());
+                let permitted: Vec<_> = pending
+                    .results
+                    .streams
+                    .iter()
+                    .flatten()
+                    .map(|stream| stream.id)
+                    .collect();
+                let streams = self
+                    .publishers
+                    .values()
+                    .map(|publisher| publisher.stream.id);
+                for stream in streams
+                    .filter(|id| !pending.results.streams.is_empty() && !permitted.contains(id))
+                    .collect::<Vec<_>>()
+                {
+                    self.drop_stream(stream);
+                }
                 if outcome != code::OK {
                     self.io
                         .close(format!("login refused (code {outcome})"), CloseCode::Normal);

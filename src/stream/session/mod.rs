@@ -15,7 +15,7 @@ use bytes::{BufMut, BytesMut};
 
 use leveret_base::{BrokerError, ChannelId, ClusterLevel, ConsumerId, QueueId};
 use leveret_client::{ChannelRequest, Settlement};
-use leveret_core::StreamView;
+use leveret_core::{StreamErrorCounters, StreamView};
 use leveret_topology::QueueRecord;
 use leveret_transport::{CloseCode, LoginFailure, ProtocolSession, SessionIo, SessionRequest};
 
@@ -50,6 +50,10 @@ pub struct StreamPeer {
     pub host: String,
     /// The port.
     pub port: u16,
+    /// `max_message_size`
+    pub message_bytes_max: usize,
+    /// The node's counters of error responses.
+    pub errors: StreamErrorCounters,
 }
 
 /// The answers that a request has received.
@@ -141,6 +145,7 @@ impl StreamSession {
     }
 
     fn respond(&mut self, request: &PendingRequest, code: u16, write: impl FnOnce(&mut BytesMut)) {
+        self.peer.errors.count(code);
         self.send(request.key | key::RESPONSE, |out| {
             out.put_u32(request.correlation);
             out.put_u16(code);
@@ -151,6 +156,7 @@ impl StreamSession {
     /// Sends Close, and ends the connection.
     fn fail(&mut self, code: u16, reason: &str) {
         let correlation = self.next_number();
+        self.peer.errors.count(code);
         self.flush_output();
         self.send(key::CLOSE, |out| {
             out.put_u32(correlation);
@@ -191,6 +197,7 @@ impl StreamSession {
             name = Some(subscription.stream.name.clone());
         }
         if let Some(name) = name {
+            self.peer.errors.count(code::STREAM_UNAVAILABLE);
             self.send(key::METADATA_UPDATE, |out| {
                 out.put_u16(code::STREAM_UNAVAILABLE);
                 put_text(out, &name);
@@ -233,7 +240,10 @@ impl StreamSession {
                 has_filters,
                 entries,
             } => {
-                return self.publishing = Some((publisher, EntryReader::new(entries, has_filters)));
+                return self.publishing = Some((
+                    publisher,
+                    EntryReader::new(entries, has_filters, self.peer.message_bytes_max),
+                ));
             }
             StreamCommand::Credit {
                 subscription,

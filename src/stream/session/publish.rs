@@ -181,6 +181,7 @@ impl StreamSession {
     }
 
     fn send_error(&mut self, publisher: u8, id: u64, code: u16) {
+        self.peer.errors.count(code);
         self.send(key::PUBLISH_ERROR, |out| {
             out.put_u8(publisher);
             put_list(out, &[id], |out, id| {
