@@ -56,6 +56,9 @@ pub trait Frontend: Send {
         true
     }
 
+    /// Announces that a consumer will be cancelled because its user may no longer read the queue.
+    fn revoke_consumer(&mut self, _consumer: ConsumerId, _queue: &str) {}
+
     /// Returns the number of publishers, if the protocol declares them.
     fn publisher_count(&self) -> Option<usize> {
         None

@@ -195,7 +195,8 @@ impl Connection {
             ));
         }
         self.set_user(user);
-        for (consumer, _) in revoked {
+        for (consumer, queue) in revoked {
+            self.frontend.revoke_consumer(consumer, &queue);
             self.stop_consumer(consumer);
         }
         Ok(())

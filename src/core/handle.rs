@@ -214,9 +214,10 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.core().grant_credit(consumer, count);
     }
 
-    /// Makes a stream consumer continue at another position. Deliveries that have not reached the front end are dropped.
-    pub fn seek(&mut self, consumer: ConsumerId, start: crate::StreamStart) {
-        self.core().seek(consumer, start);
+    /// Makes a stream consumer continue at another position. Deliveries that have not reached the front end are dropped. A member
+    /// of a `group` reads only while it is its turn.
+    pub fn seek(&mut self, consumer: ConsumerId, start: crate::StreamStart, group: Option<String>) {
+        self.core().seek(consumer, start, group);
     }
 
     /// Returns whether a request waits for its queue to move or for a permission. Further requests would only be queued behind it.

@@ -20,6 +20,8 @@ const RELOAD_DELAY: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct StreamCursor {
     from: ReadFrom,
+    /// The consumer's group, whose turns it observes.
+    group: Option<String>,
     /// The stream's end at the last read.
     pub end: u64,
     /// Counts the times that the cursor was moved, so that the result of an earlier read is ignored.
@@ -40,6 +42,7 @@ impl StreamCursor {
         let (from, attempt) = (ReadFrom::Subscription(consumer), consumer.0 as usize);
         Self {
             from,
+            group: None,
             end: 0,
             generation: 0,
             attempt,
@@ -89,7 +92,10 @@ impl Connection {
         self.resume_cursor(consumer);
     }
 
-    pub(super) fn seek(&mut self, consumer: ConsumerId, start: StreamStart) {
+    pub(super) fn seek(&mut self, consumer: ConsumerId, start: StreamStart, group: Option<String>) {
+        if let Some(cursor) = self.cursor(consumer) {
+            cursor.group = group;
+        }
         self.move_cursor(consumer, ReadFrom::Start(start), Duration::ZERO);
     }
 
@@ -129,6 +135,7 @@ impl Connection {
                 Arc::clone(&self.node),
                 StreamQuery {
                     from: Some(cursor.from),
+                    member: cursor.group.clone().map(|group| (group, consumer)),
                     ..StreamQuery::new(entry.queue)
                 },
             );
@@ -176,7 +183,7 @@ impl Connection {
         cursor.attempt = cursor.attempt.wrapping_add(usize::from(
             view.as_ref().is_none_or(|view| view.runs.is_empty()),
         ));
-        match view {
+        match view.filter(|view| view.is_chosen || cursor.group.is_none()) {
             None => cursor.delay = RETRY_DELAY,
             Some(view) => {
                 (cursor.from, cursor.end, cursor.is_at_end) = (

@@ -61,8 +61,12 @@ pub enum SessionRequest<T> {
     Renew(bytes::Bytes),
     /// Releases everything that the connection holds. Answer: [`Frontend::released`].
     Release,
-    /// Makes a stream consumer continue at another position. No answer.
-    Seek(leveret_base::ConsumerId, leveret_core::StreamStart),
+    /// Makes a stream consumer continue at another position, and names its consumer group if it has one. No answer.
+    Seek(
+        leveret_base::ConsumerId,
+        leveret_core::StreamStart,
+        Option<String>,
+    ),
     /// A request of the client API, which is answered through [`Frontend`].
     Channel(ChannelId, ChannelRequest),
     /// A publish. A message that is refused at once is reported to [`Frontend::fail_channel`] before the next request is polled.

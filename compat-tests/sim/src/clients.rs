@@ -14,7 +14,7 @@ use crate::amqp::Client;
 use crate::node::{NodeRequest, Services};
 use crate::plan::Scenario;
 use crate::world::{Phase, World};
-use crate::{backup, consumer, mqtt, operator, publisher, removals, sqs};
+use crate::{amqp10, backup, consumer, mqtt, operator, publisher, removals, sqs, stream};
 
 /// The pause before a client retries.
 pub const RETRY_EVERY: Duration = Duration::from_millis(100);
@@ -48,6 +48,8 @@ pub async fn run_all(world: World) -> turmoil::Result {
     }
     if world.plan.scenario != Scenario::Scheduling && !world.plan.upgrades() {
         tokio::spawn(mqtt::run(world.clone()));
+        tokio::spawn(amqp10::run(world.clone()));
+        tokio::spawn(stream::run(world.clone()));
     }
     for (index, queue) in world.plan.queues.iter().enumerate() {
         for _ in 0..CONSUMERS_PER_QUEUE {
@@ -88,7 +90,7 @@ pub fn open_pipe(
     world: &World,
     at: usize,
     buffer_bytes: usize,
-    serve: fn(pipe::PipeEnd) -> NodeRequest,
+    serve: impl FnOnce(pipe::PipeEnd) -> NodeRequest,
 ) -> Option<pipe::PipeEnd> {
     let (orders, dead) = world.with(|state| {
         let node = &state.nodes[at];

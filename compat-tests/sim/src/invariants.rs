@@ -167,6 +167,9 @@ pub fn consumed(world: &World) -> Result<(), String> {
     if let Some(number) = world.with(|state| state.mqtt_outstanding.first().copied()) {
         return Err(format!("MQTT message {number} has not arrived"));
     }
+    if let Some(clients) = world.with(|state| state.unfinished.first().copied()) {
+        return Err(format!("messages for {clients} have not arrived"));
+    }
     let lost = world.with(|state| state.history.outstanding(Duration::MAX, Duration::MAX));
     lost.first().map_or(Ok(()), |first| {
         Err(format!(

@@ -1,7 +1,7 @@
 //! A deterministic simulation of a cluster: one to fifty nodes in one thread, with one seed and virtual time.
 //!
 //! Each node runs the real broker without its listeners, with real Raft groups and real logs, over tonic on turmoil's network and over a
-//! disk in memory. The seed chooses the cluster and its queues ([`plan`]). AMQP, MQTT and SQS [`clients`] then work while [`faults`] occur and
+//! disk in memory. The seed chooses the cluster and its queues ([`plan`]). The [`clients`] of five protocols then work while [`faults`] occur and
 //! an [`operator`] changes the cluster. After all faults have ended, the cluster must recover and deliver every confirmed message. Finally
 //! the backups of the run are restored and checked. A panic in any task fails the run.
 //!
@@ -16,6 +16,7 @@
 //! The simulation does not cover real sockets, TLS, initial peer discovery or older binaries.
 
 mod amqp;
+mod amqp10;
 mod backup;
 mod clients;
 mod consumer;
@@ -33,7 +34,9 @@ mod publisher;
 mod queues;
 mod removals;
 mod run;
+mod socket;
 mod sqs;
+mod stream;
 mod world;
 
 use std::process::ExitCode;

@@ -4,15 +4,12 @@
 //! payload is its number. Packet identifiers are reused early, so that stale state in the broker shows.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use leveret::broker::pipe::PipeEnd;
-use tokio::io::Interest;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use crate::clients::{RETRY_EVERY, open_pipe, pause};
-use crate::node::NodeRequest;
+use crate::clients::{RETRY_EVERY, pause};
+use crate::socket::{Protocol, Socket, TIMEOUT};
 use crate::world::{Phase, World};
 
 const CONNACK: u8 = 0x20;
@@ -25,21 +22,13 @@ const SUBSCRIBE: u8 = 0x82;
 const TOPIC: &[u8] = b"\0\x01t";
 /// The number of exchanges that the publisher has in progress at most.
 const WINDOW: usize = 4;
-/// A client reconnects after this long without a packet.
-const TIMEOUT: Duration = Duration::from_secs(2);
 
-struct MqttClient {
-    end: PipeEnd,
-    input: BytesMut,
-}
+struct MqttClient(Socket);
 
 impl MqttClient {
     /// Returns the client, and whether its session was present.
     async fn connect(world: &World, at: usize, id: u8, is_clean: bool) -> Option<(Self, bool)> {
-        let mut client = Self {
-            end: open_pipe(world, at, usize::MAX, NodeRequest::ServeMqtt)?,
-            input: BytesMut::new(),
-        };
+        let mut client = Self(Socket::connect(world, at, Protocol::Mqtt)?);
         client.send(
             0x10,
             &[
@@ -54,29 +43,16 @@ impl MqttClient {
 
     fn send(&self, first: u8, parts: &[&[u8]]) -> Option<()> {
         let body = parts.concat();
-        self.end
-            .try_write(&[&[first, body.len() as u8], &body[..]].concat())
-            .ok()
-            .map(drop)
+        self.0.send(&[&[first, body.len() as u8], &body])
     }
 
     /// Returns the next packet. All of them are shorter than 128 bytes.
     async fn receive(&mut self) -> Option<(u8, BytesMut)> {
-        while self.input.len() < 2 || self.input.len() < 2 + usize::from(self.input[1]) {
-            timeout(TIMEOUT, self.end.ready(Interest::READABLE))
-                .await
-                .ok()?
-                .ok()?;
-            self.input.reserve(1024);
-            if self.end.try_read_buf(&mut self.input).map_or_else(
-                |error| error.kind() != std::io::ErrorKind::WouldBlock,
-                |read| read == 0,
-            ) {
-                return None;
-            }
-        }
-        let (kind, length) = (self.input.get_u8(), self.input.get_u8());
-        Some((kind, self.input.split_to(length.into())))
+        let mut packet = self
+            .0
+            .receive(|[_, length]| 2 + usize::from(length))
+            .await?;
+        Some((packet[0], packet.split_off(2)))
     }
 }
 

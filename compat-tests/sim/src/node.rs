@@ -33,6 +33,7 @@ use leveret_transport::IncomingConnection;
 use tokio::sync::mpsc;
 
 use crate::plan::{DISCONNECTED_TIMEOUT, Plan};
+use crate::socket::Protocol;
 use crate::world::{Exit, World};
 use crate::{disk, net};
 
@@ -62,8 +63,8 @@ impl Services {
 pub enum NodeRequest {
     /// An AMQP client connects.
     Serve(pipe::PipeEnd),
-    /// An MQTT client connects.
-    ServeMqtt(pipe::PipeEnd),
+    /// A client of another protocol connects.
+    ServeProtocol(Protocol, pipe::PipeEnd),
     /// A request runs as a task of the node.
     Run(Box<dyn FnOnce(Services) -> BoxFuture<'static, ()> + Send>),
 }
@@ -182,16 +183,26 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
                 clients += 1;
                 pipe::serve(&amqp, end, clients);
             }
-            Some(NodeRequest::ServeMqtt(end)) => {
+            Some(NodeRequest::ServeProtocol(protocol, end)) => {
+                let handler = match protocol {
+                    Protocol::Amqp10 => {
+                        leveret_amqp10::handler(&leveret_amqp10::Amqp10Settings::default(), None)
+                    }
+                    Protocol::Mqtt => mqtt.handler(None),
+                    Protocol::Stream => {
+                        leveret_stream::handler(&leveret_stream::StreamSettings::default())
+                    }
+                };
                 clients += 1;
                 let [peer, local] = [clients, 1883].map(|port| ([127, 0, 0, 1], port).into());
                 let (accepted, endpoints) =
                     (node.accept_connection(), broker::Endpoints { peer, local });
                 supervisor.spawn(
                     "simulated connection",
-                    mqtt.handler(None)(IncomingConnection {
+                    handler(IncomingConnection {
                         accepted,
-                        wire: Wire::plain(end), received: bytes::BytesMut::new(),
+                        wire: Wire::plain(end),
+                        received: bytes::BytesMut::new(),
                         endpoints,
                     }),
                 );

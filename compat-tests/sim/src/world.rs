@@ -98,6 +98,10 @@ pub struct Counts {
     pub sqs: u64,
     /// MQTT messages that arrived exactly once.
     pub mqtt: u64,
+    /// AMQP 1.0 messages that were accepted with their annotation.
+    pub amqp10: u64,
+    /// Messages that were read from the stream.
+    pub stream: u64,
     /// Successful purges, destructive gets and deletes.
     pub removals: u64,
     /// Sends, purges, gets and deletes that failed, or that their client gave up on.
@@ -150,6 +154,8 @@ pub struct State {
     pub violations: Vec<String>,
     /// The MQTT messages that have been published and have not arrived yet.
     pub mqtt_outstanding: BTreeSet<u16>,
+    /// The other clients that have not received all their messages yet.
+    pub unfinished: BTreeSet<&'static str>,
     pub counts: Counts,
     /// The AMQP publishers that still wait for confirms: their node and their number.
     pub busy: BTreeSet<(usize, u64)>,
@@ -214,6 +220,7 @@ impl World {
             clients: 0,
             violations: Vec::new(),
             mqtt_outstanding: BTreeSet::new(),
+            unfinished: BTreeSet::new(),
             counts: Counts::default(),
             busy: BTreeSet::new(),
             publishers: BTreeMap::new(),

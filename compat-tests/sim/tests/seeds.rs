@@ -10,13 +10,15 @@ use std::time::Duration;
 /// Any eight consecutive seeds cover all kinds of run.
 const SEEDS: u64 = 11;
 /// Minimum totals over all seeds. A lower count means that a client or a check has stopped working.
-const MINIMUM_COUNTS: [(&str, u64); 15] = [
+const MINIMUM_COUNTS: [(&str, u64); 17] = [
     ("confirmed", 5_000),
     ("ordered", 2_000),
     ("retries", 500),
     ("dead_letters", 500),
     ("sqs", 300),
     ("mqtt", 200),
+    ("amqp10", 100),
+    ("stream", 300),
     ("removals", 2),
     ("abandoned", 20),
     ("restored", 300),

@@ -54,9 +54,18 @@ impl Amqp10Connection {
             ),
             LinkEnd::Outgoing(link) => {
                 let filter = |(name, filter): &(Value, Value)| {
+                    let descriptor = if let Value::Described(pair) = filter {
+                        pair.0.clone()
+                    } else {
+                        Value::Null
+                    };
                     Value::map(
                         Value::String,
-                        [("name", name.clone()), ("value", filter.inner().clone())],
+                        [
+                            ("name", name.clone()),
+                            ("descriptor", descriptor),
+                            ("value", filter.inner().clone()),
+                        ],
                     )
                 };
                 (
@@ -196,6 +205,18 @@ impl Frontend for Amqp10Connection {
             .into_iter()
             .for_each(|(session, io)| session.on_credit_reported(io, handle, report, available));
         self.touch(number);
+    }
+
+    fn revoke_consumer(&mut self, consumer: ConsumerId, queue: &str) {
+        if let Some(&(number, _)) = self.consumers.get(&consumer) {
+            self.end_session(
+                number,
+                Some(&error(
+                    "unauthorized-access",
+                    format!("the new token has no read access to queue '{queue}'"),
+                )),
+            );
+        }
     }
 
     fn publisher_count(&self) -> Option<usize> {

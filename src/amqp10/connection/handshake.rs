@@ -137,6 +137,9 @@ impl Amqp10Connection {
             .unwrap_or_default()
             .clone_into(&mut self.container_id);
         self.frame_bytes_max = frame_max as usize;
+        self.channel_max = self
+            .channel_max
+            .min(open.field(3).number().unwrap_or(u16::MAX));
         self.io.heartbeat = (idle_ms > 0).then(|| Duration::from_millis(idle_ms / 2));
         self.io.silence_limit = Some(self.settings.idle_timeout).filter(|limit| !limit.is_zero());
         let vhost = open
@@ -202,7 +205,7 @@ impl Amqp10Connection {
             Value::string(&peer.cluster),
             Value::Null,
             Value::UInt(settings.frame_bytes_max),
-            Value::UShort(settings.sessions_max - 1),
+            Value::UShort(self.channel_max),
             if idle_ms > 0 {
                 Value::UInt(idle_ms)
             } else {

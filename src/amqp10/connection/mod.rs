@@ -47,6 +47,8 @@ pub struct Amqp10Connection {
     container_id: String,
     /// The largest frame that the client takes.
     frame_bytes_max: usize,
+    /// The highest channel number that both sides allow.
+    channel_max: u16,
     sessions: BTreeMap<u16, LinkSession>,
     /// The session and the handle of each consumer's link.
     consumers: HashMap<ConsumerId, (u16, u32)>,
@@ -69,6 +71,7 @@ impl Amqp10Connection {
     pub fn new(settings: Arc<Amqp10Settings>, peer: Amqp10Peer) -> Self {
         Self {
             io: SessionIo::default(),
+            channel_max: settings.sessions_max - 1,
             settings,
             peer,
             phase: HandshakePhase::SaslHeader,

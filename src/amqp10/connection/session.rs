@@ -167,8 +167,8 @@ impl Amqp10Connection {
     }
 
     pub(super) fn on_begin(&mut self, number: u16, begin: &Value) -> Result<(), Amqp10Error> {
-        if number >= self.settings.sessions_max || self.sessions.contains_key(&number) {
-            let max = self.settings.sessions_max - 1;
+        if number > self.channel_max || self.sessions.contains_key(&number) {
+            let max = self.channel_max;
             return Err(error(
                 "connection:framing-error",
                 format!("channel number ({number}) is in use or exceeds the maximum ({max})"),

@@ -75,11 +75,13 @@ descriptors! {
 static NULL: Value = Value::Null;
 
 impl Value {
-    pub(crate) fn string(text: impl Into<String>) -> Self {
+    /// Builds a string.
+    pub fn string(text: impl Into<String>) -> Self {
         Self::String(text.into())
     }
 
-    pub(crate) fn symbol(text: impl Into<String>) -> Self {
+    /// Builds a symbol.
+    pub fn symbol(text: impl Into<String>) -> Self {
         Self::Symbol(text.into())
     }
 
@@ -92,7 +94,7 @@ impl Value {
     }
 
     /// Builds a described list, without its trailing nulls.
-    pub(crate) fn composite(code: u64, fields: impl Into<Vec<Self>>) -> Self {
+    pub fn composite(code: u64, fields: impl Into<Vec<Self>>) -> Self {
         let mut fields = fields.into();
         fields.truncate(
             fields
@@ -121,7 +123,8 @@ impl Value {
     }
 
     /// Returns the numeric descriptor.
-    pub(crate) fn code(&self) -> Option<u64> {
+    #[must_use]
+    pub fn code(&self) -> Option<u64> {
         match self {
             Self::Described(pair) => pair.0.number(),
             _ => None,
@@ -147,7 +150,8 @@ impl Value {
     }
 
     /// Returns a field of a list, which may be described. A field that is left out is null.
-    pub(crate) fn field(&self, index: usize) -> &Self {
+    #[must_use]
+    pub fn field(&self, index: usize) -> &Self {
         if let Self::List(fields) = self.inner() {
             fields.get(index).unwrap_or(&NULL)
         } else {

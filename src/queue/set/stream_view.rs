@@ -120,11 +120,9 @@ impl SetMachine {
         let (stream, store) = (queue.stream.as_ref()?, &mut *context.store.lock());
         let mut last_run = stream.seek(StreamStart::Last, context.now, store);
         // Messages that arrived together are in separate runs if their sizes differ.
-        if query.member.is_none()
-            && query
-                .from
-                .is_none_or(|from| from == ReadFrom::Start(StreamStart::Last))
-        {
+        if query.from.map_or(query.member.is_none(), |from| {
+            from == ReadFrom::Start(StreamStart::Last)
+        }) {
             let entry = stream
                 .find(last_run, store)
                 .map(|span| span.run.first.index());

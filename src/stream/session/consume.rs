@@ -221,10 +221,13 @@ impl StreamSession {
                     false,
                 ))),
             // The consumer was attached at the end of the stream.
-            None => self.start_reading(
-                consumer,
-                Some(*start).filter(|start| *start != StreamStart::Next),
-            ),
+            None => {
+                self.requests.extend(
+                    (*start != StreamStart::Next)
+                        .then_some(SessionRequest::Seek(consumer, *start, None)),
+                );
+                self.start_reading(consumer);
+            }
         }
         let subscription = StreamSubscription {
             stream,
@@ -244,9 +247,7 @@ impl StreamSession {
     }
 
     /// Lets a consumer's deliveries go on. Only the subscription's own credit limits them.
-    fn start_reading(&mut self, consumer: ConsumerId, from: Option<StreamStart>) {
-        self.requests
-            .extend(from.map(|start| SessionRequest::Seek(consumer, start)));
+    fn start_reading(&mut self, consumer: ConsumerId) {
         self.requests
             .push_back(on_channel(ChannelRequest::SetCredit {
                 consumer,
@@ -262,7 +263,7 @@ impl StreamSession {
                 subscription.credit = subscription.credit.saturating_add(credit.into());
                 let (consumer, is_waiting) = (subscription.consumer, subscription.update.is_none());
                 match subscription.is_active {
-                    true => return self.start_reading(consumer, None),
+                    true => return self.start_reading(consumer),
                     false if is_waiting => code::PRECONDITION_FAILED,
                     false => return,
                 }
@@ -377,7 +378,12 @@ impl StreamSession {
                 .requests
                 .push_back(SessionRequest::Task(StreamTask::AwaitTurn(weak, true)));
         }
-        self.start_reading(member.consumer, Some(start));
+        self.requests.push_back(SessionRequest::Seek(
+            member.consumer,
+            start,
+            Some(member.group.clone()),
+        ));
+        self.start_reading(member.consumer);
         // The first member of partition 0 keeps its turn, whoever joins.
         self.requests.extend(
             (member.partition > 0)

@@ -239,7 +239,9 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 SessionRequest::Open(open) => self.start_open(open.0, open.1),
                 SessionRequest::Renew(secret) => self.start_renewal(secret),
                 SessionRequest::Release => self.client.release(),
-                SessionRequest::Seek(consumer, start) => self.client.seek(consumer, start),
+                SessionRequest::Seek(consumer, start, group) => {
+                    self.client.seek(consumer, start, group)
+                }
                 SessionRequest::Task(task) => {
                     let task = (self.start_task)(&self.context, &mut self.client, task);
                     self.tasks
