@@ -8,7 +8,6 @@ test('the route of an unsupported plugin page links to an alternative', async (t
   const page = await visit(t, '#/traces');
   /** @type {[string, string, string][]} route, title, link to the alternative */
   const all = [
-    ['#/stream/connections', 'Stream connections', '#/connections'],
     ['#/traces/rabbit@a', 'Trace files', leveret ? '#/trace' : '#/vhosts'],
     ['#/top/ets', 'Processes and tables', '#/top'],
   ];

@@ -73,6 +73,11 @@ const ARGUMENTS = [
   [QUEUE | STREAM, { key: 'x-queue-leader-locator', label: 'Leader locator', value: 'balanced', help: 'client-local or balanced' }],
 ];
 
+/** @param {number} kind */
+const argumentsOf = (kind) => ARGUMENTS.filter(([kinds]) => kinds & kind).map(([, argument]) => argument);
+
+export const streamArguments = () => argumentsOf(STREAM);
+
 /** @param {Page} page */
 export function addQueueForm(page) {
   /** @param {import('./form.js').Values} values */
@@ -132,7 +137,7 @@ export function addQueueForm(page) {
         name: 'arguments',
         label: 'Arguments',
         kind: 'arguments',
-        hints: (values) => ARGUMENTS.filter(([kinds]) => kinds & kind(values)).map(([, argument]) => argument),
+        hints: (values) => argumentsOf(kind(values)),
       },
     ],
     send: async ({ vhost, type, name, durable = 'true', auto_delete = 'false', node, arguments: declaredArguments }) => {

@@ -1,4 +1,4 @@
-// Connections: the list, the list grouped by client, and one connection with its channels.
+// Connections: the list, the list grouped by client, and one connection with its channels, sessions or stream clients.
 import { path } from '../lib/api.js';
 import { charts } from '../lib/chart.js';
 import { act, actEach, confirm, toast } from '../lib/dialog.js';
@@ -7,6 +7,8 @@ import { age, argument, bytes, date, number, plural } from '../lib/format.js';
 import { badge, empty, facts, link, section, to } from '../lib/components.js';
 import { without } from '../lib/message.js';
 import { notLoaded } from '../lib/secondary.js';
+import { isAmqp10, sessionSections } from '../lib/sessions.js';
+import { streamConnectionSections } from '../lib/streams.js';
 import { table } from '../lib/table.js';
 import { columns as channelColumns, wrappedName } from './channels.js';
 
@@ -15,7 +17,12 @@ import { columns as channelColumns, wrappedName } from './channels.js';
 /** @type {import('../lib/page.js').PageModule} */
 export default {
   nav: [{ label: 'Connections', href: '#/connections', order: 10, key: 'c' }],
-  routes: { '#/connections': list, '#/connections/:name': connectionPage },
+  routes: {
+    '#/connections': list,
+    '#/connections/:name': connectionPage,
+    '#/stream/connections': streamList,
+    '#/stream/connections/:vhost/:name': connectionPage,
+  },
 };
 
 /** @param {string} state */
@@ -53,7 +60,7 @@ const columns = () => [
   { id: 'name', label: 'Name', show: (one) => link(to.connection(one.name), wrappedName(one.name)) },
   { id: 'user_provided_name', label: 'Client name' },
   { id: 'client_properties.client_id', label: 'Client ID', title: 'The client ID of an MQTT connection' },
-  { id: 'container_id', label: 'Container ID', hidden: true },
+  { id: 'container_id', label: 'Container ID', title: 'The container ID of an AMQP 1.0 connection', sparse: true },
   { id: 'vhost', label: 'Virtual host', hidden: true },
   { id: 'node', label: 'Node', hidden: true },
   { id: 'user', label: 'User name' },
@@ -96,6 +103,7 @@ const FIELDS = {
   name: 'name',
   client: 'user_provided_name',
   client_id: 'client_properties.client_id',
+  container_id: 'container_id',
   protocol: 'protocol',
   product: 'client_properties.product',
   user: 'user',
@@ -187,6 +195,21 @@ function list(page) {
       connections.show(all.filter((/** @type {any} */ one) => by.of(one) === chosen)),
     ];
   };
+}
+
+/** @param {Page} page */
+function streamList(page) {
+  const connections = table(page, {
+    id: 'stream-connections',
+    label: 'connections',
+    columns: columns(),
+    empty: empty('No client is connected over the stream protocol.'),
+  });
+  return async () => [
+    h('p', { class: 'crumbs' }, link('#/connections', 'Connections')),
+    h('h1', 'Stream connections'),
+    connections.show(await page.api.get(page.within('stream/connections'))),
+  ];
 }
 
 /** @param {any[]} connections @param {(connection: any) => string} of */
@@ -357,6 +380,8 @@ function connectionPage(page) {
       ),
     empty: empty('This connection has no open channels.'),
   });
+  const sessions = sessionSections(page);
+  const streamClients = streamConnectionSections(page);
   return async () => {
     const [connection, open] = await Promise.all([
       page.api.get(at, chart.query('data_rates')),
@@ -368,6 +393,7 @@ function connectionPage(page) {
       0,
     );
     const mayClose = page.user.can('administrator') || connection.user === page.user.name;
+    const protocolSections = isAmqp10(connection) ? sessions : connection.protocol === 'stream' && streamClients;
     return [
       h('p', { class: 'crumbs' }, link('#/connections', 'Connections')),
       h(
@@ -393,7 +419,9 @@ function connectionPage(page) {
         ),
       ),
       section('connection-details', 'Details', details(connection)),
-      !connection.protocol?.includes('MQTT') &&
+      protocolSections && (await protocolSections(connection)),
+      !protocolSections &&
+        !connection.protocol?.includes('MQTT') &&
         section('connection-channels', 'Channels', open ? channels.show(open) : notLoaded(), { count: open?.length }),
       section(
         'connection-client',

@@ -16,6 +16,7 @@ import { pauseControls } from '../lib/pause.js';
 import { destinationField, requireQueue, mayPublish, queueTabs, subscriptionNote } from '../lib/queue.js';
 import { notLoaded } from '../lib/secondary.js';
 import { settings } from '../lib/settings.js';
+import { streamSections, supportsStreamProtocol } from '../lib/streams.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -209,7 +210,7 @@ function list(page) {
       },
     ],
   });
-  const add = addQueueForm(page);
+  const add = [addQueueForm(page), supportsStreamProtocol(page) && h('p', link('#/stream/super-streams', 'Add a super stream'))];
   return async () => [
     h('h1', 'Queues and Streams'),
     await queues.load(),
@@ -233,6 +234,7 @@ function queuePage(page) {
   const move = page.user.can('policymaker') && movePanel(page, vhost, name);
   const consumers = consumerTable(page);
   const partitions = partitionsSection(page);
+  const streamClients = streamSections(page, vhost, name);
 
   const purge = async () => {
     // Load the current counts, because those from the last refresh may be stale.
@@ -290,6 +292,7 @@ function queuePage(page) {
         section('queue-consumers', 'Consumers', consumers.show(queue.consumer_details ?? []), {
           count: queue.consumer_details?.length ?? 0,
         }),
+      stream && supportsStreamProtocol(page) && (await streamClients()),
       section('queue-bindings', 'Bindings', binds ? bound.show(binds) : notLoaded(), { open: false, count: binds?.length }),
       mayPublish(page, vhost) && section('queue-publish', 'Publish message', publish, { open: false }),
       canConsume && section('queue-get', 'Get messages', get.show(queue), { open: false }),

@@ -11,9 +11,6 @@ export default {
     '#/traces': traces,
     '#/traces/:node': traces,
     '#/traces/:node/:vhost/:name': traces,
-    '#/stream/connections': streams,
-    '#/stream/connections/:vhost/:name': streams,
-    '#/stream/super-streams': streams,
     '#/top/ets': tables,
     '#/top/ets/:node': tables,
     '#/top/ets/:node/:count': tables,
@@ -43,17 +40,6 @@ function traces(page) {
         page.user.can('administrator') ? ['see ', link('#/vhosts', 'Virtual Hosts')] : 'ask an administrator',
         '. Then bind a queue to that exchange.',
       ],
-    );
-}
-
-/** @param {Page} page */
-function streams(page) {
-  return () =>
-    unsupportedPage(
-      'Stream connections',
-      page.leveret ? 'This broker does not support the stream protocol.' : 'This UI does not list stream protocol connections.',
-      ['Clients that use streams over AMQP 0-9-1 are listed under ', link('#/connections', 'Connections'), '.'],
-      ['Streams are listed under ', link('#/queues', 'Queues and Streams'), '.'],
     );
 }
 
