@@ -41,8 +41,8 @@ ENV RABBITMQ_MNESIA_BASE=/var/lib/rabbitmq/mnesia HOME=/var/lib/rabbitmq
 WORKDIR /var/lib/rabbitmq
 VOLUME /var/lib/rabbitmq
 USER rabbitmq
-# MQTT, AMQP, SQS/SNS/CMQ, the HTTP API, Web STOMP, Web MQTT, metrics, inter-node traffic and STOMP.
-EXPOSE 1883 8883 5671 5672 9324 9325 15671 15672 15673 15674 15675 15676 15691 15692 25672 61613 61614
+# MQTT, streams, AMQP, SQS/SNS/CMQ, the HTTP API, Web STOMP, Web MQTT, Web AMQP, metrics, inter-node traffic and STOMP.
+EXPOSE 1883 8883 5551 5552 5671 5672 9324 9325 15671 15672 15673 15674 15675 15676 15677 15678 15691 15692 25672 61613 61614
 HEALTHCHECK --interval=10s --timeout=10s --start-period=60s --retries=3 CMD ["leveret", "check"]
 ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["rabbitmq-server"]
