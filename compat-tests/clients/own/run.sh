@@ -1,17 +1,18 @@
 #!/bin/sh
-# Runs the client libraries' own integration tests, unmodified, against Leveret.
+# Runs the client libraries' own integration tests, unmodified, against Leveret, or against RabbitMQ for comparison.
 #
-#   sh compat-tests/clients/own/run.sh PATH-OF-LEVERET [SUITE…]
+#   sh compat-tests/clients/own/run.sh PATH-OF-LEVERET-OR-RABBITMQ-SERVER [SUITE…]
 #
-# Suites: amqp091-go py-amqp kombu amqpstorm lapin amqprs. They expect a broker on the standard ports of localhost, so each runs in its
-# own network namespace, which requires root. Dependencies are fetched and compiled first, outside the namespace. All other files go
-# into a temporary directory, which is kept. The script prints a summary of each suite; the full output is in the suite's `output.txt`.
+# Suites: amqp091-go py-amqp kombu amqpstorm lapin amqprs go-amqp rabbitmq-amqp-go-client rabbitmq-stream-go-client. They expect a broker
+# on the standard ports of localhost, and some name hosts that do not exist, so each runs in its own network namespace, which requires
+# root. Dependencies are fetched and compiled first, outside the namespace. All other files go into a temporary directory, which is kept.
+# The script prints a summary of each suite; the full output is in the suite's `output.txt`.
 set -eu
 
-broker=$(realpath "$1")
+broker=$(realpath -s "$1")
 shift
 here=$(realpath "$(dirname "$0")")
-[ $# -gt 0 ] || set -- amqp091-go py-amqp kombu amqpstorm lapin amqprs
+[ $# -gt 0 ] || set -- amqp091-go py-amqp kombu amqpstorm lapin amqprs go-amqp rabbitmq-amqp-go-client rabbitmq-stream-go-client
 [ "$(id -u)" = 0 ] || { echo "skipped: network namespaces need root" >&2; exit 0; }
 work=$(mktemp -d)
 echo "in $work"
@@ -33,6 +34,19 @@ crate() {
     (cd source && cargo test --quiet --tests --no-run)
 }
 
+# module PATH VERSION PACKAGES: unpacks a Go module and compiles the tests of some of its packages.
+module() {
+    cp -r "$(go mod download -json "$1@$2" | sed -n 's/^\t"Dir": "\(.*\)",$/\1/p')" source
+    chmod -R u+w source
+    (cd source && go test -mod=mod -run '^$' "$3" >/dev/null)
+}
+
+# Prints the lines of a module's own broker configuration that its tests need, with the paths of its files.
+module_settings() {
+    sed -e '/^log\./d' -e '/^deprecated_features/d' -e "s|/etc/rabbitmq/certs|$PWD/source/.ci/certs|" \
+        -e "s|/etc/rabbitmq|$PWD/source/.ci/$1|" "source/.ci/$1/rabbitmq.conf"
+}
+
 prepare() {
     case $1 in
     amqp091-go)
@@ -47,6 +61,16 @@ prepare() {
     amqpstorm) sdist amqpstorm 3.1.4 ; venv/bin/pip install -q requests ;;
     lapin) crate lapin 4.12.3 ;;
     amqprs) crate amqprs 2.1.5 ;;
+    go-amqp) module github.com/Azure/go-amqp v1.7.0 . ;;
+    rabbitmq-amqp-go-client)
+        module github.com/rabbitmq/rabbitmq-amqp-go-client v0.4.0 ./pkg/...
+        module_settings ubuntu >rabbitmq.conf
+        cp source/.ci/ubuntu/advanced.config .
+        ;;
+    rabbitmq-stream-go-client)
+        module github.com/rabbitmq/rabbitmq-stream-go-client v1.8.1 ./pkg/...
+        (module_settings conf && printf '\nstream.listeners.tcp.default = 5552\nstream.advertised_host = localhost\n') >rabbitmq.conf
+        ;;
     esac
 }
 
@@ -59,28 +83,40 @@ suite() {
     amqpstorm) echo 'AMQP_HOST=127.0.0.1 AMQP_URI=amqp://guest:guest@127.0.0.1:5672/%2F AMQP_HTTP_URL=http://127.0.0.1:15672 AMQP_USERNAME=guest AMQP_PASSWORD=guest ../venv/bin/python -m pytest -q -rs -p no:cacheprovider amqpstorm/tests/functional' ;;
     lapin) echo 'AMQP_ADDR=amqp://guest:guest@127.0.0.1:5672/%2f cargo test --offline --tests --no-fail-fast -- --test-threads 1' ;;
     amqprs) echo 'cargo test --offline --tests --no-fail-fast -- --test-threads 1' ;;
+    go-amqp) echo 'AMQP_BROKER_ADDR=amqp://guest:guest@127.0.0.1:5672 go test -v -count 1 -timeout 20m .' ;;
+    rabbitmq-*-go-client) echo 'go test -v -count 1 -p 1 -timeout 20m ./pkg/... -ginkgo.no-color -ginkgo.timeout 10m' ;;
     esac
 }
 
 for name in "$@"; do
     mkdir "$work/$name"
     cd "$work/$name"
+    echo '[].' >advanced.config
     prepare "$name"
     # The user that amqprs logs in as.
     user=guest password=guest
     [ "$name" != amqprs ] || user=user password=bitnami
-    printf 'default_user = %s\ndefault_pass = %s\n' "$user" "$password" >conf
+    printf '\ndefault_user = %s\ndefault_pass = %s\n' "$user" "$password" >>rabbitmq.conf
+    echo '[rabbitmq_management,rabbitmq_stream_management,rabbitmq_auth_mechanism_ssl,rabbitmq_auth_backend_oauth2].' >plugins
+    case $broker in
+    */rabbitmq-server)
+        start="HOME=$PWD PATH=$(dirname "$broker"):\$PATH RABBITMQ_NODENAME=rabbit@localhost RABBITMQ_MNESIA_BASE=$PWD/data RABBITMQ_LOGS=-"
+        start="$start RABBITMQ_LOG_BASE=$PWD RABBITMQ_CONFIG_FILE=$PWD/rabbitmq.conf RABBITMQ_ENABLED_PLUGINS_FILE=$PWD/plugins '$broker'"
+        ;;
+    *) start="'$broker' --data-dir data --config rabbitmq.conf" ;;
+    esac
     cat >inside.sh <<END
 ip link set lo up
-"$broker" --data-dir data --config conf >broker.txt 2>&1 &
-until grep -q "Server startup complete" broker.txt; do kill -0 \$! && sleep 0.1; done
+export GODEBUG=netdns=go
+RABBITMQ_ADVANCED_CONFIG_FILE=$PWD/advanced.config $start >broker.txt 2>&1 &
+until grep -qs "Server startup complete" broker.txt; do kill -0 \$! && sleep 0.1 || exit 1; done
 cd source
 $(suite "$name" | sed 's/^/timeout 1500 env /') >../output.txt 2>&1
 echo "ended with \$?"
-kill -KILL \$! || true
 END
     echo "== $name"
-    unshare -n sh inside.sh
-    grep -E '^(--- (FAIL|SKIP)|FAILED|ERROR|SKIPPED|test .* (FAILED|ignored)$|test result|ok  )|^[0-9=].* (passed|failed)' output.txt || true
-    [ "$name" != amqp091-go ] || echo "$(grep -c '^--- PASS' output.txt || true) passed"
+    # The broker ends with its process namespace.
+    unshare --net --pid --fork --mount-proc sh inside.sh
+    grep -E '^(--- (FAIL|SKIP)|FAILED|ERROR|SKIPPED|test .* (FAILED|ignored)$|test result|ok  |(SUCCESS|FAIL)! |  \[(FAIL|PANICKED!|TIMEDOUT)\] )|^[0-9=].* (passed|failed)' output.txt || true
+    case $name in amqp091-go | go-amqp) echo "$(grep -c '^--- PASS' output.txt || true) passed" ;; esac
 done

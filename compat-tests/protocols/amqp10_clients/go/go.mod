@@ -1,0 +1,10 @@
+module leveret.compat/amqp10
+
+go 1.25
+
+require (
+	github.com/Azure/go-amqp v1.7.0
+	github.com/rabbitmq/rabbitmq-amqp-go-client v0.4.0
+)
+
+require github.com/google/uuid v1.6.0 // indirect
