@@ -1,4 +1,4 @@
-"""Enabling, disabling and configuring the listeners of MQTT and STOMP."""
+"""Enabling, disabling and configuring the listeners of the protocol plugins."""
 
 import contextlib
 import json
@@ -7,12 +7,15 @@ import struct
 
 import pytest
 
+import amqp10_wire
 import brokers
 from nodes import LISTENER_KEYS
 from processes import free_port, wait_for
 from stomp_wire import TcpStream, WebSocketStream, encode
+from stream_wire import Code, Key, StreamClient, text
 
 LISTENER_NAMES = {"mqtt": "mqtt", "stomp": "stomp", "web_mqtt": "http/web-mqtt", "web_stomp": "http/web-stomp"}
+LISTENER_NAMES |= {"stream": "stream", "web_amqp": "http/web-amqp"}
 MQTT_CONNECT = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00"
 MQTT_ACCEPTED = b"\x20\x02\x00\x00"
 PROXY_HEADERS = {
@@ -54,15 +57,28 @@ class PluginNode(brokers.Leveret):
         """Returns the stream of a connected client, or None if the broker refuses it."""
         port, is_mqtt = self.ports[plugin], plugin.endswith("mqtt")
         try:
+            if plugin == "stream":
+                return self.log_in_to_stream(preamble)
+            if plugin == "web_amqp":
+                return self.log_in_to_web_amqp(preamble)
             if plugin.startswith("web"):
                 stream = WebSocketStream(port, {"Sec-WebSocket-Protocol": "mqtt, v12.stomp"}, preamble=preamble)
             else:
                 stream = TcpStream(port, preamble=preamble)
-        except (ConnectionError, IndexError):
+        except (ConnectionError, IndexError, amqp10_wire.Ended):
             return None
         self.streams.callback(stream.close)
         stream.write(MQTT_CONNECT if is_mqtt else encode("CONNECT"))
         return stream if stream.read().startswith(MQTT_ACCEPTED if is_mqtt else b"CONNECTED") else None
+
+    def log_in_to_stream(self, preamble):
+        client = self.streams.enter_context(StreamClient(self.ports["stream"], preamble=preamble))
+        return client if client.greet().authenticate() == Code.OK and client.tune().request(Key.OPEN, text("/")).code == Code.OK else None
+
+    def log_in_to_web_amqp(self, preamble):
+        stream = WebSocketStream(self.ports["web_amqp"], {"Sec-WebSocket-Protocol": "amqp"}, preamble=preamble)
+        connection = self.streams.enter_context(amqp10_wire.Connection(stream))
+        return connection.open().stream if connection.authenticate() == 0 else None
 
 
 def plugin_list(names):
@@ -83,9 +99,10 @@ def test_no_listener_opens_by_default(tmp_path):
     with PluginNode(tmp_path, named=[]).start() as node:
         assert node.listening() == set()
         assert "mqtt" not in (enabled := node.plugins("list", "--enabled", "--minimal")) and "stomp" not in enabled
+        assert "rabbitmq_stream" not in enabled.split()
 
 
-@pytest.mark.parametrize("plugin", ["mqtt", "stomp"])
+@pytest.mark.parametrize("plugin", ["mqtt", "stomp", "stream", "web_amqp"])
 def test_without_a_list_a_listener_key_enables_its_plugin(tmp_path, plugin):
     with PluginNode(tmp_path, named=[plugin]).start() as node:
         assert node.listening() == {plugin}
@@ -144,6 +161,26 @@ def test_plugins_are_enabled_and_disabled_on_a_running_node(tmp_path, protocol):
         assert node.start().listening() == {other, protocol}
 
 
+def test_the_stream_management_plugin_implies_the_stream_plugin(tmp_path):
+    with PluginNode(tmp_path, listed=["stream_management"]).start() as node:
+        assert node.listening() == {"stream"} and node.log_in("stream")
+
+
+def test_the_stream_plugin_is_enabled_and_disabled_on_a_running_node(tmp_path):
+    with PluginNode(tmp_path, listed=[]).start() as node:
+        node.plugins("enable", "rabbitmq_stream", "rabbitmq_stream_management")
+        assert {"rabbitmq_stream", "rabbitmq_stream_management"} <= set(node.plugins("list", "--enabled", "--minimal").split())
+        client = node.log_in("stream")
+        assert node.listening() == {"stream"} and client.create("kept") == Code.OK
+        node.plugins("disable", "rabbitmq_stream")
+        client.until_closed()
+        assert node.listening() == set()
+        node.stop()
+        assert node.start().listening() == set()
+        node.plugins("enable", "rabbitmq_stream")
+        assert node.log_in("stream").create("kept") == Code.STREAM_EXISTS
+
+
 def test_disabling_a_tcp_plugin_also_disables_its_web_plugin(tmp_path):
     with PluginNode(tmp_path, listed=["web_stomp"]).start() as node:
         node.plugins("disable", "rabbitmq_stomp")
@@ -175,15 +212,18 @@ def test_advanced_config_sets_listeners_and_options(tmp_path):
     advanced = """[
         {{rabbitmq_mqtt, [{{tcp_listeners, [{{"127.0.0.1", {mqtt}}}]}}, {{allow_anonymous, false}}]}},
         {{rabbitmq_stomp, [{{tcp_listeners, [{{"127.0.0.1", {stomp}}}]}}, {{default_user, [{{login, "visitor"}}, {{passcode, "hi"}}]}}]}},
+        {{rabbitmq_stream, [{{tcp_listeners, [{{"127.0.0.1", {stream}}}]}}, {{advertised_host, <<"example">>}}, {{heartbeat, 7}}]}},
         {{rabbitmq_web_mqtt, [{{tcp_config, [{{ip, "127.0.0.1"}}, {{port, {web_mqtt}}}]}}]}},
         {{rabbitmq_web_stomp, [{{tcp_config, [{{ip, {{127,0,0,1}}}}, {{port, {web_stomp}}}]}}, {{ws_frame, binary}}]}}
     ]."""
-    with PluginNode(tmp_path, [], ["web_mqtt", "web_stomp"], advanced=advanced).start() as node:
+    with PluginNode(tmp_path, [], ["web_mqtt", "web_stomp", "stream"], advanced=advanced).start() as node:
         node.add_user("visitor", "hi")
-        assert node.listening() == set(LISTENER_KEYS)
+        assert node.listening() == set(LISTENER_KEYS) - {"web_amqp"}
         assert not node.log_in("mqtt")
         assert node.log_in("web_stomp").received[0][0] == 2
         assert [row["user"] for row in node.api("GET", "connections")] == ["visitor"]
+        assert (client := node.log_in("stream")).offer[1] == 7 and client.create("s") == Code.OK
+        assert client.metadata("s")["s"][1] == ("example", node.ports["stream"])
 
 
 @pytest.mark.parametrize("plugin", LISTENER_KEYS)
