@@ -44,7 +44,7 @@ pub struct MigrationCheck {
     pub summary: String,
     /// The problems that prevent a migration.
     pub errors: Vec<String>,
-    /// What will differ, or needs the operator's attention.
+    /// Differences, and other matters that need the operator's attention.
     pub warnings: Vec<String>,
 }
 
@@ -117,7 +117,7 @@ pub struct MigratedQueue {
     pub vhost: String,
     /// Its name.
     pub name: String,
-    /// What is happening to it, in words.
+    /// Its current activity, in words.
     pub state: String,
     /// Its counts at the source.
     pub source: SideCounts,

@@ -160,6 +160,17 @@ impl ProtocolGauge {
         self.0.of(protocol).fetch_add(by, Ordering::Relaxed);
     }
 
+    /// Returns a new gauge that is 0 for each protocol of this one.
+    #[must_use]
+    pub fn zeroed(&self) -> Self {
+        let zeroed = Self::default();
+        let used = (0..)
+            .zip(&self.0.series)
+            .filter(|(_, count)| count.get().is_some());
+        used.for_each(|(protocol, _)| zeroed.add(ProtocolLabel(protocol), 0));
+        zeroed
+    }
+
     /// Returns the label and the count of each protocol that has been used.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, i64)> {
         PROTOCOLS

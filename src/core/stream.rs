@@ -63,7 +63,7 @@ pub(super) fn matches_stream_filter(filter: &StreamFilter, message: &Message) ->
         AMQPValue::LongString(value) => Some(value.as_bytes()),
         _ => None,
     });
-    filter.wants(value)
+    filter.wants(value.filter(|value| !value.is_empty()))
 }
 
 impl Connection {

@@ -1,4 +1,4 @@
-//! What an endpoint has received from its broker, and its user has not taken yet.
+//! The input that an endpoint has received from its broker, and that its user has not taken yet.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

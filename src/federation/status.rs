@@ -31,7 +31,7 @@ impl LinkState {
     }
 }
 
-/// What a link has done since it started on this node.
+/// A link's activity since it started on this node.
 #[derive(Clone, Debug)]
 pub struct LinkProgress {
     /// Its state.

@@ -25,7 +25,7 @@ const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(200);
 /// A removed link waits this long before it deletes its upstream queue, because a policy may be deleted only to be set again.
 const REMOVAL_DELAY: Duration = Duration::from_secs(5);
 
-/// What the registry wants from a link. Sending any order ends the current connection.
+/// The registry's order to a link. Sending any order ends the current connection.
 #[derive(Clone)]
 pub(crate) enum Order {
     Run(Arc<LinkDefinition>),

@@ -61,7 +61,7 @@ pub(crate) struct BridgePlan {
     pub stream: Option<u128>,
 }
 
-/// What a bridge shares with the job.
+/// The state that a bridge shares with the job.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BridgeProgress {
     pub state: String,

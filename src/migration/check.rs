@@ -318,11 +318,21 @@ async fn check_clients(
     report(
         warnings,
         "Enable these plugins in Leveret too; retained MQTT messages are not copied",
-        named(|name| name.ends_with("_mqtt") || name.ends_with("_stomp")),
+        named(|name| {
+            ["_mqtt", "_stomp", "_web_amqp"]
+                .iter()
+                .any(|end| name.ends_with(end))
+        }),
+    );
+    report(
+        warnings,
+        "Enable this plugin in Leveret too; stored offsets and publisher sequences are not copied",
+        named(|name| name == "rabbitmq_stream"),
     );
     let other_protocol = |row: &&Value| {
         let protocol = text(row, "protocol");
-        !(["", "AMQP 0-9-1", "AMQP 0-9"].contains(&protocol)
+        !(["", "AMQP 0-9-1", "AMQP 0-9", "stream"].contains(&protocol)
+            || protocol.contains("AMQP 1")
             || protocol.contains("MQTT")
             || protocol.contains("STOMP"))
     };

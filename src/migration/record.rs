@@ -15,7 +15,7 @@ use leveret_topology::{MIGRATION, SettingsCommand, TopologyCommand};
 const STATUS: &str = "leveret-migration-status";
 const NO_KEY: &str = "this node cannot use the cluster's key, which protects the source's password; give all nodes the same secret";
 
-/// What the operator has asked for.
+/// The operator's request.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct JobRecord {
     pub started_at: u64,

@@ -239,7 +239,7 @@ fn broker(at: usize, cluster: &Arc<Cluster>, supervisor: &Supervisor) -> Arc<Bro
     let access = AccessConfig {
         max_message_size: SessionConfig::default().max_message_size,
         interceptors: MessageInterceptors::default(),
-        mechanisms: Vec::new(),
+        mechanisms: vec!["PLAIN".to_owned()],
         loopback_users: Vec::new(),
         connections_max: None,
         anonymous: None,

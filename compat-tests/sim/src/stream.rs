@@ -3,7 +3,8 @@
 //! A message's content is its publishing ID, and the IDs count from 0. So the stream has every message exactly once and in order if each
 //! message equals its offset.
 
-use std::cell::Cell;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::{Buf, BytesMut};
 use tokio::time::sleep;
@@ -32,9 +33,22 @@ const GROUP: &[u8] = b"\0\0\0\x02\0\x16single-active-consumer\0\x04true\0\x04nam
 /// The numbers of messages that have been sent, confirmed and read.
 #[derive(Default)]
 struct Progress {
-    sent: Cell<u64>,
-    confirmed: Cell<u64>,
-    read: Cell<u64>,
+    sent: Count,
+    confirmed: Count,
+    read: Count,
+}
+
+#[derive(Default)]
+struct Count(AtomicU64);
+
+impl Count {
+    fn get(&self) -> u64 {
+        self.0.load(Relaxed)
+    }
+
+    fn set(&self, count: u64) {
+        self.0.store(count, Relaxed);
+    }
 }
 
 struct StreamClient(Socket);
@@ -195,9 +209,11 @@ pub async fn run(world: World) {
             sleep(RETRY_EVERY).await;
         }
     };
-    let member = async || loop {
-        consume(&world, &progress).await;
-        sleep(RETRY_EVERY).await;
+    let member = || async {
+        loop {
+            consume(&world, &progress).await;
+            sleep(RETRY_EVERY).await;
+        }
     };
     tokio::select! { biased; () = publisher => {} () = member() => {} () = member() => {} }
     world.with(|state| state.counts.stream = progress.read.get());

@@ -75,7 +75,9 @@ fn health_checks_give_the_expected_output_and_exit_codes() {
         "No listener for protocol mqtt",
     );
     let listeners = tools.ok("rabbitmq-diagnostics -s listeners");
-    let line = format!("Interface: 127.0.0.1, port: {port}, protocol: amqp, purpose: AMQP 0-9-1\n");
+    let line = format!(
+        "Interface: 127.0.0.1, port: {port}, protocol: amqp, purpose: AMQP 0-9-1 and AMQP 1.0\n"
+    );
     assert!(listeners.contains(&line), "{listeners}");
     let status = tools.ok("rabbitmqctl status");
     assert!(status.contains("\nRabbitMQ version: 4."), "{status}");

@@ -189,6 +189,11 @@ impl PendingAttach {
     }
 }
 
+fn is_selector(filter: &Value) -> bool {
+    filter.code() == Some(0x468C_0000_0004)
+        || matches!(filter, Value::Described(pair) if pair.0.text() == Some("apache.org:selector-filter:string"))
+}
+
 fn random_name(prefix: &str) -> String {
     format!("{prefix}-{:032x}", rand::random::<u128>())
 }
@@ -248,6 +253,19 @@ impl Amqp10Connection {
         if !pending.attach.field(7).entries().is_empty() {
             return Err(error("not-implemented", "link recovery is not supported"));
         }
+        // JMS clients do not check which filters are in effect, so they would consume every message.
+        if is_consumer
+            && terminus
+                .field(7)
+                .entries()
+                .iter()
+                .any(|(_, filter)| is_selector(filter))
+        {
+            return Err(error(
+                "not-implemented",
+                "JMS selectors are not supported; streams have property and SQL filters",
+            ));
+        }
         if (terminus.code() == Some(descriptor::COORDINATOR) && !is_consumer)
             || pending.is_management()
         {
@@ -280,10 +298,13 @@ impl Amqp10Connection {
                 self.container_id,
                 pending.attach.field(0).text().unwrap_or_default()
             ));
-            let steps = [pending.declare(&queue, true)]
-                .into_iter()
-                .chain(is_consumer.then(|| pending.consume(&queue)))
-                .collect();
+            let steps = [
+                pending.declare(&queue, true),
+                JobStep::channel(number, ChannelRequest::AwaitPeers),
+            ]
+            .into_iter()
+            .chain(is_consumer.then(|| pending.consume(&queue)))
+            .collect();
             (pending.address, pending.temporary_queue) =
                 (Some(Address::Queue(queue.clone())), Some(queue));
             return Ok(steps);
@@ -338,6 +359,14 @@ impl Amqp10Connection {
             && pending.is_consumer();
         if pending.is_stream {
             pending.filters = LinkFilters::parse(pending.terminus().field(7));
+        } else if pending.is_consumer() && pending.terminus().field(6).text() == Some("copy") {
+            return self.refuse_attach(
+                &pending,
+                &error(
+                    "not-implemented",
+                    "only a stream can be read with distribution-mode 'copy'",
+                ),
+            );
         }
         let last = match pending.is_consumer() {
             true => pending.consume(queue),
@@ -348,8 +377,14 @@ impl Amqp10Connection {
             false => JobStep::task(Amqp10Task::CheckTarget(address.clone())),
         };
         let steps: Vec<_> = must_declare
-            .then(|| pending.declare(queue, false))
+            .then(|| {
+                [
+                    pending.declare(queue, false),
+                    JobStep::channel(pending.session, ChannelRequest::AwaitPeers),
+                ]
+            })
             .into_iter()
+            .flatten()
             .chain([last])
             .collect();
         self.start_job(steps, JobEnd::Attached(pending));

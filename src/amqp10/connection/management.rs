@@ -155,6 +155,7 @@ fn plan(
                     vec![
                         find(&queue),
                         request(ChannelRequest::DeclareQueue(declare)),
+                        request(ChannelRequest::AwaitPeers),
                         find(&queue),
                     ],
                     ManagementOperation::PutQueue,
@@ -201,7 +202,10 @@ fn plan(
                     arguments: arguments(),
                 };
                 (
-                    vec![request(ChannelRequest::DeclareExchange(declare))],
+                    vec![
+                        request(ChannelRequest::DeclareExchange(declare)),
+                        request(ChannelRequest::AwaitPeers),
+                    ],
                     ManagementOperation::PutExchange,
                 )
             }

@@ -46,7 +46,7 @@ pub(super) struct OutgoingLink {
     pub credit: u32,
     /// The report that the client's last `flow` asks for.
     pub report: Option<CreditReport>,
-    /// Whether the broker must be told the credit.
+    /// Whether the credit has changed since it was passed to the broker.
     pub has_new_credit: bool,
     /// Whether the broker owes a report. New credit waits for it.
     pub is_reporting: bool,

@@ -39,7 +39,7 @@ pub(super) struct LinkSession {
     pub number: u16,
     pub handle_max: u32,
     pub next_incoming_id: u32,
-    /// The frames that the client may still send. While publishers are blocked it is told 0, and those on their way are accepted.
+    /// The frames that the client may still send. While publishers are blocked, the broker announces 0 but accepts them.
     pub incoming_window: u32,
     pub is_window_shut: bool,
     pub next_outgoing_id: u32,
@@ -369,11 +369,7 @@ impl Amqp10Connection {
                 session.unsettled.retain(|_, (of, lease)| {
                     (*of == handle)
                         .then(|| {
-                            Settlement::append(
-                                &mut settlements,
-                                *lease,
-                                SettleOutcome::RequeueFailed,
-                            )
+                            Settlement::append(&mut settlements, *lease, SettleOutcome::Requeue)
                         })
                         .is_none()
                 });

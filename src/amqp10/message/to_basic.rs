@@ -146,6 +146,8 @@ pub(super) fn properties(
             AMQPValue::LongString(value.to_vec().into()),
         )
     }));
+    // A confirmed entry of the stream protocol is in its stream, in order, so it is never delayed.
+    headers.retain(|(name, _)| is_checked || !matches!(*name, "x-delay" | "x-deliver-at"));
     let reply_to = field(4)
         .text()
         .and_then(|address| match address.strip_prefix("/queues/") {

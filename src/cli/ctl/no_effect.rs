@@ -184,6 +184,12 @@ pub static COMMANDS: &[CommandSpec] = &[
     refused(STREAMS, "shrink", "errors-only", NO_PLACEMENT),
     refused(
         STREAMS,
+        "activate_stream_consumer",
+        "stream= reference=",
+        "Not supported: a group always activates its next consumer by itself",
+    ),
+    refused(
+        STREAMS,
         "restart_stream",
         "preferred-leader-node=",
         NO_PLACEMENT,

@@ -129,7 +129,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
     .named(&["recover nodes.$n"]),
     ignored(
         "deprecated_features.permit.*",
-        "it refers to a RabbitMQ feature that Leveret does not have",
+        "Leveret always permits the deprecated features that it has",
     ),
     REST[0],
     REST[1],

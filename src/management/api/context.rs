@@ -1,4 +1,4 @@
-//! What a handler can do with its request's [`Context`].
+//! The methods of a request's [`Context`] that handlers use.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

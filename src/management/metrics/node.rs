@@ -369,7 +369,7 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
             .get(leveret_core::MessageCounter::Publish)
             > 0
     };
-    let publishers = leveret_core::ProtocolGauge::default();
+    let publishers = stats.consumers_by_protocol.zeroed();
     for client in state.node.clients.all() {
         let count = match client.protocol {
             "AMQP 0-9-1" => client.meters().into_iter().filter(publishes).count() as u64,

@@ -1,4 +1,4 @@
-//! Who a node is, as it tells its peers.
+//! The identity that a node presents to its peers.
 
 use leveret_base::NodeId;
 use leveret_topology::Formation;

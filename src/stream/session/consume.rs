@@ -384,7 +384,7 @@ impl StreamSession {
             Some(member.group.clone()),
         ));
         self.start_reading(member.consumer);
-        // The first member of partition 0 keeps its turn, whoever joins.
+        // The first member of partition 0 keeps its turn when others join.
         self.requests.extend(
             (member.partition > 0)
                 .then(|| SessionRequest::Task(StreamTask::AwaitDisplacement(weak))),

@@ -18,6 +18,8 @@ use crate::tasks::StreamTask;
 
 /// The socket is not read while this many messages are unconfirmed.
 const UNCONFIRMED_MAX: usize = 50_000;
+/// The same for their bytes. A small frame can hold many compressed batches, and each is expanded only when there is room.
+const UNCONFIRMED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 pub(super) struct StreamPublisher {
     /// Distinguishes it from earlier publishers with its ID.
@@ -41,12 +43,14 @@ struct UnconfirmedRecord {
     serial: u32,
     id: u64,
     is_last_of_entry: bool,
+    bytes: u32,
 }
 
 /// The records from the oldest unconfirmed one on. Each one's confirm number is its place in the order of all records.
 #[derive(Default)]
 pub(super) struct UnconfirmedRecords {
     first: u64,
+    bytes: usize,
     records: VecDeque<Option<UnconfirmedRecord>>,
 }
 
@@ -64,6 +68,7 @@ impl UnconfirmedRecords {
             .records
             .get_mut(usize::try_from(number.checked_sub(self.first)?).ok()?)?
             .take();
+        self.bytes -= record.map_or(0, |record| record.bytes as usize);
         while let Some(None) = self.records.front() {
             self.records.pop_front();
             self.first += 1;
@@ -121,7 +126,9 @@ impl StreamSession {
     }
 
     pub(super) fn may_publish(&self) -> bool {
-        !self.is_blocked && self.unconfirmed.len() < UNCONFIRMED_MAX
+        !self.is_blocked
+            && self.unconfirmed.len() < UNCONFIRMED_MAX
+            && self.unconfirmed.bytes < UNCONFIRMED_BYTES_MAX
     }
 
     /// Takes the next record of the Publish frame in progress, and returns its request if it is valid.
@@ -167,7 +174,9 @@ impl StreamSession {
             serial: publisher.serial,
             id: record.id,
             is_last_of_entry: record.remaining == 0,
+            bytes: entry.len() as u32,
         };
+        self.unconfirmed.bytes += entry.len();
         self.unconfirmed.records.push_back(Some(unconfirmed));
         Some(SessionRequest::Publish(
             CHANNEL,
