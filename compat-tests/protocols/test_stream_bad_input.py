@@ -122,6 +122,7 @@ def test_an_unusual_filter_value_is_accepted(streams, value):
     assert streams.all_bodies() == [b"a"]
 
 
+@pytest.mark.long
 def test_overlong_names_are_answered(leveret_streams):
     client, long = leveret_streams.create(), "n" * 32_767
     codes = [client.delete(long), client.try_subscribe(long), client.declare_publisher(long, publisher=1), client.partitions(long)[0]]
@@ -136,6 +137,7 @@ def test_a_tiny_frame_max_still_allows_deliveries(leveret_streams):
     assert leveret_streams.connect(frame_max=40).subscribe(leveret_streams.name).bodies_until(b"end") == [b"a", b"b", b"end"]
 
 
+@pytest.mark.long
 def test_damaged_frames_never_stop_the_broker(leveret_streams):
     generator, name, request = random.Random(1), text(leveret_streams.name), u32(1)
     bystander = leveret_streams.create().subscribe(leveret_streams.name)

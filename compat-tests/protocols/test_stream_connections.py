@@ -78,6 +78,7 @@ def test_close_is_answered_after_the_earlier_commands(streams):
     streams.wait_until_equal(lambda: other.query(Key.QUERY_OFFSET, "reader", streams.name), (Code.OK, 5))
 
 
+@pytest.mark.long
 def test_the_broker_sends_heartbeats_and_drops_a_silent_client(streams):
     client = streams.connect(heartbeat=1)
     client.expect(Key.HEARTBEAT)

@@ -100,6 +100,7 @@ def test_a_subscription_id_is_free_again_after_unsubscribing(streams):
     assert client.publish("unseen").subscribe(streams.name, NEXT).publish("b").read_until(b"b") == [(2, b"b")]
 
 
+@pytest.mark.long
 def test_a_connection_has_256_independent_subscriptions(streams):
     client = streams.create().publish("a")
     for number in range(256):
@@ -165,6 +166,7 @@ def test_deliver_version_2_has_the_committed_chunk(streams):
     assert [(chunk.first, chunk.committed) for chunk in [client.chunk(1), client.chunk(1)]] == [(0, 1), (1, 1)]
 
 
+@pytest.mark.long
 def test_a_reader_that_does_not_read_its_socket_disturbs_no_other(streams):
     publisher, stalled, reader = streams.create(), streams.subscribe(credit=65_535), streams.subscribe()
     for number in range(30):

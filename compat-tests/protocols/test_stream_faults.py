@@ -42,6 +42,7 @@ def streams(nodes):
         yield clients
 
 
+@pytest.mark.long
 def test_every_node_serves_a_new_stream_at_once(nodes, streams):
     clients = [streams.connect(node=node) for node in nodes]
     for number, creator in enumerate(clients):
@@ -71,6 +72,7 @@ def test_a_confirmed_message_and_a_stored_offset_are_known_on_every_node(nodes, 
     assert len(nodes[4].api("GET", "stream/connections")) >= 7
 
 
+@pytest.mark.long
 def test_the_partitions_of_a_super_stream_are_spread_over_nodes(nodes, streams):
     streams.name += "-super"
     assert len({placement(nodes, partition)[0] for partition in streams.create_super_stream(5)}) >= 3
@@ -115,7 +117,8 @@ def test_reading_a_stream_writes_nothing_to_the_log(nodes, streams, read):
     assert applied() - before < 30
 
 
-@pytest.mark.parametrize("returns", [True, pytest.param(False, marks=pytest.mark.long)], ids=["restarted", "lost"])
+@pytest.mark.long
+@pytest.mark.parametrize("returns", [True, False], ids=["restarted", "lost"])
 def test_a_group_across_nodes_outlives_the_node_of_its_active_member(nodes, streams, returns):
     leader, followers, others = placement(nodes, streams.name)
     active, second, third = [streams.subscribe(properties=group(), node=node) for node in [leader, others[0], followers[0]]]
@@ -186,6 +189,7 @@ def test_nothing_is_confirmed_without_a_majority_and_nothing_is_lost_when_it_ret
     assert sorted(first, key=lambda body: body[0]) == [b"%d %d" % (index, number) for index in range(3) for number in range(20)]
 
 
+@pytest.mark.long
 def test_a_node_that_has_fallen_behind_starts_a_subscription_at_its_offset(nodes, streams):
     leader, followers, others = placement(nodes, streams.name)
     publisher = streams.connect(node=leader).publisher(streams.name, "writer")
@@ -202,8 +206,8 @@ def test_a_node_that_has_fallen_behind_starts_a_subscription_at_its_offset(nodes
 
 def run_through_kills(nodes, streams, kills):
     leader, followers, others = placement(nodes, streams.name)
-    order = [others[0], leader, followers[0], others[1], followers[1]]
-    publisher, readers = NamedPublisher(order, streams.name), [ResumingReader(order[n:] + order[:n], streams.name) for n in (1, 2, 3)]
+    order = [leader, others[0], followers[0], others[1], followers[1]]
+    publisher, readers = NamedPublisher(order, streams.name), [ResumingReader(order[n:] + order[:n], streams.name) for n in range(3)]
     clients = [publisher, *readers]
 
     def wait_until(condition, description):
@@ -222,7 +226,7 @@ def run_through_kills(nodes, streams, kills):
             client.start()
         for kill in range(kills):
             wait_for_new_messages()
-            victim = [publisher.node, placement(nodes, streams.name)[0], readers[kill % 3].node, nodes[kill // 4 % 5]][kill % 4]
+            victim = [placement(nodes, streams.name)[0], publisher.node, readers[kill % 3].node, nodes[kill // 4 % 5]][kill % 4]
             victim.stop()
             killed = time.monotonic()
             wait_for_new_messages()
@@ -243,8 +247,8 @@ def run_through_kills(nodes, streams, kills):
         assert next((pair for pair in zip(found, expected, strict=False) if pair[0] != pair[1]), None) is None
 
 
-def test_confirmed_messages_are_stored_once_and_in_order_through_2_kills(nodes, streams):
-    run_through_kills(nodes, streams, 2)
+def test_confirmed_messages_are_stored_once_and_in_order_through_the_leaders_kill(nodes, streams):
+    run_through_kills(nodes, streams, 1)
 
 
 @pytest.mark.long

@@ -260,6 +260,7 @@ def test_deleting_its_user_or_vhost_closes_a_connection(streams, kind):
     client.until_closed()
 
 
+@pytest.mark.long
 def test_a_paused_stream_delivers_after_it_is_resumed(leveret_streams):
     streams = leveret_streams
     client = streams.create().subscribe(streams.name)

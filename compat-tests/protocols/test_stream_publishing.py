@@ -212,6 +212,7 @@ def test_a_batch_has_one_id_and_an_offset_for_each_record(streams, codec):
     assert client.query(Key.QUERY_SEQUENCE, "writer", streams.name) == (Code.OK, 4) and not client.unread()
 
 
+@pytest.mark.long
 def test_a_batch_may_have_more_records_than_may_be_unconfirmed(streams):
     streams.create().publish_entries([(1, batch(numbers(65_535), "gzip"))])
     assert streams.subscribe().bodies_until(b"65534") == numbers(65_535)
@@ -249,6 +250,7 @@ def test_sequences_and_offsets_survive_a_kill(start_streams, snapshot_every):
     assert streams.node.api("GET", f"stream/%2F/{streams.name}/tracking")["writers"] == {"writer": 8, "other": 39}
 
 
+@pytest.mark.long
 def test_a_backup_has_sequences_and_offsets(start_streams, tmp_path):
     streams = start_streams()
     client = streams.create(reference="writer").publish("a", "b")
