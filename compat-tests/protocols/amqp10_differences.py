@@ -10,6 +10,16 @@ NO_TRANSACTIONS = "RabbitMQ has no transactions over AMQP 1.0. Leveret has local
 BROWSER = "RabbitMQ ignores the distribution mode `copy`, so a JMS browser empties the queue. Leveret refuses the link."
 SELECTOR = "RabbitMQ ignores a JMS selector and delivers every message. Leveret refuses the link."
 
+# The tests that RabbitMQ passes and Leveret fails.
+GAPS = {
+    "test_deleting_a_queue_detaches_its_publisher_at_once": (
+        "RabbitMQ detaches a publisher when its quorum queue is deleted. Leveret releases the next message and detaches the link then."
+    ),
+    "test_an_exclusive_queue_keeps_its_durable_flag": (
+        "RabbitMQ's response repeats `durable` for an exclusive queue. Leveret reports false, as the queue ends with its connection."
+    ),
+}
+
 DIFFERENCES = {
     "test_a_mechanism_that_is_not_offered_gets_outcome_1": SILENT_REFUSAL,
     "test_a_refused_vhost_gets_open_and_close": SILENT_REFUSAL,

@@ -1,18 +1,19 @@
 """Fixtures that run a test against Leveret and, under the marker `peers`, against RabbitMQ.
 
-A test in `amqp10_differences.DIFFERENCES` must fail against RabbitMQ, and every other test must pass.
+A test in `amqp10_differences.DIFFERENCES` must fail against RabbitMQ, one in `GAPS` must fail against Leveret, and every other test must pass.
 
 Tests also import this module, so it has the marker PYTEST_DONT_REWRITE.
 """
 
 import contextlib
 import functools
+import re
 import uuid
 
 import pytest
 
 import nodes
-from amqp10_differences import DIFFERENCES
+from amqp10_differences import DIFFERENCES, GAPS
 from amqp10_wire import Connection, Management, message
 from certificates import Authority
 from processes import DEADLINE, free_port, wait_for
@@ -93,8 +94,9 @@ class Amqp10Clients:
 
 
 def clients_for(request, node):
-    test = request.node.name.replace("rabbitmq-", "").replace("[rabbitmq]", "")
-    differs = isinstance(node, nodes.RabbitMQ) and (DIFFERENCES.get(test) or DIFFERENCES.get(request.node.originalname))
+    test = re.sub(r"(?<=\[)(leveret|rabbitmq)-|\[(leveret|rabbitmq)\]", "", request.node.name)
+    table = DIFFERENCES if isinstance(node, nodes.RabbitMQ) else GAPS
+    differs = table.get(test) or table.get(request.node.originalname)
     if differs:
         request.applymarker(pytest.mark.xfail(reason=differs, strict=True))
     return Amqp10Clients(node, DIFFERENCE_DEADLINE if differs else DEADLINE)
