@@ -6,8 +6,14 @@ NO_FRAME_LIMIT = "RabbitMQ 4.2 does not enforce `frame_max` on incoming frames. 
 NO_SIZE_LIMIT = "RabbitMQ does not apply `max_message_size` to the stream protocol. Leveret applies it to every protocol."
 COMPRESSED = "RabbitMQ's AMQP consumers silently skip compressed batches. Leveret expands a batch when it arrives, so they get its records."
 BAD_ARGUMENT = "RabbitMQ drops the connection when it cannot parse an argument of Create. Leveret answers with code 17."
+CORRELATION_DATA = "RabbitMQ passes on MQTT's Correlation Data as binary. Leveret stores text as a correlation ID, which is a string."
 
 DIFFERENCES = {
+    "test_a_message_keeps_the_values_that_both_protocols_have[mqtt-amqp10]": CORRELATION_DATA,
+    "test_a_message_keeps_the_values_that_both_protocols_have[mqtt-stream]": CORRELATION_DATA,
+    "test_a_renewal_with_an_unsuitable_token_is_refused[user]": (
+        "RabbitMQ refuses a renewal with another user's token with code 21. Leveret refuses every unsuitable token with code 8."
+    ),
     **{
         f"test_a_malformed_frame_gets_close[{kind}]": MALFORMED
         for kind in ["offset-type", "huge-partitions", "huge-entry", "huge-batch", "no-entry"]

@@ -149,6 +149,5 @@ def test_a_message_keeps_the_values_that_both_protocols_have(streams, source, ta
         streams.node.api("PUT", f"parameters/shovel/%2F/{name}", {"value": shovel})
         streams.stack.callback(streams.node.api, "DELETE", f"parameters/shovel/%2F/{name}")
     source(streams).send(queue)
-    # MQTT's correlation data is binary, and AMQP 1.0 keeps that type.
-    correlation_id = CORRELATION_ID.encode() if target is Mqtt or (source is Mqtt and target in (Amqp10, Stream)) else CORRELATION_ID
+    correlation_id = CORRELATION_ID.encode() if target is Mqtt else CORRELATION_ID
     assert receive() == ((BODY, None, None, TENANT) if source is Sqs else (BODY, CONTENT_TYPE, correlation_id, TENANT))

@@ -199,12 +199,10 @@ def test_a_renewed_token_replaces_the_permissions(configured_streams, role):
     assert (client.try_subscribe(name), client.delete(name)) == (Code.ACCESS_REFUSED, Code.OK)
 
 
-@pytest.mark.parametrize(
-    ("claims", "code"), [({"exp": 1}, Code.AUTHENTICATION_FAILED), ({"sub": "another"}, Code.USER_CHANGED)], ids=["expired", "user"]
-)
-def test_a_renewal_with_an_unsuitable_token_is_refused(configured_streams, claims, code):
+@pytest.mark.parametrize("claims", [{"exp": 1}, {"sub": "another"}], ids=["expired", "user"])
+def test_a_renewal_with_an_unsuitable_token_is_refused(configured_streams, claims):
     client = configured_streams.connect("", token())
-    assert client.authenticate("", token(**claims)) == code
+    assert client.authenticate("", token(**claims)) == Code.AUTHENTICATION_FAILED
     client.until_closed()
 
 
