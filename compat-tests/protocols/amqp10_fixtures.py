@@ -1,6 +1,7 @@
 """Fixtures that run a test against Leveret and, under the marker `peers`, against RabbitMQ.
 
-A test in `amqp10_differences.DIFFERENCES` must fail against RabbitMQ, one in `GAPS` must fail against Leveret, and every other test must pass.
+A test in `amqp10_differences.DIFFERENCES` must fail against RabbitMQ, and one in `GAPS` must fail against Leveret.
+Every other test must pass.
 
 Tests also import this module, so it has the marker PYTEST_DONT_REWRITE.
 """
