@@ -1,4 +1,4 @@
-//! MQTT and STOMP, over TCP and WebSocket. The tests are in pytest, in `compat-tests/protocols`, and start their own brokers.
+//! AMQP 1.0, MQTT, STOMP and the stream protocol. The tests are in pytest, in `compat-tests/protocols`, and start their own brokers.
 
 use std::process::Command;
 
@@ -11,7 +11,7 @@ const SUITE: &str = "protocols";
 const MQTT_CLIENTS: &str = "protocols/mqtt_clients";
 
 #[test]
-fn every_mqtt_and_stomp_test_passes() {
+fn every_protocol_test_passes() {
     let probe = ["sh", "-c", "command -v mosquitto_sub"];
     if !require_tool(SUITE, &["npm", "--version"])
         || !require_apt_packages(SUITE, &["mosquitto-clients"], &probe)
@@ -27,7 +27,7 @@ fn every_mqtt_and_stomp_test_passes() {
 }
 
 #[test]
-fn the_mqtt_and_stomp_suite_passes_its_lints() {
+fn the_protocol_suite_passes_its_lints() {
     let Some(python) = python(SUITE) else {
         return;
     };
