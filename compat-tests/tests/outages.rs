@@ -140,8 +140,16 @@ async fn after_a_long_outage_of_two_of_six_nodes_every_set_serves_and_no_node_ha
         .await
         .unwrap();
     for queue in old.iter().chain(&new) {
-        let body = get_body(&channel, queue).await;
-        assert_eq!(body.as_deref(), Some(queue.as_bytes()));
+        // A get skips the queue's old partition until the controller has marked its set as available again.
+        let body = with_timeout(async {
+            loop {
+                match get_body(&channel, queue).await {
+                    Some(body) => return body,
+                    None => tokio::time::sleep(Duration::from_millis(50)).await,
+                }
+            }
+        });
+        assert_eq!(body.await, queue.as_bytes());
     }
     assert!((0..6).all(|node| !cluster.has_exited(node)));
 }

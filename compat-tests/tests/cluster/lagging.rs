@@ -108,7 +108,7 @@ async fn consumers_get_each_message_once_after_their_node_catches_up_by_snapshot
             }
         }
     }
-    let known = cluster.sets(LAGGING).expect("its sets");
+    let known = eventually(RESPONSE_TIMEOUT, || cluster.sets(LAGGING));
     cluster.pause(LAGGING);
     let mut end = MESSAGES_BEFORE_PAUSE;
     while !logs_purged_beyond(&cluster, &known) {
