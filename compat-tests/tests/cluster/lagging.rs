@@ -17,7 +17,12 @@ use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confi
 const LAGGING: usize = 2;
 /// The number of messages that each consumer receives before its node is paused.
 const MESSAGES_BEFORE_PAUSE: usize = 5;
-/// The limit on messages per queue. Purging needs more than the 64 MiB of log that a broker set keeps behind a snapshot.
+/// The messages per queue that exceed the 64 MiB of log that a broker set keeps behind a snapshot.
+const MESSAGES_TO_PURGE: usize = 80;
+/// The pause between later messages. A leader keeps its log for a member that has responded in the last seconds, and a fast host would
+/// otherwise reach the limit on messages in that time.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
+/// The limit on messages per queue.
 const MAX_MESSAGES: usize = 600;
 const BODY_BYTES: usize = 1024 * 1024;
 const PREFETCH: u16 = 10;
@@ -73,6 +78,8 @@ async fn consumers_get_each_message_once_after_their_node_catches_up_by_snapshot
             ("leveret.snapshot_every", "4MiB".to_owned()),
             // A busy host may need more than the default minute to fill the logs while the node is paused.
             ("consumer_disconnected_timeout", "900000".to_owned()),
+            // Each queue must stay in its own broker set, whatever the load.
+            ("leveret.cluster.balance", "off".to_owned()),
         ],
         ..ClusterSpec::default()
     });
@@ -121,6 +128,9 @@ async fn consumers_get_each_message_once_after_their_node_catches_up_by_snapshot
             );
         }
         end += 1;
+        if end > MESSAGES_TO_PURGE {
+            tokio::time::sleep(PUBLISH_INTERVAL).await;
+        }
     }
     cluster.unpause(LAGGING);
     eventually(Duration::from_secs(120), || {
