@@ -220,7 +220,12 @@ impl Frontend for Amqp10Connection {
     }
 
     fn publisher_count(&self) -> Option<usize> {
-        let publishes = |link: &&LinkEnd| matches!(link, LinkEnd::Incoming(link) if matches!(link.target, LinkTarget::Fixed(..) | LinkTarget::Anonymous));
+        let publishes = |link: &&LinkEnd| match link {
+            LinkEnd::Incoming(link) => {
+                matches!(link.target, LinkTarget::Fixed(..) | LinkTarget::Anonymous)
+            }
+            LinkEnd::Outgoing(_) | LinkEnd::Detached => false,
+        };
         Some(
             self.sessions
                 .values()
