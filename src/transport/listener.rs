@@ -22,6 +22,8 @@ use leveret_runtime::BoxedTask;
 
 /// The pause after `accept` fails for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The number of a listener's new connections that start in one round of the scheduler.
+const STARTS_PER_ROUND: usize = 16;
 
 /// A connection whose transport is ready for the protocol's first byte.
 pub struct IncomingConnection {
@@ -110,6 +112,7 @@ async fn accept_connections(
         return;
     };
     let options = Arc::new(options);
+    let starts = Arc::new(Semaphore::new(STARTS_PER_ROUND));
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -147,6 +150,7 @@ async fn accept_connections(
                     stream,
                     peer,
                     Arc::clone(&options),
+                    Arc::clone(&starts),
                 ));
                 node.supervisor.spawn_inline(
                     "connection",
@@ -196,12 +200,21 @@ async fn serve(
     }
 }
 
+/// Spreads a burst of new connections over many rounds of the scheduler, so that open connections do not wait behind all their logins.
+/// Accepting more slowly would have the same effect, but the kernel would then drop connections from its full backlog.
+async fn wait_for_turn(starts: &Semaphore) {
+    let _permit = starts.acquire().await;
+    tokio::task::yield_now().await;
+}
+
 async fn open_transport(
     accepted: AcceptedConnection,
     stream: TcpStream,
     peer: SocketAddr,
     options: Arc<ListenerOptions>,
+    starts: Arc<Semaphore>,
 ) -> Option<IncomingConnection> {
+    wait_for_turn(&starts).await;
     let local = stream.local_addr().unwrap_or(peer);
     let mut ends = Endpoints {
         peer: canonical(peer),
