@@ -87,7 +87,7 @@ start_rabbitmq() { # name port
   if [ -x $known ] && [ "$server" = rabbitmq-server ]; then server=$known; fi
   plugin_settings $(($2 + 4)) > "$home/rabbitmq.conf"
   HOME="$home" RABBITMQ_NODENAME="$node" RABBITMQ_NODE_PORT="$2" RABBITMQ_NODE_IP_ADDRESS=127.0.0.1 \
-    RABBITMQ_DIST_PORT=$(($2 + 20000 > 65000 ? $2 - 5000 : $2 + 20000)) RABBITMQ_MNESIA_BASE="$home/mnesia" \
+    RABBITMQ_DIST_PORT=$(($2 + 5)) RABBITMQ_MNESIA_BASE="$home/mnesia" \
     RABBITMQ_LOG_BASE="$home/log" RABBITMQ_CONFIG_FILE="$home/rabbitmq" RABBITMQ_ENABLED_PLUGINS_FILE="$home/plugins" \
     RABBITMQ_ENABLED_PLUGINS="$plugins" "${on_broker_cores[@]}" "$server" > "$home/out" 2>&1 &
   started+=($!)
