@@ -92,7 +92,7 @@ impl AmqpConnection {
             name: session.name().unwrap_or_default().to_owned(),
             tls,
             mechanism: session.mechanism().to_owned(),
-            properties: Arc::clone(session.client_properties()),
+            properties: session.take_client_properties(),
             channel_max: session.channel_max(),
             frame_max: session.frame_max(),
             heartbeat_s: session.heartbeat().0 / 1000,

@@ -27,5 +27,7 @@ pub use error::{ProtocolError, ReplyCode};
 pub use frame::{ContentHeader, Frame};
 pub use method::{Method, Publish};
 pub use plain::{PlainContent, PlainPublishes};
-pub use properties::{Headers, PERSISTENT, Properties, RawProperties, delivery_mode, headers_in};
+pub use properties::{
+    Headers, PERSISTENT, Properties, RawProperties, delivery_mode, headers_in, is_plain,
+};
 pub use table::RawValue;

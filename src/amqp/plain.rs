@@ -22,7 +22,7 @@ pub struct PlainPublishes {
     method_bytes: usize,
 }
 
-/// The content of one message in [`PlainPublishes`].
+/// The content of one message in a run, such as [`PlainPublishes`].
 #[derive(Clone, Copy, Debug)]
 pub struct PlainContent<'a> {
     /// Property flags and list as on the wire.

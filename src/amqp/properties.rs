@@ -53,6 +53,7 @@ const TIMESTAMP: usize = 9;
 const USER_ID: usize = 11;
 
 /// Returns the first flags word, whether continuation words announce more properties, and the property list.
+#[inline]
 fn split_flags(bytes: &[u8]) -> Option<(u16, bool, &[u8])> {
     let (first, mut rest) = bytes.split_first_chunk::<2>()?;
     let first = u16::from_be_bytes(*first);
@@ -101,8 +102,22 @@ pub(super) fn check(bytes: &[u8]) -> bool {
 }
 
 /// Returns the bytes that follow the 14 properties.
+#[inline]
 pub(super) fn after_list(bytes: &[u8]) -> Option<&[u8]> {
-    bytes.get(locate(bytes, KINDS.len() - 1)?.end..)
+    let (flags, _, list) = split_flags(bytes)?;
+    skip_properties(flags, list, KINDS.len())
+}
+
+/// Skips those of the first `count` properties that are present.
+#[inline]
+fn skip_properties(flags: u16, mut list: &[u8], count: usize) -> Option<&[u8]> {
+    let mut present = flags & !(u16::MAX >> count);
+    while present != 0 {
+        let index = present.leading_zeros();
+        list = split_property(KINDS[index as usize], list)?.1;
+        present ^= 0x8000 >> index;
+    }
+    Some(list)
 }
 
 /// The location of a property in the encoded bytes.
@@ -116,12 +131,8 @@ struct PropertySpan {
 }
 
 fn locate(bytes: &[u8], index: usize) -> Option<PropertySpan> {
-    let (flags, _, mut list) = split_flags(bytes)?;
-    for (i, kind) in KINDS.iter().enumerate().take(index) {
-        if has(flags, i) {
-            list = split_property(*kind, list)?.1;
-        }
-    }
+    let (flags, _, list) = split_flags(bytes)?;
+    let mut list = skip_properties(flags, list, index)?;
     let start = bytes.len() - list.len();
     let present = has(flags, index);
     if present {
@@ -138,12 +149,11 @@ fn locate(bytes: &[u8], index: usize) -> Option<PropertySpan> {
 /// A present property's value, tables without their length.
 #[inline]
 fn value(bytes: &[u8], index: usize) -> Option<&[u8]> {
-    let (flags, _, _) = split_flags(bytes)?;
+    let (flags, _, list) = split_flags(bytes)?;
     if !has(flags, index) {
         return None;
     }
-    let span = locate(bytes, index)?;
-    let list = bytes.get(span.start..span.end)?;
+    let list = skip_properties(flags, list, index)?;
     Some(split_property(KINDS[index], list)?.0)
 }
 
@@ -167,8 +177,9 @@ pub(super) fn priority(bytes: &[u8]) -> Option<u8> {
 
 /// Whether the properties contain nothing that the broker checks, rewrites or acts on, except a priority. The broker acts on the headers
 /// `CC` and `BCC`, and those that start with `x-`.
+#[must_use]
 #[inline]
-pub(super) fn is_plain(bytes: &[u8]) -> bool {
+pub fn is_plain(bytes: &[u8]) -> bool {
     let mut headers = Headers(value(bytes, HEADERS).unwrap_or_default());
     let absent = |flags| !has(flags, REPLY_TO) && !has(flags, EXPIRATION) && !has(flags, USER_ID);
     split_flags(bytes).is_some_and(|(flags, ..)| absent(flags))

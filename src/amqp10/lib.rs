@@ -9,6 +9,7 @@ mod filter;
 mod frame;
 mod message;
 mod tasks;
+mod transfer;
 mod types;
 
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use leveret_transport::{
 
 pub use connection::Amqp10Connection;
 pub use filter::SqlFilter;
-pub use message::{IncomingMessage, MessageConverter, MessageError, put_stream_entry};
+pub use message::{IncomingMessage, MessageConverter, MessageEncoder, MessageError, MessageSource};
 pub use types::{Value as Amqp10Value, ValueDecoder};
 
 const SUBPROTOCOLS: (&[&str], bool) = (&["amqp", "AMQPWSB10"], true);

@@ -326,6 +326,7 @@ pub struct Settlement {
 
 impl Settlement {
     /// Adds one lease to a list of settlements, and extends the last of them if it can.
+    #[inline]
     pub fn append(
         settlements: &mut Vec<Self>,
         Lease { consumer, no }: Lease,

@@ -48,7 +48,7 @@ impl Connection {
             } else {
                 self.work.remove(at);
                 self.node.stats.dead_lettered[0].inc_by(count.into());
-                (0..count).for_each(|_| self.record_sent(consumer, 0));
+                self.record_sent(consumer, count, 0);
             }
         }
         self.checked_backlog = self.work.len();

@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use leveret_amqp::FieldTable;
+use leveret_amqp::value::{table_from_bytes, table_to_bytes};
 use leveret_base::{
     BrokerError, ChannelId, Clock, ConsumerId, ErrorCode, HashMap, Millis, QueueId, SessionId,
     WallClock,
@@ -22,6 +23,7 @@ use leveret_topology::{Principal, Topology};
 
 use super::connection::Connection;
 use super::consumer::HolderKind;
+use super::inbox::InboxSender;
 use super::meters::ChannelMeter;
 use super::node::Broker;
 use leveret_net::wire::TlsView;
@@ -99,8 +101,8 @@ pub struct Client {
     pub internal: bool,
     /// Its vhost.
     pub vhost: Arc<str>,
-    /// The client properties from `connection.start-ok`.
-    pub properties: Arc<FieldTable>,
+    /// The client properties in wire format, which is several times smaller than a table.
+    properties: Box<[u8]>,
     /// Since the epoch.
     pub connected_at: Millis,
     /// Negotiated; 0 = none.
@@ -133,7 +135,7 @@ pub struct Client {
     meters: Mutex<Vec<Arc<ChannelMeter>>>,
     /// The creation versions of its user and vhost, which distinguish them from later ones with the same names.
     created_versions: (Option<u64>, u64),
-    command: mpsc::UnboundedSender<ConnectionCommand>,
+    command: InboxSender<ConnectionCommand>,
 }
 
 impl Client {
@@ -143,17 +145,21 @@ impl Client {
         format!("{} -> {}", self.peer, self.local)
     }
 
+    /// Returns the client's description of itself.
+    #[must_use]
+    pub fn properties(&self) -> FieldTable {
+        table_from_bytes(&self.properties).unwrap_or_default()
+    }
+
     /// Ends it with 320 CONNECTION_FORCED and this text.
     pub fn close(&self, text: &str) {
-        // If the task has ended, the connection is already closed.
-        drop(self.command.send(ConnectionCommand::Close(text.to_owned())));
+        self.command.send(ConnectionCommand::Close(text.to_owned()));
     }
 
     /// Blocks the connection's publishing and sends it the reason. `None` lifts the block.
     pub fn hold(&self, reason: Option<String>) {
         *self.held.lock() = reason;
-        // If the task has ended, there is nothing to block.
-        drop(self.command.send(ConnectionCommand::Hold));
+        self.command.send(ConnectionCommand::Hold);
     }
 
     /// Returns the reason for which an operator has blocked its publishing.
@@ -165,9 +171,7 @@ impl Client {
     /// Returns its channels, or `None` if its task does not respond within `limit`.
     pub async fn describe(&self, limit: Duration) -> Option<ConnectionDetails> {
         let (sender, receiver) = oneshot::channel();
-        self.command
-            .send(ConnectionCommand::Describe(sender))
-            .ok()?;
+        self.command.send(ConnectionCommand::Describe(sender));
         tokio::time::timeout(limit, receiver).await.ok()?.ok()
     }
 
@@ -418,7 +422,7 @@ impl Connection {
                 internal: user.is_operator(),
                 protocol: info.protocol,
                 vhost: Arc::from(vhost),
-                properties: info.properties,
+                properties: table_to_bytes(&info.properties).unwrap_or_default()[..].into(),
                 connected_at: WallClock.now(),
                 channel_max: info.channel_max,
                 frame_max: info.frame_max,
@@ -435,7 +439,7 @@ impl Connection {
                 is_publisher: AtomicBool::new(false),
                 publishers: AtomicU64::new(0),
                 created_versions: (user_version, settings.created_version),
-                command: self.command_sender.clone(),
+                command: self.rare.commands.sender(),
             });
             // This runs under the topology's lock, so a later deletion of the user or vhost finds the connection in the table.
             self.node.clients.add(&client, user, topology)?;

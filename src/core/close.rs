@@ -207,7 +207,7 @@ impl Connection {
     /// Cleans up after the socket has closed: ends the requests in progress, then releases everything.
     pub(super) async fn clean_up(&mut self) {
         self.end_requests().await;
-        while let Ok(posted) = self.try_recv_posted() {
+        for posted in self.rare.posted.take() {
             if let Posted::Declared {
                 exclusive: Some(queue),
                 ..

@@ -7,20 +7,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use leveret_base::{ChannelId, ConsumerId, HashSet, QueueId, SetId};
 use leveret_client::{ChannelAnswer, Frontend};
-use leveret_cluster::{Event, Outbox, ReadError};
+use leveret_cluster::{Event, Outbox};
 use leveret_queue::set::{Delivery, Reply};
 use leveret_topology::Principal;
 
 use super::authorization::AuthorizationState;
-use super::clients::{Client, ConnectionCommand};
+use super::clients::Client;
 use super::consumer::Consumers;
 use super::context::{ClientContext, Endpoints};
+use super::loading::Loading;
 use super::node::Broker;
 use super::paused::PausedRequest;
 use super::queues::Caller;
@@ -90,9 +90,6 @@ pub(super) struct Connection<F: ?Sized = dyn Frontend> {
     pub endpoints: Endpoints,
     /// Its entry in the node's connection registry, once it is open.
     pub client: Option<Arc<Client>>,
-    pub command_sender: mpsc::UnboundedSender<ConnectionCommand>,
-    /// Messages are boxed, because a tokio channel reserves space for 32 even while it is empty.
-    pub post: mpsc::UnboundedSender<Box<Posted>>,
     pub rare: RareEvents,
     /// Whether an alarm or an operator blocks its publishes.
     pub blocked: bool,
@@ -116,6 +113,8 @@ pub(super) struct Connection<F: ?Sized = dyn Frontend> {
     pub abandoned: CancellationToken,
     /// The disk read in progress for a delivery's entry.
     pub loading: Option<Loading>,
+    /// The read for a later delivery, which runs while earlier ones are sent.
+    pub loading_ahead: Option<Loading>,
     /// The entry that was read, kept until its run has been delivered.
     pub loaded: Option<(SetId, u64, Bytes)>,
     /// Whether its resources have all been released.
@@ -123,28 +122,16 @@ pub(super) struct Connection<F: ?Sized = dyn Frontend> {
     pub frontend: F,
 }
 
-/// A disk read of an entry that is in progress.
-#[derive(Debug)]
-pub(super) struct Loading {
-    pub set: SetId,
-    pub index: u64,
-    pub read: tokio::task::JoinHandle<Result<Bytes, ReadError>>,
-}
-
 impl<F> Connection<F> {
     pub fn new(node: &Arc<Broker>, endpoints: Endpoints, frontend: F) -> Self {
-        let (post, posted) = mpsc::unbounded_channel();
-        let (command_sender, commands) = mpsc::unbounded_channel();
         let caller = Caller::new(node, Principal::default(), "");
         let context = ClientContext::new(caller, Some(endpoints));
         Self {
             node: Arc::clone(node),
-            rare: RareEvents::new(node, &context.mailbox, commands, posted),
+            rare: RareEvents::new(node, &context.mailbox),
             context,
             endpoints,
             client: None,
-            command_sender,
-            post,
             blocked: false,
             waits_for_disk: false,
             full_outbox: None,
@@ -163,6 +150,7 @@ impl<F> Connection<F> {
             tasks: JoinSet::new(),
             abandoned: CancellationToken::new(),
             loading: None,
+            loading_ahead: None,
             loaded: None,
             cleaned_up: false,
             frontend,
@@ -230,10 +218,6 @@ impl Connection {
             None
         };
         self.full_outbox.is_some() || self.paused.is_some()
-    }
-
-    pub(super) fn try_recv_posted(&mut self) -> Result<Posted, mpsc::error::TryRecvError> {
-        self.rare.posted.try_recv().map(|posted| *posted)
     }
 
     pub(super) fn release_reply_bytes(&self, size: usize) {

@@ -203,7 +203,7 @@ impl Connection {
             &self.context.caller.vhost,
             channel,
             consumer,
-            self.post.clone(),
+            self.rare.posted.sender(),
             Arc::clone(&self.reply_bytes),
         );
         self.consumers.reply_tokens.insert(consumer, token.clone());

@@ -223,24 +223,24 @@ pub(super) struct Consumers {
 }
 
 impl Connection {
-    /// Counts a sent message. A window is renewed each time a quarter of it has been used.
-    pub(super) fn record_sent(&mut self, consumer: ConsumerId, bytes: usize) {
+    /// Counts sent messages. A window is renewed each time a quarter of it has been used.
+    pub(super) fn record_sent(&mut self, consumer: ConsumerId, count: u32, bytes: usize) {
         let Some(entry) = self.consumers.all.get_mut(&consumer) else {
             return;
         };
         if !entry.no_ack {
-            entry.unsettled += 1;
+            entry.unsettled += u64::from(count);
         }
         if entry.cursor.is_some() || entry.link.is_some() {
             return;
         }
         if !entry.window {
-            if entry.unsettled == 1 {
+            if entry.unsettled == u64::from(count) {
                 entry.ahead.start_processing();
             }
             return;
         }
-        entry.sent += 1;
+        entry.sent += count;
         entry.sent_bytes += bytes;
         // The set keeps no-ack messages until they are reported as sent, so a byte limit also triggers the report.
         let large = entry.no_ack && entry.sent_bytes >= SENT_BYTES_MAX;

@@ -181,9 +181,10 @@ impl Connection {
             .credit_reported(channel, consumer, report, available);
     }
 
-    pub(super) fn use_credit(&mut self, main: ConsumerId, lease: Lease) {
+    /// Counts `count` deliveries, of which `lease` is the last.
+    pub(super) fn use_credit(&mut self, main: ConsumerId, count: u32, lease: Lease) {
         if let Some(credit) = self.consumers.credit.get_mut(&main) {
-            *credit = credit.saturating_sub(1);
+            *credit = credit.saturating_sub(count);
         }
         if let Some(link) = self
             .consumers

@@ -8,14 +8,13 @@
 use bytes::Bytes;
 
 use leveret_amqp::{AMQPValue, RawProperties};
-use leveret_base::{Position, SetId};
+use leveret_base::SetId;
 use leveret_client::{Lease, OutgoingMessage};
-use leveret_cluster::ReadError;
 use leveret_queue::batch::{self, Message, MessageView};
 use leveret_queue::set::Delivery;
 
 use super::annotations::with_annotations;
-use super::connection::{Connection, Loading, Work};
+use super::connection::{Connection, Work};
 use super::consumer::HolderKind;
 use super::links::with_sequence;
 use super::receipt::Receipt;
@@ -23,6 +22,14 @@ use super::replies::DirectReply;
 use super::stats::QueueType;
 use super::stream::{matches_stream_filter, with_offset};
 use super::traced_deliveries::TracedDelivery;
+
+/// The reason why no more messages of a run are delivered now.
+enum RunEnd {
+    Complete,
+    NoRoom,
+    NoCredit,
+    ConsumerGone,
+}
 
 impl Connection {
     /// Processes the work queue until it is empty or has to wait.
@@ -107,13 +114,13 @@ impl Connection {
         let stream_end = entry.cursor.as_ref().map(|cursor| cursor.end);
         // Without leases, the connection applies the prefetch itself.
         let has_prefetch = stream_end.is_some() && entry.prefetch > 0;
-        let mut prefetch_left = if has_prefetch {
-            u64::from(entry.prefetch).saturating_sub(entry.unsettled)
-        } else {
-            u64::MAX
-        };
+        let prefetch_left =
+            has_prefetch.then(|| u64::from(entry.prefetch).saturating_sub(entry.unsettled));
+        let credit = self.consumers.credit.get(&main).copied().map(u64::from);
+        let allowed = prefetch_left
+            .unwrap_or(u64::MAX)
+            .min(credit.unwrap_or(u64::MAX));
         let traced = self.context.firehose_enabled();
-        let has_credit = self.consumers.credit.contains_key(&main);
         let mut skipped = 0;
         let inline_payload = body.cloned();
         let Some(payload) = inline_payload.or_else(|| self.cached_payload(set, delivery.first))
@@ -133,36 +140,34 @@ impl Connection {
             || reads
             || receipts
             || (!knows_offsets && needs_count_headers(counts, &delivery));
-        while delivery.count > 0 {
+        let (mut sent, mut sent_bytes, mut last_sent) = (0u32, 0, None);
+        let end = loop {
+            if delivery.count == 0 {
+                break RunEnd::Complete;
+            }
             if !self.frontend.has_room() {
-                self.settle_skipped(&delivery, skipped);
-                return Some(delivery);
+                break RunEnd::NoRoom;
             }
-            if prefetch_left == 0
-                || (has_credit
-                    && (self.consumers.credit.get(&main) == Some(&0)
-                        || !self.frontend.has_credit(main)))
-            {
-                self.settle_skipped(&delivery, skipped);
-                self.hold_for_credit(delivery, body);
-                return None;
+            if u64::from(sent) == allowed || (credit.is_some() && !self.frontend.has_credit(main)) {
+                break RunEnd::NoCredit;
             }
-            let message = self.message(set, &payload, delivery.first);
-            let lost = message.is_none() && delivery.offset.is_some();
-            let message = message.filter(|message| {
-                filter
+            let view = batch::view(&payload, delivery.first.slot());
+            if let Err(error) = view {
+                tracing::error!(%set, position = ?delivery.first, %error, "a message cannot be read");
+                self.node.stats.unreadable.inc();
+            }
+            if let Ok(message) = &view
+                && filter
                     .as_ref()
                     .is_none_or(|filter| matches_stream_filter(filter, &message.to_message()))
-            });
-            let message = message.filter(|message| {
-                !knows_offsets
+                && (!knows_offsets
                     || self
                         .frontend
-                        .selects(main, outgoing(message, message.properties))
-            });
-            if let Some(message) = message {
-                prefetch_left -= 1;
-                self.settle_skipped(&delivery, std::mem::take(&mut skipped));
+                        .selects(main, outgoing(message, message.properties)))
+            {
+                if skipped > 0 {
+                    self.settle_skipped(&delivery, std::mem::take(&mut skipped));
+                }
                 let lease = Lease {
                     consumer: delivery.consumer,
                     no: delivery.first_no,
@@ -191,28 +196,21 @@ impl Connection {
                         false => properties,
                     }
                 });
-                let sent = self.frontend.deliver(
+                let is_sent = self.frontend.deliver(
                     channel,
                     main,
                     lease,
                     delivery.redelivered,
-                    outgoing(&message, rewritten.as_deref().unwrap_or(message.properties)),
+                    outgoing(message, rewritten.as_deref().unwrap_or(message.properties)),
                 );
-                if !sent {
-                    if !no_ack {
-                        self.requeue_delivery(set, &delivery);
-                    }
-                    return None;
+                if !is_sent {
+                    break RunEnd::ConsumerGone;
                 }
-                if has_credit {
-                    self.use_credit(main, lease);
-                }
+                (sent, sent_bytes, last_sent) =
+                    (sent + 1, sent_bytes + message.body.len(), Some(lease));
                 if receipts {
                     self.remember_receipt_tag(channel, lease);
                 }
-                self.context
-                    .tally
-                    .delivered(channel, kind, no_ack, delivery.redelivered);
                 if traced {
                     self.context.firehose_delivery(
                         channel,
@@ -226,8 +224,7 @@ impl Connection {
                     let properties = RawProperties(payload.slice_ref(message.properties));
                     self.collect_traced_delivery(queue, number, &properties, traced_deliveries);
                 }
-                self.record_sent(delivery.consumer, message.body.len());
-            } else if lost || filter.is_some() {
+            } else if (view.is_err() && delivery.offset.is_some()) || filter.is_some() {
                 skipped += 1;
             }
             delivery.count -= 1;
@@ -238,77 +235,27 @@ impl Connection {
             if let Some(offset) = &mut delivery.offset {
                 *offset += 1;
             }
+        };
+        if let Some(last) = last_sent {
+            if credit.is_some() {
+                self.use_credit(main, sent, last);
+            }
+            self.context.tally.delivered(
+                channel,
+                kind,
+                (no_ack, delivery.redelivered),
+                sent.into(),
+            );
+            self.record_sent(delivery.consumer, sent, sent_bytes);
         }
         self.settle_skipped(&delivery, skipped);
-        None
-    }
-
-    /// Returns the entry's payload if it is in memory. Otherwise starts loading it from disk.
-    fn cached_payload(&mut self, set: SetId, position: Position) -> Option<Bytes> {
-        let index = position.index();
-        if let Some((entry_set, entry_index, cached_payload)) = &self.loaded {
-            if (*entry_set, *entry_index) == (set, index) {
-                return Some(cached_payload.clone());
-            }
-            self.loaded = None;
-        }
-        let handle = self.node.cluster.set(set)?;
-        if let Some(cached_payload) = handle.cached(index) {
-            return Some(cached_payload);
-        }
-        if self.loading.is_none() {
-            let handle = handle.clone();
-            let load = async move { handle.load(position).await };
-            let read = self.node.supervisor.spawn("read bodies", load);
-            self.loading = Some(Loading { set, index, read });
+        match end {
+            RunEnd::NoRoom => return Some(delivery),
+            RunEnd::NoCredit => self.hold_for_credit(delivery, body),
+            RunEnd::ConsumerGone if !no_ack => self.requeue_delivery(set, &delivery),
+            RunEnd::ConsumerGone | RunEnd::Complete => {}
         }
         None
-    }
-
-    /// Handles the result of loading the entry that the head of the work queue is waiting for.
-    pub(super) fn loading_done(&mut self, set: SetId, index: u64, read: Result<Bytes, ReadError>) {
-        match (read, self.work.front()) {
-            (Ok(payload), _) => self.loaded = Some((set, index, payload)),
-            (Err(error), Some(Work::Deliver(entry_set, delivery, _)))
-                if (*entry_set, delivery.first.index()) == (set, index) =>
-            {
-                if let Some(offset) = delivery.offset.filter(|_| {
-                    self.consumers
-                        .all
-                        .get(&delivery.consumer)
-                        .is_some_and(|entry| entry.cursor.is_some())
-                }) {
-                    tracing::debug!(%set, offset, %error, "messages of a stream cannot be read now");
-                    return self.reread(delivery.consumer, offset);
-                }
-                // The lease stays active. When it ends, the messages are redelivered here or on a node with an intact copy.
-                tracing::error!(%set, position = ?delivery.first, %error, "messages cannot be read");
-                self.node.stats.unreadable.inc_by(u64::from(delivery.count));
-                let stream_delivery = delivery.offset.is_some().then_some(*delivery);
-                self.work.pop_front();
-                if let Some(delivery) = stream_delivery {
-                    self.requeue_delivery(set, &delivery);
-                }
-            }
-            // The delivery that was waiting for the entry is gone.
-            (Err(_), _) => {}
-        }
-    }
-
-    fn message<'a>(
-        &self,
-        set: SetId,
-        payload: &'a Bytes,
-        position: Position,
-    ) -> Option<MessageView<'a>> {
-        match batch::view(payload, position.slot()) {
-            Ok(message) => Some(message),
-            Err(error) => {
-                tracing::error!(%set, ?position, %error, "a message cannot be read");
-                self.node.stats.unreadable.inc();
-                None
-            }
-        }
     }
 
     pub(super) fn direct_reply(&mut self, direct_reply: &DirectReply) {
@@ -329,9 +276,12 @@ impl Connection {
             },
         );
         if sent {
-            self.context
-                .tally
-                .delivered(direct_reply.channel, QueueType::Classic, true, false);
+            self.context.tally.delivered(
+                direct_reply.channel,
+                QueueType::Classic,
+                (true, false),
+                1,
+            );
         }
     }
 }

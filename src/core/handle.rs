@@ -11,6 +11,7 @@ use super::clients::{AcceptedConnection, ConnectionInfo};
 use super::connection::Connection;
 use super::context::Endpoints;
 use super::node::Broker;
+use super::publish_run::AppendToRun;
 use super::send::Publication;
 
 /// One connection's access to the broker. The front end's task owns it, so the API adds no task, channel or copy to a message's path.
@@ -178,6 +179,27 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.admit_and_publish(channel, (message, origin), mandatory, confirm, link)
     }
 
+    /// Publishes further messages with the exchange and routing key of the last publish, at a lower cost. `offer` passes them to its second
+    /// argument until one is refused. It must be brief, because the outbox is locked. Many routes do not allow this, and it is then not
+    /// called at all. The front end passes the remaining messages to [`Self::publish`].
+    pub fn continue_run(
+        &mut self,
+        channel: ChannelId,
+        names: (&[u8], &[u8]),
+        mut offer: impl FnMut(&mut F, &mut AppendToRun<'_>),
+    ) {
+        let Connection {
+            node,
+            context,
+            frontend,
+            paused,
+            ..
+        } = &mut self.connection;
+        if paused.is_none() {
+            context.continue_run(node, channel, names, &mut |append| offer(frontend, append));
+        }
+    }
+
     fn admit_and_publish(
         &mut self,
         channel: ChannelId,
@@ -299,10 +321,16 @@ impl<F: Frontend + 'static> ClientHandle<F> {
 
     /// Frees memory that an idle connection does not need.
     pub fn shrink_buffers(&mut self) {
-        let Connection { tasks, work, .. } = &mut self.connection;
+        let Connection {
+            tasks,
+            work,
+            loading_ahead,
+            ..
+        } = &mut self.connection;
         while tasks.try_join_next().is_some() {}
         if work.is_empty() {
             work.shrink_to_fit();
+            *loading_ahead = None;
         }
     }
 

@@ -54,9 +54,11 @@ mod get;
 mod handle;
 mod history;
 mod holder;
+mod inbox;
 mod lease_ahead;
 mod lease_pool;
 mod links;
+mod loading;
 mod log_limit;
 mod login;
 mod login_failures;
@@ -72,6 +74,7 @@ mod polls;
 mod protocol_counters;
 mod publish;
 mod publish_options;
+mod publish_run;
 mod published_queues;
 mod publisher;
 mod queue_limits;
@@ -138,6 +141,7 @@ pub use protocol_counters::{
     ProtocolCounter, ProtocolGauge, ProtocolHistogram, ProtocolLabel, QueueTypeCounter,
 };
 pub use publish_options::fifo;
+pub use publish_run::AppendToRun;
 pub use published_queues::PublishedQueues;
 pub use queue_move_trace::trace_queue_moves;
 pub use receipt::parse_outcome;

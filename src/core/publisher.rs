@@ -10,14 +10,13 @@ use tokio::time::Instant;
 
 use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, ChannelId, Clock as _, Millis, QueueId, SetId, WallClock};
-use leveret_client::{LinkOptions, PublishRequest, PublishRun};
+use leveret_client::{LinkOptions, PublishRequest};
 use leveret_cluster::ReroutedPublish;
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 
 use super::confirms::{ConfirmOutcome, PendingConfirms};
 use super::context::ClientContext;
 use super::publish_options::{link_key, partition_selector, publish_options};
-use super::receipt::RECEIPTS_EXCHANGE;
 use super::replies::{ADDRESS_PREFIX, ReplyMessage};
 use super::routes::{Route, RouteCache, RouteRequest, select_partitions};
 use super::tally::Tally;
@@ -257,54 +256,6 @@ impl ClientContext {
         }
         self.trace_events.id_writer = id_writer;
         routed
-    }
-
-    /// The fast path of [`Self::append`], for messages that only need to be stored in one broker set. They are routed once and appended
-    /// under one lock. Returns `false`, and does nothing, for any others.
-    pub(super) fn append_run(&mut self, channel: ChannelId, run: &PublishRun) -> bool {
-        let method = &run.plain.method;
-        let special = method.exchange == RECEIPTS_EXCHANGE.as_bytes()
-            || method.routing_key.starts_with(ADDRESS_PREFIX)
-            || self.firehose_enabled();
-        let first = run.requests().next().filter(|_| !special);
-        let route = first.and_then(|first| self.route(&MessageRef::from(&first)).ok());
-        let target = route.as_deref().and_then(|route| {
-            let (set, queues) = route.simple_target()?;
-            Some((route, set, queues, self.caller.node.cluster.set(set)?))
-        });
-        let Some((route, set, queues, handle)) = target else {
-            return false;
-        };
-        let mut append = handle.outbox().publishing(&self.mailbox);
-        for (content, at) in run.plain.contents().zip(0..) {
-            let options = PublishOptions {
-                priority: content.priority(),
-                ..PublishOptions::default()
-            };
-            let parts = MessageParts {
-                flags: MessageFlags::default(),
-                exchange: &method.exchange,
-                routing_key: &method.routing_key,
-                bcc_keys: &[],
-                properties: content.properties,
-                body: &[content.body],
-            };
-            let pushed = append(queues, options, &parts);
-            if let Some(first) = run.confirm {
-                let (shared, tx) = (false, false);
-                self.publisher
-                    .confirms
-                    .add(set, pushed, channel, first + at, shared, tx);
-            }
-            self.tally
-                .received(channel, content.body.len(), run.confirm.is_some());
-            self.tally.record_routed(&route.meter, route.queues);
-        }
-        drop(append);
-        self.publisher.active = true;
-        self.publisher.sent += run.plain.count;
-        self.mark_for_flush(set);
-        true
     }
 
     /// Sends the message to any direct reply-to addresses among its routing keys. Returns whether there was one, even if its requester is

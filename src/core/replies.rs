@@ -11,11 +11,11 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use parking_lot::RwLock;
-use tokio::sync::mpsc;
 
 use leveret_base::{ChannelId, ConsumerId, HashMap, NodeId};
 
 use super::connection::Posted;
+use super::inbox::InboxSender;
 use super::node::random_name;
 
 const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -75,7 +75,7 @@ struct Requester {
     vhost: Arc<str>,
     channel: ChannelId,
     consumer: ConsumerId,
-    post: mpsc::UnboundedSender<Box<Posted>>,
+    post: InboxSender<Posted>,
     pending_bytes: Arc<AtomicUsize>,
 }
 
@@ -91,7 +91,7 @@ impl ReplyRegistry {
         vhost: &Arc<str>,
         channel: ChannelId,
         consumer: ConsumerId,
-        post: mpsc::UnboundedSender<Box<Posted>>,
+        post: InboxSender<Posted>,
         pending_bytes: Arc<AtomicUsize>,
     ) -> String {
         let token = format!("{}.{}", token_prefix(node), random_name());
@@ -152,7 +152,7 @@ impl ReplyRegistry {
             body: Bytes::from(reply.body.concat()),
         };
         // If the requester is closing right now, the reply is dropped as if it had already closed.
-        drop(requester.post.send(Box::new(Posted::Reply(reply))));
+        requester.post.send(Posted::Reply(reply));
         ReplyRouting::Handled
     }
 }

@@ -34,12 +34,11 @@ impl Connection {
         work: impl Future<Output = Option<Posted>> + Send + 'static,
     ) {
         while self.tasks.try_join_next().is_some() {}
-        let post = self.post.clone();
+        let post = self.rare.posted.sender();
         self.tasks
             .spawn(leveret_runtime::inline::task(Box::pin(async move {
                 if let Some(posted) = work.await {
-                    // A connection that ended in the meantime needs no answer.
-                    drop(post.send(Box::new(posted)));
+                    post.send(posted);
                 }
             })));
     }

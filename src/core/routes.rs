@@ -257,6 +257,13 @@ impl RouteCache {
         self.allowed.clear();
     }
 
+    /// Returns the route that was last used, if it is for this exchange and routing key and the topology has not changed since.
+    pub fn last_route(&self, node: &Broker, names: (&[u8], &[u8])) -> Option<Arc<Route>> {
+        let (exchange, key, route) = self.last.as_ref()?;
+        (self.version == node.topology().version() && (&exchange[..], &key[..]) == names)
+            .then(|| Arc::clone(route))
+    }
+
     /// Checks the permission to publish, and returns the route.
     ///
     /// # Errors

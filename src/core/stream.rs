@@ -83,7 +83,7 @@ impl Connection {
         };
         if entry.no_ack {
             // Advance the window of a consumer that does not acknowledge.
-            return (0..count).for_each(|_| self.record_sent(delivery.consumer, 0));
+            return self.record_sent(delivery.consumer, count, 0);
         }
         let leases = delivery.first_no - u64::from(count)..=delivery.first_no - 1;
         let settle = settle_command(delivery.consumer, leases, SettleOutcome::Ack);

@@ -149,19 +149,19 @@ impl Tally {
         &mut self,
         channel: ChannelId,
         kind: QueueType,
-        no_ack: bool,
-        redelivered: bool,
+        (no_ack, redelivered): (bool, bool),
+        by: u64,
     ) {
         let (count, at) = match no_ack {
             true => (MessageCounter::DeliverNoAck, 1),
             false => (MessageCounter::Deliver, 0),
         };
-        self.count(channel, count, 1);
+        self.count(channel, count, by);
         let by_queue_type = &mut self.by_queue_type[kind as usize];
-        by_queue_type[at] += 1;
+        by_queue_type[at] += by;
         if redelivered {
-            by_queue_type[2] += 1;
-            self.current.add(MessageCounter::Redeliver, 1);
+            by_queue_type[2] += by;
+            self.current.add(MessageCounter::Redeliver, by);
         }
     }
 

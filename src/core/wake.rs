@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use leveret_cluster::{Mailbox, ReadError};
@@ -18,13 +18,14 @@ use leveret_runtime::BoxedTask;
 use super::alarm::Alarm;
 use super::clients::ConnectionCommand;
 use super::connection::{Connection, Posted, Work};
+use super::inbox::TaskInbox;
 use super::node::Broker;
 
 /// The sources of a connection's infrequent events.
 pub(super) struct RareEvents {
     waker: Waker,
-    commands: mpsc::UnboundedReceiver<ConnectionCommand>,
-    pub posted: mpsc::UnboundedReceiver<Box<Posted>>,
+    pub commands: TaskInbox<ConnectionCommand>,
+    pub posted: TaskInbox<Posted>,
     /// Requests that wait for replies, at most one for each channel. Spawning them as tasks would wake another thread.
     pub waiting: Vec<BoxedTask<Option<Posted>>>,
     alarm_changed: BoxedTask<watch::Receiver<Alarm>>,
@@ -45,21 +46,16 @@ fn alarm_changed(mut alarm: watch::Receiver<Alarm>) -> BoxedTask<watch::Receiver
 }
 
 impl RareEvents {
-    pub fn new(
-        node: &Broker,
-        mailbox: &Arc<Mailbox>,
-        commands: mpsc::UnboundedReceiver<ConnectionCommand>,
-        posted: mpsc::UnboundedReceiver<Box<Posted>>,
-    ) -> Self {
+    pub fn new(node: &Broker, mailbox: &Arc<Mailbox>) -> Self {
         let mut alarm = node.alarm.clone();
         alarm.mark_unchanged();
         let waker = Waker::from(Arc::clone(mailbox));
         // The sources register the waker when they are first polled.
         waker.wake_by_ref();
         Self {
+            commands: TaskInbox::new(waker.clone()),
+            posted: TaskInbox::new(waker.clone()),
             waker,
-            commands,
-            posted,
             waiting: Vec::new(),
             alarm_changed: alarm_changed(alarm),
             stopping: Some(Box::pin(node.supervisor.stopped())),
@@ -113,7 +109,7 @@ impl Connection {
             Poll::Pending => self.rare.waiting.push(work),
             Poll::Ready(None) => {}
             // The front end expects its answer only after it has made the request.
-            Poll::Ready(Some(posted)) => drop(self.post.send(Box::new(posted))),
+            Poll::Ready(Some(posted)) => self.rare.posted.sender().send(posted),
         }
     }
 
@@ -194,12 +190,12 @@ impl Connection {
     fn handle_rare_events(&mut self) {
         let waker = self.rare.waker.clone();
         let context = &mut Context::from_waker(&waker);
-        while let Poll::Ready(Some(posted)) = self.rare.posted.poll_recv(context) {
+        for posted in self.rare.posted.take() {
             self.take_events();
-            self.work.push_back(Work::Posted(*posted));
+            self.work.push_back(Work::Posted(posted));
         }
         self.poll_waiting(context);
-        while let Poll::Ready(Some(command)) = self.rare.commands.poll_recv(context) {
+        for command in self.rare.commands.take() {
             self.handle_command(command);
         }
         while let Poll::Ready(alarm) = self.rare.alarm_changed.as_mut().poll(context) {

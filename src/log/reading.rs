@@ -166,9 +166,14 @@ impl Log {
             .first()
             .copied()
             .ok_or(LogError::Gone { index })?;
-        let len = usize::try_from(location.end.saturating_sub(u64::from(at)))
-            .unwrap_or(bytes)
-            .min(bytes);
+        // The read ends with a whole record, because the next read would fetch a partial one again.
+        let ends = location
+            .offsets
+            .iter()
+            .map(|offset| u64::from(*offset))
+            .chain([location.end]);
+        let lengths = ends.filter_map(|end| usize::try_from(end.checked_sub(at.into())?).ok());
+        let len = lengths.filter(|len| *len <= bytes).max().unwrap_or(0);
         let path = segment_path(&self.shared().dir, location.number);
         let read = self.shared().buffers.fill(|buffer| {
             let len = len.min(buffer.len());

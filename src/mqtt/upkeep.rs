@@ -55,8 +55,8 @@ impl MqttServer {
     }
 
     fn owns_session(&self, client: &Client) -> bool {
-        let client_id = client
-            .properties
+        let properties = client.properties();
+        let client_id = properties
             .inner()
             .get("client_id")
             .and_then(as_text)

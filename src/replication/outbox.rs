@@ -77,6 +77,30 @@ pub struct Outbox<R> {
     room: Notify,
 }
 
+/// An outbox that one connection has locked.
+pub struct LockedOutbox<'a, R> {
+    outbox: &'a Outbox<R>,
+    inner: MutexGuard<'a, Batches<R>>,
+    from: &'a Arc<Mailbox>,
+}
+
+impl<R> LockedOutbox<'_, R> {
+    /// See [`Outbox::publish`].
+    #[inline]
+    pub fn publish(
+        &mut self,
+        queues: &[QueueId],
+        options: PublishOptions,
+        parts: &MessageParts<'_, impl AsRef<[u8]>>,
+    ) -> Pushed {
+        if self.inner.builder.should_close_before(parts) {
+            self.inner.close(self.outbox.pipe);
+        }
+        self.inner.builder.publish(queues, options, parts);
+        self.outbox.pushed(&mut self.inner, Some(self.from))
+    }
+}
+
 impl<R> Outbox<R> {
     /// An empty pipe; its first command has sequence number 1.
     #[must_use]
@@ -143,21 +167,16 @@ impl<R> Outbox<R> {
         options: PublishOptions,
         parts: &MessageParts<'_, impl AsRef<[u8]>>,
     ) -> Pushed {
-        self.publishing(from)(queues, options, parts)
+        self.lock_for(from).publish(queues, options, parts)
     }
 
-    /// Like [`Self::publish`], for many messages. The pipe stays locked until the returned closure is dropped.
-    pub fn publishing<Part: AsRef<[u8]>>(
-        &self,
-        from: &Arc<Mailbox>,
-    ) -> impl FnMut(&[QueueId], PublishOptions, &MessageParts<'_, Part>) -> Pushed {
-        let mut inner = self.inner.lock();
-        move |queues, options, parts| {
-            if inner.builder.should_close_before(parts) {
-                inner.close(self.pipe);
-            }
-            inner.builder.publish(queues, options, parts);
-            self.pushed(&mut inner, Some(from))
+    /// Locks the pipe, so that a connection can append many publishes.
+    #[inline]
+    pub fn lock_for<'a>(&'a self, from: &'a Arc<Mailbox>) -> LockedOutbox<'a, R> {
+        LockedOutbox {
+            outbox: self,
+            inner: self.inner.lock(),
+            from,
         }
     }
 

@@ -445,10 +445,9 @@ impl Session {
         self.client.name.as_deref()
     }
 
-    /// The client's properties, as sent.
-    #[must_use]
-    pub fn client_properties(&self) -> &Arc<FieldTable> {
-        &self.client.properties
+    /// Takes the client's properties, which the session no longer needs after the handshake.
+    pub fn take_client_properties(&mut self) -> Arc<FieldTable> {
+        std::mem::take(&mut self.client.properties)
     }
 
     /// The user, once logged in.

@@ -13,6 +13,9 @@ use super::{ChannelAnswer, Lease};
 use leveret_amqp::{ProtocolError, ShortString, encode};
 use leveret_base::{ChannelId, ConsumerId};
 
+/// The usual bytes of a delivery besides its content. Reserving them with it saves growing the output buffer for each frame.
+const DELIVERY_FRAMING_BYTES: usize = 256;
+
 impl Session {
     /// Answers a channel's request. Each channel's requests must be answered in order. An answer for a closed channel is dropped.
     pub fn answer_channel(&mut self, id: ChannelId, answer: ChannelAnswer) {
@@ -67,6 +70,9 @@ impl Session {
             return false;
         };
         let tag = open.unacked.deliver((!found.no_ack).then_some(lease));
+        self.core
+            .output
+            .reserve(DELIVERY_FRAMING_BYTES + properties.len() + body.len());
         encode::deliver(
             &mut self.core.output,
             channel,

@@ -2,11 +2,13 @@
 
 use std::io::Read;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use crate::codec::FieldReader;
 
 const UNCOMPRESSED_BYTES_MAX: u32 = 64 * 1024 * 1024;
+/// The bit in an entry's first byte that marks a sub-entry batch.
+const BATCH_FLAG: u8 = 0x80;
 
 /// One message of a Publish frame.
 #[derive(Debug, PartialEq, Eq)]
@@ -80,7 +82,7 @@ impl EntryReader {
                 None
             },
         );
-        if *fields.0.first()? < 0x80 {
+        if *fields.0.first()? < BATCH_FLAG {
             let length = fields.u32()?;
             return Some(PublishedRecord {
                 id,
@@ -109,6 +111,33 @@ impl EntryReader {
         );
         self.batch.1.reverse();
         Some(self.batch_record())
+    }
+
+    /// Passes the next records to `accept` without copying them, each with its [`PublishedRecord::id`] and [`PublishedRecord::remaining`].
+    /// It stops before a record that is not accepted, that may have a filter value, or that begins a batch.
+    pub fn take_accepted(&mut self, mut accept: impl FnMut(u64, u16, &[u8]) -> bool) {
+        while let Some((message, rest)) = self.batch.1.split_last() {
+            if !accept(self.batch.0, rest.len() as u16, message) {
+                return;
+            }
+            self.batch.1.pop();
+        }
+        while !self.has_filters
+            && let Some((id, rest)) = self.entries.0.split_first_chunk()
+            && let Some((length, rest)) = rest.split_first_chunk()
+            && length[0] < BATCH_FLAG
+            && let Some(message) = rest.get(..u32::from_be_bytes(*length) as usize)
+            && accept(u64::from_be_bytes(*id), 0, message)
+        {
+            let taken = id.len() + length.len() + message.len();
+            self.entries.0.advance(taken);
+        }
+    }
+
+    /// Returns whether all records have been read.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.batch.1.is_empty() && self.entries.0.is_empty()
     }
 
     fn batch_record(&mut self) -> PublishedRecord {

@@ -190,8 +190,11 @@ impl Topology {
 
     pub(super) fn insert_queue(&mut self, mut record: QueueRecord) {
         // Share equal arguments: most queues have only their type, and even that table is larger than the rest of the record.
+        // Floats can be equal and yet be encoded differently.
+        let is_exact =
+            |value| text(value).is_some() || leveret_amqp::value::as_int(value).is_some();
         if let Some((_, last)) = self.queues.last_key_value()
-            && record.arguments.inner().len() == 1
+            && record.arguments.inner().values().all(is_exact)
             && record.arguments == last.arguments
         {
             record.arguments = Arc::clone(&last.arguments);

@@ -11,6 +11,8 @@ const ROOM_BYTES: usize = 256 * 1024;
 #[derive(Debug, Default)]
 pub struct SessionOutput {
     pub(crate) bytes: BytesMut,
+    /// The size of the last write. A buffer that was freed is allocated with this size again, so that it need not grow in steps.
+    pub(crate) expected_bytes: usize,
     /// Set for WebSocket: whether a packet that is valid UTF-8 is sent as text.
     pub(crate) prefers_text: Option<bool>,
 }
@@ -20,6 +22,10 @@ impl SessionOutput {
     #[inline]
     pub fn send(&mut self, write: impl FnOnce(&mut BytesMut)) {
         let start = self.bytes.len();
+        if self.bytes.capacity() == 0 {
+            self.bytes
+                .reserve(self.expected_bytes.min(2 * ROOM_BYTES).next_power_of_two());
+        }
         write(&mut self.bytes);
         if let Some(prefers_text) = self.prefers_text {
             self.wrap(start, prefers_text);

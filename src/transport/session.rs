@@ -6,7 +6,7 @@ use bytes::BytesMut;
 
 use leveret_base::{BrokerError, ChannelId, ClusterLevel};
 use leveret_client::{ChannelRequest, Credentials, Frontend, SourceSequence};
-use leveret_core::{ConnectionInfo, LoginError, Publication};
+use leveret_core::{AppendToRun, ConnectionInfo, LoginError, Publication};
 
 use crate::{CloseCode, SessionOutput};
 
@@ -71,6 +71,9 @@ pub enum SessionRequest<T> {
     Channel(ChannelId, ChannelRequest),
     /// A publish. A message that is refused at once is reported to [`Frontend::fail_channel`] before the next request is polled.
     Publish(ChannelId, SessionPublish),
+    /// Announces that more messages may have the exchange and routing key of the last publish. No answer, but the loop calls
+    /// [`ProtocolSession::continue_run`] if their route allows it.
+    ContinueRun(ChannelId, bytes::Bytes, bytes::Bytes),
     /// An operation of the protocol's own. Answer: [`ProtocolSession::task_done`].
     Task(T),
 }
@@ -122,6 +125,10 @@ pub trait ProtocolSession: Frontend + Sized + 'static {
 
     /// Parses as much input as the next request needs, and returns that request. It is not called while an earlier publish is paused.
     fn poll_request(&mut self, input: &mut BytesMut) -> Option<SessionRequest<Self::Task>>;
+
+    /// Publishes the next messages of the input through `append`, as long as they have the route of [`SessionRequest::ContinueRun`] and are
+    /// accepted. [`Self::poll_request`] continues after them.
+    fn continue_run(&mut self, _input: &mut BytesMut, _append: &mut AppendToRun<'_>) {}
 
     /// Receives the result of the login.
     fn logged_in(&mut self, result: Result<(), LoginFailure>);

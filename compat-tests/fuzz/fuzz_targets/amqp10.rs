@@ -2,7 +2,7 @@
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
-use leveret_amqp10::{MessageConverter, SqlFilter, ValueDecoder, put_stream_entry};
+use leveret_amqp10::{MessageConverter, MessageEncoder, SqlFilter, ValueDecoder};
 use leveret_client::OutgoingMessage;
 use libfuzzer_sys::fuzz_target;
 
@@ -18,16 +18,14 @@ fuzz_target!(|data: &[u8]| {
     drop(std::str::from_utf8(data).map(SqlFilter::parse));
     let stored =
         MessageConverter::default().convert_stream_entry(&Bytes::copy_from_slice(data), None);
-    let (mut entry, properties, body) =
-        (BytesMut::new(), &stored.properties.0[..], &stored.body[..]);
-    put_stream_entry(
-        &mut entry,
-        OutgoingMessage {
-            exchange: b"",
-            routing_key: b"",
-            properties,
-            body,
-        },
+    let message = OutgoingMessage {
+        exchange: b"",
+        routing_key: b"",
+        properties: &stored.properties.0,
+        body: &stored.body,
+    };
+    assert_eq!(
+        MessageEncoder::default().stream_entry(message).concat(),
+        data
     );
-    assert_eq!(entry, data);
 });

@@ -17,7 +17,7 @@ use crate::frame::error;
 use crate::message::{bare_sections, to_table};
 use crate::types::Value;
 
-fn session_of(channel: ChannelId) -> u16 {
+pub(super) fn session_of(channel: ChannelId) -> u16 {
     channel.0.wrapping_sub(1)
 }
 
@@ -258,7 +258,7 @@ impl Frontend for Amqp10Connection {
     }
 
     fn confirm(&mut self, channel: ChannelId, numbers: RangeInclusive<u64>) {
-        numbers.for_each(|publish| self.answer_publish(session_of(channel), publish, Value::Null));
+        self.answer_publishes(session_of(channel), numbers, &Value::Null);
         self.touch(session_of(channel));
     }
 

@@ -1,5 +1,7 @@
 //! Links from publishers: transfers, their outcomes, and the credit that the broker grants.
 
+use std::ops::RangeInclusive;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use leveret_core::Publication;
@@ -67,7 +69,7 @@ pub(super) struct IncomingLink {
     pub temporary_queue: Option<String>,
     /// A delivery whose last frame has not arrived.
     partial: Option<(IncomingDelivery, BytesMut)>,
-    converter: MessageConverter,
+    pub converter: MessageConverter,
 }
 
 impl IncomingLink {
@@ -165,8 +167,7 @@ impl IncomingLink {
                 self.partial = Some((delivery, message));
                 return Ok(None);
             }
-            _ if self.settle_mode < 2
-                && delivery.is_settled != (self.settle_mode == 1)
+            _ if !self.allows_settled_flag(delivery.is_settled)
                 && !matches!(self.target, LinkTarget::Management) =>
             {
                 return Err(error(
@@ -178,6 +179,10 @@ impl IncomingLink {
             _ => message.put_slice(&payload),
         }
         Ok(Some((delivery, message.freeze())))
+    }
+
+    pub fn allows_settled_flag(&self, is_settled: bool) -> bool {
+        self.settle_mode >= 2 || is_settled == (self.settle_mode == 1)
     }
 
     fn partial_bytes(&self) -> u64 {
@@ -244,7 +249,7 @@ impl IncomingLink {
 }
 
 /// The party that waits for a publish's outcome.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub(super) enum UnconfirmedTransfer {
     /// A handle and a delivery ID.
     Link(u32, u32),
@@ -273,15 +278,15 @@ impl LinkSession {
     }
 
     pub fn add_outcome(&mut self, id: u32, state: Value) {
+        self.add_outcomes(id, id, state);
+    }
+
+    fn add_outcomes(&mut self, first: u32, last: u32, state: Value) {
         match self.outcomes.last_mut() {
-            Some(range) if range.last.wrapping_add(1) == id && id != 0 && range.state == state => {
-                range.last = id
+            Some(range) if range.last.checked_add(1) == Some(first) && range.state == state => {
+                range.last = last
             }
-            _ => self.outcomes.push(OutcomeRange {
-                first: id,
-                last: id,
-                state,
-            }),
+            _ => self.outcomes.push(OutcomeRange { first, last, state }),
         }
     }
 
@@ -365,18 +370,13 @@ impl Amqp10Connection {
         let Some((session, _)) = self.open_session(number) else {
             return Ok(());
         };
-        let violation = || {
-            error(
+        if session.incoming_window == 0 {
+            return Err(error(
                 "session:window-violation",
                 "a transfer was sent beyond the session's incoming-window",
-            )
-        };
-        session.incoming_window = session
-            .incoming_window
-            .checked_sub(1)
-            .ok_or_else(violation)?;
-        session.next_incoming_id = session.next_incoming_id.wrapping_add(1);
-        session.remote_outgoing_window = session.remote_outgoing_window.saturating_sub(1);
+            ));
+        }
+        session.count_incoming_transfer();
         let partial = |link: &LinkEnd| {
             if let LinkEnd::Incoming(link) = link {
                 link.partial_bytes()
@@ -473,7 +473,9 @@ impl Amqp10Connection {
         session.published += 1;
         session.last_handle = handle;
         let confirm = waiting.map(|_| session.published);
-        session.unconfirmed.extend(confirm.zip(waiting));
+        if let Some(waiting) = waiting {
+            session.unconfirmed.push(session.published, waiting);
+        }
         let link = session.incoming(handle);
         let mandatory = confirm.is_some()
             || link
@@ -493,21 +495,31 @@ impl Amqp10Connection {
         ));
     }
 
-    /// Passes a publish's outcome to the party that waits for it. A null state is `accepted`.
     pub(super) fn answer_publish(&mut self, number: u16, publish: u64, state: Value) {
-        let Some((session, _)) = self.open_session(number) else {
-            return;
-        };
-        match session.unconfirmed.remove(&publish) {
-            Some(UnconfirmedTransfer::Link(handle, id)) => {
-                session
-                    .incoming(handle)
-                    .into_iter()
-                    .for_each(|link| link.unconfirmed -= 1);
-                session.add_outcome(id, state);
+        self.answer_publishes(number, publish..=publish, &state);
+    }
+
+    /// Passes the outcome of publishes to the parties that wait for it. A null state is `accepted`.
+    pub(super) fn answer_publishes(
+        &mut self,
+        number: u16,
+        publishes: RangeInclusive<u64>,
+        state: &Value,
+    ) {
+        while let Some((session, _)) = self.open_session(number)
+            && let Some(run) = session.unconfirmed.take_run(publishes.clone())
+        {
+            match run.first {
+                UnconfirmedTransfer::Link(handle, id) => {
+                    if let Some(link) = session.incoming(handle) {
+                        link.unconfirmed -= run.count as u32;
+                    }
+                    session.add_outcomes(id, id + (run.count - 1) as u32, state.clone());
+                }
+                UnconfirmedTransfer::Transaction(id) => {
+                    run.for_each(|_| self.on_transactional_outcome(id, state))
+                }
             }
-            Some(UnconfirmedTransfer::Transaction(id)) => self.on_transactional_outcome(id, &state),
-            None => {}
         }
     }
 
@@ -541,7 +553,7 @@ impl Amqp10Connection {
             .is_some_and(|link| matches!(link.target, LinkTarget::Anonymous));
         let concerns_message = cause.condition == "precondition-failed"
             || (is_anonymous && cause.condition == "not-found");
-        match session.unconfirmed.get(&publish) {
+        match session.unconfirmed.get(publish) {
             Some(UnconfirmedTransfer::Transaction(_)) => {
                 return self.answer_publish(number, publish, rejected(cause));
             }

@@ -456,7 +456,7 @@ impl Amqp10Connection {
             .is_some_and(|link| link.credit > 0)
             && session.held.len() < 1024
         {
-            return session.transfer(io, (pending.handle, true), &message, frame_bytes_max);
+            return session.transfer(io, (pending.handle, true), [&message, &[]], frame_bytes_max);
         }
         self.end_session(
             pending.session,

@@ -10,6 +10,8 @@ mod incoming;
 mod jobs;
 mod management;
 mod outgoing;
+mod publish_run;
+mod run_map;
 mod session;
 mod transaction;
 
@@ -20,6 +22,7 @@ use bytes::BytesMut;
 
 use leveret_base::{BrokerError, ChannelId, ClusterLevel, ConsumerId, HashMap};
 use leveret_client::{ChannelRequest, Settlement};
+use leveret_core::AppendToRun;
 use leveret_transport::{CloseCode, LoginFailure, ProtocolSession, SessionIo, SessionRequest};
 
 use self::handshake::HandshakePhase;
@@ -29,7 +32,7 @@ use self::transaction::OpenTransaction;
 use crate::frame::{Amqp10Error, IncomingFrame, error, put_frame, take_frame};
 use crate::tasks::{Amqp10Lookup, Amqp10Task};
 use crate::types::{Value, descriptor};
-use crate::{Amqp10Peer, Amqp10Settings};
+use crate::{Amqp10Peer, Amqp10Settings, MessageEncoder};
 
 type Amqp10Request = SessionRequest<Amqp10Task>;
 
@@ -61,8 +64,9 @@ pub struct Amqp10Connection {
     transactions: BTreeMap<u64, OpenTransaction>,
     last_transaction: u64,
     is_blocked: bool,
-    /// The encoded message of the delivery in progress.
-    scratch: BytesMut,
+    encoder: MessageEncoder,
+    /// The session of the last publish.
+    last_publisher: u16,
 }
 
 impl Amqp10Connection {
@@ -86,7 +90,8 @@ impl Amqp10Connection {
             transactions: BTreeMap::new(),
             last_transaction: 0,
             is_blocked: false,
-            scratch: BytesMut::new(),
+            encoder: MessageEncoder::default(),
+            last_publisher: 0,
         }
     }
 
@@ -210,6 +215,7 @@ impl ProtocolSession for Amqp10Connection {
                 && self.requests.is_empty()
             {
                 match self.parse(input) {
+                    Ok(true) if !input.is_empty() => self.announce_run(),
                     Ok(has_parsed) => self.io.needs_input = !has_parsed,
                     Err(cause) => self.fail(&cause),
                 }
@@ -220,6 +226,10 @@ impl ProtocolSession for Amqp10Connection {
                 return None;
             }
         }
+    }
+
+    fn continue_run(&mut self, input: &mut BytesMut, append: &mut AppendToRun<'_>) {
+        self.publish_transfers(input, append);
     }
 
     fn authenticated(&mut self, is_accepted: bool) {

@@ -16,14 +16,13 @@ use super::jobs::{JobEnd, JobStep};
 use super::session::{HeldFrame, LinkEnd, LinkSession};
 use super::{Amqp10Connection, Amqp10Request, channel_of};
 use crate::filter::LinkFilters;
-use crate::frame::{Amqp10Error, error, put_frame, required};
-use crate::message::{DeliveryFacts, annotation_headers, put_delivery};
-use crate::types::{Value, descriptor, put_compound, put_uint};
+use crate::frame::{Amqp10Error, error, required};
+use crate::message::{DeliveryFacts, annotation_headers};
+use crate::transfer::put_transfer_header;
+use crate::types::{Value, descriptor};
 
 /// The most bytes of a transfer frame that are not the message.
 const TRANSFER_OVERHEAD: usize = 48;
-/// The connection's buffer for one message is freed if it has grown beyond this.
-const SCRATCH_BYTES_MAX: usize = 64 * 1024;
 
 /// The most bytes of one outcome's annotations. Each of them counts [`ANNOTATION_OVERHEAD`] more.
 const MODIFIED_BYTES_MAX: usize = 16 * 1024;
@@ -204,12 +203,12 @@ impl LinkSession {
         }
     }
 
-    /// Sends an encoded message on a link that has credit, in frames of at most `frame_bytes_max`.
+    /// Sends the two parts of an encoded message on a link that has credit, in frames of at most `frame_bytes_max`.
     pub fn transfer(
         &mut self,
         io: &mut SessionIo,
         (handle, is_settled): (u32, bool),
-        message: &[u8],
+        mut message: [&[u8]; 2],
         frame_bytes_max: usize,
     ) {
         if let Some(link) = self.outgoing(handle) {
@@ -218,28 +217,27 @@ impl LinkSession {
         }
         let (id, number) = (self.deliveries as u32, self.number);
         self.deliveries += 1;
-        let mut parts = message
-            .chunks(frame_bytes_max - TRANSFER_OVERHEAD)
-            .enumerate()
-            .peekable();
-        while let Some((index, part)) = parts.next() {
-            let has_more = parts.peek().is_some();
-            let write = |out: &mut BytesMut| {
-                put_frame(out, false, number, |out| {
-                    put_compound(out, descriptor::TRANSFER, false, |out| {
-                        put_uint(out, handle);
-                        put_uint(out, id);
-                        out.put_slice(&[0xa0, 4]);
-                        out.put_u32(id);
-                        out.put_slice(&[
-                            0x43,
-                            0x42 - u8::from(is_settled),
-                            0x42 - u8::from(has_more),
-                        ]);
-                        6
-                    });
-                    out.put_slice(part);
-                });
+        let (length, part_bytes_max) = (
+            message[0].len() + message[1].len(),
+            frame_bytes_max - TRANSFER_OVERHEAD,
+        );
+        let mut sent = 0;
+        while sent < length {
+            let (is_first, part_bytes) = (sent == 0, part_bytes_max.min(length - sent));
+            sent += part_bytes;
+            let mut write = |out: &mut BytesMut| {
+                put_transfer_header(
+                    out,
+                    (number, handle, id),
+                    (is_settled, sent < length),
+                    part_bytes,
+                );
+                let mut missing = part_bytes;
+                for rest in &mut message {
+                    let (taken, left) = rest.split_at(missing.min(rest.len()));
+                    out.put_slice(taken);
+                    (*rest, missing) = (left, missing - taken.len());
+                }
             };
             if self.can_transfer() {
                 self.count_transfer();
@@ -248,7 +246,7 @@ impl LinkSession {
                 let mut frame = BytesMut::new();
                 write(&mut frame);
                 self.held
-                    .push_back((handle, HeldFrame::Transfer(frame, index == 0)));
+                    .push_back((handle, HeldFrame::Transfer(frame, is_first)));
             }
         }
     }
@@ -272,23 +270,17 @@ impl Amqp10Connection {
         let link = session
             .outgoing(handle)
             .filter(|link| link.credit > 0 && !(link.is_direct && has_backlog))?;
-        self.scratch.clear();
-        put_delivery(
-            &mut self.scratch,
+        let parts = self.encoder.delivery(
             message,
             DeliveryFacts {
                 is_redelivered,
                 offset: link.is_stream.then(|| lease.no - 1),
             },
         );
-        if let Some(limit) = link
-            .message_bytes_max
-            .filter(|limit| self.scratch.len() as u64 > *limit)
-        {
-            let text = format!(
-                "message size ({} bytes) > maximum message size ({limit} bytes)",
-                self.scratch.len()
-            );
+        let size = parts[0].len() + parts[1].len();
+        if let Some(limit) = link.message_bytes_max.filter(|limit| size as u64 > *limit) {
+            let text =
+                format!("message size ({size} bytes) > maximum message size ({limit} bytes)");
             self.end_session(number, Some(&error("link:message-size-exceeded", text)));
             return None;
         }
@@ -296,21 +288,15 @@ impl Amqp10Connection {
         match (is_settled, link.is_direct) {
             (true, true) => {}
             (true, false) => Settlement::append(&mut self.settlements, lease, SettleOutcome::Ack),
-            (false, _) => drop(
-                session
-                    .unsettled
-                    .insert(session.deliveries, (handle, lease)),
-            ),
+            (false, _) => session.unsettled.push(session.deliveries, (handle, lease)),
         }
         session.transfer(
             &mut self.io,
             (handle, is_settled),
-            &self.scratch,
+            parts,
             self.frame_bytes_max,
         );
-        if self.scratch.capacity() > SCRATCH_BYTES_MAX {
-            self.scratch = BytesMut::new();
-        }
+        self.encoder.shrink();
         Some(())
     }
 
@@ -351,7 +337,7 @@ impl Amqp10Connection {
         } else {
             state
         })? {
-            let annotate = |(_, &(_, lease))| {
+            let annotate = |(_, (_, lease))| {
                 SessionRequest::Channel(
                     channel_of(number),
                     ChannelRequest::Annotate(lease, headers.clone()),
@@ -370,9 +356,8 @@ impl Amqp10Connection {
         } else {
             &mut session.to_commit.0
         };
-        while let Some((&id, &(_, lease))) = session.unsettled.range(start..=start + span).next() {
-            session.unsettled.remove(&id);
-            Settlement::append(settlements, lease, outcome);
+        while let Some(run) = session.unsettled.take_run(start..=start + span) {
+            run.for_each(|(_, lease)| Settlement::append(settlements, lease, outcome));
         }
         if !is_settled {
             session

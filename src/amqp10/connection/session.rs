@@ -11,6 +11,7 @@ use leveret_transport::SessionIo;
 use super::incoming::{IncomingLink, OutcomeRange, UnconfirmedTransfer};
 use super::jobs::{JobEnd, JobStep};
 use super::outgoing::OutgoingLink;
+use super::run_map::RunMap;
 use super::{Amqp10Connection, send};
 use crate::frame::{Amqp10Error, IncomingFrame, error, required};
 use crate::types::{Value, descriptor};
@@ -51,12 +52,12 @@ pub(super) struct LinkSession {
     /// The number of deliveries so far. A delivery ID is the low half of it.
     pub deliveries: u64,
     /// The handle and the lease of each unsettled delivery.
-    pub unsettled: BTreeMap<u64, (u32, Lease)>,
+    pub unsettled: RunMap<(u32, Lease)>,
     /// The settlements that the client wants confirmed, and the dispositions that will do so.
     pub to_commit: (Vec<Settlement>, Vec<Value>),
     /// The number of publishes so far, and those whose outcome the client waits for.
     pub published: u64,
-    pub unconfirmed: BTreeMap<u64, UnconfirmedTransfer>,
+    pub unconfirmed: RunMap<UnconfirmedTransfer>,
     /// The handle of the last publish, and its tag if the link is anonymous.
     pub last_handle: u32,
     pub last_tag: Value,
@@ -98,6 +99,13 @@ impl LinkSession {
     pub fn count_transfer(&mut self) {
         self.next_outgoing_id = self.next_outgoing_id.wrapping_add(1);
         self.remote_incoming_window -= 1;
+    }
+
+    /// Counts a transfer from the client, for which the window has room.
+    pub fn count_incoming_transfer(&mut self) {
+        self.incoming_window -= 1;
+        self.next_incoming_id = self.next_incoming_id.wrapping_add(1);
+        self.remote_outgoing_window = self.remote_outgoing_window.saturating_sub(1);
     }
 
     /// Sends a link's frame, unless it must wait behind one of that link's transfers.
@@ -360,19 +368,20 @@ impl Amqp10Connection {
         let temporary_queue = match link {
             LinkEnd::Detached => return,
             LinkEnd::Incoming(link) => {
-                session.unconfirmed.retain(|_, transfer| !matches!(transfer, UnconfirmedTransfer::Link(of, _) if *of == handle));
+                let is_own =
+                    |transfer| matches!(transfer, UnconfirmedTransfer::Link(of, _) if of == handle);
+                session.unconfirmed.remove_runs(is_own, drop);
                 self.roll_back_transactions(|coordinator| coordinator == (number, handle));
                 link.temporary_queue
             }
             LinkEnd::Outgoing(link) => {
                 let mut settlements = Vec::new();
-                session.unsettled.retain(|_, (of, lease)| {
-                    (*of == handle)
-                        .then(|| {
-                            Settlement::append(&mut settlements, *lease, SettleOutcome::Requeue)
-                        })
-                        .is_none()
-                });
+                session.unsettled.remove_runs(
+                    |(of, _)| of == handle,
+                    |(_, lease)| {
+                        Settlement::append(&mut settlements, lease, SettleOutcome::Requeue)
+                    },
+                );
                 if let Some(consumer) = link
                     .consumer
                     .filter(|consumer| self.consumers.remove(consumer).is_some())

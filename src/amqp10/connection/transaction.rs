@@ -127,7 +127,7 @@ impl Amqp10Connection {
         };
         let unsettled_state = (!is_settled)
             .then(|| Value::composite(state.field(1).code().unwrap_or(descriptor::RELEASED), []));
-        let settlement = |(&delivery, &(_, lease))| TransactionalSettlement {
+        let settlement = |(delivery, (_, lease))| TransactionalSettlement {
             session: number,
             delivery,
             lease,
@@ -142,7 +142,7 @@ impl Amqp10Connection {
         settlements
             .iter()
             .filter(|_| is_settled)
-            .for_each(|one| _ = session.unsettled.remove(&one.delivery));
+            .for_each(|one| session.unsettled.remove(one.delivery));
         self.transaction(state, settlements.len() * ENTRY_BYTES)?
             .settlements
             .extend(settlements);
@@ -289,11 +289,11 @@ impl Amqp10Connection {
                 let session = self.sessions.get_mut(&one.session).filter(|session| {
                     session
                         .unsettled
-                        .get(&one.delivery)
-                        .is_some_and(|(_, lease)| *lease == one.lease)
+                        .get(one.delivery)
+                        .is_some_and(|(_, lease)| lease == one.lease)
                 });
                 let Some(session) = session else { continue };
-                session.unsettled.remove(&one.delivery);
+                session.unsettled.remove(one.delivery);
                 frames.push((
                     one.session,
                     settled_by_sender(one.delivery as u32, one.delivery as u32, state),
@@ -372,9 +372,9 @@ impl Amqp10Connection {
             .flat_map(|transaction| &mut transaction.settlements)
         {
             if one.session == number
-                && session.unsettled.get(&one.delivery) == Some(&(handle, one.lease))
+                && session.unsettled.get(one.delivery) == Some((handle, one.lease))
             {
-                session.unsettled.remove(&one.delivery);
+                session.unsettled.remove(one.delivery);
                 one.unsettled_state = None;
             }
         }

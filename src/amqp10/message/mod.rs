@@ -11,21 +11,24 @@
 //! | varint | The number of pieces of the body. Each is a blob that precedes the piece, and the piece's length as a varint |
 //! | rest | The footer |
 
+mod encoder;
 mod from_basic;
 mod outgoing;
 #[cfg(test)]
 mod test;
 mod to_basic;
 
-use bytes::Bytes;
+use std::borrow::Cow;
 
-use leveret_amqp::RawProperties;
+use bytes::{Bytes, BytesMut};
+
 use leveret_amqp::native::{self, NativeFormat};
+use leveret_amqp::{PlainContent, RawProperties};
 use leveret_base::coding::{Reader, Truncated, Writer};
 
+pub use encoder::MessageEncoder;
 pub(crate) use from_basic::{from_field, from_table};
-pub use outgoing::put_stream_entry;
-pub(crate) use outgoing::{DeliveryFacts, bare_sections, put_delivery};
+pub(crate) use outgoing::{DeliveryFacts, bare_sections};
 pub(crate) use to_basic::{annotation_headers, to_table};
 
 use crate::types::{DecodeError, Value, ValueDecoder, descriptor, value_length};
@@ -33,9 +36,12 @@ use crate::types::{DecodeError, Value, ValueDecoder, descriptor, value_length};
 /// The `type` property of a message whose body is encoded sections rather than data.
 const ENCODED_BODY: &[u8] = b"amqp-1.0";
 
+/// The protocol over which a message was published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum MessageSource {
+pub enum MessageSource {
+    /// AMQP 1.0.
     Amqp = 0,
+    /// The stream protocol.
     Stream = 1,
     /// The stream protocol does not require its entries to be messages.
     Opaque = 2,
@@ -140,22 +146,27 @@ impl<'a> NativeParts<'a> {
         })
     }
 
-    /// Passes on the bytes from the first body section to the end of the message.
-    fn put_body(&self, mut body: &[u8], mut put: impl FnMut(&[u8])) -> Result<(), Truncated> {
+    /// Appends the bytes from the first body section on. If a piece of the body ends the message, it is returned instead of appended.
+    #[inline]
+    fn put_body<'b>(&self, out: &mut BytesMut, mut body: &'b [u8]) -> Result<&'b [u8], Truncated> {
         let reader = &mut Reader::new(self.layout);
         for _ in 0..reader.varint()? {
-            put(reader.blob()?);
-            put(body
+            out.extend_from_slice(reader.blob()?);
+            let piece = body
                 .split_off(..reader.varint()? as usize)
-                .ok_or(Truncated)?);
+                .ok_or(Truncated)?;
+            if reader.is_empty() {
+                return Ok(piece);
+            }
+            out.extend_from_slice(piece);
         }
-        put(reader.rest());
-        Ok(())
+        out.extend_from_slice(reader.rest());
+        Ok(&[])
     }
 }
 
 /// A message from a client, ready to be published.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct IncomingMessage {
     /// The properties to store.
     pub properties: RawProperties,
@@ -177,8 +188,12 @@ pub enum MessageError {
 /// Converts the messages of one publisher. It reuses its last result if only the content of the body differs.
 #[derive(Default)]
 pub struct MessageConverter {
-    /// The bytes before the body's content, the length of the whole message, and its converted form.
-    last: Option<(Vec<u8>, usize, IncomingMessage)>,
+    /// The last message, without its body.
+    last: IncomingMessage,
+    /// Its bytes before the body's content.
+    prefix: Vec<u8>,
+    /// Its length, if its conversion can be reused.
+    length: Option<usize>,
 }
 
 impl MessageConverter {
@@ -214,22 +229,58 @@ impl MessageConverter {
             })
     }
 
+    /// Converts a message without copying it. Returns `None` if it is invalid, or has several data sections.
+    #[inline]
+    pub fn borrow<'a>(
+        &'a mut self,
+        message: &'a [u8],
+        source: MessageSource,
+    ) -> Option<PlainContent<'a>> {
+        let body =
+            self.body_of_repeat(message)
+                .or_else(|| match self.parse(message, source, None) {
+                    Ok(Cow::Borrowed(body)) => Some(body),
+                    _ => None,
+                })?;
+        Some(PlainContent {
+            properties: &self.last.properties.0,
+            body,
+        })
+    }
+
+    /// Returns the body of a message that differs from the last one only in that.
+    #[inline]
+    fn body_of_repeat<'a>(&self, message: &'a [u8]) -> Option<&'a [u8]> {
+        (self.length == Some(message.len())).then(|| message.strip_prefix(&self.prefix[..]))?
+    }
+
     fn convert_from(
         &mut self,
         message: &Bytes,
         source: MessageSource,
         filter: Option<&[u8]>,
     ) -> Result<IncomingMessage, MessageError> {
-        if let Some((prefix, length, last)) = &self.last
-            && (*length == message.len() && filter.is_none() && message.starts_with(prefix))
-        {
-            return Ok(IncomingMessage {
-                properties: last.properties.clone(),
-                body: message.slice(prefix.len()..),
-                to: last.to.clone(),
-                subject: last.subject.clone(),
-            });
-        }
+        let body = match self.body_of_repeat(message).filter(|_| filter.is_none()) {
+            Some(body) => message.slice_ref(body),
+            None => match self.parse(message, source, filter)? {
+                Cow::Borrowed(body) => message.slice_ref(body),
+                Cow::Owned(body) => body.into(),
+            },
+        };
+        let converted = match self.length {
+            Some(_) => self.last.clone(),
+            None => std::mem::take(&mut self.last),
+        };
+        Ok(IncomingMessage { body, ..converted })
+    }
+
+    /// Converts a message into `self.last`, and returns its body.
+    fn parse<'a>(
+        &mut self,
+        message: &'a [u8],
+        source: MessageSource,
+        filter: Option<&[u8]>,
+    ) -> Result<Cow<'a, [u8]>, MessageError> {
         let ScannedMessage {
             head,
             body_start,
@@ -241,14 +292,13 @@ impl MessageConverter {
         }
         let (body, pieces, footer) = match &data[..] {
             [] => (
-                message.slice(body_start..),
+                Cow::Borrowed(&message[body_start..]),
                 vec![(&[][..], message.len() - body_start)],
                 &[][..],
             ),
             _ => {
-                let content = |(_, content): &(&[u8], &[u8])| message.slice_ref(content);
-                let body = if let [only] = &data[..] {
-                    content(only)
+                let body = if let [(_, content)] = data[..] {
+                    Cow::Borrowed(content)
                 } else {
                     data.iter()
                         .flat_map(|(_, content)| *content)
@@ -274,25 +324,22 @@ impl MessageConverter {
             head.properties.field(2).clone(),
             head.properties.field(3).text().map(str::to_owned),
         );
-        let converted = IncomingMessage {
+        self.last = IncomingMessage {
             properties,
             body: Bytes::new(),
             to,
             subject,
         };
         let prefix_length = message.len() - body.len();
-        if data.len() == 1
+        let is_reusable = data.len() == 1
             && footer.is_empty()
             && filter.is_none()
-            && prefix_length <= REUSED_PREFIX_BYTES_MAX
-        {
-            self.last = Some((
-                message[..prefix_length].to_vec(),
-                message.len(),
-                converted.clone(),
-            ));
-        }
-        Ok(IncomingMessage { body, ..converted })
+            && prefix_length <= REUSED_PREFIX_BYTES_MAX;
+        self.length = is_reusable.then(|| {
+            message[..prefix_length].clone_into(&mut self.prefix);
+            message.len()
+        });
+        Ok(body)
     }
 }
 

@@ -16,7 +16,7 @@ use crate::types::{
 };
 
 /// The facts of one delivery that its header and annotations show.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct DeliveryFacts {
     pub is_redelivered: bool,
     /// Its offset, if it comes from a stream.
@@ -164,8 +164,13 @@ fn put_header_annotations(
     count
 }
 
-/// Appends a message for an AMQP 1.0 consumer.
-pub(crate) fn put_delivery(out: &mut BytesMut, message: OutgoingMessage<'_>, facts: DeliveryFacts) {
+/// Appends the beginning of a message for an AMQP 1.0 consumer, and returns the rest, which is the end of its body. If that is the whole
+/// body, the beginning does not depend on the body's content.
+pub(super) fn put_delivery<'a>(
+    out: &mut BytesMut,
+    message: OutgoingMessage<'a>,
+    facts: DeliveryFacts,
+) -> &'a [u8] {
     let native = NativeParts::of(message.properties);
     let head = native.as_ref().map(|native| StoredHead::of(native.head));
     let (header_count, is_dead_letter) = headers_in(message.properties)
@@ -232,8 +237,7 @@ pub(crate) fn put_delivery(out: &mut BytesMut, message: OutgoingMessage<'_>, fac
         .filter(|(native, _)| native.source != MessageSource::Opaque as u8)
     {
         out.put_slice(head.bare);
-        _ = native.put_body(message.body, |bytes| out.put_slice(bytes));
-        return;
+        return native.put_body(out, message.body).unwrap_or_default();
     }
     // Three bytes hold the flags and the delivery mode, and nothing else.
     if message.properties.len() > 3 {
@@ -246,23 +250,26 @@ pub(crate) fn put_delivery(out: &mut BytesMut, message: OutgoingMessage<'_>, fac
                 .encode(out);
         }
     }
-    if kind.as_deref() != Some(ENCODED_BODY)
-        || !scan(message.body).is_ok_and(|scanned| scanned.body_start == 0)
-    {
+    let may_be_encoded = kind.as_deref() == Some(ENCODED_BODY);
+    if !may_be_encoded || !scan(message.body).is_ok_and(|scanned| scanned.body_start == 0) {
         out.put_slice(&[0, 0x53, descriptor::DATA as u8]);
         put_binary_header(out, message.body.len());
     }
+    if !may_be_encoded {
+        return message.body;
+    }
     out.put_slice(message.body);
+    &[]
 }
 
-/// Appends a message for a consumer of the stream protocol. An entry that was published over that protocol is unchanged.
-pub fn put_stream_entry(out: &mut BytesMut, message: OutgoingMessage<'_>) {
+/// Like [`put_delivery`], for a consumer of the stream protocol. An entry that was published over that protocol is unchanged.
+pub(super) fn put_stream_entry<'a>(out: &mut BytesMut, message: OutgoingMessage<'a>) -> &'a [u8] {
     match NativeParts::of(message.properties)
         .filter(|native| native.source != MessageSource::Amqp as u8)
     {
         Some(native) => {
             out.put_slice(native.head);
-            _ = native.put_body(message.body, |bytes| out.put_slice(bytes));
+            native.put_body(out, message.body).unwrap_or_default()
         }
         None => put_delivery(out, message, DeliveryFacts::default()),
     }

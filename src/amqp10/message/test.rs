@@ -16,9 +16,10 @@ fn outgoing(message: &IncomingMessage) -> OutgoingMessage<'_> {
 }
 
 fn delivered(message: &IncomingMessage) -> BytesMut {
-    let mut out = BytesMut::new();
-    put_delivery(&mut out, outgoing(message), DeliveryFacts::default());
-    out
+    MessageEncoder::default()
+        .delivery(outgoing(message), DeliveryFacts::default())
+        .concat()[..]
+        .into()
 }
 
 const HEADER: &[u8] = b"\x00\x53\x70\xc0\x02\x01\x41\x00\x53\x72\xc1\x08\x02\xa3\x03x-a\x52\x07";
@@ -103,13 +104,14 @@ proptest! {
 
     #[test]
     fn any_stream_entry_comes_back_unchanged_and_is_valid_for_amqp(body in 0..4usize, at: prop::sample::Index, byte: u8) {
-        let mut converter = MessageConverter::default();
+        let (mut converter, mut encoder) = (MessageConverter::default(), MessageEncoder::default());
         let mut entry = [HEADER, PROPERTIES, BODIES[body].0].concat();
-        converter.convert_stream_entry(&entry.clone().into(), None);
+        encoder.stream_entry(outgoing(&converter.convert_stream_entry(&entry.clone().into(), None)));
         *at.get_mut(&mut entry) = byte;
-        let (stored, mut out) = (converter.convert_stream_entry(&entry.clone().into(), None), BytesMut::new());
-        put_stream_entry(&mut out, outgoing(&stored));
-        prop_assert_eq!(&out[..], entry);
+        let borrowed = converter.borrow(&entry, MessageSource::Stream).map(|content| [content.properties, content.body].concat());
+        let stored = converter.convert_stream_entry(&entry.clone().into(), None);
+        prop_assert!(borrowed.is_none_or(|bytes| bytes == [&stored.properties.0[..], &stored.body].concat()));
+        prop_assert_eq!(encoder.stream_entry(outgoing(&stored)).concat(), entry);
         prop_assert!(scan(&delivered(&stored)).is_ok());
     }
 }

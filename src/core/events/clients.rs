@@ -92,7 +92,7 @@ impl Connection {
                 .number("frame_max", client.frame_max)
                 .number("timeout", client.heartbeat_s)
                 .number("connected_at", client.connected_at.0)
-                .terms("client_properties", &client.properties)
+                .terms("client_properties", &client.properties())
         });
     }
 

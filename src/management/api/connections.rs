@@ -277,7 +277,7 @@ pub(super) fn row(api: &Api, client: &Client, ranges: SampleRanges) -> Value {
         "channel_max": client.channel_max,
         "channels": client.channels.load(Ordering::Relaxed),
     });
-    row["client_properties"] = values::from_table(&client.properties);
+    row["client_properties"] = values::from_table(&client.properties());
     if let Some(client_id) = row["client_properties"]
         .get("client_id")
         .filter(|_| client.protocol.contains("MQTT"))

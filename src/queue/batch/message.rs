@@ -62,10 +62,11 @@ pub struct Message {
 }
 
 /// A [`Message`] that borrows from its entry's payload, for callers that only copy it elsewhere.
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct MessageView<'a> {
     payload: &'a Bytes,
-    bcc_keys: Vec<&'a [u8]>,
+    /// The `BCC` keys, each with its length.
+    bcc_keys: &'a [u8],
     /// Flags.
     pub flags: MessageFlags,
     /// Exchange it was published to.
@@ -83,11 +84,14 @@ impl MessageView<'_> {
     #[must_use]
     pub fn to_message(&self) -> Message {
         let share = |part: &[u8]| self.payload.slice_ref(part);
+        let mut bcc_keys = Reader::new(self.bcc_keys);
         Message {
             flags: self.flags,
             exchange: share(self.exchange),
             routing_key: share(self.routing_key),
-            bcc_keys: self.bcc_keys.iter().copied().map(share).collect(),
+            bcc_keys: std::iter::from_fn(|| long(&mut bcc_keys).ok())
+                .map(share)
+                .collect(),
             properties: share(self.properties),
             body: share(self.body),
         }
@@ -193,17 +197,21 @@ pub fn view(payload: &Bytes, slot: u32) -> Result<MessageView<'_>, MessageError>
 }
 
 #[inline]
+fn long<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
+    reader.u32().and_then(|len| reader.bytes(len as usize))
+}
+
+#[inline]
 fn decode<'a>(payload: &'a Bytes, mut reader: Reader<'a>) -> Result<MessageView<'a>, Truncated> {
     let short = |reader: &mut Reader<'a>| reader.u8().and_then(|len| reader.bytes(len.into()));
-    let long = |reader: &mut Reader<'a>| reader.u32().and_then(|len| reader.bytes(len as usize));
     let flags = reader.u8()?;
     let (exchange, routing_key) = (short(&mut reader)?, short(&mut reader)?);
-    let mut bcc_keys = Vec::new();
-    if flags & 2 != 0 {
-        for _ in 0..reader.u32()? {
-            bcc_keys.push(long(&mut reader)?);
-        }
+    let bcc_count = if flags & 2 == 0 { 0 } else { reader.u32()? };
+    let rest = reader.rest();
+    for _ in 0..bcc_count {
+        long(&mut reader)?;
     }
+    let bcc_keys = &rest[..rest.len() - reader.rest().len()];
     Ok(MessageView {
         payload,
         bcc_keys,

@@ -6,7 +6,7 @@ use bytes::{BufMut, BytesMut};
 
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::{long_string, table};
-use leveret_amqp10::put_stream_entry;
+use leveret_amqp10::MessageEncoder;
 use leveret_base::{ConsumerId, Millis};
 use leveret_client::{
     ChannelRequest, ConsumeRequest, Lease, OutgoingMessage, SettleOutcome, Settlement,
@@ -30,6 +30,7 @@ const CHUNK_SPAN_MAX: Millis = Millis(1000);
 /// The chunk that is being filled, or that waits for credit.
 #[derive(Default)]
 struct OpenChunk {
+    encoder: MessageEncoder,
     entries: BytesMut,
     count: u16,
     first_offset: u64,
@@ -287,10 +288,11 @@ impl StreamSession {
         let (chunk, offset, stored_at) =
             (&mut subscription.chunk, lease.no - 1, subscription.run.0);
         let start = chunk.entries.len();
-        chunk.entries.put_u32(0);
-        put_stream_entry(&mut chunk.entries, message);
-        let length = (chunk.entries.len() - start - 4) as u32;
-        chunk.entries[start..start + 4].copy_from_slice(&length.to_be_bytes());
+        let [prefix, rest] = chunk.encoder.stream_entry(message);
+        chunk.entries.put_u32((prefix.len() + rest.len()) as u32);
+        chunk.entries.put_slice(prefix);
+        chunk.entries.put_slice(rest);
+        chunk.encoder.shrink();
         let continues = offset == chunk.first_offset + u64::from(chunk.count)
             && stored_at.since(chunk.stored_at) < CHUNK_SPAN_MAX;
         if chunk.count > 0

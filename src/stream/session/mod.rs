@@ -356,6 +356,10 @@ impl ProtocolSession for StreamSession {
         None
     }
 
+    fn continue_run(&mut self, _: &mut BytesMut, append: &mut leveret_core::AppendToRun<'_>) {
+        self.publish_records(append);
+    }
+
     fn flush_output(&mut self) {
         self.send_confirms();
         self.send_chunks();

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 
-use leveret_amqp10::MessageConverter;
+use leveret_amqp::is_plain;
+use leveret_amqp10::{MessageConverter, MessageSource};
 use leveret_client::SourceSequence;
-use leveret_core::{Publication, TrackingAction, stream_publisher_source};
+use leveret_core::{AppendToRun, Publication, TrackingAction, stream_publisher_source};
 use leveret_topology::{Permission, QueueRecord};
 use leveret_transport::{SessionPublish, SessionRequest};
 
@@ -61,6 +62,22 @@ impl UnconfirmedRecords {
 
     pub fn last_number(&self) -> u64 {
         (self.first + self.records.len() as u64).wrapping_sub(1)
+    }
+
+    fn has_room(&self) -> bool {
+        self.len() < UNCONFIRMED_MAX && self.bytes < UNCONFIRMED_BYTES_MAX
+    }
+
+    /// Adds a record of the publisher with this ID and serial number.
+    fn push(&mut self, (publisher, serial): (u8, u32), id: u64, remaining: u16, bytes: usize) {
+        self.bytes += bytes;
+        self.records.push_back(Some(UnconfirmedRecord {
+            publisher,
+            serial,
+            id,
+            is_last_of_entry: remaining == 0,
+            bytes: bytes as u32,
+        }));
     }
 
     fn take(&mut self, number: u64) -> Option<UnconfirmedRecord> {
@@ -126,9 +143,7 @@ impl StreamSession {
     }
 
     pub(super) fn may_publish(&self) -> bool {
-        !self.is_blocked
-            && self.unconfirmed.len() < UNCONFIRMED_MAX
-            && self.unconfirmed.bytes < UNCONFIRMED_BYTES_MAX
+        !self.is_blocked && self.unconfirmed.has_room()
     }
 
     /// Takes the next record of the Publish frame in progress, and returns its request if it is valid.
@@ -169,15 +184,19 @@ impl StreamSession {
             source: stream_publisher_source(name, record.remaining),
             number: record.id,
         });
-        let unconfirmed = UnconfirmedRecord {
-            publisher: number,
-            serial: publisher.serial,
-            id: record.id,
-            is_last_of_entry: record.remaining == 0,
-            bytes: entry.len() as u32,
-        };
-        self.unconfirmed.bytes += entry.len();
-        self.unconfirmed.records.push_back(Some(unconfirmed));
+        self.unconfirmed.push(
+            (number, publisher.serial),
+            record.id,
+            record.remaining,
+            entry.len(),
+        );
+        if sequence.is_none() && !entries.is_empty() && is_plain(&message.properties.0) {
+            self.requests.push_back(SessionRequest::ContinueRun(
+                CHANNEL,
+                Bytes::new(),
+                message.routing_key.clone(),
+            ));
+        }
         Some(SessionRequest::Publish(
             CHANNEL,
             SessionPublish {
@@ -187,6 +206,30 @@ impl StreamSession {
                 sequence,
             },
         ))
+    }
+
+    /// Publishes the next records of the frame in progress as a run. [`Self::next_publish`] handles those that it leaves.
+    pub(super) fn publish_records(&mut self, append: &mut AppendToRun<'_>) {
+        let Some((number, entries)) = self.publishing.as_mut().filter(|_| !self.is_blocked) else {
+            return;
+        };
+        let Some(publisher) = self.publishers.get_mut(number) else {
+            return;
+        };
+        entries.take_accepted(|id, remaining, entry| {
+            let confirm = self.unconfirmed.last_number().wrapping_add(1);
+            let is_published = self.unconfirmed.has_room()
+                && publisher
+                    .converter
+                    .borrow(entry, MessageSource::Stream)
+                    .is_some_and(|content| append(content, Some(confirm)));
+            if is_published {
+                publisher.counts[0] += u64::from(remaining == 0);
+                self.unconfirmed
+                    .push((*number, publisher.serial), id, remaining, entry.len());
+            }
+            is_published
+        });
     }
 
     fn send_error(&mut self, publisher: u8, id: u64, code: u16) {

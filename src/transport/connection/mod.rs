@@ -234,6 +234,13 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                             .fail_channel(channel, error, FailedOperation::Publish);
                     }
                 }
+                SessionRequest::ContinueRun(channel, exchange, routing_key) => {
+                    self.client.continue_run(
+                        channel,
+                        (&exchange, &routing_key),
+                        |session, append| session.continue_run(&mut self.input, append),
+                    );
+                }
                 SessionRequest::Login(login) => self.start_login(*login),
                 SessionRequest::Authenticate(login) => self.start_authentication(login.0, login.1),
                 SessionRequest::Open(open) => self.start_open(open.0, open.1),
@@ -310,6 +317,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
         while result.is_ok() && !self.is_lost && !self.session().io().output.bytes.is_empty() {
             let output = &mut self.client.frontend().io().output;
             let was_full = !output.has_room();
+            output.expected_bytes = output.bytes.len();
             result = self.wire.write(&output.bytes).and_then(|written| {
                 self.client.frontend().io().output.bytes.advance(written);
                 self.client.count_write(written);

@@ -1,0 +1,118 @@
+//! Loads the log entries that a connection's deliveries refer to. A connection has at most two reads in progress: one for its next
+//! delivery, and one for a later delivery.
+
+use bytes::Bytes;
+
+use leveret_base::{Position, SetId};
+use leveret_cluster::{ReadError, SetHandle};
+
+use super::connection::{Connection, Work};
+
+/// The number of queued deliveries among which the next entry to read is looked for.
+const LOOKAHEAD_MAX: usize = 256;
+
+/// A disk read of an entry that is in progress.
+#[derive(Debug)]
+pub(super) struct Loading {
+    pub set: SetId,
+    pub index: u64,
+    pub read: tokio::task::JoinHandle<Result<Bytes, ReadError>>,
+}
+
+impl Connection {
+    /// Returns the entry's payload if it is in memory. Otherwise starts loading it from disk.
+    pub(super) fn cached_payload(&mut self, set: SetId, position: Position) -> Option<Bytes> {
+        let index = position.index();
+        if let Some((entry_set, entry_index, cached_payload)) = &self.loaded {
+            if (*entry_set, *entry_index) == (set, index) {
+                return Some(cached_payload.clone());
+            }
+            self.loaded = None;
+        }
+        let handle = self.node.cluster.set(set)?;
+        let is_needed = |ahead: &mut Loading| (ahead.set, ahead.index) == (set, index);
+        let ahead = self.loading_ahead.take_if(is_needed);
+        if let Some(cached_payload) = handle.cached(index) {
+            if ahead.is_some() {
+                self.loading_ahead = self.load_ahead(set, index);
+            }
+            return Some(cached_payload);
+        }
+        if self.loading.is_none() {
+            // A read that has already ended may have failed for a reason that no longer applies.
+            let running = ahead.filter(|ahead| !ahead.read.is_finished());
+            self.loading = running.or_else(|| Some(self.start_loading(set, handle, position)));
+        }
+        None
+    }
+
+    /// Handles the result of loading the entry that the head of the work queue is waiting for.
+    pub(super) fn loading_done(&mut self, set: SetId, index: u64, read: Result<Bytes, ReadError>) {
+        match (read, self.work.front()) {
+            (Ok(payload), _) => {
+                self.loaded = Some((set, index, payload));
+                if self
+                    .loading_ahead
+                    .as_ref()
+                    .is_none_or(|ahead| ahead.read.is_finished())
+                {
+                    self.loading_ahead = self.load_ahead(set, index);
+                }
+            }
+            (Err(error), Some(Work::Deliver(entry_set, delivery, _)))
+                if (*entry_set, delivery.first.index()) == (set, index) =>
+            {
+                if let Some(offset) = delivery.offset.filter(|_| {
+                    self.consumers
+                        .all
+                        .get(&delivery.consumer)
+                        .is_some_and(|entry| entry.cursor.is_some())
+                }) {
+                    tracing::debug!(%set, offset, %error, "messages of a stream cannot be read now");
+                    return self.reread(delivery.consumer, offset);
+                }
+                // The lease stays active. When it ends, the messages are redelivered here or on a node with an intact copy.
+                tracing::error!(%set, position = ?delivery.first, %error, "messages cannot be read");
+                self.node.stats.unreadable.inc_by(u64::from(delivery.count));
+                let stream_delivery = delivery.offset.is_some().then_some(*delivery);
+                self.work.pop_front();
+                if let Some(delivery) = stream_delivery {
+                    self.requeue_delivery(set, &delivery);
+                }
+            }
+            // The delivery that was waiting for the entry is gone.
+            (Err(_), _) => {}
+        }
+    }
+
+    fn start_loading(&self, set: SetId, handle: &SetHandle, position: Position) -> Loading {
+        let handle = handle.clone();
+        let load = async move { handle.load(position).await };
+        Loading {
+            set,
+            index: position.index(),
+            read: self.node.supervisor.spawn("read bodies", load),
+        }
+    }
+
+    /// Starts to read the first queued entry after `index` that is not in memory.
+    fn load_ahead(&self, set: SetId, index: u64) -> Option<Loading> {
+        let handle = self
+            .node
+            .cluster
+            .set(set)
+            .filter(|handle| handle.is_on_this_node())?;
+        let mut positions = self
+            .work
+            .iter()
+            .take(LOOKAHEAD_MAX)
+            .filter_map(|work| match work {
+                Work::Deliver(of, delivery, None) if *of == set => Some(delivery.first),
+                _ => None,
+            });
+        let next = positions.find(|position| {
+            position.index() > index && handle.cached(position.index()).is_none()
+        })?;
+        Some(self.start_loading(set, handle, next))
+    }
+}
