@@ -1,5 +1,5 @@
 //! The event loop of one AMQP connection. It moves bytes between the socket and the session, and requests from the session to the core.
-//! All events are handled by the one `select!` in [`AmqpConnection::drive`].
+//! All events are handled in [`AmqpConnection::drive`].
 //!
 //! The read buffer is bounded, and reading stops at [`OUTPUT_HIGH`] bytes of output or when the core applies back-pressure.
 
@@ -56,7 +56,7 @@ pub(crate) async fn run(
     server: Arc<AmqpServer>,
     IncomingConnection {
         accepted,
-        mut wire,
+        wire,
         endpoints,
         received,
     }: IncomingConnection,
@@ -78,13 +78,17 @@ pub(crate) async fn run(
         sends_small_writes: false,
     };
     connection.client.count_read(connection.input.len());
+    let mut wire = Some(wire);
     let ended = connection.drive(&mut wire).await;
     // Boxed, so that an open connection does not reserve space for this future.
     Box::pin(finish(connection, wire, ended)).await;
 }
 
-async fn finish(mut connection: AmqpConnection, wire: Wire, ended: CloseCause) {
+async fn finish(mut connection: AmqpConnection, wire: Option<Wire>, ended: CloseCause) {
     connection.log_close(&ended);
+    let Some(wire) = wire else {
+        return connection.client.close().await;
+    };
     match (ended, connection.session().linger()) {
         (CloseCause::Closed, Some(limit)) => {
             let stopped = connection.client.broker().supervisor.stopped();
@@ -121,11 +125,15 @@ impl AmqpConnection {
         self.client.frontend()
     }
 
-    async fn drive(&mut self, wire: &mut Wire) -> CloseCause {
+    /// Runs until the connection ends. `socket` is then empty if an error has closed it.
+    async fn drive(&mut self, socket: &mut Option<Wire>) -> CloseCause {
         let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let mut armed = None;
         let mut stop_requested = false;
         loop {
+            let Some(wire) = socket else {
+                return CloseCause::Lost(None);
+            };
             if self.session().is_abandoned() {
                 return CloseCause::Unresponsive;
             }
@@ -165,7 +173,18 @@ impl AmqpConnection {
             self.release_small_buffers();
             let coalesce_reads =
                 std::mem::take(&mut self.sends_small_writes) && self.client.recent_publishes() > 0;
-            let interest = match (may_read && !coalesce_reads, output_empty) {
+            if coalesce_reads && output_empty {
+                let Some(wire) = socket.take() else { continue };
+                let event = async {
+                    _ = tokio::time::timeout(READ_COALESCE_DELAY, self.client.ready()).await
+                };
+                match wire.unwatched_during(event).await {
+                    Ok(wire) => *socket = Some(wire),
+                    Err(error) => return CloseCause::Lost(Some(error)),
+                }
+                continue;
+            }
+            let interest = match (may_read, output_empty) {
                 (true, true) => Some(Interest::READABLE),
                 (true, false) => Some(Interest::READABLE | Interest::WRITABLE),
                 (false, false) => Some(Interest::WRITABLE),
@@ -184,7 +203,6 @@ impl AmqpConnection {
                 },
                 () = self.client.ready() => {}
                 result = pending_login(&mut self.login) => self.finish_login_step(result),
-                () = coalescing_delay(coalesce_reads) => {}
                 () = wire.peer_closed(), if is_blocked => return CloseCause::Lost(None),
                 () = &mut timer => {
                     armed = None;
@@ -270,13 +288,5 @@ impl AmqpConnection {
                 tracing::warn!(name, %error, "closing AMQP connection ({endpoints})");
             }
         }
-    }
-}
-
-async fn coalescing_delay(coalesce_reads: bool) {
-    if coalesce_reads {
-        tokio::time::sleep(READ_COALESCE_DELAY).await;
-    } else {
-        std::future::pending::<()>().await;
     }
 }

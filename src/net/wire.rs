@@ -143,6 +143,17 @@ impl Wire {
         }
     }
 
+    /// Awaits `wait` with the socket removed from the event loop. Otherwise each packet would wake a thread, even though nothing reads it.
+    pub async fn unwatched_during(self, wait: impl Future<Output = ()>) -> io::Result<Self> {
+        let Self { stream, tls } = self;
+        #[cfg(not(feature = "sim"))]
+        let stream = stream.into_std()?;
+        wait.await;
+        #[cfg(not(feature = "sim"))]
+        let stream = WireStream::from_std(stream)?;
+        Ok(Self { stream, tls })
+    }
+
     /// Closes the connection, sending a TLS `close_notify` if that is possible without blocking.
     pub fn close(mut self) {
         if let Some(tls) = &mut self.tls {
