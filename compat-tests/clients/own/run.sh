@@ -117,6 +117,6 @@ END
     echo "== $name"
     # The broker ends with its process namespace.
     unshare --net --pid --fork --mount-proc sh inside.sh
-    grep -E '^(--- (FAIL|SKIP)|FAILED|ERROR|SKIPPED|test .* (FAILED|ignored)$|test result|ok  |(SUCCESS|FAIL)! |  \[(FAIL|PANICKED!|TIMEDOUT)\] )|^[0-9=].* (passed|failed)' output.txt || true
+    grep -E '^(--- (FAIL|SKIP)|FAIL[[:blank:]]|panic:|FAILED|ERROR|SKIPPED|test .* (FAILED|ignored)$|test result|ok  |(SUCCESS|FAIL)! |  \[(FAIL|PANICKED!|TIMEDOUT)\] )|^[0-9=].* (passed|failed)' output.txt || true
     case $name in amqp091-go | go-amqp) echo "$(grep -c '^--- PASS' output.txt || true) passed" ;; esac
 done
