@@ -47,6 +47,11 @@ def test_login_test_can_use_the_chain_of_the_management_api(node):
     assert status != 0 and "The login is refused." in text and "ldap" not in text, text
 
 
+def test_the_log_names_a_refused_bearer_token_as_such(node):
+    assert node.request("GET", "whoami", login=token(aud="other"))[0] == 401
+    wait_for(lambda: "invalid token" in node.log(), "the refusal to be logged")
+
+
 def test_login_test_is_only_for_administrators(node):
     assert node.request("POST", "leveret/test-login", {"user": "bob", "password": "guess"}, token("tag:monitoring"))[0] == 401
 
@@ -58,6 +63,8 @@ def test_doctor_and_metrics_show_a_backend_while_it_fails(start, tmp_path, autho
         assert (node.metric("up", "ldap"), node.metric("failures_total", "ldap")) == (1, 0)
         directory.stop()
         assert not node.accepts("alice", ldap.PASSWORD)
+        for reason in ["invalid credentials", "an authentication backend failed to check the credentials"]:
+            wait_for(lambda reason=reason: f"login refused: user 'alice' - {reason}" in node.log(), f"the log to say '{reason}'")
         assert node.metric("up", "ldap") == 0
         assert 1 <= node.metric("failures_total", "ldap") < node.metric("requests_total", "ldap")
         assert node.metric("request_seconds_total", "ldap") > 0

@@ -47,3 +47,20 @@ fn disconnect_of_a_blocked_publisher_is_noticed() {
         logged("client unexpectedly closed TCP connection")
     });
 }
+
+#[test]
+fn client_that_leaves_after_the_brokers_close_is_not_blamed() {
+    if skip_on_external_broker("the broker's log") {
+        return;
+    }
+    let mut broker = Broker::start();
+    let mut client = RawClient::connect(broker.amqp_port(), false);
+    broker.terminate();
+    client.expect(CLOSE);
+    drop(client);
+    assert!(broker.wait_for_exit().success());
+    let log = eventually(RESPONSE_TIMEOUT, || {
+        Some(broker.log()).filter(|log| log.contains("closing AMQP connection"))
+    });
+    assert!(!log.contains("unexpectedly closed"), "{log}");
+}

@@ -274,13 +274,14 @@ impl AmqpConnection {
             CloseCause::Lost(_) if user.is_empty() => {
                 tracing::debug!(%peer, "client left before it logged in")
             }
-            CloseCause::Lost(None) => {
+            CloseCause::Lost(None) if session.close_reason().is_none() => {
                 tracing::warn!(
                     name,
                     "closing AMQP connection ({endpoints}): client unexpectedly closed TCP connection"
                 );
             }
-            CloseCause::Unresponsive => {
+            // Many clients close their socket instead of answering the broker's `connection.close`.
+            CloseCause::Unresponsive | CloseCause::Lost(None) => {
                 let reason = session.close_reason().unwrap_or_default();
                 tracing::warn!(name, "closing AMQP connection ({endpoints}): {reason}");
             }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use leveret_core::{Authenticator, Broker, ClaimedIdentity, InternalAuthenticator, LoginTransport};
+use leveret_core::{
+    Authenticator, Broker, ClaimedIdentity, InternalAuthenticator, LoginError, LoginTransport,
+};
 use leveret_runtime::Supervisor;
 use leveret_topology::Principal;
 
@@ -282,7 +284,7 @@ async fn ask_internal(
     let user = InternalAuthenticator
         .authenticate(broker, &claim)
         .await
-        .ok_or_else(|| BackendRefusal::denied(reason))?;
+        .map_err(|_| BackendRefusal::denied(reason))?;
     Ok(AcceptedUser {
         name: user.name().to_owned(),
         tags: user.tags().to_vec(),
@@ -314,7 +316,7 @@ impl Authenticator for ChainAuthenticator {
         &'a self,
         broker: &'a Broker,
         claim: &'a ClaimedIdentity,
-    ) -> BoxFuture<'a, Option<Principal>> {
+    ) -> BoxFuture<'a, Result<Principal, LoginError>> {
         Box::pin(async move {
             let mut verdicts = Vec::new();
             let principal = self.0.log_in(broker, claim, true, &mut verdicts).await;
@@ -333,7 +335,12 @@ impl Authenticator for ChainAuthenticator {
                     .join("; ");
                 tracing::info!(peer = %claim.peer, "no authentication backend accepted a login: {reasons}");
             }
-            principal
+            let has_failed =
+                |verdict: &LoginVerdict| matches!(verdict.refusal, Some(BackendRefusal::Failed(_)));
+            principal.ok_or(match verdicts.iter().any(has_failed) {
+                true => LoginError::BackendFailed,
+                false => LoginError::InvalidCredentials,
+            })
         })
     }
 }

@@ -55,6 +55,12 @@ pub enum LoginError {
     /// No authenticator accepted the credentials.
     #[error("invalid credentials")]
     InvalidCredentials,
+    /// No authenticator accepted the bearer token.
+    #[error("invalid token")]
+    InvalidToken,
+    /// A backend that might have accepted the credentials gave no verdict.
+    #[error("an authentication backend failed to check the credentials")]
+    BackendFailed,
     /// The user is listed in `loopback_users`.
     #[error("user can only connect via localhost")]
     LoopbackOnly,
@@ -113,12 +119,12 @@ impl ClaimedIdentity {
 
 /// An authentication backend.
 pub trait Authenticator: Send + Sync {
-    /// Returns the user if this backend accepts the claim. With `None`, the next backend is asked.
+    /// Returns the user if this backend accepts the claim. After an error, the next backend is asked.
     fn authenticate<'a>(
         &'a self,
         broker: &'a Broker,
         claim: &'a ClaimedIdentity,
-    ) -> BoxFuture<'a, Option<Principal>>;
+    ) -> BoxFuture<'a, Result<Principal, LoginError>>;
 }
 
 /// Authenticates the users that are stored in the topology.
@@ -129,7 +135,7 @@ impl Authenticator for InternalAuthenticator {
         &'a self,
         broker: &'a Broker,
         claim: &'a ClaimedIdentity,
-    ) -> BoxFuture<'a, Option<Principal>> {
+    ) -> BoxFuture<'a, Result<Principal, LoginError>> {
         let principal = broker.cluster.topology.read(|topology| {
             let user = match &claim.password {
                 _ if claim.is_token => None,
@@ -138,7 +144,9 @@ impl Authenticator for InternalAuthenticator {
             };
             user.map(|user| Principal::internal(&user.name, user.tags.clone()))
         });
-        Box::pin(std::future::ready(principal))
+        Box::pin(std::future::ready(
+            principal.ok_or(LoginError::InvalidCredentials),
+        ))
     }
 }
 
@@ -150,13 +158,23 @@ impl Broker {
 
     /// Asks each authenticator in turn, and returns the first user that one accepts. Unlike [`Self::login`], this applies no limits and
     /// records nothing.
-    pub async fn authenticate(&self, claim: &ClaimedIdentity) -> Option<Principal> {
+    ///
+    /// # Errors
+    /// The most specific reason that an authenticator has given.
+    pub async fn authenticate(&self, claim: &ClaimedIdentity) -> Result<Principal, LoginError> {
+        let mut reason = if claim.is_token {
+            LoginError::InvalidToken
+        } else {
+            LoginError::InvalidCredentials
+        };
         for authenticator in self.authenticators.load_full().iter() {
-            if let Some(principal) = authenticator.authenticate(self, claim).await {
-                return Some(principal);
+            match authenticator.authenticate(self, claim).await {
+                Ok(principal) => return Ok(principal),
+                Err(LoginError::InvalidCredentials) => {}
+                Err(specific) => reason = specific,
             }
         }
-        None
+        Err(reason)
     }
 
     /// Logs a client in. A failure is counted and logged. Successful logins on connections are never delayed.
@@ -211,6 +229,7 @@ impl Broker {
         if let Err(reason) = &result {
             let user = user();
             tracing::warn!(%peer, "{mechanism} login refused: user '{user}' - {reason}");
+            // A backend's failure counts too. Otherwise the passwords of the other backends could be guessed freely during its outage.
             failures.record_failure(peer.ip(), SystemClock.now());
             if transport == LoginTransport::Connection && recent_failures() > UNTHROTTLED_FAILURES {
                 drop(tokio::time::timeout(THROTTLE_DELAY, self.supervisor.stopping()).await);
@@ -243,9 +262,9 @@ impl Broker {
             ..claim
         };
         let reason = match self.authenticate(&claim).await {
-            Some(renewed) if renewed.name() == user.name() => return Ok(renewed),
-            Some(_) => "it is for another user",
-            None => "no backend accepted it",
+            Ok(renewed) if renewed.name() == user.name() => return Ok(renewed),
+            Ok(_) => "it is for another user",
+            Err(_) => "no backend accepted it",
         };
         tracing::warn!(%peer, "the new token of user '{user}' was refused: {reason}");
         Err(BrokerError::new(
@@ -272,10 +291,7 @@ impl Broker {
     }
 
     async fn authenticate_from(&self, claim: &ClaimedIdentity) -> Result<Principal, LoginError> {
-        let principal = self
-            .authenticate(claim)
-            .await
-            .ok_or(LoginError::InvalidCredentials)?;
+        let principal = self.authenticate(claim).await?;
         let is_remote = !claim.peer.is_loopback();
         let loopback_users = &self.access.load().loopback_users;
         if is_remote && loopback_users.iter().any(|user| user == principal.name()) {

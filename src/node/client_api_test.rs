@@ -226,9 +226,10 @@ impl Authenticator for PrefixBackend {
         &'a self,
         _: &'a Broker,
         claim: &'a ClaimedIdentity,
-    ) -> BoxFuture<'a, Option<Principal>> {
+    ) -> BoxFuture<'a, Result<Principal, LoginError>> {
         let accepted = claim.password.as_deref() == Some("token");
-        Box::pin(async move { accepted.then(|| Principal::new(&claim.user, Vec::new(), Self)) })
+        let user = accepted.then(|| Principal::new(&claim.user, Vec::new(), Self));
+        Box::pin(async { user.ok_or(LoginError::InvalidCredentials) })
     }
 }
 

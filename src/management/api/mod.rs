@@ -320,7 +320,7 @@ pub(super) async fn handle_operator_request(
 /// Whether the user name and password are valid.
 pub(super) async fn authenticates(api: &Api, user: &str, password: &str) -> bool {
     let claim = ClaimedIdentity::local(user.to_owned(), Some(password.to_owned()));
-    api.node.authenticate(&claim).await.is_some()
+    api.node.authenticate(&claim).await.is_ok()
 }
 
 /// Applies the configured defaults for new virtual hosts to the one created on first boot.
