@@ -120,10 +120,15 @@ pub(super) fn temp_path(path: &Path) -> PathBuf {
 
 /// Returns the result of a sync, and sets `poisoned` if it failed, because a failed sync must never be retried.
 pub(super) fn or_poison<T>(result: io::Result<T>, poisoned: &AtomicBool) -> io::Result<T> {
-    if result.is_err() {
-        poisoned.store(true, Relaxed);
+    result.inspect_err(|error| poison(poisoned, error))
+}
+
+/// Stops all writes to a log. The cause is logged first, because the node may stop as soon as another thread sees the flag.
+pub(super) fn poison(poisoned: &AtomicBool, error: &dyn std::fmt::Display) {
+    if !poisoned.load(Relaxed) {
+        tracing::error!(%error, "cannot write to the log; check the disk");
     }
-    result
+    poisoned.store(true, Relaxed);
 }
 
 /// Writes a temporary file and renames it to `path`. If `sync` is a poison flag, the contents and the name are made durable, and a failed

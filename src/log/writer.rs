@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::LogError;
 use super::appender::Appender;
-use super::disk::{Disk, OpenMode};
+use super::disk::{Disk, OpenMode, poison};
 use super::install::InstallPlan;
 use super::record::{FRAME_SIZE, HEADER_SIZE, Record, RecordHeader, RecordKind, WriteFrame};
 use super::segment::{Segment, segment_path};
@@ -163,8 +163,8 @@ impl LogWriter {
         if result.is_ok() && closing && !self.durability_marked {
             result = self.mark_durable();
         }
-        if result.is_err() {
-            self.shared.poisoned.store(true, Relaxed);
+        if let Err(error) = &result {
+            poison(&self.shared.poisoned, error);
         }
         *self.shared.counters.busy_since.lock() = None;
         self.shared
@@ -184,8 +184,7 @@ impl LogWriter {
             return;
         }
         if let Err(error) = self.mark_durable() {
-            tracing::error!(%error, "cannot write to the log; check the disk");
-            self.shared.poisoned.store(true, Relaxed);
+            poison(&self.shared.poisoned, &error);
         }
     }
 
