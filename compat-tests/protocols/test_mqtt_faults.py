@@ -148,6 +148,23 @@ def test_sessions_qos_2_state_and_retained_messages_survive_a_kill(sites, topic,
     assert survivor.subscriber(f"{topic}/+").receive().payload == b"kept"
 
 
+def test_a_repeat_at_qos_2_is_recognised_after_the_subscribers_queue_has_moved(sites, topic):
+    sites[0].subscriber(topic, options=2, client_id=topic, session_expiry=3600).disconnect()
+    publisher = sites[1].resume(f"{topic} publisher")
+    publisher.start_publish(topic, "once", 2, packet_id=7)
+    publisher.expect(PUBREC)
+    # After a kill, the stored session does not say that the message has reached its queue.
+    sites[1].broker.stop()
+    sites[1].broker.start()
+    node, queue = sites[0].broker, f"mqtt-subscription-{topic}qos1"
+    for target in "12":
+        wait_for(lambda target=target: node.cli("cluster", "move", queue, target)[0] == 0, "the queue to move")
+        if any(f"'{queue}'" in line and "queue moved" in line for site in sites for line in site.broker.log().splitlines()):
+            break
+    sites[2].resume(f"{topic} publisher").publish(topic, "once", 2, packet_id=7, dup=True)
+    assert payloads(sites[0].received(sites[0].resume(topic), topic)) == ["once"]
+
+
 def test_a_clean_session_of_a_killed_node_can_start_again_on_another_node(sites, topic):
     sites[2].subscriber(topic, client_id=topic)
     sites[2].broker.stop()

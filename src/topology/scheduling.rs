@@ -97,6 +97,8 @@ impl QueueRecord {
             Some(b"wait") => FailoverMode::Wait,
             Some(b"available") => FailoverMode::Available,
             None if self.max_parts() > 1 => FailoverMode::Available,
+            // A new partition would not recognise a repeated PUBLISH at QoS 2.
+            None if super::mqtt::may_deliver_at_qos_2(&self.name) => FailoverMode::Wait,
             _ => FailoverMode::Ordered,
         }
     }

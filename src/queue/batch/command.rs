@@ -51,6 +51,7 @@ const CLAIM: u8 = 36;
 const SET_CREDIT: u8 = 37;
 const TRACK_STREAM: u8 = 38;
 const ANNOTATE: u8 = 39;
+const EXPORT_FORWARDED: u8 = 40;
 
 /// Encodes any command except a publish, which the builder writes together with its message.
 pub(super) fn encode(out: &mut BytesMut, command: &Command) {
@@ -288,6 +289,10 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_flag(after.is_some());
             after.iter().for_each(|name| out.put_u128_le(*name));
         }
+        Command::ExportForwarded { queue } => {
+            out.put_u8(EXPORT_FORWARDED);
+            out.put_varint(queue.0);
+        }
         Command::Tick => out.put_u8(TICK),
         Command::Retire { queue } => {
             out.put_u8(RETIRE);
@@ -478,6 +483,9 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
         EXPORT_WINDOW => Command::ExportWindow {
             queue: get_queue(reader)?,
             after: reader.flag()?.then(|| get_u128(reader)).transpose()?,
+        },
+        EXPORT_FORWARDED => Command::ExportForwarded {
+            queue: get_queue(reader)?,
         },
         TICK => Command::Tick,
         RETIRE => Command::Retire {

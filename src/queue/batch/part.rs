@@ -21,6 +21,10 @@ pub(super) fn put_change(out: &mut impl BufMut, change: &PartChange) {
         }
         PartChange::Seal => out.put_u8(4),
         PartChange::Open => out.put_u8(5),
+        PartChange::ImportForwarded(entries) => {
+            out.put_u8(6);
+            put_window(out, entries);
+        }
     }
 }
 
@@ -33,6 +37,7 @@ pub(super) fn get_change(reader: &mut Reader<'_>) -> Result<PartChange, Truncate
         },
         4 => PartChange::Seal,
         5 => PartChange::Open,
+        6 => PartChange::ImportForwarded(get_window(reader)?),
         _ => return Err(Truncated),
     })
 }

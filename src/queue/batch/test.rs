@@ -405,6 +405,8 @@ fn every_command_round_trips() {
             queue: QueueId(7),
             after: Some(1 << 100),
         },
+        Command::ExportForwarded { queue: QueueId(7) },
+        change_part(PartChange::ImportForwarded(Vec::new())),
         change_part(PartChange::Hold),
         change_part(PartChange::Import(vec![WindowEntry {
             name: 1 << 100,

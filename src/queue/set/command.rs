@@ -50,6 +50,9 @@ pub enum Command {
     /// Reads the next [`limits::DEDUPLICATION_KEYS_PER_COMMAND`] keys of a queue's deduplication window (from [`ClusterLevel::SIXTH`] on).
     /// `Reply::Window` or `Reply::NoQueue`.
     ExportWindow { queue: QueueId, after: Option<u128> },
+    /// Reads the sources and numbers of the last forwarded messages that a queue has stored (from [`ClusterLevel::SIXTH`] on).
+    /// `Reply::Window` or `Reply::NoQueue`.
+    ExportForwarded { queue: QueueId },
     /// Removes the ready messages. Unsettled messages stay, except those received over HTTP from a queue with message groups.
     /// `Reply::MessageCounter`, with the number of ready messages.
     Purge { queue: QueueId },

@@ -169,7 +169,7 @@ pub enum Reply {
     Full,
     /// ChangePart and InspectPart: the state of the partition after the command.
     Part(PartStatus),
-    /// ExportWindow: the next keys, in the order of their names; none after the last.
+    /// ExportWindow: the next keys, in the order of their names; none after the last. ExportForwarded: one entry for each message.
     Window(Vec<WindowEntry>),
 }
 

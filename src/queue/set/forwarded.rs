@@ -1,4 +1,5 @@
 //! Recognises messages that a federation link forwards for the second time, because its connection or its node failed (feature level 6).
+//! The repeats of MQTT publishers at QoS 2 are recognised in the same way.
 //!
 //! A link numbers each message by its position in the source queue. A source may deliver these numbers in any order, so the broker set
 //! remembers the numbers themselves rather than the highest one. It remembers each number together with the queue that stored it.
@@ -8,7 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::command::{DeduplicationKey, Enqueue, Source};
-use super::effect::{Effect, Effects};
+use super::deduplication::WindowEntry;
+use super::effect::{Effect, Effects, Reply};
 use super::machine::SetMachine;
 use leveret_base::{ClusterLevel, Millis, QueueId};
 
@@ -17,6 +19,8 @@ const NUMBERS_PER_SOURCE_MAX: usize = 1 << 16;
 /// The most numbers of all sources together, at about 50 bytes each. Many sources share them equally.
 const NUMBERS_MAX: usize = 1 << 19;
 const SOURCES_MAX: usize = 4096;
+/// The most numbers that follow a queue to another broker set. Its publishers wait while they are copied.
+const EXPORTED_MAX: usize = 1 << 14;
 /// A source that has been idle for this long is forgotten when a new one appears.
 const IDLE_MAX: Millis = Millis(24 * 3_600_000);
 
@@ -79,6 +83,47 @@ impl ForwardedMessages {
         }
     }
 
+    /// Returns a queue's last numbers, oldest first. Its sources share [`EXPORTED_MAX`] equally.
+    fn export(&self, queue: QueueId) -> Vec<WindowEntry> {
+        let is_of_queue = |(_, of): &&(u64, QueueId)| *of == queue;
+        let sources: Vec<_> = self
+            .0
+            .iter()
+            .filter(|(_, source)| source.order.iter().any(|number| is_of_queue(&number)))
+            .collect();
+        let mut entries = Vec::new();
+        for &(&name, source) in sources.iter().rev() {
+            let numbers = source
+                .order
+                .iter()
+                .rev()
+                .filter(is_of_queue)
+                .take(EXPORTED_MAX / sources.len());
+            entries.extend(numbers.map(|&(last, _)| WindowEntry {
+                name,
+                age: Millis(0),
+                last,
+                gaps: Vec::new(),
+            }));
+        }
+        entries.reverse();
+        entries
+    }
+
+    pub fn import(&mut self, queue: QueueId, entries: &[WindowEntry], now: Millis) {
+        for entry in entries {
+            let key = DeduplicationKey {
+                name: entry.name,
+                number: entry.last,
+                first: None,
+                forwarded: true,
+            };
+            if !self.contains(key, queue) {
+                self.insert(key, queue, now);
+            }
+        }
+    }
+
     pub fn to_stored(&self) -> Vec<StoredSource> {
         let sources = self.0.iter();
         sources
@@ -107,6 +152,13 @@ fn numbers_per_source(sources: usize) -> usize {
 }
 
 impl SetMachine {
+    pub(super) fn export_forwarded(&self, queue: QueueId) -> Reply {
+        match self.queues.contains_key(&queue) {
+            true => Reply::Window(self.forwarded.export(queue)),
+            false => Reply::NoQueue,
+        }
+    }
+
     /// Enqueues one message from a link, unless its queue has already stored it. A duplicate is still confirmed.
     pub(super) fn enqueue_forwarded(
         &mut self,
@@ -158,6 +210,27 @@ mod test {
         assert!(!messages.contains(key(1, 8), QueueId(1)));
         assert!(!messages.contains(key(1, 9), QueueId(2)));
         assert!(!messages.contains(key(2, 9), QueueId(1)));
+    }
+
+    #[test]
+    fn the_last_numbers_of_each_source_follow_their_queue() {
+        let (mut old, mut new, queue) = (
+            ForwardedMessages::default(),
+            ForwardedMessages::default(),
+            QueueId(1),
+        );
+        old.insert(key(0, 7), queue, Millis(0));
+        old.insert(key(2, 7), QueueId(2), Millis(0));
+        (0..EXPORTED_MAX)
+            .rev()
+            .for_each(|number| old.insert(key(1, number), queue, Millis(0)));
+        new.import(queue, &old.export(queue), Millis(0));
+        let keys = [key(0, 7), key(1, 0), key(1, EXPORTED_MAX / 2), key(2, 7)];
+        assert_eq!(
+            keys.map(|key| new.contains(key, queue)),
+            [true, true, false, false]
+        );
+        assert_eq!(new.export(queue), old.export(queue));
     }
 
     #[test]

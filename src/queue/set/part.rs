@@ -1,7 +1,8 @@
 //! One broker set's side of a queue move (feature level 6).
 //!
 //! The part of a queue in the old broker set is *sealed*: it refuses publishes and delivers its backlog. The part in the new set is
-//! *held*: it stores publishes and delivers nothing until it is released. The deduplication window is copied in between.
+//! *held*: it stores publishes and delivers nothing until it is released. The deduplication window and the numbers of the last
+//! [forwarded messages](super::forwarded) are copied in between.
 //!
 //! Invariant: a change whose epoch is lower than the last one applied does nothing, so a former coordinator cannot undo the work
 //! of its successor. The coordinator is in `leveret_cluster`.
@@ -23,6 +24,8 @@ pub enum PartChange {
     Hold,
     /// Add keys to the deduplication window.
     Import(Vec<WindowEntry>),
+    /// Remember forwarded messages, as `Command::ExportForwarded` has returned them.
+    ImportForwarded(Vec<WindowEntry>),
     /// Deliver again. The consumer on this channel, if there is one, becomes the single active consumer.
     Release { active: Option<ConsumerChannel> },
     /// Refuse publishes.
@@ -116,6 +119,9 @@ impl SetMachine {
                 }
             }
             PartChange::Import(_) => {}
+            PartChange::ImportForwarded(entries) => {
+                self.forwarded.import(id, &entries, context.now)
+            }
             PartChange::Release { active } => {
                 if std::mem::take(&mut queue.part.held)
                     && let Some(id) = active.and_then(|active| queue.consumer_on(active, context))

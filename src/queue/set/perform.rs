@@ -149,6 +149,7 @@ impl SetMachine {
                 self.part_status(queue).map_or(Reply::NoQueue, Reply::Part)
             }
             Command::ExportWindow { queue, after } => self.export_window(queue, after),
+            Command::ExportForwarded { queue } => self.export_forwarded(queue),
             Command::Purge { queue } => self.purge_ready(queue, effects),
             Command::PurgeAll { queue } => self.purge_all(queue, effects),
             Command::Rewind { queue, to, dry_run } => self.rewind(queue, to, dry_run, effects),

@@ -165,16 +165,25 @@ fn queue_name(prefix: &str, name: &str, suffix: &str) -> String {
     format!("{prefix}{}{hash}{suffix}", &name[..end])
 }
 
+const SESSION_QUEUE_PREFIX: &str = "mqtt-subscription-";
+const SHARED_QUEUE_PREFIX: &str = "mqtt-shared-";
+
+/// Returns whether the queue with this name serves subscriptions that can have QoS 2.
+pub(crate) fn may_deliver_at_qos_2(queue: &str) -> bool {
+    queue.starts_with(SHARED_QUEUE_PREFIX)
+        || (queue.starts_with(SESSION_QUEUE_PREFIX) && queue.ends_with("qos1"))
+}
+
 /// Returns the names of a session's queues for QoS 0, and for QoS 1 and 2. They are RabbitMQ's.
 #[must_use]
 pub fn mqtt_queue_names(client_id: &str) -> [String; 2] {
-    ["qos0", "qos1"].map(|suffix| queue_name("mqtt-subscription-", client_id, suffix))
+    ["qos0", "qos1"].map(|suffix| queue_name(SESSION_QUEUE_PREFIX, client_id, suffix))
 }
 
 /// Returns the name of the queue for `$share/GROUP/FILTER`, given `GROUP/FILTER`.
 #[must_use]
 pub fn mqtt_shared_queue_name(group_and_filter: &str) -> String {
-    queue_name("mqtt-shared-", group_and_filter, "")
+    queue_name(SHARED_QUEUE_PREFIX, group_and_filter, "")
 }
 
 /// The sessions, wills and retained messages of all vhosts.

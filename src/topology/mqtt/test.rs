@@ -306,3 +306,20 @@ fn long_client_ids_get_distinct_queue_names() {
     let [one, other] = ["a", "b"].map(|end| mqtt_queue_names(&("é".repeat(200) + end))[1].clone());
     assert!(one != other && one.len() <= QUEUE_NAME_BYTES_MAX && one.ends_with("qos1"));
 }
+
+#[test]
+fn queues_that_may_deliver_at_qos_2_do_not_fail_over_by_default() {
+    use crate::FailoverMode::{Ordered, Wait};
+    let (mut replica, [qos0, qos1]) = (Replica::new(), crate::mqtt_queue_names("c"));
+    let names = [
+        qos0,
+        qos1,
+        crate::mqtt_shared_queue_name("g/t"),
+        "qos1".to_owned(),
+    ];
+    let modes = names.map(|name| {
+        replica.declare(&name);
+        replica.0.queue("/", &name).unwrap().failover_mode()
+    });
+    assert_eq!(modes, [Ordered, Wait, Wait, Ordered]);
+}

@@ -61,6 +61,7 @@ impl Cluster {
         self.check_backlog(record).await?;
         let old = self.change_part(queue, source, PartChange::Seal).await?;
         self.copy_window(queue, source, target).await?;
+        self.copy_forwarded(queue, source, target).await?;
         if record.parts.len() == 2 && old.undelivered + old.leased == 0 {
             let active = old.active;
             self.change_part(queue, target, PartChange::Release { active })
@@ -88,6 +89,26 @@ impl Cluster {
             self.change_part(queue, target, PartChange::Import(entries))
                 .await?;
         }
+    }
+
+    /// Lets the new partition recognise the repeats of MQTT publishers and federation links.
+    async fn copy_forwarded(
+        &self,
+        queue: &QueueSnapshot,
+        source: SetId,
+        target: SetId,
+    ) -> Result<(), MoveError> {
+        let export = Command::ExportForwarded {
+            queue: queue.record.id,
+        };
+        let Reply::Window(entries) = self.command_set(source, &export).await? else {
+            return Err(MoveError::Deleted);
+        };
+        if !entries.is_empty() {
+            self.change_part(queue, target, PartChange::ImportForwarded(entries))
+                .await?;
+        }
+        Ok(())
     }
 
     /// Runs [`Self::flush`] on every node that is not presumed lost.

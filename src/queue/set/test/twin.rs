@@ -174,7 +174,7 @@ struct ModelLease {
 #[derive(Default)]
 struct ReferenceModel {
     /// The source, number and queue of every forwarded message that was stored.
-    forwarded: BTreeSet<(u128, u64, QueueId)>,
+    forwarded: Vec<(u128, u64, QueueId)>,
     now: u64,
     /// Feature level 2: unsent messages are requeued.
     second: bool,

@@ -217,6 +217,7 @@ impl ReferenceModel {
                 self.part_status(queue).map_or(Reply::NoQueue, Reply::Part)
             }
             Command::ExportWindow { queue, after } => self.export_window(queue, after),
+            Command::ExportForwarded { queue } => self.export_forwarded(queue),
             Command::Rewind { queue, to, dry_run } => {
                 let leased = self.leases_of(queue);
                 let mut out: Vec<Position> = leased.map(|l| l.message.position).collect();

@@ -175,7 +175,8 @@ fn part_change() -> impl Strategy<Value = PartChange> {
     let channel = ((1..4u64).prop_map(SessionId), 1..3u16);
     prop_oneof![
         Just(PartChange::Hold),
-        prop::collection::vec(entry, 0..3).prop_map(PartChange::Import),
+        prop::collection::vec(entry.clone(), 0..3).prop_map(PartChange::Import),
+        prop::collection::vec(entry, 0..3).prop_map(PartChange::ImportForwarded),
         prop::option::of(channel).prop_map(|active| PartChange::Release { active }),
         Just(PartChange::Seal),
         Just(PartChange::Open),
@@ -198,6 +199,7 @@ fn extra() -> impl Strategy<Value = Command> {
         1 => ((1..4u64).prop_map(QueueId), prop::option::of(0..5u128), any::<bool>()).prop_map(|(queue, after, export)| {
             if export { Command::ExportWindow { queue, after } } else { Command::InspectPart { queue } }
         }),
+        1 => (1..4u64).prop_map(|queue| Command::ExportForwarded { queue: QueueId(queue) }),
         1 => prop_oneof![Just(ClusterLevel::SECOND), Just(ClusterLevel::THIRD), Just(ClusterLevel::FOURTH), Just(ClusterLevel::FIFTH), Just(ClusterLevel::SIXTH)]
             .prop_map(|level| Command::EnableLevel { level }),
         4 => ((1..7u64).prop_map(ConsumerId), 1..20u64, outcome())

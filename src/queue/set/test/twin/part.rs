@@ -23,11 +23,12 @@ impl ReferenceModel {
         let (now, sixth) = (self.now, self.sixth);
         if key.forwarded {
             let (stored, refused) = ((key.name, key.number, run.queue), self.seen.refused.len());
-            if !self.forwarded.contains(&stored) {
-                self.enqueue(source, run);
+            if self.forwarded.contains(&stored) {
+                return;
             }
+            self.enqueue(source, run);
             if sixth && self.seen.refused.len() == refused && self.queues.contains_key(&run.queue) {
-                self.forwarded.insert(stored);
+                self.forwarded.push(stored);
             }
             return;
         }
@@ -100,6 +101,22 @@ impl ReferenceModel {
         })
     }
 
+    pub(super) fn export_forwarded(&self, queue: QueueId) -> Reply {
+        let own = self.forwarded.iter().filter(|(.., of)| *of == queue);
+        let mut entries: Vec<_> = own
+            .map(|&(name, last, _)| WindowEntry {
+                name,
+                age: Millis(0),
+                last,
+                gaps: Vec::new(),
+            })
+            .collect();
+        entries.sort_by_key(|entry| entry.name);
+        self.queues
+            .get(&queue)
+            .map_or(Reply::NoQueue, |_| Reply::Window(entries))
+    }
+
     pub(super) fn change_part(&mut self, queue: QueueId, epoch: u64, change: PartChange) -> Reply {
         let Some(status) = self.part_status(queue) else {
             return Reply::NoQueue;
@@ -121,6 +138,13 @@ impl ReferenceModel {
                     {
                         q.deduplication_keys
                             .insert(entry.name, ModelKey { at, last, missing });
+                    }
+                }
+            }
+            PartChange::ImportForwarded(entries) => {
+                for stored in entries.iter().map(|entry| (entry.name, entry.last, queue)) {
+                    if !self.forwarded.contains(&stored) {
+                        self.forwarded.push(stored);
                     }
                 }
             }
