@@ -54,6 +54,8 @@ impl WriterThread {
                     continue;
                 }
                 WriterStep::Busy => {
+                    // Otherwise every caller would wake this thread, which would again find the writer busy.
+                    self.is_watching.store(true, SeqCst);
                     let busy_since = *shared.counters.busy_since.lock();
                     let is_stalled =
                         busy_since.is_some_and(|since| since.elapsed() > WATCH_INTERVAL / 2);
