@@ -21,6 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
 
 use super::Membership;
+use super::executor::InlineExecutor;
 use super::frame::{self, Messages};
 use super::tls_io::TlsConnector;
 use super::{AUTH, CLUSTER, LoadedTls, NODE, PeerSecurity, SET, TO};
@@ -212,6 +213,7 @@ impl PeerLinks {
         // The scheme is `http` under TLS too, because the connector performs the handshake and not tonic.
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(transport_error)?
+            .executor(InlineExecutor)
             .tcp_nodelay(true)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)

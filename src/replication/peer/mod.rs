@@ -1,4 +1,4 @@
-//! Inter-node RPC: gRPC over HTTP/2 with tonic, on one listener, with a shared secret and optional mutual TLS.
+//! Inter-node RPC: gRPC over HTTP/2 with tonic and hyper, on one listener, with a shared secret and optional mutual TLS.
 //!
 //! | Method | Request | Response |
 //! | --- | --- | --- |
@@ -16,6 +16,7 @@
 
 pub mod control;
 mod events;
+mod executor;
 mod forwarded;
 mod frame;
 mod hub;

@@ -15,25 +15,29 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt};
 use http::{HeaderMap, HeaderName};
+use hyper::body::Incoming;
+use hyper::rt::Executor;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::server::NamedService;
-use tonic::transport::Server;
 use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
 
 use super::control;
 use super::events::WatchRequest;
+use super::executor::InlineExecutor;
 use super::forwarded::ForwardedBatches;
 use super::frame::{self, Messages};
 use super::hub::{HostedSet, PeerHub};
@@ -59,33 +63,30 @@ const PENDING_RESET_STREAMS_MAX: usize = 10_000;
 pub const NODE_STARTING: &str = "the node starts";
 /// The minimum time between two log lines about peers that are rejected for the same reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause after a failure to accept a connection, for example because the process has no file descriptor left.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 type Responses = Pin<Box<dyn Stream<Item = Result<PeerFrame, Status>> + Send>>;
 
 /// The gRPC service, with the state that all requests share.
-#[derive(Clone)]
 struct PeerService {
     hub: Arc<PeerHub>,
     own: Arc<OwnIdentity>,
     security: PeerSecurity,
-    wrong_secret_log: Arc<LogThrottle>,
-    wrong_cluster_log: Arc<LogThrottle>,
+    wrong_secret_log: LogThrottle,
+    wrong_cluster_log: LogThrottle,
+    refused_certificate_log: LogThrottle,
     unauthenticated: Arc<Unauthenticated>,
     forwarded: Arc<ForwardedBatches>,
 }
 
 /// The address that a request came from, if it is known.
-struct RemoteAddress(Option<TcpConnectInfo>);
-
-impl RemoteAddress {
-    fn address(&self) -> Option<SocketAddr> {
-        self.0.as_ref()?.remote_addr()
-    }
-}
+#[derive(Clone, Copy)]
+struct RemoteAddress(Option<SocketAddr>);
 
 impl fmt::Display for RemoteAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.address() {
+        match self.0 {
             Some(address) => write!(f, "{address}"),
             None => f.write_str("a peer"),
         }
@@ -139,73 +140,100 @@ where
     IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
     security.current_tls().map_err(io::Error::other)?;
-    let service = PeerService {
+    let service = Arc::new(PeerService {
         hub,
         own,
-        security: security.clone(),
-        wrong_secret_log: Arc::default(),
-        wrong_cluster_log: Arc::default(),
+        security,
+        wrong_secret_log: LogThrottle::default(),
+        wrong_cluster_log: LogThrottle::default(),
+        refused_certificate_log: LogThrottle::default(),
         unauthenticated: Arc::default(),
         forwarded: Arc::default(),
-    };
-    // Peers keep their streams open indefinitely, so shutdown closes their connections instead of waiting for them.
-    let shutdown = supervisor.clone();
-    let unauthenticated = Arc::clone(&service.unauthenticated);
-    let refused_certificate_log = Arc::<LogThrottle>::default();
-    let incoming = incoming.map(move |io| {
-        let io = io?;
-        let from = RemoteAddress((&io.connect_info() as &dyn Any).downcast_ref().cloned());
-        let closed = from.address().map(|from| unauthenticated.accepted(from));
-        let io = StoppableIo::new(io, &shutdown, closed);
-        let tls = security.current_tls().map_err(io::Error::other)?;
-        let throttle = Arc::clone(&refused_certificate_log);
-        Ok::<_, io::Error>(AcceptedIo::new(io, tls.as_deref(), move |error| {
-            if CertificateRefused::find(error).is_some() && throttle.should_log() {
-                tracing::warn!(%from, %error, "TLS handshake of a peer failed");
-            } else {
-                tracing::debug!(%from, %error, "TLS handshake of a peer failed");
-            }
-        }))
     });
-    let server = server().add_service(service);
-    tokio::select! {
-        served = server.serve_with_incoming(incoming) => served.map_err(io::Error::other),
-        () = supervisor.stopping() => Ok(()),
+    let mut incoming = std::pin::pin!(incoming.take_until(supervisor.stopping()));
+    let failure_log = LogThrottle::default();
+    while let Some(io) = incoming.next().await {
+        if let Err(error) =
+            io.and_then(|io| start_connection(Arc::clone(&service), io, &supervisor))
+        {
+            if failure_log.should_log() {
+                tracing::warn!(%error, "could not accept a connection from a peer");
+            }
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+        }
     }
+    Ok(())
 }
 
-fn server() -> Server {
-    Server::builder()
+fn start_connection<IO>(
+    service: Arc<PeerService>,
+    io: IO,
+    supervisor: &Supervisor,
+) -> io::Result<()>
+where
+    IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+{
+    let from = RemoteAddress(
+        (&io.connect_info() as &dyn Any)
+            .downcast_ref()
+            .and_then(TcpConnectInfo::remote_addr),
+    );
+    let closed = from.0.map(|from| service.unauthenticated.accepted(from));
+    // Peers keep their streams open indefinitely, so shutdown closes their connections instead of waiting for them.
+    let io = StoppableIo::new(io, supervisor, closed);
+    let tls = service.security.current_tls().map_err(io::Error::other)?;
+    let logging = Arc::clone(&service);
+    let io = AcceptedIo::new(io, tls.as_deref(), move |error| {
+        if CertificateRefused::find(error).is_some() && logging.refused_certificate_log.should_log()
+        {
+            tracing::warn!(%from, %error, "TLS handshake of a peer failed");
+        } else {
+            tracing::debug!(%from, %error, "TLS handshake of a peer failed");
+        }
+    });
+    let connection = http2::Builder::new(InlineExecutor)
+        .timer(TokioTimer::new())
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(HTTP_FRAME_BYTES)
-        .http2_max_pending_accept_reset_streams(Some(PENDING_RESET_STREAMS_MAX))
-        .http2_keepalive_interval(Some(PING_INTERVAL))
-        .http2_keepalive_timeout(Some(PING_TIMEOUT))
+        // Each broker set has streams of its own.
+        .max_concurrent_streams(None)
+        .max_pending_accept_reset_streams(PENDING_RESET_STREAMS_MAX)
+        .max_local_error_reset_streams(None)
+        .keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
+        .serve_connection(
+            TokioIo::new(io),
+            service_fn(move |request| respond(Arc::clone(&service), from, request)),
+        );
+    InlineExecutor.execute(async move {
+        if let Err(error) = connection.await {
+            tracing::debug!(%from, %error, "the connection of a peer failed");
+        }
+    });
+    Ok(())
 }
 
-impl NamedService for PeerService {
-    const NAME: &'static str = "leveret.Peer";
-}
-
-impl tower_service::Service<http::Request<Body>> for PeerService {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let service = self.clone();
-        Box::pin(async move {
-            Ok(match service.dispatch(request).await {
-                Ok(responses) => grpc_response(responses),
-                Err(status) => status.into_http(),
-            })
-        })
-    }
+fn respond(
+    service: Arc<PeerService>,
+    from: RemoteAddress,
+    request: http::Request<Incoming>,
+) -> BoxFuture<'static, Result<http::Response<Body>, Infallible>> {
+    let is_brief = matches!(
+        request.uri().path(),
+        super::APPENDS | super::PIPE | super::WATCH | super::HEARTBEAT
+    );
+    let responses: BoxFuture<'static, _> = Box::pin(service.dispatch(from, request.map(Body::new)));
+    Box::pin(async move {
+        let responses = match is_brief {
+            true => responses.await,
+            // An inline task can run on a log's thread, which the other methods could keep from writing.
+            false => AbortOnDropHandle::new(tokio::spawn(responses))
+                .await
+                .unwrap_or_else(|error| Err(Status::internal(error.to_string()))),
+        };
+        Ok(responses.map_or_else(Status::into_http, grpc_response))
+    })
 }
 
 /// Wraps a stream of messages in a gRPC response.
@@ -245,7 +273,7 @@ impl PeerService {
                 "the shared secret is not this cluster's",
             ));
         }
-        if let Some(address) = from.address() {
+        if let Some(address) = from.0 {
             self.unauthenticated.authenticated(address);
         }
         let own = self.own.cluster.load(Ordering::Acquire);
@@ -284,9 +312,12 @@ impl PeerService {
         Ok(())
     }
 
-    async fn dispatch(self, request: http::Request<Body>) -> Result<Responses, Status> {
+    async fn dispatch(
+        self: Arc<Self>,
+        from: RemoteAddress,
+        request: http::Request<Body>,
+    ) -> Result<Responses, Status> {
         let (head, body) = request.into_parts();
-        let from = RemoteAddress(head.extensions.get::<TcpConnectInfo>().cloned());
         self.admit(&head.headers, &from)?;
         let mut messages = Messages::new(body);
         match head.uri.path() {

@@ -8,7 +8,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tonic::transport::server::Connected;
 
 use leveret_runtime::Supervisor;
 
@@ -46,14 +45,6 @@ impl<IO> StoppableIo<IO> {
     fn poll_stopped(&mut self, context: &mut Context<'_>) -> bool {
         self.is_stopped = self.is_stopped || self.stopped.as_mut().poll(context).is_ready();
         self.is_stopped
-    }
-}
-
-impl<IO: Connected> Connected for StoppableIo<IO> {
-    type ConnectInfo = IO::ConnectInfo;
-
-    fn connect_info(&self) -> Self::ConnectInfo {
-        self.io.connect_info()
     }
 }
 

@@ -12,7 +12,6 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tonic::transport::server::Connected;
 use tower_service::Service;
 
 use leveret_net::tls::{self, ClientStream, InterNodeTls, ServerStream};
@@ -68,26 +67,24 @@ enum State<IO> {
 
 /// A connection from another node. Its first read or write performs the TLS handshake, so a slow peer does not delay the listener.
 /// [`super::unauthenticated`] limits the number and the duration of handshakes.
-pub(super) struct AcceptedIo<IO: Connected> {
-    info: IO::ConnectInfo,
+pub(super) struct AcceptedIo<IO> {
     state: State<IO>,
 }
 
-impl<IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static> AcceptedIo<IO> {
+impl<IO: AsyncRead + AsyncWrite + Unpin + Send + 'static> AcceptedIo<IO> {
     /// Wraps a connection. If there is a handshake and it fails, `on_failure` receives the error.
     pub(super) fn new(
         io: IO,
         tls: Option<&InterNodeTls>,
         on_failure: impl FnOnce(&io::Error) + Send + 'static,
     ) -> Self {
-        let info = io.connect_info();
         let state = match tls.map(|tls| Arc::clone(&tls.server)) {
             Some(config) => State::Handshake(Box::pin(async {
                 tls::accept(config, io).await.inspect_err(on_failure)
             })),
             None => State::Plain(io),
         };
-        Self { info, state }
+        Self { state }
     }
 
     /// Completes the handshake, if any, and then polls `operation` on the socket.
@@ -112,17 +109,9 @@ impl<IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static> AcceptedIo
 }
 
 // No field is ever pinned.
-impl<IO: Connected> Unpin for AcceptedIo<IO> {}
+impl<IO> Unpin for AcceptedIo<IO> {}
 
-impl<IO: Connected> Connected for AcceptedIo<IO> {
-    type ConnectInfo = IO::ConnectInfo;
-
-    fn connect_info(&self) -> Self::ConnectInfo {
-        self.info.clone()
-    }
-}
-
-impl<IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static> AsyncRead for AcceptedIo<IO> {
+impl<IO: AsyncRead + AsyncWrite + Unpin + Send + 'static> AsyncRead for AcceptedIo<IO> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -132,9 +121,7 @@ impl<IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static> AsyncRead 
     }
 }
 
-impl<IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static> AsyncWrite
-    for AcceptedIo<IO>
-{
+impl<IO: AsyncRead + AsyncWrite + Unpin + Send + 'static> AsyncWrite for AcceptedIo<IO> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
