@@ -49,6 +49,10 @@ pub(crate) struct AmqpConnection {
     /// Whether the client sends many publishes in small writes. They would wait behind those in flight anyway, so they are left in the
     /// socket briefly and then taken in one read.
     pub sends_small_writes: bool,
+    /// The time of the current event.
+    pub now: Millis,
+    /// The number of recent events in quick succession.
+    pub busy_events: u8,
 }
 
 /// Runs a connection to its end. If `user` is given, the client's credentials are not checked.
@@ -76,6 +80,8 @@ pub(crate) async fn run(
         read_since_yield: 0,
         unread: 0,
         sends_small_writes: false,
+        now: started,
+        busy_events: 0,
     };
     connection.client.count_read(connection.input.len());
     let mut wire = Some(wire);
@@ -130,10 +136,16 @@ impl AmqpConnection {
         let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         let mut armed = None;
         let mut stop_requested = false;
-        loop {
-            let Some(wire) = socket else {
-                return CloseCause::Lost(None);
-            };
+        let mut is_readable = false;
+        while let Some(wire) = socket {
+            self.begin_event();
+            if std::mem::take(&mut is_readable) {
+                match self.read(wire) {
+                    Ok(true) => {}
+                    Ok(false) => break,
+                    Err(error) => return CloseCause::Lost(Some(error)),
+                }
+            }
             if self.session().is_abandoned() {
                 return CloseCause::Unresponsive;
             }
@@ -174,7 +186,7 @@ impl AmqpConnection {
             let coalesce_reads =
                 std::mem::take(&mut self.sends_small_writes) && self.client.recent_publishes() > 0;
             if coalesce_reads && output_empty {
-                let Some(wire) = socket.take() else { continue };
+                let Some(wire) = socket.take() else { break };
                 let event = async {
                     _ = tokio::time::timeout(READ_COALESCE_DELAY, self.client.ready()).await
                 };
@@ -193,12 +205,7 @@ impl AmqpConnection {
             let is_blocked = self.session().is_blocked();
             tokio::select! {
                 ready = wire.ready(interest) => match ready {
-                    Ok(ready) if ready.is_readable() && may_read => match self.read(wire) {
-                        Ok(true) => {}
-                        Ok(false) => return CloseCause::Lost(None),
-                        Err(error) => return CloseCause::Lost(Some(error)),
-                    },
-                    Ok(_) => {}
+                    Ok(ready) => is_readable = ready.is_readable() && may_read,
                     Err(error) => return CloseCause::Lost(Some(error)),
                 },
                 () = self.client.ready() => {}
@@ -220,15 +227,15 @@ impl AmqpConnection {
                 }
             }
         }
+        CloseCause::Lost(None)
     }
 
     /// Does all that can be done without waiting.
     fn step(&mut self) {
-        self.session().note_time(SystemClock.now());
         self.client.drain();
         self.handle_requests();
         if self.input_refused && self.wants_input() {
-            self.process_input(SystemClock.now());
+            self.process_input(self.now);
         }
         self.session().flush_confirms();
         self.client.flush();

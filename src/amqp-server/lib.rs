@@ -9,6 +9,7 @@ mod login;
 pub mod pipe;
 mod protocol_header;
 mod socket;
+mod spare_buffers;
 
 use std::sync::Arc;
 

@@ -10,18 +10,34 @@ use leveret_net::wire::Wire;
 use leveret_session::Frontend as _;
 
 use crate::connection::AmqpConnection;
+use crate::spare_buffers::{BUFFER_BYTES, INPUT, OUTPUT, SPARE_BYTES_MAX, lend, take_back};
 
 /// The bounds of the read size. It grows while reads fill the buffer.
-pub(crate) const READ_BYTES_MIN: usize = 8 * 1024;
+pub(crate) const READ_BYTES_MIN: usize = BUFFER_BYTES;
 const READ_BYTES_MAX: usize = 256 * 1024;
 /// A publisher counts as sending small writes if a read returns fewer bytes than this while it has more than this many unapplied publishes.
 const SMALL_READ_BYTES: usize = 8 * 1024;
 const SMALL_READ_PUBLISHES: u64 = 16;
-/// An idle connection frees buffers larger than this.
-const IDLE_BUFFER_MAX: usize = 16 * 1024;
+/// A connection that has had this many events in a row, each within [`BUSY_INTERVAL`] of the last, keeps its empty queues allocated.
+const BUSY_EVENTS: u8 = 32;
+const BUSY_INTERVAL: Millis = Millis(100);
 
 impl AmqpConnection {
+    /// Reads the clock, and makes sure that the session has an output buffer.
+    pub(crate) fn begin_event(&mut self) {
+        let now = SystemClock.now();
+        let is_busy = now.since(std::mem::replace(&mut self.now, now)) < BUSY_INTERVAL;
+        self.busy_events = if is_busy {
+            self.busy_events.saturating_add(1)
+        } else {
+            0
+        };
+        self.session().note_time(now);
+        lend(&OUTPUT, self.session().output());
+    }
+
     pub(crate) fn read(&mut self, wire: &mut Wire) -> io::Result<bool> {
+        lend(&INPUT, &mut self.input);
         match wire.read(&mut self.input, self.read_bytes) {
             Ok(0) => Ok(false),
             Ok(read) => {
@@ -30,7 +46,7 @@ impl AmqpConnection {
                 } else if read < self.read_bytes / 4 {
                     self.read_bytes = (self.read_bytes / 2).max(READ_BYTES_MIN);
                 }
-                let now = SystemClock.now();
+                let now = self.now;
                 self.unread = 0;
                 self.read_since_yield += read;
                 self.client.count_read(read);
@@ -75,24 +91,26 @@ impl AmqpConnection {
     /// Frees the buffers of a low-traffic connection between frames, so that thousands of them use little memory.
     pub(crate) fn release_small_buffers(&mut self) {
         if self.read_bytes == READ_BYTES_MIN && self.input.is_empty() {
-            self.input = BytesMut::new();
-            self.session().shrink_buffers();
-            self.client.shrink_buffers();
+            take_back(&INPUT, &mut self.input);
+            if self.busy_events < BUSY_EVENTS {
+                self.session().shrink_buffers();
+                self.client.shrink_buffers();
+            }
         }
         let output = self.session().output();
-        if output.is_empty() && output.capacity() <= IDLE_BUFFER_MAX {
-            *output = BytesMut::new();
+        if output.capacity() <= SPARE_BYTES_MAX {
+            take_back(&OUTPUT, output);
         }
     }
 
     /// Frees the large buffers of an idle connection.
     pub(crate) fn release_large_buffers(&mut self) {
-        if self.input.is_empty() && self.input.capacity() > IDLE_BUFFER_MAX {
+        if self.input.is_empty() && self.input.capacity() > SPARE_BYTES_MAX {
             self.input = BytesMut::new();
             self.read_bytes = READ_BYTES_MIN;
         }
         let output = self.session().output();
-        if output.is_empty() && output.capacity() > IDLE_BUFFER_MAX {
+        if output.is_empty() && output.capacity() > SPARE_BYTES_MAX {
             *output = BytesMut::new();
         }
     }
@@ -107,8 +125,12 @@ impl AmqpConnection {
                 Ok(written) => {
                     self.client.count_write(written);
                     let output = self.session().output();
-                    bytes::Buf::advance(output, written);
-                    self.session().note_sent(SystemClock.now());
+                    match written == output.len() {
+                        // This keeps the buffer's whole capacity.
+                        true => output.clear(),
+                        false => bytes::Buf::advance(output, written),
+                    }
+                    self.client.frontend().note_sent(self.now);
                     wrote = true;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
