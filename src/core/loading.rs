@@ -1,7 +1,8 @@
-//! Loads the log entries that a connection's deliveries refer to. A connection has at most two reads in progress: one for its next
+//! Loads the log entries that a connection's deliveries refer to. A connection waits for at most two reads: one for its next
 //! delivery, and one for a later delivery.
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 
 use leveret_base::{Position, SetId};
 use leveret_cluster::{ReadError, SetHandle};
@@ -31,17 +32,22 @@ impl Connection {
         }
         let handle = self.node.cluster.set(set)?;
         let is_needed = |ahead: &mut Loading| (ahead.set, ahead.index) == (set, index);
-        let ahead = self.loading_ahead.take_if(is_needed);
+        let mut ahead = self.loading_ahead.take_if(is_needed);
         if let Some(cached_payload) = handle.cached(index) {
             if ahead.is_some() {
                 self.loading_ahead = self.load_ahead(set, index);
             }
             return Some(cached_payload);
         }
+        // A read that has failed is repeated, because the reason may no longer apply.
+        if let Some(finished) = ahead.take_if(|ahead| ahead.read.is_finished())
+            && let Some(Ok(Ok(payload))) = finished.read.now_or_never()
+        {
+            self.loading_done(set, index, Ok(payload.clone()));
+            return Some(payload);
+        }
         if self.loading.is_none() {
-            // A read that has already ended may have failed for a reason that no longer applies.
-            let running = ahead.filter(|ahead| !ahead.read.is_finished());
-            self.loading = running.or_else(|| Some(self.start_loading(set, handle, position)));
+            self.loading = ahead.or_else(|| Some(self.start_loading(set, handle, position)));
         }
         None
     }
