@@ -118,8 +118,6 @@ impl Connection {
         let is_served = claimed > 0 && claimed as u64 == room;
         if (std::mem::take(&mut entry.pool.needs_flush) && !is_served) || needs_flush {
             self.context.mark_for_flush(set);
-        } else if claimed > 0 {
-            self.context.flush_later(set);
         }
     }
 
@@ -156,9 +154,8 @@ impl Connection {
             ClaimOutcome::Message(delivery, _, needs_flush) => {
                 self.node.stats.claimed.inc();
                 let ready = ready_from(delivery.first_no + 1);
-                match needs_flush {
-                    true => self.context.mark_for_flush(set),
-                    false => self.context.flush_later(set),
+                if needs_flush {
+                    self.context.mark_for_flush(set);
                 }
                 PooledGet::Message(delivery, ready)
             }

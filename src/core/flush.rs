@@ -1,16 +1,9 @@
 //! Tracks the commands that a client has appended to broker set pipes, and flushes them.
 
-use std::time::Duration;
-
-use tokio::time::Instant;
-
 use leveret_base::SetId;
 use leveret_queue::set::Command;
 
 use super::context::ClientContext;
-
-/// Settlements that nothing is waiting for are flushed with the next command, or after this delay.
-const DEFERRED_FLUSH_DELAY: Duration = Duration::from_millis(5);
 
 /// The broker sets that have unflushed commands from this connection.
 #[derive(Default)]
@@ -19,21 +12,17 @@ pub(super) struct UnflushedSets {
     immediate: Vec<SetId>,
     /// Broker sets with commands that nothing is waiting for, each with the batch of the last such command.
     deferred: Vec<(SetId, u64)>,
-    /// The time at which `deferred` is flushed, unless another flush sends those commands first.
-    pub deferred_deadline: Option<Instant>,
 }
 
 impl UnflushedSets {
     fn defer(&mut self, set: SetId, batch: u64) {
-        // The commands in the set's earlier batches have been sent, so their deadline no longer applies.
-        self.deferred
-            .retain(|(other, earlier)| *other != set || *earlier == batch);
-        if self.deferred.is_empty() {
-            self.deferred_deadline = Some(Instant::now() + DEFERRED_FLUSH_DELAY);
-        }
-        if !self.deferred.contains(&(set, batch)) {
-            self.deferred.push((set, batch));
-        }
+        self.deferred.retain(|(other, _)| *other != set);
+        self.deferred.push((set, batch));
+    }
+
+    /// Leaves the deferred commands to the timers of their outboxes.
+    pub(super) fn forget_deferred(&mut self) {
+        self.deferred.clear();
     }
 
     /// Returns all broker sets with unflushed commands.
@@ -64,13 +53,6 @@ impl ClientContext {
         pushed.seq
     }
 
-    /// Makes sure that a deferred command that was appended to a pipe directly is sent within [`DEFERRED_FLUSH_DELAY`].
-    pub(super) fn flush_later(&mut self, set: SetId) {
-        if let Some(handle) = self.caller.node.cluster.set(set) {
-            self.pushed.defer(set, handle.outbox().open_batch());
-        }
-    }
-
     /// Returns whether this client's last deferred command is still waiting in the open batch of a pipe.
     pub(super) fn has_deferred(&self, set: SetId) -> bool {
         let handle = self.caller.node.cluster.set(set);
@@ -98,7 +80,6 @@ impl ClientContext {
 
     /// Flushes deferred commands that no other flush has sent.
     pub(super) fn flush_deferred(&mut self) {
-        self.pushed.deferred_deadline = None;
         for (set, batch) in self.pushed.deferred.drain(..) {
             let handle = self.caller.node.cluster.set(set);
             if let Some(handle) = handle.filter(|handle| handle.outbox().open_batch() == batch) {

@@ -81,14 +81,26 @@ impl Connection {
         publishes: Vec<PublishRequest>,
         settlements: Vec<Settlement>,
     ) {
-        let routes = self.transactions.routes.get(&channel).into_iter().flatten();
-        let routes: Vec<Route> = routes
-            .map(|route| route.with_current_placement(&self.node))
+        let routes = self
+            .transactions
+            .routes
+            .get(&channel)
+            .map_or(&[][..], Vec::as_slice);
+        // Consecutive messages usually have the same route.
+        let runs: Vec<(Route, usize)> = routes
+            .chunk_by(Arc::ptr_eq)
+            .map(|run| (run[0].with_current_placement(&self.node), run.len()))
             .collect();
-        if let Some(version) = routes.iter().find_map(|route| self.pending_switch(route)) {
+        if let Some(version) = runs
+            .iter()
+            .find_map(|(route, _)| self.pending_switch(route))
+        {
             return self.pause(channel, publishes, Some(settlements), version);
         }
         self.transactions.forget(channel);
+        let routes = runs
+            .iter()
+            .flat_map(|(route, count)| std::iter::repeat_n(route, *count));
         for (number, (publish, route)) in publishes.iter().zip(routes).enumerate() {
             self.context
                 .tally
@@ -97,8 +109,10 @@ impl Connection {
                 number: number as u64,
                 tx: true,
             };
-            self.send(channel, publish, &route, Some(ticket));
+            self.send(channel, publish, route, Some(ticket));
         }
+        // The commit must not wait for the broker sets of earlier acknowledgements.
+        self.context.pushed.forget_deferred();
         self.settle(settlements);
         // A no-op command serves as a barrier: its reply arrives once all earlier commands are applied.
         let barrier = Command::Inspect {

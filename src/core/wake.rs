@@ -127,11 +127,10 @@ impl Connection {
         self.rare.waiting = waiting;
     }
 
-    fn deadlines(&self) -> [Option<Instant>; 5] {
+    fn deadlines(&self) -> [Option<Instant>; 4] {
         [
             self.consumers.report_sent_at,
             self.consumers.recall_at,
-            self.context.pushed.deferred_deadline,
             self.context.publisher.routes.valid_until,
             self.authorization.token_check_at,
         ]
@@ -218,7 +217,7 @@ impl Connection {
 
     fn handle_deadlines(&mut self) {
         let now = Instant::now();
-        let [report_sent, recall, flush, routes_end, check_token] =
+        let [report_sent, recall, routes_end, check_token] =
             self.deadlines().map(|at| at.is_some_and(|at| at <= now));
         if report_sent {
             self.consumers.report_sent_at = None;
@@ -226,9 +225,6 @@ impl Connection {
         }
         if recall {
             self.recall_overdue();
-        }
-        if flush {
-            self.context.flush_deferred();
         }
         if routes_end {
             self.context.publisher.routes.clear();

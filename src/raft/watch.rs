@@ -29,7 +29,12 @@ struct Channel<T> {
 impl<T> Channel<T> {
     fn wake_receivers(&self) {
         // Waking can drop a task and with it a receiver, which takes the lock. So the wakers are used after it has been released.
-        let woken: SmallVec<[_; 4]> = self.waiting.lock().drain(..).collect();
+        let mut waiting = self.waiting.lock();
+        if waiting.is_empty() {
+            return;
+        }
+        let woken: SmallVec<[_; 4]> = waiting.drain(..).collect();
+        drop(waiting);
         woken.into_iter().for_each(|(_, waker)| waker.wake());
     }
 

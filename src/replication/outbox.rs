@@ -10,6 +10,7 @@
 
 mod batches;
 mod reroute;
+mod timing;
 mod withdraw;
 
 use std::sync::Arc;
@@ -75,6 +76,8 @@ pub struct Outbox<R> {
     /// Notified when the last batch in flight has been applied.
     pub(super) idle: Notify,
     room: Notify,
+    /// Notified when a command is deferred while no timer runs for such commands.
+    deferred: Notify,
 }
 
 /// An outbox that one connection has locked.
@@ -120,6 +123,7 @@ impl<R> Outbox<R> {
             kick: Notify::new(),
             idle: Notify::new(),
             room: Notify::new(),
+            deferred: Notify::new(),
         }
     }
 
@@ -185,14 +189,6 @@ impl<R> Outbox<R> {
     pub fn push(&self, command: &Command) -> Pushed {
         let mut inner = self.inner.lock();
         inner.builder.command(command);
-        self.pushed(&mut inner, None)
-    }
-
-    /// Like [`Self::push`], but the command is not sent until another command follows or [`Self::kick`] is called.
-    pub fn push_deferred(&self, command: &Command) -> Pushed {
-        let mut inner = self.inner.lock();
-        inner.builder.command(command);
-        inner.deferred += 1;
         self.pushed(&mut inner, None)
     }
 
@@ -280,13 +276,6 @@ impl<R> Outbox<R> {
         pushed
     }
 
-    /// Wakes the proposer to send all pending commands, including deferred ones.
-    #[inline]
-    pub fn kick(&self) {
-        self.inner.lock().deferred = 0;
-        self.kick.notify_one();
-    }
-
     /// Returns the number of the open batch. Commands of earlier batches are sent without a [`Self::kick`].
     #[must_use]
     pub fn open_batch(&self) -> u64 {
@@ -325,20 +314,10 @@ impl<R> Outbox<R> {
         self.in_flight.load(Ordering::Acquire)
     }
 
-    /// Returns whether the proposer should seal the pending commands now. If not, it is woken when a batch has been applied.
-    #[must_use]
-    pub fn may_send(&self) -> bool {
-        match self.in_flight() {
-            0 => true,
-            limits::ENTRIES_IN_FLIGHT_MAX.. => false,
-            _ => self.inner.lock().is_worth_sending(Instant::now()),
-        }
-    }
-
     /// Seals the next pending batch and marks it as in flight. Returns `None` if there is nothing to send.
     pub fn seal(&self, stamp: Millis) -> Option<Bytes> {
         let mut inner = self.inner.lock();
-        if !inner.has_closed() && inner.builder.commands() > inner.deferred {
+        if !inner.has_closed() && inner.has_urgent_commands() {
             inner.close(self.pipe);
         }
         let payload = inner.send(self.set, stamp, Some(Instant::now()))?;
@@ -423,11 +402,18 @@ impl<R> Outbox<R> {
             }
         }
         inner.forget_withdrawn(seq);
+        if done == 0 {
+            return;
+        }
+        let is_idle = self.in_flight.fetch_sub(done, Ordering::AcqRel) == done;
+        let has_work = !is_idle
+            || inner.has_urgent_commands()
+            || std::mem::take(&mut inner.timing.wakes_when_idle);
         drop(inner);
-        if done > 0 {
-            if self.in_flight.fetch_sub(done, Ordering::AcqRel) == done {
-                self.idle.notify_one();
-            }
+        if is_idle {
+            self.idle.notify_one();
+        }
+        if has_work {
             self.kick.notify_one();
         }
     }

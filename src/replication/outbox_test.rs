@@ -155,3 +155,40 @@ async fn small_batch_waits_for_those_in_flight_unless_they_are_slow() {
     tokio::time::advance(std::time::Duration::from_millis(1)).await;
     assert!(outbox.may_send());
 }
+
+fn was_proposer_woken(outbox: &Outbox<()>) -> bool {
+    futures_util::FutureExt::now_or_never(outbox.kick.notified()).is_some()
+}
+
+#[tokio::test(start_paused = true)]
+async fn proposer_is_woken_only_when_it_can_send() {
+    let (outbox, client) = (Outbox::<()>::new(SetId(1), PIPE), Arc::default());
+    publish(&outbox, &client, 20_000);
+    outbox.kick();
+    assert!(was_proposer_woken(&outbox));
+    outbox.seal(Millis(1)).unwrap();
+    publish(&outbox, &client, 1);
+    outbox.kick();
+    assert!(!was_proposer_woken(&outbox), "the small batch waits");
+    outbox.applied(1);
+    assert!(was_proposer_woken(&outbox));
+    outbox.seal(Millis(1)).unwrap();
+    outbox.applied(2);
+    assert!(!was_proposer_woken(&outbox), "nothing is pending");
+}
+
+#[tokio::test(start_paused = true)]
+async fn timer_releases_deferred_commands_after_five_milliseconds() {
+    let outbox = Outbox::<()>::new(SetId(1), PIPE);
+    let mut timer = std::pin::pin!(outbox.run_deferral_timer());
+    for seq in 1..=2 {
+        outbox.push_deferred(&Command::Tick);
+        for is_due in [false, true] {
+            let step = std::time::Duration::from_millis(4);
+            tokio::time::timeout(step, &mut timer).await.unwrap_err();
+            assert_eq!(was_proposer_woken(&outbox), is_due);
+            assert_eq!(outbox.seal(Millis(1)).is_some(), is_due);
+        }
+        outbox.applied(seq);
+    }
+}

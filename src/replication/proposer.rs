@@ -1,7 +1,7 @@
 //! Moves the commands in a broker set's outbox to its leader, by proposing them locally or by forwarding them.
 //!
-//! The proposer takes everything that is pending, and never waits for more or for a timer. While entries are in flight, the next batch
-//! grows until [`Outbox::may_send`] holds. An idle leader proposes a tick when the state machine's next deadline passes.
+//! The proposer takes everything that is pending whenever [`Outbox::may_send`] holds. An idle leader proposes a tick when the state
+//! machine's next deadline passes.
 //!
 //! Everything that is not yet applied is resent after a leader change, after a broken connection, or if no batch is applied for
 //! [`RESEND_TIMEOUT`]. The pipe's sequence numbers make duplicates harmless.
@@ -9,18 +9,19 @@
 //! Invariant: within one tenure of a leader, the pipe's batches are proposed without a gap, starting at the first unapplied one. A sequence
 //! that began in one tenure, locally or on a peer's stream, never continues in another.
 
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use leveret_base::{Millis, NodeId};
 use leveret_queue::set::{Command, Reply};
 use leveret_raft::{Group, Leadership};
-use leveret_runtime::Supervisor;
+use leveret_runtime::{BoxedTask, Supervisor};
 
 use super::clock::SharedLeaderClock;
 use super::outbox::Outbox;
@@ -63,16 +64,46 @@ impl ResendTimer {
         self.deadline
     }
 
-    /// Requests a resend of everything in flight, and doubles the timeout.
-    fn on_timeout<R>(&mut self, outbox: &Outbox<R>, now: Instant) {
-        let (set, batches) = (outbox.set(), outbox.in_flight());
-        if batches == 0 {
-            return;
+    /// If the deadline has passed, requests a resend of everything in flight and doubles the timeout. Returns whether it did.
+    fn resend_if_overdue<R>(&mut self, outbox: &Outbox<R>, now: Instant) -> bool {
+        if self.refresh(outbox, now) > now {
+            return false;
         }
+        let (set, batches) = (outbox.set(), outbox.in_flight());
         tracing::info!(%set, batches, waited = ?self.timeout, "batches were not applied in time; resending them");
         self.timeout = (self.timeout * 2).min(RESEND_TIMEOUT_MAX);
         self.deadline = now + self.timeout;
         outbox.resend();
+        true
+    }
+}
+
+/// A timer that may expire early. Deadlines move later with every batch, and following each move would cost more than a rare wake-up.
+struct LazyTimer {
+    sleep: Pin<Box<Sleep>>,
+    is_armed: bool,
+}
+
+impl LazyTimer {
+    fn new() -> Self {
+        Self {
+            sleep: Box::pin(sleep_until(Instant::now())),
+            is_armed: false,
+        }
+    }
+
+    fn expire_by(&mut self, at: Instant) {
+        if !std::mem::replace(&mut self.is_armed, true) || at < self.sleep.deadline() {
+            self.sleep.as_mut().reset(at);
+        }
+    }
+
+    async fn expired(&mut self) {
+        match self.is_armed {
+            true => self.sleep.as_mut().await,
+            false => std::future::pending().await,
+        }
+        self.is_armed = false;
     }
 }
 
@@ -92,6 +123,18 @@ pub struct Proposer<R> {
     pub links: PeerLinks,
     /// This node.
     pub node: NodeId,
+}
+
+impl Proposer<Reply> {
+    /// Returns [`Self::run`] as a task. This function is not generic, so the task is compiled here, with optimisation.
+    #[must_use]
+    pub fn into_task(
+        self,
+        last_stamp: Box<dyn Fn() -> Millis + Send>,
+        supervisor: Supervisor,
+    ) -> BoxedTask {
+        Box::pin(self.run(last_stamp, supervisor))
+    }
 }
 
 impl<R: Send + 'static> Proposer<R> {
@@ -147,41 +190,56 @@ impl<R: Send + 'static> Proposer<R> {
     ) -> bool {
         let outbox = &*self.outbox;
         let tenure = leadership.borrow().tenure();
+        let has_ended = |now: &Leadership| !now.leading || now.stopped || now.tenure() != tenure;
+        let mut changes = leadership.clone();
+        let mut ended = pin!(async {
+            tokio::select! {
+                biased;
+                changed = changes.wait_for(has_ended) => changed.is_ok(),
+                () = self.stopping(supervisor) => false,
+                never = outbox.run_deferral_timer() => match never {},
+            }
+        });
+        let mut timer = LazyTimer::new();
         outbox.resend();
         loop {
+            outbox.gather_commands().await;
             let current = *leadership.borrow_and_update();
-            if !current.leading || current.stopped || current.tenure() != tenure {
+            if has_ended(&current) {
                 return !current.stopped;
             }
-            let resend_at = resend_timer.refresh(outbox, Instant::now());
-            self.propose(tenure.term);
-            let Some(now) = self.clock.now() else {
+            let (Some(stamp), now) = (self.clock.now(), Instant::now()) else {
                 return true;
             };
-            let due = self.deadline.get();
-            if due.is_some_and(|at| at <= now) && outbox.in_flight() == 0 {
-                (self.tick)(outbox);
-                continue;
+            resend_timer.resend_if_overdue(outbox, now);
+            self.propose(tenure.term, stamp);
+            if let Some(due) = self.deadline.get() {
+                if due <= stamp {
+                    outbox.wake_when_idle();
+                    if outbox.in_flight() == 0 {
+                        (self.tick)(outbox);
+                        continue;
+                    }
+                }
+                timer.expire_by(now + Duration::from_millis(due.since(stamp).0.clamp(1, 60_000)));
             }
-            let wait = due.map(|at| at.since(now).0.clamp(1, 60_000));
+            if outbox.in_flight() > 0 {
+                timer.expire_by(resend_timer.deadline);
+            }
             tokio::select! {
+                biased;
                 () = outbox.kick.notified() => {}
-                () = sleep(wait) => {}
+                () = timer.expired() => {}
                 () = self.deadline.earlier() => {}
-                () = sleep_until(resend_at), if outbox.in_flight() > 0 => resend_timer.on_timeout(outbox, Instant::now()),
-                changed = leadership.changed() => if changed.is_err() { return false },
-                () = supervisor.stopping(), if self.is_idle() => return false,
+                keep_running = &mut ended => return keep_running,
             }
         }
     }
 
     /// Proposes the pending batches in `term` only. In a later term, they could be committed without an earlier batch that was lost with
     /// this one.
-    fn propose(&self, term: u64) {
+    fn propose(&self, term: u64, now: Millis) {
         let outbox = &*self.outbox;
-        let Some(now) = self.clock.now() else {
-            return;
-        };
         if outbox.take_resend() {
             for payload in outbox.unapplied_at(now) {
                 if self.group.propose_in(term, payload).is_err() {
@@ -191,7 +249,6 @@ impl<R: Send + 'static> Proposer<R> {
             }
         }
         while outbox.may_send()
-            && let Some(now) = self.clock.now()
             && let Some(payload) = outbox.seal(now)
         {
             if self.group.propose_in(term, payload).is_err() {
@@ -259,22 +316,25 @@ pub async fn forward<R>(
     // The channel is bounded in effect, because it only holds batches that are in flight.
     let (batches, out) = mpsc::unbounded_channel();
     let out = UnboundedReceiverStream::new(out);
-    let mut pipe = std::pin::pin!(links.pipe(leader, outbox.set(), out));
-    let mut changed = std::pin::pin!(changed);
+    let mut pipe = pin!(links.pipe(leader, outbox.set(), out));
+    let mut changed = pin!(changed);
+    let (mut deferral_timer, mut timer) = (pin!(outbox.run_deferral_timer()), LazyTimer::new());
     outbox.resend();
     loop {
+        outbox.gather_commands().await;
         let resend_at = resend_timer.refresh(outbox, Instant::now());
         send(outbox, &batches);
+        if outbox.in_flight() > 0 {
+            timer.expire_by(resend_at);
+        }
         tokio::select! {
             ended = &mut pipe => {
                 tracing::debug!(set = %outbox.set(), %leader, %ended, "the pipe to the leader ended");
                 break;
             }
             () = outbox.kick.notified() => {}
-            () = sleep_until(resend_at), if outbox.in_flight() > 0 => {
-                resend_timer.on_timeout(outbox, Instant::now());
-                break;
-            }
+            () = timer.expired() => if resend_timer.resend_if_overdue(outbox, Instant::now()) { break },
+            never = &mut deferral_timer => match never {},
             () = &mut changed => return,
         }
     }
@@ -305,13 +365,6 @@ pub fn push_tick(outbox: &Outbox<Reply>) {
     outbox.push(&Command::Tick);
 }
 
-async fn sleep(wait: Option<u64>) {
-    match wait {
-        Some(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
-        None => std::future::pending().await,
-    }
-}
-
 #[cfg(test)]
 mod test {
     use super::*;
@@ -336,9 +389,10 @@ mod test {
         let mut timeout = RESEND_TIMEOUT;
         for _ in 0..6 {
             assert_eq!(resend_timer.refresh(&outbox, now), now + timeout);
+            assert!(!resend_timer.resend_if_overdue(&outbox, now + timeout / 2));
             now += timeout;
             assert!(!outbox.take_resend());
-            resend_timer.on_timeout(&outbox, now);
+            assert!(resend_timer.resend_if_overdue(&outbox, now));
             assert!(outbox.take_resend());
             timeout = (timeout * 2).min(RESEND_TIMEOUT_MAX);
         }

@@ -366,6 +366,7 @@ impl SetReplica {
             }
         }
         self.run_effects(index);
+        self.wake_last_consumer();
         self.ring.applied(index);
         self.deadline.set(self.machine.next_deadline());
         Ok(())

@@ -16,7 +16,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed};
-use std::sync::atomic::{AtomicU8, AtomicU32};
+use std::sync::atomic::{AtomicU8, AtomicU32, AtomicUsize};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
@@ -40,6 +40,9 @@ const SCHEDULED: u8 = 1;
 const RUNNING: u8 = 2;
 /// The task was woken while it was running.
 const WOKEN: u8 = 3;
+
+/// The number of short tasks that wait in tokio's queues, not counting their companions.
+static QUEUED: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
     static THREAD: RefCell<ThreadQueue> = const { RefCell::new(ThreadQueue { is_open: false, waiting: VecDeque::new(), last_left: None }) };
@@ -87,6 +90,17 @@ struct Companions {
     tasks: Vec<Arc<dyn Runnable>>,
 }
 
+impl Companions {
+    fn set_open(&mut self, is_open: bool) {
+        let is_open = is_open && !self.is_orphaned;
+        match (std::mem::replace(&mut self.is_open, is_open), is_open) {
+            (false, true) => _ = QUEUED.fetch_add(1, Relaxed),
+            (true, false) => _ = QUEUED.fetch_sub(1, Relaxed),
+            _ => {}
+        }
+    }
+}
+
 enum Stage<T> {
     Running(BoxedTask<T>),
     Finished(std::thread::Result<T>),
@@ -112,7 +126,7 @@ impl<T: Send + 'static> Shared<T> {
         let mut task: Option<Arc<dyn Runnable>> = Some(self);
         let _exiting = THREAD.try_with(|thread| {
             let mut thread = thread.borrow_mut();
-            if thread.is_open && thread.waiting.len() < WAITING_MAX {
+            if thread.is_open {
                 thread.waiting.extend(task.take());
             }
         });
@@ -200,16 +214,14 @@ impl<T: Send + 'static> Runnable for Shared<T> {
 
     fn wake_owner(&self, takes_companions: bool) {
         if takes_companions {
-            self.companions.lock().is_open = true;
+            self.companions.lock().set_open(true);
         }
         self.owner.wake();
     }
 
     fn take_companion(&self, task: &Arc<dyn Runnable>) -> bool {
         let mut companions = self.companions.lock();
-        let takes = companions.is_open
-            && !companions.is_orphaned
-            && companions.tasks.len() < COMPANIONS_MAX;
+        let takes = companions.is_open && companions.tasks.len() < COMPANIONS_MAX;
         if takes {
             companions.tasks.push(Arc::clone(task));
         }
@@ -228,7 +240,7 @@ impl<T: Send + 'static> Future for Owner<T> {
         shared.owner.register(context.waker());
         let thread = OpenQueue::open();
         let mut companions = shared.companions.lock();
-        companions.is_open = false;
+        companions.set_open(false);
         THREAD.with_borrow_mut(|thread| thread.waiting.extend(companions.tasks.drain(..)));
         drop(companions);
         let (_, now) = shared.poll_once(Instant::now());
@@ -258,7 +270,8 @@ impl<T> Drop for Owner<T> {
             is_orphaned: true,
             ..Companions::default()
         };
-        let companions = std::mem::replace(&mut *self.0.companions.lock(), orphaned);
+        let mut companions = std::mem::replace(&mut *self.0.companions.lock(), orphaned);
+        companions.set_open(false);
         companions
             .tasks
             .iter()
@@ -289,8 +302,17 @@ impl OpenQueue {
             && may_continue()
             && let Some(task) = Self::next()
         {
+            Self::leave_excess_to_tokio();
             now = task.run_inline(now);
         }
+    }
+
+    /// This happens between polls. A worker that was woken during one would often wait for a lock that the waking task holds.
+    fn leave_excess_to_tokio() {
+        let excess = THREAD.with_borrow_mut(|ThreadQueue { waiting, .. }| {
+            (waiting.len() >= WAITING_MAX).then(|| waiting.split_off(WAITING_MAX - 1))
+        });
+        excess.into_iter().flatten().for_each(leave_to_tokio);
     }
 }
 
@@ -329,6 +351,21 @@ pub fn run_woken(wake: impl FnOnce(), is_idle: impl Fn() -> bool) {
     if let Some(thread) = thread {
         thread.run(Instant::now(), is_idle);
     }
+}
+
+/// Returns whether short tasks are waiting for a worker thread, which means that the process is short of CPU time.
+#[must_use]
+pub fn has_queued_tasks() -> bool {
+    QUEUED.load(Relaxed) > 0
+}
+
+/// Lets the tasks that are ready run first, and lets tokio check the sockets.
+pub async fn yield_to_others() {
+    if tokio::task::try_id().is_none() {
+        // This is not a worker thread, so tokio wakes the task at once. It must not come back to this thread.
+        THREAD.with_borrow_mut(|thread| thread.is_open = false);
+    }
+    tokio::task::yield_now().await;
 }
 
 #[cfg(test)]

@@ -121,7 +121,7 @@ async fn start_set(
         node: cluster.pipe.node,
     };
     let last_stamp = move || -> Millis { clock.lock().machine().clock() };
-    let run = proposer.run(last_stamp, cluster.supervisor.clone());
+    let run = proposer.into_task(Box::new(last_stamp), cluster.supervisor.clone());
     Ok(AttachedReplica {
         handle: Arc::new(handle),
         proposer: cluster.supervisor.spawn_inline("set proposer", run),

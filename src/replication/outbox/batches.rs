@@ -3,28 +3,21 @@
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::timing::SendTiming;
 use super::withdraw::Withdrawals;
 use crate::latency::Latency;
 use crate::mailbox::Mailbox;
 use leveret_base::{Millis, PipeId, SetId};
 use leveret_queue::batch::{BatchBuilder, restamp};
 
-/// A batch of this size is always worth an entry.
-const WORTHWHILE_BYTES: usize = 32 * 1024;
-/// Commands that arrive this long after the last batch was sent do not wait for it.
-const SLOW_COMMIT: Duration = Duration::from_millis(1);
-
 #[derive(Debug)]
 pub(super) struct Batches<R> {
     pub builder: BatchBuilder,
-    /// The number of deferred commands in `builder`. They alone do not cause it to be sent.
-    pub deferred: u32,
     first_seq: u64,
     pub next_seq: u64,
     pub batch: u64,
@@ -38,8 +31,7 @@ pub(super) struct Batches<R> {
     pub latency: Latency,
     pub sent_bytes: u64,
     pub withdrawals: Withdrawals,
-    /// The moving average of the sent batches' sizes.
-    average_bytes: usize,
+    pub timing: SendTiming,
 }
 
 /// A batch without a timestamp. It is stamped when it is sent, because time to live counts from then.
@@ -64,7 +56,6 @@ impl<R> Default for Batches<R> {
     fn default() -> Self {
         Self {
             builder: BatchBuilder::default(),
-            deferred: 0,
             first_seq: 1,
             next_seq: 1,
             batch: 0,
@@ -76,7 +67,7 @@ impl<R> Default for Batches<R> {
             latency: Latency::default(),
             sent_bytes: 0,
             withdrawals: Withdrawals::default(),
-            average_bytes: 0,
+            timing: SendTiming::default(),
         }
     }
 }
@@ -103,20 +94,7 @@ impl<R> Batches<R> {
         });
         self.first_seq = self.next_seq;
         self.batch += 1;
-        self.deferred = 0;
-    }
-
-    /// Returns whether the pending commands should be sent now, instead of after the next batch in flight has been applied.
-    ///
-    /// An entry has a fixed cost that is several times that of a message. With many publishers, the first commands after a batch would each
-    /// get an entry and use up the entries in flight. So a further batch must be large by recent standards, unless the disk or the
-    /// network is slow.
-    pub fn is_worth_sending(&self, now: Instant) -> bool {
-        let Some(sent_at) = self.sent.back().and_then(|batch| batch.sent_at) else {
-            return true;
-        };
-        let wanted = (self.average_bytes * self.sent.len()).min(WORTHWHILE_BYTES);
-        self.pending_bytes() >= wanted || now - sent_at >= SLOW_COMMIT
+        self.timing.end_deferral();
     }
 
     /// Whether a closed batch waits.
@@ -129,7 +107,8 @@ impl<R> Batches<R> {
         let mut batch = self.closed.pop_front()?;
         self.closed_bytes -= batch.payload.len();
         self.sent_bytes += batch.payload.len() as u64;
-        self.average_bytes = (self.average_bytes * 7 + batch.payload.len()) / 8;
+        self.timing
+            .record_batch(batch.payload.len(), batch.contributors.len());
         self.withdrawals
             .apply(set, batch.seqs.clone(), &mut batch.payload);
         let is_valid = restamp(&mut batch.payload, stamp);

@@ -91,6 +91,11 @@ impl SetReplica {
             }
         }
         self.effects = effects;
+    }
+
+    /// Wakes the connection of the entry's last delivery. This follows the confirms, so that a waiting publisher can send its next message
+    /// while the delivery is written.
+    pub(super) fn wake_last_consumer(&mut self) {
         if let Some((_, mailbox)) = self.last_mailbox.take() {
             mailbox.notify();
         }
