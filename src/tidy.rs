@@ -9,13 +9,16 @@ const RESTRICTED_CALLS: &[(&str, &[&str])] = &[
     ("SystemTime::", &["base/clock.rs", "node/telemetry.rs"]),
     // A replica owns its two tasks and joins them at shutdown.
     // The heartbeat and pipe tasks end with their last quiet replica or pipe.
+    // HTTP/2 tasks and request handlers end with their inter-node connection.
     (
         "tokio::spawn(",
         &[
             "runtime/lib.rs",
             "raft/group.rs",
             "raft/node_heartbeats.rs",
+            "replication/peer/executor.rs",
             "replication/peer/forwarded.rs",
+            "replication/peer/service.rs",
         ],
     ),
 ];
