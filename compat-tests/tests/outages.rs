@@ -133,6 +133,12 @@ async fn after_a_long_outage_of_two_of_six_nodes_every_set_serves_and_no_node_ha
 
     cluster.unpause(2);
     cluster.start_all();
+    eventually(TIMEOUT, || {
+        api(&cluster, 2, "/api/queues")
+            .to_string()
+            .contains(&new[5])
+            .then_some(())
+    });
     // The paused node still runs its replica of set 3, which the set has dropped.
     let channel = connect(&cluster.url(2))
         .await
@@ -152,6 +158,40 @@ async fn after_a_long_outage_of_two_of_six_nodes_every_set_serves_and_no_node_ha
         assert_eq!(body.await, queue.as_bytes());
     }
     assert!((0..6).all(|node| !cluster.has_exited(node)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_topology_is_behind_finds_a_queue_that_was_declared_elsewhere() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    /// A node waits this long for its topology, which a very busy host can exceed.
+    const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+    let cluster = start(3, &[]);
+    let leader = eventually(TIMEOUT, || cluster.leader(0));
+    let follower = (leader + 1) % 3;
+    let connection = connect(&cluster.url(follower)).await;
+    for prefix in ["first", "second"] {
+        let channel = connection.create_channel().await.unwrap();
+        cluster.pause(follower);
+        let queue = fill(&cluster.url(leader), prefix, 1).await.remove(0);
+        let started = Instant::now();
+        // The request is sent while the node is still paused.
+        let get = channel.basic_get(queue.as_str().into(), BasicGetOptions::default());
+        match tokio::join!(with_timeout(get), async { cluster.unpause(follower) }).0 {
+            Ok(got) => assert_eq!(got.unwrap().delivery.data, queue.as_bytes()),
+            Err(error) => assert!(started.elapsed() >= CATCH_UP_TIMEOUT, "{error}"),
+        }
+    }
+    let channel = connection.create_channel().await.unwrap();
+    let missing =
+        with_timeout(channel.basic_get("missing".into(), BasicGetOptions::default())).await;
+    assert!(
+        missing
+            .unwrap_err()
+            .to_string()
+            .contains("no queue 'missing'")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use leveret_base::{BrokerError, ChannelId, Clock, ErrorCode, WallClock};
-use leveret_client::{ChannelAnswer, ChannelRequest};
+use leveret_base::{BrokerError, Clock, ErrorCode, WallClock};
 use leveret_runtime::BoxedTask;
 use leveret_topology::{Permission, Principal, Resource, Topology};
 
@@ -99,21 +98,6 @@ impl Connection {
                 remote.fetch().await;
             }
         }))
-    }
-
-    /// Answers a request with its error, or runs it again when the missing decision has arrived.
-    pub(super) fn fail_or_retry(
-        &mut self,
-        channel: ChannelId,
-        error: BrokerError,
-        request: impl FnOnce() -> ChannelRequest,
-    ) {
-        match self.fetch_for(&error) {
-            Some(fetch) => self.pause_for_decisions(fetch, channel, Vec::new(), Some(request())),
-            None => self
-                .frontend
-                .answer_channel(channel, ChannelAnswer::Failed(error)),
-        }
     }
 
     pub(super) fn set_user(&mut self, user: Principal) {

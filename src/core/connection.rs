@@ -99,6 +99,8 @@ pub(super) struct Connection<F: ?Sized = dyn Frontend> {
     pub full_outbox: Option<Arc<Outbox<Reply>>>,
     /// The request that is waiting for a queue to be switched to another broker set.
     pub paused: Option<Box<PausedRequest>>,
+    /// Whether the current request has been paused for this node's topology to catch up.
+    pub has_awaited_topology: bool,
     pub transactions: Transactions,
     pub authorization: AuthorizationState,
     pub work: VecDeque<Work>,
@@ -136,6 +138,7 @@ impl<F> Connection<F> {
             waits_for_disk: false,
             full_outbox: None,
             paused: None,
+            has_awaited_topology: false,
             transactions: Transactions::default(),
             work: VecDeque::new(),
             checked_backlog: 0,

@@ -1,17 +1,22 @@
 //! Publishes that wait while their queue is switched to another broker set (see `leveret_cluster`), or while its set's disks are full.
-//! Requests that wait for a decision of the user's authentication backend are kept in the same way.
+//! Requests that wait for a decision of the user's authentication backend, or for this node's copy of the topology, are kept in the same
+//! way.
 //!
 //! The connection keeps the request, and its front end reads nothing further until the topology changes, so publishes stay in order.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use leveret_base::ChannelId;
-use leveret_client::{ChannelRequest, PublishRequest, Settlement};
+use leveret_base::{BrokerError, ChannelId, ErrorCode};
+use leveret_client::{ChannelAnswer, ChannelRequest, PublishRequest, Settlement};
 
 use leveret_runtime::BoxedTask;
 
 use super::connection::Connection;
 use super::node::Broker;
+
+/// If the topology has not caught up after this time, for example because it has no quorum, this node answers from its own copy.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request that waits for the end of a switch.
 pub(super) struct PausedRequest {
@@ -21,7 +26,7 @@ pub(super) struct PausedRequest {
     settlements: Option<Vec<Settlement>>,
     /// A version of the topology in which the switch was in progress.
     pub version: u64,
-    /// The wait for missing decisions, until it ends.
+    /// The wait for missing decisions or for the topology, until it ends.
     pub fetch: Option<BoxedTask>,
     /// Requests that the front end made before it noticed the pause.
     later: Vec<(ChannelId, ChannelRequest)>,
@@ -51,7 +56,7 @@ impl Connection {
     }
 
     /// Keeps publishes or another request until `fetch` has ended.
-    pub(super) fn pause_for_decisions(
+    pub(super) fn pause_until(
         &mut self,
         fetch: BoxedTask,
         channel: ChannelId,
@@ -70,6 +75,36 @@ impl Connection {
             fetch: Some(fetch),
             later,
         }));
+    }
+
+    /// Answers a request with its error. If the cause may be a missing decision or an outdated topology, waits and runs it again instead.
+    pub(super) fn fail_or_retry(
+        &mut self,
+        channel: ChannelId,
+        error: BrokerError,
+        request: impl FnOnce() -> ChannelRequest,
+    ) {
+        match self.fetch_for(&error).or_else(|| self.catch_up_for(&error)) {
+            Some(fetch) => self.pause_until(fetch, channel, Vec::new(), Some(request())),
+            None => self
+                .frontend
+                .answer_channel(channel, ChannelAnswer::Failed(error)),
+        }
+    }
+
+    /// Returns the wait for the topology, if the missing resource may just have been declared on another node. A request waits only once.
+    fn catch_up_for(&mut self, error: &BrokerError) -> Option<BoxedTask> {
+        if error.code != ErrorCode::NotFound
+            || self.has_awaited_topology
+            || self.node.cluster.topology_group().is_up_to_date()
+        {
+            return None;
+        }
+        self.has_awaited_topology = true;
+        let node = Arc::clone(&self.node);
+        Some(Box::pin(async move {
+            _ = tokio::time::timeout(CATCH_UP_TIMEOUT, node.cluster.topology_barrier()).await;
+        }))
     }
 
     /// Routes the paused request and all later ones again, because other broker sets may be full now.
@@ -116,6 +151,7 @@ impl Connection {
         drop(publishing);
         for (channel, request) in paused.later {
             self.request(&node, channel, request);
+            self.has_awaited_topology &= self.paused.is_some();
         }
         if self.paused.is_none() && std::mem::take(&mut self.waits_for_disk) {
             self.update_blocked();

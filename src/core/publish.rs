@@ -31,7 +31,7 @@ impl Connection {
                 Err(error) => {
                     if let Some(fetch) = self.fetch_for(&error) {
                         let rest = std::iter::once(publish).chain(publishes);
-                        return self.pause_for_decisions(fetch, channel, rest.collect(), None);
+                        return self.pause_until(fetch, channel, rest.collect(), None);
                     }
                     return self
                         .frontend
