@@ -125,8 +125,8 @@ impl AmqpConnection {
                 Ok(written) => {
                     self.client.count_write(written);
                     let output = self.session().output();
-                    match written == output.len() {
-                        // This keeps the buffer's whole capacity.
+                    match written == output.len() && output.capacity() <= SPARE_BYTES_MAX {
+                        // A lent buffer keeps its whole capacity. A larger one is used up, and then freed.
                         true => output.clear(),
                         false => bytes::Buf::advance(output, written),
                     }
