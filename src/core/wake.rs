@@ -10,10 +10,10 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use tokio::sync::watch;
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::Instant;
 
 use leveret_cluster::{Mailbox, ReadError};
-use leveret_runtime::BoxedTask;
+use leveret_runtime::{BoxedTask, LazyTimer};
 
 use super::alarm::Alarm;
 use super::clients::ConnectionCommand;
@@ -32,8 +32,7 @@ pub(super) struct RareEvents {
     /// `None` once the node is stopping.
     stopping: Option<BoxedTask>,
     /// Expires at or before the connection's earliest deadline.
-    timer: Option<Pin<Box<Sleep>>>,
-    armed: Option<Instant>,
+    timer: LazyTimer,
 }
 
 fn alarm_changed(mut alarm: watch::Receiver<Alarm>) -> BoxedTask<watch::Receiver<Alarm>> {
@@ -59,8 +58,7 @@ impl RareEvents {
             waiting: Vec::new(),
             alarm_changed: alarm_changed(alarm),
             stopping: Some(Box::pin(node.supervisor.stopped())),
-            timer: None,
-            armed: None,
+            timer: LazyTimer::default(),
         }
     }
 
@@ -70,16 +68,11 @@ impl RareEvents {
 
     /// Makes sure that the timer expires at `at` or before.
     fn arm(&mut self, at: Instant) {
-        if self.armed.is_some_and(|armed| armed <= at) {
-            return;
-        }
-        self.armed = Some(at);
-        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(at)));
-        timer.as_mut().reset(at);
-        if timer
-            .as_mut()
-            .poll(&mut Context::from_waker(&self.waker))
-            .is_ready()
+        if self.timer.expire_by(at)
+            && self
+                .timer
+                .peek(&mut Context::from_waker(&self.waker))
+                .is_ready()
         {
             self.waker.wake_by_ref();
         }
@@ -204,13 +197,7 @@ impl Connection {
         self.rare
             .stopping
             .take_if(|stopping| stopping.as_mut().poll(context).is_ready());
-        let timer = self
-            .rare
-            .timer
-            .as_mut()
-            .filter(|_| self.rare.armed.is_some());
-        if timer.is_some_and(|timer| timer.as_mut().poll(context).is_ready()) {
-            self.rare.armed = None;
+        if Pin::new(&mut self.rare.timer).poll(context).is_ready() {
             self.handle_deadlines();
         }
     }

@@ -9,19 +9,19 @@
 //! Invariant: within one tenure of a leader, the pipe's batches are proposed without a gap, starting at the first unapplied one. A sequence
 //! that began in one tenure, locally or on a peer's stream, never continues in another.
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use leveret_base::{Millis, NodeId};
 use leveret_queue::set::{Command, Reply};
 use leveret_raft::{Group, Leadership};
-use leveret_runtime::{BoxedTask, Supervisor};
+use leveret_runtime::{BoxedTask, LazyTimer, Supervisor};
 
 use super::clock::SharedLeaderClock;
 use super::outbox::Outbox;
@@ -75,35 +75,6 @@ impl ResendTimer {
         self.deadline = now + self.timeout;
         outbox.resend();
         true
-    }
-}
-
-/// A timer that may expire early. Deadlines move later with every batch, and following each move would cost more than a rare wake-up.
-struct LazyTimer {
-    sleep: Pin<Box<Sleep>>,
-    is_armed: bool,
-}
-
-impl LazyTimer {
-    fn new() -> Self {
-        Self {
-            sleep: Box::pin(sleep_until(Instant::now())),
-            is_armed: false,
-        }
-    }
-
-    fn expire_by(&mut self, at: Instant) {
-        if !std::mem::replace(&mut self.is_armed, true) || at < self.sleep.deadline() {
-            self.sleep.as_mut().reset(at);
-        }
-    }
-
-    async fn expired(&mut self) {
-        match self.is_armed {
-            true => self.sleep.as_mut().await,
-            false => std::future::pending().await,
-        }
-        self.is_armed = false;
     }
 }
 
@@ -200,7 +171,7 @@ impl<R: Send + 'static> Proposer<R> {
                 never = outbox.run_deferral_timer() => match never {},
             }
         });
-        let mut timer = LazyTimer::new();
+        let mut timer = LazyTimer::default();
         outbox.resend();
         loop {
             outbox.gather_commands().await;
@@ -229,7 +200,7 @@ impl<R: Send + 'static> Proposer<R> {
             tokio::select! {
                 biased;
                 () = outbox.kick.notified() => {}
-                () = timer.expired() => {}
+                () = &mut timer => {}
                 () = self.deadline.earlier() => {}
                 keep_running = &mut ended => return keep_running,
             }
@@ -318,7 +289,7 @@ pub async fn forward<R>(
     let out = UnboundedReceiverStream::new(out);
     let mut pipe = pin!(links.pipe(leader, outbox.set(), out));
     let mut changed = pin!(changed);
-    let (mut deferral_timer, mut timer) = (pin!(outbox.run_deferral_timer()), LazyTimer::new());
+    let (mut deferral_timer, mut timer) = (pin!(outbox.run_deferral_timer()), LazyTimer::default());
     outbox.resend();
     loop {
         outbox.gather_commands().await;
@@ -333,7 +304,7 @@ pub async fn forward<R>(
                 break;
             }
             () = outbox.kick.notified() => {}
-            () = timer.expired() => if resend_timer.resend_if_overdue(outbox, Instant::now()) { break },
+            () = &mut timer => if resend_timer.resend_if_overdue(outbox, Instant::now()) { break },
             never = &mut deferral_timer => match never {},
             () = &mut changed => return,
         }

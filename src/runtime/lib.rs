@@ -2,6 +2,7 @@
 
 pub mod audit;
 pub mod inline;
+mod lazy_timer;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -13,6 +14,8 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
+
+pub use lazy_timer::LazyTimer;
 
 /// A task whose code is compiled in the crate that boxes it, at that crate's optimisation level.
 pub type BoxedTask<T = ()> = Pin<Box<dyn Future<Output = T> + Send>>;

@@ -12,10 +12,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use hyper::rt::Executor;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tonic::Status;
 
+use super::executor::InlineExecutor;
 use super::frame::Messages;
 use super::hub::HostedSet;
 use crate::clock::SharedLeaderClock;
@@ -93,13 +95,13 @@ impl ForwardedBatches {
             batches,
             may_merge,
         );
-        tokio::spawn(leveret_runtime::inline::task(Box::pin(async move {
+        InlineExecutor.execute(async move {
             // Batches that were proposed in a tenure that has ended may be lost, so the pipes end even if they are idle.
             tokio::select! {
                 _ = task => {}
                 _ = leadership.wait_for(|now| now.stopped || now.tenure() != tenure) => {}
             }
-        })));
+        });
         input
     }
 }

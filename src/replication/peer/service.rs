@@ -113,7 +113,7 @@ impl LogThrottle {
 /// The future is boxed, so that this crate compiles it with full optimisation. Otherwise the calling crate would compile it.
 ///
 /// # Errors
-/// TLS cannot be set up, or the listener failed.
+/// TLS cannot be set up.
 pub fn serve(
     listener: TcpListener,
     hub: Arc<PeerHub>,
@@ -128,7 +128,7 @@ pub fn serve(
 /// As [`serve`], for connections that are already accepted.
 ///
 /// # Errors
-/// TLS cannot be set up, or no more connections come.
+/// TLS cannot be set up.
 pub async fn serve_incoming<IO>(
     incoming: impl Stream<Item = io::Result<IO>>,
     hub: Arc<PeerHub>,
