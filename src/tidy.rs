@@ -17,7 +17,6 @@ const RESTRICTED_CALLS: &[(&str, &[&str])] = &[
             "raft/group.rs",
             "raft/node_heartbeats.rs",
             "replication/peer/executor.rs",
-            "replication/peer/forwarded.rs",
             "replication/peer/service.rs",
         ],
     ),
