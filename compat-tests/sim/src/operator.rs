@@ -201,8 +201,8 @@ impl Operator {
         });
     }
 
-    /// Upgrades and restarts one node that does not support the newest feature level yet.
-    fn upgrade(&self, sim: &mut Sim<'_>, faults: &mut Faults) {
+    /// Upgrades and restarts one node that does not support the newest feature level yet. Returns false if there is none.
+    pub fn upgrade(&self, sim: &mut Sim<'_>, faults: &mut Faults) -> bool {
         let old = self.world.with(|state| {
             let mut nodes = state.nodes.iter_mut().enumerate();
             let found = nodes.find(|(_, node)| node.max_level < ClusterLevel::NEWEST);
@@ -216,6 +216,7 @@ impl Operator {
             let down_ms = self.world.random_in(100..1500);
             faults.restart(sim, at, down_ms);
         }
+        old.is_some()
     }
 
     fn change_membership(&mut self, sim: &mut Sim<'_>, faults: &mut Faults) {

@@ -200,6 +200,11 @@ impl Run<'_> {
         self.run_until(LOSS_DEADLINE, |world| {
             invariants::drained(world).and_then(|()| invariants::consumed(world))
         })?;
+        // Below feature level 6, a reassigned replica runs until its node stops. So only an upgraded cluster settles.
+        while self.operator.upgrade(&mut self.sim, &mut self.faults) {
+            let recovered = self.run_until(DEADLINE, invariants::drained);
+            recovered.map_err(|reason| format!("not recovered from an upgrade: {reason}"))?;
+        }
         let settled = self.run_until(DEADLINE, placement::settled);
         settled.map_err(|reason| format!("not settled: {reason}"))?;
         self.checker.check_states(&self.world);
