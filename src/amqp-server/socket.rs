@@ -117,20 +117,26 @@ impl AmqpConnection {
 
     /// Writes as much output as the socket accepts. Returns whether it wrote anything.
     pub(crate) fn write(&mut self, wire: &mut Wire) -> io::Result<bool> {
-        let mut wrote = false;
         wire.flush()?;
+        // After an error, the output remains, so the next write fails too.
+        let written = self
+            .session()
+            .write_large_bodies(|slices| wire.write_vectored(slices).unwrap_or(0));
+        let mut wrote = written > 0;
+        if wrote {
+            self.record_write(written);
+        }
         while !self.session().output().is_empty() {
             match wire.write(self.session().output()) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => {
-                    self.client.count_write(written);
+                    self.record_write(written);
                     let output = self.session().output();
                     match written == output.len() && output.capacity() <= SPARE_BYTES_MAX {
                         // A lent buffer keeps its whole capacity. A larger one is used up, and then freed.
                         true => output.clear(),
                         false => bytes::Buf::advance(output, written),
                     }
-                    self.client.frontend().note_sent(self.now);
                     wrote = true;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -138,5 +144,10 @@ impl AmqpConnection {
             }
         }
         Ok(wrote)
+    }
+
+    fn record_write(&mut self, bytes: usize) {
+        self.client.count_write(bytes);
+        self.client.frontend().note_sent(self.now);
     }
 }

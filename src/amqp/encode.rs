@@ -163,15 +163,6 @@ pub fn content_header(out: &mut BytesMut, channel: ChannelId, body_size: u64, pr
     end_frame(out, size_offset);
 }
 
-/// One body frame with all of `part`, which must fit the peer's frame-max.
-#[inline]
-fn body_frame(out: &mut BytesMut, channel: ChannelId, part: &[u8]) {
-    out.reserve(part.len() + 8);
-    let size_offset = begin_frame(out, 3, channel);
-    out.extend_from_slice(part);
-    end_frame(out, size_offset);
-}
-
 /// Encodes a content header and body frames of at most `frame_max - 8` octets each. With `frame_max` 0, the body is one frame. An empty
 /// body has no frames.
 #[inline]
@@ -181,6 +172,27 @@ pub fn content(
     frame_max: u32,
     properties: &[u8],
     body: &[u8],
+) {
+    out.reserve(32 + properties.len() + body.len());
+    content_with(
+        out,
+        channel,
+        frame_max,
+        properties,
+        body,
+        BytesMut::extend_from_slice,
+    );
+}
+
+/// Like [`content`], but `put_part` appends the payload of each body frame, or arranges to send it at that position.
+#[inline]
+pub fn content_with(
+    out: &mut BytesMut,
+    channel: ChannelId,
+    frame_max: u32,
+    properties: &[u8],
+    body: &[u8],
+    mut put_part: impl FnMut(&mut BytesMut, &[u8]),
 ) {
     content_header(out, channel, body.len() as u64, properties);
     if body.is_empty() {
@@ -192,6 +204,10 @@ pub fn content(
         max => usize::try_from(max.saturating_sub(8).max(1)).unwrap_or(usize::MAX),
     };
     for part in body.chunks(chunk_max) {
-        body_frame(out, channel, part);
+        let size_offset = begin_frame(out, 3, channel);
+        let size = u32::try_from(part.len()).unwrap_or(u32::MAX);
+        out[size_offset..].copy_from_slice(&size.to_be_bytes());
+        put_part(out, part);
+        out.extend_from_slice(&[FRAME_END]);
     }
 }

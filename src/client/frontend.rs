@@ -2,12 +2,14 @@
 
 use std::ops::RangeInclusive;
 
+use bytes::Bytes;
+
 use leveret_amqp::FieldTable;
 use leveret_base::{BrokerError, ChannelId, ConsumerId, Millis};
 
 use crate::{ChannelAnswer, ChannelState, CreditReport, Lease};
 
-/// A message on its way to a client. It borrows from the log entry, so the front end copies it only into its output buffer.
+/// A message on its way to a client. It borrows from the log entry, so the front end copies it at most once.
 #[derive(Clone, Copy, Debug)]
 pub struct OutgoingMessage<'a> {
     /// The exchange that it was published to.
@@ -18,6 +20,8 @@ pub struct OutgoingMessage<'a> {
     pub properties: &'a [u8],
     /// Its body.
     pub body: &'a [u8],
+    /// The shared buffer that contains the body, if there is one. With it, a front end can send a large body without copying it.
+    pub source: Option<&'a Bytes>,
 }
 
 /// The operation that made a channel fail.

@@ -273,6 +273,7 @@ impl Connection {
                 routing_key: &direct_reply.routing_key,
                 properties: &direct_reply.properties,
                 body: &direct_reply.body,
+                source: Some(&direct_reply.body),
             },
         );
         if sent {
@@ -292,6 +293,7 @@ fn outgoing<'a>(message: &MessageView<'a>, properties: &'a [u8]) -> OutgoingMess
         routing_key: message.routing_key,
         properties,
         body: message.body,
+        source: Some(message.payload),
     }
 }
 

@@ -125,6 +125,7 @@ impl Connection {
                 routing_key: &publish.routing_key,
                 properties: &publish.properties.0,
                 body: &publish.body.parts.concat(),
+                source: None,
             };
             self.frontend.return_message(channel, message);
         }

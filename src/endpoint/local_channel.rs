@@ -109,6 +109,7 @@ impl Frontend for LocalChannel {
             routing_key,
             properties,
             body,
+            ..
         } = message;
         let mut copy = Bytes::from([exchange, routing_key, properties, body].concat());
         let message = Publication {

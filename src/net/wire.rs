@@ -128,6 +128,19 @@ impl Wire {
         }
     }
 
+    /// Like [`Self::write`], for several slices. With TLS it accepts nothing, because each slice would become a separate record.
+    pub fn write_vectored(&mut self, from: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        match &self.tls {
+            #[cfg(feature = "sim")]
+            None => from
+                .first()
+                .map_or(Ok(0), |first| self.stream.try_write(first)),
+            #[cfg(not(feature = "sim"))]
+            None => self.stream.try_write_vectored(from),
+            Some(_) => Ok(0),
+        }
+    }
+
     /// Returns whether accepted bytes are still waiting to be written to the socket.
     pub fn has_pending_output(&self) -> bool {
         self.tls

@@ -187,6 +187,6 @@ impl Channel {
             &routing_key,
             messages,
         );
-        core.send_delivered_content(id, &properties.0, &body);
+        core.send_delivered_content(id, &properties.0, &body, Some(&body));
     }
 }

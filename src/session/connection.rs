@@ -423,8 +423,23 @@ impl Session {
     }
 
     /// Returns the bytes to send. The connection task consumes them from the front.
+    #[inline]
     pub fn output(&mut self) -> &mut BytesMut {
+        self.write_large_bodies(|_| 0);
         &mut self.core.output
+    }
+
+    /// If the output includes large bodies, offers all of it to `write` before they are copied. Both return the number of bytes written.
+    /// The rest is then in [`Self::output`].
+    #[inline]
+    pub fn write_large_bodies(
+        &mut self,
+        write: impl FnOnce(&[std::io::IoSlice<'_>]) -> usize,
+    ) -> usize {
+        match self.core.large_bodies.bytes() {
+            0 => 0,
+            _ => self.core.large_bodies.write(&mut self.core.output, write),
+        }
     }
 
     /// Whether the socket should be closed once the output is flushed.

@@ -4,8 +4,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use amq_protocol::protocol::{basic, channel, confirm, connection, exchange, queue, tx};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 
+use super::large_bodies::LargeBodies;
 use super::{ChannelRequest, Request, SessionConfig, Settlement};
 use leveret_amqp::oversized::{fits_frame, omit_largest_headers};
 use leveret_amqp::{AMQPClass, Method, ProtocolError, ReplyCode, ShortString, encode};
@@ -24,6 +25,7 @@ pub(super) type Failure = (ProtocolError, (u16, u16));
 pub(super) struct Core {
     pub config: Arc<SessionConfig>,
     pub output: BytesMut,
+    pub large_bodies: LargeBodies,
     /// The latest time seen.
     pub now: Millis,
     /// The negotiated maximum frame size in bytes; 0 = no limit.
@@ -45,6 +47,7 @@ impl Core {
         Self {
             config,
             output: BytesMut::new(),
+            large_bodies: LargeBodies::default(),
             now,
             frame_max: 0,
             user: String::new(),
@@ -66,7 +69,13 @@ impl Core {
     /// Headers are omitted only from a message that no AMQP client could have published to this broker. Like RabbitMQ, the broker
     /// otherwise ignores a consumer's smaller `frame_max` for properties, because most clients accept the larger frame.
     #[inline]
-    pub fn send_delivered_content(&mut self, channel: ChannelId, properties: &[u8], body: &[u8]) {
+    pub fn send_delivered_content(
+        &mut self,
+        channel: ChannelId,
+        properties: &[u8],
+        body: &[u8],
+        source: Option<&Bytes>,
+    ) {
         let visible = leveret_amqp::native::without_section(properties);
         let mut properties = self.config.stamps.on_delivery(&visible, self.now);
         if !fits_frame(&properties, self.frame_max)
@@ -76,7 +85,16 @@ impl Core {
                 .to_vec()
                 .into();
         }
-        encode::content(&mut self.output, channel, self.frame_max, &properties, body);
+        let put_part =
+            |output: &mut BytesMut, part: &[u8]| self.large_bodies.put(output, part, source);
+        encode::content_with(
+            &mut self.output,
+            channel,
+            self.frame_max,
+            &properties,
+            body,
+            put_part,
+        );
     }
 
     #[inline]

@@ -9,7 +9,8 @@ use super::channel::{Continuation, Mode};
 use super::confirms::Confirms;
 use super::connection::Session;
 use super::core::{Failure, IntoClass};
-use super::{ChannelAnswer, Lease};
+use super::large_bodies::LARGE_PART_BYTES;
+use super::{ChannelAnswer, Lease, OutgoingMessage};
 use leveret_amqp::{ProtocolError, ShortString, encode};
 use leveret_base::{ChannelId, ConsumerId};
 
@@ -50,7 +51,6 @@ impl Session {
     ///
     /// Returns false and does nothing if the channel or consumer is gone or the client has cancelled the consumer. The caller must then
     /// requeue the message.
-    #[expect(clippy::too_many_arguments, reason = "basic.deliver's own")]
     #[must_use]
     pub fn deliver(
         &mut self,
@@ -58,10 +58,7 @@ impl Session {
         consumer: ConsumerId,
         lease: Lease,
         redelivered: bool,
-        exchange: &[u8],
-        routing_key: &[u8],
-        properties: &[u8],
-        body: &[u8],
+        message: OutgoingMessage<'_>,
     ) -> bool {
         let Some(open) = self.channels.get(channel) else {
             return false;
@@ -70,19 +67,24 @@ impl Session {
             return false;
         };
         let tag = open.unacked.deliver((!found.no_ack).then_some(lease));
-        self.core
-            .output
-            .reserve(DELIVERY_FRAMING_BYTES + properties.len() + body.len());
+        let has_large_frames =
+            self.core.frame_max == 0 || self.core.frame_max as usize > LARGE_PART_BYTES;
+        if message.body.len() < LARGE_PART_BYTES || !has_large_frames {
+            self.core
+                .output
+                .reserve(DELIVERY_FRAMING_BYTES + message.properties.len() + message.body.len());
+        }
         encode::deliver(
             &mut self.core.output,
             channel,
             &found.tag,
             tag,
             redelivered,
-            exchange,
-            routing_key,
+            message.exchange,
+            message.routing_key,
         );
-        self.core.send_delivered_content(channel, properties, body);
+        self.core
+            .send_delivered_content(channel, message.properties, message.body, message.source);
         true
     }
 

@@ -19,7 +19,7 @@ const PUBLISH_METHOD: (u16, u16) = (60, 40);
 
 impl Frontend for Session {
     fn has_room(&mut self) -> bool {
-        self.output().len() < DELIVER_HIGH
+        self.core.output.len() + self.core.large_bodies.bytes() < DELIVER_HIGH
     }
 
     fn answer_channel(&mut self, channel: ChannelId, answer: ChannelAnswer) {
@@ -34,23 +34,7 @@ impl Frontend for Session {
         redelivered: bool,
         message: OutgoingMessage<'_>,
     ) -> bool {
-        let OutgoingMessage {
-            exchange,
-            routing_key,
-            properties,
-            body,
-        } = message;
-        Session::deliver(
-            self,
-            channel,
-            consumer,
-            lease,
-            redelivered,
-            exchange,
-            routing_key,
-            properties,
-            body,
-        )
+        Session::deliver(self, channel, consumer, lease, redelivered, message)
     }
 
     fn return_message(&mut self, channel: ChannelId, message: OutgoingMessage<'_>) {
@@ -59,6 +43,7 @@ impl Frontend for Session {
             routing_key,
             properties,
             body,
+            ..
         } = message;
         let (code, text) = (ReplyCode::NoRoute.code(), ReplyCode::NoRoute.name());
         Session::return_message(

@@ -30,6 +30,7 @@ mod deliver;
 mod describe;
 mod frontend;
 mod handshake;
+mod large_bodies;
 mod publish;
 mod request;
 mod settle;

@@ -23,6 +23,7 @@ fuzz_target!(|data: &[u8]| {
         routing_key: b"",
         properties: &stored.properties.0,
         body: &stored.body,
+        source: None,
     };
     assert_eq!(
         MessageEncoder::default().stream_entry(message).concat(),

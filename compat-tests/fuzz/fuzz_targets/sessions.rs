@@ -8,7 +8,8 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 use leveret::base::{ChannelId, ConsumerId, Millis};
 use leveret::session::{
-    ChannelAnswer, ChannelRequest, ConnectionAnswer, Lease, Request, Session, SessionConfig,
+    ChannelAnswer, ChannelRequest, ConnectionAnswer, Lease, OutgoingMessage, Request, Session,
+    SessionConfig,
 };
 use libfuzzer_sys::fuzz_target;
 
@@ -126,10 +127,13 @@ fn answer(session: &mut Session, id: ChannelId, request: ChannelRequest, consume
                     consumer,
                     Lease { consumer, no },
                     false,
-                    b"e",
-                    b"k",
-                    b"\0\0",
-                    b"body",
+                    OutgoingMessage {
+                        exchange: b"e",
+                        routing_key: b"k",
+                        properties: b"\0\0",
+                        body: b"body",
+                        source: None,
+                    },
                 );
             }
             return;

@@ -12,6 +12,7 @@ fn outgoing(message: &IncomingMessage) -> OutgoingMessage<'_> {
         routing_key: b"k",
         properties: &message.properties.0,
         body: &message.body,
+        source: None,
     }
 }
 

@@ -93,6 +93,7 @@ impl Connected {
             routing_key: b"t",
             properties: &properties,
             body: b"x",
+            source: None,
         };
         assert!(self.0.deliver(
             MAIN,

@@ -64,7 +64,8 @@ pub struct Message {
 /// A [`Message`] that borrows from its entry's payload, for callers that only copy it elsewhere.
 #[derive(Clone, Copy, Debug)]
 pub struct MessageView<'a> {
-    payload: &'a Bytes,
+    /// The entry's payload, which contains all other fields.
+    pub payload: &'a Bytes,
     /// The `BCC` keys, each with its length.
     bcc_keys: &'a [u8],
     /// Flags.

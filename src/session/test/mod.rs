@@ -286,10 +286,13 @@ impl Peer {
                 no,
             },
             false,
-            b"x",
-            b"k",
-            &[0, 0],
-            b"hello",
+            crate::OutgoingMessage {
+                exchange: b"x",
+                routing_key: b"k",
+                properties: &[0, 0],
+                body: b"hello",
+                source: None,
+            },
         )
     }
 }
