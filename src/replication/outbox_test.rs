@@ -156,6 +156,25 @@ async fn small_batch_waits_for_those_in_flight_unless_they_are_slow() {
     assert!(outbox.may_send());
 }
 
+#[tokio::test(start_paused = true)]
+async fn proposer_yields_to_many_connections_until_its_batch_is_large() {
+    let outbox = Outbox::<()>::new(SetId(1), PIPE);
+    let yields = || futures_util::FutureExt::now_or_never(outbox.gather_commands()).is_none();
+    for _ in 0..50 {
+        publish(&outbox, &Arc::default(), 1);
+    }
+    outbox.seal(Millis(1)).unwrap();
+    outbox.applied(50);
+    assert!(!yields(), "nothing is pending");
+    publish(&outbox, &Arc::default(), 1);
+    assert!(yields());
+    let started = tokio::time::Instant::now();
+    outbox.gather_commands().await;
+    assert!(started.elapsed().is_zero(), "it waits for no timer");
+    publish(&outbox, &Arc::default(), 64 * 1024);
+    assert!(!yields());
+}
+
 fn was_proposer_woken(outbox: &Outbox<()>) -> bool {
     futures_util::FutureExt::now_or_never(outbox.kick.notified()).is_some()
 }

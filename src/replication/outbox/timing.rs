@@ -29,6 +29,8 @@ const GATHER_ROUNDS_MAX: u32 = 8;
 const GATHER_TIME_MAX: Duration = Duration::from_millis(2);
 /// With this many connections in an average batch, more commands are likely to wait in the sockets.
 const MANY_CONNECTIONS: f32 = 4.0;
+/// The proposer then yields this often: once for tokio to check the sockets, and once for the connections to read them.
+const SOCKET_CHECK_ROUNDS: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct SendTiming {
@@ -145,8 +147,8 @@ impl<R> Outbox<R> {
                 }
                 (inner.pending_bytes(), inner.timing.average_connections)
             };
-            let expects_more =
-                has_queued_tasks() || (round == 0 && connections >= MANY_CONNECTIONS);
+            let expects_more = has_queued_tasks()
+                || (round < SOCKET_CHECK_ROUNDS && connections >= MANY_CONNECTIONS);
             if !expects_more
                 || bytes >= WORTHWHILE_BYTES
                 || started.get_or_insert_with(Instant::now).elapsed() >= GATHER_TIME_MAX
