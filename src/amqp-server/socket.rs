@@ -50,6 +50,7 @@ impl AmqpConnection {
                 self.unread = 0;
                 self.read_since_yield += read;
                 self.client.count_read(read);
+                self.client.apply_alarms();
                 self.session().note_received(now);
                 let sent = self.client.recent_publishes();
                 self.process_input(now);

@@ -96,8 +96,7 @@ impl Alarms {
     pub fn measure(&self, limits: &AlarmLimits) {
         let mut cpu = self.cpu.lock();
         let usage = measure(&limits.data_dir);
-        let now = alarm_for(usage, limits);
-        log_alarm_changes(self.own(), now, usage, limits);
+        let (before, now) = (self.own(), alarm_for(usage, limits));
         let disk_free = usage
             .disk_free_bytes
             .saturating_sub(limits.disk_free_bytes());
@@ -108,6 +107,8 @@ impl Alarms {
             memory_alarm: now.memory,
             disk_alarm: now.disk,
         });
+        // An alarm is logged only once it is in effect.
+        log_alarm_changes(before, now, usage, limits);
     }
 
     /// Sets this node's resources and alarms.
@@ -142,11 +143,13 @@ impl Alarms {
         if raised.1 == others {
             return;
         }
-        let known = others.keys().chain(raised.1.keys());
+        let before = std::mem::replace(&mut raised.1, others);
+        self.update_combined(&raised);
+        let known = before.keys().chain(raised.1.keys());
         for node in known.collect::<BTreeSet<_>>() {
             let alarm_in =
                 |all: &BTreeMap<String, Alarm>| all.get(node).copied().unwrap_or_default();
-            for (resource, was, is) in alarm_in(&raised.1).changes(alarm_in(&others)) {
+            for (resource, was, is) in alarm_in(&before).changes(alarm_in(&raised.1)) {
                 if was != is {
                     // An unreachable node's alarm is also cleared.
                     let state = match is {
@@ -157,8 +160,6 @@ impl Alarms {
                 }
             }
         }
-        raised.1 = others;
-        self.update_combined(&raised);
     }
 
     fn update_combined(&self, (own, others): &(Alarm, BTreeMap<String, Alarm>)) {

@@ -297,6 +297,12 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.connection.rare.is_stopping()
     }
 
+    /// Applies a changed alarm before [`Self::ready`] reports it. Call it after each read, so that a publish cannot overtake an alarm.
+    #[inline]
+    pub fn apply_alarms(&mut self) {
+        self.core().apply_alarms();
+    }
+
     /// Counts one read from the client's socket.
     #[inline]
     pub fn count_read(&mut self, bytes: usize) {

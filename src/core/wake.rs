@@ -29,6 +29,8 @@ pub(super) struct RareEvents {
     /// Requests that wait for replies, at most one for each channel. Spawning them as tasks would wake another thread.
     pub waiting: Vec<BoxedTask<Option<Posted>>>,
     alarm_changed: BoxedTask<watch::Receiver<Alarm>>,
+    /// Tracks which change of the alarms the connection has applied.
+    applied_alarm: watch::Receiver<Alarm>,
     /// `None` once the node is stopping.
     stopping: Option<BoxedTask>,
     /// Expires at or before the connection's earliest deadline.
@@ -56,6 +58,7 @@ impl RareEvents {
             posted: TaskInbox::new(waker.clone()),
             waker,
             waiting: Vec::new(),
+            applied_alarm: alarm.clone(),
             alarm_changed: alarm_changed(alarm),
             stopping: Some(Box::pin(node.supervisor.stopped())),
             timer: LazyTimer::default(),
@@ -192,13 +195,22 @@ impl Connection {
         }
         while let Poll::Ready(alarm) = self.rare.alarm_changed.as_mut().poll(context) {
             self.rare.alarm_changed = alarm_changed(alarm);
-            self.on_alarm_changed();
+            self.apply_alarms();
         }
         self.rare
             .stopping
             .take_if(|stopping| stopping.as_mut().poll(context).is_ready());
         if Pin::new(&mut self.rare.timer).poll(context).is_ready() {
             self.handle_deadlines();
+        }
+    }
+
+    /// Blocks or unblocks the connection if the alarms have changed.
+    #[inline]
+    pub(super) fn apply_alarms(&mut self) {
+        if self.rare.applied_alarm.has_changed().unwrap_or(false) {
+            self.rare.applied_alarm.mark_unchanged();
+            self.on_alarm_changed();
         }
     }
 

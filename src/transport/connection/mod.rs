@@ -276,6 +276,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 self.read_since_yield += read;
                 self.last_received = Instant::now();
                 self.client.count_read(read);
+                self.client.apply_alarms();
                 self.decode_websocket();
             }
         }
