@@ -58,26 +58,36 @@ async fn a_get_that_is_dropped_returns_its_leases() {
     let direct = DirectClient::operator(test_node.node(), "/");
     let declared = direct.declare_queue("q".to_owned(), true, false, FieldTable::default());
     declared.await.unwrap();
+    let record = direct.find_readable_queue("q").unwrap();
+    let cluster = &test_node.node().cluster;
+    let set = cluster.set(record.sets().next().unwrap()).unwrap();
     let (exchange, key) = (Bytes::new(), Bytes::from("q"));
     let properties = Properties::default().encode();
-    let published = direct.publish(&exchange, &key, &properties, Bytes::from("x"));
-    assert!(published.await.unwrap());
 
-    // The request leases the message and is dropped before it settles.
-    let registry = &test_node.node().cluster.registry;
-    let holder = ConsumerId(registry.register_consumer(&Arc::default()).0 + 1);
-    let mut get = Box::pin(direct.get("q", 1, SettleOutcome::Reject, usize::MAX));
-    assert!((&mut get).now_or_never().is_none());
-    assert!(registry.mailbox(holder).is_some());
-    drop(get);
+    for waits_for_lease in [true, false] {
+        let published = direct.publish(&exchange, &key, &properties, Bytes::from("x"));
+        assert!(published.await.unwrap());
 
-    assert!(registry.mailbox(holder).is_none());
-    let options = ReceiveRequest {
-        count: 1,
-        visibility: None,
-        wait: TIMEOUT,
-        bytes_max: usize::MAX,
-    };
-    assert_eq!(direct.receive("q", &options).await.unwrap().len(), 1);
+        let registry = &cluster.registry;
+        let holder = ConsumerId(registry.register_consumer(&Arc::default()).0 + 1);
+        let mut get = Box::pin(direct.get("q", 1, SettleOutcome::Reject, usize::MAX));
+        // The replica's lock delays the reply. Otherwise the request could reject the message within this one poll.
+        let is_pending = set.with(|_| (&mut get).now_or_never().is_none());
+        assert_eq!(is_pending, Some(true));
+        assert!(registry.mailbox(holder).is_some());
+        if waits_for_lease {
+            assert_eq!(direct.counts(&record).await.unwrap()[..2], [0, 1]);
+        }
+        drop(get);
+
+        assert!(registry.mailbox(holder).is_none());
+        let options = ReceiveRequest {
+            count: 1,
+            visibility: None,
+            wait: TIMEOUT,
+            bytes_max: usize::MAX,
+        };
+        assert_eq!(direct.receive("q", &options).await.unwrap().len(), 1);
+    }
     test_node.stop().await;
 }
