@@ -83,7 +83,7 @@ pub(crate) async fn run(
         now: started,
         busy_events: 0,
     };
-    connection.client.count_read(connection.input.len());
+    connection.client.record_read(connection.input.len());
     let mut wire = Some(wire);
     let ended = connection.drive(&mut wire).await;
     // Boxed, so that an open connection does not reserve space for this future.

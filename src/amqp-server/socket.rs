@@ -49,8 +49,7 @@ impl AmqpConnection {
                 let now = self.now;
                 self.unread = 0;
                 self.read_since_yield += read;
-                self.client.count_read(read);
-                self.client.apply_alarms();
+                self.client.record_read(read);
                 self.session().note_received(now);
                 let sent = self.client.recent_publishes();
                 self.process_input(now);

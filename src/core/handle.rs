@@ -297,15 +297,10 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.connection.rare.is_stopping()
     }
 
-    /// Applies a changed alarm before [`Self::ready`] reports it. Call it after each read, so that a publish cannot overtake an alarm.
+    /// Counts one read from the client's socket. Also applies a changed alarm, so that a publish in these bytes cannot overtake it.
     #[inline]
-    pub fn apply_alarms(&mut self) {
+    pub fn record_read(&mut self, bytes: usize) {
         self.core().apply_alarms();
-    }
-
-    /// Counts one read from the client's socket.
-    #[inline]
-    pub fn count_read(&mut self, bytes: usize) {
         let tally = &mut self.connection.context.tally;
         tally.bytes_in += bytes as u64;
         tally.reads += 1;

@@ -275,8 +275,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 }
                 self.read_since_yield += read;
                 self.last_received = Instant::now();
-                self.client.count_read(read);
-                self.client.apply_alarms();
+                self.client.record_read(read);
                 self.decode_websocket();
             }
         }
