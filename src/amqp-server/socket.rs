@@ -118,10 +118,12 @@ impl AmqpConnection {
     /// Writes as much output as the socket accepts. Returns whether it wrote anything.
     pub(crate) fn write(&mut self, wire: &mut Wire) -> io::Result<bool> {
         wire.flush()?;
-        // After an error, the output remains, so the next write fails too.
-        let written = self
-            .session()
-            .write_large_bodies(|slices| wire.write_vectored(slices).unwrap_or(0));
+        let written =
+            self.session()
+                .write_large_bodies(|slices| match wire.write_vectored(slices) {
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
+                    result => result,
+                })?;
         let mut wrote = written > 0;
         if wrote {
             self.record_write(written);

@@ -425,19 +425,22 @@ impl Session {
     /// Returns the bytes to send. The connection task consumes them from the front.
     #[inline]
     pub fn output(&mut self) -> &mut BytesMut {
-        self.write_large_bodies(|_| 0);
+        let Ok(_) = self.write_large_bodies(|_| Ok::<_, std::convert::Infallible>(0));
         &mut self.core.output
     }
 
     /// If the output includes large bodies, offers all of it to `write` before they are copied. Both return the number of bytes written.
     /// The rest is then in [`Self::output`].
+    ///
+    /// # Errors
+    /// `write` failed. The output is then unchanged.
     #[inline]
-    pub fn write_large_bodies(
+    pub fn write_large_bodies<E>(
         &mut self,
-        write: impl FnOnce(&[std::io::IoSlice<'_>]) -> usize,
-    ) -> usize {
+        write: impl FnOnce(&[std::io::IoSlice<'_>]) -> Result<usize, E>,
+    ) -> Result<usize, E> {
         match self.core.large_bodies.bytes() {
-            0 => 0,
+            0 => Ok(0),
             _ => self.core.large_bodies.write(&mut self.core.output, write),
         }
     }

@@ -85,16 +85,9 @@ impl Core {
                 .to_vec()
                 .into();
         }
-        let put_part =
-            |output: &mut BytesMut, part: &[u8]| self.large_bodies.put(output, part, source);
-        encode::content_with(
-            &mut self.output,
-            channel,
-            self.frame_max,
-            &properties,
-            body,
-            put_part,
-        );
+        let framing = (channel, self.frame_max);
+        self.large_bodies
+            .put_content(&mut self.output, framing, &properties, body, source);
     }
 
     #[inline]

@@ -9,13 +9,9 @@ use super::channel::{Continuation, Mode};
 use super::confirms::Confirms;
 use super::connection::Session;
 use super::core::{Failure, IntoClass};
-use super::large_bodies::LARGE_PART_BYTES;
 use super::{ChannelAnswer, Lease, OutgoingMessage};
 use leveret_amqp::{ProtocolError, ShortString, encode};
 use leveret_base::{ChannelId, ConsumerId};
-
-/// The usual bytes of a delivery besides its content. Reserving them with it saves growing the output buffer for each frame.
-const DELIVERY_FRAMING_BYTES: usize = 256;
 
 impl Session {
     /// Answers a channel's request. Each channel's requests must be answered in order. An answer for a closed channel is dropped.
@@ -67,13 +63,6 @@ impl Session {
             return false;
         };
         let tag = open.unacked.deliver((!found.no_ack).then_some(lease));
-        let has_large_frames =
-            self.core.frame_max == 0 || self.core.frame_max as usize > LARGE_PART_BYTES;
-        if message.body.len() < LARGE_PART_BYTES || !has_large_frames {
-            self.core
-                .output
-                .reserve(DELIVERY_FRAMING_BYTES + message.properties.len() + message.body.len());
-        }
         encode::deliver(
             &mut self.core.output,
             channel,
