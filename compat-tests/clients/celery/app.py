@@ -9,16 +9,28 @@
 """
 import os
 import time
+import uuid
 
 from celery import Celery
+from celery.backends.filesystem import FilesystemBackend
 from kombu import Exchange, Queue
 
 MODE = os.environ["COMPAT_MODE"]
 FOLDER = os.environ["COMPAT_FOLDER"]
 MAIN = f"celery-{MODE}"
 
+
+class AtomicFileBackend(FilesystemBackend):
+    """Celery's file backend writes in place, so a client that polls can read half of a result."""
+
+    def set(self, key, value):
+        temporary = uuid.uuid4().hex.encode()
+        super().set(temporary, value)
+        os.replace(self._filename(temporary), self._filename(key))
+
+
 app = Celery("compat", broker=os.environ["BROKER_URL"],
-             backend=f"file://{FOLDER}" if MODE in ("file", "sqs") else "rpc://")
+             backend=f"app:AtomicFileBackend+file://{FOLDER}" if MODE in ("file", "sqs") else "rpc://")
 app.conf.update(
     task_default_queue=MAIN,
     task_default_queue_type="quorum" if MODE == "quorum" else "classic",
