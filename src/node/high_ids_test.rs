@@ -99,6 +99,8 @@ async fn publish(channel: &Channel, key: &str, body: &str, properties: BasicProp
 /// Sends a request from `client` to a consumer of `queue` on `server`, and the response back by direct reply-to.
 async fn call(client: &TestNode, server: &Channel, queue: &str) {
     let (_connection, client) = open_channel(client).await;
+    // After this later declaration, the client's node knows `queue` too.
+    declare(&client, &format!("after-{queue}"), false, true).await;
     let (mut requests, mut responses) = (
         consume(server, queue).await,
         consume(&client, REPLY_TO).await,
