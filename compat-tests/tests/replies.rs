@@ -1,6 +1,6 @@
-//! Direct reply-to in a cluster, where requester and responder are usually on different nodes.
+//! Direct reply-to and reply queues in a cluster, where requester and responder are usually on different nodes.
 
-use crate::common::{RESPONSE_TIMEOUT, connect};
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
 use compat_tests::cluster::TestCluster;
 use compat_tests::skip_on_external_broker;
 use futures_util::StreamExt;
@@ -93,5 +93,39 @@ async fn a_reply_published_at_any_node_finds_its_requester() {
             assert_eq!(reply.data, reply_body.as_bytes());
             assert_eq!(reply.routing_key.as_str(), key);
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reply_reaches_an_exclusive_queue_on_a_node_that_has_just_restarted() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = TestCluster::start();
+    let responder = connect(&cluster.url(0)).await;
+    for restarts in 0..5 {
+        if restarts > 0 {
+            cluster.kill(2);
+            cluster.start_all();
+        }
+        let connection = connect(&cluster.url(2)).await;
+        let requester = connection.create_channel().await.expect("a channel");
+        let exclusive = QueueDeclareOptions {
+            exclusive: true,
+            ..QueueDeclareOptions::default()
+        };
+        let queue = requester.queue_declare("".into(), exclusive, FieldTable::default());
+        let queue = queue.await.expect("declared").name().clone();
+        // After this later declaration, the responder's node knows the reply queue too.
+        let requests = format!("requests-{restarts}");
+        let channel = channel_with_queue(&responder, &requests, FieldTable::default()).await;
+        let confirmed = publish_confirmed(&channel, queue.as_str(), b"reply").await;
+        assert!(
+            confirmed.expect("published"),
+            "nacked after {restarts} restarts"
+        );
+        let reply = requester.basic_get(queue, BasicGetOptions { no_ack: true });
+        let reply = reply.await.expect("basic.get succeeds").expect("a reply");
+        assert_eq!(reply.delivery.data, b"reply");
     }
 }

@@ -33,6 +33,10 @@ impl PeerReplicas {
         }
     }
 
+    pub(crate) fn topology(&self) -> &SharedTopology {
+        &self.topology
+    }
+
     /// Fetches the entry that holds the message at `position` from the first replica with an intact copy.
     pub async fn entry(&self, set: SetId, position: Position) -> Option<Bytes> {
         let members = self.topology.read(|topology| {

@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use leveret_base::{HashMap, Millis, NodeId, PipeId, Position, SetId};
 use leveret_queue::set::{Reply, receiver_of};
 use leveret_runtime::Supervisor;
+use leveret_topology::Topology;
 
 pub use self::handover::AttachedReplica;
 use super::mailbox::Event;
@@ -174,6 +175,7 @@ impl RemoteSet {
                 tokio::select! {
                     biased;
                     () = self.wait_for_tasks(|tasks| !tasks.watch) => {}
+                    incarnation = self.next_owner_incarnation() => self.handle_owner_restart(incarnation, &mut progress),
                     () = self.watch_any_member(&members, &mut progress) => {}
                 }
                 self.is_watching.store(false, Ordering::Release);
@@ -183,6 +185,30 @@ impl RemoteSet {
             () = watch_when_needed => {}
             () = self.wait_for_tasks(|tasks| tasks.is_removed) => {}
             () = supervisor.stopping() => {}
+        }
+    }
+
+    /// Waits until the topology shows that the owner of this local set has restarted. Never completes for a broker set.
+    async fn next_owner_incarnation(&self) -> u64 {
+        let Some(owner) = self.set().local_node() else {
+            return std::future::pending().await;
+        };
+        let incarnation =
+            |topology: &Topology| topology.node(owner).map_or(0, |node| node.incarnation);
+        let topology = self.peers.topology();
+        let known = topology.read(incarnation);
+        topology.until(|now| incarnation(now) > known).await;
+        topology.read(incarnation)
+    }
+
+    /// Reopens the pipe, unless the watch has already reached the new incarnation. Reopening fails all pending commands, so it must not
+    /// wait for the next watch attempt. By then, clients may have published to the owner's new queues.
+    fn handle_owner_restart(&self, incarnation: u64, progress: &mut WatchProgress) {
+        if (1..incarnation).contains(&progress.owner) {
+            tracing::debug!(set = %self.set(), incarnation, "reopening the pipe to a node that has restarted");
+            self.set_leader(None);
+            self.reopen_pipe();
+            *progress = WatchProgress::new(None);
         }
     }
 
