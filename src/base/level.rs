@@ -26,10 +26,12 @@ impl ClusterLevel {
     /// Abandoned commands expire, queues move in order and can be paused, and a refused message is not remembered as a duplicate.
     /// Adds fair queuing, SMS subscriptions, and a purge that removes messages in every state.
     pub const SIXTH: Self = Self(6);
+    /// Delayed exchanges route when the delay ends, downtime does not count as disuse, and internal queues ignore policies.
+    pub const SEVENTH: Self = Self(7);
     /// The highest level that this build supports.
-    pub const NEWEST: Self = Self::SIXTH;
+    pub const NEWEST: Self = Self::SEVENTH;
     /// Every level above the first, with a description for operators.
-    pub const ALL: [(Self, &'static str); 5] = [
+    pub const ALL: [(Self, &'static str); 6] = [
         (
             Self::SECOND,
             "Unsent deliveries of a lost consumer are requeued without counting as redeliveries; x-rewind and x-deduplication",
@@ -49,6 +51,10 @@ impl ClusterLevel {
         (
             Self::SIXTH,
             "Expiry of abandoned commands, ordered moves, paused and fair queues, full SQS purges, SMS, MQTT, and safe membership changes",
+        ),
+        (
+            Self::SEVENTH,
+            "Delayed exchanges that route when the delay ends, expiry that ignores downtime, and internal queues without policies",
         ),
     ];
 }
