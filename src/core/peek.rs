@@ -191,9 +191,11 @@ impl PageReader<'_> {
         let list =
             |machine: &leveret_queue::set::SetMachine| machine.browse(queue, state, skip, max);
         let seen = self.handle.with(|replica| list(replica.machine()));
-        Ok(seen
-            .ok_or_else(BrokerError::shutdown)?
-            .unwrap_or((Vec::new(), skip)))
+        let seen = seen.ok_or_else(BrokerError::shutdown)?.map_err(|error| {
+            let text = format!("failed to read the queue's index: {error}");
+            BrokerError::new(ErrorCode::InternalError, text)
+        })?;
+        Ok(seen.unwrap_or((Vec::new(), skip)))
     }
 
     /// Reads a message. Returns `None` if it is corrupt or was removed in the meantime.

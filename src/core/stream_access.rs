@@ -48,7 +48,8 @@ impl Broker {
         )
     }
 
-    /// Answers from this node's replica. With `waits`, a read without messages is repeated once when some arrive.
+    /// Answers from this node's replica. With `waits`, a read without messages is repeated once when some arrive. Returns `None`
+    /// if this node has no replica, or cannot read its index.
     async fn view_own_replica(
         &self,
         set: SetId,
@@ -57,15 +58,15 @@ impl Broker {
     ) -> Option<Option<StreamView>> {
         let handle = self.cluster.set(set)?;
         let (view, appended) = handle.with(|replica| {
-            let view = replica.machine().view_stream(query);
+            let view = replica.machine().view_stream(query).ok()?;
             let must_wait = waits && view.as_ref().is_some_and(|view| view.runs.is_empty());
-            (view, must_wait.then(|| replica.watch_stream(query.queue)))
-        })?;
+            Some((view, must_wait.then(|| replica.watch_stream(query.queue))))
+        })??;
         let Some(mut appended) = appended else {
             return Some(view);
         };
         drop(timeout(WAIT_MAX, appended.changed()).await);
-        handle.with(|replica| replica.machine().view_stream(query))
+        handle.with(|replica| replica.machine().view_stream(query).ok())?
     }
 
     /// Returns the answer to another node's query, or `None` if the request is not one. The answer is empty if this node cannot help.

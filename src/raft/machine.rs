@@ -126,9 +126,12 @@ pub trait Machine: Send + 'static {
     }
 
     /// Returns the entries in `first..=last` that are still needed, in ascending order. Called only for segments with little live data.
-    fn live_entries(&self, first: u64, last: u64) -> Vec<LiveEntry> {
+    ///
+    /// # Errors
+    /// [`MachineError`] if the state machine cannot tell now. The caller must then keep every entry.
+    fn live_entries(&self, first: u64, last: u64) -> Result<Vec<LiveEntry>, MachineError> {
         let _ = (first, last);
-        Vec::new()
+        Ok(Vec::new())
     }
 
     /// See [`CompactPayload`]. Runs without the state machine, off the apply path.

@@ -72,8 +72,12 @@ impl SegmentLiveness {
             } else if bytes < segment.bytes / COMPACTION_RATIO
                 && live.sparse.len() < COMPACTIONS_PER_ROUND
             {
-                let entries = machine.live_entries(segment.first, segment.last);
-                live.sparse.push((range, entries));
+                match machine.live_entries(segment.first, segment.last) {
+                    Ok(entries) => live.sparse.push((range, entries)),
+                    Err(error) => {
+                        tracing::warn!(first = segment.first, %error, "postponing the compaction of a segment");
+                    }
+                }
             }
         }
         live
@@ -351,7 +355,10 @@ fn clean_up_segments(shared: &GroupShared) -> io::Result<()> {
     while live.dead.is_empty()
         && let Some((range, at_snapshot)) = live.sparse.pop()
     {
-        let compacted = compact(shared, &range, &at_snapshot);
+        let last = range.end - 1;
+        let now = shared.machine.lock().live_entries(range.start, last);
+        let survivors = union(at_snapshot.clone(), now.map_err(io::Error::other)?);
+        let compacted = compact(shared, &range, &survivors);
         if let Err(LogError::Damaged { first, .. }) = &compacted {
             shared.note_damage(*first);
         }
@@ -366,17 +373,13 @@ fn clean_up_segments(shared: &GroupShared) -> io::Result<()> {
     Ok(())
 }
 
-/// Compacts a segment to the entries that were live at the snapshot or are live now. Returns `None` if a snapshot is being sent.
+/// Compacts a segment to `survivors`, the entries that were live at the snapshot or are live now. Returns `None` if a snapshot is being
+/// sent.
 fn compact(
     shared: &GroupShared,
     range: &Range<u64>,
-    at_snapshot: &[LiveEntry],
+    survivors: &BTreeMap<u64, Vec<Range<u32>>>,
 ) -> Result<Option<CompactOutcome>, LogError> {
-    let now = shared
-        .machine
-        .lock()
-        .live_entries(range.start, range.end - 1);
-    let survivors = union(at_snapshot.to_vec(), now);
     let compact = shared.compact;
     let mut decide = |index: u64, payload: &Bytes| match survivors.get(&index) {
         None => CompactionDecision::Drop,

@@ -271,7 +271,8 @@ impl Shipment<'_> {
     /// Whether the entry is no longer needed, so that its corruption is harmless.
     fn is_dead(&self, index: u64) -> bool {
         let machine = self.shared.machine.lock();
-        machine.live_entries(index, index).is_empty()
+        let live = machine.live_entries(index, index);
+        live.is_ok_and(|live| live.is_empty())
     }
 
     /// Returns the part of an entry to send, if any.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use leveret_log::{Log, PageFiles};
+use leveret_log::{Log, LogError, PageFiles};
 use leveret_queue::set::{PageError, Pages};
 use leveret_raft::{self as raft, PageStore, SnapshotPages};
 
@@ -86,7 +86,13 @@ impl Pages for SetPages {
             .map(|bytes| bytes.to_vec())
             .map_err(|error| {
                 tracing::error!(page = id, %error, "failed to read an index page");
-                PageError::Damaged { id }
+                match error {
+                    LogError::Damaged { .. } => PageError::Damaged { id },
+                    LogError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
+                        PageError::Missing { id }
+                    }
+                    _ => PageError::Unreadable { id },
+                }
             })
     }
 

@@ -565,9 +565,10 @@ impl Machine for SetReplica {
         self.machine.live().count(first, last) * (self.machine.average_size() + 64)
     }
 
-    fn live_entries(&self, first: u64, last: u64) -> Vec<LiveEntry> {
+    fn live_entries(&self, first: u64, last: u64) -> Result<Vec<LiveEntry>, MachineError> {
+        let live = self.machine.live_positions(first, last);
         let mut entries: Vec<LiveEntry> = Vec::new();
-        for (position, count) in self.machine.live_positions(first, last) {
+        for (position, count) in live.map_err(|error| MachineError::new(error.to_string()))? {
             let slots = position.slot()..position.slot() + count;
             match entries.last_mut() {
                 Some(entry) if entry.index == position.index() => entry.slots.push(slots),
@@ -577,7 +578,7 @@ impl Machine for SetReplica {
                 }),
             }
         }
-        entries
+        Ok(entries)
     }
 
     fn compact_payload(_index: u64, payload: &Bytes, live: &[Range<u32>]) -> Option<Bytes> {

@@ -8,10 +8,11 @@ use std::collections::BTreeSet;
 use super::command::StreamStart;
 use super::lease::Piece;
 use super::machine::SetMachine;
-use super::pages::{NEVER, Run};
+use super::pages::{NEVER, PageError, Run};
 use super::priority_level::PriorityLevel;
 use super::queue::Queue;
-use super::ready::{PageContext, ReadyIndex, for_each_live_run};
+use super::page_access::PageContext;
+use super::ready::{ReadyIndex, for_each_live_run};
 use super::stream::StreamIndex;
 use super::{DeathReason, Rewind};
 use leveret_base::{ConsumerId, Millis, Position, QueueId};
@@ -210,17 +211,30 @@ impl BrowsePage {
 
 impl SetMachine {
     /// Returns up to `max` of a queue's messages in `state`, after skipping `skip`, and the unused remainder of `skip`. Returns `None` if
-    /// the queue does not exist. Check [`Self::page_error`] afterwards.
-    #[must_use]
+    /// the queue does not exist.
+    ///
+    /// # Errors
+    /// [`PageError`] if a page cannot be read.
     pub fn browse(
         &self,
         id: QueueId,
         state: MessageState,
         skip: u64,
         max: u64,
+    ) -> Result<Option<(Vec<BrowsedRun>, u64)>, PageError> {
+        let browse = |store: &mut _| self.browse_pages(id, state, skip, max, store);
+        self.context.store.query(browse)
+    }
+
+    fn browse_pages(
+        &self,
+        id: QueueId,
+        state: MessageState,
+        skip: u64,
+        max: u64,
+        store: &mut PageContext,
     ) -> Option<(Vec<BrowsedRun>, u64)> {
         let queue = self.queues.get(&id)?;
-        let mut store = self.context.store.lock();
         let mut page = BrowsePage {
             skip,
             remaining: max,
@@ -229,10 +243,10 @@ impl SetMachine {
         match state {
             MessageState::Ready => {
                 if let Some(stream) = &queue.stream {
-                    page.stream(stream, &mut store);
+                    page.stream(stream, store);
                 }
                 for (at, level) in queue.levels_by_priority() {
-                    page.level(at, level, &mut store);
+                    page.level(at, level, store);
                 }
             }
             MessageState::Leased => self.browse_leased(queue, &mut page),
@@ -268,14 +282,14 @@ impl SetMachine {
                     let outstanding = outstanding.remove(&(at as u8)).unwrap_or_default();
                     let now = self.context.now;
                     let replay =
-                        history.plan_rewind(Rewind::Time(time), now, outstanding, &mut store);
+                        history.plan_rewind(Rewind::Time(time), now, outstanding, store);
                     if let Some(replay) = replay {
                         page.add_range(
                             &history.retained,
                             replay.next,
                             replay.end,
                             &replay.skips,
-                            &mut store,
+                            store,
                         );
                     }
                 }
@@ -287,15 +301,15 @@ impl SetMachine {
                         continue;
                     };
                     let (retained, start) = (&history.retained, StreamStart::Time(time));
-                    let from = retained.seek(start, self.context.now, &mut store);
-                    page.add_range(retained, from, history.first_undelivered, &none, &mut store);
+                    let from = retained.seek(start, self.context.now, store);
+                    page.add_range(retained, from, history.first_undelivered, &none, store);
                     let delivered = page.runs.len();
                     page.add_range(
                         retained,
                         from.max(history.first_undelivered),
                         retained.next,
                         &none,
-                        &mut store,
+                        store,
                     );
                     for browsed in &mut page.runs[delivered..] {
                         browsed.acquired = 0;

@@ -19,7 +19,7 @@ use super::lease::Piece;
 use super::pages::Run;
 use super::priority_level::PriorityLevel;
 use super::queue::{Queue, QueueContext};
-use super::ready::PageContext;
+use super::page_access::PageContext;
 use leveret_base::{Position, limits};
 
 /// The message group state of one queue.

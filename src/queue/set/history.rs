@@ -19,7 +19,7 @@ use super::effect::{Reply, Rewound};
 use super::lease::{Piece, Timer};
 use super::pages::{NEVER, Run};
 use super::queue::{Queue, QueueContext};
-use super::ready::PageContext;
+use super::page_access::PageContext;
 use super::stream::StreamIndex;
 use super::stream_rules::retention_slack;
 use leveret_base::Millis;

@@ -44,8 +44,8 @@ impl SetMachine {
                 let pages = level.ready.middle.iter();
                 let (opened, pages): (Vec<&PageRef>, Vec<&PageRef>) =
                     pages.partition(|page| page.may_hold(tombstones));
-                let mut store = self.context.store.lock();
-                let opened: Vec<_> = opened.iter().flat_map(|page| store.read(page.id)).collect();
+                let opened = opened.iter().flat_map(|page| self.read_page(page));
+                let opened: Vec<_> = opened.collect();
                 own.extend(&opened);
                 for run in own {
                     for_each_live_run(tombstones, *run, &mut |run| runs.push(run));
@@ -203,17 +203,21 @@ impl SetMachine {
             .collect()
     }
 
+    fn read_page(&self, page: &PageRef) -> Vec<super::pages::Run> {
+        let runs = self.context.store.query(|store| store.read(page.id));
+        runs.unwrap_or_else(|error| panic!("{error}"))
+    }
+
     /// Whether any ready message can be delivered.
     fn has_deliverable(&self, queue: &Queue) -> bool {
         if queue.groups.is_none() {
             return queue.ready > 0;
         }
-        let mut store = self.context.store.lock();
         let mut levels = queue.levels.iter();
         levels.any(|level| {
             let ready = &level.ready;
             let mut runs: Vec<_> = ready.head.iter().chain(&ready.tail).copied().collect();
-            runs.extend(ready.middle.iter().flat_map(|page| store.read(page.id)));
+            runs.extend(ready.middle.iter().flat_map(|page| self.read_page(page)));
             let mut own: Vec<_> = level.returned.values().map(|piece| piece.run).collect();
             for run in runs {
                 for_each_live_run(&ready.tombstones, run, &mut |run| own.push(run));

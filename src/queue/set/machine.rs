@@ -13,12 +13,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
-use parking_lot::Mutex;
-
 use super::forwarded::ForwardedMessages;
 use super::lease::Timer;
+use super::page_access::{PageAccess, PageContext};
 use super::queue::{Queue, QueueContext};
-use super::ready::PageContext;
 use super::{
     Command, DeadLetter, DeduplicationKey, Effect, Effects, Enqueue, LiveMap, PageError, Pages,
     QueueConfig, QueueCounters, QueueStats, SetTotals, Source,
@@ -101,12 +99,7 @@ impl SetMachine {
                 live: LiveMap::default(),
                 totals: SetTotals::default(),
                 timers: BTreeSet::new(),
-                store: Mutex::new(PageContext {
-                    pages,
-                    next_id: 1,
-                    error: None,
-                    hot: VecDeque::new(),
-                }),
+                store: PageAccess::new(pages),
                 retained: 0,
                 retained_bytes: 0,
                 garbage: Vec::new(),
@@ -299,12 +292,26 @@ impl SetMachine {
     }
 
     /// Returns the live messages of entries `from_index..=to_index`, as sorted and merged runs of (first position, count). Reads only the
-    /// pages that may hold some, but walks all leases and returned messages. Garbage is left out, since it is never read. Check
-    /// [`Self::page_error`] afterwards: the result is incomplete if a page could not be read.
-    #[must_use]
-    pub fn live_positions(&self, from_index: u64, to_index: u64) -> Vec<(Position, u32)> {
+    /// pages that may hold some, but walks all leases and returned messages. Garbage is left out, since it is never read.
+    ///
+    /// # Errors
+    /// [`PageError`] if a page cannot be read. Any message may then be live.
+    pub fn live_positions(
+        &self,
+        from_index: u64,
+        to_index: u64,
+    ) -> Result<Vec<(Position, u32)>, PageError> {
+        let find = |store: &mut _| self.find_live_positions(from_index, to_index, store);
+        self.context.store.query(find)
+    }
+
+    fn find_live_positions(
+        &self,
+        from_index: u64,
+        to_index: u64,
+        store: &mut PageContext,
+    ) -> Vec<(Position, u32)> {
         let mut found: Vec<(Position, u32)> = Vec::new();
-        let mut store = self.context.store.lock();
         let mut add = |first: Position, count: u32| {
             if (from_index..=to_index).contains(&first.index()) {
                 found.push((first, count));
@@ -312,12 +319,12 @@ impl SetMachine {
         };
         for queue in self.queues.values() {
             if let Some(stream) = &queue.stream {
-                stream.visit(from_index, to_index, &mut store, &mut add);
+                stream.visit(from_index, to_index, store, &mut add);
             }
             for level in &queue.levels {
                 level
                     .ready
-                    .visit(from_index, to_index, &mut store, &mut add);
+                    .visit(from_index, to_index, store, &mut add);
                 level
                     .returned
                     .values()
@@ -325,7 +332,7 @@ impl SetMachine {
                 if let Some(history) = &level.history {
                     history
                         .retained
-                        .visit(from_index, to_index, &mut store, &mut add);
+                        .visit(from_index, to_index, store, &mut add);
                 }
             }
             let pooled = queue.pool.iter().flat_map(|pool| &pool.messages);
@@ -491,6 +498,6 @@ impl SetMachine {
     /// The page read error that stopped the state machine, if any. This replica must then be restored from a snapshot.
     #[must_use]
     pub fn page_error(&self) -> Option<PageError> {
-        self.context.store.lock().error
+        self.context.store.error()
     }
 }

@@ -22,6 +22,7 @@ mod lease;
 mod link_credit;
 mod live;
 mod machine;
+mod page_access;
 mod pages;
 mod part;
 mod pause;

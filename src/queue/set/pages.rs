@@ -68,6 +68,12 @@ pub enum PageError {
         /// The page.
         id: u64,
     },
+    /// Reading it failed, which proves nothing about its bytes.
+    #[error("page {id} cannot be read")]
+    Unreadable {
+        /// The page.
+        id: u64,
+    },
     /// Its bytes are not those that were written.
     #[error("page {id} is damaged")]
     Damaged {
@@ -84,7 +90,7 @@ pub trait Pages: Send {
     /// Reads a page.
     ///
     /// # Errors
-    /// [`PageError`] if it is missing or corrupt. The state machine then stops: see
+    /// [`PageError`]. A query then fails, and a command stops the state machine: see
     /// [`SetMachine::page_error`](super::SetMachine::page_error).
     fn read(&mut self, id: u64) -> Result<Vec<u8>, PageError>;
 

@@ -16,7 +16,8 @@ use super::lease::Piece;
 use super::machine::SetMachine;
 use super::pages::{NEVER, Run};
 use super::queue::{Queue, QueueContext};
-use super::ready::{PageContext, ReadyIndex};
+use super::page_access::PageContext;
+use super::ready::{ReadyIndex};
 use leveret_base::{
     ClusterLevel, ConsumerId, Millis, PipeId, Position, QueueId, SessionId, limits,
 };

@@ -7,8 +7,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use super::command::QueueConfig;
 use super::deduplication::DeduplicationWindow;
 use super::delayed::DelayedMessages;
@@ -21,7 +19,7 @@ use super::part::PartFlags;
 use super::pool::Pool;
 use super::priority_level::PriorityLevel;
 use super::reader::HistoryReaders;
-use super::ready::PageContext;
+use super::page_access::PageAccess;
 use super::receive::ReturnedReceipt;
 use super::stream::StreamIndex;
 use super::{LiveMap, QueueCounters, QueueStats, SetTotals};
@@ -35,7 +33,7 @@ pub(super) struct QueueContext {
     pub live: LiveMap,
     pub totals: SetTotals,
     pub timers: BTreeSet<(Millis, Timer)>,
-    pub store: Mutex<PageContext>,
+    pub store: PageAccess,
     /// Number of retained messages in all queues. `retained_bytes` is their body size.
     pub retained: u64,
     pub retained_bytes: u64,

@@ -1,7 +1,7 @@
 //! The ready index of one priority level: runs in the order in which they became visible.
 //!
 //! The head, which is being consumed, and the tail, which is being filled, are decoded. The middle is in immutable external pages
-//! ([`Pages`]), each holding up to [`pages::RUNS_MAX`] runs and costing 40 bytes here. Memory use therefore does not grow with the
+//! ([`super::Pages`]), each holding up to [`pages::RUNS_MAX`] runs and costing 40 bytes here. Memory use therefore does not grow with the
 //! backlog.
 //!
 //! A message that is removed from the middle stays in its run and gets a tombstone, until it reaches the front and is skipped.
@@ -12,8 +12,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::pages::{self, PageError, Pages, Run};
-use super::stream::PageCache;
+use super::page_access::PageContext;
+use super::pages::{self, Run};
 use leveret_base::Position;
 
 /// A reference to an external page.
@@ -24,30 +24,6 @@ pub(super) struct PageRef {
     pub bytes: u64,
     pub index_min: u64,
     pub index_max: u64,
-}
-
-/// The page storage, the next free page ID, the first read error (which stops the state machine), and a cache of decoded stream pages.
-pub(super) struct PageContext {
-    pub pages: Box<dyn Pages>,
-    pub next_id: u64,
-    pub error: Option<PageError>,
-    pub hot: PageCache,
-}
-
-impl PageContext {
-    pub fn read(&mut self, id: u64) -> Vec<Run> {
-        match self
-            .pages
-            .read(id)
-            .and_then(|bytes| pages::decode(id, &bytes))
-        {
-            Ok(runs) => runs,
-            Err(error) => {
-                self.error.get_or_insert(error);
-                Vec::new()
-            }
-        }
-    }
 }
 
 /// The messages of one priority level that were never delivered.

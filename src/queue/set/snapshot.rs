@@ -83,7 +83,7 @@ impl SetMachine {
         for word in totals.words() {
             word.put(&mut out);
         }
-        context.store.lock().next_id.put(&mut out);
+        context.store.next_id().put(&mut out);
         if !first {
             self.level.0.put(&mut out);
             let consumers = context.consumers.iter();

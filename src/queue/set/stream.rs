@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use super::command::StreamStart;
 use super::pages::{self, RUNS_MAX, Run};
-use super::ready::PageContext;
+use super::page_access::PageContext;
 use leveret_base::{ConsumerId, Millis, Position, limits};
 
 /// A run and the offset of its first message.

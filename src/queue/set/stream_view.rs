@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use super::command::StreamStart;
 use super::machine::SetMachine;
+use super::page_access::PageContext;
+use super::pages::PageError;
 use super::stored::{In, Out, Stored, fields};
 use leveret_base::coding::{Reader, Truncated};
 use leveret_base::{ConsumerId, Millis, Position, QueueId};
@@ -114,10 +116,17 @@ impl StreamView {
 
 impl SetMachine {
     /// Answers a query. Returns `None` if this replica does not know the stream or the subscription, or not yet.
-    #[must_use]
-    pub fn view_stream(&self, query: &StreamQuery) -> Option<StreamView> {
+    ///
+    /// # Errors
+    /// [`PageError`] if a page cannot be read.
+    pub fn view_stream(&self, query: &StreamQuery) -> Result<Option<StreamView>, PageError> {
+        let view = |store: &mut _| self.read_stream(query, store);
+        self.context.store.query(view)
+    }
+
+    fn read_stream(&self, query: &StreamQuery, store: &mut PageContext) -> Option<StreamView> {
         let (queue, context) = (self.queues.get(&query.queue)?, &self.context);
-        let (stream, store) = (queue.stream.as_ref()?, &mut *context.store.lock());
+        let stream = queue.stream.as_ref()?;
         let mut last_run = stream.seek(StreamStart::Last, context.now, store);
         // Messages that arrived together are in separate runs if their sizes differ.
         if query.from.map_or(query.member.is_none(), |from| {

@@ -66,13 +66,13 @@ impl Machine for LivenessMachine {
         slots.map(|range| range.len() as u64 * SLOT as u64).sum()
     }
 
-    fn live_entries(&self, first: u64, last: u64) -> Vec<LiveEntry> {
+    fn live_entries(&self, first: u64, last: u64) -> Result<Vec<LiveEntry>, MachineError> {
         let entries = self.live.range(first..=last);
         let entry = |(index, slots): (&u64, &Vec<Range<u32>>)| LiveEntry {
             index: *index,
             slots: slots.clone(),
         };
-        entries.map(entry).collect()
+        Ok(entries.map(entry).collect())
     }
 
     fn compact_payload(_index: u64, payload: &Bytes, live: &[Range<u32>]) -> Option<Bytes> {

@@ -126,12 +126,12 @@ impl Machine for PagedMachine {
         self.live.range(first..=last).count() as u64 * BODY as u64
     }
 
-    fn live_entries(&self, first: u64, last: u64) -> Vec<LiveEntry> {
+    fn live_entries(&self, first: u64, last: u64) -> Result<Vec<LiveEntry>, MachineError> {
         let entry = |index: &u64| LiveEntry {
             index: *index,
             slots: vec![Range { start: 0, end: 1 }],
         };
-        self.live.range(first..=last).map(entry).collect()
+        Ok(self.live.range(first..=last).map(entry).collect())
     }
 }
 

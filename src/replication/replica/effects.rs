@@ -1,5 +1,7 @@
 //! Runs the effects of an entry: posts them to this node's connections, or buffers them for the nodes that they concern.
 
+use leveret_queue::set::PageError;
+
 use super::*;
 
 impl SetReplica {
@@ -18,9 +20,13 @@ impl SetReplica {
         }
     }
 
-    pub(super) fn run_effects(&mut self, index: u64) {
-        if let Some(fault) = self.machine.page_error() {
-            // The state machine's output cannot be trusted after it has failed to read a page.
+    /// Ends the process, because the state machine's output cannot be trusted after it has failed to read a page.
+    #[cold]
+    fn abort_after(&self, fault: PageError) -> ! {
+        // A read error may pass. If it hit most replicas and each were rebuilt, none could start again.
+        if matches!(fault, PageError::Unreadable { .. }) {
+            tracing::error!(set = %self.set, %fault, "failed to read the broker set's index; aborting. Check the disk, then restart the node");
+        } else {
             tracing::error!(
                 set = %self.set,
                 %fault,
@@ -29,7 +35,13 @@ impl SetReplica {
             if let Some(pages) = &self.pages {
                 pages.mark_replica_corrupt();
             }
-            std::process::abort();
+        }
+        std::process::abort();
+    }
+
+    pub(super) fn run_effects(&mut self, index: u64) {
+        if let Some(fault) = self.machine.page_error() {
+            self.abort_after(fault);
         }
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {

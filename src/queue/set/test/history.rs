@@ -57,7 +57,7 @@ impl TestSet {
     }
 
     fn browse(&self, state: MessageState, skip: u64, max: u64) -> Vec<(u64, u32, u32)> {
-        let seen = self.machine.browse(Q, state, skip, max).unwrap().0;
+        let seen = self.machine.browse(Q, state, skip, max).unwrap().unwrap().0;
         let one = |seen: BrowsedRun| (seen.first.index(), seen.first.slot(), seen.count);
         seen.into_iter().map(one).collect()
     }
@@ -251,7 +251,7 @@ fn browsing_any_state_changes_nothing() {
     set.settle(1, 1, 1, Outcome::Requeue { failed: true });
     set.settle(1, 2, 2, Outcome::Ack);
     let before = set.machine.digest();
-    let leased = set.machine.browse(Q, MessageState::Leased, 1, 2).unwrap().0;
+    let leased = set.machine.browse(Q, MessageState::Leased, 1, 2).unwrap().unwrap().0;
     assert_eq!(leased.iter().map(|seen| seen.count).sum::<u32>(), 2);
     assert_eq!(leased[0].holder.unwrap().0, ConsumerId(1));
     let ready: u32 = set
@@ -268,6 +268,6 @@ fn browsing_any_state_changes_nothing() {
     assert_eq!(set.machine.digest(), before);
     assert_eq!(
         set.machine.browse(QueueId(77), MessageState::Ready, 0, 1),
-        None
+        Ok(None)
     );
 }

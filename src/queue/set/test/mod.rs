@@ -19,6 +19,7 @@ mod script;
 mod streams;
 mod tracking;
 mod twin;
+mod unreadable;
 
 use proptest::test_runner::{Config as ProptestConfig, RngSeed};
 

@@ -85,6 +85,32 @@ impl TestSet {
         }))
     }
 
+    /// Publishes each message in an entry of its own. Checking the invariants after each would take too long.
+    pub(super) fn publish_singly(&mut self, count: u64) {
+        let pipe = PipeId {
+            node: NodeId(1),
+            incarnation: 1,
+        };
+        for _ in 0..count {
+            self.index += 1;
+            self.seq += 1;
+            let run = Enqueue {
+                queue: Q,
+                first: Position::new(self.index, 0),
+                count: 1,
+                size: 1,
+                ttl: None,
+                priority: None,
+                delay: None,
+                group: 0,
+                fair: false,
+            };
+            let source = Source { pipe, seq: self.seq };
+            self.machine
+                .apply(source, Command::Enqueue(run), &mut Vec::new());
+        }
+    }
+
     pub(super) fn consume(&mut self, id: u64, prefetch: u32) -> Vec<Effect> {
         self.consume_as(id, prefetch, |_| {})
     }
@@ -455,7 +481,7 @@ fn long_queue_is_paged_out_and_delivered_in_order() {
             .apply(source, Command::Enqueue(run), &mut Vec::new());
     }
     assert!(set.machine.queues[&Q].levels[0].ready.middle.len() >= 2);
-    assert_eq!(set.machine.live_positions(5000, 5004).len(), 5);
+    assert_eq!(set.machine.live_positions(5000, 5004).unwrap().len(), 5);
     let all = set.consume(1, 30_000);
     let indexes: Vec<u64> = delivered(&all).iter().map(|d| d.2.0).collect();
     assert_eq!(indexes, (3..20_003).collect::<Vec<_>>());
