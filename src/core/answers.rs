@@ -101,7 +101,11 @@ impl Connection {
             Posted::StreamRead(consumer, generation, view) => {
                 self.on_stream_read(consumer, generation, view)
             }
-            Posted::Committed(channel) => self.finish_commit(channel),
+            Posted::Committed {
+                channel,
+                first_number,
+                is_applied,
+            } => self.on_commit_applied(channel, first_number, is_applied),
             Posted::ChannelClosed(channel) => self.channel_closed(channel),
             Posted::AllClosed => self.frontend.released(),
             Posted::Reply(reply) => self.direct_reply(&reply),

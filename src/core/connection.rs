@@ -52,8 +52,12 @@ pub(super) enum Posted {
         answer: ChannelAnswer,
         exclusive: Option<QueueId>,
     },
-    /// The transaction has been committed.
-    Committed(ChannelId),
+    /// The broker sets have applied the commands of a commit, or their reply was lost.
+    Committed {
+        channel: ChannelId,
+        first_number: u64,
+        is_applied: bool,
+    },
     /// The channel's resources have been released.
     ChannelClosed(ChannelId),
     /// The connection's resources have been released.

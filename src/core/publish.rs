@@ -97,24 +97,29 @@ impl Connection {
         route: &Route,
         mut ticket: Option<ConfirmTicket>,
     ) {
-        match ticket.take_if(|_| !route.limits.is_complete()) {
-            Some(ConfirmTicket { tx: true, .. }) => self.transactions.mark_refused(channel),
-            Some(ConfirmTicket { number, .. }) => self.frontend.nack_publish(channel, number),
-            None => {}
+        if let Some(ticket) = ticket.take_if(|_| !route.limits.is_complete()) {
+            self.report_outcome(channel, ticket, false);
         }
         let message = MessageRef::from(publish);
         let plan = self.context.plan(&message, route);
         if !self.context.append(channel, &message, &plan, ticket) && route.limits.is_complete() {
             self.handle_unroutable(channel, publish);
         }
-        if let Some(ConfirmTicket { number, tx: false }) = ticket
-            && plan.targets.is_empty()
-        {
-            self.context
-                .tally
-                .count(channel, MessageCounter::Confirm, 1);
-            self.frontend.confirm(channel, number..=number);
+        if let Some(ticket) = ticket.filter(|_| plan.targets.is_empty()) {
+            self.report_outcome(channel, ticket, true);
         }
+    }
+
+    /// Reports the outcome of a publish that waits for no broker set.
+    fn report_outcome(&mut self, channel: ChannelId, ticket: ConfirmTicket, accepted: bool) {
+        let outcome = ConfirmOutcome {
+            channel,
+            numbers: ticket.number..=ticket.number,
+            accepted,
+            tx: ticket.tx,
+        };
+        let mut report = outcome_reporter(&mut self.frontend, &mut self.transactions);
+        report(&mut self.context.tally, outcome);
     }
 
     fn handle_unroutable(&mut self, channel: ChannelId, publish: &PublishRequest) {
@@ -135,13 +140,14 @@ impl Connection {
     pub(super) fn on_pipe_applied(&mut self, set: SetId, seq: u64) {
         let report = outcome_reporter(&mut self.frontend, &mut self.transactions);
         self.context.on_applied(set, seq, report);
+        self.answer_commits();
     }
 
     /// Follows publishes whose queues have failed over. A commit that one of them belongs to fails.
     pub(super) fn on_rerouted(&mut self, set: SetId, publishes: &[ReroutedPublish]) {
         let report = outcome_reporter(&mut self.frontend, &mut self.transactions);
         self.context.on_rerouted(set, publishes, report);
-        self.transactions.abort_refused_commits();
+        self.answer_commits();
     }
 }
 
@@ -154,8 +160,7 @@ fn outcome_reporter(
     move |tally, outcome| {
         let (channel, numbers) = (outcome.channel, outcome.numbers);
         match (outcome.tx, outcome.accepted) {
-            (true, true) => {}
-            (true, false) => transactions.mark_refused(channel),
+            (true, accepted) => transactions.record_outcome(channel, numbers, accepted),
             (false, true) => {
                 let count = numbers.end() - numbers.start() + 1;
                 tally.count(channel, MessageCounter::Confirm, count);

@@ -1,10 +1,12 @@
 //! Transactions. The front end buffers their publishes and settlements, and the core keeps the routes until the commit.
 
+use std::convert::Infallible;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use leveret_base::{BrokerError, ChannelId, ErrorCode, HashMap, HashSet, QueueId};
+use leveret_base::{BrokerError, ChannelId, ErrorCode, HashMap, QueueId};
 use leveret_client::{ChannelAnswer, ChannelRequest, PublishRequest, Settlement};
 use leveret_queue::set::Command;
 
@@ -12,37 +14,103 @@ use super::connection::{Connection, Posted};
 use super::publisher::{ConfirmTicket, MessageRef};
 use super::routes::Route;
 
+/// The number of a connection's first transactional publish. Publisher confirms never reach it, so a channel may use both.
+const FIRST_NUMBER: u64 = 1 << 63;
+
 /// The open transactions of a connection's channels.
 #[derive(Default)]
 pub(super) struct Transactions {
-    /// Channels whose current transaction contains a refused publish.
-    refused: HashSet<ChannelId>,
     /// The routes of the publishes in each channel's transaction, in publish order.
     routes: HashMap<ChannelId, Vec<Arc<Route>>>,
-    /// Ends the wait of each channel's commit.
-    commits: HashMap<ChannelId, oneshot::Sender<()>>,
+    commits: HashMap<ChannelId, PendingCommit>,
+    /// The number of publishes that have been committed so far.
+    published: u64,
+}
+
+/// A commit that has not been answered. It succeeds only when every publish was accepted and every settlement was applied.
+struct PendingCommit {
+    /// The number of its first publish. Lower numbers belong to earlier commits, which have failed.
+    first_number: u64,
+    /// The number of its publishes that no broker set has accepted yet.
+    unconfirmed: u64,
+    is_applied: bool,
+    has_failed: bool,
+    /// Dropping this ends the wait for the broker sets.
+    _waiting: oneshot::Sender<Infallible>,
+}
+
+impl PendingCommit {
+    fn is_decided(&self) -> bool {
+        self.has_failed || (self.is_applied && self.unconfirmed == 0)
+    }
 }
 
 impl Transactions {
-    pub fn mark_refused(&mut self, channel: ChannelId) {
-        self.refused.insert(channel);
-    }
-
-    pub fn forget(&mut self, channel: ChannelId) {
-        self.refused.remove(&channel);
+    /// Begins a commit. Returns the number of its first publish, and a receiver that completes when the commit has ended.
+    fn begin_commit(
+        &mut self,
+        channel: ChannelId,
+        publishes: u64,
+    ) -> (u64, oneshot::Receiver<Infallible>) {
+        let first_number = FIRST_NUMBER + self.published;
+        // A commit without publishes uses a number too, which identifies it.
+        self.published += publishes.max(1);
+        let (waiting, ended) = oneshot::channel();
+        let commit = PendingCommit {
+            first_number,
+            unconfirmed: publishes,
+            is_applied: false,
+            has_failed: false,
+            _waiting: waiting,
+        };
         self.routes.remove(&channel);
-        self.commits.remove(&channel);
+        self.commits.insert(channel, commit);
+        (first_number, ended)
     }
 
-    /// Fails the commits that contain a refused publish, without waiting for their broker sets.
-    pub fn abort_refused_commits(&mut self) {
-        for commit in self
-            .refused
-            .iter()
-            .filter_map(|channel| self.commits.remove(channel))
-        {
-            // The commit may have completed already.
-            let _completed = commit.send(());
+    fn commit_of(&mut self, channel: ChannelId, number: u64) -> Option<&mut PendingCommit> {
+        let commit = self.commits.get_mut(&channel)?;
+        (number >= commit.first_number).then_some(commit)
+    }
+
+    /// Records whether the queues have accepted these publishes of a commit.
+    pub fn record_outcome(
+        &mut self,
+        channel: ChannelId,
+        numbers: RangeInclusive<u64>,
+        accepted: bool,
+    ) {
+        let Some(commit) = self.commit_of(channel, *numbers.start()) else {
+            return;
+        };
+        if accepted {
+            commit.unconfirmed -= numbers.end() - numbers.start() + 1;
+        } else {
+            commit.has_failed = true;
+        }
+    }
+
+    /// Records whether the broker sets have applied the commands of the commit that begins with `first_number`.
+    fn record_applied(&mut self, channel: ChannelId, first_number: u64, is_applied: bool) {
+        if let Some(commit) = self.commit_of(channel, first_number) {
+            commit.is_applied = is_applied;
+            commit.has_failed |= !is_applied;
+        }
+    }
+
+    /// Removes a commit whose result is known, and returns its channel and whether it has succeeded.
+    fn take_decided(&mut self) -> Option<(ChannelId, bool)> {
+        let decided = self.commits.iter().filter(|(_, one)| one.is_decided());
+        let channel = decided.map(|(channel, _)| *channel).min()?;
+        let commit = self.commits.remove(&channel)?;
+        Some((channel, !commit.has_failed))
+    }
+
+    /// Forgets a closed channel's transaction. The outcomes of its publishes are no longer reported, so a commit cannot wait for them.
+    pub fn forget(&mut self, channel: ChannelId) {
+        self.routes.remove(&channel);
+        if let Some(commit) = self.commits.get_mut(&channel) {
+            commit.has_failed |= commit.unconfirmed > 0;
         }
     }
 }
@@ -97,18 +165,22 @@ impl Connection {
         {
             return self.pause(channel, publishes, Some(settlements), version);
         }
-        self.transactions.forget(channel);
-        let routes = runs
+        let (first_number, ended) = self
+            .transactions
+            .begin_commit(channel, publishes.len() as u64);
+        let mut routes = runs
             .iter()
             .flat_map(|(route, count)| std::iter::repeat_n(route, *count));
-        for (number, (publish, route)) in publishes.iter().zip(routes).enumerate() {
+        for (number, publish) in (first_number..).zip(&publishes) {
+            let Some(route) = routes.next() else {
+                self.transactions
+                    .record_outcome(channel, number..=number, false);
+                break;
+            };
             self.context
                 .tally
                 .received(channel, publish.body.size, false);
-            let ticket = ConfirmTicket {
-                number: number as u64,
-                tx: true,
-            };
+            let ticket = ConfirmTicket { number, tx: true };
             self.send(channel, publish, route, Some(ticket));
         }
         // The commit must not wait for the broker sets of earlier acknowledgements.
@@ -124,8 +196,6 @@ impl Connection {
             .filter_map(|set| self.node.cluster.set(set))
             .map(|handle| handle.send_request(&barrier))
             .collect();
-        let (abort, aborted) = oneshot::channel();
-        self.transactions.commits.insert(channel, abort);
         self.wait_for(async move {
             let applied = async {
                 for answer in answers {
@@ -134,20 +204,83 @@ impl Connection {
                 Some(())
             };
             tokio::select! {
-                applied = applied => applied?,
-                Ok(()) = aborted => {}
+                biased;
+                _ = ended => None,
+                applied = applied => Some(Posted::Committed {
+                    channel,
+                    first_number,
+                    is_applied: applied.is_some(),
+                }),
             }
-            Some(Posted::Committed(channel))
         });
     }
 
-    pub(super) fn finish_commit(&mut self, channel: ChannelId) {
-        let answer = if self.transactions.refused.remove(&channel) {
-            let text = "partial tx completion";
-            ChannelAnswer::Failed(BrokerError::new(ErrorCode::PreconditionFailed, text))
-        } else {
-            ChannelAnswer::Done
-        };
-        self.frontend.answer_channel(channel, answer);
+    /// Handles the end of a commit's wait for its broker sets. The outcomes of its publishes may arrive before or after that.
+    pub(super) fn on_commit_applied(
+        &mut self,
+        channel: ChannelId,
+        first_number: u64,
+        is_applied: bool,
+    ) {
+        self.transactions
+            .record_applied(channel, first_number, is_applied);
+        self.answer_commits();
+    }
+
+    /// Answers the commits whose result is known.
+    pub(super) fn answer_commits(&mut self) {
+        while let Some((channel, has_succeeded)) = self.transactions.take_decided() {
+            let answer = if has_succeeded {
+                ChannelAnswer::Done
+            } else {
+                let text = "partial tx completion";
+                ChannelAnswer::Failed(BrokerError::new(ErrorCode::PreconditionFailed, text))
+            };
+            self.frontend.answer_channel(channel, answer);
+        }
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    const ONE: ChannelId = ChannelId(1);
+
+    #[test]
+    fn commit_waits_for_outcomes_that_arrive_after_the_reply_of_the_broker_set() {
+        for accepted in [true, false] {
+            let mut transactions = Transactions::default();
+            let (first, _ended) = transactions.begin_commit(ONE, 2);
+            transactions.record_applied(ONE, first, true);
+            transactions.record_outcome(ONE, first..=first, true);
+            assert_eq!(transactions.take_decided(), None);
+            transactions.record_outcome(ONE, first + 1..=first + 1, accepted);
+            assert_eq!(transactions.take_decided(), Some((ONE, accepted)));
+        }
+    }
+
+    #[test]
+    fn results_of_a_failed_commit_do_not_count_for_the_next() {
+        let mut transactions = Transactions::default();
+        let (failed, _ended) = transactions.begin_commit(ONE, 2);
+        transactions.record_outcome(ONE, failed..=failed, false);
+        assert_eq!(transactions.take_decided(), Some((ONE, false)));
+
+        let (next, _ended) = transactions.begin_commit(ONE, 1);
+        transactions.record_outcome(ONE, failed + 1..=failed + 1, true);
+        transactions.record_applied(ONE, failed, false);
+        transactions.record_applied(ONE, next, true);
+        assert_eq!(transactions.take_decided(), None);
+        transactions.record_outcome(ONE, next..=next, true);
+        assert_eq!(transactions.take_decided(), Some((ONE, true)));
+    }
+
+    #[test]
+    fn commit_fails_if_the_reply_of_a_broker_set_is_lost() {
+        let mut transactions = Transactions::default();
+        let (first, _ended) = transactions.begin_commit(ONE, 0);
+        transactions.record_applied(ONE, first, false);
+        assert_eq!(transactions.take_decided(), Some((ONE, false)));
     }
 }

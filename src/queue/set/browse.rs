@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use super::command::StreamStart;
 use super::lease::Piece;
 use super::machine::SetMachine;
+use super::page_access::PageContext;
 use super::pages::{NEVER, PageError, Run};
 use super::priority_level::PriorityLevel;
 use super::queue::Queue;
-use super::page_access::PageContext;
 use super::ready::{ReadyIndex, for_each_live_run};
 use super::stream::StreamIndex;
 use super::{DeathReason, Rewind};
@@ -281,8 +281,7 @@ impl SetMachine {
                     };
                     let outstanding = outstanding.remove(&(at as u8)).unwrap_or_default();
                     let now = self.context.now;
-                    let replay =
-                        history.plan_rewind(Rewind::Time(time), now, outstanding, store);
+                    let replay = history.plan_rewind(Rewind::Time(time), now, outstanding, store);
                     if let Some(replay) = replay {
                         page.add_range(
                             &history.retained,

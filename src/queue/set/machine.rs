@@ -322,9 +322,7 @@ impl SetMachine {
                 stream.visit(from_index, to_index, store, &mut add);
             }
             for level in &queue.levels {
-                level
-                    .ready
-                    .visit(from_index, to_index, store, &mut add);
+                level.ready.visit(from_index, to_index, store, &mut add);
                 level
                     .returned
                     .values()

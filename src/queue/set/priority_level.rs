@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::history::History;
 use super::lease::Piece;
 use super::page_access::PageContext;
-use super::ready::{ReadyIndex};
+use super::ready::ReadyIndex;
 use leveret_base::Position;
 
 /// One priority level or lane ([`super::fair`]). `returned` is delivered first, then the messages restored by a rewind, then `ready`.

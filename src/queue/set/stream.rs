@@ -13,8 +13,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::command::StreamStart;
-use super::pages::{self, RUNS_MAX, Run};
 use super::page_access::PageContext;
+use super::pages::{self, RUNS_MAX, Run};
 use leveret_base::{ConsumerId, Millis, Position, limits};
 
 /// A run and the offset of its first message.

@@ -121,7 +121,11 @@ fn higher_priorities_precede_the_lanes_and_lower_ones_follow_them() {
             ..message(&set, group)
         }));
     }
-    let (browsed, _) = set.machine.browse(Q, MessageState::Ready, 0, 9).unwrap().unwrap();
+    let (browsed, _) = set
+        .machine
+        .browse(Q, MessageState::Ready, 0, 9)
+        .unwrap()
+        .unwrap();
     let browsed: Vec<u64> = browsed.iter().map(|run| run.first.index() - at).collect();
     assert_eq!(browsed, [4, 5, 1, 2, 3, 0]);
     assert_eq!(order(&mut set, at), [4, 5, 1, 3, 2, 0]);

@@ -251,7 +251,12 @@ fn browsing_any_state_changes_nothing() {
     set.settle(1, 1, 1, Outcome::Requeue { failed: true });
     set.settle(1, 2, 2, Outcome::Ack);
     let before = set.machine.digest();
-    let leased = set.machine.browse(Q, MessageState::Leased, 1, 2).unwrap().unwrap().0;
+    let leased = set
+        .machine
+        .browse(Q, MessageState::Leased, 1, 2)
+        .unwrap()
+        .unwrap()
+        .0;
     assert_eq!(leased.iter().map(|seen| seen.count).sum::<u32>(), 2);
     assert_eq!(leased[0].holder.unwrap().0, ConsumerId(1));
     let ready: u32 = set

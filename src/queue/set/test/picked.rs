@@ -91,13 +91,15 @@ fn picking_leaves_other_messages_intact_even_in_cold_pages() {
 
     let (seen, left) = set
         .machine
-        .browse(Q, MessageState::Ready, 4_997, 3).unwrap()
+        .browse(Q, MessageState::Ready, 4_997, 3)
+        .unwrap()
         .unwrap();
     let seen: Vec<_> = seen.iter().map(|seen| seen.first).collect();
     assert_eq!((seen, left), (vec![all[4_999], all[5_002], all[5_003]], 0));
     let live = set
         .machine
-        .live_positions(all[5_000].index(), all[5_002].index()).unwrap();
+        .live_positions(all[5_000].index(), all[5_002].index())
+        .unwrap();
     assert_eq!(live, [(all[5_002], 1)]);
 
     let mut left: Vec<Position> = all.clone();

@@ -105,7 +105,10 @@ impl TestSet {
                 group: 0,
                 fair: false,
             };
-            let source = Source { pipe, seq: self.seq };
+            let source = Source {
+                pipe,
+                seq: self.seq,
+            };
             self.machine
                 .apply(source, Command::Enqueue(run), &mut Vec::new());
         }

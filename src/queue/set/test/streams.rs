@@ -375,5 +375,8 @@ fn long_stream_is_paged_out_and_a_seek_reads_one_page() {
     assert_eq!(set.machine.page_ids().count(), 0);
     assert_eq!(set.machine.live().total(), 100 + 3);
     assert_eq!(set.machine.live_positions(0, RUNS / 4).unwrap(), []);
-    assert_eq!(set.machine.live_positions(0, u64::MAX).unwrap().len(), 100 + 1);
+    assert_eq!(
+        set.machine.live_positions(0, u64::MAX).unwrap().len(),
+        100 + 1
+    );
 }

@@ -42,7 +42,10 @@ fn paged_set(config: QueueConfig) -> (TestSet, Arc<Mutex<Option<PageError>>>) {
 
 #[test]
 fn queries_fail_while_a_page_is_unreadable_and_no_message_is_lost() {
-    for failure in [PageError::Unreadable { id: 1 }, PageError::Missing { id: 1 }] {
+    for failure in [
+        PageError::Unreadable { id: 1 },
+        PageError::Missing { id: 1 },
+    ] {
         let (mut set, error) = paged_set(plain());
         *error.lock() = Some(failure);
         assert_eq!(set.machine.live_positions(0, u64::MAX), Err(failure));
