@@ -155,8 +155,7 @@ pub fn restore(loaded: &Loaded, file: &Path) -> Result<String, String> {
         dns: None,
     };
     let (input, sets) = (BufReader::with_capacity(1 << 20, input), dir.join("sets"));
-    let cluster = rand::random::<u64>().max(1);
-    let restored = cluster::restore(input, &sets, &founder, cluster).inspect_err(|_| {
+    let restored = cluster::restore(input, &sets, &founder, rand::random()).inspect_err(|_| {
         // A partial restore would keep the directory from being used.
         drop(directory::remove(&sets));
     });

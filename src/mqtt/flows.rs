@@ -55,6 +55,11 @@ pub struct Qos2Flows {
     last_id: u16,
 }
 
+/// Returns whether two identities name the same message. A restore changes the upper 32 bits of every source, and keeps the messages.
+pub fn is_same_message(one: SourceSequence, other: SourceSequence) -> bool {
+    one.number == other.number && one.source << 32 == other.source << 32
+}
+
 fn put_message(out: &mut Vec<u8>, message: SourceSequence) {
     out.put_u128_le(message.source);
     out.put_varint(message.number);
@@ -77,10 +82,17 @@ impl Qos2Flows {
 
     /// Returns the packet identifier that a message was sent with.
     pub fn id_of(&self, message: SourceSequence) -> Option<u16> {
+        let is_sent = |flow: &OutboundFlow| matches!(flow, OutboundFlow::Sent(Some(sent)) if is_same_message(*sent, message));
         self.outbound
             .iter()
-            .find(|(_, flow)| **flow == OutboundFlow::Sent(Some(message)))
+            .find(|(_, flow)| is_sent(flow))
             .map(|(id, _)| *id)
+    }
+
+    /// Returns whether the client has received a message that is still in its queue.
+    pub fn has_received(&self, message: SourceSequence) -> bool {
+        let mut received = self.received.iter();
+        received.any(|one| is_same_message(*one, message))
     }
 
     pub fn encode(&self) -> Bytes {
@@ -194,5 +206,10 @@ mod test {
         ]);
         assert_eq!(Qos2Flows::decode(&flows.encode()), Ok(flows.clone()));
         assert_eq!((flows.free_id(), flows.id_of(message)), (Some(3), Some(1)));
+        let with_source = |source| SourceSequence { source, ..message };
+        let restored = with_source(message.source ^ 0xdead_beef << 96);
+        assert!(flows.id_of(restored) == Some(1) && flows.has_received(restored));
+        let in_other_set = with_source(message.source ^ 1 << 64);
+        assert!(flows.id_of(in_other_set).is_none() && !flows.has_received(in_other_set));
     }
 }

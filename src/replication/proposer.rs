@@ -18,12 +18,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use leveret_base::{Millis, NodeId};
+use leveret_base::{Clock, Millis, NodeId, SystemClock};
+use leveret_queue::batch;
 use leveret_queue::set::{Command, Reply};
 use leveret_raft::{Group, Leadership};
 use leveret_runtime::{BoxedTask, LazyTimer, Supervisor};
 
 use super::clock::SharedLeaderClock;
+use super::outage::OutageTracker;
 use super::outbox::Outbox;
 use super::peer::PeerLinks;
 use super::replica::Deadline;
@@ -117,13 +119,20 @@ impl<R: Send + 'static> Proposer<R> {
     ) {
         let mut leadership = self.group.leadership();
         let mut resend_timer = ResendTimer::new(Instant::now());
+        let mut outages = OutageTracker::new(Instant::now());
         loop {
             let state = *leadership.borrow_and_update();
             if state.stopped {
                 return;
             }
             let leader = state.leader.filter(|leader| *leader != self.node);
+            outages.observe(state.leading || leader.is_some(), Instant::now());
             let keep_running = if state.leading {
+                // No other entry can be proposed before the clock runs. If this one is rejected, the tenure has ended.
+                if outages.is_after_outage(Instant::now()) {
+                    let entry = batch::resumption(SystemClock.now().max(last_stamp()));
+                    drop(self.group.propose_in(state.term, entry));
+                }
                 self.clock.set_leadership(Some(last_stamp()));
                 let keep_running = self
                     .run_as_leader(&mut leadership, &mut resend_timer, &supervisor)

@@ -317,6 +317,9 @@ impl SetReplica {
             index,
             now: batch.stamp,
         };
+        if batch.is_resumption() {
+            self.machine.resume(meta.now);
+        }
         self.machine.begin(meta, &mut self.effects);
         let sent_in = batch.epoch;
         while let Some((chunk, mut items)) = batch.next_chunk()? {

@@ -208,6 +208,11 @@ impl TopologyReplica {
             index,
             now: self.last,
         };
+        if batch.is_resumption() {
+            let mut topology = self.shared.topology.write();
+            topology.resume(meta.now);
+            self.shared.publish(&topology);
+        }
         let sent_in = batch.epoch;
         while let Some((chunk, mut items)) = batch.next_chunk()? {
             let pipe = chunk.pipe;
@@ -334,13 +339,13 @@ impl TopologyReplica {
     }
 }
 
-/// Converts a backup's topology snapshot into that of a new cluster, with one founding node and all definitions. Returns the snapshot and
-/// that node's ID.
+/// Converts a backup's topology snapshot into that of a new cluster, with one founding node and all definitions. Returns the snapshot, that
+/// node's ID and the cluster's.
 pub fn snapshot_for_new_cluster(
     state: &[u8],
-    cluster: u64,
-    (name, address, token): (&str, &str, u64),
-) -> Result<(Vec<u8>, NodeId), MachineError> {
+    random: u32,
+    identity: (&str, &str, u64),
+) -> Result<(Vec<u8>, NodeId, u64), MachineError> {
     let shared = Arc::<SharedTopology>::default();
     let outbox = Outbox::new(SetId::TOPOLOGY, PipeId::default());
     let mut replica = TopologyReplica::new(Arc::clone(&shared), Arc::new(outbox));
@@ -350,9 +355,9 @@ pub fn snapshot_for_new_cluster(
     let founded = shared
         .topology
         .write()
-        .found_from_backup(cluster, name, address, token);
+        .found_from_backup(replica.last, random, identity);
     let founder = founded.map_err(|error| MachineError::new(error.text))?;
-    Ok((replica.snapshot(), founder))
+    Ok((replica.snapshot(), founder, shared.read(Topology::cluster)))
 }
 
 impl Machine for TopologyReplica {

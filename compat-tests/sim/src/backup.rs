@@ -20,7 +20,7 @@ use crate::world::{Phase, World};
 const BACKUPS_MAX: usize = 2;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The id of a restored cluster.
-const CLUSTER: u64 = 77;
+const CLUSTER: u32 = 77;
 
 pub struct Backup {
     began: Duration,

@@ -18,6 +18,7 @@ use super::backup::{BEGIN, END, FRAME, HEAD_BYTES, MAGIC, RESTART, VERSION};
 use super::formation::{Candidate, Membership, single_node_cluster};
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_log::{self as log, OsDisk, PageFiles};
+use leveret_queue::set::{MemoryPages, SetMachine};
 use leveret_raft::{self as raft, GroupOptions, MachineError, PageStore};
 use leveret_replication::pages::SetPages;
 use leveret_replication::topology_replica::snapshot_for_new_cluster;
@@ -110,7 +111,8 @@ impl<R: Read> BackupReader<R> {
     }
 }
 
-/// Fills `sets`, a directory that does not exist yet, for the node that `founder` describes. Blocks.
+/// Fills `sets`, a directory that does not exist yet, for the node that `founder` describes. The new cluster's ID is derived from
+/// `random`. Blocks.
 ///
 /// # Errors
 /// The input is not a backup, is incomplete, or comes from a newer release; or the directory cannot be written.
@@ -118,10 +120,10 @@ pub fn restore(
     input: impl Read,
     sets: &Path,
     founder: &Candidate,
-    cluster: u64,
+    random: u32,
 ) -> Result<Restored, RestoreError> {
     let options = |set, dir| GroupOptions::new(set, NodeId(0), dir, Arc::new(OsDisk));
-    restore_with(input, sets, founder, cluster, &options)
+    restore_with(input, sets, founder, random, &options)
 }
 
 /// Like [`restore`], but `options` chooses the disk and the log options for each set and its directory.
@@ -132,7 +134,7 @@ pub fn restore_with(
     mut input: impl Read,
     sets: &Path,
     founder: &Candidate,
-    cluster: u64,
+    random: u32,
     options: &dyn Fn(SetId, PathBuf) -> GroupOptions,
 ) -> Result<Restored, RestoreError> {
     let options = |set: SetId| options(set, sets.join(set.to_string()));
@@ -158,7 +160,7 @@ pub fn restore_with(
     };
     let incomplete = |error: &dyn std::fmt::Display| RestoreError::Incomplete(error.to_string());
     parts.advance().map_err(|error| incomplete(&error))?;
-    let mut node = None;
+    let mut founded = None;
     let mut done: Vec<(SetId, u64)> = Vec::new();
     loop {
         let next = parts.next.as_ref().map(|part| (part.kind, part.set));
@@ -167,14 +169,14 @@ pub fn restore_with(
             Some((END, _)) if !done.is_empty() => break,
             Some((RESTART, _)) => {
                 done.drain(..).try_for_each(|(set, _)| erase(set))?;
-                node = None;
+                founded = None;
                 parts.advance().map_err(|error| incomplete(&error))?;
                 continue;
             }
             _ => return Err(incomplete(&"it contains an unexpected part")),
         };
         parts.advance().map_err(|error| incomplete(&error))?;
-        let restored = restore_set(&mut parts, &options(set), founder, cluster, &mut node);
+        let restored = restore_set(&mut parts, &options(set), founder, random, &mut founded);
         parts.skip(set);
         if let Some(error) = parts.failure.take() {
             return Err(incomplete(&error));
@@ -186,15 +188,15 @@ pub fn restore_with(
             Err(reason) => return Err(RestoreError::Set { set, reason }),
         }
     }
+    let (node, cluster) = founded.ok_or_else(|| incomplete(&"the topology is missing"))?;
     let mut membership = single_node_cluster(founder, cluster);
-    let node = node.ok_or_else(|| incomplete(&"the topology is missing"))?;
     membership.node = node;
     for record in &mut membership.formation.nodes {
         record.id = node;
     }
     Ok(Restored {
         membership,
-        level,
+        level: ClusterLevel::NEWEST,
         sets: done,
     })
 }
@@ -208,8 +210,8 @@ fn restore_set<R: Read>(
     parts: &mut BackupReader<R>,
     options: &GroupOptions,
     founder: &Candidate,
-    cluster: u64,
-    node: &mut Option<NodeId>,
+    random: u32,
+    founded: &mut Option<(NodeId, u64)>,
 ) -> Result<u64, String> {
     let (set, disk, dir) = (options.set, &options.disk, &options.dir);
     let topology = set == SetId::TOPOLOGY;
@@ -221,17 +223,25 @@ fn restore_set<R: Read>(
             Some(Arc::new(SetPages::new(files)) as Arc<dyn PageStore>)
         }
     };
-    let convert_state = |state: &[u8]| match (topology, *node) {
+    let convert_state = |state: &[u8]| match (topology, *founded) {
         (true, _) => {
             let identity = (&*founder.name, &*founder.address, founder.token);
-            let (state, founder) = snapshot_for_new_cluster(state, cluster, identity)?;
-            *node = Some(founder);
-            Ok((state, founder))
+            let (state, node, cluster) = snapshot_for_new_cluster(state, random, identity)?;
+            *founded = Some((node, cluster));
+            Ok((state, node))
         }
-        (false, Some(node)) => Ok((state.to_vec(), node)),
+        (false, Some((node, _))) => Ok((at_newest_level(state)?, node)),
         (false, None) => Err(MachineError::new("the topology did not come first")),
     };
     let frames = || parts.frame(set);
     let last = raft::restore(options, &founder.address, pages, frames, convert_state);
     last.map_err(|error| error.to_string())
+}
+
+/// Raises a broker set's snapshot to the feature level of the restored topology, before any entry can expire a queue by an older rule.
+fn at_newest_level(state: &[u8]) -> Result<Vec<u8>, MachineError> {
+    let machine = SetMachine::restore(state, Box::new(MemoryPages::default()));
+    let mut machine = machine.map_err(|error| MachineError::new(error.to_string()))?;
+    machine.enable_level(ClusterLevel::NEWEST);
+    Ok(machine.snapshot())
 }

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use leveret_base::limits::SET_EFFECTS_MAX;
 use leveret_base::{ClusterLevel, NodeId, PipeId, SetId};
 use leveret_log::LogError;
-use leveret_queue::set::{Command, MemoryPages, Reply, SetMachine};
+use leveret_queue::set::{Command, Reply, SetMachine};
 use leveret_raft::{Group, GroupOptions, RaftError};
 use leveret_runtime::Supervisor;
 use leveret_topology::{
@@ -316,7 +316,7 @@ impl Cluster {
         let outbox = self.open_pipe(own);
         let ring = Arc::new(EventRing::for_all(self.pipe.node));
         let replica = SetReplica::new(
-            SetMachine::new(Box::new(MemoryPages::default())),
+            SetMachine::local(),
             Arc::clone(&outbox),
             Arc::clone(&self.registry),
             self.effects.clone(),

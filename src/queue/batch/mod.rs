@@ -18,6 +18,8 @@
 //! the commands u32, then the commands (see [`command`]). Each command has one sequence number. A node sends one chunk per batch, and from
 //! feature level 6 on, a leader may [`merge()`] several batches into one entry.
 //!
+//! An entry without chunks is a [`resumption`]: a leader's first entry after the Raft group could not serve clients.
+//!
 //! The directory has one u32 per slot: the offset of the slot's message record. In a compacted entry it has pairs of slot u32 and offset
 //! u32, sorted by slot.
 //!
@@ -45,7 +47,8 @@ pub use message::{
 pub use part::{get_part_status, get_window, put_part_status, put_window};
 pub use reader::{Batch, BatchError, BatchItem, Chunk, ChunkItems, PublishItem};
 pub use writer::{
-    BatchBuilder, PublishOptions, detach_payload, restamp, restamped, rewrite, set_epoch, withdraw,
+    BatchBuilder, PublishOptions, detach_payload, restamp, restamped, resumption, rewrite,
+    set_epoch, withdraw,
 };
 
 const MAGIC_BATCH: u8 = 0xB1;

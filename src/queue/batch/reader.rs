@@ -137,6 +137,12 @@ impl<'a> Batch<'a> {
         })
     }
 
+    /// Returns whether this entry is a [`resumption`](super::resumption).
+    #[must_use]
+    pub fn is_resumption(&self) -> bool {
+        self.directory == HEADER_SIZE
+    }
+
     /// The next chunk and its commands; `None` after the last. The commands must be read to the end before the next
     /// call, or the slots of later chunks are wrong.
     ///

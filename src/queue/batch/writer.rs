@@ -190,14 +190,8 @@ impl BatchBuilder {
             self.buffer.put_u32_le(*offset);
         }
         let mut head = &mut self.buffer[..HEADER_SIZE + CHUNK_HEADER_SIZE];
-        head.put_u8(MAGIC_BATCH);
-        head.put_u8(VERSION);
-        head.put_u16_le(0);
-        head.put_u32_le(1);
-        head.put_u64_le(stamp.0);
-        head.put_u32_le(self.directory.len() as u32);
-        head.put_u32_le(directory_offset);
-        head.put_u64_le(0);
+        let slots = self.directory.len() as u32;
+        put_header(&mut head, 1, stamp, (slots, directory_offset));
         head.put_u64_le(pipe.node.0);
         head.put_u64_le(pipe.incarnation);
         head.put_u64_le(first_seq);
@@ -216,6 +210,27 @@ impl BatchBuilder {
         self.reset();
         payload
     }
+}
+
+/// Returns the entry with which a leader reports that its Raft group serves clients again after an outage. Below feature level 7, it only
+/// advances the clock.
+#[must_use]
+pub fn resumption(stamp: Millis) -> Bytes {
+    let mut entry = BytesMut::with_capacity(HEADER_SIZE);
+    put_header(&mut entry, 0, stamp, (0, HEADER_SIZE as u32));
+    entry.freeze()
+}
+
+/// Writes an entry's header, with the number of slots and the offset of their directory.
+fn put_header(out: &mut impl BufMut, chunks: u32, stamp: Millis, (slots, offset): (u32, u32)) {
+    out.put_u8(MAGIC_BATCH);
+    out.put_u8(VERSION);
+    out.put_u16_le(0);
+    out.put_u32_le(chunks);
+    out.put_u64_le(stamp.0);
+    out.put_u32_le(slots);
+    out.put_u32_le(offset);
+    out.put_u64_le(0);
 }
 
 /// Returns a sealed payload that keeps at most twice its size allocated, copying it out of its slab if necessary.

@@ -18,8 +18,8 @@ use super::lease::Timer;
 use super::page_access::{PageAccess, PageContext};
 use super::queue::{Queue, QueueContext};
 use super::{
-    Command, DeadLetter, DeduplicationKey, Effect, Effects, Enqueue, LiveMap, PageError, Pages,
-    QueueConfig, QueueCounters, QueueStats, SetTotals, Source,
+    Command, DeadLetter, DeduplicationKey, Effect, Effects, Enqueue, LiveMap, MemoryPages,
+    PageError, Pages, QueueConfig, QueueCounters, QueueStats, SetTotals, Source,
 };
 use crate::Meta;
 use leveret_base::{
@@ -56,6 +56,8 @@ pub enum SnapshotError {
 pub struct SetMachine {
     pub(super) index: u64,
     pub(super) level: ClusterLevel,
+    /// False for a node's local set, which has no snapshots.
+    pub(super) is_durable: bool,
     pub(super) pipes: BTreeMap<NodeId, Pipe>,
     /// Boxed, because IDs only increase and the map's nodes therefore stay half empty.
     pub(super) queues: BTreeMap<QueueId, Box<Queue>>,
@@ -85,6 +87,7 @@ impl SetMachine {
         Self {
             index: 0,
             level: ClusterLevel::FIRST,
+            is_durable: true,
             pipes: BTreeMap::new(),
             queues: BTreeMap::new(),
             members: BTreeSet::new(),
@@ -107,6 +110,27 @@ impl SetMachine {
                 annotations: super::AnnotatedMessages::default(),
                 appended_streams: BTreeSet::new(),
             },
+        }
+    }
+
+    /// Creates the state machine of a node's local set, whose queues are not durable.
+    #[must_use]
+    pub fn local() -> Self {
+        Self {
+            is_durable: false,
+            ..Self::new(Box::new(MemoryPages::default()))
+        }
+    }
+
+    /// Restarts the `x-expires` timers, because no client could use a queue during an outage. Call it before [`Self::begin`] for a
+    /// [`resumption`](crate::batch::resumption). O(queues).
+    pub fn resume(&mut self, now: Millis) {
+        if self.level < ClusterLevel::SEVENTH {
+            return;
+        }
+        self.context.now = self.context.now.max(now);
+        for queue in self.queues.values_mut() {
+            queue.touch(&mut self.context);
         }
     }
 

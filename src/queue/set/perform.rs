@@ -230,7 +230,8 @@ impl SetMachine {
         config.normalized()
     }
 
-    fn enable_level(&mut self, level: ClusterLevel) {
+    /// Switches to the rules of a feature level. Outside a command, only a state machine that has no other replica may do so.
+    pub fn enable_level(&mut self, level: ClusterLevel) {
         if self.level < ClusterLevel::SECOND && level >= ClusterLevel::SECOND {
             // Replicas restored from a level 1 snapshot know only the positions of in-flight messages, so all replicas discard the rest.
             for consumer in self.context.consumers.values_mut() {

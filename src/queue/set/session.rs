@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::Source;
-use super::command::ConsumerConfig;
+use super::command::{Command, ConsumerConfig};
 use super::effect::{Effect, Effects, Reply};
 use super::lease::TakenLeases;
 use super::lease::{ChannelLimit, Consumer, InFlightRuns, Leases};
@@ -281,7 +281,7 @@ impl SetMachine {
         let before = pipe.incarnation.saturating_sub(1);
         self.stop_waiting(pipe.node, before, false, effects);
         for session in self.sessions_before(pipe) {
-            self.close(session, None, effects);
+            self.close_lost_session(session, self.is_durable, effects);
         }
         self.revoke_pools_before(pipe, effects);
     }
@@ -301,9 +301,29 @@ impl SetMachine {
         for session in self.sessions_before(end) {
             let members = self.members_of(session, None);
             effects.extend(members.into_iter().map(Effect::Cancelled));
-            self.close(session, None, effects);
+            // A node of a restored backup counts as one that has left. The clients of an unreachable node had time to use another.
+            let has_left = incarnation == Command::ALL_INCARNATIONS;
+            self.close_lost_session(session, self.is_durable && has_left, effects);
         }
         self.revoke_pools_before(end, effects);
+    }
+
+    /// Closes a session whose node could not close it. With `keeps_queues`, its client had no chance to return, so an auto-delete queue
+    /// stays until it has had another consumer.
+    fn close_lost_session(
+        &mut self,
+        session: SessionId,
+        keeps_queues: bool,
+        effects: &mut Effects,
+    ) {
+        if self.level >= ClusterLevel::SEVENTH {
+            for id in self.members_of(session, None) {
+                if keeps_queues {
+                    self.detach(id);
+                }
+            }
+        }
+        self.close(session, None, effects);
     }
 
     fn sessions_before(&self, end: PipeId) -> BTreeSet<SessionId> {

@@ -153,7 +153,8 @@ impl SetMachine {
     /// queue if that must now be auto-deleted.
     fn time_out(&mut self, id: ConsumerId, effects: &mut Effects) -> Option<QueueId> {
         let consumer = self.context.consumers.get(&id)?;
-        let config = &self.queues.get(&consumer.queue)?.config;
+        let queue = self.queues.get(&consumer.queue)?;
+        let config = &queue.config;
         let close = match consumer.timeout_action.unwrap_or(config.timeout_action) {
             TimeoutAction::Nothing => return None,
             // A basic.get lease has no consumer to cancel, so its channel is closed.
@@ -167,6 +168,10 @@ impl SetMachine {
             close,
             timeout: consumer.visibility.unwrap_or(config.visibility),
         }));
+        // The lease may have ended during an outage. If the consumer's node is running, it cancels the consumer itself.
+        if self.level >= ClusterLevel::SEVENTH && config.auto_delete && queue.attached == [id] {
+            return None;
+        }
         self.detach(id)
     }
 

@@ -331,6 +331,20 @@ impl Topology {
         &self.mqtt
     }
 
+    /// Restarts the expiry and the will delay of each session without an owner, because no client could connect during an outage. It is
+    /// called for a [`resumption`](leveret_queue::batch::resumption). O(sessions).
+    pub fn resume(&mut self, now: Millis) {
+        if self.level < ClusterLevel::SEVENTH {
+            return;
+        }
+        for (_, key) in std::mem::take(&mut self.mqtt.deadlines) {
+            if let Some(mut record) = self.mqtt.sessions.remove(&key) {
+                record.offline_since = now;
+                self.mqtt.put(key, record);
+            }
+        }
+    }
+
     pub(super) fn change_mqtt(
         &mut self,
         command: MqttCommand,

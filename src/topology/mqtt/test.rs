@@ -323,3 +323,41 @@ fn queues_that_may_deliver_at_qos_2_do_not_fail_over_by_default() {
     });
     assert_eq!(modes, [Ordered, Wait, Wait, Ordered]);
 }
+
+fn queue_names(replica: &Replica) -> Vec<String> {
+    replica.0.queues().map(|queue| queue.name.clone()).collect()
+}
+
+#[test]
+fn outage_does_not_count_towards_the_expiry_of_a_session() {
+    for (level, ends_at) in [(ClusterLevel::SIXTH, 110), (ClusterLevel::SEVENTH, 5_100)] {
+        let mut replica = Replica::new();
+        replica.0.level = level;
+        replica.declare("mqtt-subscription-cqos1");
+        let changes = [connect(false, 100, None), disconnect(100, true)];
+        for change in changes {
+            replica.change(10, "c", 1, change).unwrap();
+        }
+        replica.0.resume(Millis(5_000));
+        assert_eq!(replica.0.mqtt.next_deadline(), Some(Millis(ends_at)));
+        replica.mqtt(ends_at - 1, MqttCommand::Expire).unwrap();
+        assert_eq!(queue_names(&replica), ["mqtt-subscription-cqos1"]);
+        replica.mqtt(ends_at, MqttCommand::Expire).unwrap();
+        assert!(queue_names(&replica).is_empty());
+    }
+}
+
+#[test]
+fn restored_session_of_a_connected_client_expires_from_the_time_of_the_backup() {
+    let mut replica = Replica::new();
+    replica
+        .change(7_000, "c", 1, connect(false, 100, None))
+        .unwrap();
+    let mut restored = Topology::new();
+    restored.restore(&replica.0.snapshot()).unwrap();
+    restored
+        .found_from_backup(Millis(8_000), 1, ("new", "", 9))
+        .unwrap();
+    assert_eq!(restored.mqtt.next_deadline(), Some(Millis(8_100)));
+    assert_eq!(restored.level(), ClusterLevel::NEWEST);
+}

@@ -5,7 +5,7 @@ use leveret_client::{SettleOutcome, SourceSequence};
 use super::retained::is_retained;
 use super::{DeliveryOrigin, GatedOutput, MqttSession};
 use crate::codec::{AckKind, reason};
-use crate::flows::OutboundFlow;
+use crate::flows::{OutboundFlow, is_same_message};
 
 /// The number of flows and of received messages from earlier connections that a session remembers beyond its window.
 const STALE_MAX: usize = 512;
@@ -84,12 +84,13 @@ impl MqttSession {
             .find(|(sent, _)| *sent == id)
             .and_then(|(_, origin)| origin.lease.take());
         // A client may answer the PUBLISH of an earlier connection while the message waits to be sent again.
-        if let Some(at) = self
-            .outbound
-            .waiting
-            .iter()
-            .position(|waiting| identity.is_some() && waiting.origin.identity == identity)
-        {
+        if let Some(at) = self.outbound.waiting.iter().position(|waiting| {
+            waiting
+                .origin
+                .identity
+                .zip(identity)
+                .is_some_and(|(one, other)| is_same_message(one, other))
+        }) {
             lease = self
                 .outbound
                 .waiting
@@ -114,7 +115,7 @@ impl MqttSession {
         if self.io.closed.is_none() {
             self.flows()
                 .received
-                .retain(|identity| !committed.contains(identity));
+                .retain(|identity| !committed.iter().any(|one| is_same_message(*one, *identity)));
         }
     }
 

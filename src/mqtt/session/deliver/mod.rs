@@ -225,8 +225,7 @@ impl MqttSession {
             identity,
         };
         let flows = self.flows.as_deref().zip(identity);
-        if let Some((_, identity)) =
-            flows.filter(|(flows, identity)| flows.received.contains(identity))
+        if let Some((_, identity)) = flows.filter(|(flows, identity)| flows.has_received(*identity))
         {
             return self.send_in_order(self.saves.wanted, GatedOutput::Settle(lease, identity));
         }

@@ -7,6 +7,7 @@ mod held;
 mod history;
 mod late;
 mod moves;
+mod outages;
 mod paused;
 mod picked;
 mod pool;

@@ -186,6 +186,8 @@ struct ReferenceModel {
     fifth: bool,
     /// Feature level 6: ordered queue moves.
     sixth: bool,
+    /// Feature level 7.
+    seventh: bool,
     /// The read-only consumers that got messages in this step.
     readers: BTreeSet<ConsumerId>,
     queues: BTreeMap<QueueId, ModelQueue>,
@@ -200,6 +202,15 @@ struct ReferenceModel {
 }
 
 impl ReferenceModel {
+    fn resume(&mut self, now: u64) {
+        if self.seventh {
+            self.now = self.now.max(now);
+            for q in self.queues.values_mut() {
+                q.last_used = self.now;
+            }
+        }
+    }
+
     fn begin(&mut self, now: u64) {
         self.now = self.now.max(now);
         while let Some((at, kind, id)) = self.next_event() {
@@ -293,6 +304,9 @@ impl ReferenceModel {
             close,
             timeout,
         });
+        if self.seventh && config.auto_delete && self.queues[&consumer.queue].attached == [id] {
+            return None;
+        }
         self.detach(id)
     }
 

@@ -104,6 +104,7 @@ impl ReferenceModel {
                 self.fourth |= level >= ClusterLevel::FOURTH;
                 self.fifth |= level >= ClusterLevel::FIFTH;
                 self.sixth |= level >= ClusterLevel::SIXTH;
+                self.seventh |= level >= ClusterLevel::SEVENTH;
                 if !self.second && level >= ClusterLevel::SECOND {
                     self.second = true;
                     // Only the positions of earlier in-flight messages are known.
@@ -118,7 +119,7 @@ impl ReferenceModel {
                 let pipe = source.pipe;
                 let older = |p: &PipeId| p.node == pipe.node && p.incarnation < pipe.incarnation;
                 self.stop_waiting(older, false);
-                return self.close_all(older, false);
+                return self.close_all(older, false, true);
             }
             Command::CloseNode {
                 node,
@@ -131,7 +132,7 @@ impl ReferenceModel {
                 _ => {
                     let gone = |p: &PipeId| p.node == node && p.incarnation <= incarnation;
                     self.stop_waiting(gone, true);
-                    self.close_all(gone, true);
+                    self.close_all(gone, true, incarnation == Command::ALL_INCARNATIONS);
                     Reply::Done
                 }
             },

@@ -1,0 +1,93 @@
+//! Time for which the broker was down does not count as a client's absence.
+
+use super::script::{Q, TestSet, plain};
+use crate::set::*;
+use leveret_base::*;
+
+const NODE: NodeId = NodeId(1);
+
+fn at_level(level: ClusterLevel, config: QueueConfig) -> TestSet {
+    let mut set = TestSet::new(config);
+    set.run(Command::EnableLevel { level });
+    set
+}
+
+fn auto_delete_queue_with_a_consumer(timeout_action: TimeoutAction) -> TestSet {
+    let config = QueueConfig {
+        auto_delete: true,
+        timeout_action,
+        ..plain()
+    };
+    let mut set = at_level(ClusterLevel::SEVENTH, config);
+    set.publish(3);
+    set.consume(1, 1);
+    set
+}
+
+/// Opens the pipe of the node's next incarnation.
+pub(super) fn restart(set: &mut TestSet) {
+    let pipe = PipeId {
+        node: NODE,
+        incarnation: 2,
+    };
+    let source = Source { pipe, seq: 1 };
+    set.machine
+        .apply(source, Command::OpenPipe, &mut Vec::new());
+    set.machine.check();
+}
+
+fn close_node(incarnation: u64) -> Command {
+    Command::CloseNode {
+        node: NODE,
+        incarnation,
+        returns: 0,
+    }
+}
+
+#[test]
+fn expiry_starts_again_after_an_outage() {
+    for (level, survives) in [(ClusterLevel::SIXTH, false), (ClusterLevel::SEVENTH, true)] {
+        let expires = Some(Millis(500));
+        let mut set = at_level(level, QueueConfig { expires, ..plain() });
+        set.now += 10_000;
+        set.machine.resume(Millis(set.now));
+        set.tick(499);
+        assert_eq!(set.machine.has_queue(Q), survives);
+        set.tick(1);
+        assert!(!set.machine.has_queue(Q));
+    }
+}
+
+#[test]
+fn durable_auto_delete_queue_survives_a_crash_and_a_restore() {
+    let mut crashed = auto_delete_queue_with_a_consumer(TimeoutAction::Nothing);
+    restart(&mut crashed);
+    let mut restored = auto_delete_queue_with_a_consumer(TimeoutAction::Nothing);
+    restored.run(close_node(Command::ALL_INCARNATIONS));
+    for set in [crashed, restored] {
+        let stats = set.machine.queue_stats(Q).unwrap();
+        assert_eq!((stats.ready, stats.consumers), (3, 0));
+    }
+}
+
+#[test]
+fn auto_delete_queue_goes_with_an_unreachable_node_or_if_it_is_not_durable() {
+    let mut unreachable = auto_delete_queue_with_a_consumer(TimeoutAction::Nothing);
+    unreachable.run(close_node(1));
+    let mut local = auto_delete_queue_with_a_consumer(TimeoutAction::Nothing);
+    local.machine.is_durable = SetMachine::local().is_durable;
+    restart(&mut local);
+    assert!(!unreachable.machine.has_queue(Q) && !local.machine.has_queue(Q));
+}
+
+#[test]
+fn consumer_timeout_deletes_an_auto_delete_queue_only_when_the_node_cancels_the_consumer() {
+    let mut set = auto_delete_queue_with_a_consumer(TimeoutAction::Cancel);
+    let effects = set.tick(10_000);
+    assert!(effects.iter().any(|one| matches!(one, Effect::TimedOut(_))));
+    assert!(set.machine.has_queue(Q));
+    set.run(Command::Unsubscribe {
+        consumer: ConsumerId(1),
+    });
+    assert!(!set.machine.has_queue(Q));
+}
