@@ -82,7 +82,7 @@ pub struct DeclareExchange {
     pub arguments: FieldTable,
     /// The declaring user, who needs permissions on a new exchange's alternate exchange. Empty for the broker itself, which is not checked.
     pub user: String,
-    /// The declaring node. A non-durable exchange is deleted when this node restarts.
+    /// The declaring node. Below feature level 7, a non-durable exchange is deleted when this node restarts.
     pub node: NodeId,
     /// The declaring node's incarnation.
     pub incarnation: u64,
@@ -139,8 +139,8 @@ pub struct Bind {
 /// One change of the topology.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TopologyCommand {
-    /// Reports that a node has started, and deletes what its older incarnations owned: exclusive and transient queues, and non-durable
-    /// exchanges. A duplicate or an older incarnation changes nothing. Reply: `Removed`.
+    /// Reports that a node has started, and deletes what its older incarnations owned: exclusive and transient queues, and below feature
+    /// level 7 non-durable exchanges. A duplicate or an older incarnation changes nothing. Reply: `Removed`.
     OpenNode {
         node: NodeId,
         incarnation: u64,

@@ -41,6 +41,7 @@ mod queue_settings;
 #[cfg(test)]
 mod queue_settings_test;
 mod record;
+mod restart;
 mod retirement;
 pub mod route;
 mod runners;

@@ -274,7 +274,7 @@ impl Topology {
         Ok(TopologyReply::Set(id))
     }
 
-    /// Deletes the queues and exchanges owned by the incarnations of `node` up to `incarnation`.
+    /// Deletes the queues owned by the incarnations of `node` up to `incarnation`, and below feature level 7 their non-durable exchanges.
     pub(super) fn close_node(&mut self, node: NodeId, incarnation: u64) -> Removed {
         self.release_mqtt_sessions(Some(node), incarnation);
         let mut removed = Removed::default();
@@ -284,6 +284,9 @@ impl Topology {
         let owned: Vec<QueueId> = owned.map(|queue| queue.id).collect();
         for id in owned {
             self.remove_queue(id, &mut removed);
+        }
+        if self.level >= ClusterLevel::SEVENTH {
+            return removed;
         }
         for vhost in self.vhosts.values_mut() {
             let owned = vhost.exchanges.iter().filter(|(_, state)| {

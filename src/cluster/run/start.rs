@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::BytesMut;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -307,7 +307,12 @@ impl Cluster {
             first: options.seed.clone(),
         };
         self.neighbours.mark_announced();
-        self.submit_topology_command(&open).await?;
+        let redeclarations = self
+            .topology
+            .read(|topology| topology.redeclarations_after_restart(node));
+        // The commands are sent together, so that other nodes do not route without the exchanges.
+        let commands = std::iter::once(&open).chain(&redeclarations);
+        try_join_all(commands.map(|command| self.submit_topology_command(command))).await?;
         Ok(())
     }
 
