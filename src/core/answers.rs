@@ -44,7 +44,9 @@ impl Connection {
                         }
                         let found = Some((lease.is_none(), *redelivered));
                         self.context.tally.record_get(channel, found);
-                        self.record_fetched(channel, queue);
+                        if lease.is_some() {
+                            self.record_fetched(channel, queue);
+                        }
                         if let Some(lease) = lease
                             && let Some(holder) = self.consumers.all.get_mut(&lease.consumer)
                         {
@@ -108,6 +110,8 @@ impl Connection {
             } => self.on_commit_applied(channel, first_number, is_applied),
             Posted::ChannelClosed(channel) => self.channel_closed(channel),
             Posted::AllClosed => self.frontend.released(),
+            Posted::Announced(consumer, until) => self.on_announced(consumer, until),
+            Posted::Unreadable(set, delivery) => self.requeue_delivery(set, &delivery),
             Posted::Reply(reply) => self.direct_reply(&reply),
         }
     }

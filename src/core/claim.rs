@@ -31,11 +31,7 @@ pub(super) struct PoolAccess {
 #[derive(Debug)]
 pub(super) enum PoolWaiter {
     Consumer(ConsumerId),
-    Get {
-        channel: ChannelId,
-        queue: String,
-        no_ack: bool,
-    },
+    Get { channel: ChannelId, queue: String },
 }
 
 /// The result of a `basic.get` from a pool.
@@ -93,7 +89,7 @@ impl Connection {
         );
         let (mut claimed, mut needs_flush) = (0, false);
         while (claimed as u64) < room {
-            match pool.claim(consumer, false, end) {
+            match pool.claim(consumer, end) {
                 ClaimOutcome::Message(delivery, body, flush) => {
                     self.work
                         .insert(claimed, Work::Deliver(set, delivery, body));
@@ -122,12 +118,7 @@ impl Connection {
     }
 
     /// Takes one message from the pool for a get holder.
-    pub(super) fn claim_for_get(
-        &mut self,
-        holder: ConsumerId,
-        queue: &str,
-        no_ack: bool,
-    ) -> PooledGet {
+    pub(super) fn claim_for_get(&mut self, holder: ConsumerId, queue: &str) -> PooledGet {
         // The broker set knows a holder only after its first get.
         let entry = self
             .consumers
@@ -150,7 +141,7 @@ impl Connection {
                 .with(|replica| replica.machine().ready_from_pooled(id, no))
                 .unwrap_or(0)
         };
-        match pool.claim(holder, no_ack, u64::MAX) {
+        match pool.claim(holder, u64::MAX) {
             ClaimOutcome::Message(delivery, _, needs_flush) => {
                 self.node.stats.claimed.inc();
                 let ready = ready_from(delivery.first_no + 1);
@@ -161,14 +152,9 @@ impl Connection {
             }
             ClaimOutcome::Empty(next) if ready_from(next) > 0 => {
                 let (channel, queue) = (entry.channel, queue.to_owned());
-                self.consumers.pool_waiters.push((
-                    id,
-                    PoolWaiter::Get {
-                        channel,
-                        queue,
-                        no_ack,
-                    },
-                ));
+                self.consumers
+                    .pool_waiters
+                    .push((id, PoolWaiter::Get { channel, queue }));
                 pool.notify(&self.context.mailbox);
                 self.context.mark_for_flush(set);
                 PooledGet::Waiting
@@ -195,15 +181,9 @@ impl Connection {
                     }
                     self.work.push_back(Work::Next(consumer));
                 }
-                PoolWaiter::Get {
-                    channel,
-                    queue,
-                    no_ack,
-                } => self.work.push_back(Work::Get {
-                    channel,
-                    queue,
-                    no_ack,
-                }),
+                PoolWaiter::Get { channel, queue } => {
+                    self.work.push_back(Work::Get { channel, queue })
+                }
             }
         }
     }

@@ -74,7 +74,11 @@ impl Connection {
         };
         let waiting = self.work.iter().filter_map(|work| match work {
             Work::Deliver(_, delivery, _) => Some(*delivery),
-            Work::Posted(_) | Work::Next(_) | Work::ReadStream(_) | Work::Get { .. } => None,
+            Work::Posted(_)
+            | Work::Next(_)
+            | Work::Announce(_)
+            | Work::ReadStream(_)
+            | Work::Get { .. } => None,
         });
         let early = self.consumers.all.values().flat_map(|entry| &entry.early);
         let waiting = waiting.chain(early.map(|(delivery, _)| *delivery));

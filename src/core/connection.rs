@@ -66,6 +66,10 @@ pub(super) enum Posted {
     CreditSet(ConsumerId, leveret_client::CreditReport, u64),
     /// The result of a read by a stream cursor of this generation.
     StreamRead(ConsumerId, u32, Option<Box<leveret_queue::set::StreamView>>),
+    /// A no-ack consumer's deliveries up to this number may be sent.
+    Announced(ConsumerId, u64),
+    /// A lease whose messages could not be read is due to be given back.
+    Unreadable(SetId, Delivery),
     /// A direct reply.
     Reply(DirectReply),
 }
@@ -76,13 +80,14 @@ pub(super) enum Work {
     Deliver(SetId, Delivery, Option<Bytes>),
     /// Send this consumer's buffered or pooled messages, as far as its prefetch allows.
     Next(ConsumerId),
+    /// Announce this no-ack consumer's held deliveries to its broker set.
+    Announce(ConsumerId),
     /// Read the next messages of this consumer's stream.
     ReadStream(ConsumerId),
     /// Repeat a `basic.get` that waited for a lease pool.
     Get {
         channel: ChannelId,
         queue: String,
-        no_ack: bool,
     },
     Posted(Posted),
 }

@@ -19,14 +19,15 @@ use super::SettleOutcome;
 use super::claim::{PoolAccess, PoolWaiter};
 use super::connection::{Connection, Posted, Work};
 use super::lease_ahead::LeaseAhead;
+use super::no_ack::Announcements;
 use super::settle::settle_command;
 use super::stats::QueueType;
 
 /// The number of bytes sent to a no-ack consumer after which they are reported to its broker set.
 const SENT_BYTES_MAX: usize = 1024 * 1024;
 
-/// Messages sent to a no-ack consumer are reported to its broker set within this time, however few they are. Until then, they would be
-/// redelivered if the node were lost.
+/// Messages sent to a no-ack consumer are reported to its broker set within this time, however few they are. Until then, the broker set
+/// keeps them.
 const REPORT_SENT_WITHIN: Duration = Duration::from_secs(1);
 
 /// The kind and state of a lease holder.
@@ -94,8 +95,9 @@ pub(super) struct LocalConsumer {
     pub attach_seq: u64,
     /// Whether its client is cancelling it.
     pub cancelling: bool,
-    /// Deliveries that arrived before the subscription was answered, or that wait for link credit.
+    /// Deliveries that arrived before the subscription was answered, or that wait for link credit or for their announcement.
     pub early: Vec<(Delivery, Option<Bytes>)>,
+    pub announcements: Announcements,
     /// Messages leased beyond its prefetch.
     pub ahead: LeaseAhead,
     pub pool: PoolAccess,
@@ -147,6 +149,7 @@ impl LocalConsumer {
             attach_seq: 0,
             cancelling: false,
             early: Vec::new(),
+            announcements: Announcements::default(),
             ahead: LeaseAhead::default(),
             pool: PoolAccess::default(),
             has_fetched: false,
@@ -158,7 +161,7 @@ impl LocalConsumer {
     }
 
     /// Returns whether its set keeps delivered messages until they are reported as sent. An in-memory set does not.
-    fn keeps_unsent(&self) -> bool {
+    pub(super) fn keeps_unsent(&self) -> bool {
         self.window && self.no_ack && !self.reads_retained && !self.set.is_local()
     }
 

@@ -133,6 +133,9 @@ impl Connection {
         ) else {
             return;
         };
+        if credit > 0 && self.postpone_credit_report(main, report, ready) {
+            return;
+        }
         let parts = self.part_consumers(main);
         let is_used_up = |part| {
             self.consumers
@@ -147,7 +150,8 @@ impl Connection {
         }
         // A consumer that has stopped must not keep messages from the others.
         for part in parts.into_iter().filter(|_| credit == 0) {
-            let Some(entry) = self.consumers.all.get_mut(&part) else {
+            // A no-ack consumer has no leases to give back, and its broker set counts its messages as sent in their order.
+            let Some(entry) = self.consumers.all.get_mut(&part).filter(|one| !one.no_ack) else {
                 continue;
             };
             let (set, held) = (entry.set, std::mem::take(&mut entry.early));

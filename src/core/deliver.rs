@@ -38,16 +38,13 @@ impl Connection {
             match self.work.pop_front() {
                 None => return,
                 Some(Work::Posted(posted)) => self.posted(posted),
+                Some(Work::Announce(consumer)) => self.announce(consumer),
                 Some(Work::ReadStream(consumer)) => self.read_stream(consumer),
                 Some(Work::Next(consumer)) => {
                     self.release_buffered(consumer);
                     self.claim_for_consumer(consumer);
                 }
-                Some(Work::Get {
-                    channel,
-                    queue,
-                    no_ack,
-                }) => self.get(channel, &queue, no_ack),
+                Some(Work::Get { channel, queue }) => self.get(channel, &queue, false),
                 Some(Work::Deliver(set, delivery, body)) => {
                     // The connection is woken once the broker set has confirmed whether the lease is still valid.
                     if !self.node.cluster.leases_valid(set) {
@@ -102,6 +99,10 @@ impl Connection {
             entry.early.push((delivery, body.cloned()));
             return None;
         }
+        if entry.no_ack && self.hold_unannounced(&delivery, body) {
+            return None;
+        }
+        let entry = self.consumers.all.get_mut(&delivery.consumer)?;
         entry.next_no = delivery.first_no + u64::from(delivery.count);
         let (channel, no_ack) = (entry.channel, entry.no_ack);
         let counts = entry.has_delivery_counts
@@ -226,6 +227,12 @@ impl Connection {
                 }
             } else if (view.is_err() && delivery.offset.is_some()) || filter.is_some() {
                 skipped += 1;
+            } else if view.is_err() {
+                let one = Delivery {
+                    count: 1,
+                    ..delivery
+                };
+                self.skip_unreadable(set, one);
             }
             delivery.count -= 1;
             delivery.first_no += 1;

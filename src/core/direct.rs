@@ -389,7 +389,11 @@ impl DirectClient {
                 let answer = self
                     .0
                     .build_get_answer(Some(reply), &holder.handle, record, no_ack)
-                    .await?;
+                    .await;
+                let answer = match answer {
+                    Err(_) if no_ack && !messages.is_empty() => return Ok(messages),
+                    answer => answer?,
+                };
                 if let ChannelAnswer::GetOk {
                     redelivered,
                     exchange,

@@ -1,6 +1,7 @@
 //! `basic.get`: tries the partitions of a queue one after another, and reads the message that it gets.
 //!
 //! A client that polls quickly is served from a [lease pool](super::lease_pool), and the leader answers for an empty queue without a write.
+//! A get without acknowledgements uses no pool, because a pooled message returns to the queue if this node crashes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -190,9 +191,14 @@ impl Connection {
             .holders
             .get(&(channel, record.id, set))
             .copied();
-        let pooled = holder.map_or(PooledGet::NoPool, |holder| {
-            self.claim_for_get(holder, &record.name, no_ack)
-        });
+        let pooled = if no_ack {
+            self.close_pool(set, record.id);
+            PooledGet::NoPool
+        } else {
+            holder.map_or(PooledGet::NoPool, |holder| {
+                self.claim_for_get(holder, &record.name)
+            })
+        };
         let Some(handle) = self.node.cluster.set(set) else {
             return false;
         };
@@ -233,7 +239,7 @@ impl Connection {
         true
     }
 
-    /// Records that a channel got a message from a queue, and opens a lease pool if it polls quickly.
+    /// Records that a channel has leased a message of a queue, and opens a lease pool if it polls quickly.
     pub(super) fn record_fetched(&mut self, channel: ChannelId, queue: QueueId) {
         let only_set = |record: &QueueRecord| (record.parts.len() == 1).then(|| record.set());
         let set = self

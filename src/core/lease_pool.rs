@@ -177,7 +177,7 @@ impl LeasePool {
     }
 
     /// Leases the first message to `consumer`, unless its delivery number is `end` or higher.
-    pub fn claim(&self, consumer: ConsumerId, no_ack: bool, end: u64) -> ClaimOutcome {
+    pub fn claim(&self, consumer: ConsumerId, end: u64) -> ClaimOutcome {
         let mut state = self.lock();
         if state.closed.is_some() {
             return ClaimOutcome::Closed;
@@ -197,7 +197,7 @@ impl LeasePool {
             queue,
             consumer,
             no,
-            no_ack,
+            no_ack: false,
         });
         state.recent_claims = state.recent_claims.saturating_add(1);
         state.unflushed_claims += 1;

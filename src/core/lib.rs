@@ -64,6 +64,7 @@ mod login;
 mod login_failures;
 mod message_trace;
 mod meters;
+mod no_ack;
 mod node;
 mod open;
 mod parts;

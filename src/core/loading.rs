@@ -1,14 +1,19 @@
 //! Loads the log entries that a connection's deliveries refer to. A connection waits for at most two reads: one for its next
 //! delivery, and one for a later delivery.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::FutureExt;
 
 use leveret_base::{Position, SetId};
 use leveret_cluster::{ReadError, SetHandle};
+use leveret_queue::set::Delivery;
 
-use super::connection::{Connection, Work};
+use super::connection::{Connection, Posted, Work};
 
+/// The time after which messages that could not be read are requeued.
+const UNREADABLE_LEASE: Duration = Duration::from_secs(60);
 /// The number of queued deliveries among which the next entry to read is looked for.
 const LOOKAHEAD_MAX: usize = 256;
 
@@ -77,18 +82,35 @@ impl Connection {
                     tracing::debug!(%set, offset, %error, "messages of a stream cannot be read now");
                     return self.reread(delivery.consumer, offset);
                 }
-                // The lease stays active. When it ends, the messages are redelivered here or on a node with an intact copy.
                 tracing::error!(%set, position = ?delivery.first, %error, "messages cannot be read");
                 self.node.stats.unreadable.inc_by(u64::from(delivery.count));
-                let stream_delivery = delivery.offset.is_some().then_some(*delivery);
+                let delivery = *delivery;
                 self.work.pop_front();
-                if let Some(delivery) = stream_delivery {
+                let entry = self.consumers.all.get(&delivery.consumer);
+                if delivery.offset.is_some() {
                     self.requeue_delivery(set, &delivery);
+                } else if error.may_pass() && entry.is_some_and(|entry| entry.no_ack) {
+                    self.hold_unread(delivery);
+                } else {
+                    self.skip_unreadable(set, delivery);
                 }
             }
             // The delivery that was waiting for the entry is gone.
             (Err(_), _) => {}
         }
+    }
+
+    /// Continues after messages that cannot be read. Their lease may have no deadline, so it is given back after a while. They are then
+    /// redelivered here, or on a node with an intact copy.
+    pub(super) fn skip_unreadable(&mut self, set: SetId, delivery: Delivery) {
+        let entry = self.consumers.all.get(&delivery.consumer);
+        if entry.is_some_and(|entry| entry.no_ack) {
+            return self.record_sent(delivery.consumer, delivery.count, 0);
+        }
+        self.wait_for(async move {
+            tokio::time::sleep(UNREADABLE_LEASE).await;
+            Some(Posted::Unreadable(set, delivery))
+        });
     }
 
     fn start_loading(&self, set: SetId, handle: &SetHandle, position: Position) -> Loading {

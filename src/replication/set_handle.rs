@@ -29,12 +29,26 @@ pub enum ReadError {
     /// The entry could not be read from the log.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// The local set has dropped the message, or the remote set could not read it.
+    /// This node does not have the entry, for example because its local set has dropped the message.
     #[error("the message is gone")]
     Gone,
+    /// No member of a remote set returned the entry.
+    #[error("no replica could provide the message")]
+    NoReplica,
     /// The read task ended early because the node is stopping.
     #[error("the node is shutting down")]
     Stopping,
+}
+
+impl ReadError {
+    /// Returns whether the message may be intact, so that a later read may succeed.
+    #[must_use]
+    pub fn may_pass(&self) -> bool {
+        matches!(
+            self,
+            Self::Log(LogError::Io { .. }) | Self::NoReplica | Self::Stopping
+        )
+    }
 }
 
 /// A set as this node uses it.
@@ -319,7 +333,10 @@ impl SetHandle {
             (Some(replica), _) => replica.load_from_replica(position).await,
             (None, Some(body)) => Ok(body),
             // A replica that has stopped since then reported the position without the body.
-            (None, None) => remote.fetch_entry(position).await.ok_or(ReadError::Gone),
+            (None, None) => remote
+                .fetch_entry(position)
+                .await
+                .ok_or(ReadError::NoReplica),
         }
     }
 

@@ -52,6 +52,7 @@ const SET_CREDIT: u8 = 37;
 const TRACK_STREAM: u8 = 38;
 const ANNOTATE: u8 = 39;
 const EXPORT_FORWARDED: u8 = 40;
+const ANNOUNCE_SEND: u8 = 41;
 
 /// Encodes any command except a publish, which the builder writes together with its message.
 pub(super) fn encode(out: &mut BytesMut, command: &Command) {
@@ -244,6 +245,11 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_u8(READ_AHEAD);
             out.put_varint(consumer.0);
             out.put_varint(u64::from(*count));
+        }
+        Command::AnnounceSend { consumer, until } => {
+            out.put_u8(ANNOUNCE_SEND);
+            out.put_varint(consumer.0);
+            out.put_varint(*until);
         }
         Command::Recall { consumer, first } => {
             out.put_u8(RECALL);
@@ -450,6 +456,10 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
         READ_AHEAD => Command::ReadAhead {
             consumer: ConsumerId(reader.varint()?),
             count: get_varint_u32(reader)?,
+        },
+        ANNOUNCE_SEND => Command::AnnounceSend {
+            consumer: ConsumerId(reader.varint()?),
+            until: reader.varint()?,
         },
         RECALL => Command::Recall {
             consumer: ConsumerId(reader.varint()?),

@@ -357,6 +357,10 @@ fn every_command_round_trips() {
             channel: Some(8),
         },
         Command::Recall { consumer, first: 7 },
+        Command::AnnounceSend {
+            consumer,
+            until: u64::MAX,
+        },
         Command::OpenPool {
             queue: QueueId(3),
             pool: consumer,

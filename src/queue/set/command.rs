@@ -13,7 +13,7 @@ use leveret_base::{
 pub enum Command {
     /// Adds a run of messages from one entry to one queue. The decoder creates one of these for each target queue of a publish and merges
     /// consecutive ones, so `count` messages at `first`, `first + 1`, … cost one step. Their sequence numbers are `seq`, `seq + 1`, …. If
-    /// the queue was deleted, the messages are dropped.
+    /// the queue was deleted, the messages are dropped. From [`ClusterLevel::SEVENTH`] on, they are refused if the queue is unknown.
     Enqueue(Enqueue),
     /// Adds one message, unless the queue has already seen its key (`x-deduplication`). A duplicate is still confirmed.
     EnqueueDeduplicated(Box<(Enqueue, DeduplicationKey)>),
@@ -80,6 +80,9 @@ pub enum Command {
     Unsubscribe { consumer: ConsumerId },
     /// Adds `add` messages of credit to a consumer with [`Credit::Window`].
     Grant { consumer: ConsumerId, add: u32 },
+    /// Reports that a no-ack consumer's node is about to send its deliveries up to number `until`. They do not return to the queue if the
+    /// node is lost (from [`ClusterLevel::SEVENTH`] on). `Reply::Done`, or `Reply::NoQueue` if the consumer does not exist.
+    AnnounceSend { consumer: ConsumerId, until: u64 },
     /// Lets a consumer with [`Credit::Window`] receive messages up to delivery number `until`. With `drain`, it keeps none of that credit
     /// beyond the messages that are ready now. `Reply::Counts` or `Reply::NoQueue`. From [`ClusterLevel::SIXTH`] on.
     SetCredit {

@@ -62,8 +62,10 @@ impl SetMachine {
         let queue = self.queues.get_mut(&run.queue);
         let sealed = queue.as_ref().is_some_and(|queue| queue.part.sealed);
         let Some(queue) = queue.filter(|_| !sealed) else {
-            if sealed || self.moved.contains(&run.queue) {
-                // The publisher's node did not know that the queue has moved, so the publish must not be confirmed.
+            let may_exist =
+                self.level >= ClusterLevel::SEVENTH && !self.deleted.contains(&run.queue);
+            if sealed || self.moved.contains(&run.queue) || may_exist {
+                // The queue has moved or is still being created, so the publish must not be confirmed.
                 let seqs = (skip..run.count).map(|slot| source.seq + u64::from(slot));
                 effects.extend(seqs.map(|seq| Effect::Refused(Source { seq, ..source })));
             }

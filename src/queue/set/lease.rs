@@ -375,6 +375,8 @@ pub(super) struct Consumer {
     pub read_ahead: u32,
     /// Number of messages at the front of `in_flight` that were purged. They may still be sent, but never return to the queue.
     pub purged_unsent: u64,
+    /// The highest delivery number that its node may have sent without reporting it ([`super::no_ack`]).
+    pub announced: u64,
 }
 
 impl Consumer {

@@ -65,6 +65,8 @@ pub struct SetMachine {
     pub(super) opened: BTreeSet<(PipeId, SessionId)>,
     /// Queues whose partition in this broker set was retired.
     pub(super) moved: BTreeSet<QueueId>,
+    /// The queues that were deleted last, oldest first (from feature level 7 on). A publish to any other unknown queue is refused.
+    pub(super) deleted: VecDeque<QueueId>,
     /// For each node that was declared lost: its incarnation, and how often that has happened ([`Self::epoch`]).
     pub(super) epochs: BTreeMap<NodeId, (u64, u64)>,
     pub(super) forwarded: ForwardedMessages,
@@ -93,6 +95,7 @@ impl SetMachine {
             members: BTreeSet::new(),
             opened: BTreeSet::new(),
             moved: BTreeSet::new(),
+            deleted: VecDeque::new(),
             epochs: BTreeMap::new(),
             forwarded: ForwardedMessages::default(),
             context: QueueContext {

@@ -22,6 +22,7 @@ mod lease;
 mod link_credit;
 mod live;
 mod machine;
+mod no_ack;
 mod page_access;
 mod pages;
 mod part;

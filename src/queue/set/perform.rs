@@ -13,6 +13,9 @@ use super::queue::Queue;
 use super::{Command, Credit, PauseState, Rewind, Source, receiver_of};
 use leveret_base::{ClusterLevel, ConsumerId, PipeId, QueueId, SessionId};
 
+/// The number of deleted queues for which publishes that were already under way are still confirmed.
+const DELETED_QUEUES_MAX: usize = 1024;
+
 impl SetMachine {
     pub(super) fn perform(
         &mut self,
@@ -61,6 +64,7 @@ impl SetMachine {
                 self.grant(consumer, add, effects);
                 return;
             }
+            Command::AnnounceSend { consumer, until } => self.announce_send(consumer, until),
             Command::SetCredit {
                 consumer,
                 until,
@@ -350,6 +354,7 @@ impl SetMachine {
                 // The queue no longer exists anywhere, so late publishes are dropped as for any deleted queue.
                 self.moved.remove(&id);
             }
+            self.remember_deleted(id);
             return Reply::Count(0);
         };
         if if_empty && queue.ready + queue.pooled() > 0 {
@@ -383,11 +388,21 @@ impl SetMachine {
         Reply::Count(self.delete(id, effects))
     }
 
+    fn remember_deleted(&mut self, id: QueueId) {
+        if self.level >= ClusterLevel::SEVENTH && !self.deleted.contains(&id) {
+            if self.deleted.len() >= DELETED_QUEUES_MAX {
+                self.deleted.pop_front();
+            }
+            self.deleted.push_back(id);
+        }
+    }
+
     /// Deletes a queue with all its messages, and cancels its consumers. Returns the number of ready messages.
     pub(super) fn delete(&mut self, id: QueueId, effects: &mut Effects) -> u64 {
         let Some(mut queue) = self.queues.remove(&id) else {
             return 0;
         };
+        self.remember_deleted(id);
         let context = &mut self.context;
         queue.close_pool(false, context, effects);
         let count = queue.purge(context);
@@ -545,6 +560,7 @@ impl SetMachine {
                 keep_leases: false,
                 read_ahead: 0,
                 purged_unsent: 0,
+                announced: 0,
             });
         // A node never uses one ID for both a consumer and a holder.
         if !known.is_get_holder {

@@ -79,6 +79,7 @@ fn new_receiver(queue: QueueId) -> Consumer {
         keep_leases: false,
         read_ahead: 0,
         purged_unsent: 0,
+        announced: 0,
     }
 }
 

@@ -78,6 +78,7 @@ impl SetMachine {
             keep_leases: config.keep_leases && !read_only && !queue.is_stream(),
             read_ahead: 0,
             purged_unsent: 0,
+            announced: 0,
         };
         self.context.consumers.insert(id, consumer);
         queue.holders.insert(id);
@@ -318,6 +319,9 @@ impl SetMachine {
     ) {
         if self.level >= ClusterLevel::SEVENTH {
             for id in self.members_of(session, None) {
+                if let Some(consumer) = self.context.consumers.get_mut(&id) {
+                    consumer.give_up_announced();
+                }
                 if keeps_queues {
                     self.detach(id);
                 }

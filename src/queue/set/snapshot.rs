@@ -3,7 +3,7 @@
 //! | Field | Size | Content |
 //! | --- | --- | --- |
 //! | Magic `LVQM` | 4 | |
-//! | Version | 1 | By feature level, from [`FIRST`] to [`FIFTH`], and [`VERSION`] from level 6 on |
+//! | Version | 1 | By feature level, from [`FIRST`] to [`SIXTH`], and [`VERSION`] from level 7 on |
 //! | Body | | Varints; a list is a count and its items, in the state machine's order |
 //! | From version 6 | | The feature level; in-flight runs of no-ack consumers; retained messages |
 //! | From version 7 | | Read-only consumers, and consumers whose leases outlive them |
@@ -13,6 +13,7 @@
 //! | From version 11 | | Epochs of pipes; per queue, partition flags, contention, deduplication gaps and pause state |
 //! | | | Per consumer, the number of unsent messages that were purged; per queue, fair queuing and its lanes |
 //! | | | Per queue, its lease pool; the numbers of recently forwarded messages |
+//! | From version 12 | | The announced deliveries of no-ack consumers; recently deleted queues |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
 //! Version 9 ([`GROUPS`]) was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
@@ -35,8 +36,10 @@ use leveret_base::coding::{Reader, Truncated};
 use leveret_base::{ClusterLevel, ConsumerId, Position, QueueId};
 
 const MAGIC: &[u8; 4] = b"LVQM";
-/// The version written from feature level 6 on.
-const VERSION: u8 = 11;
+/// The version written from feature level 7 on.
+const VERSION: u8 = 12;
+/// The version written at feature level 6.
+const SIXTH: u8 = 11;
 /// The version written at feature level 5.
 const FIFTH: u8 = 10;
 /// The first version with message groups.
@@ -66,6 +69,7 @@ impl SetMachine {
             ClusterLevel::THIRD => THIRD,
             ClusterLevel::FOURTH => FOURTH,
             ClusterLevel::FIFTH => FIFTH,
+            ClusterLevel::SIXTH => SIXTH,
             _ => VERSION,
         });
         let context = &self.context;
@@ -119,6 +123,9 @@ impl SetMachine {
         if self.level >= ClusterLevel::SIXTH {
             self.put_sixth(&mut out);
         }
+        if self.level >= ClusterLevel::SEVENTH {
+            self.put_seventh(&mut out);
+        }
         let crc = crc32fast::hash(&out);
         out.extend_from_slice(&crc.to_le_bytes());
         out
@@ -164,6 +171,10 @@ impl SetMachine {
         if version > FIFTH {
             let sixth = machine.get_sixth(&mut from);
             sixth.map_err(|_| SnapshotError::Damaged)?;
+        }
+        if version > SIXTH {
+            let seventh = machine.get_seventh(&mut from);
+            seventh.map_err(|_| SnapshotError::Damaged)?;
         }
         machine.rearm();
         machine.share_configs();
@@ -418,6 +429,23 @@ impl SetMachine {
             queue.tracking.put(out);
         }
         self.context.annotations.put(out);
+    }
+
+    fn put_seventh(&self, out: &mut Out) {
+        let consumers = self.context.consumers.iter();
+        let announced = consumers.map(|(id, consumer)| (*id, consumer.announced));
+        let announced = announced.filter(|(_, until)| *until > 0);
+        announced.collect::<Vec<_>>().put(out);
+        self.deleted.put(out);
+    }
+
+    fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        for _ in 0..from.varint()? {
+            let consumer = self.context.consumers.get_mut(&ConsumerId::get(from)?);
+            consumer.ok_or(Truncated)?.announced = Stored::get(from)?;
+        }
+        self.deleted = Stored::get(from)?;
+        Ok(())
     }
 
     fn get_sixth(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {

@@ -1,4 +1,4 @@
-//! Time for which the broker was down does not count as a client's absence.
+//! The effects of an outage, a crash or a restore on queues and their consumers.
 
 use super::script::{Q, TestSet, plain};
 use crate::set::*;
@@ -25,7 +25,7 @@ fn auto_delete_queue_with_a_consumer(timeout_action: TimeoutAction) -> TestSet {
 }
 
 /// Opens the pipe of the node's next incarnation.
-pub(super) fn restart(set: &mut TestSet) {
+fn restart(set: &mut TestSet) {
     let pipe = PipeId {
         node: NODE,
         incarnation: 2,
@@ -90,4 +90,37 @@ fn consumer_timeout_deletes_an_auto_delete_queue_only_when_the_node_cancels_the_
         consumer: ConsumerId(1),
     });
     assert!(!set.machine.has_queue(Q));
+}
+
+#[test]
+fn only_unannounced_deliveries_of_a_no_ack_consumer_return_after_a_crash() {
+    let mut set = at_level(ClusterLevel::SEVENTH, plain());
+    set.consume_as(1, 0, |config| {
+        (config.no_ack, config.until_sent) = (true, true);
+        config.credit = Credit::Window(100);
+    });
+    set.publish(10);
+    let consumer = ConsumerId(1);
+    set.run(Command::AnnounceSend { consumer, until: 6 });
+    set.run(Command::Grant { consumer, add: 2 });
+    let snapshot = set.machine.snapshot();
+    set.machine = SetMachine::restore(&snapshot, Box::new(MemoryPages::default())).unwrap();
+    restart(&mut set);
+    let live = set.machine.live_positions(0, u64::MAX).unwrap();
+    let live: Vec<_> = live.iter().map(|(at, count)| (at.slot(), *count)).collect();
+    assert_eq!((live, set.machine.totals().ready), (vec![(6, 4)], 4));
+}
+
+#[test]
+fn publish_is_confirmed_without_a_queue_only_if_that_was_deleted() {
+    let mut set = at_level(ClusterLevel::SEVENTH, plain());
+    set.run(Command::Delete {
+        queue: Q,
+        if_unused: false,
+        if_empty: false,
+    });
+    assert_eq!(set.publish(1), []);
+    // To this broker set, the queue now looks like one whose declaration has not arrived yet.
+    set.machine.deleted.clear();
+    assert!(matches!(set.publish(1)[..], [Effect::Refused(_)]));
 }

@@ -122,6 +122,8 @@ struct ModelConsumer {
     read: Option<BTreeSet<Position>>,
     /// Number of leases allowed beyond its prefetch.
     ahead: usize,
+    /// The highest delivery number that its node may have sent.
+    announced: u64,
     pipe: Option<PipeId>,
 }
 
@@ -152,6 +154,7 @@ impl ModelConsumer {
             in_flight: Vec::new(),
             read: None,
             ahead: 0,
+            announced: 0,
             pipe: None,
         }
     }
@@ -196,6 +199,8 @@ struct ReferenceModel {
     limits: BTreeMap<(SessionId, u16), u32>,
     opened: BTreeSet<(PipeId, SessionId)>,
     moved: BTreeSet<QueueId>,
+    /// The queues that were deleted at feature level 7.
+    deleted: BTreeSet<QueueId>,
     /// For each node, its incarnation and how often that has returned.
     returns: BTreeMap<NodeId, (u64, u64)>,
     seen: ObservedEffects,
@@ -407,7 +412,8 @@ impl ReferenceModel {
         for slot in 0..run.count {
             let sealed = self.queues.get(&run.queue).is_some_and(|q| q.sealed);
             let Some(q) = self.queues.get_mut(&run.queue).filter(|_| !sealed) else {
-                if sealed || self.moved.contains(&run.queue) {
+                let may_exist = self.seventh && !self.deleted.contains(&run.queue);
+                if sealed || self.moved.contains(&run.queue) || may_exist {
                     let seq = source.seq + u64::from(slot);
                     self.seen.refused.push(Source { seq, ..source });
                 }
@@ -476,6 +482,7 @@ impl ReferenceModel {
 
     fn delete(&mut self, queue: QueueId) -> u64 {
         self.close_pool(queue, false);
+        self.deleted.extend(self.seventh.then_some(queue));
         let Some(q) = self.queues.remove(&queue) else {
             return 0;
         };

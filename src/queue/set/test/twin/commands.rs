@@ -85,6 +85,13 @@ impl ReferenceModel {
                 self.dispatch_all(touched);
                 return self.remove_idle_consumers();
             }
+            Command::AnnounceSend { consumer, until } => match self.consumers.get_mut(&consumer) {
+                Some(c) => {
+                    c.announced = c.announced.max(until * u64::from(self.seventh));
+                    Reply::Done
+                }
+                None => Reply::NoQueue,
+            },
             Command::SetCredit {
                 consumer,
                 until,
@@ -184,7 +191,7 @@ impl ReferenceModel {
                 Some(q) if if_unused && !q.attached.is_empty() => Reply::InUse,
                 None if self.second => {
                     self.moved.remove(&queue);
-                    Reply::Count(0)
+                    Reply::Count(self.delete(queue))
                 }
                 _ => Reply::Count(self.delete(queue)),
             },

@@ -28,13 +28,27 @@ impl ReferenceModel {
         last.then_some(queue)
     }
 
-    pub(super) fn close_all(&mut self, which: impl Fn(&PipeId) -> bool, notify: bool) {
+    pub(super) fn close_all(
+        &mut self,
+        which: impl Fn(&PipeId) -> bool,
+        notify: bool,
+        keeps_queues: bool,
+    ) {
         let opened = self.opened.iter().filter(|(pipe, _)| which(pipe));
         let sessions: BTreeSet<SessionId> = opened.map(|(_, session)| *session).collect();
         for session in sessions {
             if notify {
                 let ended = self.members(session, None);
                 self.seen.cancelled.extend(ended);
+            }
+            for id in self.members(session, None) {
+                let c = self.consumers.get_mut(&id).unwrap();
+                for (message, no) in c.in_flight.iter_mut().rev().zip((1..c.next_no).rev()) {
+                    message.purged |= no <= c.announced;
+                }
+                if self.seventh && keeps_queues {
+                    self.detach(id);
+                }
             }
             self.close(session, None);
         }

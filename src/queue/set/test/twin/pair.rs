@@ -5,6 +5,9 @@ use proptest::prelude::*;
 use super::super::random::{command, config, outcome};
 use super::*;
 
+/// A wait of this length counts as an outage.
+const OUTAGE_MS: u64 = 12;
+
 /// The state machine and the reference model, fed by the pipes of two nodes.
 struct Pair {
     machine: SetMachine,
@@ -60,6 +63,10 @@ impl Pair {
     fn begin(&mut self, wait: u64) {
         self.index += 1;
         self.now += wait;
+        if wait == OUTAGE_MS {
+            self.machine.resume(Millis(self.now));
+            self.model.resume(self.now);
+        }
         let meta = Meta {
             index: self.index,
             now: Millis(self.now),
@@ -200,7 +207,7 @@ fn extra() -> impl Strategy<Value = Command> {
             if export { Command::ExportWindow { queue, after } } else { Command::InspectPart { queue } }
         }),
         1 => (1..4u64).prop_map(|queue| Command::ExportForwarded { queue: QueueId(queue) }),
-        1 => prop_oneof![Just(ClusterLevel::SECOND), Just(ClusterLevel::THIRD), Just(ClusterLevel::FOURTH), Just(ClusterLevel::FIFTH), Just(ClusterLevel::SIXTH)]
+        1 => prop_oneof![Just(ClusterLevel::SECOND), Just(ClusterLevel::THIRD), Just(ClusterLevel::FOURTH), Just(ClusterLevel::FIFTH), Just(ClusterLevel::SIXTH), Just(ClusterLevel::SEVENTH)]
             .prop_map(|level| Command::EnableLevel { level }),
         4 => ((1..7u64).prop_map(ConsumerId), 1..20u64, outcome())
             .prop_map(|(consumer, no, outcome)| Command::SettleByReceipt { consumer, no, outcome, claim: None }),
@@ -281,39 +288,8 @@ fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
     pair.begin(0);
     pair.apply(0, Command::OpenPipe);
     pair.apply(1, Command::OpenPipe);
-    match level {
-        0 => {}
-        1 => pair.apply(
-            0,
-            Command::EnableLevel {
-                level: ClusterLevel::SECOND,
-            },
-        ),
-        2 => pair.apply(
-            0,
-            Command::EnableLevel {
-                level: ClusterLevel::THIRD,
-            },
-        ),
-        3 => pair.apply(
-            0,
-            Command::EnableLevel {
-                level: ClusterLevel::FOURTH,
-            },
-        ),
-        4 => pair.apply(
-            0,
-            Command::EnableLevel {
-                level: ClusterLevel::FIFTH,
-            },
-        ),
-        _ => pair.apply(
-            0,
-            Command::EnableLevel {
-                level: ClusterLevel::SIXTH,
-            },
-        ),
-    }
+    let level = ClusterLevel(level as u8 + 1).min(ClusterLevel::NEWEST);
+    pair.apply(0, Command::EnableLevel { level });
     for (at, config) in first.into_iter().enumerate() {
         pair.apply(
             0,
