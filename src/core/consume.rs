@@ -61,7 +61,8 @@ impl Connection {
             .caller()
             .find_queue(&request.queue, Permission::Read)
             .and_then(|record| {
-                let arguments = ConsumerArguments::parse(&record, &request.arguments)?;
+                let mut arguments = ConsumerArguments::parse(&record, &request.arguments)?;
+                arguments.apply_defaults(&record, &self.node.options.queue_defaults);
                 check_consume(&record, request)?;
                 self.check_consumer_features(&record, &arguments)?;
                 Ok((record, arguments))

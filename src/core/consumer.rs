@@ -468,8 +468,16 @@ impl Connection {
             return;
         };
         let (channel, main) = (entry.channel, entry.main);
-        tracing::info!(%channel, timeout_ms = event.timeout.0, close = event.close, "consumer timed out");
-        if !event.close && self.frontend.supports_cancel_notify() {
+        let cancels = !event.close && self.frontend.supports_cancel_notify();
+        tracing::warn!(
+            vhost = &*self.context.caller.vhost,
+            queue = self.record_of(entry.queue).map(|record| record.name.clone()),
+            %channel,
+            timeout_ms = event.timeout.0,
+            "a consumer did not acknowledge a delivery in time; {}",
+            if cancels { "cancelling it" } else { "closing its channel" }
+        );
+        if cancels {
             return self.stop_consumer(main);
         }
         let text = format!(

@@ -251,7 +251,7 @@ impl Connection {
         }
     }
 
-    fn record_of(&self, queue: QueueId) -> Option<QueueRecord> {
+    pub(super) fn record_of(&self, queue: QueueId) -> Option<QueueRecord> {
         let topology = &self.node.cluster.topology;
         topology.read(|topology| topology.queue_by_id(queue).cloned())
     }

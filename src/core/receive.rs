@@ -325,6 +325,7 @@ impl DirectClient {
     ) -> Result<ReceiveRound, BrokerError> {
         let node = &self.0.node;
         let mut round = ReceiveRound::default();
+        let default_visibility = || record.visibility_timeout(&node.options.queue_defaults);
         let mut bytes = request.bytes_max;
         let mut sets = node.usable_sets(&record);
         if sets.len() > 1 {
@@ -345,7 +346,7 @@ impl DirectClient {
                 options: ReceiveOptions {
                     count: request.count - received_so_far,
                     bytes: bytes as u64,
-                    visibility: request.visibility,
+                    visibility: Some(request.visibility.unwrap_or_else(default_visibility)),
                     wait: poll.is_some(),
                 },
             };

@@ -2,6 +2,7 @@
 //!
 //! Invalid arguments are refused as RabbitMQ refuses them, with the same texts.
 
+use super::UNLIMITED_LEASE;
 use super::arguments::{integer_of, invalid, max_age, range, unacceptable, visibility};
 use super::precondition;
 use super::record::{QueueKind, QueueRecord};
@@ -27,8 +28,6 @@ const QUEUE_ONLY: &[&str] = &[
     "x-lease-mode",
     "x-receipt-handle",
 ];
-/// The lease duration for `x-lease-mode: connection`: a hundred years, in ms.
-const UNLIMITED_LEASE: Millis = Millis(3_155_760_000_000);
 
 /// Which messages of a stream a consumer wants.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -25,6 +25,7 @@ mod federation;
 mod groups;
 mod keys;
 mod layout;
+mod lease_timeout;
 mod members;
 #[cfg(test)]
 mod members_test;
@@ -75,6 +76,7 @@ pub use federation::{HopLimit, RECEIVED_FROM, names_site};
 pub use groups::GroupUsage;
 pub use keys::{AccessKey, KeyCommand};
 pub use layout::{Layout, NodeProfile, NodeRole, TOPOLOGY_VOTERS, ZONES_MIN, without_even_voter};
+pub use lease_timeout::UNLIMITED_LEASE;
 pub use members::{Formation, MembersCommand, NodeRecord, NodeState, SetRecord};
 pub use migration::{MIGRATION, MIGRATION_HOLDS, PublishHold};
 pub use mqtt::{

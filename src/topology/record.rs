@@ -6,14 +6,14 @@
 use std::sync::Arc;
 
 use super::arguments::max_age;
+use super::lease_timeout::CONSUMER_TIMEOUT_DEFAULT;
 use super::policy::{EffectivePolicy, stricter_limit};
 use super::queue_settings::QueueSettings;
 use super::table::{integer, lookup, text};
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::limits::VISIBILITY_TIMEOUT_MS_MIN;
 use leveret_base::{ClusterLevel, Millis, NodeId, QueueId, SessionId, SetId};
 use leveret_queue::set::{
-    DelayedRetry, Overflow, PauseState, QueueConfig, RetainConfig, StreamRules, TimeoutAction,
+    DelayedRetry, Overflow, PauseState, QueueConfig, RetainConfig, StreamRules,
 };
 
 /// A queue's type.
@@ -95,6 +95,10 @@ pub(super) const HISTORY_PREFIX: &str = "amq.recent-history.";
 pub struct QueueDefaults {
     /// `consumer_timeout`, ms.
     pub consumer_timeout: Millis,
+    /// Whether the operator has set `consumer_timeout`. The default does not apply to classic queues.
+    pub is_consumer_timeout_set: bool,
+    /// Whether `consumer_timeout` requeues messages of every queue type without notifying the consumer.
+    pub silent_consumer_timeout: bool,
     /// Delivery limit of quorum queues without `x-delivery-limit`; `None` = unlimited.
     pub quorum_delivery_limit: Option<u32>,
     /// Whether every requeue counts towards the delivery limit, including a nack, as in RabbitMQ before 4.3.
@@ -104,7 +108,9 @@ pub struct QueueDefaults {
 impl Default for QueueDefaults {
     fn default() -> Self {
         Self {
-            consumer_timeout: Millis(1_800_000),
+            consumer_timeout: CONSUMER_TIMEOUT_DEFAULT,
+            is_consumer_timeout_set: false,
+            silent_consumer_timeout: false,
             quorum_delivery_limit: Some(20),
             count_every_return: false,
         }
@@ -219,7 +225,7 @@ impl QueueRecord {
         queue_title(&self.vhost, &self.name)
     }
 
-    fn number_argument(&self, name: &str) -> Option<u64> {
+    pub(super) fn number_argument(&self, name: &str) -> Option<u64> {
         self.declared(name)
             .and_then(integer)
             .and_then(|value| u64::try_from(value).ok())
@@ -234,7 +240,7 @@ impl QueueRecord {
     }
 
     /// Returns the smaller of the argument `x-{key}` and the policy value for `key`.
-    fn min_of_argument_and_policy(&self, key: &str) -> Option<u64> {
+    pub(super) fn min_of_argument_and_policy(&self, key: &str) -> Option<u64> {
         let declared = self.number_argument(&format!("x-{key}"));
         let policy = self.policy(key).and_then(integer);
         let policy = policy.and_then(|value| u64::try_from(value).ok());
@@ -329,6 +335,7 @@ impl QueueRecord {
             let levels = self.number_argument("x-max-priority");
             levels.map(|max| u8::try_from(max.max(1)).unwrap_or(u8::MAX))
         };
+        let (visibility, timeout_action) = self.lease_timeout(defaults);
         QueueConfig {
             message_ttl: ttl
                 .into_iter()
@@ -348,8 +355,8 @@ impl QueueRecord {
             delivery_limit: self.delivery_limit(defaults),
             receive_limit: self.receive_limit(),
             count_every_return: quorum && defaults.count_every_return,
-            visibility: self.visibility(defaults),
-            timeout_action: self.overdue_action(),
+            visibility,
+            timeout_action,
             auto_delete: self.auto_delete,
             delayed_retry: self.delayed_retry(),
             retain: self.rewind_config(retention),
@@ -397,31 +404,6 @@ impl QueueRecord {
     fn receive_limit(&self) -> Option<u32> {
         let limit = self.min_of_argument_and_policy("receive-limit")?;
         Some(u32::try_from(limit).unwrap_or(u32::MAX))
-    }
-
-    fn visibility(&self, defaults: &QueueDefaults) -> Millis {
-        // Without a minimum, a lease could expire at once and the consumer would receive the same message forever.
-        self.number_argument("x-visibility-timeout")
-            .map(|span| span.max(VISIBILITY_TIMEOUT_MS_MIN))
-            .or_else(|| self.min_of_argument_and_policy("consumer-timeout"))
-            .map_or(defaults.consumer_timeout, Millis)
-    }
-
-    /// Returns the action taken when a lease expires. A strict lease closes the channel, a `consumer-timeout` on the queue cancels the
-    /// consumer as in RabbitMQ, and otherwise the consumer is not notified.
-    fn overdue_action(&self) -> TimeoutAction {
-        let has_visibility_timeout = self.number_argument("x-visibility-timeout").is_some();
-        match self.strict_lease() {
-            Some(true) => TimeoutAction::Close,
-            None if !has_visibility_timeout
-                && self
-                    .min_of_argument_and_policy("consumer-timeout")
-                    .is_some() =>
-            {
-                TimeoutAction::Cancel
-            }
-            Some(false) | None => TimeoutAction::Nothing,
-        }
     }
 
     /// `x-strict-lease`, if it was declared.

@@ -6,9 +6,8 @@ use super::super::{Threshold, keys};
 use super::{ConfigKey, ignored, set};
 use keys::Remark;
 use leveret_base::Millis;
+use leveret_topology::UNLIMITED_LEASE;
 use std::time::Duration;
-
-const CENTURY_MS: u64 = 100 * 366 * 24 * 3_600_000;
 
 pub(super) static KEYS: &[ConfigKey] = &[
     set(
@@ -109,12 +108,25 @@ pub(super) static KEYS: &[ConfigKey] = &[
     set(
         "consumer_timeout",
         "ms",
-        "1800000",
-        "time that a consumer has to acknowledge a delivery, unless the queue or consumer sets its own timeout",
+        "1800000 for quorum queues",
+        "time that a consumer has to acknowledge a delivery, or `infinity`, unless the queue or consumer sets its own timeout; applies to classic queues only if it is set",
         |d, _, v| {
-            // Cap at a century, so that adding it to a timestamp cannot overflow.
-            let longest = value::number(v, 1, u64::MAX)?.min(CENTURY_MS);
-            d.config.queue_defaults.consumer_timeout = Millis(longest);
+            let timeout = match v {
+                "infinity" => u64::MAX,
+                _ => value::number(v, 1, u64::MAX).map_err(|rule| format!("{rule}, or infinity"))?,
+            };
+            d.config.queue_defaults.consumer_timeout = Millis(timeout).min(UNLIMITED_LEASE);
+            d.config.queue_defaults.is_consumer_timeout_set = true;
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.silent_consumer_timeout",
+        "switch",
+        "false",
+        "let `consumer_timeout` requeue the messages of every queue type without notifying the consumer",
+        |d, _, v| {
+            d.config.queue_defaults.silent_consumer_timeout = value::switch(v)?;
             Ok(None)
         },
     ),

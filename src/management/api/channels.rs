@@ -217,10 +217,12 @@ fn consumer_row(
     };
     let lag = record.as_ref().map(|record| lag(api, record, consumer.id));
     let (unsettled, age) = lag.unwrap_or_default();
+    let timeout = record
+        .as_ref()
+        .map(|record| api.node.queue_config(record).visibility);
     let (vhost, queue) = record.map_or_else(Default::default, |record| {
         (record.vhost.to_string(), record.name)
     });
-    let timeout = api.node.options.queue_defaults.consumer_timeout;
     json!({
         "consumer_tag": consumer.tag,
         "active": is_active,
@@ -229,7 +231,7 @@ fn consumer_row(
         "exclusive": consumer.exclusive,
         "prefetch_count": consumer.prefetch,
         "arguments": values::from_table(&consumer.arguments),
-        "consumer_timeout": consumer.visibility.unwrap_or(timeout).0,
+        "consumer_timeout": consumer.visibility.or(timeout).unwrap_or_default().0,
         "queue": {"name": queue, "vhost": vhost},
         "messages_unacknowledged": unsettled,
         "oldest_unacknowledged_age": age,
