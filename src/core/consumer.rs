@@ -471,7 +471,7 @@ impl Connection {
         let cancels = !event.close && self.frontend.supports_cancel_notify();
         tracing::warn!(
             vhost = &*self.context.caller.vhost,
-            queue = self.record_of(entry.queue).map(|record| record.name.clone()),
+            queue = self.node.record_of(entry.queue).map(|record| record.name),
             %channel,
             timeout_ms = event.timeout.0,
             "a consumer did not acknowledge a delivery in time; {}",

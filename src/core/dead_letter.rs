@@ -18,8 +18,9 @@ use leveret_cluster::{Event, Mailbox, ReroutedPublish, SetEffect};
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 use leveret_queue::set::{Command, DeadLetter};
 use leveret_runtime::BoxedTask;
-use leveret_topology::{QueueRecord, TopologyCommand};
+use leveret_topology::TopologyCommand;
 
+use super::dead_letter_proof::UnprovenLetters;
 use super::dead_letter_routing::{LetterRouter, OutgoingLetter, Prepared};
 use super::dead_letter_rules::{retains, warn_of_missing_target};
 use super::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
@@ -54,6 +55,8 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
         ready: VecDeque::new(),
         held: BTreeMap::new(),
         paused: VecDeque::new(),
+        unproven: UnprovenLetters::default(),
+        version: 0,
         parts_version: 0,
         events: Vec::new(),
         missing_logged: LogLimit::default(),
@@ -94,6 +97,9 @@ struct Worker {
     held: BTreeMap<SetId, VecDeque<(SetId, DeadLetter)>>,
     /// To be sent when their target queue has been switched to another set.
     paused: VecDeque<(SetId, DeadLetter)>,
+    unproven: UnprovenLetters,
+    /// The topology's version when the last dead letter was routed.
+    version: u64,
     /// The placement version with which dead letters are being routed.
     parts_version: u64,
     events: Vec<Event>,
@@ -103,7 +109,6 @@ struct Worker {
 impl Worker {
     async fn run(mut self, mut effects: mpsc::Receiver<SetEffect>) {
         loop {
-            let version = self.node.cluster.topology.version();
             while let Some((set, letter)) = self.next_ready() {
                 self.send(set, letter).await;
             }
@@ -114,12 +119,13 @@ impl Worker {
             tokio::select! {
                 effect = effects.recv() => match effect {
                     Some(SetEffect::DeadLetter(set, letter)) => self.add_letter(set, &letter),
-                    Some(SetEffect::QueueGone(queue)) => self.queue_gone(queue).await,
+                    Some(SetEffect::QueueGone(set, queue)) => self.queue_gone(set, queue).await,
                     None => return,
                 },
                 () = self.mailbox.ready() => self.handle_events(),
                 () = until(due) => self.retry_due(),
-                () = self.node.cluster.topology.changed_since(version), if !self.paused.is_empty() => {}
+                () = self.unproven.synchronised(&self.node), if !self.unproven.is_empty() => self.unproven.release(&mut self.ready),
+                () = self.node.cluster.topology.changed_since(self.version), if !self.paused.is_empty() => {}
             }
             if effects.is_empty() && self.node.cluster.effects.take_missed() {
                 self.recover_missed_effects();
@@ -127,12 +133,17 @@ impl Worker {
         }
     }
 
-    /// The next letter to send. After a queue has moved, those that waited for it come first.
+    /// The next letter to send. After a change of the topology, those that waited for one come first.
     fn next_ready(&mut self) -> Option<(SetId, DeadLetter)> {
+        let version = self.node.cluster.topology.version();
+        if std::mem::replace(&mut self.version, version) != version {
+            self.unproven.release(&mut self.ready);
+        }
         let version = self.node.cluster.topology.parts_version();
         if std::mem::replace(&mut self.parts_version, version) != version {
             self.paused.append(&mut self.ready);
             std::mem::swap(&mut self.paused, &mut self.ready);
+            self.unproven.reset();
         }
         self.ready.pop_front()
     }
@@ -166,7 +177,7 @@ impl Worker {
         {
             return;
         }
-        let max = match self.record(queue) {
+        let max = match self.node.record_of(queue) {
             Some(record) if retains(&record) => RETAINED_IN_FLIGHT_MAX,
             _ => IN_FLIGHT_PER_QUEUE_MAX,
         };
@@ -187,12 +198,12 @@ impl Worker {
             .extend(next.into_iter().map(|letter| (set, letter)));
     }
 
-    fn record(&self, queue: QueueId) -> Option<QueueRecord> {
-        let topology = &self.node.cluster.topology;
-        topology.read(|topology| topology.queue_by_id(queue).cloned())
-    }
-
-    async fn queue_gone(&mut self, queue: QueueId) {
+    async fn queue_gone(&mut self, set: SetId, queue: QueueId) {
+        // An interrupted move may have left a partition behind. Its expiry says nothing about the queue.
+        let record = self.node.record_of(queue);
+        if record.is_some_and(|record| !record.has_part_in(set)) {
+            return;
+        }
         self.node.stats.queues_deleted.inc();
         drop_parts(&self.node.cluster, queue);
         let delete = TopologyCommand::DeleteQueue { id: queue };
@@ -208,16 +219,19 @@ impl Worker {
     /// Publishes a dead letter to the target queues that have not accepted it yet.
     async fn send(&mut self, set: SetId, letter: DeadLetter) {
         let key = (set, letter.queue, letter.id);
-        let record = self.record(letter.queue);
+        let may_drop = self.unproven.is_topology_newer(&self.node, set, &letter);
+        let record = self.node.record_of(letter.queue);
         let prepared = match &record {
             Some(record) => {
                 let router = LetterRouter {
                     node: &self.node,
                     mailbox: &self.mailbox,
+                    may_drop,
                 };
                 router.prepare(set, record, &letter).await
             }
-            None => Prepared::Discard,
+            None if may_drop => Prepared::Discard,
+            None => Prepared::Unproven,
         };
         let mut flight = InFlightLetter {
             letter,
@@ -228,6 +242,7 @@ impl Worker {
         };
         match prepared {
             Prepared::Discard => {}
+            Prepared::Unproven => return self.unproven.hold(set, letter),
             Prepared::Unroutable => {
                 flight.refused = true;
                 if let Some(record) = record.filter(|_| flight.retains) {
@@ -251,6 +266,13 @@ impl Worker {
                     self.held.entry(to).or_default().push_back((set, letter));
                     return;
                 }
+                if ready
+                    .sets
+                    .iter()
+                    .any(|(to, _)| self.node.cluster.set(*to).is_none())
+                {
+                    return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
+                }
                 flight.remaining = self.publish(key, &ready, flight.retains);
             }
         }
@@ -272,10 +294,19 @@ impl Worker {
         waiting >= IN_FLIGHT_PER_SET_MAX || (waiting > 0 && !has_room(to))
     }
 
+    fn is_at_least_once(&self, set: SetId, queue: QueueId) -> bool {
+        let found = self.node.cluster.set(set).and_then(|handle| {
+            handle.with(|replica| Some(replica.machine().queue_config(queue)?.at_least_once))?
+        });
+        found == Some(true)
+    }
+
     /// Retries or completes a dead letter once all its publishes have a result.
     fn finish_letter(&mut self, key: DeadLetterKey, flight: &InFlightLetter) {
         let (set, queue, id) = key;
-        if flight.retains && (flight.refused || flight.outcome_unknown) {
+        // The state machine may have a newer policy than this node's copy of the topology.
+        let retains = || flight.retains || self.is_at_least_once(set, queue);
+        if (flight.refused || flight.outcome_unknown) && retains() {
             return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
         }
         if flight.outcome_unknown {

@@ -44,6 +44,8 @@ pub(super) enum Prepared {
     Discard,
     /// There is no queue for it.
     Unroutable,
+    /// It has no destination in this node's copy of the topology, which may be out of date.
+    Unproven,
     /// It cannot be read now.
     Unreadable,
     OutgoingLetter(Box<OutgoingLetter>),
@@ -54,6 +56,8 @@ pub(super) struct LetterRouter<'a> {
     pub node: &'a Arc<Broker>,
     /// The worker's mailbox, for dead letters that go to a direct reply-to address.
     pub mailbox: &'a Arc<Mailbox>,
+    /// Whether this node's copy of the topology is newer than the dead letter, and so proves that it has no destination.
+    pub may_drop: bool,
 }
 
 impl LetterRouter<'_> {
@@ -62,7 +66,11 @@ impl LetterRouter<'_> {
         let cluster = &self.node.cluster;
         let target = target_of(record, letter.reason);
         let (Some(target), Some(handle)) = (target, cluster.set(set)) else {
-            return Prepared::Discard;
+            return if self.may_drop {
+                Prepared::Discard
+            } else {
+                Prepared::Unproven
+            };
         };
         let position = letter.position;
         let payload = match handle.load(position).await {
@@ -118,6 +126,9 @@ impl LetterRouter<'_> {
                 handle.kick();
             }
             return Prepared::Discard;
+        }
+        if sets.is_empty() && !self.may_drop {
+            return Prepared::Unproven;
         }
         let trace = message_trace::TracedDeath::new(
             self.node,

@@ -197,6 +197,16 @@ impl DirectClient {
         self.0.change_binding(command, bind).await
     }
 
+    /// Returns whether the cluster has this queue, even if another node has only just declared it.
+    ///
+    /// # Errors
+    /// As for [`Broker::sync_topology`].
+    pub async fn has_queue(&self, name: &str) -> Result<bool, BrokerError> {
+        self.0.node.sync_topology().await?;
+        let topology = self.0.node.topology();
+        Ok(topology.read(|topology| topology.queue(&self.0.vhost, name).is_some()))
+    }
+
     /// Creates a queue without checking permissions.
     ///
     /// # Errors
@@ -349,6 +359,7 @@ impl DirectClient {
     ) -> Result<Vec<FetchedMessage>, BrokerError> {
         let no_ack = settlement == SettleOutcome::Ack;
         let (mut messages, mut bytes, mut holders) = (Vec::new(), 0, Vec::new());
+        self.0.node.touch_parts(record);
         for set in self.0.node.usable_sets(record) {
             let mut holder = LeaseHolder::new(&self.0, set)?;
             let mut withheld = WithheldRetry::default();

@@ -131,6 +131,7 @@ impl Connection {
             let start = self.context.publisher.rotation as usize % sets.len().max(1);
             sets.rotate_left(start);
         }
+        self.node.touch_parts(&record);
         let rejected = self.consumers.rejected.recent(channel);
         if let [set] = sets[..]
             && self.get_without_commit(channel, &record, set, (no_ack, rejected.is_empty()))

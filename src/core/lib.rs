@@ -38,6 +38,7 @@ mod consumer;
 mod context;
 mod credit;
 mod dead_letter;
+mod dead_letter_proof;
 mod dead_letter_routing;
 mod dead_letter_rules;
 mod dead_letter_tracker;

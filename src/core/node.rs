@@ -9,7 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use leveret_base::{ClusterLevel, SessionId, SetId};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, SessionId, SetId};
 use leveret_client::MessageInterceptors;
 use leveret_cluster::{Cluster, DecryptedAccessKey, SetHandle, SharedTopology};
 use leveret_queue::set::{Command, QueueConfig};
@@ -248,6 +248,18 @@ impl Broker {
     #[must_use]
     pub fn leads_topology(&self) -> bool {
         self.cluster.topology_group().is_leader()
+    }
+
+    /// Completes when this node's copy of the topology has every change that was committed before the call.
+    ///
+    /// # Errors
+    /// 506 if the topology has no quorum, or this node cannot reach its leader.
+    pub async fn sync_topology(&self) -> Result<(), BrokerError> {
+        if self.cluster.try_sync_topology().await {
+            return Ok(());
+        }
+        let text = "this node cannot confirm that its definitions are up to date. Try again.";
+        Err(BrokerError::new(ErrorCode::ResourceError, text))
     }
 
     /// Returns the broker sets that this node leads.

@@ -59,6 +59,27 @@ impl Broker {
         sets
     }
 
+    /// Returns a queue's record in this node's copy of the topology.
+    pub(super) fn record_of(&self, queue: QueueId) -> Option<QueueRecord> {
+        self.topology()
+            .read(|topology| topology.queue_by_id(queue).cloned())
+    }
+
+    /// Restarts the `x-expires` timer of every partition of a queue that a client reads. The client may need only one of them, but the
+    /// whole queue is deleted when any of them expires.
+    pub(super) fn touch_parts(&self, record: &QueueRecord) {
+        if record.parts.len() == 1 || self.queue_config(record).expires.is_none() {
+            return;
+        }
+        let (queue, touch) = (record.id, true);
+        for set in self.usable_sets(record) {
+            if let Some(handle) = self.cluster.set(set) {
+                handle.push(&Command::Inspect { queue, touch });
+                handle.kick();
+            }
+        }
+    }
+
     /// Waits for `reply` from the partition of `queue` in `set`. Returns `None` if clients go on without that partition first.
     pub(super) async fn unless_skipped<T>(
         &self,
@@ -199,7 +220,7 @@ impl Connection {
         let Some(config) = entry.config.filter(|_| !entry.cancelling) else {
             return;
         };
-        let Some(record) = self.record_of(entry.queue) else {
+        let Some(record) = self.node.record_of(entry.queue) else {
             return;
         };
         let attached = |set: &SetId| entry.parts.iter().any(|(known, _)| known == set);
@@ -249,11 +270,6 @@ impl Connection {
         {
             self.request_leases(consumer, None);
         }
-    }
-
-    pub(super) fn record_of(&self, queue: QueueId) -> Option<QueueRecord> {
-        let topology = &self.node.cluster.topology;
-        topology.read(|topology| topology.queue_by_id(queue).cloned())
     }
 
     /// Cancels the consumer of a partition that was retired, or whose queue was deleted, before the consumer was attached. It first waits
@@ -323,7 +339,7 @@ impl Connection {
         let removed = at.map(|at| entry.parts.swap_remove(at));
         let (queue, open) = (entry.queue, entry.kind == HolderKind::Open);
         if let Some((set, _)) = removed.filter(|_| open) {
-            let record = self.record_of(queue);
+            let record = self.node.record_of(queue);
             // If that was the queue's only partition, there is nothing to attach to.
             if record.is_some_and(|record| record.sets().any(|other| other != set)) {
                 self.attach_to_parts(main, |part| part.state == PartState::Active);

@@ -277,8 +277,15 @@ impl Caller {
         };
         let replies = self.request_all_parts(record, &inspect).await?;
         if !replies.is_empty() && replies.iter().all(|reply| *reply == Reply::NoQueue) {
-            // An earlier declaration was interrupted between its two steps, so complete the second step here.
-            self.create_queue_parts(record).await?;
+            // The queue may have moved or been deleted. Otherwise its declaration was interrupted, so complete the second step here.
+            self.node.cluster.sync_topology().await?;
+            match self.node.record_of(record.id) {
+                Some(current) if current.parts == record.parts => {
+                    self.create_queue_parts(record).await?;
+                }
+                Some(current) => return Box::pin(self.declare_ok(&current)).await,
+                None => {}
+            }
         }
         let (mut messages, mut consumers) = (0, 0);
         for reply in replies {
@@ -357,6 +364,10 @@ impl Caller {
         if_unused: bool,
         if_empty: bool,
     ) -> Result<ChannelAnswer, BrokerError> {
+        if if_unused || if_empty {
+            // A broker set that the queue has left would report it as empty and unused.
+            self.node.cluster.sync_topology().await?;
+        }
         let record = match self.await_queue(queue, Permission::Configure).await {
             Ok(record) => record,
             Err(error) if error.code == ErrorCode::NotFound => return Ok(ChannelAnswer::Count(0)),

@@ -56,6 +56,8 @@ enum BlockReason {
     Switching(u64),
     /// A target queue has no partition without a disk alarm.
     DiskAlarm,
+    /// The broker addresses a queue that this node's copy of the topology lacks, and would drop the message.
+    UnknownQueue,
 }
 
 /// Publications that are waiting for their confirms. Dropping this withdraws those that are still unconfirmed.
@@ -63,6 +65,8 @@ enum BlockReason {
 pub struct PendingPublishes {
     context: ClientContext,
     deadline: Instant,
+    /// Whether this node's copy of the topology has caught up since the call began.
+    has_synced_topology: bool,
     results: Vec<Result<bool, PublishFailure>>,
 }
 
@@ -94,6 +98,7 @@ impl PendingPublishes {
         on_duplicate: &mut (impl FnMut(usize, OriginalPublish) + Send),
     ) {
         let (context, mut events) = (&mut self.context, Vec::new());
+        let mut failure = PublishFailure::Nack;
         while !context.publisher.confirms.is_empty() {
             context.mailbox.ready().await;
             context.mailbox.take(&mut events);
@@ -101,7 +106,11 @@ impl PendingPublishes {
                 let confirms = &mut context.publisher.confirms;
                 match event {
                     Event::Refused(set, seq) => context.on_refused(set, seq),
-                    Event::OutcomeUnknown(set, seq) => confirms.fail_up_to(set, seq),
+                    Event::OutcomeUnknown(set, seq) => {
+                        let text = format!("The message may or may not have been published, because the reply of broker set {set} was lost.");
+                        failure = PublishFailure::Timeout(text);
+                        confirms.fail_up_to(set, seq);
+                    }
                     Event::Duplicate(set, seq, original) => {
                         if let Some(number) = confirms.number_at(set, seq) {
                             on_duplicate(number as usize, original);
@@ -113,7 +122,7 @@ impl PendingPublishes {
                     }),
                     Event::Applied(set, seq) => context.on_applied(set, seq, |_, outcome| {
                         for number in outcome.numbers.filter(|_| !outcome.accepted) {
-                            self.results[number as usize] = Err(PublishFailure::Nack);
+                            self.results[number as usize] = Err(failure.clone());
                         }
                     }),
                     _ => {}
@@ -175,6 +184,10 @@ impl PendingPublishes {
         }
         if route.full.is_some() && origin != MessageOrigin::Broker {
             return Ok(Appended::Blocked(BlockReason::DiskAlarm));
+        }
+        let is_missing = route.unroutable && publication.exchange.is_empty();
+        if is_missing && origin == MessageOrigin::Broker && !self.has_synced_topology {
+            return Ok(Appended::Blocked(BlockReason::UnknownQueue));
         }
         let plan = context.plan(&message, &route);
         for (set, _) in &*plan.targets {
@@ -274,6 +287,7 @@ impl DirectClient {
         let mut pending = PendingPublishes {
             context,
             deadline: Instant::now() + wait,
+            has_synced_topology: false,
             results: Vec::with_capacity(publications.len()),
         };
         while let Some(reason) = pending.append_all(node, origin, publications) {
@@ -287,6 +301,10 @@ impl DirectClient {
                         .await
                 }
                 BlockReason::DiskAlarm => Err(alarm_error("low on disk")),
+                BlockReason::UnknownQueue => {
+                    pending.has_synced_topology = true;
+                    node.sync_topology().await
+                }
                 BlockReason::Switching(version) => {
                     self.wait_for_switch(version, pending.deadline).await
                 }

@@ -94,12 +94,14 @@ fn names(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, LogError> {
 /// Returns the newest valid snapshot.
 ///
 /// # Errors
-/// [`LogError::Damaged`] if snapshots exist but none is valid.
+/// [`LogError::Damaged`] if snapshots exist but none is valid, and [`LogError::Io`] if one cannot be read.
 pub fn newest(disk: &dyn Disk, dir: &Path) -> Result<Option<(u64, Bytes)>, LogError> {
     let mut first_error = None;
     for name in names(disk, dir)?.into_iter().rev() {
         match read(disk, dir, name) {
             Ok(bytes) => return Ok(Some((name, bytes))),
+            // An older snapshot would not refer to the newer one's pages, and they would be deleted.
+            Err(error @ LogError::Io { .. }) => return Err(error),
             Err(error) => first_error = first_error.or(Some(error)),
         }
     }

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use leveret_amqp::RawProperties;
 use leveret_amqp::value::as_text;
-use leveret_base::{Clock, SessionId, SystemClock};
+use leveret_base::{Clock, ErrorCode, SessionId, SystemClock};
 use leveret_core::{Client, DirectClient, MessageOrigin, Publication, PublishFailure};
 use leveret_topology::{MqttCommand, MqttWill, Principal, TopologyCommand};
 
@@ -170,6 +170,10 @@ impl MqttServer {
                 "a queue did not confirm the will of an MQTT client"
             );
         }
-        !matches!(failure, Some(PublishFailure::Timeout(_)))
+        match failure {
+            Some(PublishFailure::Timeout(_)) => false,
+            Some(PublishFailure::Error(error)) => error.code != ErrorCode::ResourceError,
+            Some(PublishFailure::Nack) | None => true,
+        }
     }
 }

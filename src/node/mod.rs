@@ -26,6 +26,8 @@ pub mod systemd;
 pub mod telemetry;
 #[cfg(test)]
 pub(crate) mod test_node;
+#[cfg(test)]
+mod topics_test;
 
 use std::io;
 use std::net::SocketAddr;
@@ -530,7 +532,9 @@ async fn enter_cluster(
             tracing::warn!(
                 "the data directory is an older copy; fetching the missing data from peers"
             );
-            known.mark_all_stale(&config.data_dir);
+            known
+                .mark_all_stale(&config.data_dir)
+                .map_err(|error| io_error(&config.data_dir, error))?;
         }
     }
     own.set(&membership, identity.incarnation);

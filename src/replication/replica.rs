@@ -36,8 +36,8 @@ use super::ring::{EventRing, PipeEvent};
 pub enum SetEffect {
     /// Route and publish this dead letter.
     DeadLetter(SetId, DeadLetter),
-    /// Delete this queue from the topology.
-    QueueGone(QueueId),
+    /// The queue's partition in this set has expired or was auto-deleted. Delete the queue from the topology.
+    QueueGone(SetId, QueueId),
 }
 
 /// The sender of a leader's effects. If the channel is full, the worker later reads the missed effects from the state machine.

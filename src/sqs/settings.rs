@@ -52,7 +52,7 @@ pub fn text_setting(queue: &QueueRecord, setting: &str) -> Option<String> {
 }
 
 impl QueueApi {
-    /// Creates a durable queue with settings and tags. If they cannot be applied, the queue is deleted again.
+    /// Creates a durable queue with settings and tags. If they cannot be applied, a new queue is deleted again.
     ///
     /// # Errors
     /// The same errors that an AMQP client would get.
@@ -64,11 +64,12 @@ impl QueueApi {
         settings: FieldTable,
         tags: BTreeMap<String, Option<String>>,
     ) -> Result<QueueRecord, BrokerError> {
+        let existed = direct.has_queue(name).await?;
         direct
             .declare_queue(name.to_owned(), true, false, arguments)
             .await?;
         let configured = direct.update_queue_settings(name, settings, tags).await;
-        if configured.is_err() {
+        if configured.is_err() && !existed {
             // Do not leave a queue that lacks the requested settings.
             direct.delete_queue(name, false, false).await?;
         }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::start::Cluster;
-use leveret_base::{ClusterLevel, HashMap, NodeId, SetId};
+use leveret_base::{ClusterLevel, HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::Command;
 use leveret_replication::set_handle::SetHandle;
 use leveret_topology::Topology;
@@ -37,7 +37,7 @@ pub async fn run(cluster: Arc<Cluster>, lease_timeout: Duration) {
         cluster.end_departed_leases(&mut departed, lease_timeout);
         if last_prune.elapsed() >= PRUNE_INTERVAL {
             last_prune = Instant::now();
-            cluster.prune_moved_queues();
+            cluster.prune_moved_queues().await;
             cluster.drop_departed_buffers();
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -46,7 +46,7 @@ pub async fn run(cluster: Arc<Cluster>, lease_timeout: Duration) {
 
 impl Cluster {
     /// Removes a broker set's record of queues that were moved away from it and have since been deleted.
-    fn prune_moved_queues(&self) {
+    async fn prune_moved_queues(&self) {
         for (_, handle) in self.sets() {
             if !handle.group().is_some_and(|group| group.is_leader()) {
                 continue;
@@ -56,15 +56,21 @@ impl Cluster {
                 let prunes = machine.level() >= ClusterLevel::SECOND;
                 machine.moved().filter(|_| prunes).collect::<Vec<_>>()
             });
-            for queue in moved.unwrap_or_default() {
-                let exists = |topology: &Topology| topology.queue_by_id(queue).is_some();
-                if !self.topology.read(exists) {
-                    handle.push(&Command::Delete {
-                        queue,
-                        if_unused: false,
-                        if_empty: false,
-                    });
-                }
+            let is_unknown = |queue: &QueueId| {
+                let exists = |topology: &Topology| topology.queue_by_id(*queue).is_some();
+                !self.topology.read(exists)
+            };
+            let mut unknown = moved.unwrap_or_default();
+            unknown.retain(is_unknown);
+            if unknown.is_empty() || !self.try_sync_topology().await {
+                continue;
+            }
+            for queue in unknown.into_iter().filter(is_unknown) {
+                handle.push(&Command::Delete {
+                    queue,
+                    if_unused: false,
+                    if_empty: false,
+                });
             }
             handle.kick();
         }

@@ -56,7 +56,9 @@ pub async fn run(cluster: Arc<Cluster>) {
             if changed.as_ref().is_some_and(Vec::is_empty) {
                 continue;
             }
-            let complete = configure(&cluster, set, handle, changed.as_deref()).await;
+            let Some(complete) = configure(&cluster, set, handle, changed.as_deref()).await else {
+                continue;
+            };
             entry.attempts += 1;
             if complete || entry.attempts >= ATTEMPTS_MAX {
                 *entry = SyncState {
@@ -83,13 +85,42 @@ impl Cluster {
 }
 
 /// Reconfigures the set's queues that differ from their records, or only those in `only`. Returns whether the state machine knew all of
-/// them.
+/// them, or `None` if this node's copy of the topology may be out of date.
 async fn configure(
     cluster: &Cluster,
     set: SetId,
     handle: &SetHandle,
     only: Option<&[QueueId]>,
-) -> bool {
+) -> Option<bool> {
+    let (suspected, complete) = find_differences(cluster, set, handle, only).await;
+    if suspected.is_empty() {
+        return Some(complete);
+    }
+    // An earlier leader may have applied newer policies than this node knows. An old length limit or TTL would drop messages.
+    cluster.try_sync_topology().await.then_some(())?;
+    let suspected: Vec<QueueId> = suspected.into_iter().map(|(queue, _)| queue).collect();
+    let (differing, _) = find_differences(cluster, set, handle, Some(&suspected)).await;
+    for chunk in differing.chunks(CHUNK_SIZE) {
+        for (queue, config) in chunk.iter().cloned() {
+            let config = Box::new(config);
+            let pushed = handle.push(&Command::Configure { queue, config });
+            // If this node is declared lost, the next leader configures the queue from newer policies.
+            handle.outbox().abandon_if_fenced([pushed.seq]);
+        }
+        handle.kick();
+        tokio::task::yield_now().await;
+    }
+    Some(complete)
+}
+
+/// Returns the queues that differ from their records, each with the configuration that it should have, and whether the state machine knew
+/// all queues.
+async fn find_differences(
+    cluster: &Cluster,
+    set: SetId,
+    handle: &SetHandle,
+    only: Option<&[QueueId]>,
+) -> (Vec<(QueueId, QueueConfig)>, bool) {
     let defaults = &cluster.options.queue_defaults;
     let wanted: Vec<(QueueId, QueueConfig)> = cluster.topology.read(|topology| {
         let wanted = |queue: &QueueRecord| {
@@ -104,28 +135,18 @@ async fn configure(
             }
         }
     });
-    let mut complete = true;
+    let (mut differing, mut complete) = (Vec::new(), true);
     for chunk in wanted.chunks(CHUNK_SIZE) {
-        let differing = handle.with(|replica| {
-            let machine = replica.machine();
-            let mut differing = Vec::new();
+        handle.with(|replica| {
             for (queue, config) in chunk {
-                match machine.queue_config(*queue) {
+                match replica.machine().queue_config(*queue) {
                     Some(known) if known == config => {}
                     Some(_) => differing.push((*queue, config.clone())),
                     None => complete = false,
                 }
             }
-            differing
         });
-        for (queue, config) in differing.unwrap_or_default() {
-            let config = Box::new(config);
-            let pushed = handle.push(&Command::Configure { queue, config });
-            // If this node is declared lost, the next leader configures the queue from newer policies.
-            handle.outbox().abandon_if_fenced([pushed.seq]);
-        }
-        handle.kick();
         tokio::task::yield_now().await;
     }
-    complete
+    (differing, complete)
 }

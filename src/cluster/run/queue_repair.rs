@@ -69,12 +69,8 @@ pub async fn run(cluster: Arc<Cluster>) {
             if !handle.group().is_some_and(|group| group.is_leader()) {
                 continue;
             }
-            if !before.is_empty() {
-                // This node's copy of the topology may be behind.
-                let barrier = tokio::time::timeout(CHECK_INTERVAL, cluster.topology_barrier());
-                if !matches!(barrier.await, Ok(Ok(()))) {
-                    continue;
-                }
+            if !before.is_empty() && !cluster.try_sync_topology().await {
+                continue;
             }
             let (found, epoch) = cluster.find_repairs(set, &queues_of(handle));
             for (queue, repair) in found.intersection(&before) {

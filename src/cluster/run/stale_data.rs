@@ -31,14 +31,21 @@ pub struct KnownToPeers {
 impl KnownToPeers {
     /// Marks every other replica in a stale data directory as stale too. No peer knows how much this node had of a broker set that it led,
     /// or whose leader is new.
-    pub fn mark_all_stale(&mut self, data_dir: &Path) {
-        let replicas = std::fs::read_dir(data_dir.join("sets"))
-            .into_iter()
-            .flatten();
-        let names = replicas.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-        for set in names.filter_map(|name| name.parse().ok()) {
-            self.held.entry(SetId(set)).or_insert(ACKNOWLEDGED_UNKNOWN);
+    ///
+    /// # Errors
+    /// The replicas cannot be listed. The node must not start then, because a stale replica could vote.
+    pub fn mark_all_stale(&mut self, data_dir: &Path) -> std::io::Result<()> {
+        let replicas = match std::fs::read_dir(data_dir.join("sets")) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+            replicas => replicas?,
+        };
+        for entry in replicas {
+            let name = entry?.file_name();
+            if let Some(set) = name.to_str().and_then(|name| name.parse().ok()) {
+                self.held.entry(SetId(set)).or_insert(ACKNOWLEDGED_UNKNOWN);
+            }
         }
+        Ok(())
     }
 }
 

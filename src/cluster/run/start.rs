@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::future::{BoxFuture, try_join_all};
@@ -52,6 +53,9 @@ use leveret_replication::set_handle::SetHandle;
 use leveret_replication::table::SetTable;
 use leveret_replication::topology_replica::{SharedTopology, TopologyReplica};
 use leveret_replication::waits;
+
+/// The longest wait of background work for this node's copy of the topology to catch up.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error starting a node's sets.
 #[derive(Debug, thiserror::Error)]
@@ -403,6 +407,24 @@ impl Cluster {
         });
         let command = TopologyCommand::Members(no_op);
         self.submit_topology_command(&command).await.map(drop)
+    }
+
+    /// Like [`Self::topology_barrier`], but needs no log entry on a leader that is up to date. Call it before deleting or dropping
+    /// anything because this node's copy lacks an object.
+    ///
+    /// # Errors
+    /// [`SetUnavailable`] if the node stops first.
+    pub async fn sync_topology(&self) -> Result<(), SetUnavailable> {
+        if self.topology_group.is_up_to_date() {
+            return Ok(());
+        }
+        self.topology_barrier().await
+    }
+
+    /// Returns whether [`Self::sync_topology`] has succeeded within a few seconds. Background work that gets `false` tries again later.
+    pub async fn try_sync_topology(&self) -> bool {
+        let synced = tokio::time::timeout(SYNC_TIMEOUT, self.sync_topology());
+        matches!(synced.await, Ok(Ok(())))
     }
 
     /// The topology's Raft group.

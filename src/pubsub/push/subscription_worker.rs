@@ -184,6 +184,10 @@ impl PushTarget for SubscriptionWorker {
     }
 
     async fn give_up(&self, item: &PushItem, why: &str) -> bool {
+        // The subscription may have a dead-letter queue that this node does not know yet.
+        if self.shared.node.sync_topology().await.is_err() {
+            return false;
+        }
         let changed_plan = self.changed_plan();
         let attempt = self.attempt(changed_plan.as_ref());
         let subscription = &attempt.plan.form.subscription;

@@ -188,6 +188,7 @@ impl TopicService {
     ) -> Result<(), TopicError> {
         let _guard = self.topics.lock_topic(&self.vhost, name).await;
         self.check_permission(name, Permission::Configure)?;
+        self.node().sync_topology().await?;
         self.topic(name)?;
         let all = self.all_subscriptions(name);
         if !delete_subscriptions && all.iter().any(|one| !one.unsubscribed) {

@@ -62,6 +62,8 @@ impl TopicService {
             .topics
             .lock_topic(&self.vhost, &subscription.topic)
             .await;
+        // A subscription that this node does not know yet would be replaced, or deleted by the rollback below.
+        self.node().sync_topology().await?;
         let topic = self.topic(&subscription.topic)?;
         match self.subscription(&topic.name, &subscription.name) {
             Ok(existing) => return Err(TopicError::SubscriptionExists(Box::new(existing))),

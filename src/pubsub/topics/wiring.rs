@@ -3,18 +3,20 @@
 //! A record and its resources are changed in separate steps, and a node may fail in between. The records are authoritative: [`reconcile`]
 //! creates missing resources, and deletes queues that no longer belong to a subscription.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::record::{
     SUBSCRIPTIONS, Subscription, TOPICS, Topic, TopicRouting, is_subscription_queue,
+    subscription_queue_name,
 };
 use super::table::long_string;
+use leveret_amqp::value::as_text;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::{BrokerError, Clock, ErrorCode, Millis, SessionId, WallClock};
 use leveret_core::{Broker, DirectClient};
 use leveret_topology::{
-    Bind, Destination, ExchangeKind, SettingsCommand, Topology, TopologyCommand,
+    Bind, Destination, ExchangeKind, QueueRecord, Resource, SettingsCommand, Topology,
+    TopologyCommand,
 };
 
 /// The time that a pending subscription waits for its endpoint's confirmation.
@@ -237,7 +239,7 @@ fn has_resources(
 }
 
 fn problems(topology: &Topology, session: SessionId) -> Vec<(String, Inconsistency)> {
-    let (mut problems, mut subscription_queues) = (Vec::new(), BTreeSet::new());
+    let mut problems = Vec::new();
     for ((_, vhost, name), value) in topology.parameters_of(TOPICS) {
         let Ok(topic) = Topic::read(name, value) else {
             continue;
@@ -250,7 +252,6 @@ fn problems(topology: &Topology, session: SessionId) -> Vec<(String, Inconsisten
             let Ok(subscription) = Subscription::read(key, value) else {
                 continue;
             };
-            subscription_queues.insert((vhost.as_str(), subscription.queue_name()));
             if subscription.pending
                 && subscription
                     .confirmation_requested_at()
@@ -266,18 +267,31 @@ fn problems(topology: &Topology, session: SessionId) -> Vec<(String, Inconsisten
             }
         }
     }
-    for queue in topology
-        .queues()
-        .filter(|queue| is_subscription_queue(&queue.name))
-    {
-        if !subscription_queues.contains(&(&*queue.vhost, queue.name.clone())) {
-            problems.push((
-                queue.vhost.to_string(),
-                Inconsistency::OrphanQueue(queue.name.clone()),
-            ));
-        }
+    for queue in topology.queues().filter(|queue| is_orphan(topology, queue)) {
+        let orphan = Inconsistency::OrphanQueue(queue.name.clone());
+        problems.push((queue.vhost.to_string(), orphan));
     }
     problems
+}
+
+/// Returns whether the broker created a queue for a subscription that no longer exists. A client may choose the same form of name, so the
+/// proof is the binding that the broker made.
+fn is_orphan(topology: &Topology, queue: &QueueRecord) -> bool {
+    if !is_subscription_queue(&queue.name) {
+        return false;
+    }
+    let bindings = topology.bindings_of(&queue.vhost, Resource::Queue(&queue.name));
+    bindings.iter().any(|binding| {
+        let arguments = binding.arguments.map(FieldTable::inner);
+        let name = arguments.and_then(|table| as_text(table.get(SUBSCRIPTION_ARGUMENT)?));
+        name.map(|name| format!("{}/{name}", binding.source))
+            .filter(|key| subscription_queue_name(key) == queue.name)
+            .is_some_and(|key| {
+                topology
+                    .parameter(SUBSCRIPTIONS, &queue.vhost, &key)
+                    .is_none()
+            })
+    })
 }
 
 /// Repairs every difference between the records and the resources. Runs on the topology's leader, which has the latest records.
@@ -296,6 +310,14 @@ pub async fn reconcile(node: &Arc<Broker>) {
                 (subscription.key(), result)
             }
             Inconsistency::OrphanQueue(queue) => {
+                // The subscription may have been created again while earlier problems were repaired.
+                let is_still_orphan = |topology: &Topology| {
+                    let queue = topology.queue(&vhost, queue);
+                    queue.is_some_and(|queue| is_orphan(topology, queue))
+                };
+                if !topology.read(is_still_orphan) {
+                    continue;
+                }
                 let deleted = direct.delete_queue(queue, false, false).await;
                 (queue.clone(), deleted)
             }

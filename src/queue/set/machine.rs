@@ -297,6 +297,13 @@ impl SetMachine {
         queue.map_or_else(Vec::new, |queue| queue.dead_letters_after(id, max))
     }
 
+    /// The ID of a queue's newest dead letter.
+    #[must_use]
+    pub fn last_dead_letter(&self, queue: QueueId) -> Option<u64> {
+        let (id, _) = self.queues.get(&queue)?.outbox.last_key_value()?;
+        Some(*id)
+    }
+
     /// IDs of the external pages that the state refers to.
     pub fn page_ids(&self) -> impl Iterator<Item = u64> + '_ {
         let levels = self.queues.values().flat_map(|queue| &queue.levels);

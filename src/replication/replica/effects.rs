@@ -97,7 +97,8 @@ impl SetReplica {
                         .send(SetEffect::DeadLetter(self.set, letter));
                 }
                 Effect::QueueDeleted(queue) if self.leading => {
-                    self.leader_effects.send(SetEffect::QueueGone(queue));
+                    self.leader_effects
+                        .send(SetEffect::QueueGone(self.set, queue));
                 }
                 Effect::DeadLetter(_) | Effect::QueueDeleted(_) => {}
             }
