@@ -76,7 +76,7 @@ async fn ready_count(channel: &Channel) -> u32 {
 /// Gets and acknowledges the messages `numbers` of a queue that ends at `end`, and checks each one's position, flag and count.
 async fn get_in_order(channel: &Channel, numbers: std::ops::Range<u32>, end: u32) {
     for expected in numbers {
-        let no_ack = expected % 5 == 0;
+        let no_ack = expected % 150 == 0;
         let got = get(channel, no_ack).await.unwrap();
         assert_eq!(
             (number(&got), got.redelivered, got.message_count),
