@@ -164,6 +164,7 @@ impl ReferenceModel {
                 in_flight: Vec::new(),
                 read: Some(older.map(|m| m.position).collect()),
                 ahead: 0,
+                announced: 0,
                 pipe: Some(source.pipe),
             };
             self.opened.insert((source.pipe, config.session));
@@ -200,6 +201,7 @@ impl ReferenceModel {
             in_flight: Vec::new(),
             read: None,
             ahead: 0,
+            announced: 0,
             pipe: Some(source.pipe),
         };
         self.consumers.insert(id, consumer);
