@@ -65,7 +65,7 @@ async fn queues_and_exchanges_survive_a_long_outage_and_the_restore_of_an_old_ba
             .await
             .unwrap()
     );
-    let backup = download(broker.data_dir(), 0, || {});
+    let backup = download(&broker.data_dir().join("data"), 0, || {});
     broker.kill();
     // The outage itself is the subject of this test.
     tokio::time::sleep(EXPIRES).await;
