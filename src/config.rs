@@ -185,6 +185,8 @@ pub struct Config {
     pub anonymous: Option<(String, String)>,
     /// The certificate field that holds the user name for EXTERNAL logins. Default the distinguished name.
     pub name_from: NameFrom,
+    /// The TLS options of shovels, federation links and migrations whose URI does not set them. Default: verify with the host's CAs.
+    pub link_tls: leveret_net::tls::TlsClientOptions,
     /// The authentication backends. Default the internal one alone.
     pub auth: leveret_auth::AuthSettings,
     /// Connection limits and server properties. [`Self::access`] fills in the offered mechanisms.
@@ -377,6 +379,7 @@ impl Default for Config {
                 .to_vec(),
             anonymous: Some(("guest".to_owned(), "guest".to_owned())),
             name_from: NameFrom::default(),
+            link_tls: leveret_net::tls::TlsClientOptions::default(),
             session: SessionConfig::default(),
             max_connections: None,
             queue_defaults: QueueDefaults::default(),

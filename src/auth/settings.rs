@@ -174,12 +174,11 @@ pub struct AuthTls {
 
 impl AuthTls {
     pub(crate) fn client_config(&self) -> Result<Arc<ClientConfig>, TlsError> {
-        let build = if self.accepts_any_server {
-            tls::build_client
-        } else {
-            tls::build_verifying_client
+        let options = TlsClientOptions {
+            verify: !self.accepts_any_server,
+            ..self.files.clone()
         };
-        build(&self.files).map(Arc::new)
+        tls::build_client(&options).map(Arc::new)
     }
 }
 

@@ -142,6 +142,7 @@ pub(super) const RENAMED: &[(&str, &str)] = &[
     ("rabbitmq_web_mqtt", "web_mqtt"),
     ("rabbitmq_web_stomp", "web_stomp"),
     ("rabbitmq_federation", "federation"),
+    ("amqp_client", "amqp_client"),
     ("ra", "raft"),
     ("kernel.net_ticktime", "net_ticktime"),
     (

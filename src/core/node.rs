@@ -32,7 +32,7 @@ use super::polls::LongPolls;
 use super::replies::ReplyRegistry;
 use super::reply_relay::ReplyRelay;
 use super::stats::Stats;
-use leveret_net::tls::NameFrom;
+use leveret_net::tls::{NameFrom, TlsClientOptions};
 
 /// Longer than a newly formed cluster needs to agree on its feature level.
 const INITIAL_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,6 +61,8 @@ pub struct NodeOptions {
     pub objects: ObjectLimits,
     /// The configured defaults for queues.
     pub queue_defaults: QueueDefaults,
+    /// The default TLS options of connections to other brokers.
+    pub link_tls: TlsClientOptions,
 }
 
 /// The rules for clients, which can be reloaded while the node runs.

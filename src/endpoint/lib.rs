@@ -30,7 +30,7 @@ use leveret_core::{Broker, Publication};
 
 pub use error::EndpointError;
 pub use relay::{AckMode, Relay, RelayEvent};
-pub use uri::{BrokerUri, InvalidUri};
+pub use uri::{BrokerUri, InvalidUri, UriTls};
 
 use inbox::{Confirms, Inbox};
 use local::LocalEndpoint;
@@ -148,7 +148,7 @@ impl Endpoint {
             let transport = match &uri.host {
                 None => Transport::Local(Box::new(LocalEndpoint::open(node, uri, name).await?)),
                 Some(address) => Transport::Remote(Box::new(
-                    RemoteEndpoint::open(&node.supervisor, uri, address, name).await?,
+                    RemoteEndpoint::open(node, uri, address, name).await?,
                 )),
             };
             let mut endpoint = Self {

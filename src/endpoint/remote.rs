@@ -20,8 +20,8 @@ use leveret_amqp::value::as_text;
 use leveret_amqp::{AMQPValue, DeliverMethod, FieldTable, Frame, Method, RawProperties, encode};
 use leveret_base::{ChannelId, ConsumerId};
 use leveret_client::{ChannelAnswer, ChannelRequest};
+use leveret_core::Broker;
 use leveret_core::Publication;
-use leveret_runtime::Supervisor;
 
 use self::socket::{Incoming, Socket};
 use super::inbox::Inbox;
@@ -75,12 +75,14 @@ fn refusal(code: u16, text: &str) -> EndpointError {
 
 impl RemoteEndpoint {
     pub async fn open(
-        supervisor: &Supervisor,
+        node: &Broker,
         uri: &BrokerUri,
         address: &(String, u16),
         name: &str,
     ) -> Result<Self, EndpointError> {
-        let mut socket = Socket::connect(supervisor, address, uri.tls.as_ref()).await?;
+        let tls = uri.tls.as_ref();
+        let tls = tls.map(|tls| tls.with_defaults(&node.options.link_tls, &address.0));
+        let mut socket = Socket::connect(&node.supervisor, address, tls.as_ref()).await?;
         Ok(Self {
             server_properties: handshake::open(&mut socket, uri, name).await?,
             socket,

@@ -2,6 +2,7 @@
 //!
 //! As in RabbitMQ's Erlang client, a URI without a host refers to the local cluster. Files named in the query are not opened here.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use percent_encoding::percent_decode_str;
@@ -29,7 +30,7 @@ pub struct BrokerUri {
     /// The query parameters that have no effect.
     pub ignored: Vec<String>,
     /// The TLS options of an `amqps` URI.
-    pub tls: Option<TlsClientOptions>,
+    pub tls: Option<UriTls>,
     /// Whether to use the SASL EXTERNAL mechanism.
     pub external: bool,
     /// The heartbeat interval in seconds. 0 disables heartbeats.
@@ -40,6 +41,54 @@ pub struct BrokerUri {
     pub channel_max: Option<u16>,
     /// The maximum frame size in bytes.
     pub frame_max: Option<u32>,
+}
+
+/// The TLS parameters in the query of an `amqps` URI.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct UriTls {
+    /// `cacertfile`
+    pub authorities: Option<PathBuf>,
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
+    password: Option<String>,
+    verify: Option<bool>,
+    server_name: Option<String>,
+}
+
+/// Leaves out the key's password.
+impl std::fmt::Debug for UriTls {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut shown = f.debug_struct("UriTls");
+        shown.field("verify", &self.verify).finish_non_exhaustive()
+    }
+}
+
+impl UriTls {
+    /// Returns the options for a connection to `host`. Each parameter that the URI lacks comes from the node's `defaults`.
+    pub(crate) fn with_defaults(
+        &self,
+        defaults: &TlsClientOptions,
+        host: &str,
+    ) -> TlsClientOptions {
+        let (own, defaults) = (self.clone(), defaults.clone());
+        let mut options = TlsClientOptions {
+            authorities: own.authorities.or(defaults.authorities),
+            certificate: own.certificate.or(defaults.certificate),
+            key: own.key.or(defaults.key),
+            password: own.password.or(defaults.password),
+            verify: own.verify.unwrap_or(defaults.verify),
+            ..defaults
+        };
+        match own.server_name {
+            Some(name) => options.set_server_name(&name),
+            // As in RabbitMQ, the default server name applies only to a host that is an IP address.
+            None if host.parse::<IpAddr>().is_err() => {
+                (options.server_name, options.accepts_any_name) = (None, false);
+            }
+            None => {}
+        }
+        options
+    }
 }
 
 fn percent_decode(text: &str) -> Result<String, String> {
@@ -127,7 +176,7 @@ fn read(text: &str, redacted: String) -> Result<BrokerUri, String> {
     let (scheme, rest) = split_scheme(text).ok_or("no scheme")?;
     let tls = match scheme {
         "amqp" => None,
-        "amqps" => Some(TlsClientOptions::default()),
+        "amqps" => Some(UriTls::default()),
         other => return Err(format!("unexpected URI scheme \"{other}\"")),
     };
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
@@ -208,7 +257,7 @@ impl BrokerUri {
 
     fn set_tls(&mut self, key: &str, value: String) -> Result<(), String> {
         // RabbitMQ accepts and ignores TLS parameters on an `amqp` URI.
-        let mut unused = TlsClientOptions::default();
+        let mut unused = UriTls::default();
         let mut is_ignored = self.tls.is_none();
         let tls = self.tls.as_mut().unwrap_or(&mut unused);
         match key {
@@ -216,12 +265,10 @@ impl BrokerUri {
             "certfile" => tls.certificate = Some(PathBuf::from(value)),
             "keyfile" => tls.key = Some(PathBuf::from(value)),
             "password" => tls.password = Some(value),
-            "server_name_indication" => {
-                tls.server_name = (value != "disable").then_some(value);
-            }
+            "server_name_indication" => tls.server_name = Some(value),
             "verify" => match value.as_str() {
-                "verify_peer" => tls.verify = true,
-                "verify_none" => tls.verify = false,
+                "verify_peer" => tls.verify = Some(true),
+                "verify_none" => tls.verify = Some(false),
                 _ => return Err(format!("unknown verify {value}")),
             },
             // Ignore `depth`, `fail_if_no_peer_cert`, and parameters that RabbitMQ does not know either.
@@ -247,9 +294,60 @@ mod test {
         assert_eq!(uri.vhost, "v/h");
         assert_eq!(uri.heartbeat, Some(5));
         let tls = uri.tls.unwrap();
-        assert!(tls.verify);
+        assert_eq!(tls.verify, Some(true));
         assert_eq!(tls.authorities, Some("/a/b".into()));
         assert_eq!(uri.redacted, "amqps://[::1]:77/v%2Fh");
+    }
+
+    fn tls_options(text: &str, defaults: &TlsClientOptions) -> TlsClientOptions {
+        let uri = BrokerUri::parse(text).unwrap();
+        uri.tls
+            .unwrap()
+            .with_defaults(defaults, &uri.host.unwrap().0)
+    }
+
+    #[test]
+    fn server_is_verified_unless_the_uri_or_else_the_node_says_verify_none() {
+        let lenient = TlsClientOptions {
+            verify: false,
+            ..TlsClientOptions::default()
+        };
+        for (query, expected) in [
+            ("", [true, false]),
+            ("cacertfile=/ca", [true, false]),
+            ("verify=verify_peer", [true, true]),
+            ("verify=verify_none", [false, false]),
+        ] {
+            let verifies = |defaults| tls_options(&format!("amqps://h?{query}"), defaults).verify;
+            assert_eq!(
+                [&TlsClientOptions::default(), &lenient].map(verifies),
+                expected,
+                "{query}"
+            );
+        }
+    }
+
+    #[test]
+    fn each_tls_parameter_replaces_only_its_own_default() {
+        let defaults = TlsClientOptions {
+            authorities: Some("/ca".into()),
+            certificate: Some("/own".into()),
+            server_name: Some("paris".into()),
+            ..TlsClientOptions::default()
+        };
+        assert_eq!(tls_options("amqps://[::1]", &defaults), defaults);
+        let expected = TlsClientOptions {
+            authorities: Some("/other".into()),
+            server_name: None,
+            ..defaults.clone()
+        };
+        assert_eq!(
+            tls_options("amqps://rome?cacertfile=/other", &defaults),
+            expected
+        );
+        assert!(
+            tls_options("amqps://rome?server_name_indication=disable", &defaults).accepts_any_name
+        );
     }
 
     #[test]

@@ -10,7 +10,7 @@ use leveret_base::text::percent_encode;
 use leveret_core::Broker;
 use leveret_endpoint::BrokerUri;
 use leveret_net::http_client::HttpClient;
-use leveret_net::tls::{TlsClientOptions, build_client, build_verifying_client};
+use leveret_net::tls::{TlsClientOptions, build_client};
 use leveret_topology::Pattern;
 
 /// The client-provided name of the migration's connections starts with this.
@@ -147,13 +147,11 @@ impl Source {
         }
         let options = TlsClientOptions {
             authorities: request.cacertfile.as_ref().map(Into::into),
+            // A plain URL needs no CA certificates, so none are loaded for it.
+            verify: scheme == "https",
             ..TlsClientOptions::default()
         };
-        let tls = if scheme == "https" {
-            build_verifying_client(&options)
-        } else {
-            build_client(&options)
-        };
+        let tls = build_client(&options);
         Ok(Self {
             address: format!("{scheme}://{rest}"),
             ordered: request.ordered.clone().map(Pattern::new),
@@ -237,7 +235,10 @@ impl Source {
                 }
             }
         };
-        let uri = BrokerUri::parse(&uri).map_err(|error| error.to_string())?;
+        let mut uri = BrokerUri::parse(&uri).map_err(|error| error.to_string())?;
+        if let (Some(tls), Some(file)) = (&mut uri.tls, &self.request.cacertfile) {
+            tls.authorities.get_or_insert_with(|| file.into());
+        }
         uri.host
             .is_some()
             .then_some(uri)

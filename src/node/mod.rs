@@ -207,6 +207,7 @@ impl Running {
                 name: config.node_name.clone(),
                 cluster_name: config.cluster_name.clone(),
                 objects: config.objects,
+                link_tls: config.link_tls.clone(),
                 queue_defaults: config.queue_defaults,
             },
             config.access(),

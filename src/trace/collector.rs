@@ -1,14 +1,13 @@
 //! The address of an OpenTelemetry collector, and the headers and certificates with which the broker connects to it.
 
 use std::io;
-use std::sync::Arc;
 
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Uri};
 use tokio::net::TcpStream;
 use tokio_util::either::Either;
 
-use leveret_net::tls::{self, ClientConfig, ClientStream, TlsClientOptions, TlsError};
+use leveret_net::tls::{self, ClientStream, TlsClientOptions, TlsError};
 
 /// The standard port of OTLP over HTTP.
 const OTLP_PORT: u16 = 4318;
@@ -75,7 +74,7 @@ pub struct CollectorEndpoint {
     url: String,
     /// Additional request headers, such as credentials.
     pub headers: Vec<CollectorHeader>,
-    /// The files for an `https` URL. The collector is always verified: with the system's CAs, unless `authorities` names others.
+    /// The files for an `https` URL. The collector is verified with the system's CAs, unless `authorities` names others.
     pub tls: TlsClientOptions,
 }
 
@@ -158,7 +157,7 @@ impl CollectorEndpoint {
     /// [`TlsError`].
     pub fn check_files(&self) -> Result<(), TlsError> {
         match self.uses_tls() {
-            true => tls_config(&self.tls).map(drop),
+            true => tls::build_client(&self.tls).map(drop),
             false => Ok(()),
         }
     }
@@ -171,17 +170,7 @@ impl CollectorEndpoint {
     }
 }
 
-fn tls_config(files: &TlsClientOptions) -> Result<ClientConfig, TlsError> {
-    match files.authorities {
-        Some(_) => tls::build_client(&TlsClientOptions {
-            verify: true,
-            ..files.clone()
-        }),
-        None => tls::build_client_with_roots(files, tls::system_roots()),
-    }
-}
-
-/// Opens a connection to a collector. The files are read each time, so renewed certificates need no reload.
+/// Opens a connection to a collector.
 pub(super) async fn connect(
     to: Uri,
     files: TlsClientOptions,
@@ -192,10 +181,8 @@ pub(super) async fn connect(
     if to.scheme_str() != Some("https") {
         return Ok(Either::Left(stream));
     }
-    let config = tokio::task::spawn_blocking(move || tls_config(&files)).await?;
-    let config = Arc::new(config.map_err(io::Error::other)?);
     let host = to.host().unwrap_or_default();
-    Ok(Either::Right(tls::connect(config, host, stream).await?))
+    Ok(Either::Right(files.connect(host, stream).await?))
 }
 
 #[cfg(test)]

@@ -234,6 +234,7 @@ fn broker(at: usize, cluster: &Arc<Cluster>, supervisor: &Supervisor) -> Arc<Bro
         name: name(at),
         cluster_name: None,
         objects: ObjectLimits::default(),
+        link_tls: Default::default(),
         queue_defaults: QueueDefaults::default(),
     };
     let access = AccessConfig {

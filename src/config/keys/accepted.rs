@@ -2,7 +2,7 @@
 //! safe to ignore are refused.
 
 use super::http::REST;
-use super::{ConfigKey, TLS_LISTED, TLS_REST, ignored, refused};
+use super::{ConfigKey, ignored, refused};
 
 const ERLANG: &str =
     "it tunes the Erlang runtime or RabbitMQ's storage, which Leveret does not use";
@@ -13,7 +13,6 @@ const NO_PARTITIONS: &str =
     "the minority side of a network partition is always unavailable, as with quorum queues";
 const ALL_TYPES: &str =
     "all supported types can be declared; use permissions and policies to restrict them";
-const SHOVEL_TLS: &str = "the TLS options of a shovel or an upstream are set in its URI";
 
 pub(super) static KEYS: &[ConfigKey] = &[
     ignored(
@@ -109,9 +108,6 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "all shovels work the same way, with the prefetch count of their definition",
     )
     .named(&["local.max_credit operating_mode"]),
-    ignored("amqp_client.ssl_options", SHOVEL_TLS),
-    ignored("amqp_client.ssl_options.*", SHOVEL_TLS)
-        .named(&[TLS_LISTED, TLS_REST, "hostname_verification"]),
     ignored("amqp10_client.*", "shovels do not speak AMQP 1.0"),
     refused(
         "trust_store.*",

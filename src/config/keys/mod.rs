@@ -13,6 +13,7 @@ pub(super) mod declarations;
 pub(super) mod defaults;
 mod http;
 mod limits;
+mod links;
 pub(super) mod logs;
 pub(super) mod network;
 mod objects;
@@ -134,7 +135,7 @@ const HTTP_SERVER: &str = "backlog compress idle_timeout inactivity_timeout max_
 pub type Chapter = (&'static str, &'static [ConfigKey]);
 
 /// Every key by subject, in the order in which patterns are tried.
-pub static CHAPTERS: [Chapter; 47] = [
+pub static CHAPTERS: [Chapter; 48] = [
     ("AMQP listeners", network::KEYS),
     ("TLS for AMQP", network::AMQP_TLS),
     ("AMQP 1.0", protocols::AMQP10),
@@ -191,6 +192,7 @@ pub static CHAPTERS: [Chapter; 47] = [
         declarations::KEYS,
     ),
     ("TLS for SQS, SNS and CMQ", network::HTTP_TLS),
+    ("TLS for shovels, federation and migration", links::TLS),
     ("Time limits for HTTP", http::TIME_LIMITS),
     ("Logging", logs::KEYS),
     ("Clustering", cluster::KEYS),

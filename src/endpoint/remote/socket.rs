@@ -1,7 +1,6 @@
 //! The socket of a remote endpoint: frames in both directions, heartbeats, and an orderly close when it is dropped.
 
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use leveret_amqp::{DeliverMethod, Frame, FrameDecoder, encode};
 use leveret_base::ChannelId;
-use leveret_net::tls::{self, TlsClientOptions, build_client};
+use leveret_net::tls::{CertificateRefused, TlsClientOptions};
 use leveret_runtime::Supervisor;
 
 use super::{CONNECTION, methods};
@@ -59,24 +58,26 @@ pub(super) struct Socket {
     supervisor: Supervisor,
 }
 
+/// Adds the remedy to the error about an unknown CA.
+fn handshake_error(error: std::io::Error) -> EndpointError {
+    if CertificateRefused::find(&error).is_some_and(|refused| refused.unknown_issuer) {
+        return EndpointError::Connection(format!(
+            "{error}; give the CA in the URI's cacertfile, or in amqp_client.ssl_options.cacertfile"
+        ));
+    }
+    error.into()
+}
+
 impl Socket {
     pub async fn connect(
         supervisor: &Supervisor,
         (host, port): &(String, u16),
         tls: Option<&TlsClientOptions>,
     ) -> Result<Self, EndpointError> {
-        let config = tls.map(build_client).transpose()?;
         let stream = TcpStream::connect((host.as_str(), *port)).await?;
         stream.set_nodelay(true)?;
-        let stream: Box<dyn Stream> = match tls.zip(config) {
-            Some((tls, config)) => Box::new(
-                tls::connect(
-                    Arc::new(config),
-                    tls.server_name.as_deref().unwrap_or(host),
-                    stream,
-                )
-                .await?,
-            ),
+        let stream: Box<dyn Stream> = match tls {
+            Some(tls) => Box::new(tls.connect(host, stream).await.map_err(handshake_error)?),
             None => Box::new(stream),
         };
         Ok(Self {

@@ -1,19 +1,21 @@
-//! TLS for the broker's outgoing connections.
+//! TLS for the broker's outgoing connections. The server's certificate and host name are verified unless the options turn that off.
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::crypto::ring;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::verify::ServerVerifier;
-use super::{TlsError, files};
+use super::{ClientStream, TlsError, files};
 
 /// The TLS settings of a client, such as the query parameters of an `amqps` URI.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct TlsClientOptions {
-    /// The CA certificates that verify the server.
+    /// The CA certificates that verify the server. Without them, those that the host trusts apply.
     pub authorities: Option<PathBuf>,
     /// The client certificate.
     pub certificate: Option<PathBuf>,
@@ -21,11 +23,50 @@ pub struct TlsClientOptions {
     pub key: Option<PathBuf>,
     /// The password of an encrypted key. Never logged.
     pub password: Option<String>,
-    /// Whether the server's certificate must be issued by one of the CAs, for the requested name. Otherwise any certificate is accepted, as
-    /// in RabbitMQ's client.
+    /// Whether the server's certificate must be issued by one of the CAs, for the requested name. The default is true.
     pub verify: bool,
     /// The server name to request, if it differs from the host.
     pub server_name: Option<String>,
+    /// Requests no server name, and accepts a certificate from a trusted CA for any name.
+    pub accepts_any_name: bool,
+}
+
+impl Default for TlsClientOptions {
+    fn default() -> Self {
+        Self {
+            authorities: None,
+            certificate: None,
+            key: None,
+            password: None,
+            verify: true,
+            server_name: None,
+            accepts_any_name: false,
+        }
+    }
+}
+
+impl TlsClientOptions {
+    /// Applies a value of RabbitMQ's `server_name_indication`: a host name, or `disable`.
+    pub fn set_server_name(&mut self, value: &str) {
+        self.accepts_any_name = value == "disable";
+        self.server_name = (!self.accepts_any_name).then(|| value.to_owned());
+    }
+
+    /// Reads the files, and performs the handshake with `host`. The files are read each time, so a renewed certificate needs no reload.
+    /// The caller sets the deadline.
+    ///
+    /// # Errors
+    /// A file is unusable, or the handshake failed.
+    pub async fn connect<IO: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        host: &str,
+        stream: IO,
+    ) -> io::Result<ClientStream<IO>> {
+        let options = self.clone();
+        let config = tokio::task::spawn_blocking(move || build(&options)).await?;
+        let config = Arc::new(config.map_err(io::Error::other)?);
+        super::connect(config, self.server_name.as_deref().unwrap_or(host), stream).await
+    }
 }
 
 impl std::fmt::Debug for TlsClientOptions {
@@ -44,14 +85,14 @@ impl std::fmt::Debug for TlsClientOptions {
 pub fn build(options: &TlsClientOptions) -> Result<ClientConfig, TlsError> {
     let roots = match (options.verify, &options.authorities) {
         (false, _) => None,
-        (true, None) => return Err(TlsError::Missing("cacertfile")),
+        (true, None) => Some(system_roots()),
         (true, Some(path)) => {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(files::certificates(path)?);
             Some(roots)
         }
     };
-    config(roots, identity(options)?)
+    config(roots, options.accepts_any_name, identity(options)?)
 }
 
 /// Like [`build`], but the server must have a certificate from one of `roots`, whatever `options` say about verification.
@@ -62,21 +103,7 @@ pub fn build_with_roots(
     options: &TlsClientOptions,
     roots: RootCertStore,
 ) -> Result<ClientConfig, TlsError> {
-    config(Some(roots), identity(options)?)
-}
-
-/// Builds a configuration that verifies the server with the CA certificates in `options`, or else with those that the host trusts.
-///
-/// # Errors
-/// [`TlsError`].
-pub fn build_verifying(options: &TlsClientOptions) -> Result<ClientConfig, TlsError> {
-    match options.authorities {
-        Some(_) => build(&TlsClientOptions {
-            verify: true,
-            ..options.clone()
-        }),
-        None => build_with_roots(options, system_roots()),
-    }
+    config(Some(roots), false, identity(options)?)
 }
 
 /// Loads the CA certificates that the host trusts.
@@ -93,20 +120,22 @@ pub fn system_roots() -> RootCertStore {
 
 fn identity(options: &TlsClientOptions) -> Result<Option<Arc<SingleCertAndKey>>, TlsError> {
     match (&options.certificate, &options.key) {
-        (Some(certificate), Some(key)) => {
+        (Some(certificate), key) => {
             let chain = files::certificates(certificate)?;
+            // As in RabbitMQ, the certificate's file may also hold the key.
+            let key = key.as_ref().unwrap_or(certificate);
             let key = files::key(key, options.password.as_deref())?;
             files::identity(certificate, chain, key).map(Some)
         }
         (None, None) => Ok(None),
         (None, Some(_)) => Err(TlsError::Missing("certfile")),
-        (Some(_), None) => Err(TlsError::Missing("keyfile")),
     }
 }
 
 /// Builds a client configuration. Without `roots`, it accepts any server certificate.
 pub(super) fn config(
     roots: Option<RootCertStore>,
+    accepts_any_name: bool,
     identity: Option<Arc<SingleCertAndKey>>,
 ) -> Result<ClientConfig, TlsError> {
     let provider = Arc::new(ring::default_provider());
@@ -114,9 +143,15 @@ pub(super) fn config(
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(ServerVerifier { roots, algorithms }));
-    Ok(match identity {
+        .with_custom_certificate_verifier(Arc::new(ServerVerifier {
+            roots,
+            accepts_any_name,
+            algorithms,
+        }));
+    let mut config = match identity {
         Some(identity) => builder.with_client_cert_resolver(identity),
         None => builder.with_no_client_auth(),
-    })
+    };
+    config.enable_sni = !accepts_any_name;
+    Ok(config)
 }

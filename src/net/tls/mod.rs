@@ -27,8 +27,8 @@ use rustls::server::ServerConfig;
 use rustls::{SupportedCipherSuite, SupportedProtocolVersion};
 
 pub use client::{
-    TlsClientOptions, build as build_client, build_verifying as build_verifying_client,
-    build_with_roots as build_client_with_roots, system_roots,
+    TlsClientOptions, build as build_client, build_with_roots as build_client_with_roots,
+    system_roots,
 };
 pub use files::certificates;
 pub use handshake::{accept, connect};

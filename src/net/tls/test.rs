@@ -444,3 +444,64 @@ fn sha1_client_certificate_has_a_rejection_reason() {
         "{why}"
     );
 }
+
+#[tokio::test]
+async fn outgoing_connection_verifies_the_ca_and_the_host_name_unless_told_not_to() {
+    let case = Case::new(&authority("ca"));
+    case.write("other.pem", &authority("other").pem());
+    let server = Arc::new(build(&case.options).unwrap());
+    let trusting = |file: &str, server_name: Option<&str>| {
+        let mut options = TlsClientOptions {
+            authorities: Some(case.dir.path().join(file)),
+            ..TlsClientOptions::default()
+        };
+        if let Some(name) = server_name {
+            options.set_server_name(name);
+        }
+        options
+    };
+    let unverified = TlsClientOptions {
+        verify: false,
+        ..TlsClientOptions::default()
+    };
+    for (options, host, expected) in [
+        (trusting("ca.pem", None), "localhost", "connected"),
+        (TlsClientOptions::default(), "localhost", "not trusted"),
+        (trusting("other.pem", None), "localhost", "not trusted"),
+        (trusting("absent.pem", None), "localhost", "absent.pem"),
+        (
+            trusting("ca.pem", None),
+            "127.0.0.1",
+            "not valid for the host name",
+        ),
+        (
+            trusting("ca.pem", Some("localhost")),
+            "127.0.0.1",
+            "connected",
+        ),
+        (
+            trusting("ca.pem", Some("other")),
+            "localhost",
+            "not valid for the host name",
+        ),
+        (
+            trusting("ca.pem", Some("disable")),
+            "127.0.0.1",
+            "connected",
+        ),
+        (
+            trusting("other.pem", Some("disable")),
+            "localhost",
+            "not trusted",
+        ),
+        (unverified, "127.0.0.1", "connected"),
+    ] {
+        let (near, far) = tokio::io::duplex(64 * 1024);
+        let (connected, _accepted) = tokio::join!(
+            options.connect(host, near),
+            accept(Arc::clone(&server), far)
+        );
+        let result = connected.map_or_else(|error| error.to_string(), |_| "connected".to_owned());
+        assert!(result.contains(expected), "{host}, {expected}: {result}");
+    }
+}

@@ -122,6 +122,7 @@ impl ClientCertVerifier for ClientVerifier {
 pub(super) struct ServerVerifier {
     /// The trusted CAs. `None` accepts any certificate, but the server must still hold its private key.
     pub roots: Option<RootCertStore>,
+    pub accepts_any_name: bool,
     pub algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -139,6 +140,12 @@ impl ServerCertVerifier for ServerVerifier {
             return Ok(ServerCertVerified::assertion());
         };
         let all = self.algorithms.all;
+        let verify_name = |parsed: &ParsedCertificate<'_>| {
+            if self.accepts_any_name {
+                return Ok(());
+            }
+            verify_server_name(parsed, server_name)
+        };
         match Version1Certificate::parse_for_server(end_entity) {
             Some(certificate) => {
                 certificate.verify_chain(
@@ -149,12 +156,12 @@ impl ServerCertVerifier for ServerVerifier {
                     now,
                 )?;
                 let parsed = ParsedCertificate::try_from(&certificate.copy)?;
-                verify_server_name(&parsed, server_name)?;
+                verify_name(&parsed)?;
             }
             None => {
                 let parsed = ParsedCertificate::try_from(end_entity)?;
                 verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
-                verify_server_name(&parsed, server_name)?;
+                verify_name(&parsed)?;
             }
         }
         Ok(ServerCertVerified::assertion())

@@ -1,0 +1,85 @@
+//! Configuration keys for the connections of shovels, federation links and migrations.
+
+use std::path::PathBuf;
+
+use super::super::draft::ConfigDraft;
+use super::super::value::{self, Expected};
+use super::{ConfigKey, Remark, TLS_LISTED, TLS_REST, ignored, set, text};
+
+const FIXED: &str = "connections to other brokers use TLS 1.2 or 1.3 with fixed options, and check the host name with wildcards";
+
+fn path(field: &mut Option<PathBuf>, value: &str) -> Result<Remark, Expected> {
+    let mut path = String::new();
+    text(&mut path, value)?;
+    *field = Some(path.into());
+    Ok(None)
+}
+
+fn server_name(d: &mut ConfigDraft, _: &str, value: &str) -> Result<Remark, Expected> {
+    let mut name = String::new();
+    text(&mut name, value)?;
+    d.config.link_tls.set_server_name(&name);
+    Ok(None)
+}
+
+pub(super) static TLS: &[ConfigKey] = &[
+    set(
+        "amqp_client.ssl_options.verify",
+        "verify_peer, verify_none",
+        "verify_peer",
+        "whether the other broker's certificate and name are verified; a parameter of the URI overrides each of these keys",
+        |d, _, v| {
+            d.config.link_tls.verify =
+                value::one_of(v, &["verify_peer", "verify_none"])? == "verify_peer";
+            Ok(None)
+        },
+    ),
+    set(
+        "amqp_client.ssl_options.cacertfile",
+        "path",
+        "",
+        "CA certificates; by default, those that the host trusts",
+        |d, _, v| path(&mut d.config.link_tls.authorities, v),
+    ),
+    set(
+        "amqp_client.ssl_options.certfile",
+        "path",
+        "",
+        "the node's client certificate",
+        |d, _, v| path(&mut d.config.link_tls.certificate, v),
+    ),
+    set(
+        "amqp_client.ssl_options.keyfile",
+        "path",
+        "",
+        "its private key, unless `certfile` contains it",
+        |d, _, v| path(&mut d.config.link_tls.key, v),
+    ),
+    set(
+        "amqp_client.ssl_options.password",
+        "password",
+        "",
+        "password of that key",
+        |d, _, v| text(d.config.link_tls.password.insert(String::new()), v),
+    ),
+    set(
+        "amqp_client.ssl_options.server_name_indication",
+        "host name, disable",
+        "",
+        "the name that the certificate must have if the URI's host is an IP address; `disable` accepts any name",
+        server_name,
+    ),
+    set(
+        "amqp_client.ssl_options.sni",
+        "host name, none",
+        "",
+        "like `server_name_indication`, with `none` in place of `disable`",
+        |d, name, v| server_name(d, name, if v == "none" { "disable" } else { v }),
+    ),
+    ignored("amqp_client.ssl_options", "`none` is the default"),
+    ignored("amqp_client.ssl_options.*", FIXED).named(&[
+        TLS_LISTED,
+        TLS_REST,
+        "hostname_verification",
+    ]),
+];
