@@ -24,13 +24,15 @@ def group(name):
     return f"cn={name},{GROUPS}"
 
 
-# `engineers` and `juniors` contain each other.
+# `engineers` and `juniors` contain each other. The server hides the group `hidden`, and the members of `sealed`.
 MEMBERS = {
     "admins": [person("alice")],
     "staff": [group("engineers")],
     "engineers": [person("alice"), person(ODD_USER), group("juniors")],
     "juniors": [person("bob"), group("engineers")],
     "vhost-sales": [person("alice")],
+    "hidden": [person("bob")],
+    "sealed": [person("bob")],
 }
 
 
@@ -69,6 +71,9 @@ dbnosync
 suffix "{BASE}"
 directory {directory}
 access to attrs=userPassword by * auth
+access to attrs=sn by * none
+access to dn.exact="{group("hidden")}" by * none
+access to dn.exact="{group("sealed")}" attrs=member by * none
 access to * by * read
 """)
         subprocess.run(["/usr/sbin/slapadd", "-q", "-f", self.config], input="\n\n".join(entries()).encode() + b"\n", check=True)

@@ -5,8 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from brokers import access_refused, chain
-from directory import PASSWORD, PEOPLE, READER, Directory, group
+from directory import BASE, GROUPS, PASSWORD, PEOPLE, READER, Directory, group
 from processes import wait_for
+from verdicts import DENIED, OK, by_ldap, verdict_of
 
 LDAP = chain("ldap")
 
@@ -78,6 +79,75 @@ def test_query_that_fails_denies_even_under_not_and_a_restart_heals_it(start, ow
         connection.channel().queue_declare("during", durable=True)
     own_directory.start()
     connection.channel().queue_declare("after", durable=True)
+
+
+def negated(query):
+    return f"{{'not', {query}}}"
+
+
+def in_group(name, form="in_group"):
+    return f'{{{form}, "{group(name)}"}}'
+
+
+def attribute_is_x(dn, name):
+    return f'{{equals, {{attribute, "{dn}", "{name}"}}, "x"}}'
+
+
+def verdicts_for_bob(start, directory, queries, settings=None):
+    """Guards one queue with each query, and returns the node and the verdict for each query."""
+    cases = ", ".join(f'{{name, "q{number}", {query}}}' for number, query in enumerate(queries))
+    guards = {"auth_ldap.queries.resource_access": f"{{for, [{cases}]}}", "auth_ldap.group_lookup_base": GROUPS}
+    node = start(LDAP | directory.settings() | guards | (settings or {}))
+    return node, {query: verdict_of(node, None, by_ldap("", "bob", f"declare q{number}", None)) for number, query in enumerate(queries)}
+
+
+def test_unknown_condition_never_grants_and_false_one_does_under_not(start, directory):
+    unknown = [
+        *(in_group(name, form) for name in ["nobody", "hidden", "sealed"] for form in ["in_group", "in_group_nested"]),
+        f'{{in_group, "{group("admins")}", "misspelt"}}',
+        f'{{exists, "{group("hidden")}"}}',
+        attribute_is_x(group("hidden"), "cn"),
+        attribute_is_x("${user_dn}", "sn"),
+        '{equals, "${ad_domain}", "GUESTS"}',
+        '{match, "${name}", "^${ad_user}"}',
+        '{for, [{ad_domain, "GUESTS", false}, {permission, configure, true}]}',
+        "{for, [{permission, read, true}]}",
+        f"{{'or', [{in_group('nobody')}, {in_group('admins')}]}}",
+    ]
+    false = [
+        in_group("admins"),
+        in_group("admins", "in_group_nested"),
+        attribute_is_x("${user_dn}", "description"),
+        attribute_is_x("${user_dn}", "title"),
+        f"{{'and', [{in_group('nobody')}, {in_group('admins')}]}}",
+    ]
+    expected = {form: DENIED for query in unknown for form in [query, negated(query), negated(negated(query))]}
+    expected |= {negated(query): OK for query in false} | {f"{{'or', [{in_group('nobody')}, {in_group('juniors')}]}}": OK}
+    node, verdicts = verdicts_for_bob(start, directory, list(expected))
+    assert verdicts == expected
+    wait_for(lambda: f'the entry "{group("hidden")}" is missing or hidden' in node.log(), "the reason in the log")
+
+
+@pytest.mark.parametrize(
+    ("settings", "query"),
+    [
+        ({"group_lookup_base": f"ou=renamed,{BASE}"}, in_group("staff", "in_group_nested")),
+        ({"group_lookup_base": PEOPLE}, in_group("juniors", "in_group_nested")),
+        (
+            {
+                "user_bind_pattern": "cn=${username}," + PEOPLE,
+                "user_dn_pattern": "cn=${username}",
+                "dn_lookup_attribute": "uid",
+                "dn_lookup_base": PEOPLE,
+            },
+            in_group("juniors"),
+        ),
+    ],
+    ids=["missing group base", "group outside the base", "DN not found"],
+)
+def test_member_of_a_denied_group_is_refused_when_a_search_misses(start, directory, settings, query):
+    settings = {f"auth_ldap.{key}": value for key, value in settings.items()}
+    assert verdicts_for_bob(start, directory, [negated(query), "true"], settings)[1] == {negated(query): DENIED, "true": OK}
 
 
 def test_concurrent_logins_share_the_pool_and_keep_their_own_verdicts(start, own_directory):

@@ -1,5 +1,6 @@
 //! The LDAP backend. A login is a bind as the user, and tags and permissions are the results of queries.
 
+mod evaluation;
 mod pool;
 mod query;
 
@@ -7,13 +8,15 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use ldap3::Scope;
+use parking_lot::Mutex;
 
 use leveret_core::ClaimedIdentity;
 use leveret_runtime::Supervisor;
 
+use self::evaluation::QueryEvaluation;
 use self::pool::{LdapPool, LdapSession};
 pub use self::query::{LdapQuery, LdapText};
-use self::query::{QueryEvaluation, QueryVariables, equality_filter};
+use self::query::{QueryVariables, equality_filter};
 use crate::backend::{
     AcceptedUser, AccessDecision, AccessQuery, Backend, BackendRefusal, BackendResult, LoginStep,
     PermissionSource, RemotePermissions,
@@ -25,6 +28,8 @@ use crate::settings::{AuthSettings, LdapBind, LdapSettings, SecretText};
 pub(crate) struct LdapBackend {
     settings: LdapSettings,
     pool: LdapPool,
+    /// The reason that [`Self::log_unproven`] logged last.
+    last_unproven: Mutex<String>,
     pub health: Arc<BackendHealth>,
 }
 
@@ -53,8 +58,20 @@ impl LdapBackend {
         Ok(Arc::new(Self {
             pool: LdapPool::new(&settings, timeout, supervisor)?,
             health: BackendHealth::new("ldap", "", settings.pool_size, timeout, supervisor),
+            last_unproven: Mutex::default(),
             settings,
         }))
+    }
+
+    /// Logs why a query with `not` denied access, unless the reason is the same as last time.
+    fn log_unproven(&self, reason: &str) {
+        let mut last = self.last_unproven.lock();
+        if *last != reason {
+            tracing::warn!(
+                "an LDAP query denied access, because a condition under 'not' is unknown: {reason}"
+            );
+            reason.clone_into(&mut last);
+        }
     }
 
     /// Closes idle connections. Probes the servers before the first request and while they are failing.
@@ -103,6 +120,8 @@ async fn bind_account(session: &mut LdapSession, name: &str, password: &str) -> 
 struct LdapUser {
     backend: Arc<LdapBackend>,
     variables: QueryVariables,
+    /// Whether the search for the user's DN failed, so that `${user_dn}` may not be the DN that groups list.
+    is_dn_assumed: bool,
     /// The name to bind with.
     bind_name: String,
     /// Kept after the login only if queries run as the user.
@@ -112,6 +131,10 @@ struct LdapUser {
 impl LdapUser {
     async fn bind(&self, session: &mut LdapSession, identity: &LdapBind) -> BackendResult<()> {
         match (identity, &self.password) {
+            // Some servers treat a bind without a name as anonymous, whatever the password is.
+            (LdapBind::AsUser, _) if self.bind_name.is_empty() => {
+                Err(BackendRefusal::denied("the name to bind with is empty"))
+            }
             (LdapBind::AsUser, Some(password)) => session.bind(&self.bind_name, &password.0).await,
             (LdapBind::AsUser, None) => Err(BackendRefusal::denied(
                 "a login without a password needs auth_ldap.other_bind",
@@ -124,7 +147,7 @@ impl LdapUser {
     }
 
     /// Searches for the user's DN, if that is configured. Without exactly one result, the filled pattern is the DN.
-    async fn find_dn(&self, session: &mut LdapSession) -> BackendResult<String> {
+    async fn find_dn(&mut self, session: &mut LdapSession) -> BackendResult<String> {
         let settings = &self.backend.settings;
         if let (Some(attribute), Some(base)) =
             (&settings.dn_lookup_attribute, &settings.dn_lookup_base)
@@ -134,6 +157,7 @@ impl LdapUser {
             if let [entry] = &session.search(base, Scope::Subtree, &filter, None).await?[..] {
                 return Ok(entry.dn.clone());
             }
+            self.is_dn_assumed = true;
         }
         Ok(self.variables.fill_dn(&settings.user_dn_pattern))
     }
@@ -144,8 +168,8 @@ impl LdapUser {
         let (settings, mut dn) = (&backend.settings, None);
         if settings.dn_lookup_attribute.is_some() && settings.dn_lookup_bind != LdapBind::AsUser {
             self.bind(session, &settings.dn_lookup_bind).await?;
-            self.bind_name
-                .clone_from(dn.insert(self.find_dn(session).await?));
+            self.bind_name = self.find_dn(session).await?;
+            dn = Some(self.bind_name.clone());
         }
         let first = if self.password.is_some() {
             &LdapBind::AsUser
@@ -175,13 +199,18 @@ impl LdapUser {
             .group_lookup_base
             .as_deref()
             .or(settings.dn_lookup_base.as_deref());
-        QueryEvaluation {
+        let mut evaluation = QueryEvaluation {
             session,
             variables: &self.variables,
+            is_dn_assumed: self.is_dn_assumed,
             group_base,
+            unproven: None,
+        };
+        let is_allowed = evaluation.evaluate(query, false).await?;
+        if let Some(reason) = evaluation.unproven.filter(|_| !is_allowed) {
+            self.backend.log_unproven(&reason);
         }
-        .evaluate(query)
-        .await
+        Ok(is_allowed)
     }
 }
 
@@ -214,6 +243,7 @@ impl Backend for LdapBackend {
             let user = LdapUser {
                 backend: Arc::clone(&self),
                 variables,
+                is_dn_assumed: false,
                 bind_name,
                 password: password.map(SecretText),
             };

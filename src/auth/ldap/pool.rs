@@ -69,7 +69,7 @@ impl LdapSession {
         }
     }
 
-    /// Returns the matching entries, with the values of `attribute` only. A base that does not exist has none. A referral is an error.
+    /// Like [`Self::search_if_visible`], but a missing or hidden base has no entries.
     pub async fn search(
         &mut self,
         base: &str,
@@ -77,6 +77,21 @@ impl LdapSession {
         filter: &str,
         attribute: Option<&str>,
     ) -> BackendResult<Vec<SearchEntry>> {
+        let entries = self
+            .search_if_visible(base, scope, filter, attribute)
+            .await?;
+        Ok(entries.unwrap_or_default())
+    }
+
+    /// Returns the matching entries, with the values of `attribute` only, or `None` if the base is missing or hidden. A referral is an
+    /// error.
+    pub async fn search_if_visible(
+        &mut self,
+        base: &str,
+        scope: Scope,
+        filter: &str,
+        attribute: Option<&str>,
+    ) -> BackendResult<Option<Vec<SearchEntry>>> {
         let found = self
             .ldap
             .search(base, scope, filter, [attribute.unwrap_or("1.1")])
@@ -93,9 +108,10 @@ impl LdapSession {
         }
         let reason = || format!("the search in {base:?} ended with {result}");
         match result.rc {
-            SUCCESS | NO_SUCH_OBJECT => {
-                Ok(entries.into_iter().map(SearchEntry::construct).collect())
-            }
+            SUCCESS => Ok(Some(
+                entries.into_iter().map(SearchEntry::construct).collect(),
+            )),
+            NO_SUCH_OBJECT => Ok(None),
             INVALID_DN_SYNTAX => Err(BackendRefusal::Denied(reason())),
             _ => Err(BackendRefusal::Failed(reason())),
         }

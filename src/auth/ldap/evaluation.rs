@@ -1,0 +1,326 @@
+//! Evaluates queries against a directory.
+//!
+//! A condition is true, false or unknown. A server gives the same response for an entry that is missing as for one that it hides, so an
+//! empty result alone does not make a condition false. An unknown condition never grants access: it counts as false, and under `not` as
+//! true. Only a condition under `not` needs the further searches that tell false from unknown.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::BoxFuture;
+use ldap3::Scope;
+
+use super::pool::LdapSession;
+use super::query::{LdapQuery, LdapText, QueryVariables, equality_filter};
+use crate::backend::{BackendRefusal, BackendResult};
+
+/// The most groups that one `in_group_nested` visits.
+const NESTED_GROUPS_MAX: usize = 2000;
+const ANY_ENTRY: &str = "(objectClass=*)";
+
+/// The reason why a condition is neither true nor false.
+enum Undecided {
+    /// The directory or the login lacks the facts. Other conditions can still decide the query.
+    Unknown(String),
+    /// An error, which is the result of the whole query.
+    Error(BackendRefusal),
+}
+
+impl From<BackendRefusal> for Undecided {
+    fn from(refusal: BackendRefusal) -> Self {
+        Self::Error(refusal)
+    }
+}
+
+fn unreadable(dn: &str) -> Undecided {
+    Undecided::Unknown(format!("the entry {dn:?} is missing or hidden"))
+}
+
+fn unreadable_attribute(dn: &str, attribute: &str) -> Undecided {
+    Undecided::Unknown(format!(
+        "the attribute '{attribute}' of {dn:?} cannot be read or compared"
+    ))
+}
+
+fn no_value(variable: &str) -> Undecided {
+    Undecided::Unknown(format!("the variable '{variable}' has no value"))
+}
+
+/// The evaluation of a query for one user.
+pub(super) struct QueryEvaluation<'a> {
+    pub session: &'a mut LdapSession,
+    pub variables: &'a QueryVariables,
+    pub is_dn_assumed: bool,
+    pub group_base: Option<&'a str>,
+    /// The reason why a condition under `not` was unknown.
+    pub unproven: Option<String>,
+}
+
+impl QueryEvaluation<'_> {
+    /// `is_negated` says that the query is under an odd number of `not`s, so that the result false would grant access.
+    pub fn evaluate<'a>(
+        &'a mut self,
+        query: &'a LdapQuery,
+        is_negated: bool,
+    ) -> BoxFuture<'a, BackendResult<bool>> {
+        Box::pin(async move {
+            match self.decide(query, is_negated).await {
+                Ok(result) => Ok(result),
+                Err(Undecided::Error(refusal)) => Err(refusal),
+                Err(Undecided::Unknown(reason)) => {
+                    if is_negated {
+                        self.unproven = Some(reason);
+                    }
+                    Ok(is_negated)
+                }
+            }
+        })
+    }
+
+    async fn decide(&mut self, query: &LdapQuery, is_negated: bool) -> Result<bool, Undecided> {
+        let variables = self.variables;
+        let user_dn = variables.get("user_dn").unwrap_or_default();
+        match query {
+            LdapQuery::Constant(result) => Ok(*result),
+            LdapQuery::Exists(dn) => {
+                let dn = self.dn(dn)?;
+                let exists = self.has_entry(&dn, ANY_ENTRY).await?;
+                exists.then_some(true).ok_or_else(|| unreadable(&dn))
+            }
+            LdapQuery::InGroup(dn, attribute) => {
+                self.has_member(&self.dn(dn)?, attribute, &[user_dn.to_owned()], is_negated)
+                    .await
+            }
+            LdapQuery::InNestedGroup(dn, attribute, single_level) => {
+                let scope = if *single_level {
+                    Scope::OneLevel
+                } else {
+                    Scope::Subtree
+                };
+                self.has_nested_member(&self.dn(dn)?, attribute, user_dn, scope, is_negated)
+                    .await
+            }
+            LdapQuery::For(cases) => {
+                for (name, value, query) in cases {
+                    if variables.get(name).ok_or_else(|| no_value(name))? == value {
+                        return Ok(self.evaluate(query, is_negated).await?);
+                    }
+                }
+                Err(Undecided::Unknown(
+                    "no case of a 'for' query applies".to_owned(),
+                ))
+            }
+            LdapQuery::Not(query) => Ok(!self.evaluate(query, !is_negated).await?),
+            LdapQuery::And(queries) => Ok(!self.has_result(queries, false, is_negated).await?),
+            LdapQuery::Or(queries) => Ok(self.has_result(queries, true, is_negated).await?),
+            LdapQuery::Equals(left, right) => {
+                let left = self.values(left, is_negated).await?;
+                let right = self.values(right, is_negated).await?;
+                Ok(left.iter().any(|value| right.contains(value)))
+            }
+            LdapQuery::Matches(text, patterns) => {
+                let patterns = match patterns {
+                    LdapText::Pattern(pattern) => {
+                        self.check_variables(pattern)?;
+                        vec![variables.fill_with(pattern, |_, value| fancy_regex::escape(value))]
+                    }
+                    attribute => self.values(attribute, is_negated).await?,
+                };
+                Ok(any_matches(
+                    &self.values(text, is_negated).await?,
+                    &patterns,
+                )?)
+            }
+        }
+    }
+
+    async fn has_result(
+        &mut self,
+        queries: &[LdapQuery],
+        wanted: bool,
+        is_negated: bool,
+    ) -> BackendResult<bool> {
+        for query in queries {
+            if self.evaluate(query, is_negated).await? == wanted {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn check_variables(&self, pattern: &str) -> Result<(), Undecided> {
+        let missing = self.variables.missing_in(pattern);
+        missing.map_or(Ok(()), |name| Err(no_value(name)))
+    }
+
+    fn check_user_dn(&self) -> Result<(), Undecided> {
+        if self.is_dn_assumed {
+            return Err(Undecided::Unknown(
+                "the search for the user's DN did not find exactly one entry".to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    fn dn(&self, pattern: &str) -> Result<String, Undecided> {
+        self.check_variables(pattern)?;
+        Ok(self.variables.fill_dn(pattern))
+    }
+
+    async fn has_entry(&mut self, dn: &str, filter: &str) -> BackendResult<bool> {
+        let entries = self.session.search(dn, Scope::Base, filter, None).await?;
+        Ok(!entries.is_empty())
+    }
+
+    /// Returns whether the group lists one of `members`.
+    async fn has_member(
+        &mut self,
+        group: &str,
+        attribute: &str,
+        members: &[String],
+        is_negated: bool,
+    ) -> Result<bool, Undecided> {
+        let filters = members.iter().map(|dn| equality_filter(attribute, dn));
+        let mut filter: String = filters.collect();
+        if members.len() > 1 {
+            filter = format!("(|{filter})");
+        }
+        let found = self
+            .session
+            .search_if_visible(group, Scope::Base, &filter, None)
+            .await?;
+        let is_member = !found.ok_or_else(|| unreadable(group))?.is_empty();
+        if is_member || !is_negated {
+            return Ok(is_member);
+        }
+        self.check_user_dn()?;
+        // If the server cannot evaluate a filter, the entry matches neither it nor its negation (RFC 4511, 4.5.1.7).
+        if !self.has_entry(group, &format!("(!{filter})")).await?
+            && self.has_entry(group, ANY_ENTRY).await?
+        {
+            return Err(unreadable_attribute(group, attribute));
+        }
+        Ok(false)
+    }
+
+    async fn has_nested_member(
+        &mut self,
+        group: &str,
+        attribute: &str,
+        user_dn: &str,
+        scope: Scope,
+        is_negated: bool,
+    ) -> Result<bool, Undecided> {
+        let base = self.group_base.ok_or_else(|| {
+            BackendRefusal::failed("in_group_nested needs auth_ldap.group_lookup_base")
+        })?;
+        let (wanted, mut seen) = (normalized(group), BTreeSet::new());
+        // The user, followed by the groups that it is in.
+        let (mut members, mut next) = (vec![user_dn.to_owned()], 0);
+        while let Some(member) = members.get(next) {
+            let filter = equality_filter(attribute, member);
+            let found = self
+                .session
+                .search_if_visible(base, scope, &filter, None)
+                .await?;
+            for entry in found.ok_or_else(|| unreadable(base))? {
+                let dn = normalized(&entry.dn);
+                if dn == wanted {
+                    return Ok(true);
+                }
+                members.extend(seen.insert(dn).then_some(entry.dn));
+            }
+            if seen.len() > NESTED_GROUPS_MAX {
+                return Err(Undecided::Error(BackendRefusal::Denied(format!(
+                    "the user is in more than {NESTED_GROUPS_MAX} nested groups"
+                ))));
+            }
+            next += 1;
+        }
+        // The searches also miss a group that is hidden or outside the base, or whose DN the server spells differently.
+        Ok(is_negated && self.has_member(group, attribute, &members, true).await?)
+    }
+
+    async fn values(
+        &mut self,
+        text: &LdapText,
+        is_negated: bool,
+    ) -> Result<Vec<String>, Undecided> {
+        let (dn, name) = match text {
+            LdapText::Attribute(dn, name) => (self.dn(dn)?, name),
+            LdapText::Pattern(pattern) => {
+                self.check_variables(pattern)?;
+                if is_negated && pattern.contains("${user_dn}") {
+                    self.check_user_dn()?;
+                }
+                return Ok(vec![self.variables.fill(pattern)]);
+            }
+        };
+        let mut entries = self
+            .session
+            .search(&dn, Scope::Base, ANY_ENTRY, Some(name))
+            .await?;
+        let attributes = entries.pop().ok_or_else(|| unreadable(&dn))?.attrs;
+        // Active Directory returns only the first values of a long list, under a name such as `member;range=0-1499`.
+        let is_partial = attributes.keys().any(|name| name.contains(";range="));
+        let values: Vec<_> = attributes.into_values().flatten().collect();
+        if is_negated
+            && (is_partial
+                || (values.is_empty() && !self.has_entry(&dn, &format!("(!({name}=*))")).await?))
+        {
+            return Err(unreadable_attribute(&dn, name));
+        }
+        Ok(values)
+    }
+}
+
+/// Returns a DN in lower case and without spaces around its separators.
+fn normalized(dn: &str) -> String {
+    let (mut out, mut is_escaped, mut protected) = (String::new(), false, 0);
+    for character in dn.to_lowercase().chars() {
+        let is_separator = !is_escaped && matches!(character, ',' | '=' | '+');
+        if is_separator {
+            out.truncate(out.trim_end().len().max(protected));
+        } else if character == ' '
+            && !is_escaped
+            && out.len() == protected
+            && (out.is_empty() || out.ends_with([',', '=', '+']))
+        {
+            continue;
+        }
+        out.push(character);
+        if is_separator || is_escaped {
+            protected = out.len();
+        }
+        is_escaped = !is_escaped && character == '\\';
+    }
+    out
+}
+
+fn any_matches(values: &[String], patterns: &[String]) -> BackendResult<bool> {
+    for pattern in patterns {
+        let failed = |error: fancy_regex::Error| {
+            BackendRefusal::Denied(format!("the pattern {pattern:?} cannot be used: {error}"))
+        };
+        let regex = fancy_regex::Regex::new(pattern).map_err(failed)?;
+        for value in values {
+            if regex.is_match(value).map_err(failed)? {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn dns_are_compared_without_case_and_optional_spaces() {
+        assert_eq!(
+            normalized(" CN = Ops Team , ou=Groups,  dc=x"),
+            "cn=ops team,ou=groups,dc=x"
+        );
+        assert_eq!(normalized("cn=a\\ ,dc=x"), "cn=a\\ ,dc=x");
+    }
+}
