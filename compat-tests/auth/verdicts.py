@@ -111,9 +111,14 @@ def chain_settings(servers):
         "auth_oauth2.https.cacertfile": servers.authority.file,
         "auth_oauth2.additional_scopes_key": "roles realm.access",
         "auth_oauth2.scope_aliases.developer": prefixed("configure:*/dev-* tag:management"),
+        "auth_oauth2.resource_server_type": "broker",
         "auth_oauth2.scope_aliases.1.alias": "api://admin",
         "auth_oauth2.scope_aliases.1.scope": "rabbitmq.tag:administrator",
     }
+
+
+def details(location, *actions):
+    return [{"type": "broker", "locations": [location], "actions": actions}]
 
 
 UNESCAPED_DN = "RabbitMQ does not escape values in a DN"
@@ -231,6 +236,31 @@ CHAIN_LOGINS = [
     by_token("alias grants no more", "declare orders", DENIED, scope="developer"),
     by_token("numbered alias", "bearer", "app [administrator]", scope="api://admin"),
     by_token("additional claim", "declare dev-1", OK, scope=None, roles=["developer"]),
+    by_token("role with a space is one name", "connect", NO_VHOST, scope=None, roles=["junior developer"]),
+    by_token("roles in a string", "connect", OK, scope=None, roles="junior developer"),
+    by_token("scope in a map", "connect", OK, scope=None, roles={"rabbitmq": ["read:*/*"]}),
+    by_token("alias in a map", "connect", NO_VHOST, scope=None, roles={"rabbitmq": ["developer"]}),
+    by_token(
+        "known and unknown actions",
+        "bearer",
+        "app [management]",
+        authorization_details=details("cluster:rabbitmq", "management", "impersonator", "tag:administrator"),
+    ),
+    by_token(
+        "location with a queue and an exchange",
+        "bearer",
+        "HTTP 401",
+        authorization_details=details("cluster:rabbitmq/queue:a/exchange:b", "management"),
+    ),
+    by_token(
+        "location with an unknown key",
+        "connect",
+        NO_VHOST,
+        (OK, "RabbitMQ ignores the key, and grants every vhost"),
+        scope=None,
+        authorization_details=details("cluster:rabbitmq/vhosts:sales", "read"),
+    ),
+    by_token("empty claim", "declare orders", DENIED, (OK, "RabbitMQ inserts it"), scopes="configure:*/{team}* read:*/x", team=""),
     by_token("nested claim", "declare orders", OK, scope=None, realm={"access": ["rabbitmq.configure:*/*"]}),
     by_token("Keycloak permissions", "connect", OK, scope=None, authorization={"permissions": [{"scopes": ["rabbitmq.read:*/*"]}]}),
     by_token("as the API's password", "whoami", "app [monitoring]", scopes="tag:monitoring"),

@@ -1,6 +1,7 @@
 //! The OAuth 2 backend. The password is a JSON Web Token, and its scopes are the user's tags and permissions.
 
 mod browser;
+mod claims;
 mod keys;
 mod provider;
 mod scopes;
@@ -16,9 +17,10 @@ use leveret_core::ClaimedIdentity;
 use leveret_runtime::Supervisor;
 
 pub use self::browser::{BrowserLogin, BrowserLoginError};
+use self::claims::{names_in, scopes_of};
 use self::keys::decode_base64url;
 use self::provider::TokenProvider;
-use self::scopes::{TokenPermissions, scopes_of};
+use self::scopes::TokenPermissions;
 use crate::backend::{
     AcceptedUser, Backend, BackendRefusal, BackendResult, LoginStep, PermissionSource,
 };
@@ -178,14 +180,7 @@ impl OAuthBackend {
 
     /// Selects the one resource server that the token's audience names.
     fn server_for(&self, claims: &Value) -> BackendResult<&ResourceServer> {
-        let audience: Vec<&str> = match &claims["aud"] {
-            Value::Array(names) => names.iter().filter_map(Value::as_str).collect(),
-            names => names
-                .as_str()
-                .unwrap_or_default()
-                .split_whitespace()
-                .collect(),
-        };
+        let audience = names_in(&claims["aud"]);
         let mut named = self
             .servers
             .iter()
@@ -236,12 +231,13 @@ impl OAuthBackend {
         key.verify(algorithm, token.signed_text.as_bytes(), &token.signature)
             .map_err(BackendRefusal::denied)?;
         let expires_at = check_times(claims, WallClock.now(), self.settings.accepts_no_expiry)?;
-        if self.settings.verifies_issuer
-            && claims["iss"].as_str() != server.provider.issuer().as_deref()
-        {
+        // The issuer in the discovery document does not count, because the provider, and not the operator, chooses it.
+        let issuer = server.provider.settings.issuer.as_deref();
+        if self.settings.verifies_issuer && claims["iss"].as_str() != issuer {
             return Err(BackendRefusal::Denied(format!(
-                "the token's issuer is {}, not the configured one",
-                claims["iss"]
+                "the token's issuer is {:.200}, but the configured one is {:?}",
+                claims["iss"].to_string(),
+                issuer.unwrap_or_default()
             )));
         }
         let scopes = scopes_of(claims, &server.settings)?;

@@ -34,7 +34,6 @@ pub(super) struct TokenProvider {
     pub client: HttpClient,
     pub health: Arc<BackendHealth>,
     keys: Mutex<KeySet>,
-    discovered: Mutex<Value>,
     /// The start and the result of the last reload. It is locked during a reload.
     last_reload: Arc<tokio::sync::Mutex<Option<(Instant, BackendResult<()>)>>>,
 }
@@ -107,17 +106,8 @@ impl TokenProvider {
             client: HttpClient::with_tls(supervisor, timeout, tls),
             health: BackendHealth::new("oauth2", name, 1, timeout, supervisor),
             keys: Mutex::new(keys),
-            discovered: Mutex::default(),
             last_reload: Arc::default(),
         }))
-    }
-
-    /// Returns the issuer that the server's tokens name.
-    pub fn issuer(&self) -> Option<String> {
-        self.discovered.lock()["issuer"]
-            .as_str()
-            .map(str::to_owned)
-            .or_else(|| self.settings.issuer.clone())
     }
 
     /// Returns the key with this ID. A token without an ID uses the default key, or the only one.
@@ -236,9 +226,7 @@ impl TokenProvider {
         let Some(issuer) = &self.settings.issuer else {
             return Ok(Value::Null);
         };
-        let document = self.get_json(&self.discovery_url(issuer)).await?;
-        self.discovered.lock().clone_from(&document);
-        Ok(document)
+        self.get_json(&self.discovery_url(issuer)).await
     }
 
     pub fn discovery_url(&self, issuer: &str) -> String {

@@ -1,4 +1,4 @@
-//! Turns a token's claims into scopes, and scopes into tags and permissions.
+//! Turns a token's scopes into permissions.
 
 use std::collections::BTreeSet;
 
@@ -7,148 +7,12 @@ use serde_json::Value;
 
 use leveret_topology::{Authorizer, Permission, Resource, TopicKey, Topology};
 
-use crate::backend::{BackendRefusal, BackendResult};
-use crate::settings::ResourceServerSettings;
-
-const SCOPES_MAX: usize = 2048;
 const REGEX_BYTES_MAX: usize = 1 << 20;
 /// Stands for `{vhost}` in a regular expression until a check provides the vhost.
 const VHOST_VARIABLE: &str = "{vhost}";
 
-/// Collects the words in a string, in a list, or in the entry of a map that is named after the resource server.
-fn collect_words(value: &Value, server_id: &str, words: &mut Vec<String>) {
-    match value {
-        Value::String(text) => words.extend(text.split_whitespace().map(str::to_owned)),
-        Value::Array(values) => values
-            .iter()
-            .for_each(|value| collect_words(value, server_id, words)),
-        Value::Object(by_server) => {
-            let start = words.len();
-            by_server
-                .get(server_id)
-                .into_iter()
-                .for_each(|value| collect_words(value, server_id, words));
-            let prefixed: Vec<_> = words[start..]
-                .iter()
-                .map(|word| format!("{server_id}.{word}"))
-                .collect();
-            words.extend(prefixed);
-        }
-        _ => {}
-    }
-}
-
-/// Collects the words at a dotted path. The path continues in each element of a list, and a claim's own name may contain dots.
-fn collect_at(value: &Value, path: &str, server_id: &str, words: &mut Vec<String>) {
-    match (value, value.get(path), path.split_once('.')) {
-        (Value::Array(values), ..) => values
-            .iter()
-            .for_each(|value| collect_at(value, path, server_id, words)),
-        (_, Some(found), _) => collect_words(found, server_id, words),
-        (_, None, Some((first, rest))) => value
-            .get(first)
-            .into_iter()
-            .for_each(|value| collect_at(value, rest, server_id, words)),
-        (_, None, None) => {}
-    }
-}
-
-/// Translates the `authorization_details` of a Rich Authorization Request (RFC 9396) into scopes without a prefix.
-fn rich_authorization_scopes(claims: &Value, kind: &str, server_id: &str) -> Vec<String> {
-    let mut scopes = Vec::new();
-    for detail in claims["authorization_details"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter(|detail| detail["type"] == kind)
-    {
-        let (mut locations, mut actions) = (Vec::new(), Vec::new());
-        collect_words(&detail["locations"], "", &mut locations);
-        collect_words(&detail["actions"], "", &mut actions);
-        for location in &locations {
-            let part = |name: &str| {
-                location
-                    .split('/')
-                    .find_map(|part| part.strip_prefix(name)?.strip_prefix(':'))
-            };
-            let is_this_cluster = |pattern| {
-                NamePattern::wildcard(pattern, &Value::Null)
-                    .is_some_and(|name| name.matches(server_id, ""))
-            };
-            if !part("cluster").is_some_and(is_this_cluster) {
-                continue;
-            }
-            let parts = [
-                part("vhost"),
-                part("queue").or(part("exchange")),
-                part("routing-key"),
-            ]
-            .map(|part| part.unwrap_or("*"))
-            .join("/");
-            scopes.extend(
-                actions
-                    .iter()
-                    .take(SCOPES_MAX)
-                    .map(|action| match action.as_str() {
-                        "configure" | "write" | "read" => format!("{action}:{parts}"),
-                        tag => format!("tag:{}", tag.trim_start_matches("tag:")),
-                    }),
-            );
-            if scopes.len() > SCOPES_MAX {
-                return scopes;
-            }
-        }
-    }
-    scopes
-}
-
-/// Returns the token's scopes for a resource server, with aliases expanded and without the prefix.
-pub(super) fn scopes_of(
-    claims: &Value,
-    server: &ResourceServerSettings,
-) -> BackendResult<BTreeSet<String>> {
-    let (id, mut words) = (server.id.as_deref().unwrap_or_default(), Vec::new());
-    let additional = server
-        .additional_scopes_key
-        .iter()
-        .flat_map(|paths| paths.split_whitespace());
-    for path in ["scope", "authorization.permissions.scopes"]
-        .into_iter()
-        .chain(additional)
-    {
-        collect_at(claims, path, id, &mut words);
-    }
-    let prefix = server
-        .scope_prefix
-        .clone()
-        .unwrap_or_else(|| format!("{id}."));
-    let expanded = words.iter().flat_map(|word| {
-        server
-            .scope_aliases
-            .get(word)
-            .unwrap_or(word)
-            .split_whitespace()
-    });
-    let mut scopes: BTreeSet<String> = expanded
-        .filter_map(|scope| scope.strip_prefix(&prefix))
-        .map(str::to_owned)
-        .collect();
-    scopes.extend(
-        server
-            .kind
-            .iter()
-            .flat_map(|kind| rich_authorization_scopes(claims, kind, id)),
-    );
-    match scopes.len() > SCOPES_MAX {
-        true => Err(BackendRefusal::Denied(format!(
-            "the token has more than {SCOPES_MAX} scopes"
-        ))),
-        false => Ok(scopes),
-    }
-}
-
 /// Replaces each `{claim}` by the claim's text, and passes the other text through `literal`. `{vhost}` becomes `vhost`. Returns `None` if a
-/// claim is missing, so that the pattern matches nothing.
+/// claim is missing or empty, so that the pattern matches nothing.
 fn expand<T>(
     pattern: &str,
     claims: &Value,
@@ -164,7 +28,10 @@ fn expand<T>(
         };
         match part.split_once('}').filter(|(name, _)| is_name(name)) {
             Some(("vhost", rest)) => pieces.extend([vhost(), literal(rest)]),
-            Some((name, rest)) => pieces.extend([claim(claims[name].as_str()?), literal(rest)]),
+            Some((name, rest)) => {
+                let text = claims[name].as_str().filter(|text| !text.is_empty())?;
+                pieces.extend([claim(text), literal(rest)]);
+            }
             None => pieces.push(literal(&format!("{{{part}"))),
         }
     }
@@ -246,6 +113,13 @@ impl NamePattern {
             .try_fold(rest, |rest, text| Some(rest.split_once(&text)?.1))
             .is_some_and(|rest| rest.ends_with(&last))
     }
+}
+
+/// Returns whether a pattern with `*`s matches a name. A pattern with variables matches nothing.
+pub(super) fn wildcard_matches(pattern: &str, name: &str) -> bool {
+    !pattern.contains(VHOST_VARIABLE)
+        && NamePattern::wildcard(pattern, &Value::Null)
+            .is_some_and(|pattern| pattern.matches(name, ""))
 }
 
 /// A scope such as `write:vhost/name/routing-key`.
@@ -360,7 +234,7 @@ mod test {
 
     #[test]
     fn patterns_match_whole_names_and_claims_stay_text() {
-        let claims = json!({"sub": "a*.b", "number": 1});
+        let claims = json!({"sub": "a*.b", "number": 1, "empty": ""});
         for (is_regex, pattern, name, expected) in [
             (false, "*", "", true),
             (false, "a*b*c", "a-b-c", true),
@@ -371,6 +245,8 @@ mod test {
             (false, "u-{sub}-{vhost}*", "u-a*.b-v.1x", true),
             (false, "{sub}", "ax.b", false),
             (false, "{missing}*", "x", false),
+            (false, "{empty}*", "x", false),
+            (true, "{empty}.*", "x", false),
             (false, "{number}*", "1", false),
             (true, "a|b[0-9]{2}", "b12", true),
             (true, "a|b", "ab", false),
@@ -389,41 +265,6 @@ mod test {
                 "{pattern} {name}"
             );
         }
-    }
-
-    #[test]
-    fn scopes_come_from_every_configured_claim() {
-        let server = ResourceServerSettings {
-            id: Some("mq".into()),
-            kind: Some("broker".into()),
-            additional_scopes_key: Some("realm.roles https://x.example/roles by_server".into()),
-            scope_aliases: [("admin".into(), "mq.tag:administrator mq.read:*/*".into())].into(),
-            ..ResourceServerSettings::default()
-        };
-        let claims = json!({
-            "scope": "openid mq.a other.b",
-            "authorization": {"permissions": [{"scopes": ["mq.b"]}, {"scopes": ["mq.c"]}]},
-            "realm": {"roles": ["admin"]},
-            "https://x.example/roles": "mq.d",
-            "by_server": {"mq": ["e"], "other": ["mq.f"]},
-            "authorization_details": [
-                {"type": "broker", "locations": ["cluster:m*/vhost:v/queue:q", "cluster:other"], "actions": ["write", "monitoring"]},
-                {"type": "other", "locations": "cluster:mq", "actions": "read"},
-            ],
-        });
-        let scopes = scopes_of(&claims, &server)
-            .unwrap()
-            .into_iter()
-            .collect::<Vec<_>>()
-            .join(" ");
-        assert_eq!(
-            scopes,
-            "a b c d e read:*/* tag:administrator tag:monitoring write:v/q/*"
-        );
-        let many: Vec<_> = (0..=SCOPES_MAX)
-            .map(|number| format!("mq.{number}"))
-            .collect();
-        assert!(scopes_of(&json!({"scope": many}), &server).is_err());
     }
 
     proptest! {
