@@ -2,6 +2,7 @@
 
 import json
 import time
+from urllib.parse import quote
 
 import pika
 import pytest
@@ -162,6 +163,40 @@ def test_issuer_is_checked_on_request(start, provider, authority, tmp_path):
     node = start(OAUTH | settings | {"auth_oauth2.signing_keys.rsa": tmp_path / "key"})
     assert node.accepts("", provider.token())
     assert [node.accepts("", token(iss=issuer)) for issuer in [provider.url, f"{provider.url}/other", None]] == [True, False, False]
+
+
+def test_discovery_document_cannot_replace_the_configured_issuer(start, service):
+    service.keys = [jwk("rsa")]
+    service.answer = lambda *_: json.dumps({"issuer": "https://other.example", "jwks_uri": f"{service.url}/keys"})
+    node = start(OAUTH | {"auth_oauth2.issuer": service.url, "leveret.auth.verify_issuer": "true"})
+    assert [node.accepts("", token(iss=issuer)) for issuer in [service.url, "https://other.example"]] == [True, False]
+
+
+def test_token_named_like_an_internal_user_gets_nothing_of_that_user(node):
+    node.add_user("ann", "password", tags="management")
+    internal, external = ("ann", "password"), token("read:*/* tag:management", sub="ann")
+    for path in ["leveret/permissions", "user-limits/ann"]:
+        assert node.request("GET", path, login=internal)[0] == 200
+        assert node.request("GET", path, login=external)[0] in (401, 404)
+    connection = node.connect(*internal)
+    connection.channel().basic_consume(connection.channel().queue_declare("", exclusive=True).method.queue, print)
+    for path in ["connections", "connections/username/ann", "channels", "consumers"]:
+        assert node.api("GET", path, login=internal) and node.api("GET", path, login=external) == []
+    [name] = [row["name"] for row in node.api("GET", "connections", login=internal)]
+    assert [node.request(method, f"connections/{quote(name)}", login=external)[0] for method in ["GET", "DELETE"]] == [401, 401]
+    own = node.connect("", external)
+    node.api("DELETE", "connections/username/ann", login=external)
+    assert "Closed via management plugin" in str(close_reason(own))
+    connection.channel()
+    connection.close()
+
+
+def test_user_named_none_does_not_own_the_connections_of_shovels(node):
+    shovel = {"src-uri": "amqp://", "src-queue": "from", "dest-uri": "amqp://", "dest-queue": "to"}
+    node.api("PUT", "parameters/shovel/%2F/own", {"value": shovel})
+    wait_for(lambda: node.api("GET", "connections/username/none"), "the shovel's connections")
+    assert node.api("GET", "connections", login=token("tag:management", sub="none")) == []
+    node.api("DELETE", "parameters/shovel/%2F/own")
 
 
 def test_resource_server_accepts_only_the_keys_of_its_provider(start, tmp_path):

@@ -142,6 +142,13 @@ impl Authentication {
         self.health.iter().map(|health| health.status()).collect()
     }
 
+    /// Returns whether `internal_loopback` restricts all internal users to localhost.
+    #[must_use]
+    pub fn has_only_local_internal_users(&self) -> bool {
+        self.settings.uses(BackendKind::InternalLoopback)
+            && !self.settings.uses(BackendKind::Internal)
+    }
+
     /// Returns the web UI's OAuth 2 login, if it is enabled.
     #[must_use]
     pub fn browser_login(&self) -> Option<&BrowserLogin> {

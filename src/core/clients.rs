@@ -99,6 +99,8 @@ pub struct Client {
     pub user: Arc<str>,
     /// Whether the broker opened this connection itself.
     pub internal: bool,
+    /// Whether `user` is the topology's user of that name, and not one of another backend.
+    pub has_internal_user: bool,
     /// Its vhost.
     pub vhost: Arc<str>,
     /// The client properties in wire format, which is several times smaller than a table.
@@ -420,6 +422,7 @@ impl Connection {
                 mechanism: info.mechanism,
                 user: Arc::from(user.to_string()),
                 internal: user.is_operator(),
+                has_internal_user: user.is_internal(),
                 protocol: info.protocol,
                 vhost: Arc::from(vhost),
                 properties: table_to_bytes(&info.properties).unwrap_or_default()[..].into(),

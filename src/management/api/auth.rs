@@ -6,10 +6,38 @@ use std::net::SocketAddr;
 use axum::http::{HeaderMap, StatusCode, header};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
 
 use super::error::ApiError;
 use leveret_client::Credentials;
-use leveret_core::{Broker, LoginError, LoginRequest, LoginTransport, Principal};
+use leveret_core::{Broker, Client, LoginError, LoginRequest, LoginTransport, Principal};
+
+/// The origin of a user name. Equal names of different origins are different users.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UserOrigin {
+    /// A user in the topology.
+    Internal,
+    /// A user of another authentication backend.
+    External,
+    /// The broker itself, whose connections show the user `none`.
+    Broker,
+}
+
+impl UserOrigin {
+    /// Returns the origin of a connection's user.
+    pub fn of(client: &Client) -> Self {
+        Self::new(client.internal, client.has_internal_user)
+    }
+
+    fn new(is_broker: bool, is_internal: bool) -> Self {
+        match (is_broker, is_internal) {
+            (true, _) => Self::Broker,
+            (false, true) => Self::Internal,
+            (false, false) => Self::External,
+        }
+    }
+}
 
 /// The authenticated user or operator behind a request.
 #[derive(Clone, Debug, Default)]
@@ -42,6 +70,11 @@ impl ApiUser {
     /// Returns whether this is the topology's user `name`. A user of another backend may have the same name.
     pub fn is_internal_user(&self, name: &str) -> bool {
         self.principal.is_internal() && self.name == name
+    }
+
+    /// Returns the origin of the user's name.
+    pub fn origin(&self) -> UserOrigin {
+        UserOrigin::new(self.operator, self.principal.is_internal())
     }
 
     /// Returns whether the user may change everything.

@@ -269,7 +269,7 @@ async fn cluster_consumers(
 ) -> Vec<Value> {
     let request = json!({
         "what": "consumers",
-        "filter": {"vhost": filter.vhost, "user": filter.user},
+        "filter": filter.to_json(),
         "queue": queue.map(|queue| queue.0),
     });
     let mut rows = Vec::new();
@@ -320,7 +320,7 @@ pub async fn consumers_by_id(context: &Context, record: &QueueRecord) -> Map<Str
     let filter = peers::visibility_filter(context, Some(record.vhost.to_string()));
     let request = json!({
         "what": "holders",
-        "filter": {"vhost": filter.vhost, "user": filter.user},
+        "filter": filter.to_json(),
         "queue": record.id.0,
     });
     let mut consumers_by_id = Map::new();

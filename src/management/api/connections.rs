@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
+use super::auth::UserOrigin;
 use super::error::ApiError;
 use super::history::SampleRanges;
 use super::peers::{self, ClientFilter, ClientKey};
@@ -36,11 +37,7 @@ pub async fn consumers(context: &Context) -> HandlerResult {
 
 /// Closes all connections of a user.
 pub async fn close_for_user(context: &Context, user: &str) -> HandlerResult {
-    check_may_close(context, user)?;
-    let filter = ClientFilter {
-        user: Some(user.to_owned()),
-        ..ClientFilter::default()
-    };
+    let filter = user_filter(context, user, context.caller.is_administrator())?;
     for key in peers::client_keys(context, "connections", &filter).await {
         close_on_its_node(context, &key).await;
     }
@@ -68,7 +65,7 @@ pub async fn close(context: &Context, name: &str) -> HandlerResult {
     };
     let keys = peers::client_keys(context, "connections", &filter).await;
     let key = keys.first().ok_or_else(ApiError::not_found)?;
-    check_may_close(context, &key.user)?;
+    check_may_close(context, key)?;
     close_on_its_node(context, key).await;
     Ok(ApiResponse::NoContent)
 }
@@ -78,7 +75,7 @@ pub async fn channels_of(context: &Context, name: &str) -> HandlerResult {
     let filter = ClientFilter {
         vhost: Some(connection.vhost.clone()),
         user: Some(connection.user.clone()),
-        name: None,
+        ..ClientFilter::default()
     };
     let mut keys = peers::client_keys(context, "channels", &filter).await;
     keys.retain(|key| key.session == connection.session);
@@ -91,7 +88,11 @@ pub fn clients(api: &Api, filter: &ClientFilter) -> Vec<Arc<Client>> {
         |wanted: &Option<String>, value: &str| wanted.as_ref().is_none_or(|wanted| wanted == value);
     let mut all = api.node.clients.all();
     all.retain(|client| {
-        matches(&filter.vhost, &client.vhost) && matches(&filter.user, &client.user)
+        matches(&filter.vhost, &client.vhost)
+            && matches(&filter.user, &client.user)
+            && filter
+                .origin
+                .is_none_or(|origin| origin == UserOrigin::of(client))
     });
     all
 }
@@ -115,6 +116,7 @@ pub fn key(api: &Api, client: &Client, number: u16, name: String) -> ClientKey {
         session: client.session,
         number,
         user: client.user.to_string(),
+        origin: Some(UserOrigin::of(client)),
     }
 }
 
@@ -128,13 +130,23 @@ pub fn rows(api: &Api, wanted: &[(SessionId, u16)], ranges: SampleRanges) -> Vec
     .collect()
 }
 
-fn check_may_close(context: &Context, user: &str) -> Result<(), ApiError> {
-    match context.caller.is_administrator() || user == context.caller.name {
-        true => Ok(()),
-        false => Err(ApiError::not_authorised(
-            "User not authorised to access object",
-        )),
-    }
+fn require(is_allowed: bool) -> Result<(), ApiError> {
+    let refusal = || ApiError::not_authorised("User not authorised to access object");
+    is_allowed.then_some(()).ok_or_else(refusal)
+}
+
+fn check_may_close(context: &Context, key: &ClientKey) -> Result<(), ApiError> {
+    require(context.caller.is_administrator() || key.belongs_to(&context.caller))
+}
+
+/// Selects the connections of the users with this name. A caller that is not `privileged` may select only its own.
+fn user_filter(context: &Context, user: &str, privileged: bool) -> Result<ClientFilter, ApiError> {
+    require(privileged || user == context.caller.name)?;
+    Ok(ClientFilter {
+        user: Some(user.to_owned()),
+        origin: (!privileged).then(|| context.caller.origin()),
+        ..ClientFilter::default()
+    })
 }
 
 async fn close_on_its_node(context: &Context, key: &ClientKey) {
@@ -187,7 +199,7 @@ pub async fn bulk_action(context: &Context) -> HandlerResult {
     .await;
     keys.retain(|key| named.contains(&*key.name));
     for key in &keys {
-        check_may_close(context, &key.user)?;
+        check_may_close(context, key)?;
     }
     let mut by_node: BTreeMap<NodeId, Vec<&ClientKey>> = BTreeMap::new();
     for key in &keys {
@@ -230,15 +242,7 @@ pub fn apply_local_action(api: &Api, request: &Value) -> Value {
 }
 
 pub async fn list_for_user(context: &Context, user: &str) -> HandlerResult {
-    if !context.caller.is_monitor() && context.caller.name != user {
-        return Err(ApiError::not_authorised(
-            "User not authorised to access object",
-        ));
-    }
-    let filter = ClientFilter {
-        user: Some(user.to_owned()),
-        ..ClientFilter::default()
-    };
+    let filter = user_filter(context, user, context.caller.is_monitor())?;
     let names = super::queues::node_names(&context.api);
     let keys = peers::client_keys(context, "connections", &filter).await;
     let rows = keys.into_iter().map(|key| {

@@ -123,7 +123,7 @@ pub async fn get_user_limits(context: &Context, name: &str) -> HandlerResult {
 }
 
 fn user_limit_rows(context: &Context, wanted: Option<&str>) -> HandlerResult {
-    let is_self = wanted.is_some_and(|wanted| wanted == context.caller.name);
+    let is_self = wanted.is_some_and(|wanted| context.caller.is_internal_user(wanted));
     if !is_self && !context.caller.is_administrator() {
         return Err(ApiError::not_authorised("Not administrator user"));
     }

@@ -11,8 +11,10 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::auth::{ApiUser, UserOrigin};
 use super::error::ApiError;
 use super::history::SampleRanges;
 use super::{
@@ -36,13 +38,15 @@ pub struct ClientFilter {
     pub vhost: Option<String>,
     /// Only those of this user.
     pub user: Option<String>,
+    /// Only those whose user has this origin.
+    pub origin: Option<UserOrigin>,
     /// Only those with this name.
     pub name: Option<String>,
 }
 
 impl ClientFilter {
     pub(super) fn to_json(&self) -> Value {
-        json!({"vhost": self.vhost, "user": self.user, "name": self.name})
+        json!({"vhost": self.vhost, "user": self.user, "origin": self.origin, "name": self.name})
     }
 
     fn from_json(value: &Value) -> Self {
@@ -50,6 +54,7 @@ impl ClientFilter {
         Self {
             vhost: text("vhost"),
             user: text("user"),
+            origin: UserOrigin::deserialize(&value["origin"]).ok(),
             name: text("name"),
         }
     }
@@ -70,16 +75,24 @@ pub struct ClientKey {
     pub number: u16,
     /// The connection's user.
     pub user: String,
+    /// The origin of that user. `None` if the node's release does not report it; such a node tells users apart only by name.
+    pub origin: Option<UserOrigin>,
 }
 
 impl ClientKey {
+    /// Returns whether the connection is this user's own.
+    pub fn belongs_to(&self, user: &ApiUser) -> bool {
+        self.user == user.name && self.origin.is_none_or(|origin| origin == user.origin())
+    }
+
     fn to_json(&self) -> Value {
         json!([
             self.vhost,
             self.name,
             self.session.0,
             self.number,
-            self.user
+            self.user,
+            self.origin
         ])
     }
 
@@ -92,6 +105,7 @@ impl ClientKey {
             session: SessionId(value.get(2)?.as_u64()?),
             number: u16::try_from(value.get(3)?.as_u64()?).ok()?,
             user: text(4)?,
+            origin: value.get(5).map(UserOrigin::deserialize).transpose().ok()?,
         })
     }
 }
@@ -279,10 +293,11 @@ pub async fn query_node(
 
 /// Returns the filter for the connections and channels that the user may see: all for monitoring users, otherwise their own.
 pub fn visibility_filter(context: &Context, vhost: Option<String>) -> ClientFilter {
-    let only_user = (!context.caller.is_monitor()).then(|| context.caller.name.clone());
+    let only = (!context.caller.is_monitor()).then_some(&context.caller);
     ClientFilter {
         vhost,
-        user: only_user,
+        user: only.map(|user| user.name.clone()),
+        origin: only.map(ApiUser::origin),
         name: None,
     }
 }
@@ -384,7 +399,7 @@ pub async fn find_client(context: &Context, kind: &str, name: &str) -> Result<Cl
     };
     let key = client_keys(context, kind, &filter).await.into_iter().next();
     let key = key.ok_or_else(ApiError::not_found)?;
-    match context.caller.is_monitor() || key.user == context.caller.name {
+    match context.caller.is_monitor() || key.belongs_to(&context.caller) {
         true => Ok(key),
         false => Err(ApiError::not_authorised(
             "User not authorised to access object",

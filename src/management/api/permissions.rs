@@ -40,8 +40,11 @@ pub async fn of_user(context: &Context, user: &str) -> HandlerResult {
     }
 }
 
-/// `GET leveret/permissions`: the permissions of the user who sends the request.
+/// `GET leveret/permissions`: the permissions of the user who sends the request. Only an internal user has stored permissions.
 pub async fn of_caller(context: &Context) -> HandlerResult {
+    if !context.caller.principal.is_internal() {
+        return Err(ApiError::not_found());
+    }
     of_user(context, &context.caller.name).await
 }
 

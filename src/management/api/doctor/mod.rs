@@ -7,6 +7,7 @@
 //! Nodes known to be unreachable are skipped. Each node reports at most [`FINDINGS_PER_KIND_MAX`] findings of each kind, and the topology
 //! is locked for only a few rows at a time. The rules are in [`findings`], and tracking over time is in [`trends`].
 
+mod access_keys;
 mod findings;
 mod links;
 mod placement;
@@ -266,6 +267,7 @@ pub async fn local_report(api: &Api, request: &Value) -> Value {
         findings::node_findings(&facts),
         links::link_findings(api),
         links::backend_findings(api),
+        access_keys::key_findings(api),
     ]
     .concat();
     json!({
