@@ -6,6 +6,7 @@
 //!   -- --nocapture`. The timing comes from the printed seed, `COMPAT_START_SEED=…`.
 //! - `COMPAT_KEEP=1` keeps the directories of a failed run.
 
+mod delayed_exchange;
 mod idle;
 mod lagging;
 use crate::common::load;

@@ -51,7 +51,7 @@ pub const KEYS_PER_USER_MAX: usize = 100;
 pub const RETENTION_MS_MIN: u64 = 60_000;
 /// Maximum `x-retention` and `x-rewind`, in milliseconds (CMQ: 15 days).
 pub const RETENTION_MS_MAX: u64 = 1_296_000_000;
-/// Maximum delay from `x-delay` or `x-deliver-at`, in milliseconds. Longer delays are capped.
+/// Maximum of a queue's `delay` setting and of CMQ's `delaySeconds`, in milliseconds (CMQ: 15 days).
 pub const DELAY_MS_MAX: u64 = 1_296_000_000;
 /// Minimum `x-visibility-timeout`, in milliseconds (CMQ: 1 s).
 pub const VISIBILITY_TIMEOUT_MS_MIN: u64 = 1_000;
@@ -63,6 +63,8 @@ pub const TIME_MS_FROM: u64 = 100_000_000_000;
 pub const TIME_SECONDS_FROM: u64 = 1_000_000_000;
 /// Maximum TTL or expiry, in milliseconds: ten years, as in RabbitMQ.
 pub const TTL_MS_MAX: u64 = 315_360_000_000;
+/// Maximum delay from `x-delay` or `x-deliver-at`, in milliseconds: ten years. A publish with a longer delay is refused.
+pub const MESSAGE_DELAY_MS_MAX: u64 = TTL_MS_MAX;
 /// Maximum number of dead-letter and queue-removal notifications waiting for the worker. After an overflow, the worker queries the state
 /// machine instead.
 pub const SET_EFFECTS_MAX: usize = 16 * 1024;

@@ -18,12 +18,14 @@ use leveret_cluster::{Event, Mailbox, ReroutedPublish, SetEffect};
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 use leveret_queue::set::{Command, DeadLetter};
 use leveret_runtime::BoxedTask;
-use leveret_topology::TopologyCommand;
+use leveret_topology::{QueueRecord, TopologyCommand};
 
 use super::dead_letter_proof::UnprovenLetters;
 use super::dead_letter_routing::{LetterRouter, OutgoingLetter, Prepared};
 use super::dead_letter_rules::{retains, warn_of_missing_target};
 use super::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
+use super::delayed_queues::maintain_delayed_queues;
+use super::delayed_routing::DelayedRouter;
 use super::log_limit::LogLimit;
 use super::node::Broker;
 use super::parts::drop_parts;
@@ -42,7 +44,12 @@ const READ_RETRY_AFTER: Duration = Duration::from_secs(15);
 /// The future is boxed, so that this crate compiles it. The calling crate is not optimised.
 #[must_use]
 pub fn run(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) -> BoxedTask {
-    Box::pin(handle_effects(node, effects))
+    Box::pin(async move {
+        tokio::select! {
+            () = handle_effects(Arc::clone(&node), effects) => {}
+            () = maintain_delayed_queues(node) => {}
+        }
+    })
 }
 
 async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
@@ -60,6 +67,7 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
         parts_version: 0,
         events: Vec::new(),
         missing_logged: LogLimit::default(),
+        delayed: DelayedRouter::default(),
     };
     worker.run(effects).await;
 }
@@ -104,6 +112,7 @@ struct Worker {
     parts_version: u64,
     events: Vec<Event>,
     missing_logged: LogLimit,
+    delayed: DelayedRouter,
 }
 
 impl Worker {
@@ -178,7 +187,9 @@ impl Worker {
             return;
         }
         let max = match self.node.record_of(queue) {
-            Some(record) if retains(&record) => RETAINED_IN_FLIGHT_MAX,
+            Some(record) if retains(&record) && !record.is_delayed_queue() => {
+                RETAINED_IN_FLIGHT_MAX
+            }
             _ => IN_FLIGHT_PER_QUEUE_MAX,
         };
         let Some((last, room)) = self.retained.next_fetch(set, queue, max) else {
@@ -227,6 +238,7 @@ impl Worker {
                     node: &self.node,
                     mailbox: &self.mailbox,
                     may_drop,
+                    delayed: &self.delayed,
                 };
                 router.prepare(set, record, &letter).await
             }
@@ -249,6 +261,7 @@ impl Worker {
                     warn_of_missing_target(&self.missing_logged, &record);
                 }
             }
+            Prepared::Postponed => return self.set_aside(key),
             Prepared::Unreadable => {
                 return self
                     .retained
@@ -304,6 +317,10 @@ impl Worker {
     /// Retries or completes a dead letter once all its publishes have a result.
     fn finish_letter(&mut self, key: DeadLetterKey, flight: &InFlightLetter) {
         let (set, queue, id) = key;
+        let is_delayed = |record: QueueRecord| record.is_delayed_queue();
+        if flight.refused && self.node.record_of(queue).is_some_and(is_delayed) {
+            return self.set_aside(key);
+        }
         // The state machine may have a newer policy than this node's copy of the topology.
         let retains = || flight.retains || self.is_at_least_once(set, queue);
         if (flight.refused || flight.outcome_unknown) && retains() {
@@ -319,6 +336,12 @@ impl Worker {
         });
         self.retained.finish(key, command);
         self.begin_next(set, queue);
+    }
+
+    /// Retries a delayed message later. The exchange's other messages go ahead, because they may be for other queues.
+    fn set_aside(&mut self, key: DeadLetterKey) {
+        self.retained.set_aside(key, Instant::now() + RETRY_AFTER);
+        self.begin_next(key.0, key.1);
     }
 
     /// Retries the dead letters that are due and still exist. If another node leads their set now, they are checked again later.
@@ -420,7 +443,8 @@ impl Worker {
             .extend(self.held.remove(&set).unwrap_or_default());
     }
 
-    fn finish_publish(&mut self, sent: SentPublish) {
+    fn finish_publish(&mut self, mut sent: SentPublish) {
+        sent.refused = sent.refused && !self.delayed.on_refused(&self.node, sent.key.1, &sent.to);
         let Some(flight) = self.in_flight.get_mut(&sent.key) else {
             return;
         };
@@ -459,7 +483,7 @@ impl Worker {
     fn publish(&mut self, key: DeadLetterKey, letter: &OutgoingLetter, retains: bool) -> usize {
         let parts = MessageParts {
             flags: MessageFlags {
-                dead_lettered: true,
+                dead_lettered: letter.after_delay.is_none(),
                 rekeyed: letter.rekeyed,
                 traced: letter.message.flags.traced,
             },
@@ -469,14 +493,14 @@ impl Worker {
             properties: &letter.properties.0,
             body: std::slice::from_ref(&letter.message.body),
         };
-        let options = PublishOptions {
+        let options = letter.after_delay.unwrap_or(PublishOptions {
             ttl: None,
             priority: letter.properties.priority(),
             delay: None,
             key: None,
             group: letter.group.0,
             fair: letter.group.1,
-        };
+        });
         letter
             .trace
             .iter()
@@ -486,19 +510,18 @@ impl Worker {
             let Some(handle) = self.node.cluster.set(*set) else {
                 continue;
             };
-            let each: Vec<&[QueueId]> = if retains {
+            let each: Vec<&[QueueId]> = if retains && letter.after_delay.is_none() {
                 queues.chunks(1).collect()
             } else {
                 vec![queues]
             };
             for to in each {
-                if to
-                    .iter()
-                    .all(|queue| self.retained.was_accepted_by(key, *queue))
-                {
+                let mut to = to.to_vec();
+                to.retain(|queue| !self.retained.was_accepted_by(key, *queue));
+                if to.is_empty() {
                     continue;
                 }
-                let pushed = handle.publish(&self.mailbox, to, options, &parts);
+                let pushed = handle.publish(&self.mailbox, &to, options, &parts);
                 count += 1;
                 self.waiting
                     .entry(*set)
@@ -506,7 +529,7 @@ impl Worker {
                     .push_back(SentPublish {
                         seq: pushed.seq,
                         key,
-                        to: to.to_vec(),
+                        to,
                         refused: false,
                         outcome_unknown: false,
                     });

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, Clock, QueueId, SetId, WallClock};
 use leveret_cluster::{Mailbox, ReadError};
-use leveret_queue::batch::{self, Message};
+use leveret_queue::batch::{self, Message, PublishOptions};
 use leveret_queue::set::{DeadLetter, DeathReason};
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{GroupUsage, QueueRecord, TraceMode};
@@ -15,6 +15,7 @@ use leveret_topology::{GroupUsage, QueueRecord, TraceMode};
 use super::annotations::with_annotations;
 use super::dead_letter_rules::{may_cycle, receive_history, target_of};
 use super::death::{DeadLetterProperties, Death, routing_keys};
+use super::delayed_routing::DelayedRouter;
 use super::message_trace;
 use super::node::Broker;
 use super::publish_options::message_group;
@@ -34,6 +35,8 @@ pub(super) struct OutgoingLetter {
     pub group: (u32, bool),
     /// Whether a target queue is being switched to another set.
     pub switching: bool,
+    /// Set for a message that leaves a delayed exchange. It is published with these options, once for each element of `sets`.
+    pub after_delay: Option<PublishOptions>,
     /// For the trace, if it is traced.
     pub trace: Option<message_trace::TracedDeath>,
 }
@@ -48,6 +51,8 @@ pub(super) enum Prepared {
     Unproven,
     /// It cannot be read now.
     Unreadable,
+    /// It cannot be routed now.
+    Postponed,
     OutgoingLetter(Box<OutgoingLetter>),
 }
 
@@ -58,6 +63,7 @@ pub(super) struct LetterRouter<'a> {
     pub mailbox: &'a Arc<Mailbox>,
     /// Whether this node's copy of the topology is newer than the dead letter, and so proves that it has no destination.
     pub may_drop: bool,
+    pub delayed: &'a DelayedRouter,
 }
 
 impl LetterRouter<'_> {
@@ -83,6 +89,11 @@ impl LetterRouter<'_> {
             Ok(message) => message,
             Err(error) => return self.unreadable(set, record, &error),
         };
+        if record.is_delayed_queue() {
+            return self
+                .delayed
+                .prepare(self.node, letter, self.may_drop, record, message);
+        }
         message.properties = with_annotations(
             message.properties,
             handle.annotations(letter.queue, position, 1).get(&position),
@@ -154,6 +165,7 @@ impl LetterRouter<'_> {
             .read(|topology| switching_version(topology, targets));
         Prepared::OutgoingLetter(Box::new(OutgoingLetter {
             switching: switching.is_some(),
+            after_delay: None,
             rekeyed: message.flags.rekeyed,
             group: message_group(&death_headers.properties, groups),
             message,

@@ -8,11 +8,14 @@
 //! Every dead letter of a queue up to `last` has been started, and none is started again before the state machine has released it. No queue
 //! waits for another. This module does no I/O and reads no clock. Routing and publishing are in `dead_letter`.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tokio::time::Instant;
 
 use leveret_base::{QueueId, SetId};
+
+/// The maximum number of a queue's set-aside dead letters that are being retried. The others take turns with them.
+const RETRIED_ASIDE_MAX: usize = 256;
 
 /// Identifies a dead letter by its source broker set and queue, and its ID there.
 pub(super) type DeadLetterKey = (SetId, QueueId, u64);
@@ -21,6 +24,10 @@ pub(super) type DeadLetterKey = (SetId, QueueId, u64);
 struct QueueProgress {
     /// The dead letters in flight, each with the queues that have accepted it.
     in_flight: BTreeMap<u64, Vec<QueueId>>,
+    /// Those of `in_flight` that were set aside and are being retried.
+    retried_aside: BTreeSet<u64>,
+    /// Those of `in_flight` that were set aside and wait for their turn, each with the earliest time for its retry.
+    waiting_aside: VecDeque<(u64, Instant)>,
     /// The ID of the last dead letter started.
     last: u64,
     /// Whether the state machine may have dead letters after `last`.
@@ -56,8 +63,9 @@ impl DeadLetterTracker {
     /// flight.
     pub fn next_fetch(&self, set: SetId, queue: QueueId, max: usize) -> Option<(u64, usize)> {
         let progress = self.queues.get(&(set, queue))?;
-        let should_fetch = progress.more && progress.in_flight.len() <= max / 2;
-        should_fetch.then(|| (progress.last, max - progress.in_flight.len()))
+        let aside = progress.retried_aside.len() + progress.waiting_aside.len();
+        let active = progress.in_flight.len().saturating_sub(aside);
+        (progress.more && active <= max / 2).then(|| (progress.last, max - active))
     }
 
     /// Marks the fetched dead letters as in flight. `requested` is the number that the fetch could have returned.
@@ -101,6 +109,12 @@ impl DeadLetterTracker {
         if progress.is_idle() {
             self.idle.push_back((set, queue, progress.release_seq));
         }
+        if progress.retried_aside.remove(&id)
+            && let Some((next, at)) = progress.waiting_aside.pop_front()
+        {
+            progress.retried_aside.insert(next);
+            self.retry_at((set, queue, next), at);
+        }
     }
 
     /// Removes idle queues once their release commands have been applied. `applied` returns how far the pipe to a broker set has been
@@ -122,6 +136,21 @@ impl DeadLetterTracker {
     /// Schedules a retry of the dead letter.
     pub fn retry_at(&mut self, key: DeadLetterKey, at: Instant) {
         self.retries.entry(at).or_default().push(key);
+    }
+
+    /// Like [`Self::retry_at`], but the dead letter no longer counts as in flight, so it does not hold up its queue's later ones.
+    pub fn set_aside(&mut self, (set, queue, id): DeadLetterKey, at: Instant) {
+        let Some(progress) = self.queues.get_mut(&(set, queue)) else {
+            return;
+        };
+        progress.retried_aside.remove(&id);
+        progress.waiting_aside.push_back((id, at));
+        if progress.retried_aside.len() < RETRIED_ASIDE_MAX
+            && let Some((next, _)) = progress.waiting_aside.pop_front()
+        {
+            progress.retried_aside.insert(next);
+            self.retry_at((set, queue, next), at);
+        }
     }
 
     /// Returns the time of the next retry.
@@ -191,6 +220,37 @@ mod test {
         tracker.notify_pending((SET, QUEUE, 1));
         assert!(fetch(&mut tracker, 8, 2, 1).is_empty());
         tracker.sweep(|_| 7);
+        assert!(tracker.queues.is_empty());
+    }
+
+    #[test]
+    fn dead_letters_that_are_set_aside_hold_up_no_others_and_are_retried_in_turn() {
+        let mut tracker = DeadLetterTracker::default();
+        let (now, all) = (Instant::now(), 1000);
+        tracker.notify_pending((SET, QUEUE, all));
+        let mut started = 0;
+        while let ids @ [_, ..] = &fetch(&mut tracker, 8, 1, all)[..] {
+            for id in ids {
+                tracker.set_aside((SET, QUEUE, *id), now);
+                started += 1;
+            }
+        }
+        assert_eq!(started, all);
+        let refused_again = tracker.take_due(now);
+        assert_eq!(refused_again.len(), RETRIED_ASIDE_MAX);
+        for key in &refused_again {
+            tracker.set_aside(*key, now);
+        }
+        let mut finished = Vec::new();
+        while tracker.next_retry().is_some() {
+            for key in tracker.take_due(now) {
+                tracker.finish(key, 0);
+                finished.push(key.2);
+            }
+        }
+        let turn = RETRIED_ASIDE_MAX as u64;
+        assert!(finished.into_iter().eq((turn + 1..=all).chain(1..=turn)));
+        tracker.sweep(|_| 0);
         assert!(tracker.queues.is_empty());
     }
 

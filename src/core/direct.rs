@@ -268,7 +268,7 @@ impl DirectClient {
         arguments: FieldTable,
     ) -> Result<(), BrokerError> {
         let [durable, auto_delete, internal] = flags;
-        let history = name.clone();
+        let exchange = name.clone();
         let pipe = self.0.node.cluster.pipe;
         let command = TopologyCommand::DeclareExchange(DeclareExchange {
             vhost: self.0.vhost.to_string(),
@@ -283,7 +283,7 @@ impl DirectClient {
             incarnation: pipe.incarnation,
         });
         self.0.change_topology(command).await?;
-        self.0.create_history_queue(&history).await
+        self.0.create_exchange_queue(&exchange).await
     }
 
     /// Creates a binding without checking permissions.

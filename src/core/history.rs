@@ -14,8 +14,8 @@ use leveret_cluster::Mailbox;
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{
-    Bind, DeclareQueue, Destination, ExchangeKind, Removed, TopologyCommand, TopologyReply,
-    history_queue,
+    Bind, DeclareQueue, Destination, ExchangeKind, QueueRecord, Removed, TopologyCommand,
+    TopologyReply, history_queue,
 };
 
 use super::direct::{DirectClient, FetchedMessage};
@@ -23,10 +23,14 @@ use super::queues::Caller;
 use super::routes::group_by_set;
 
 impl Caller {
-    /// Creates the history queue of a newly declared exchange, if the exchange keeps a history.
-    pub(super) async fn create_history_queue(&self, exchange: &str) -> Result<(), BrokerError> {
-        let cluster = &self.node.cluster;
-        let found = cluster.topology.read(|topology| {
+    /// Creates the queue that a newly declared exchange needs, if any.
+    pub(super) async fn create_exchange_queue(&self, exchange: &str) -> Result<(), BrokerError> {
+        self.create_history_queue(exchange).await?;
+        self.create_delayed_queue(exchange).await
+    }
+
+    async fn create_history_queue(&self, exchange: &str) -> Result<(), BrokerError> {
+        let found = self.node.topology().read(|topology| {
             let exchange = topology.exchange(&self.vhost, exchange)?;
             let (name, length) = exchange.history()?;
             let missing = topology.queue(&self.vhost, &name).is_none();
@@ -40,6 +44,19 @@ impl Caller {
         arguments.insert("x-max-length".into(), AMQPValue::LongLongInt(length));
         let classic = AMQPValue::LongString(LongString::from("classic"));
         arguments.insert("x-queue-type".into(), classic);
+        self.declare_exchange_queue(name, durable, arguments)
+            .await
+            .map(drop)
+    }
+
+    /// Declares a queue that belongs to an exchange. Returns once its broker set has it, even if another node declared it first.
+    pub(super) async fn declare_exchange_queue(
+        &self,
+        name: String,
+        durable: bool,
+        arguments: FieldTable,
+    ) -> Result<QueueRecord, BrokerError> {
+        let cluster = &self.node.cluster;
         let sets = match durable {
             true => cluster.place_new(&self.vhost, &name, 1).await,
             false => vec![cluster.local()],
@@ -60,12 +77,11 @@ impl Caller {
             sets,
             user: String::new(),
         });
-        if let TopologyReply::Queue { record, created } = self.change_topology(declare).await?
-            && created
-        {
-            self.create_queue_parts(&record).await?;
-        }
-        Ok(())
+        let TopologyReply::Queue { record, .. } = self.change_topology(declare).await? else {
+            return Err(BrokerError::shutdown());
+        };
+        self.create_queue_parts(&record).await?;
+        Ok(*record)
     }
 
     /// Deletes the history queues of removed exchanges.

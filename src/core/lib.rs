@@ -13,7 +13,7 @@
 //! - A connection's operations: `open`, `publish`, `transactions`, `consume`, `credit`, `deliver`, `lease_ahead`, `get`, `settle`, `close`.
 //! - A request's operations: `send`, `receive` (with `polls` and `attempts`), `receipt`, `peek`, `pick`, and their time limit,
 //!   [`deadline`].
-//! - Background workers: `dead_letter`, `reply_relay`, [`alarm`].
+//! - Background workers: `dead_letter` (with `delayed_routing`), `delayed_queues`, `reply_relay`, [`alarm`].
 //! - Observation: `stats`, `meters` and `tally` count; `message_trace` and `firehose` trace; `clients` lists connections;
 //!   `events` feeds the event exchange.
 //!
@@ -44,6 +44,8 @@ mod dead_letter_rules;
 mod dead_letter_tracker;
 pub mod deadline;
 mod death;
+mod delayed_queues;
+mod delayed_routing;
 mod deliver;
 mod descriptors;
 mod direct;

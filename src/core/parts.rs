@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leveret_base::{BrokerError, ConsumerId, ErrorCode, QueueId, SetId};
+use leveret_base::{BrokerError, ClusterLevel, ConsumerId, ErrorCode, QueueId, SetId};
 use leveret_cluster::{Cluster, Event, PendingReply};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{Part, PartState, QueueRecord};
@@ -156,6 +156,15 @@ impl Caller {
         if_empty: bool,
     ) -> Result<Reply, BrokerError> {
         let several = record.parts.len() > 1;
+        if if_empty && self.node.level() >= ClusterLevel::SEVENTH {
+            // A broker set that is still at a lower feature level would ignore delayed messages.
+            for set in record.sets() {
+                self.node.send_feature_level(self.set(set)?);
+            }
+            if several && self.has_delayed_messages(record).await? {
+                return Ok(Reply::NotEmpty);
+            }
+        }
         if several && (if_unused || if_empty) {
             let inspect = Command::Inspect {
                 queue: record.id,
@@ -186,6 +195,13 @@ impl Caller {
             }
         }
         Ok(Reply::Count(total))
+    }
+
+    async fn has_delayed_messages(&self, record: &QueueRecord) -> Result<bool, BrokerError> {
+        let inspect = Command::InspectPart { queue: record.id };
+        let replies = self.request_every_part(record, &inspect).await?;
+        let has_delayed = |reply: &Reply| matches!(reply, Reply::Part(part) if part.delayed > 0);
+        Ok(replies.iter().any(has_delayed))
     }
 
     /// See [`drop_parts`].

@@ -268,7 +268,7 @@ impl DirectClient {
     /// # Errors
     /// The same as for an AMQP client.
     pub fn find_readable_queue(&self, queue: &str) -> Result<Arc<QueueRecord>, BrokerError> {
-        self.0.find_queue(queue, Permission::Read)
+        self.0.find_any_queue(queue, Permission::Read)
     }
 
     /// Rewinds a queue. With `dry_run`, only reports the messages that would be restored.

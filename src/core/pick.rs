@@ -73,7 +73,7 @@ impl DirectClient {
         locations: &[MessageLocation],
         action: &PickAction,
     ) -> Result<Vec<PickOutcome>, BrokerError> {
-        let record = self.0.find_queue(queue, Permission::Read)?;
+        let record = self.0.find_any_queue(queue, Permission::Read)?;
         check_not_stream(&record, "actions on individual messages")?;
         let node = &self.0.node;
         if node.level() < ClusterLevel::FOURTH {

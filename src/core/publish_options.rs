@@ -1,19 +1,20 @@
 //! Publish options taken from a message's properties: delay, deduplication key and message group.
 //!
 //! `x-delay` (ms) and `x-deliver-at` delay a message on any exchange. As in RabbitMQ's plugin, an applied `x-delay` is stored negated, so
-//! that a consumer can republish the headers without a second delay. The stored value also shows whether the delay was capped. The queue's
-//! state machine acts on these options.
+//! that a consumer can republish the headers without a second delay. The queue's state machine acts on these options.
 
 use std::borrow::Cow;
+use std::num::IntErrorKind;
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, RawProperties};
-use leveret_base::Millis;
-use leveret_base::limits::DELAY_MS_MAX;
+use leveret_base::limits::MESSAGE_DELAY_MS_MAX;
+use leveret_base::{BrokerError, ErrorCode, Millis};
 use leveret_client::SourceSequence;
+use leveret_client::admission::read_stored;
 use leveret_queue::batch::PublishOptions;
 use leveret_queue::set::{DeduplicationKey, OriginalPublish};
 use leveret_topology::GroupUsage;
@@ -34,8 +35,45 @@ pub mod fifo {
     pub const SEQUENCE: &str = "x-sequence-number";
 }
 
-/// The maximum `x-delay` in ms on an `x-delayed-message` exchange, as in RabbitMQ. Other exchanges use [`DELAY_MS_MAX`].
-const PLUGIN_DELAY_MS_MAX: u64 = u32::MAX as u64;
+/// Returns whether a message's headers delay it.
+///
+/// # Errors
+/// 406 if the delay is longer than [`MESSAGE_DELAY_MS_MAX`].
+#[inline]
+pub(super) fn check_delay(
+    properties: &RawProperties,
+    now: impl Fn() -> Millis,
+) -> Result<bool, BrokerError> {
+    let mut headers = properties.iter_headers();
+    if !headers.any(|(name, _)| name.starts_with(b"x-del")) {
+        return Ok(false);
+    }
+    let (after, until) = requested_delays(properties, now);
+    for (header, delay) in [("x-delay", after), ("x-deliver-at", until)] {
+        if delay.is_some_and(|delay| delay.0 > MESSAGE_DELAY_MS_MAX) {
+            let text = format!(
+                "invalid {header}: the delay is longer than the maximum of {MESSAGE_DELAY_MS_MAX} ms (ten years)"
+            );
+            return Err(BrokerError::new(ErrorCode::PreconditionFailed, text));
+        }
+    }
+    Ok(after.or(until).is_some())
+}
+
+/// Returns the delays that `x-delay` and `x-deliver-at` request. The longer one applies.
+fn requested_delays(
+    properties: &RawProperties,
+    now: impl Fn() -> Millis,
+) -> (Option<Millis>, Option<Millis>) {
+    let (delay, due) = (
+        properties.header(b"x-delay"),
+        properties.header(b"x-deliver-at"),
+    );
+    (
+        delay.and_then(|delay| parse_delay(&delay)),
+        due.and_then(|due| delay_until(&due, now())),
+    )
+}
 
 /// Returns the options of a publish, and the properties to store.
 #[inline]
@@ -51,23 +89,13 @@ pub(super) fn publish_options<'a>(
     let (mut group, mut fair) = (0, false);
     if headers.any(|(name, _)| name.starts_with(b"x-del") || name == fifo::GROUP.as_bytes()) {
         (group, fair) = message_group(properties, route.groups);
-        let max_delay = match route.delays {
-            true => PLUGIN_DELAY_MS_MAX,
-            false => DELAY_MS_MAX,
-        };
-        let requested = properties.header(b"x-delay");
-        delay = requested
-            .as_ref()
-            .and_then(|delay| parse_delay(delay, max_delay));
-        if let Some(applied) = delay {
+        let (after, until) = requested_delays(properties, now);
+        if let Some(applied) = after {
             let applied =
                 AMQPValue::LongLongInt(i64::try_from(applied.0).map_or(i64::MIN, |ms| -ms));
             stored = Cow::Owned(properties.with_headers_set(&[("x-delay", applied)]));
         }
-        let due = properties.header(b"x-deliver-at");
-        if let Some(wait) = due.as_ref().and_then(|due| delay_until(due, now())) {
-            delay = delay.max(Some(wait));
-        }
+        delay = after.max(until);
     }
     let options = PublishOptions {
         ttl,
@@ -83,33 +111,56 @@ pub(super) fn publish_options<'a>(
     (options, stored)
 }
 
-/// Parses `x-delay`, which is a number of any width or an integer in a string, and caps it at `max_delay`. Returns `None` unless it is
-/// positive.
-#[allow(clippy::cast_possible_truncation)]
-fn parse_delay(value: &AMQPValue, max_delay: u64) -> Option<Millis> {
+/// Returns the options with which a message enters its queues after it has waited in a delayed exchange. Its TTL starts now.
+pub(super) fn options_after_delay(
+    properties: &RawProperties,
+    deduplicates: bool,
+    groups: GroupUsage,
+) -> PublishOptions {
+    let (group, fair) = message_group(properties, groups);
+    let ttl_ms = read_stored(properties).ok().and_then(|read| read.ttl_ms);
+    PublishOptions {
+        ttl: ttl_ms.map(Millis),
+        priority: properties.priority(),
+        delay: None,
+        key: deduplicates
+            .then(|| deduplication_key(properties, false))
+            .flatten(),
+        group,
+        fair,
+    }
+}
+
+/// Parses `x-delay`, which is a number of any width or an integer in a string. Returns `None` unless it is positive.
+#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+fn parse_delay(value: &AMQPValue) -> Option<Millis> {
     let ms = match value {
-        AMQPValue::LongString(text) => std::str::from_utf8(text.as_bytes()).ok()?.parse().ok()?,
         // Clients in languages with a single number type send floats. Fractions of a millisecond are dropped.
-        AMQPValue::Double(ms) => *ms as i128,
-        AMQPValue::Float(ms) => *ms as i128,
-        value => i128::from(as_int(value)?),
+        AMQPValue::Double(ms) => *ms as u64,
+        AMQPValue::Float(ms) => *ms as u64,
+        value => parse_unsigned(value)?,
     };
-    let ms = u64::try_from(ms.min(max_delay.into())).ok()?;
     (ms > 0).then_some(Millis(ms))
 }
 
-/// Returns the time until `due`, capped at 15 days. `due` is a timestamp, or a number of seconds or milliseconds since the Unix epoch.
+/// Parses an integer, or an integer in a string. Returns `None` if it is negative, and saturates if it is too large.
+fn parse_unsigned(value: &AMQPValue) -> Option<u64> {
+    let AMQPValue::LongString(text) = value else {
+        return u64::try_from(as_int(value)?).ok();
+    };
+    match std::str::from_utf8(text.as_bytes()).ok()?.parse::<u64>() {
+        Ok(number) => Some(number),
+        Err(error) => (*error.kind() == IntErrorKind::PosOverflow).then_some(u64::MAX),
+    }
+}
+
+/// Returns the time until `due`, which is a timestamp, or a number of seconds or milliseconds since the Unix epoch.
 fn delay_until(due: &AMQPValue, now: Millis) -> Option<Millis> {
     let due = match due {
         AMQPValue::Timestamp(seconds) => seconds.saturating_mul(1000),
-        AMQPValue::LongString(text) => std::str::from_utf8(text.as_bytes()).ok()?.parse().ok()?,
-        value => u64::try_from(as_int(value)?).ok()?,
+        value => parse_unsigned(value)?,
     };
-    let wait = Millis::from_timestamp(due)
-        .0
-        .checked_sub(now.0)
-        .filter(|wait| *wait > 0)?;
-    Some(Millis(wait.min(DELAY_MS_MAX)))
+    Some(Millis::from_timestamp(due).since(now)).filter(|wait| wait.0 > 0)
 }
 
 /// Returns the deduplication key of a publish: its publisher ID and sequence number, otherwise its deduplication ID, otherwise its message
@@ -244,14 +295,6 @@ mod test {
     }
 
     fn options_for(headers: &[(&str, AMQPValue)]) -> (PublishOptions, RawProperties) {
-        options_at_exchange(false, headers)
-    }
-
-    /// Returns the options for a publish to an `x-delayed-message` exchange if `delays` is set, and otherwise to a normal one.
-    fn options_at_exchange(
-        delays: bool,
-        headers: &[(&str, AMQPValue)],
-    ) -> (PublishOptions, RawProperties) {
         let properties = Properties {
             message_id: Some(Bytes::from_static(b"m1")),
             ..Properties::default()
@@ -260,7 +303,6 @@ mod test {
         let now = || Millis(1_700_000_000_000);
         let route = Route {
             deduplicates: true,
-            delays,
             ..Route::default()
         };
         let (options, stored) = publish_options(&properties, None, &route, now);
@@ -274,15 +316,15 @@ mod test {
             (AMQPValue::Double(1500.9), Some(1500)),
             (AMQPValue::Float(250.0), Some(250)),
             (text("1500"), Some(1500)),
-            (AMQPValue::LongLongInt(1 << 40), Some(9000)),
-            (AMQPValue::Double(1e300), Some(9000)),
+            (AMQPValue::LongLongInt(1 << 40), Some(1 << 40)),
+            (AMQPValue::Double(1e300), Some(u64::MAX)),
             (AMQPValue::Double(f64::NAN), None),
             (AMQPValue::Double(-5.0), None),
             (AMQPValue::LongInt(0), None),
             (text("soon"), None),
             (AMQPValue::Void, None),
         ] {
-            assert_eq!(parse_delay(&value, 9000), expected.map(Millis), "{value:?}");
+            assert_eq!(parse_delay(&value), expected.map(Millis), "{value:?}");
         }
     }
 
@@ -297,13 +339,24 @@ mod test {
     }
 
     #[test]
-    fn delay_is_capped_by_exchange_type() {
-        let delay = [("x-delay", AMQPValue::LongLongInt(1 << 40))];
-        for (delays, max_delay) in [(false, 15 * 24 * 3_600_000), (true, (1 << 32) - 1)] {
-            let (options, stored) = options_at_exchange(delays, &delay);
-            assert_eq!(options.delay, Some(Millis(max_delay)));
-            let applied = stored.header(b"x-delay");
-            assert_eq!(applied, Some(AMQPValue::LongLongInt(-(max_delay as i64))));
+    fn delay_of_up_to_ten_years_is_applied_and_a_longer_one_is_refused() {
+        let ten_years = 3650 * 24 * 3_600_000;
+        let check = |header, value| {
+            let properties = Properties::default().encode();
+            let properties = properties.with_headers_set(&[(header, value)]);
+            check_delay(&properties, || Millis(1_700_000_000_000)).ok()
+        };
+        for (header, limit) in [
+            ("x-delay", ten_years),
+            ("x-deliver-at", 1_700_000_000_000 + ten_years),
+        ] {
+            let at_limit = AMQPValue::LongLongInt(limit);
+            assert_eq!(check(header, at_limit.clone()), Some(true));
+            let (options, _) = options_for(&[(header, at_limit)]);
+            assert_eq!(options.delay, Some(Millis(ten_years as u64)));
+            assert_eq!(check(header, AMQPValue::LongLongInt(limit + 1)), None);
+            assert_eq!(check(header, text(&"9".repeat(50))), None);
+            assert_eq!(check(header, AMQPValue::LongLongInt(-limit)), Some(false));
         }
     }
 
@@ -315,7 +368,7 @@ mod test {
             (AMQPValue::LongLongInt(1_700_000_000_250), Some(250)),
             (text("1700000000250"), Some(250)),
             (AMQPValue::Timestamp(1_600_000_000), None),
-            (AMQPValue::Timestamp(1_900_000_000), Some(DELAY_MS_MAX)),
+            (AMQPValue::Timestamp(1_900_000_000), Some(200_000_000_000)),
             (text("tomorrow"), None),
         ] {
             let (options, _) = options_for(&[("x-deliver-at", due.clone())]);

@@ -16,7 +16,7 @@ use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 
 use super::confirms::{ConfirmOutcome, PendingConfirms};
 use super::context::ClientContext;
-use super::publish_options::{link_key, partition_selector, publish_options};
+use super::publish_options::{check_delay, link_key, partition_selector, publish_options};
 use super::replies::{ADDRESS_PREFIX, ReplyMessage};
 use super::routes::{Route, RouteCache, RouteRequest, select_partitions};
 use super::tally::Tally;
@@ -101,6 +101,8 @@ pub(super) struct ConfirmTicket {
 impl ClientContext {
     /// Checks the permission to publish, and finds the message's queues. A queue for which the message is too large is left out. That is
     /// an error only if the publisher addressed the queue itself, so that one subscriber's limit does not affect the others.
+    ///
+    /// A delayed exchange holds a delayed message even if no queue is bound yet, unless `mandatory` returns the message to its publisher.
     #[inline]
     pub(super) fn route<Part>(
         &mut self,
@@ -122,7 +124,15 @@ impl ClientContext {
             properties: message.properties,
             size: message.size,
         };
-        let route = self.publisher.routes.find(node, &request)?;
+        let mut route = self.publisher.routes.find(node, &request)?;
+        let is_delayed = message.direct_queue().is_none()
+            && check_delay(message.properties, || WallClock.now())?;
+        if is_delayed
+            && !(message.mandatory && route.unroutable)
+            && let Some(delayed) = route.delayed.clone()
+        {
+            route = delayed;
+        }
         if let Some(error) = route.limits.size_error(message.size) {
             if message.exchange.is_empty() {
                 return Err(error);

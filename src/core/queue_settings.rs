@@ -45,6 +45,7 @@ impl DirectClient {
                 check(other, Permission::Write)?;
             }
             let record = topology.check_queue_passive(vhost, queue, caller.session)?;
+            record.check_not_delayed_queue()?;
             Ok::<_, BrokerError>(record.id)
         })?;
         let has_settings = !settings.inner().is_empty();

@@ -66,8 +66,20 @@ impl Caller {
         self.node.cluster.set(set).ok_or_else(BrokerError::shutdown)
     }
 
-    /// Returns the queue if the user has this permission on it and it is not exclusive to another connection.
+    /// Returns the queue if the user has this permission on it and it is not exclusive to another connection. Refuses the holding
+    /// queue of a delayed exchange.
     pub(super) fn find_queue(
+        &self,
+        queue: &str,
+        permission: Permission,
+    ) -> Result<Arc<QueueRecord>, BrokerError> {
+        let record = self.find_any_queue(queue, permission)?;
+        record.check_not_delayed_queue()?;
+        Ok(record)
+    }
+
+    /// Like [`Self::find_queue`], for the operations that a holding queue allows too.
+    pub(super) fn find_any_queue(
         &self,
         queue: &str,
         permission: Permission,
@@ -78,7 +90,7 @@ impl Caller {
             .read(|topology| self.find_queue_in(topology, queue, permission))
     }
 
-    /// Like [`Self::find_queue`], but waits for the decision of a remote backend.
+    /// Like [`Self::find_any_queue`], but waits for the decision of a remote backend.
     async fn await_queue(
         &self,
         queue: &str,
@@ -199,8 +211,8 @@ impl Caller {
             let resource = Resource::Queue(&name);
             topology.check_permission(&self.user, &self.vhost, resource, Permission::Configure)?;
             let limit = self.node.options.objects.queues;
-            match limit.filter(|limit| topology.queue_count() >= u64::from(*limit)) {
-                Some(limit) if topology.queue(&self.vhost, &name).is_none() => {
+            match limit.filter(|_| topology.queue(&self.vhost, &name).is_none()) {
+                Some(limit) if topology.has_reached_queue_limit(None, limit.into()) => {
                     let text = format!(
                         "cannot declare queue '{name}': queue limit in cluster ({limit}) is reached"
                     );
@@ -314,6 +326,10 @@ impl Caller {
     /// Handles `queue.purge`.
     pub async fn purge(&self, queue: &str) -> Result<ChannelAnswer, BrokerError> {
         let record = self.await_queue(queue, Permission::Read).await?;
+        if record.is_delayed_queue() {
+            // A holding queue has no ready messages.
+            return self.send_purge_all(&record).await;
+        }
         let purge = Command::Purge { queue: record.id };
         self.send_purge(&record, &purge).await
     }
@@ -324,11 +340,15 @@ impl Caller {
             return self.purge(queue).await;
         }
         let record = self.await_queue(queue, Permission::Read).await?;
+        self.send_purge_all(&record).await
+    }
+
+    async fn send_purge_all(&self, record: &QueueRecord) -> Result<ChannelAnswer, BrokerError> {
         for set in record.sets() {
             self.node.send_feature_level(self.set(set)?);
         }
         let purge = Command::PurgeAll { queue: record.id };
-        self.send_purge(&record, &purge).await
+        self.send_purge(record, &purge).await
     }
 
     /// Sends a purge to every partition, and records it in the message trace.
@@ -373,6 +393,10 @@ impl Caller {
             Err(error) if error.code == ErrorCode::NotFound => return Ok(ChannelAnswer::Count(0)),
             Err(error) => return Err(error),
         };
+        if record.is_delayed_queue() {
+            let messages = self.delete_delayed_queue(&record, if_empty).await?;
+            return Ok(ChannelAnswer::Count(saturating_count(messages)));
+        }
         if record.kind == QueueKind::Quorum && (if_unused || if_empty) {
             let flag = if if_unused { "if-unused" } else { "if-empty" };
             let text = format!(

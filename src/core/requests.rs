@@ -235,7 +235,7 @@ impl Caller {
         }
         self.change_topology(TopologyCommand::DeclareExchange(declare))
             .await?;
-        self.create_history_queue(&name).await?;
+        self.create_exchange_queue(&name).await?;
         Ok(ChannelAnswer::Done)
     }
 

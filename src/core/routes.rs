@@ -11,7 +11,7 @@ use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, HashMap, QueueId, SetId};
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{
-    ExchangeKind, GroupUsage, Permission, Principal, RECEIVED_FROM, Resource, Topology, TraceMode,
+    GroupUsage, Permission, Principal, RECEIVED_FROM, Resource, Topology, TraceMode,
 };
 
 use super::meters::ExchangeMeter;
@@ -32,8 +32,8 @@ pub(super) struct Route {
     pub deduplicates: bool,
     /// How the target queues use the message's group.
     pub groups: GroupUsage,
-    /// Whether the message goes to an exchange of type `x-delayed-message`.
-    pub delays: bool,
+    /// The route of a delayed message, if it differs because an `x-delayed-message` exchange holds the message.
+    pub delayed: Option<Arc<Route>>,
     /// The target queues' own delays and size limits.
     pub limits: QueueLimits,
     /// The number of target queues.
@@ -114,7 +114,7 @@ impl Route {
             partitioned,
             deduplicates: self.deduplicates,
             groups: self.groups,
-            delays: self.delays,
+            delayed: None,
             limits: self.limits.clone(),
             queues: self.queues,
             meter: Arc::clone(&self.meter),
@@ -297,15 +297,54 @@ impl RouteCache {
                 return Ok(route);
             }
         }
-        self.resolve(node, publish, cacheable)
+        self.resolve(node, publish)
     }
 
+    /// Computes a route, and caches it if possible.
     fn resolve(
         &mut self,
         node: &Broker,
         publish: &RouteRequest<'_>,
-        cacheable: bool,
     ) -> Result<Arc<Route>, BrokerError> {
+        let (mut route, reaches_delayed) = self.compute(node, publish, false)?;
+        if reaches_delayed {
+            let (mut delayed, _) = self.compute(node, publish, true)?;
+            // The publisher learns of the size limits of the queues that are bound now, and their trace starts with the publish.
+            (delayed.limits, delayed.traces) = (route.limits.clone(), route.traces);
+            route.delayed = Some(Arc::new(delayed));
+        }
+        let (route, topology) = (Arc::new(route), node.topology());
+        let queues = || {
+            let delayed = route.delayed.iter().flat_map(|route| route.target_queues());
+            route.target_queues().chain(delayed)
+        };
+        // Names must not keep a socket's read buffer alive.
+        let exchange = Bytes::copy_from_slice(publish.exchange);
+        if !self.allowed.contains(publish.exchange) && self.allowed.len() < 64 {
+            self.allowed.push(exchange.clone());
+            self.published.add(queues(), topology);
+        }
+        if route.is_cacheable {
+            self.published.add(queues(), topology);
+            if self.cached.len() >= ROUTES_MAX {
+                self.cached.clear();
+            }
+            let key = Bytes::copy_from_slice(publish.routing_key);
+            self.cached
+                .insert((exchange.clone(), key.clone()), Arc::clone(&route));
+            self.last = Some((exchange, key, Arc::clone(&route)));
+        }
+        Ok(route)
+    }
+
+    /// Checks the permission to publish, and computes the route of a message with or without a delay. Also returns whether the route
+    /// reaches a delayed exchange.
+    fn compute(
+        &mut self,
+        node: &Broker,
+        publish: &RouteRequest<'_>,
+        is_delayed: bool,
+    ) -> Result<(Route, bool), BrokerError> {
         if let Some(remote) = publish.user.remote() {
             let end = tokio::time::Instant::now() + remote.valid_for();
             self.valid_until = Some(self.valid_until.map_or(end, |until| until.min(end)));
@@ -320,7 +359,7 @@ impl RouteCache {
         let mut partitioned = Vec::new();
         let mut found = 0;
         let mut limits = QueueLimits::default();
-        let (mut deduplicates, mut groups, mut delays) = (false, GroupUsage::default(), false);
+        let (mut deduplicates, mut groups) = (false, GroupUsage::default());
         let mut traces = TraceMode::Never;
         let (mut switching, mut has_failover) = (None, false);
         let result = topology.read(|topology| {
@@ -355,7 +394,10 @@ impl RouteCache {
                 properties: publish.properties,
                 random: self.random,
             };
-            let routed = topology.route(&input, &mut self.targets);
+            let routed = match is_delayed {
+                true => topology.route_delayed(&input, &mut self.targets),
+                false => topology.route(&input, &mut self.targets),
+            };
             let has_holds = *self
                 .has_holds
                 .get_or_insert_with(|| topology.has_publish_holds());
@@ -366,8 +408,6 @@ impl RouteCache {
             found = self.targets.len();
             deduplicates = topology.any_deduplicates(&self.targets);
             groups = topology.group_usage(&self.targets);
-            let exchange = topology.exchange(publish.vhost, &name);
-            delays = exchange.is_some_and(|exchange| exchange.kind == ExchangeKind::Delayed);
             traces = topology.trace_mode(publish.vhost, &name, &self.targets);
             switching = switching_version(topology, self.targets.iter().map(|to| to.queue))
                 .or(is_held.then(|| topology.version()));
@@ -378,17 +418,17 @@ impl RouteCache {
         if has_failover {
             node.cluster.reroute_publishes();
         }
-        let route = Arc::new(Route {
+        let route = Route {
             full: avoid_full_sets(node, &self.targets, &mut partitioned).then_some(self.version),
             sets: group_by_set(&self.targets),
             queues: found.saturating_sub(result.histories) as u64,
             partitioned,
             deduplicates,
             groups,
-            delays,
+            delayed: None,
             meter: node.meters.exchange(publish.vhost, publish.exchange),
             unroutable: found <= result.histories,
-            is_cacheable: cacheable
+            is_cacheable: publish.more_keys.is_empty()
                 && result.cacheable
                 && limits.is_complete()
                 && !(result.counts_hops && publish.is_federated()),
@@ -397,23 +437,7 @@ impl RouteCache {
             switching,
             traces,
             traced_queue_names: OnceLock::new(),
-        });
-        // Names must not keep a socket's read buffer alive.
-        let exchange = Bytes::copy_from_slice(publish.exchange);
-        if !allowed && self.allowed.len() < 64 {
-            self.allowed.push(exchange.clone());
-            self.published.add(route.target_queues(), topology);
-        }
-        if route.is_cacheable {
-            self.published.add(route.target_queues(), topology);
-            if self.cached.len() >= ROUTES_MAX {
-                self.cached.clear();
-            }
-            let key = Bytes::copy_from_slice(publish.routing_key);
-            self.cached
-                .insert((exchange.clone(), key.clone()), Arc::clone(&route));
-            self.last = Some((exchange, key, Arc::clone(&route)));
-        }
-        Ok(route)
+        };
+        Ok((route, result.reaches_delayed))
     }
 }

@@ -217,7 +217,7 @@ pub fn defined_links(topology: &Topology) -> BTreeMap<LinkKey, Arc<LinkDefinitio
         .queues()
         .filter(|queue| queue.kind != QueueKind::Stream)
     {
-        if !queue.arguments.contains_key(INTERNAL_PURPOSE) && !queue.is_history_queue() {
+        if !queue.arguments.contains_key(INTERNAL_PURPOSE) && !queue.belongs_to_exchange() {
             add(
                 &queue.vhost,
                 LinkKind::Queue,

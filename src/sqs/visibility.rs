@@ -9,7 +9,7 @@ use leveret_topology::{Principal, QueueRecord, Resource, Topology};
 
 /// Whether the APIs expose a queue. Exclusive queues and the broker's internal queues are hidden.
 fn is_exposed(queue: &QueueRecord) -> bool {
-    queue.exclusive.is_none() && !queue.is_history_queue() && !is_subscription_queue(&queue.name)
+    queue.exclusive.is_none() && !queue.belongs_to_exchange() && !is_subscription_queue(&queue.name)
 }
 
 /// Whether a queue appears in `user`'s queue lists.

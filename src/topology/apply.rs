@@ -40,6 +40,9 @@ impl Topology {
             TopologyCommand::Unbind(bind) => self.unbind(&bind),
             TopologyCommand::DeclareQueue(declare) => self.declare_queue(now, declare),
             TopologyCommand::DeleteQueue { id } => {
+                if let Some(queue) = self.queue_by_id(id) {
+                    self.check_queue_deletable(queue)?;
+                }
                 let mut removed = Removed::default();
                 self.remove_queue(id, &mut removed);
                 Ok(TopologyReply::Removed(removed))

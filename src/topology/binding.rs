@@ -170,6 +170,11 @@ impl Topology {
             Destination::Queue(name) => no_queue(&bind.vhost, name),
             Destination::Exchange(name) => no_exchange(&bind.vhost, name),
         })?;
+        if let Target::Queue(id) = target
+            && let Some(queue) = self.queue_by_id(id)
+        {
+            queue.check_not_delayed_queue()?;
+        }
         check_binding(source.exchange.routes_as(), &bind)?;
         self.check_target_owner(&target, &bind)?;
         if let Some(vhost) = self.vhosts.get_mut(&bind.vhost)

@@ -10,6 +10,7 @@ use super::arguments::{
     validate,
 };
 use super::command::{DeclareQueue, Removed, TopologyReply};
+use super::delayed::DELAYED_PREFIX;
 use super::policy::PolicySubject;
 use super::principal::Principal;
 use super::queue_settings::QueueSettings;
@@ -73,7 +74,7 @@ impl Topology {
             return Err(unsupported_type(vhost, name, &arguments, &type_name));
         };
         validate(&declare.vhost, &declare.name, kind, &arguments, self.level)?;
-        check_queue_limit(vhost, &declare.name)?;
+        check_queue_limit(self, vhost, &declare.name)?;
         check_properties(&declare, kind, &title)?;
         let local = declare.exclusive || declare.sets.iter().any(|set| set.is_local());
         let known = self
@@ -269,10 +270,11 @@ impl Topology {
     }
 }
 
-fn check_queue_limit(vhost: &Vhost, name: &str) -> Result<(), BrokerError> {
-    let limit = vhost.settings.max_queues.filter(|limit| *limit >= 0);
-    let count = i64::try_from(vhost.names.len()).unwrap_or(i64::MAX);
-    match limit.filter(|limit| count >= *limit) {
+fn check_queue_limit(topology: &Topology, vhost: &Vhost, name: &str) -> Result<(), BrokerError> {
+    let limit = vhost.settings.max_queues;
+    let limit = limit.and_then(|limit| u64::try_from(limit).ok());
+    let limit = limit.filter(|_| !name.starts_with(DELAYED_PREFIX));
+    match limit.filter(|limit| topology.has_reached_queue_limit(Some(&vhost.name), *limit)) {
         Some(limit) => Err(precondition(format!(
             "cannot declare queue '{name}': queue limit in vhost '{}' ({limit}) is reached",
             vhost.name

@@ -33,7 +33,7 @@ pub enum ExchangeKind {
     Random,
     /// `x-local-random`: any one queue. Every node serves every queue, so all are local.
     LocalRandom,
-    /// `x-delayed-message`: routes as the type in its `x-delayed-type` argument, and delays messages by their `x-delay` header.
+    /// `x-delayed-message`: routes as the type in its `x-delayed-type` argument, when a message's delay has ended.
     Delayed,
     /// `x-recent-history`: a fanout that first sends its most recent messages to each new binding.
     RecentHistory,

@@ -19,6 +19,7 @@ mod consumer_arguments;
 mod declare;
 #[cfg(test)]
 mod declare_test;
+mod delayed;
 mod exchange;
 mod exchange_record;
 mod federation;
@@ -71,6 +72,7 @@ pub use command::{
     TopologyCommand, TopologyReply,
 };
 pub use consumer_arguments::{ConsumerArguments, StreamFilter};
+pub use delayed::{delayed_queue, delayed_queue_arguments};
 pub use exchange_record::{EVENT_EXCHANGE, Exchange, ExchangeKind, history_queue};
 pub use federation::{HopLimit, RECEIVED_FROM, names_site};
 pub use groups::GroupUsage;

@@ -418,6 +418,9 @@ impl QueueRecord {
     /// drops its head cannot wait.
     #[must_use]
     pub fn retains_dead_letters(&self) -> bool {
+        if self.is_delayed_queue() {
+            return true;
+        }
         if self.kind != QueueKind::Quorum || self.dead_letter.is_none() {
             return false;
         }

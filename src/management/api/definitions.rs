@@ -101,7 +101,7 @@ fn vhost_definitions(topology: &Topology, vhost: &str) -> Map<String, Value> {
 fn objects(topology: &Topology, vhost: Option<&str>) -> Map<String, Value> {
     let in_scope = |name: &str| vhost.is_none_or(|vhost| vhost == name);
     let queues = topology.queues().filter(|queue| {
-        queue.exclusive.is_none() && !queue.is_history_queue() && in_scope(&queue.vhost)
+        queue.exclusive.is_none() && !queue.belongs_to_exchange() && in_scope(&queue.vhost)
     });
     let queues = queues.map(|queue| {
         let mut row = json!({

@@ -22,6 +22,7 @@ async fn set_paused(context: &Context, vhost: &str, name: &str, paused: bool) ->
             .queue(vhost, name)
             .ok_or_else(ApiError::not_found)?;
         topology.check_permission(user, vhost, Resource::Queue(name), Permission::Configure)?;
+        record.check_not_delayed_queue()?;
         Ok::<_, ApiError>((record.id, record.title()))
     })?;
     let Err(error) = cluster.pause_queue(queue, paused).await else {

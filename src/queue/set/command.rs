@@ -29,6 +29,7 @@ pub enum Command {
     },
     /// Deletes a queue, its messages and consumers. [`Reply::MessageCounter`](super::Reply::Count) or
     /// [`Reply::InUse`](super::Reply::InUse) / [`Reply::NotEmpty`](super::Reply::NotEmpty) (emptiness is tested first).
+    /// From [`ClusterLevel::SEVENTH`] on, a queue with delayed messages is not empty.
     Delete {
         queue: QueueId,
         if_unused: bool,

@@ -15,7 +15,8 @@ use std::sync::Arc;
 use self::headers::HeaderBindings;
 use self::spread::{WeightedTargets, hash};
 use self::topic::Trie;
-use crate::{Exchange, ExchangeKind, HopLimit, Topology, history_queue, no_exchange};
+use crate::delayed::DELAYED_PREFIX;
+use crate::{Exchange, ExchangeKind, HopLimit, Topology, Vhost, history_queue, no_exchange};
 use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
 use leveret_base::{BrokerError, HashMap, QueueId, SetId};
 
@@ -57,6 +58,8 @@ pub struct RouteResult {
     pub histories: usize,
     /// Whether the route leads to a federation link. It then applies only to messages with the same `x-received-from` header.
     pub counts_hops: bool,
+    /// Whether the route reaches a delayed exchange with a holding queue, so that [`Topology::route_delayed`] has another result.
+    pub reaches_delayed: bool,
 }
 
 /// The destination of a binding, as stored in an index.
@@ -210,6 +213,27 @@ impl Topology {
         input: &RouteInput<'_>,
         out: &mut Vec<QueueTarget>,
     ) -> Result<RouteResult, BrokerError> {
+        self.traverse(input, false, out)
+    }
+
+    /// Like [`Self::route`], for a message whose delay has not ended. A delayed exchange routes it to its holding queue only.
+    ///
+    /// # Errors
+    /// 404 if the exchange does not exist.
+    pub fn route_delayed(
+        &self,
+        input: &RouteInput<'_>,
+        out: &mut Vec<QueueTarget>,
+    ) -> Result<RouteResult, BrokerError> {
+        self.traverse(input, true, out)
+    }
+
+    fn traverse(
+        &self,
+        input: &RouteInput<'_>,
+        is_delayed: bool,
+        out: &mut Vec<QueueTarget>,
+    ) -> Result<RouteResult, BrokerError> {
         out.clear();
         let missing = || no_exchange(input.vhost, &String::from_utf8_lossy(input.exchange));
         let vhost = self.vhost(input.vhost).ok_or_else(missing)?;
@@ -217,9 +241,10 @@ impl Topology {
             cacheable: true,
             histories: 0,
             counts_hops: false,
+            reaches_delayed: false,
         };
         if input.exchange.is_empty() {
-            out.extend(input.keys.iter().filter_map(|key| vhost.queue_named(key)));
+            out.extend(queues_named(vhost, input.keys));
             sort_and_dedup(out);
             return Ok(result);
         }
@@ -237,9 +262,15 @@ impl Topology {
         let mut next = 0;
         loop {
             walk.found = false;
+            let holding = self.open_delayed_queue(&state.exchange);
+            result.reaches_delayed |= holding.is_some();
             match &state.index {
+                _ if is_delayed && holding.is_some() => {
+                    walk.out.extend(holding);
+                    walk.found = true;
+                }
                 BindingIndex::Direct(_) if state.exchange.name.is_empty() => {
-                    let found = input.keys.iter().filter_map(|key| vhost.queue_named(key));
+                    let found = queues_named(vhost, input.keys);
                     let before = walk.out.len();
                     walk.out.extend(found);
                     walk.found = walk.out.len() > before;
@@ -325,6 +356,13 @@ impl Topology {
             }
         }
     }
+}
+
+/// Routes as the default exchange. A holding queue is left out, because its exchange's permissions would not be checked.
+fn queues_named(vhost: &Vhost, keys: &[&[u8]]) -> impl Iterator<Item = QueueTarget> {
+    let keys = keys.iter();
+    keys.filter(|key| !key.starts_with(DELAYED_PREFIX.as_bytes()))
+        .filter_map(|key| vhost.queue_named(key))
 }
 
 /// Whether an `x-recent-history` exchange stores this message.

@@ -78,6 +78,20 @@ fn amqp_purge_and_earlier_feature_levels_remove_only_ready_messages() {
 }
 
 #[test]
+fn queue_with_delayed_messages_is_not_empty_from_level_seven() {
+    for (level, is_kept) in [(ClusterLevel::SIXTH, false), (ClusterLevel::SEVENTH, true)] {
+        let (mut set, _) = in_every_state(level);
+        set.run(Command::Purge { queue: Q });
+        set.run(Command::Delete {
+            queue: Q,
+            if_unused: false,
+            if_empty: true,
+        });
+        assert_eq!(set.machine.has_queue(Q), is_kept, "level {level}");
+    }
+}
+
+#[test]
 fn purged_unsent_messages_do_not_return_when_their_consumer_ends() {
     let mut set = TestSet::new(plain());
     set.run(Command::EnableLevel {

@@ -1,0 +1,134 @@
+//! The holding queues of `x-delayed-message` exchanges, which exist from feature level 7 on.
+//!
+//! A holding queue stores its exchange's delayed messages. Its message TTL is 0, so each message becomes a dead letter when its delay ends,
+//! and `leveret_core` then routes it. Only its exchange routes to a holding queue, and it cannot be deleted while that exchange exists.
+//!
+//! A broker set refuses publishes to a queue that it does not know. Routing therefore ignores a holding queue until it is *open*: the tag
+//! [`OPEN_TAG`] is set once the broker set has created the queue. Until then, the exchange routes at once, as it does below level 7.
+
+use std::collections::BTreeMap;
+
+use super::route::QueueTarget;
+use super::{Exchange, ExchangeKind, QueueRecord, Topology, UpdateQueue, precondition};
+use leveret_amqp::value::{long_string, table};
+use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_base::{BrokerError, ClusterLevel, QueueId};
+
+/// The name prefix of holding queues. Clients cannot use it.
+pub(crate) const DELAYED_PREFIX: &str = "amq.delayed.";
+/// The tag of an open holding queue. Its value is the name of the exchange.
+const OPEN_TAG: &str = "exchange";
+
+/// Returns the name of an exchange's holding queue.
+#[must_use]
+pub fn delayed_queue(exchange: &str) -> String {
+    format!("{DELAYED_PREFIX}{exchange}")
+}
+
+/// Returns the arguments with which an exchange's holding queue is declared.
+#[must_use]
+pub fn delayed_queue_arguments(exchange: &str) -> FieldTable {
+    table([
+        ("x-queue-type", long_string("classic")),
+        ("x-message-ttl", AMQPValue::LongLongInt(0)),
+        ("x-dead-letter-exchange", long_string(exchange)),
+    ])
+}
+
+impl UpdateQueue {
+    /// Returns the change that opens an exchange's holding queue.
+    #[must_use]
+    pub fn open_delayed_queue(queue: QueueId, exchange: &str) -> Self {
+        Self {
+            queue,
+            values: FieldTable::default(),
+            tags: BTreeMap::from([(OPEN_TAG.to_owned(), Some(exchange.to_owned()))]),
+        }
+    }
+}
+
+impl QueueRecord {
+    /// Returns the name of the exchange whose holding queue this is. The exchange may have been deleted.
+    #[must_use]
+    pub fn delayed_exchange(&self) -> Option<&str> {
+        self.name.strip_prefix(DELAYED_PREFIX)
+    }
+
+    /// Returns whether this is the holding queue of a delayed exchange.
+    #[must_use]
+    pub fn is_delayed_queue(&self) -> bool {
+        self.delayed_exchange().is_some()
+    }
+
+    /// Returns whether the broker created the queue for an exchange.
+    #[must_use]
+    pub fn belongs_to_exchange(&self) -> bool {
+        self.is_history_queue() || self.is_delayed_queue()
+    }
+
+    /// Checks that clients may use the queue like one of their own.
+    ///
+    /// # Errors
+    /// 406 for the holding queue of a delayed exchange.
+    pub fn check_not_delayed_queue(&self) -> Result<(), BrokerError> {
+        match self.delayed_exchange() {
+            None => Ok(()),
+            Some(exchange) => Err(precondition(format!(
+                "{} holds the delayed messages of exchange '{exchange}', and can only be browsed or purged",
+                self.title()
+            ))),
+        }
+    }
+}
+
+impl Topology {
+    /// Returns the holding queue of a delayed exchange, if it is open.
+    pub(crate) fn open_delayed_queue(&self, exchange: &Exchange) -> Option<QueueTarget> {
+        if exchange.kind != ExchangeKind::Delayed {
+            return None;
+        }
+        let queue = self.queue(&exchange.vhost, &delayed_queue(&exchange.name))?;
+        let is_open = queue.settings.tags.contains_key(OPEN_TAG);
+        self.queue_target(queue.id).filter(|_| is_open)
+    }
+
+    /// Returns whether the exchange needs a holding queue, and has none that is open.
+    #[must_use]
+    pub fn lacks_delayed_queue(&self, exchange: &Exchange) -> bool {
+        self.level >= ClusterLevel::SEVENTH
+            && exchange.kind == ExchangeKind::Delayed
+            && self.open_delayed_queue(exchange).is_none()
+    }
+
+    /// Checks that no exchange needs the queue.
+    ///
+    /// # Errors
+    /// 406 for the holding queue of a delayed exchange that exists.
+    pub fn check_queue_deletable(&self, queue: &QueueRecord) -> Result<(), BrokerError> {
+        let exchange = queue
+            .delayed_exchange()
+            .and_then(|name| self.exchange(&queue.vhost, name));
+        match exchange {
+            Some(exchange) if exchange.kind == ExchangeKind::Delayed => {
+                queue.check_not_delayed_queue()
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether a vhost, or else the cluster, has at least `limit` queues. Holding queues do not count.
+    #[must_use]
+    pub fn has_reached_queue_limit(&self, vhost: Option<&str>, limit: u64) -> bool {
+        let all = match vhost {
+            Some(name) => self.vhost(name).map_or(0, |vhost| vhost.names.len()),
+            None => self.queues.len(),
+        };
+        let counts = |queue: &&QueueRecord| {
+            !queue.is_delayed_queue() && vhost.is_none_or(|name| *queue.vhost == *name)
+        };
+        all as u64 >= limit && self.queues().filter(counts).count() as u64 >= limit
+    }
+}
+
+#[cfg(test)]
+mod test;
