@@ -414,6 +414,9 @@ impl ProtocolSession for StompSession {
                 .take()
                 .into_iter()
                 .for_each(|id| self.send_receipt(&id));
+            if !self.io.budget.take_frame(input) {
+                break;
+            }
             let limits = &self.settings.frame_bytes_max;
             match self.parser.parse(
                 input,

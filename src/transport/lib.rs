@@ -3,6 +3,7 @@
 //! [`accept`] runs a listener for any protocol, with the PROXY protocol and TLS. MQTT and STOMP also share WebSocket and one connection
 //! loop, [`run_session`], which connects a [`ProtocolSession`] to the client API of `leveret-core`. AMQP 0-9-1 has its own loop.
 
+mod budget;
 mod connection;
 mod listener;
 mod output;
@@ -10,6 +11,7 @@ mod session;
 mod upgrade;
 mod websocket;
 
+pub use budget::WorkBudget;
 pub use connection::run_session;
 pub use listener::{ConnectionHandler, IncomingConnection, ListenerOptions, accept};
 pub use output::SessionOutput;

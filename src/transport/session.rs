@@ -8,7 +8,7 @@ use leveret_base::{BrokerError, ChannelId, ClusterLevel};
 use leveret_client::{ChannelRequest, Credentials, Frontend, SourceSequence};
 use leveret_core::{AppendToRun, ConnectionInfo, LoginError, Publication};
 
-use crate::{CloseCode, SessionOutput};
+use crate::{CloseCode, SessionOutput, WorkBudget};
 
 /// A client's credentials, and the vhost that it wants.
 #[derive(Debug)]
@@ -83,6 +83,8 @@ pub enum SessionRequest<T> {
 pub struct SessionIo {
     /// The bytes for the client.
     pub output: SessionOutput,
+    /// The session asks it before each frame that it parses.
+    pub budget: WorkBudget,
     /// Whether the session has used all the input that it has, and could use more.
     pub needs_input: bool,
     /// Whether the session has nothing left to do for the input that it has used.

@@ -213,6 +213,7 @@ impl ProtocolSession for Amqp10Connection {
                 && self.io.closed.is_none()
                 && !self.io.needs_input
                 && self.requests.is_empty()
+                && self.io.budget.take_frame(input)
             {
                 match self.parse(input) {
                     Ok(true) if !input.is_empty() => self.announce_run(),

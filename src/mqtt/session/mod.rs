@@ -321,6 +321,8 @@ impl MqttSession {
             MqttStep::Publish(publish) => {
                 self.is_blocked || publish.needs_saves > self.saves.stored
             }
+            // One packet may have thousands of filters, and each is compared with every subscription.
+            MqttStep::Subscribe(_) | MqttStep::Unsubscribe(_) => !self.io.budget.take_step(),
             // Acknowledgements that came before it must reach their queues.
             MqttStep::Disconnect(..) => !self.settlements.is_empty() || !self.gated.is_empty(),
             _ => false,
@@ -409,7 +411,7 @@ impl ProtocolSession for MqttSession {
                     None => continue,
                 }
             }
-            if !self.may_parse() {
+            if !self.may_parse() || !self.io.budget.take_frame(input) {
                 break;
             }
             match decode_packet(

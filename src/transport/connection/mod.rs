@@ -29,7 +29,7 @@ use crate::{
 /// The bounds of the read size. It grows while reads fill the buffer.
 const READ_BYTES_MIN: usize = 4 * 1024;
 const READ_BYTES_MAX: usize = 256 * 1024;
-/// Reading stops above this much unsent output.
+/// Reading and parsing stop above this much unsent output.
 const OUTPUT_HIGH: usize = 1024 * 1024;
 /// A connection yields after reading this many bytes, so that the disk works while it keeps reading.
 const YIELD_AFTER_BYTES: usize = 256 * 1024;
@@ -122,6 +122,12 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             self.step();
             let had_room = self.session().has_room();
             self.write();
+            let io = self.session().io();
+            let resumes = io.budget.has_deferred_work() && io.output.bytes.len() < OUTPUT_HIGH;
+            if resumes {
+                self.read_since_yield = 0;
+                tokio::task::yield_now().await;
+            }
             if !had_room
                 && self.session().has_room()
                 && (self.client.has_pending_output() || self.session().has_pending_output())
@@ -165,6 +171,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                     Err(_) => self.lose(),
                 },
                 () = self.client.ready() => {}
+                () = std::future::ready(()), if resumes => {}
                 completion = next_completion(&mut self.tasks) => match completion {
                     Completion::Login(step) => self.finish_login_step(*step),
                     Completion::Task(result) => self.session().task_done(result),
@@ -183,8 +190,15 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
         }
     }
 
-    /// Does all that can be done without waiting.
+    /// Does all that can be done without waiting, within the budget of one turn.
     fn step(&mut self) {
+        // This comes before the deliveries, so that their output cannot starve the client's requests.
+        let io = self.session().io();
+        if io.output.bytes.len() < OUTPUT_HIGH {
+            io.budget.renew();
+        } else {
+            io.budget.withhold();
+        }
         if self.client.is_stopping() && !self.is_closing {
             self.session().stop();
         }
