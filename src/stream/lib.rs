@@ -1,12 +1,13 @@
 //! The front end for RabbitMQ's stream protocol.
 //!
 //! Every node serves every stream, so Metadata names the node that is asked. An entry is stored as one message, and a sub-entry batch is
-//! expanded when it arrives. Chunks are built at delivery, from a cursor that writes nothing to the log. `codec`, `entries` and `session`
-//! do no I/O, and `tasks` has the operations on the topology and on a stream's tracking state.
+//! expanded when it arrives. Chunks are built at delivery, from a cursor that writes nothing to the log. `tasks` has the operations on the
+//! topology and on a stream's tracking state, and the other modules do no I/O.
 
 mod codec;
 mod definitions;
 mod entries;
+mod expansion;
 mod session;
 mod tasks;
 
@@ -18,7 +19,7 @@ use leveret_transport::{ConnectionHandler, IncomingConnection, run_session};
 
 pub use codec::{StreamCommand, decode_command};
 pub use definitions::{SUPER_STREAM_PARTITIONS_MAX, SuperStream, stream_arguments};
-pub use entries::{EntryReader, PublishedRecord};
+pub use entries::{EntryReader, EntryStep, PublishedRecord};
 pub use session::{StreamPeer, StreamSession};
 
 /// The `stream.*` settings.

@@ -41,6 +41,8 @@ pub enum StreamTask {
     FindSuperStream(String),
     /// Checks that no part of a super stream exists.
     CheckAbsent(SuperStream),
+    /// Checks that the user may still publish to a stream.
+    CheckPublisher(String),
     /// Waits until a stream is deleted.
     AwaitDeletion(QueueId),
     /// Waits until a member has become active, after it has resigned if the flag is set.
@@ -59,6 +61,8 @@ pub enum StreamTaskResult {
     SuperStream(SuperStream),
     /// A response code.
     Failed(u16),
+    /// The response code, if the user may not publish.
+    PublisherChecked(Option<u16>),
     Deleted(QueueId),
     /// A consumer must become active, or else inactive.
     Turn(ConsumerId, bool),
@@ -177,6 +181,10 @@ async fn run(
                 true => StreamTaskResult::Failed(code::STREAM_EXISTS),
                 false => StreamTaskResult::SuperStream(wanted),
             }
+        }
+        StreamTask::CheckPublisher(name) => {
+            let found = find(broker, (user, vhost), &name, Some(Permission::Write)).await;
+            StreamTaskResult::PublisherChecked(found.err())
         }
         StreamTask::AwaitDeletion(id) => {
             topology

@@ -21,7 +21,7 @@ use leveret_transport::{CloseCode, LoginFailure, ProtocolSession, SessionIo, Ses
 
 use self::consume::StreamSubscription;
 use self::handshake::HandshakeStage;
-use self::publish::{StreamPublisher, UnconfirmedRecords};
+use self::publish::{PublishFrame, StreamPublisher, UnconfirmedRecords};
 use crate::codec::{
     StreamCommand, StreamRequest, TextMap, code, decode_command, key, put_frame, put_text,
 };
@@ -95,8 +95,9 @@ pub struct StreamSession {
     /// Requests that nothing waits for.
     requests: VecDeque<BrokerRequest>,
     publishers: BTreeMap<u8, StreamPublisher>,
-    /// The publisher and the rest of the Publish frame in progress.
-    publishing: Option<(u8, EntryReader)>,
+    publishing: Option<PublishFrame>,
+    /// The work of expanding the batches that were invalid.
+    wasted_bytes: usize,
     unconfirmed: UnconfirmedRecords,
     subscriptions: BTreeMap<u8, StreamSubscription>,
     settlements: Vec<Settlement>,
@@ -124,6 +125,7 @@ impl StreamSession {
             requests: VecDeque::new(),
             publishers: BTreeMap::new(),
             publishing: None,
+            wasted_bytes: 0,
             unconfirmed: UnconfirmedRecords::default(),
             subscriptions: BTreeMap::new(),
             settlements: Vec::new(),
@@ -240,7 +242,7 @@ impl StreamSession {
                 has_filters,
                 entries,
             } => {
-                return self.publishing = Some((
+                return self.publishing = Some(PublishFrame::new(
                     publisher,
                     EntryReader::new(entries, has_filters, self.peer.message_bytes_max),
                 ));
@@ -332,10 +334,16 @@ impl ProtocolSession for StreamSession {
                     .then(|| pending.steps.pop_front())?;
             }
             if self.publishing.is_some() {
-                match self.may_publish().then(|| self.next_publish())? {
+                if !self.may_publish() || !self.io.budget.take_step() {
+                    break;
+                }
+                match self.next_publish() {
                     None => continue,
                     request => return request,
                 }
+            }
+            if !self.io.budget.take_frame(input) {
+                break;
             }
             match decode_command(
                 input,
@@ -383,6 +391,11 @@ impl ProtocolSession for StreamSession {
             StreamTaskResult::Deleted(id) => {
                 self.watched.remove(&id);
                 self.drop_stream(id);
+            }
+            StreamTaskResult::PublisherChecked(refusal) => {
+                if let Some(frame) = &mut self.publishing {
+                    frame.on_permission_checked(refusal);
+                }
             }
             StreamTaskResult::Turn(consumer, is_active) => self.on_turn(consumer, is_active),
             StreamTaskResult::UpdateTimeout(correlation) => self.on_update_timeout(correlation),

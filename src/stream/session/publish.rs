@@ -16,11 +16,45 @@ use super::requests::{NextStage, REFERENCE_BYTES_MAX, find, task};
 use super::{BrokerRequest, CHANNEL, StageResults, StreamSession};
 use crate::codec::{code, key, put_frame, put_list};
 use crate::tasks::StreamTask;
+use crate::{EntryReader, EntryStep, PublishedRecord};
 
 /// The socket is not read while this many messages are unconfirmed.
 const UNCONFIRMED_MAX: usize = 50_000;
 /// The same for their bytes. A small frame can hold many compressed batches, and each is expanded only when there is room.
 const UNCONFIRMED_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// A connection is closed when expanding its invalid batches has taken this much work. Nothing else would slow such a client down.
+const WASTED_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// The check of the write permission that precedes the expansion of a frame's first compressed batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FramePermission {
+    Unchecked,
+    Checking,
+    Granted,
+    /// The response code for the frame's remaining entries.
+    Refused(u16),
+}
+
+/// The Publish frame in progress.
+pub(super) struct PublishFrame {
+    publisher: u8,
+    entries: EntryReader,
+    permission: FramePermission,
+}
+
+impl PublishFrame {
+    pub fn new(publisher: u8, entries: EntryReader) -> Self {
+        Self {
+            publisher,
+            entries,
+            permission: FramePermission::Unchecked,
+        }
+    }
+
+    pub fn on_permission_checked(&mut self, refusal: Option<u16>) {
+        self.permission = refusal.map_or(FramePermission::Granted, FramePermission::Refused);
+    }
+}
 
 pub(super) struct StreamPublisher {
     /// Distinguishes it from earlier publishers with its ID.
@@ -143,33 +177,77 @@ impl StreamSession {
     }
 
     pub(super) fn may_publish(&self) -> bool {
-        !self.is_blocked && self.unconfirmed.has_room()
+        let is_checking = |frame: &PublishFrame| frame.permission == FramePermission::Checking;
+        !self.is_blocked
+            && self.unconfirmed.has_room()
+            && !self.publishing.as_ref().is_some_and(is_checking)
     }
 
-    /// Takes the next record of the Publish frame in progress, and returns its request if it is valid.
+    /// Takes one step through the Publish frame in progress, and returns its request if it has one.
     pub(super) fn next_publish(&mut self) -> Option<BrokerRequest> {
-        let (number, entries) = self.publishing.as_mut()?;
-        let (number, record) = match entries.next() {
-            Some(Ok(record)) => (*number, record),
-            end => {
-                self.publishing = None;
-                return end.and_then(|_| {
-                    self.fail(code::UNKNOWN_FRAME, "a Publish frame is truncated");
-                    None
-                });
+        let frame = self.publishing.as_mut()?;
+        if frame.entries.is_empty() {
+            self.publishing = None;
+            return None;
+        }
+        let number = frame.publisher;
+        let publisher = match (self.publishers.get(&number), frame.permission) {
+            (None, _) => Err(code::NO_PUBLISHER),
+            (_, FramePermission::Refused(code)) => Err(code),
+            (Some(publisher), _) => Ok(publisher),
+        };
+        let publisher = match publisher {
+            Ok(publisher) => publisher,
+            Err(code) => {
+                match frame.entries.skip_entry() {
+                    Some(id) => self.refuse_entry(number, id, code),
+                    None => self.fail_truncated(),
+                }
+                return None;
             }
         };
-        let Some(publisher) = self.publishers.get_mut(&number) else {
-            return (record.remaining == 0)
-                .then(|| self.send_error(number, record.id, code::NO_PUBLISHER))
-                .and(None);
-        };
-        publisher.counts[0] += u64::from(record.remaining == 0);
-        let Some(entry) = record.message else {
+        match frame.entries.step()? {
+            EntryStep::Record(record) => return self.publish_record(record),
+            EntryStep::Expanding(work_bytes) => {
+                self.io.budget.spend(work_bytes);
+                if frame.permission == FramePermission::Unchecked {
+                    frame.permission = FramePermission::Checking;
+                    let stream = publisher.stream.name.clone();
+                    return Some(SessionRequest::Task(StreamTask::CheckPublisher(stream)));
+                }
+            }
+            EntryStep::Invalid { id, wasted_bytes } => {
+                self.refuse_entry(number, id, code::PRECONDITION_FAILED);
+                self.io.budget.spend(wasted_bytes);
+                self.wasted_bytes += wasted_bytes;
+                if self.wasted_bytes > WASTED_BYTES_MAX {
+                    let reason = "the connection's invalid batches expand to more than 64 MiB";
+                    self.fail(code::PRECONDITION_FAILED, reason);
+                }
+            }
+            EntryStep::Truncated => self.fail_truncated(),
+        }
+        None
+    }
+
+    fn fail_truncated(&mut self) {
+        self.fail(code::UNKNOWN_FRAME, "a Publish frame is truncated");
+    }
+
+    fn refuse_entry(&mut self, number: u8, id: u64, code: u16) {
+        if let Some(publisher) = self.publishers.get_mut(&number) {
+            publisher.counts[0] += 1;
             publisher.counts[2] += 1;
-            self.send_error(number, record.id, code::PRECONDITION_FAILED);
-            return None;
-        };
+        }
+        self.send_error(number, id, code);
+    }
+
+    fn publish_record(&mut self, record: PublishedRecord) -> Option<BrokerRequest> {
+        let frame = self.publishing.as_ref()?;
+        let (number, entry) = (frame.publisher, record.message?);
+        let publisher = self.publishers.get_mut(&number)?;
+        publisher.counts[0] += u64::from(record.remaining == 0);
+        self.io.budget.spend(entry.len());
         let converted = publisher
             .converter
             .convert_stream_entry(&entry, record.filter.as_deref());
@@ -190,7 +268,7 @@ impl StreamSession {
             record.remaining,
             entry.len(),
         );
-        if sequence.is_none() && !entries.is_empty() && is_plain(&message.properties.0) {
+        if sequence.is_none() && !frame.entries.is_empty() && is_plain(&message.properties.0) {
             self.requests.push_back(SessionRequest::ContinueRun(
                 CHANNEL,
                 Bytes::new(),
@@ -210,23 +288,29 @@ impl StreamSession {
 
     /// Publishes the next records of the frame in progress as a run. [`Self::next_publish`] handles those that it leaves.
     pub(super) fn publish_records(&mut self, append: &mut AppendToRun<'_>) {
-        let Some((number, entries)) = self.publishing.as_mut().filter(|_| !self.is_blocked) else {
+        let Some(frame) = self.publishing.as_mut().filter(|_| !self.is_blocked) else {
             return;
         };
-        let Some(publisher) = self.publishers.get_mut(number) else {
+        let Some(publisher) = self.publishers.get_mut(&frame.publisher) else {
             return;
         };
-        entries.take_accepted(|id, remaining, entry| {
+        frame.entries.take_accepted(|id, remaining, entry| {
             let confirm = self.unconfirmed.last_number().wrapping_add(1);
             let is_published = self.unconfirmed.has_room()
+                && !self.io.budget.is_used_up()
                 && publisher
                     .converter
                     .borrow(entry, MessageSource::Stream)
                     .is_some_and(|content| append(content, Some(confirm)));
             if is_published {
+                self.io.budget.spend(entry.len());
                 publisher.counts[0] += u64::from(remaining == 0);
-                self.unconfirmed
-                    .push((*number, publisher.serial), id, remaining, entry.len());
+                self.unconfirmed.push(
+                    (frame.publisher, publisher.serial),
+                    id,
+                    remaining,
+                    entry.len(),
+                );
             }
             is_published
         });
