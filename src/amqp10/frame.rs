@@ -7,6 +7,8 @@ use leveret_base::{BrokerError, ErrorCode};
 use crate::types::{Value, ValueDecoder, descriptor};
 
 pub const HEADER_BYTES: usize = 8;
+/// The standard's limit for a delivery tag and for a transaction ID.
+pub const IDENTIFIER_BYTES_MAX: usize = 32;
 pub const SASL_HEADER: &[u8; 8] = b"AMQP\x03\x01\x00\x00";
 pub const AMQP_HEADER: &[u8; 8] = b"AMQP\x00\x01\x00\x00";
 
@@ -47,7 +49,10 @@ impl Amqp10Error {
 
     pub fn about_delivery(self, tag: &Value) -> Self {
         Self {
-            delivery_tag: tag.binary().filter(|tag| tag.len() <= 32).cloned(),
+            delivery_tag: tag
+                .binary()
+                .filter(|tag| tag.len() <= IDENTIFIER_BYTES_MAX)
+                .cloned(),
             ..self
         }
     }

@@ -11,7 +11,7 @@ use super::attach::REPLY_PREFIX;
 use super::session::{HeldFrame, INCOMING_WINDOW, LinkEnd, LinkSession, unattached};
 use super::{Amqp10Connection, channel_of, send};
 use crate::address::Address;
-use crate::frame::{Amqp10Error, error, required};
+use crate::frame::{Amqp10Error, IDENTIFIER_BYTES_MAX, error, required};
 use crate::message::{MessageConverter, MessageError};
 use crate::types::{Value, descriptor};
 
@@ -53,8 +53,16 @@ pub(super) struct IncomingDelivery {
     pub is_settled: bool,
     /// Its tag, if the link is anonymous.
     tag: Value,
-    /// Its `state`, which names its transaction.
+    /// The part of its `state` that names its transaction, or null.
     pub state: Value,
+}
+
+/// Returns a delivery tag or a transaction ID if it is valid, and otherwise null. An incomplete delivery holds no more than these two.
+fn identifier(value: &Value) -> Value {
+    value
+        .binary()
+        .filter(|bytes| bytes.len() <= IDENTIFIER_BYTES_MAX)
+        .map_or(Value::Null, |bytes| Value::Binary(bytes.clone()))
 }
 
 pub(super) struct IncomingLink {
@@ -146,7 +154,7 @@ impl IncomingLink {
                     IncomingDelivery {
                         id: required(transfer, 1, "delivery-id")?,
                         tag: if matches!(self.target, LinkTarget::Anonymous) {
-                            transfer.field(2).clone()
+                            identifier(transfer.field(2))
                         } else {
                             Value::Null
                         },
@@ -157,8 +165,12 @@ impl IncomingLink {
             }
         };
         delivery.is_settled |= transfer.field(4).is_true();
-        if !transfer.field(7).is_null() {
-            delivery.state = transfer.field(7).clone();
+        let state = transfer.field(7);
+        if state.code() == Some(descriptor::TRANSACTIONAL_STATE) {
+            let id = identifier(state.field(0));
+            delivery.state = Value::composite(descriptor::TRANSACTIONAL_STATE, [id]);
+        } else if !state.is_null() {
+            delivery.state = Value::Null;
         }
         match (transfer.field(9).is_true(), transfer.field(5).is_true()) {
             (true, _) => return Ok(None),

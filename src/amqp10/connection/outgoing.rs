@@ -27,6 +27,8 @@ const TRANSFER_OVERHEAD: usize = 48;
 /// The most bytes of one outcome's annotations. Each of them counts [`ANNOTATION_OVERHEAD`] more.
 const MODIFIED_BYTES_MAX: usize = 16 * 1024;
 const ANNOTATION_OVERHEAD: usize = 100;
+/// The same for all deliveries of one disposition, each of which gets its own copy in the log.
+const MODIFIED_RANGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 #[derive(Default)]
 pub(super) struct OutgoingLink {
@@ -111,8 +113,8 @@ pub(super) fn settle_outcome(state: &Value) -> Option<SettleOutcome> {
     })
 }
 
-/// Returns the annotations of a `modified` outcome as headers.
-fn modified_annotations(state: &Value) -> Result<Option<Arc<FieldTable>>, Amqp10Error> {
+/// Returns the annotations of a `modified` outcome as headers, and the bytes that they count.
+fn modified_annotations(state: &Value) -> Result<Option<(Arc<FieldTable>, usize)>, Amqp10Error> {
     let annotations = state.field(2);
     if state.code() != Some(descriptor::MODIFIED) || annotations.entries().is_empty() {
         return Ok(None);
@@ -129,13 +131,14 @@ fn modified_annotations(state: &Value) -> Result<Option<Arc<FieldTable>>, Amqp10
     }
     let mut encoded = BytesMut::new();
     annotations.encode(&mut encoded);
-    if encoded.len() + annotations.entries().len() * ANNOTATION_OVERHEAD > MODIFIED_BYTES_MAX {
+    let bytes = encoded.len() + annotations.entries().len() * ANNOTATION_OVERHEAD;
+    if bytes > MODIFIED_BYTES_MAX {
         return Err(error(
             "resource-limit-exceeded",
             "the annotations of an outcome exceed 16 KiB",
         ));
     }
-    Ok(Some(Arc::new(annotation_headers(annotations))))
+    Ok(Some((Arc::new(annotation_headers(annotations)), bytes)))
 }
 
 pub(super) fn settled_by_sender(first: u32, last: u32, state: Value) -> Value {
@@ -332,11 +335,19 @@ impl Amqp10Connection {
             ));
         };
         let is_transactional = state.code() == Some(descriptor::TRANSACTIONAL_STATE);
-        if let Some(headers) = modified_annotations(if is_transactional {
+        if let Some((headers, bytes)) = modified_annotations(if is_transactional {
             state.field(1)
         } else {
             state
         })? {
+            let total_bytes = session.unsettled.range(start..=start + span).count() * bytes;
+            if total_bytes > MODIFIED_RANGE_BYTES_MAX {
+                return Err(error(
+                    "resource-limit-exceeded",
+                    "the annotations of a disposition exceed 16 MiB for all its deliveries",
+                ));
+            }
+            self.io.budget.spend(total_bytes);
             let annotate = |(_, (_, lease))| {
                 SessionRequest::Channel(
                     channel_of(number),

@@ -13,11 +13,14 @@ use super::jobs::{JobEnd, JobStep};
 use super::outgoing::OutgoingLink;
 use super::run_map::RunMap;
 use super::{Amqp10Connection, send};
-use crate::frame::{Amqp10Error, IncomingFrame, error, required};
+use crate::frame::{Amqp10Error, IncomingFrame, error, put_frame, required};
 use crate::types::{Value, descriptor};
 
 /// The number of transfer frames that the client may send. It is restored when half is used.
 pub(super) const INCOMING_WINDOW: u32 = 16_384;
+/// The most bytes of frames other than transfers that wait for the client's window. Each counts [`HELD_ANSWER_OVERHEAD`] more.
+const HELD_ANSWER_BYTES_MAX: usize = 1024 * 1024;
+const HELD_ANSWER_OVERHEAD: usize = 256;
 
 pub(super) enum LinkEnd {
     Incoming(Box<IncomingLink>),
@@ -32,7 +35,19 @@ pub(super) enum HeldFrame {
     Transfer(BytesMut, bool),
     /// The fields of a `flow` from the handle on.
     Flow(Vec<Value>),
-    Other(Value),
+    /// An `attach` or a `detach`.
+    Other(BytesMut),
+}
+
+impl HeldFrame {
+    /// Returns the bytes that it counts towards [`HELD_ANSWER_BYTES_MAX`].
+    fn answer_bytes(&self) -> usize {
+        match self {
+            Self::Transfer(..) => 0,
+            Self::Flow(_) => HELD_ANSWER_OVERHEAD,
+            Self::Other(frame) => HELD_ANSWER_OVERHEAD + frame.len(),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -49,6 +64,7 @@ pub(super) struct LinkSession {
     pub links: BTreeMap<u32, LinkEnd>,
     /// The frames that wait, with their links' handles.
     pub held: VecDeque<(u32, HeldFrame)>,
+    held_answer_bytes: usize,
     /// The number of deliveries so far. A delivery ID is the low half of it.
     pub deliveries: u64,
     /// The handle and the lease of each unsettled delivery.
@@ -110,9 +126,11 @@ impl LinkSession {
 
     /// Sends a link's frame, unless it must wait behind one of that link's transfers.
     pub fn send_in_order(&mut self, io: &mut SessionIo, handle: u32, frame: HeldFrame) {
-        match self.held.iter().any(|(of, _)| *of == handle) {
-            true => self.held.push_back((handle, frame)),
-            false => self.send_now(io, frame),
+        if self.held.iter().any(|(of, _)| *of == handle) {
+            self.held_answer_bytes += frame.answer_bytes();
+            self.held.push_back((handle, frame));
+        } else {
+            self.send_now(io, frame);
         }
     }
 
@@ -123,7 +141,10 @@ impl LinkSession {
                 io.output.send(|out| out.put_slice(&frame));
             }
             HeldFrame::Flow(fields) => self.send_flow(io, fields),
-            HeldFrame::Other(performative) => send(io, self.number, &performative),
+            HeldFrame::Other(frame) if io.closed.is_none() => {
+                io.output.send(|out| out.put_slice(&frame))
+            }
+            HeldFrame::Other(_) => {}
         }
     }
 
@@ -131,6 +152,7 @@ impl LinkSession {
         while !matches!(self.held.front(), Some((_, HeldFrame::Transfer(..))) if self.remote_incoming_window == 0)
             && let Some((_, frame)) = self.held.pop_front()
         {
+            self.held_answer_bytes -= frame.answer_bytes();
             self.send_now(io, frame);
         }
     }
@@ -141,6 +163,11 @@ impl LinkSession {
             *of == handle && matches!(frame, HeldFrame::Transfer(_, true) | HeldFrame::Other(_))
         }) {
             self.held.retain(|(of, _)| *of != handle);
+            self.held_answer_bytes = self
+                .held
+                .iter()
+                .map(|(_, frame)| frame.answer_bytes())
+                .sum();
         }
     }
 }
@@ -167,9 +194,11 @@ impl Amqp10Connection {
         };
         match (self.open_session(number), handle) {
             (Some((session, io)), Some(handle)) => {
-                session.send_in_order(io, handle, HeldFrame::Other(performative))
+                let mut frame = BytesMut::new();
+                put_frame(&mut frame, false, number, |out| performative.encode(out));
+                session.send_in_order(io, handle, HeldFrame::Other(frame));
             }
-            (Some((session, io)), None) => session.send_now(io, HeldFrame::Other(performative)),
+            (Some((_, io)), None) => send(io, number, &performative),
             (None, _) => {}
         }
     }
@@ -258,6 +287,10 @@ impl Amqp10Connection {
                 Ok(())
             }
             _ if session.is_ending => Ok(()),
+            _ if session.held_answer_bytes > HELD_ANSWER_BYTES_MAX => Err(error(
+                "resource-limit-exceeded",
+                "more than 1 MiB of answers waits for the session's incoming-window",
+            )),
             Some(descriptor::TRANSFER) => self.on_transfer(number, &performative, payload),
             Some(descriptor::DISPOSITION) => self.on_disposition(number, &performative),
             Some(descriptor::FLOW) => self.on_flow(number, &performative),

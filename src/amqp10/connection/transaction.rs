@@ -143,6 +143,7 @@ impl Amqp10Connection {
             .iter()
             .filter(|_| is_settled)
             .for_each(|one| session.unsettled.remove(one.delivery));
+        self.io.budget.spend(settlements.len() * ENTRY_BYTES);
         self.transaction(state, settlements.len() * ENTRY_BYTES)?
             .settlements
             .extend(settlements);

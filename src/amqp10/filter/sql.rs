@@ -1,16 +1,23 @@
 //! SQL filter expressions, in the subset that RabbitMQ supports. Logic has three values, and null stands for unknown.
 
+use std::borrow::Cow;
+use std::cell::Cell;
 use std::cmp::Ordering;
 
-use leveret_base::Millis;
+use leveret_base::{Clock, Millis, WallClock};
 
 use super::{MessageField, PROPERTY_NAMES, compare, float, integer, is_equal};
-use crate::message::MessageHead;
+use crate::message::{MessageHead, bare_sections};
 use crate::types::Value;
 
 const CHARACTERS_MAX: usize = 4096;
 /// This also bounds the depth of the parser's recursion.
 const TOKENS_MAX: usize = 200;
+/// The characters that the `LIKE` predicates of a filter may compare for one message: a number for each byte of its properties, and the
+/// bounds of the total.
+const COMPARISONS_PER_BYTE: usize = 32;
+const COMPARISONS_MIN: usize = 16 * 1024;
+const COMPARISONS_MAX: usize = 16 * 1024 * 1024;
 const KEYWORDS: [&str; 11] = [
     "AND", "OR", "NOT", "LIKE", "ESCAPE", "IN", "IS", "NULL", "TRUE", "FALSE", "UTC",
 ];
@@ -177,13 +184,19 @@ fn pattern(text: &str, escape: Option<char>) -> Option<Vec<PatternPart>> {
     Some(parts)
 }
 
-/// Matches in time proportional to the product of the lengths at worst, because only the last `%` is ever tried again.
-fn is_like(mut text: &str, mut pattern: &[PatternPart]) -> bool {
+/// Matches in time proportional to the product of the lengths at worst, because only the last `%` is ever tried again. Returns
+/// `None` when no comparisons are left.
+fn is_like(
+    mut text: &str,
+    mut pattern: &[PatternPart],
+    comparisons_left: &Cell<usize>,
+) -> Option<bool> {
     let mut retry: Option<(std::str::Chars<'_>, &[PatternPart])> = None;
     loop {
+        comparisons_left.set(comparisons_left.get().checked_sub(1)?);
         let mut after = text.chars();
         match (pattern.split_first(), after.next()) {
-            (None, None) => return true,
+            (None, None) => return Some(true),
             (Some((PatternPart::Any, rest)), _) => {
                 (retry, pattern) = (Some((text.chars(), rest)), rest)
             }
@@ -197,7 +210,7 @@ fn is_like(mut text: &str, mut pattern: &[PatternPart]) -> bool {
                 .and_then(|(from, rest)| from.next().map(|_| (from.as_str(), *rest)))
             {
                 Some(again) => (text, pattern) = again,
-                None => return false,
+                None => return Some(false),
             },
         }
     }
@@ -364,26 +377,43 @@ fn binary(operator: &str, left: &Value, right: &Value) -> Option<Value> {
     }))
 }
 
-impl SqlExpression {
-    fn value(&self, message: &MessageHead, now: &dyn Fn() -> Millis) -> Value {
-        let of = |inner: &Self| inner.value(message, now);
-        let known = |inner: &Self| Some(of(inner)).filter(|value| !value.is_null());
-        let flag =
-            match self {
-                Self::Literal(value) => return value.clone(),
-                Self::Field(field) => return field.of(message).cloned().unwrap_or_default(),
-                Self::Now => return Value::ULong(now().0),
-                Self::Binary(operator, pair) => {
-                    return binary(operator, &of(&pair.0), &of(&pair.1)).unwrap_or_default();
-                }
-                Self::Not(inner) => truth(&of(inner)).map(|flag| !flag),
-                Self::IsNull(inner) => Some(of(inner).is_null()),
-                Self::Like(inner, pattern) => known(inner)
-                    .map(|value| value.text().is_some_and(|text| is_like(text, pattern))),
-                Self::In(inner, choices) => known(inner)
-                    .map(|value| choices.iter().any(|choice| is_equal(&value, &of(choice)))),
-            };
-        flag.map_or(Value::Null, Value::Boolean)
+/// The evaluation of a filter for one message.
+struct SqlEvaluation<'a> {
+    message: &'a MessageHead,
+    now: &'a dyn Fn() -> Millis,
+    comparisons_left: Cell<usize>,
+}
+
+impl<'a> SqlEvaluation<'a> {
+    fn value(&self, expression: &'a SqlExpression) -> Cow<'a, Value> {
+        let of = |inner: &'a SqlExpression| self.value(inner);
+        let known = |inner: &'a SqlExpression| Some(of(inner)).filter(|value| !value.is_null());
+        let flag = match expression {
+            SqlExpression::Literal(value) => return Cow::Borrowed(value),
+            SqlExpression::Field(field) => {
+                return field
+                    .of(self.message)
+                    .map(Cow::Borrowed)
+                    .unwrap_or_default();
+            }
+            SqlExpression::Now => return Cow::Owned(Value::ULong((self.now)().0)),
+            SqlExpression::Binary(operator, pair) => {
+                return Cow::Owned(
+                    binary(operator, &of(&pair.0), &of(&pair.1)).unwrap_or_default(),
+                );
+            }
+            SqlExpression::Not(inner) => truth(&of(inner)).map(|flag| !flag),
+            SqlExpression::IsNull(inner) => Some(of(inner).is_null()),
+            SqlExpression::Like(inner, pattern) => known(inner).and_then(|value| {
+                value.text().map_or(Some(false), |text| {
+                    is_like(text, pattern, &self.comparisons_left)
+                })
+            }),
+            SqlExpression::In(inner, choices) => {
+                known(inner).map(|value| choices.iter().any(|choice| is_equal(&value, &of(choice))))
+            }
+        };
+        Cow::Owned(flag.map_or(Value::Null, Value::Boolean))
     }
 }
 
@@ -407,7 +437,19 @@ impl SqlFilter {
             .map(Self)
     }
 
+    /// Returns whether the filter selects the message with these stored properties.
+    #[must_use]
+    pub fn selects(&self, properties: &[u8]) -> bool {
+        self.accepts(&bare_sections(properties), &|| WallClock.now())
+    }
+
     pub(super) fn accepts(&self, message: &MessageHead, now: &dyn Fn() -> Millis) -> bool {
-        self.0.value(message, now).is_true()
+        let comparisons = message.stored_bytes.saturating_mul(COMPARISONS_PER_BYTE);
+        let evaluation = SqlEvaluation {
+            message,
+            now,
+            comparisons_left: comparisons.clamp(COMPARISONS_MIN, COMPARISONS_MAX).into(),
+        };
+        evaluation.value(&self.0).is_true()
     }
 }

@@ -85,6 +85,24 @@ fn only_valid_filters_take_effect() {
     assert!(!filters.accepts(&MessageHead::default(), &|| Millis(0)));
 }
 
+#[test]
+fn like_is_unknown_if_it_needs_too_many_comparisons_for_the_size_of_the_message() {
+    let text = "a".repeat(100_000) + "b";
+    let message = MessageHead {
+        stored_bytes: text.len(),
+        application: Value::map(Value::String, [("text", Value::String(text))]),
+        ..MessageHead::default()
+    };
+    let selects = |sql: String| {
+        SqlFilter::parse(&sql)
+            .unwrap()
+            .accepts(&message, &|| Millis(0))
+    };
+    let (short, long) = ("a".repeat(20), "a".repeat(4000));
+    assert!(selects(format!("text LIKE '%{short}b'")));
+    assert!(selects(format!("(text LIKE '%{long}b') IS NULL")));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 2000, ..ProptestConfig::default() })]
 

@@ -111,7 +111,7 @@ pub(super) fn bare_sections(raw: &RawProperties) -> (Vec<Value>, Vec<(Value, Val
     (fields, application.collect())
 }
 
-/// Converts `x-death` to the value of `x-opt-deaths`.
+/// Converts `x-death` to the value of `x-opt-deaths`. A publisher can set the header, so items that name no queue are left out.
 pub(super) fn deaths(x_death: &AMQPValue) -> Value {
     let death = |one: &Value| {
         let ttl = one
@@ -151,6 +151,7 @@ pub(super) fn deaths(x_death: &AMQPValue) -> Value {
             .unwrap_or_default()
             .items()
             .iter()
+            .filter(|one| one.get("queue").text().is_some())
             .map(death)
             .collect(),
     )

@@ -107,6 +107,8 @@ pub(crate) struct MessageHead {
     pub annotations: Value,
     pub properties: Value,
     pub application: Value,
+    /// The size of the stored properties that they were read from. It bounds the work of a filter.
+    pub stored_bytes: usize,
 }
 
 impl MessageHead {
@@ -229,23 +231,36 @@ impl MessageConverter {
             })
     }
 
-    /// Converts a message without copying it. Returns `None` if it is invalid, or has several data sections.
+    /// Converts a message without copying it. Returns `None` if it is invalid, or has several data sections or large properties.
     #[inline]
     pub fn borrow<'a>(
         &'a mut self,
         message: &'a [u8],
         source: MessageSource,
     ) -> Option<PlainContent<'a>> {
-        let body =
-            self.body_of_repeat(message)
-                .or_else(|| match self.parse(message, source, None) {
-                    Ok(Cow::Borrowed(body)) => Some(body),
-                    _ => None,
-                })?;
+        let body = self
+            .body_of_repeat(message)
+            .or_else(|| self.parse_to_borrow(message, source))?;
         Some(PlainContent {
             properties: &self.last.properties.0,
             body,
         })
+    }
+
+    fn parse_to_borrow<'a>(
+        &mut self,
+        message: &'a [u8],
+        source: MessageSource,
+    ) -> Option<&'a [u8]> {
+        match self.parse(message, source, None).ok()? {
+            Cow::Borrowed(body) if self.last.properties.0.len() <= KEPT_PROPERTIES_BYTES_MAX => {
+                Some(body)
+            }
+            _ => {
+                *self = Self::default();
+                None
+            }
+        }
     }
 
     /// Returns the body of a message that differs from the last one only in that.
@@ -321,7 +336,10 @@ impl MessageConverter {
             (&pieces, footer),
         );
         let (to, subject) = (
-            head.properties.field(2).clone(),
+            head.properties
+                .field(2)
+                .text()
+                .map_or(Value::Null, Value::string),
             head.properties.field(3).text().map(str::to_owned),
         );
         self.last = IncomingMessage {
@@ -344,6 +362,8 @@ impl MessageConverter {
 }
 
 const REUSED_PREFIX_BYTES_MAX: usize = 1024;
+/// A converter keeps borrowed properties until its publisher's next message, so it lends no larger ones.
+const KEPT_PROPERTIES_BYTES_MAX: usize = 16 * 1024;
 
 struct ScannedMessage<'a> {
     head: MessageHead,

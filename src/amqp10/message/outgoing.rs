@@ -1,5 +1,7 @@
 //! Encodes a stored message for an AMQP 1.0 or stream consumer: a new header and annotations, and then the publisher's bare message.
 
+use std::collections::BTreeSet;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use leveret_amqp::value::as_int;
@@ -101,7 +103,7 @@ fn put_header(out: &mut BytesMut, properties: &[u8], facts: DeliveryFacts, is_de
 }
 
 /// Returns the names of the publisher's annotations that a consumer has replaced with a `modified` outcome. Their headers are current.
-fn replaced_annotations<'a>(properties: &'a [u8], head: &StoredHead<'_>) -> Vec<&'a [u8]> {
+fn replaced_annotations<'a>(properties: &'a [u8], head: &StoredHead<'_>) -> BTreeSet<&'a [u8]> {
     let original = annotation_headers(
         &ValueDecoder::new(head.annotations)
             .value()
@@ -119,12 +121,12 @@ fn put_header_annotations(
     out: &mut BytesMut,
     properties: &[u8],
     head: Option<&StoredHead<'_>>,
-    (is_dead_letter, replaced): (bool, &[&[u8]]),
+    (is_dead_letter, replaced): (bool, &BTreeSet<&[u8]>),
 ) -> usize {
     let own = head
         .iter()
         .flat_map(|head| map_entries(head.annotations).chain(map_entries(head.application)));
-    let own: std::collections::BTreeSet<&[u8]> = own
+    let own: BTreeSet<&[u8]> = own
         .map(|(name, _)| name)
         .filter(|name| !is_brokers(name, is_dead_letter) && !replaced.contains(name))
         .collect();
@@ -277,7 +279,10 @@ pub(super) fn put_stream_entry<'a>(out: &mut BytesMut, message: OutgoingMessage<
 
 /// Returns the sections that filters read, as a consumer would get them.
 pub(crate) fn bare_sections(properties: &[u8]) -> MessageHead {
-    let mut head = MessageHead::default();
+    let mut head = MessageHead {
+        stored_bytes: properties.len(),
+        ..MessageHead::default()
+    };
     match NativeParts::of(properties) {
         Some(native) => sections(native.head)
             .flatten()

@@ -100,6 +100,32 @@ fn identifiers_and_reply_address_survive_the_way_through_amqp_0_9_1() {
     );
 }
 
+#[test]
+fn converter_does_not_keep_large_properties() {
+    let large = Value::map(Value::String, [("k", Value::string("v".repeat(100_000)))]);
+    let mut message = BytesMut::new();
+    Value::described(descriptor::APPLICATION_PROPERTIES, large).encode(&mut message);
+    message.extend_from_slice(BODIES[0].0);
+    let mut converter = MessageConverter::default();
+    converter.borrow(&message, MessageSource::Stream);
+    assert!(converter.last.properties.0.len() < 1000);
+    assert_eq!(converter.convert(&message.freeze()).unwrap().body, "ab");
+    assert!(converter.last.properties.0.len() < 1000);
+}
+
+#[test]
+fn publishers_own_x_death_header_does_not_grow_at_delivery() {
+    let items = AMQPValue::FieldArray(vec![AMQPValue::Void; 10_000].into());
+    let properties = Properties::default()
+        .encode()
+        .with_headers_set(&[("x-death", items)]);
+    let message = IncomingMessage {
+        properties,
+        ..IncomingMessage::default()
+    };
+    assert!(delivered(&message).len() < message.properties.0.len());
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 2000, ..ProptestConfig::default() })]
 

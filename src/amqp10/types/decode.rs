@@ -1,4 +1,7 @@
-//! Decodes values. Nesting and the number of values are bounded, and every size is checked against the input before anything is allocated.
+//! Decodes values, with time and memory in proportion to the input. Every size is checked against the input before anything is allocated.
+//!
+//! Each value takes at least one byte of the input, except in an array. Its elements may have no bytes, as nulls do, and they share one
+//! descriptor, which each of them gets a copy of. These implied values have a limit of their own.
 
 use bytes::Bytes;
 
@@ -7,11 +10,16 @@ use super::{Value, descriptor};
 const DEPTH_MAX: u32 = 32;
 /// The most values in one frame, or in one section that is not a body.
 const VALUES_MAX: usize = 100_000;
+/// The input may imply one value for each of its bytes, and this many more.
+const IMPLIED_VALUES_EXTRA: usize = 256;
+/// The copy of a symbolic descriptor counts one more value for this many bytes.
+const SYMBOL_BYTES_PER_VALUE: usize = 32;
 
 /// The reason why bytes are not a value.
 pub type DecodeError = &'static str;
 
 const TRUNCATED: DecodeError = "a value is truncated";
+const TOO_MANY_VALUES: DecodeError = "there are more than 100,000 values";
 
 fn take<'a>(input: &mut &'a [u8], length: usize) -> Result<&'a [u8], DecodeError> {
     input.split_off(..length).ok_or(TRUNCATED)
@@ -73,6 +81,7 @@ pub struct ValueDecoder<'a> {
     /// The bytes that have not been decoded.
     pub rest: &'a [u8],
     values_left: usize,
+    implied_values_left: usize,
 }
 
 impl<'a> ValueDecoder<'a> {
@@ -82,6 +91,7 @@ impl<'a> ValueDecoder<'a> {
         Self {
             rest: bytes,
             values_left: VALUES_MAX,
+            implied_values_left: bytes.len() + IMPLIED_VALUES_EXTRA,
         }
     }
 
@@ -115,10 +125,7 @@ impl<'a> ValueDecoder<'a> {
     }
 
     fn of_type(&mut self, code: u8, depth: u32) -> Result<Value, DecodeError> {
-        self.values_left = self
-            .values_left
-            .checked_sub(1)
-            .ok_or("there are more than 100,000 values")?;
+        self.values_left = self.values_left.checked_sub(1).ok_or(TOO_MANY_VALUES)?;
         let bytes = content(&mut self.rest, code)?;
         let text = || String::from_utf8(bytes.to_vec()).map_err(|_| "a string is not UTF-8");
         Ok(match code {
@@ -162,6 +169,27 @@ impl<'a> ValueDecoder<'a> {
         })
     }
 
+    /// Counts the values that an array of `count` elements has no bytes for.
+    fn count_implied_values(
+        &mut self,
+        count: usize,
+        element: u8,
+        descriptor: Option<&Value>,
+    ) -> Result<(), DecodeError> {
+        if count > self.values_left {
+            return Err(TOO_MANY_VALUES);
+        }
+        let of_descriptor = descriptor.map_or(0, |name| {
+            1 + name.text().map_or(0, str::len) / SYMBOL_BYTES_PER_VALUE
+        });
+        let has_no_bytes = element >> 4 == 4;
+        self.implied_values_left = self
+            .implied_values_left
+            .checked_sub(count.saturating_mul(of_descriptor + usize::from(has_no_bytes)))
+            .ok_or("an array has too many elements for its size")?;
+        Ok(())
+    }
+
     fn compound(&mut self, code: u8, depth: u32) -> Result<Value, DecodeError> {
         let count = size(&mut self.rest, code)?;
         let mut items = Vec::with_capacity(count.min(16));
@@ -175,11 +203,11 @@ impl<'a> ValueDecoder<'a> {
                 Some(rest) => {
                     self.rest = rest;
                     Some(self.descriptor(depth)?)
-                        .filter(|name| name.text().is_none_or(|text| text.len() <= 255))
                 }
                 None => None,
             };
             let element = take(&mut self.rest, 1)?[0];
+            self.count_implied_values(count, element, descriptor.as_ref())?;
             for _ in 0..count {
                 let item = self.of_type(element, depth)?;
                 items.push(match &descriptor {

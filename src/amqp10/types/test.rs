@@ -59,6 +59,51 @@ fn small_input_cannot_cause_deep_recursion_or_a_large_allocation() {
     assert_eq!(decode(b"\xb0\xff\xff\xff\xff"), Err("a value is truncated"));
 }
 
+/// Encodes an array whose elements have no bytes.
+fn array_of(count: u32, constructor: &[u8]) -> Vec<u8> {
+    let size = constructor.len() as u32 + 4;
+    [
+        &[0xf0][..],
+        &size.to_be_bytes(),
+        &count.to_be_bytes(),
+        constructor,
+    ]
+    .concat()
+}
+
+#[test]
+fn arrays_expand_only_in_proportion_to_the_input() {
+    let described_null = [&b"\x00\xa3\xff"[..], &[b'd'; 255], b"\x40"].concat();
+    let two_arrays = [&b"\xc0\x15\x02"[..], &array_of(200, b"\x40").repeat(2)].concat();
+    for bytes in [
+        array_of(99_000, b"\x40"),
+        array_of(99_000, &described_null),
+        array_of(200, &described_null),
+        two_arrays,
+    ] {
+        assert_eq!(
+            decode(&bytes).err(),
+            Some("an array has too many elements for its size")
+        );
+    }
+    assert_eq!(
+        decode(&array_of(256, b"\x41")),
+        Ok(Value::Array(vec![Value::Boolean(true); 256]))
+    );
+}
+
+#[test]
+fn long_array_of_described_values_is_accepted() {
+    let name = Value::symbol("com.example:a-descriptor-of-some-length:list");
+    let array = Value::Array(vec![
+        Value::Described(Box::new((name, Value::UShort(1))));
+        10_000
+    ]);
+    let mut bytes = BytesMut::new();
+    array.encode(&mut bytes);
+    assert_eq!(decode(&bytes), Ok(array));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
