@@ -23,6 +23,10 @@ const CMQ_PATH: &str = "/v2/index.php";
 static TARGET: HeaderName = HeaderName::from_static("x-amz-target");
 static TRACE: HeaderName = HeaderName::from_static("x-amzn-trace-id");
 const TRACE_BYTES_MAX: usize = 1024;
+/// The largest valid request has about 500 parameters. They are decoded before the signature is checked.
+const PARAMETERS_MAX: usize = 2000;
+/// Completes a sentence about the parameters of a request that is [malformed](QueueRequest::malformed).
+pub const MALFORMED_PARAMETERS: &str = "are not URL-encoded UTF-8, or there are more than 2,000";
 pub const SNS_VERSION: &str = "2010-03-31";
 pub const SQS_VERSION: &str = "2012-11-05";
 
@@ -54,7 +58,7 @@ pub struct QueueRequest {
     pub scheme: &'static str,
     /// Decoded parameters, in order: those of the query string, then those of a form.
     pub parameters: Vec<(String, String)>,
-    /// Some parameters could not be decoded, and are missing.
+    /// Some parameters could not be decoded or exceed the limit, and are missing.
     pub malformed: bool,
     /// The header `X-Amz-Target`.
     pub target: Option<String>,
@@ -103,13 +107,15 @@ impl QueueRequest {
             .query
             .split('&')
             .chain(form.unwrap_or_default().split('&'));
-        for pair in pairs.filter(|pair| !pair.is_empty()) {
+        let mut pairs = pairs.filter(|pair| !pair.is_empty());
+        for pair in pairs.by_ref().take(PARAMETERS_MAX) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             match (decode(name, true), decode(value, true)) {
                 (Some(name), Some(value)) => self.parameters.push((name, value)),
                 _ => self.malformed = true,
             }
         }
+        self.malformed |= pairs.next().is_some();
     }
 
     /// A header as text.
@@ -244,6 +250,16 @@ pub mod test {
             let request = test_request(method, uri, header.as_slice(), body);
             assert_eq!(request.protocol(), protocol, "{method} {uri} {body}");
         }
+    }
+
+    #[test]
+    fn parameters_beyond_the_limit_are_not_decoded() {
+        let read = |count| {
+            let request = test_request("POST", "/", &[], &"a&".repeat(count));
+            (request.parameters.len(), request.malformed)
+        };
+        assert_eq!(read(PARAMETERS_MAX), (PARAMETERS_MAX, false));
+        assert_eq!(read(100_000), (PARAMETERS_MAX, true));
     }
 
     #[test]

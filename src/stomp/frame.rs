@@ -59,6 +59,8 @@ pub struct StompParser {
     frame: Option<StompFrame>,
     /// Whether the frame's headers have ended.
     is_in_body: bool,
+    /// The `content-length` of a SEND whose headers have ended.
+    body_bytes: Option<usize>,
     /// The bytes of the frame that have been taken from the input, and those in the input that have been searched.
     taken: usize,
     searched: usize,
@@ -108,22 +110,12 @@ impl StompParser {
             line.truncate(line.len() - usize::from(line.ends_with(b"\r")));
             self.add_line(line)?;
         }
-        let length = self
-            .frame
-            .as_ref()
-            .filter(|frame| frame.command == "SEND")
-            .and_then(|frame| frame.header("content-length"));
-        let body = match length.map(|length| {
-            std::str::from_utf8(length)
-                .ok()
-                .and_then(|text| text.trim().parse::<usize>().ok())
-        }) {
+        let body = match self.body_bytes {
             None => self.take_until(0, input, bytes_max)?,
-            Some(None) => return Err("content-length is not a number"),
-            Some(Some(length)) if length >= bytes_max.saturating_sub(self.taken) => {
+            Some(length) if length >= bytes_max.saturating_sub(self.taken) => {
                 return Err(TOO_LARGE);
             }
-            Some(Some(length)) => match input.get(length) {
+            Some(length) => match input.get(length) {
                 None => None,
                 Some(0) => Some(input.split_to(length + 1).freeze().slice(..length)),
                 Some(_) => {
@@ -168,6 +160,12 @@ impl StompParser {
             return Ok(());
         };
         if line.is_empty() {
+            let number = |text: &Bytes| std::str::from_utf8(text).ok()?.trim().parse().ok();
+            self.body_bytes = frame
+                .header("content-length")
+                .filter(|_| frame.command == "SEND")
+                .map(|text| number(text).ok_or("content-length is not a number"))
+                .transpose()?;
             self.is_in_body = true;
             return Ok(());
         }

@@ -11,6 +11,7 @@ mod audit;
 mod auth;
 mod balance;
 mod bindings;
+mod body_limit;
 mod certificates;
 mod channels;
 mod configuration;
@@ -502,6 +503,10 @@ async fn dispatch(
             auth::authenticate(&api.node, &request.headers, peer, !front.without_basic).await?
         }
     };
+    // An administrator's definitions may be large.
+    if !caller.is_administrator() {
+        body_limit::check_values(&request.body)?;
+    }
     let ranges = SampleRanges::from_request(&request)?;
     let context = Arc::new(Context {
         api,

@@ -28,6 +28,9 @@ const PROTOCOLS: [[&str; 3]; 2] = [
     ["Web MQTT 3-1", "Web MQTT 3-1-1", "Web MQTT 5-0"],
 ];
 
+/// A client's ID may be stored with each of its messages, and is part of its queues' names.
+const CLIENT_ID_BYTES_MAX: usize = 1024;
+
 /// The facts about a connection that are known before its first packet.
 #[derive(Debug, Default)]
 pub struct MqttPeer {
@@ -75,6 +78,12 @@ impl MqttSession {
             return Err((
                 reason::CLIENT_ID_NOT_VALID,
                 "a persistent session needs a client ID",
+            ));
+        }
+        if connect.client_id.len() > CLIENT_ID_BYTES_MAX {
+            return Err((
+                reason::CLIENT_ID_NOT_VALID,
+                "the client ID is longer than 1,024 bytes",
             ));
         }
         let is_assigned = connect.client_id.is_empty();

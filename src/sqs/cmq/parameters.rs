@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use super::error::{self, CmqError};
-use crate::wire::QueueRequest;
+use crate::wire::{MALFORMED_PARAMETERS, QueueRequest};
 
 /// The maximum total size of all names and values: the largest batch plus overhead. This also bounds the hashing, which is repeated for
 /// each signature variant.
@@ -29,7 +29,7 @@ impl Parameters {
             Err(CmqError::new(error::INVALID, text))
         };
         if request.malformed {
-            return invalid("they are not URL-encoded UTF-8");
+            return invalid(&format!("they {MALFORMED_PARAMETERS}"));
         }
         let pairs = request.parameters.iter();
         let size: usize = pairs.map(|(name, value)| name.len() + value.len()).sum();

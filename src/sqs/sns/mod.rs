@@ -199,7 +199,7 @@ impl SnsCall {
                 .map(|key| (key.user, key.vhost, key.region))?,
         };
         if request.malformed {
-            let text = "The parameters are not URL-encoded UTF-8.";
+            let text = format!("The parameters {}.", crate::wire::MALFORMED_PARAMETERS);
             return Err(SnsError::new("MalformedInput", 400, text));
         }
         Ok(Self {

@@ -6,7 +6,7 @@ use serde_json_borrow::Value;
 use super::error::{self, SqsError};
 use super::fields::Fields;
 use super::query;
-use crate::wire::{QueueRequest, WireProtocol};
+use crate::wire::{MALFORMED_PARAMETERS, QueueRequest, WireProtocol};
 
 enum Source {
     Json(Bytes),
@@ -51,7 +51,9 @@ impl ParsedRequest {
         let source = match request.protocol() {
             WireProtocol::SqsJson => Source::Json(request.body),
             _ if request.malformed => {
-                return Err(malformed("The parameters are not URL-encoded UTF-8."));
+                return Err(malformed(&format!(
+                    "The parameters {MALFORMED_PARAMETERS}."
+                )));
             }
             _ => {
                 let pairs = request.parameters.iter();

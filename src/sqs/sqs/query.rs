@@ -52,6 +52,11 @@ fn value_of<'a>(pairs: &[Pair<'a>], name: &str) -> Option<&'a str> {
 
 /// Converts parameters to the fields of the JSON protocol.
 pub fn members(pairs: &[Pair<'_>]) -> Map<String, Value> {
+    fields(pairs, false)
+}
+
+/// Converts the parameters of a request or of one of its entries. An entry has no entries, which bounds the recursion.
+fn fields(pairs: &[Pair<'_>], is_entry: bool) -> Map<String, Value> {
     let mut members = Map::new();
     let mut numbered: BTreeMap<&str, BTreeMap<u32, Vec<Pair<'_>>>> = BTreeMap::new();
     for (name, value) in pairs {
@@ -70,10 +75,10 @@ pub fn members(pairs: &[Pair<'_>]) -> Map<String, Value> {
         }
     }
     for (head, items) in numbered {
-        if head.ends_with(ENTRY) {
+        if head.ends_with(ENTRY) && !is_entry {
             let entries = items
                 .values()
-                .map(|pairs| Value::Object(self::members(pairs)));
+                .map(|pairs| Value::Object(fields(pairs, true)));
             members.insert("Entries".to_owned(), entries.collect());
         } else if let Some((_, member, shape)) = NUMBERED.iter().find(|(name, ..)| *name == head) {
             members.insert((*member).to_owned(), collect_items(shape, &items));
@@ -242,6 +247,15 @@ mod test {
             "Tags": {"k": "v"},
         });
         assert_eq!(Value::Object(members(&pairs)), expected);
+    }
+
+    #[test]
+    fn deeply_nested_entries_do_not_overflow_the_stack() {
+        let name = "RequestEntry.1.".repeat(200_000) + "Id";
+        assert_eq!(
+            Value::Object(members(&[(&name, "a")])),
+            json!({"Entries": [{}]})
+        );
     }
 
     #[test]
