@@ -1,9 +1,28 @@
 //! Checks that the MQTT decoder never panics, and decodes any input the same whether it arrives at once or byte by byte.
+//!
+//! The input also goes to a connected session, which resolves topic aliases and converts properties. Both stay within the bound.
 #![no_main]
 
+use std::sync::Arc;
+
 use bytes::BytesMut;
-use leveret_mqtt::{ClientPacket, MqttVersion, decode_packet};
+use leveret_fuzz::{assert_bounded, assert_same_in_parts, serve};
+use leveret_mqtt::{ClientPacket, MqttPeer, MqttSession, MqttVersion, decode_packet};
+use leveret_transport::ProtocolSession;
 use libfuzzer_sys::fuzz_target;
+
+type Task = <MqttSession as ProtocolSession>::Task;
+type TaskResult = <MqttSession as ProtocolSession>::TaskResult;
+
+const CONNECT_V5: &[u8] = b"\x10\x0e\0\x04MQTT\x05\x02\0\0\0\0\x01c";
+
+fn run_task(task: Task) -> TaskResult {
+    match task {
+        Task::SaveFlows(_, count) => TaskResult::Saved(Ok(count)),
+        Task::ReadRetained(..) => TaskResult::Retained(Vec::new(), None),
+        _ => TaskResult::Step(Ok(None)),
+    }
+}
 
 fn packets(data: &[u8], chunk: usize, version: Option<MqttVersion>) -> (Vec<ClientPacket>, bool) {
     let (mut input, mut packets) = (BytesMut::new(), Vec::new());
@@ -22,9 +41,10 @@ fn packets(data: &[u8], chunk: usize, version: Option<MqttVersion>) -> (Vec<Clie
 
 fuzz_target!(|data: &[u8]| {
     for version in [None, Some(MqttVersion::V311), Some(MqttVersion::V5)] {
-        assert_eq!(
-            packets(data, data.len().max(1), version),
-            packets(data, 1, version)
-        );
+        assert_same_in_parts(data, |chunk| packets(data, chunk, version));
     }
+    let mut session = MqttSession::new(Arc::default(), MqttPeer::default());
+    serve(&mut session, CONNECT_V5, run_task);
+    assert!(session.io().closed.is_none() && session.io().needs_input);
+    assert_bounded(data, || serve(&mut session, data, run_task));
 });

@@ -1,4 +1,5 @@
-//! Checks that an open session responds to any frames or closes, never panics, and makes one request at a time per channel.
+//! Checks that an open session responds to any frames or closes, never panics, stays within the bound, and makes one request at a time per
+//! channel.
 //!
 //! The input is a list of frames: kind, channel, length and content. `docs/testing.md` explains how to run it.
 #![no_main]
@@ -6,8 +7,9 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use leveret::base::{ChannelId, ConsumerId, Millis};
-use leveret::session::{
+use leveret_base::{ChannelId, ConsumerId, Millis};
+use leveret_fuzz::assert_bounded;
+use leveret_session::{
     ChannelAnswer, ChannelRequest, ConnectionAnswer, Lease, OutgoingMessage, Request, Session,
     SessionConfig,
 };
@@ -178,7 +180,7 @@ fn serve(session: &mut Session, input: &mut BytesMut, consumers: &mut u64) {
     }
 }
 
-fuzz_target!(|data: &[u8]| {
+fn check(data: &[u8]) {
     let (mut session, mut input, mut consumers) = (open_session(), BytesMut::new(), 0);
     serve(&mut session, &mut input, &mut consumers);
     let mut rest = data;
@@ -198,4 +200,6 @@ fuzz_target!(|data: &[u8]| {
     serve(&mut session, &mut input, &mut consumers);
     session.flush_confirms();
     std::hint::black_box(session.output().split());
-});
+}
+
+fuzz_target!(|data: &[u8]| assert_bounded(data, || check(data)));

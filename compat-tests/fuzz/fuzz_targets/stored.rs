@@ -1,16 +1,19 @@
-//! Checks that decoding stored data never panics: log entries, broker set snapshots and topology snapshots.
+//! Checks that decoding stored data never panics and stays within the bound: log entries, broker set snapshots and topology snapshots.
 //!
 //! Checksums that would reject most inputs are corrected first, so that the fuzzer reaches the decoders. `docs/testing.md` explains how to
 //! run it.
 #![no_main]
 
-use leveret::model::batch::{Batch, BatchError, BatchItem, compact_entry, message};
-use leveret::model::set::{MemoryPages, SetMachine};
-use leveret::model::topology::Topology;
+use leveret_fuzz::assert_bounded_with;
+use leveret_queue::batch::{Batch, BatchError, BatchItem, compact_entry, message};
+use leveret_queue::set::{MemoryPages, SetMachine};
+use leveret_topology::Topology;
 use libfuzzer_sys::fuzz_target;
 
 /// Magic and version of a set's snapshot.
 const HEAD: usize = 5;
+/// The memory for compiling a topology's regular expressions. The library limits each automaton to 10 MiB, however short its pattern is.
+const PATTERN_BYTES: u64 = 128 << 20;
 
 fn entry(payload: &[u8]) -> Result<(), BatchError> {
     let mut batch = Batch::new(payload)?;
@@ -34,7 +37,7 @@ fn set(content: &[u8]) {
     }
 }
 
-fuzz_target!(|data: &[u8]| {
+fn check(data: &[u8]) {
     let Some((which, content)) = data.split_first() else {
         return;
     };
@@ -56,4 +59,10 @@ fuzz_target!(|data: &[u8]| {
             }
         }
     }
+}
+
+fuzz_target!(|data: &[u8]| {
+    let is_topology = data.first().is_some_and(|which| which % 3 == 2);
+    let extra_bytes = if is_topology { PATTERN_BYTES } else { 0 };
+    assert_bounded_with(data, extra_bytes, || check(data));
 });

@@ -2,6 +2,7 @@
 #![no_main]
 
 use bytes::BytesMut;
+use leveret_fuzz::assert_same_in_parts;
 use leveret_transport::WebSocketDecoder;
 use libfuzzer_sys::fuzz_target;
 
@@ -19,4 +20,4 @@ fn decoded(data: &[u8], chunk: usize) -> (BytesMut, BytesMut, bool) {
     (stream, output, is_closed)
 }
 
-fuzz_target!(|data: &[u8]| assert_eq!(decoded(data, data.len().max(1)), decoded(data, 1)));
+fuzz_target!(|data: &[u8]| assert_same_in_parts(data, |chunk| decoded(data, chunk)));
