@@ -272,12 +272,12 @@ impl ClientContext {
     /// gone.
     fn reply_to_requester(&mut self, message: &MessageRef<'_, impl AsRef<[u8]>>) -> bool {
         let first = std::iter::once(message.routing_key);
-        let mut addresses: Vec<&Bytes> = Vec::new();
-        for key in first.chain(message.extra_keys) {
-            if key.starts_with(ADDRESS_PREFIX) && !addresses.contains(&key) {
-                addresses.push(key);
-            }
-        }
+        let mut addresses: Vec<&Bytes> = first
+            .chain(message.extra_keys)
+            .filter(|key| key.starts_with(ADDRESS_PREFIX))
+            .collect();
+        addresses.sort_unstable();
+        addresses.dedup();
         let mut replied = false;
         for address in addresses {
             let reply = ReplyMessage {

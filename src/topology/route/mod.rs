@@ -10,6 +10,7 @@ mod headers;
 mod spread;
 mod topic;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use self::headers::HeaderBindings;
@@ -179,10 +180,18 @@ struct Traversal<'a, 'o> {
     /// The exchanges reached so far, in order, excluding the first.
     exchanges: Vec<&'a str>,
     found: bool,
+    /// The addresses of the lists that were added, if the message has several keys. Thousands of `CC` keys may select the same list.
+    added: Option<BTreeSet<usize>>,
 }
 
 impl<'a> Traversal<'a, '_> {
     fn add_targets(&mut self, targets: &'a Targets) {
+        if let Some(added) = &mut self.added
+            && !added.insert(std::ptr::from_ref(targets).addr())
+        {
+            self.found |= !targets.is_empty();
+            return;
+        }
         for (target, _) in &targets.0 {
             self.add_target(target);
         }
@@ -257,6 +266,7 @@ impl Topology {
             out,
             exchanges: Vec::new(),
             found: false,
+            added: (input.keys.len() > 1).then(BTreeSet::new),
         };
         let mut state = first;
         let mut next = 0;
