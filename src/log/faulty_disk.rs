@@ -5,7 +5,7 @@
 //! a prefix of them (as a journalling file system does), or any subset (as POSIX allows). Only changes that involve the same name stay in
 //! order. File contents are independent of names: a file whose rename is lost comes back under its old name with its new contents.
 //!
-//! A test can also make syncs fail, fill the disk, cut the power during a write, and flip a bit in a read of a segment. To corrupt durable
+//! A test can also make syncs or reads fail, fill the disk, cut the power during a write, and flip a bit in a read of a segment. To corrupt durable
 //! data, tests change real files instead. The host of a log's writer simulates stalls.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,6 +105,9 @@ struct State {
     operations_until_off: Option<u64>,
     dir_syncs_until_off: Option<u64>,
     reads_until_flip: Option<u64>,
+    fails_reads: bool,
+    /// The most bytes that all files together may have.
+    capacity: Option<usize>,
     off: bool,
     writes: u64,
 }
@@ -115,6 +118,11 @@ impl State {
             true => Err(io::Error::other("the power is off")),
             false => Ok(()),
         }
+    }
+
+    fn used_bytes(&self) -> usize {
+        let sizes = self.names.values().map(|file| file.lock().current.len());
+        sizes.sum()
     }
 
     fn change(&mut self, change: Change) {
@@ -201,6 +209,8 @@ impl FaultyDisk {
             operations_until_off: None,
             dir_syncs_until_off: None,
             reads_until_flip: None,
+            fails_reads: false,
+            capacity: None,
             off: false,
             writes: 0,
         })))
@@ -243,6 +253,17 @@ impl FaultyDisk {
         self.0.lock().writes_until_full = Some(count);
     }
 
+    /// Lets the files grow by this many bytes. A full disk still allows overwriting, and removing a file makes room.
+    pub fn leave_free(&self, bytes: usize) {
+        let mut state = self.0.lock();
+        state.capacity = Some(state.used_bytes() + bytes);
+    }
+
+    /// Lets every read fail until the faults are cleared. The data stays intact.
+    pub fn fail_reads(&self) {
+        self.0.lock().fails_reads = true;
+    }
+
     /// Clears all injected faults.
     pub fn clear_faults(&self) {
         let mut state = self.0.lock();
@@ -251,6 +272,8 @@ impl FaultyDisk {
         state.operations_until_off = None;
         state.dir_syncs_until_off = None;
         state.reads_until_flip = None;
+        state.fails_reads = false;
+        state.capacity = None;
     }
 
     /// Lets this many writes and syncs happen; the power goes in the middle of the next.
@@ -292,6 +315,9 @@ impl DiskFile for FaultyFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut state = self.disk.lock();
         state.check_power()?;
+        if state.fails_reads {
+            return Err(io::Error::from_raw_os_error(libc::EIO));
+        }
         let content = self.inode.lock();
         let rest = content.current.get(offset as usize..).unwrap_or_default();
         let len = rest.len().min(buffer.len());
@@ -313,6 +339,10 @@ impl DiskFile for FaultyFile {
         let mut state = self.disk.lock();
         state.check_power()?;
         count_down(&mut state.writes_until_full, libc::ENOSPC)?;
+        let growth = (offset as usize + bytes.len()).saturating_sub(self.inode.lock().current.len());
+        if growth > 0 && state.capacity.is_some_and(|max| state.used_bytes() + growth > max) {
+            return Err(io::Error::from_raw_os_error(libc::ENOSPC));
+        }
         if state.count_operation() {
             let sectors = bytes.len().div_ceil(SECTOR);
             let done = state.rng.random_range(0..=sectors) * SECTOR;

@@ -10,6 +10,7 @@ const CHANNEL: ChannelId = ChannelId(1);
 const FRAME_MAX: u32 = 131_072;
 /// The property flags of a message with headers, a delivery mode and a message id.
 const PROPERTY_FLAGS: u16 = 0x3080;
+const PRIORITY_FLAG: u16 = 0x0800;
 
 type MethodId = (u16, u16);
 
@@ -173,6 +174,16 @@ impl Client {
         self.call((85, 10), &[0]).await
     }
 
+    /// tx.select.
+    pub async fn enable_transactions(&mut self) -> Option<()> {
+        self.call((90, 10), &[]).await
+    }
+
+    /// tx.commit. Returns `None` if the broker has refused it, or the connection has ended.
+    pub async fn commit(&mut self) -> Option<()> {
+        self.call((90, 20), &[]).await
+    }
+
     /// queue.declare of a durable queue.
     pub async fn declare(&mut self, queue: &str, arguments: &[(&str, Field)]) -> Option<()> {
         let mut declare = BytesMut::new();
@@ -217,8 +228,15 @@ impl Client {
         self.send(CHANNEL, (60, 70), &get);
     }
 
-    /// Publishes to a queue by its name.
-    pub fn publish(&self, queue: &str, id: &str, headers: &[(&str, Field)], body: &str) {
+    /// Publishes to a queue by its name. Priority 0 is sent as none.
+    pub fn publish(
+        &self,
+        queue: &str,
+        id: &str,
+        priority: u8,
+        headers: &[(&str, Field)],
+        body: &str,
+    ) {
         let mut publish = BytesMut::new();
         publish.put_u16(0);
         short(&mut publish, "");
@@ -226,9 +244,10 @@ impl Client {
         publish.put_u8(0);
         self.send(CHANNEL, (60, 40), &publish);
         let mut properties = BytesMut::new();
-        properties.put_u16(PROPERTY_FLAGS);
+        properties.put_u16(PROPERTY_FLAGS | if priority > 0 { PRIORITY_FLAG } else { 0 });
         table(&mut properties, headers);
         properties.put_u8(PERSISTENT);
+        properties.extend((priority > 0).then_some(priority));
         short(&mut properties, id);
         let mut content = BytesMut::new();
         encode::content(

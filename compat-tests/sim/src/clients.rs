@@ -14,7 +14,9 @@ use crate::amqp::Client;
 use crate::node::{NodeRequest, Services};
 use crate::plan::Scenario;
 use crate::world::{Phase, World};
-use crate::{amqp10, backup, consumer, mqtt, operator, publisher, removals, sqs, stream};
+use crate::{
+    amqp10, backup, consumer, links, mqtt, operator, publisher, removals, sqs, stream, transactions,
+};
 
 /// The pause before a client retries.
 pub const RETRY_EVERY: Duration = Duration::from_millis(100);
@@ -31,6 +33,9 @@ pub async fn run_all(world: World) -> turmoil::Result {
         let queues = world.plan.queues.len();
         while world.with(|state| state.history.declared.len()) < queues {
             sleep(RETRY_EVERY).await;
+        }
+        if world.plan.scenario != Scenario::Scheduling {
+            links::set_up(&world).await;
         }
         world.enter(Phase::Load);
         tokio::spawn(backup::take(world.clone()));
@@ -50,6 +55,8 @@ pub async fn run_all(world: World) -> turmoil::Result {
         tokio::spawn(mqtt::run(world.clone()));
         tokio::spawn(amqp10::run(world.clone()));
         tokio::spawn(stream::run(world.clone()));
+        tokio::spawn(transactions::run(world.clone()));
+        tokio::spawn(links::run(world.clone()));
     }
     for (index, queue) in world.plan.queues.iter().enumerate() {
         for _ in 0..CONSUMERS_PER_QUEUE {

@@ -16,6 +16,8 @@ use crate::world::{Phase, World};
 
 /// Bytes that may wait unread for a consumer with acks.
 const BUFFER_BYTES: usize = 16 << 10;
+/// The interval between the shifts of a pooled queue. Each lasts half of it.
+const SHIFT_EVERY_S: u64 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 struct Consumer {
@@ -38,28 +40,22 @@ pub async fn run(world: World, queue: usize) {
         wait_for_phase(&world, Phase::Draining).await;
     }
     loop {
+        let shift_node = wait_for_shift(&world, queue).await;
         let prefetch = match pace == Pace::Slow && world.phase() == Phase::Load {
+            _ if shift_node.is_some() => Some(2),
             true => Some(world.pick(&[1, 4])),
-            false => world.pick(&[
-                None,
-                None,
-                None,
-                Some(0),
-                Some(1),
-                Some(1),
-                Some(16),
-                Some(16),
-            ]),
+            false if world.plan.queues[queue].auto_ack && world.random_in(0..4) > 0 => None,
+            false => Some(world.pick(&[0, 1, 1, 16, 16])),
         };
         // A message that is written to a consumer without acks is consumed, so it must not wait in the node.
         let buffer_bytes = prefetch.map_or(usize::MAX, |_| BUFFER_BYTES);
-        let at = world.any_node();
+        let at = shift_node.unwrap_or_else(|| world.any_node());
         // The stall check applies to subscriptions, and polling would change the load that the scheduler sees.
         let plan = &world.plan;
-        let polls = prefetch == Some(1)
-            && plan.queues[queue].serves_all()
+        let may_poll = plan.queues[queue].serves_all()
             && !plan.only_outage
             && plan.scenario != Scenario::Scheduling;
+        let polls = prefetch == Some(1) && may_poll;
         if let Some(mut client) = connect(&world, at, buffer_bytes).await
             && (polls || client.consume(name, prefetch).await.is_some())
         {
@@ -86,6 +82,23 @@ pub async fn run(world: World, queue: usize) {
     }
 }
 
+/// Returns whether the consumers of a queue must let its backlog grow now.
+fn is_off_shift(world: &World, queue: usize) -> bool {
+    world.plan.queues[queue].pooled
+        && world.phase() == Phase::Load
+        && world.now().as_secs() % SHIFT_EVERY_S < SHIFT_EVERY_S / 2
+}
+
+/// Waits for the next shift of a queue that has shifts, and returns the node that all its consumers use.
+async fn wait_for_shift(world: &World, queue: usize) -> Option<usize> {
+    while is_off_shift(world, queue) {
+        sleep(RETRY_EVERY).await;
+    }
+    let (present, shift) = (world.present(), world.now().as_secs() / SHIFT_EVERY_S);
+    let pooled = world.plan.queues[queue].pooled;
+    pooled.then(|| present[shift as usize % present.len()])
+}
+
 impl Consumer {
     /// Takes deliveries until the consumer ends, and returns the reason.
     async fn consume(&mut self) -> String {
@@ -107,6 +120,9 @@ impl Consumer {
                 },
                 () = sleep_until(done.unwrap_or_else(Instant::now)), if done.is_some() => {
                     self.settle();
+                    if is_off_shift(&self.world, self.queue) {
+                        return "its shift has ended".to_owned();
+                    }
                     self.poll();
                     // The check for overlapping deliveries requires consumers that read without delay.
                     // Stalls would also keep the load from being constant.
@@ -142,6 +158,17 @@ impl Consumer {
             held: self.acks,
         });
         if !self.acks {
+            let checked = world.with(|state| {
+                state.counts.auto_acked += 1;
+                // A restored backup repeats what was consumed after it.
+                if state.phase == Phase::Restoring {
+                    return Ok(());
+                }
+                state.history.auto_acked(id, self.queue)
+            });
+            if let Err(violation) = checked {
+                world.violation(violation);
+            }
             return world.consumed(id, world.now());
         }
         let queue = &world.plan.queues[self.queue];

@@ -150,7 +150,12 @@ impl Faults {
             return;
         }
         if self.world.plan.scenario == Scenario::Single {
-            return self.cut_power(0, 0..120);
+            // A power cut also ends these faults, so they are rare and short.
+            return match self.world.random_in(0..30) {
+                0 => self.fail_reads(0, 300),
+                1 => self.fill_disk(0, 300),
+                _ => self.cut_power(0, 0..120),
+            };
         }
         let present = self.world.present();
         let count = present.len() as u64;
@@ -158,7 +163,7 @@ impl Faults {
         let second = (first + 1 + self.world.random_in(0..count - 1)) % count;
         let (at, other) = (present[first as usize], present[second as usize]);
         let duration_ms = self.world.random_in(300..8000);
-        let kind = self.world.random_in(0..21);
+        let kind = self.world.random_in(0..24);
         self.world.note(&format!(
             "fault {kind} n{} n{} {duration_ms} ms",
             at + 1,
@@ -224,11 +229,30 @@ impl Faults {
                     .set_disk_used(at, self.world.pick(&[82, 90, 100, 100]));
                 self.schedule(duration_ms, Recovery::DiskSpace(at));
             }
-            18.. if self.world.plan.scenario == Scenario::Large => {
+            18 | 19 => self.fail_reads(at, duration_ms),
+            20 => self.fill_disk(at, duration_ms),
+            21.. if self.world.plan.scenario == Scenario::Large => {
                 let victims = self.majority_of_a_set();
                 self.isolate(sim, &victims, duration_ms, self.world.pick(&[false, true]));
             }
             _ => {}
+        }
+    }
+
+    fn fail_reads(&mut self, at: usize, duration_ms: u64) {
+        if !self.down[at] {
+            self.world.with(|state| state.counts.read_faults += 1);
+            self.faulty_disk(at).fail_reads();
+            self.schedule(duration_ms, Recovery::Disk(at));
+        }
+    }
+
+    /// Lets the node's own writes fill its disk.
+    fn fill_disk(&mut self, at: usize, duration_ms: u64) {
+        if !self.down[at] {
+            let free = self.world.random_in(0..128 << 10) as usize;
+            self.faulty_disk(at).leave_free(free);
+            self.schedule(duration_ms, Recovery::Disk(at));
         }
     }
 

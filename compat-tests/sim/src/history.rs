@@ -54,6 +54,8 @@ pub struct Message {
     pub id: MessageId,
     /// 0 in a queue without message groups or fair queuing.
     pub group: u32,
+    /// 0 in a queue without priorities.
+    pub priority: u8,
     pub delay: Duration,
     pub size: usize,
 }
@@ -101,6 +103,8 @@ struct MessageRecord {
     /// Deliveries that were not marked as redelivered.
     fresh: u32,
     deliveries: u32,
+    /// Deliveries from its own queue to consumers without acks.
+    auto_acked: u32,
 }
 
 /// A purge or a destructive get. It may remove messages that were published before `until`.
@@ -120,7 +124,7 @@ pub struct Delivery {
     pub held: bool,
 }
 
-/// The first deliveries that a consumer has seen of one queue and message group.
+/// The first deliveries that a consumer has seen of one queue, message group and priority.
 #[derive(Default)]
 struct Sequence {
     /// The last message number of each publisher.
@@ -132,7 +136,7 @@ struct Sequence {
 pub struct History {
     plan: Arc<Plan>,
     records: BTreeMap<MessageId, MessageRecord>,
-    sequences: BTreeMap<(u64, usize, u32), Sequence>,
+    sequences: BTreeMap<(u64, usize, u32, u8), Sequence>,
     /// Unacknowledged deliveries of exclusive queues: consumer, message and group.
     held: Vec<(u64, MessageId, u32)>,
     /// Overlapping deliveries, by the consumer that was first. An overlap is legal if the broker had ended that consumer, so it
@@ -183,6 +187,7 @@ impl History {
             consumed: None,
             fresh: 0,
             deliveries: 0,
+            auto_acked: 0,
         });
         record.attempts += 1;
         record.queue = record.queue.min(queue);
@@ -269,6 +274,29 @@ impl History {
         self.records.get(&id)?.placement
     }
 
+    pub fn priority(&self, id: MessageId) -> u8 {
+        self.records
+            .get(&id)
+            .map_or(0, |record| record.message.priority)
+    }
+
+    /// Records a delivery without acknowledgement, and checks that each copy of the message has at most one.
+    pub fn auto_acked(&mut self, id: MessageId, queue: usize) -> Result<(), String> {
+        // Below feature level 7, and after a rewind, such a message may come again.
+        let is_checked = !self.plan.upgrades() && !self.plan.queues[queue].rewind;
+        let record = self.records.get_mut(&id);
+        let Some(record) = record.filter(|_| is_checked && queue == id.queue) else {
+            return Ok(());
+        };
+        record.auto_acked += 1;
+        if record.auto_acked > record.attempts {
+            return Err(format!(
+                "at most once: {id} came again after a delivery without acks"
+            ));
+        }
+        Ok(())
+    }
+
     /// Records and checks a delivery. `moved` says whether the queue may have moved since the message was published.
     pub fn delivered(
         &mut self,
@@ -338,7 +366,10 @@ impl History {
             return Ok(());
         }
         self.ordered += 1;
-        let key = (delivery.consumer, id.queue, record.message.group);
+        let Message {
+            group, priority, ..
+        } = record.message;
+        let key = (delivery.consumer, id.queue, group, priority);
         let sequence = self.sequences.entry(key).or_default();
         sequence.newest = sequence.newest.max(record.published);
         if let Some(abandoned) = record.abandoned {
@@ -399,6 +430,7 @@ impl History {
     }
 
     /// Messages that were confirmed before `confirmed_by`, not consumed until `consumed_by`, and not subject to a purge or a delete.
+    /// A consumer without acks loses the messages that its node was about to send when it failed, so its queue is not checked.
     pub fn outstanding(&self, confirmed_by: Duration, consumed_by: Duration) -> Vec<MessageId> {
         let removable = |record: &MessageRecord| {
             let mut removals = self.removals.iter();
@@ -407,6 +439,7 @@ impl History {
         };
         let outstanding = self.records.values().filter(|record| {
             record.protected
+                && !self.plan.queues[record.message.id.queue].auto_ack
                 && record.confirmed.is_some_and(|at| at < confirmed_by)
                 && record.consumed.is_none_or(|at| at > consumed_by)
                 && !self.queue_was_missing(record)

@@ -24,6 +24,7 @@ mod disk;
 mod faults;
 mod history;
 mod invariants;
+mod links;
 mod mqtt;
 mod net;
 mod node;
@@ -37,6 +38,7 @@ mod run;
 mod socket;
 mod sqs;
 mod stream;
+mod transactions;
 mod world;
 
 use std::process::ExitCode;

@@ -27,6 +27,8 @@ use leveret::model::topology::{
 use leveret::raft::GroupOptions;
 use leveret::rt::Supervisor;
 use leveret::session::{MessageInterceptors, SessionConfig};
+use leveret::shovel::Shovels;
+use leveret_federation::Federation;
 use leveret_mqtt::{MqttServer, MqttSettings};
 use leveret_net::wire::Wire;
 use leveret_transport::IncomingConnection;
@@ -150,6 +152,12 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
     supervisor.spawn_cancellable("MQTT sessions", Arc::clone(&mqtt).maintain_sessions());
     let dead_letters = broker::run_set_effects(Arc::clone(&node), effects);
     supervisor.spawn_cancellable("dead letters", dead_letters);
+    let shovels = leveret::shovel::run(Shovels::new(Arc::clone(&node), false));
+    supervisor.spawn("shovels", shovels);
+    let federation = leveret_federation::run(Federation::new(Arc::clone(&node)));
+    supervisor.spawn("federation", federation);
+    let pooled = count_pooled(world.clone(), Arc::clone(&node));
+    supervisor.spawn_cancellable("lease pool counts", pooled);
     let alarms = alarm::follow_cluster(Arc::clone(&cluster), Arc::clone(&node.alarms));
     supervisor.spawn_cancellable("alarms", alarms);
     supervisor.spawn_cancellable(
@@ -225,6 +233,17 @@ async fn report_disk(world: World, at: usize, alarms: Arc<Alarms>) {
             disk_alarm: used == 100,
             ..NodeResources::default()
         });
+        tokio::time::sleep(MEASURE_INTERVAL).await;
+    }
+}
+
+/// Adds the node's deliveries from lease pools to the counts of the run.
+async fn count_pooled(world: World, node: Arc<Broker>) {
+    let mut counted = 0;
+    loop {
+        let claimed = node.stats.claimed.get();
+        let new = claimed - std::mem::replace(&mut counted, claimed);
+        world.with(|state| state.counts.pooled += new);
         tokio::time::sleep(MEASURE_INTERVAL).await;
     }
 }

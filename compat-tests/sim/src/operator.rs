@@ -365,7 +365,7 @@ pub async fn put_policies(world: &World) {
     }
 }
 
-async fn put_policy(
+pub async fn put_policy(
     direct: &DirectClient,
     name: &str,
     pattern: String,

@@ -12,6 +12,7 @@ use crate::amqp::{Client, Field, Incoming};
 use crate::clients::{RETRY_EVERY, connect, pause};
 use crate::history::{Message, MessageId};
 use crate::plan::Scenario;
+use crate::queues::PRIORITY_MAX;
 use crate::world::{Phase, SteadyPublisher, World};
 
 /// Maximum number of unconfirmed messages per publisher.
@@ -37,14 +38,42 @@ pub fn compose(world: &World, id: MessageId) -> Message {
             true => world.random_in(1..GROUPS + 1) as u32,
             false => 0,
         },
+        priority: 0,
         delay: Duration::from_millis(if delayed { world.random_in(1..1500) } else { 0 }),
         // Leaders follow the bytes that clients send, so constant load needs a constant size.
         size: match world.plan.scenario {
             Scenario::Scheduling if queue.parts_allowed() > 1 => 100,
             Scenario::Scheduling => 1200,
+            _ if queue.pooled => 32,
             _ => world.random_in(32..2000) as usize,
         },
     }
+}
+
+/// Like [`compose`], with a priority if the queue has them.
+pub fn compose_for_amqp(world: &World, id: MessageId) -> Message {
+    let mut message = compose(world, id);
+    if world.plan.queues[id.queue].priorities {
+        message.priority = world.random_in(0..u64::from(PRIORITY_MAX) + 1) as u8;
+    }
+    message
+}
+
+/// Sends a message through the node `at`, and records the attempt.
+pub fn publish(world: &World, at: usize, client: &Client, message: Message) {
+    let mut headers = Vec::new();
+    if message.group > 0 {
+        headers.push(("x-group-id", Field::Text(message.group.to_string())));
+    }
+    if !message.delay.is_zero() {
+        headers.push(("x-delay", Field::Number(message.delay.as_millis() as u32)));
+    }
+    world.published(at, message);
+    let (queue, id) = (
+        &world.plan.queues[message.id.queue].name,
+        message.id.to_string(),
+    );
+    client.publish(queue, &id, message.priority, &headers, &message.body());
 }
 
 struct Publisher {
@@ -163,6 +192,13 @@ impl Publisher {
                 self.world.random_in(1..6),
             ),
         };
+        // A lease pool needs a backlog of some hundred messages.
+        let count = count
+            * if self.world.plan.queues[queue].pooled {
+                4
+            } else {
+                1
+            };
         let waiting = self
             .retries
             .iter()
@@ -175,7 +211,7 @@ impl Publisher {
                     queue,
                     number: *number,
                 };
-                self.send(client, compose(&self.world, id), 0);
+                self.send(client, compose_for_amqp(&self.world, id), 0);
             }
         }
         if !self.confirmed.is_empty() && self.world.random_in(0..8) == 0 {
@@ -201,18 +237,9 @@ impl Publisher {
     }
 
     fn send(&mut self, client: &Client, message: Message, attempts: u32) {
-        let mut headers = Vec::new();
-        if message.group > 0 {
-            headers.push(("x-group-id", Field::Text(message.group.to_string())));
-        }
-        if !message.delay.is_zero() {
-            headers.push(("x-delay", Field::Number(message.delay.as_millis() as u32)));
-        }
-        self.world.published(self.at, message);
+        publish(&self.world, self.at, client, message);
         self.world
             .with(|state| state.counts.retries += u64::from(attempts > 0));
-        let queue = &self.world.plan.queues[message.id.queue].name;
-        client.publish(queue, &message.id.to_string(), &headers, &message.body());
         self.tag += 1;
         self.pending.insert(self.tag, (message, attempts + 1));
     }

@@ -6,11 +6,12 @@ use rand::rngs::StdRng;
 use crate::amqp::Field;
 use crate::plan::pick;
 
-/// Number of queues that clients publish to, except in the scheduling scenario.
+/// Number of queues that clients publish to and subscribe to, except in the scheduling scenario.
 const LIVE: usize = 4;
 const DEAD_NAME: &str = "dead";
 /// Time for which a queue with `x-rewind` keeps consumed messages. A move of such a queue takes at least as long.
 pub const REWIND_MS: u32 = 3_000;
+pub const PRIORITY_MAX: u8 = 2;
 /// Longer than any run, even if clocks jump.
 const DEDUPLICATION_MS: u32 = 86_400_000;
 
@@ -45,6 +46,12 @@ pub struct Queue {
     pub fair: bool,
     pub rewind: bool,
     pub single_active: bool,
+    /// The queue has `x-max-priority`, and AMQP publishers use all priorities.
+    pub priorities: bool,
+    /// Its consumers work in shifts on one node, so that the backlog lets that node open a lease pool.
+    pub pooled: bool,
+    /// Some consumers do not acknowledge.
+    pub auto_ack: bool,
     /// Publishers delay some messages.
     pub delays: bool,
     /// Consumers reject some messages.
@@ -79,6 +86,7 @@ impl Queue {
     /// Whether every consumer gets a share of the messages while clients publish.
     pub fn serves_all(&self) -> bool {
         self.pace == Pace::Fast
+            && !self.pooled
             && !self.exclusive()
             && self.ttl_ms.is_none()
             && self.limit.is_none()
@@ -86,7 +94,11 @@ impl Queue {
 
     /// Whether a spread would break one of the queue's guarantees, so that the broker must refuse it.
     pub fn refuses_spread(&self) -> bool {
-        self.exclusive() || self.deduplication || self.rewind || self.limit.is_some()
+        self.exclusive()
+            || self.deduplication
+            || self.rewind
+            || self.priorities
+            || self.limit.is_some()
     }
 
     /// The number of sets over which the controller may spread the queue.
@@ -97,7 +109,11 @@ impl Queue {
 
     /// Whether the controller can move the queue while it has messages.
     pub fn movable(&self) -> bool {
-        !self.groups && !self.rewind && self.limit.is_none() && !(self.single_active && self.delays)
+        !self.groups
+            && !self.rewind
+            && !self.priorities
+            && self.limit.is_none()
+            && !(self.single_active && self.delays)
     }
 
     /// Whether the queue gets a new partition when its set has lost its quorum.
@@ -155,6 +171,9 @@ impl Queue {
         if self.fair {
             arguments.push(("x-fair-queuing", Field::True));
         }
+        if self.priorities {
+            arguments.push(("x-max-priority", Field::Number(PRIORITY_MAX.into())));
+        }
         if self.single_active {
             arguments.push(("x-single-active-consumer", Field::True));
         }
@@ -171,6 +190,11 @@ pub fn choose(rng: &mut StdRng, first_level: bool) -> Vec<Queue> {
         ..Queue::default()
     }];
     queues.extend((2..=LIVE).map(|number| combine(rng, number, first_level)));
+    queues.push(Queue {
+        name: "jobs".to_owned(),
+        pooled: true,
+        ..Queue::default()
+    });
     queues.push(Queue {
         name: DEAD_NAME.to_owned(),
         spread: true,
@@ -241,6 +265,7 @@ fn combine(rng: &mut StdRng, number: usize, first_level: bool) -> Queue {
         limit,
         ttl_ms: rng.random_bool(0.25).then_some(ttl_ms),
         rejects: rng.random_bool(0.25),
+        auto_ack: rng.random_bool(0.3),
         spread: true,
         pace: [Pace::Fast, Pace::Fast, Pace::Slow, Pace::Slow, Pace::Idle]
             [rng.random_range(0..5_usize)],
@@ -255,6 +280,8 @@ fn combine(rng: &mut StdRng, number: usize, first_level: bool) -> Queue {
         queue.fair = !queue.groups && number.is_multiple_of(2);
         queue.rewind = !queue.groups && rng.random_bool(0.3);
         queue.single_active = rng.random_bool(0.3);
+        queue.priorities =
+            !queue.groups && !queue.fair && !queue.at_least_once && rng.random_bool(0.6);
         queue.delays = rng.random_bool(0.3);
         queue.sqs = rng.random_bool(0.5);
         queue.sqs_only = queue.sqs && !queue.single_active && !queue.rewind && rng.random_bool(0.4);

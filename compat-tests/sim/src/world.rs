@@ -102,6 +102,16 @@ pub struct Counts {
     pub amqp10: u64,
     /// Messages that were read from the stream.
     pub stream: u64,
+    /// Transactions that were committed.
+    pub commits: u64,
+    /// Deliveries of messages with a priority.
+    pub prioritised: u64,
+    /// Deliveries without acknowledgement.
+    pub auto_acked: u64,
+    /// Messages that arrived through the shovel and the federation link.
+    pub linked: u64,
+    /// Deliveries from lease pools.
+    pub pooled: u64,
     /// Successful purges, destructive gets and deletes.
     pub removals: u64,
     /// Sends, purges, gets and deletes that failed, or that their client gave up on.
@@ -121,6 +131,7 @@ pub struct Counts {
     pub retired_sets: u64,
     pub joins: u64,
     pub faults: u64,
+    pub read_faults: u64,
     pub crashes: u64,
     pub exits: u64,
     pub leaders: u64,
@@ -181,8 +192,13 @@ impl World {
     pub fn new(seed: u64, load: Duration) -> Self {
         let plan = Arc::new(Plan::new(seed, load));
         let mut rng = StdRng::seed_from_u64(seed ^ 0x5eed);
-        // The feature levels of the two older releases.
-        let old = [ClusterLevel::FIRST, ClusterLevel::FIFTH][rng.random_range(0..2_usize)];
+        // The feature levels of the older releases.
+        let old = [
+            ClusterLevel::FIRST,
+            ClusterLevel::FIFTH,
+            ClusterLevel::SIXTH,
+        ];
+        let old = old[rng.random_range(0..old.len())];
         let slot = |at: usize| Node {
             disk: FaultyDisk::new(seed ^ ((at as u64 + 1) << 56)),
             present: at < plan.founders,
@@ -457,6 +473,7 @@ impl World {
             state.counts.deliveries += 1;
             state.counts.dead_letters += u64::from(delivery.queue != id.queue);
             let checked = state.history.delivered(delivery, moved, state.now);
+            state.counts.prioritised += u64::from(state.history.priority(id) > 0);
             state.counts.ordered = state.history.ordered;
             checked
         });

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Any eight consecutive seeds cover all kinds of run.
 const SEEDS: u64 = 11;
 /// Minimum totals over all seeds. A lower count means that a client or a check has stopped working.
-const MINIMUM_COUNTS: [(&str, u64); 17] = [
+const MINIMUM_COUNTS: [(&str, u64); 23] = [
     ("confirmed", 5_000),
     ("ordered", 2_000),
     ("retries", 500),
@@ -19,6 +19,12 @@ const MINIMUM_COUNTS: [(&str, u64); 17] = [
     ("mqtt", 200),
     ("amqp10", 100),
     ("stream", 300),
+    ("commits", 100),
+    ("prioritised", 100),
+    ("auto_acked", 100),
+    ("linked", 100),
+    ("pooled", 50),
+    ("read_faults", 2),
     ("removals", 2),
     ("abandoned", 20),
     ("restored", 300),
