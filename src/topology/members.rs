@@ -594,6 +594,10 @@ impl Topology {
             } => self.set_parts(queue, Some(&expected), parts),
             MembersCommand::EnableLevel { level } => {
                 self.level = self.level.max(level);
+                if level >= ClusterLevel::SEVENTH {
+                    // Internal queues lose their policies, as they do on a replica that loads a snapshot.
+                    self.match_all_policies();
+                }
                 self.assign_missing_accounts();
                 self.bump_version();
                 Ok(TopologyReply::Done)

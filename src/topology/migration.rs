@@ -1,15 +1,38 @@
 //! The parameters in which a migration keeps its state. The management API neither lists nor changes them.
 
 use super::Topology;
+use super::record::QueueRecord;
 use super::route::QueueTarget;
 use super::table::{lookup, text};
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::{long_string, table};
+use leveret_base::QueueId;
 
 /// The name of the global parameter that records the migration, and the prefix of its components.
 pub const MIGRATION: &str = "leveret-migration";
 /// The component of the [`PublishHold`]s, which are named after their queues.
 pub const MIGRATION_HOLDS: &str = "leveret-migration-hold";
+
+/// The name prefix of holding queues. The ID of the held queue follows it.
+pub(super) const HOLDING_PREFIX: &str = "leveret.migration.hold.";
+
+impl QueueRecord {
+    /// Returns the name of the queue that stores this queue's publishes while they are held.
+    #[must_use]
+    pub fn holding_queue(&self) -> String {
+        format!("{HOLDING_PREFIX}{}", self.id.0)
+    }
+
+    /// If this is a holding queue, returns the ID of the queue that its messages belong to.
+    #[must_use]
+    pub fn held_queue(&self) -> Option<QueueId> {
+        self.name
+            .strip_prefix(HOLDING_PREFIX)?
+            .parse()
+            .ok()
+            .map(QueueId)
+    }
+}
 
 /// Keeps new publishes out of a queue, so that they do not overtake older messages that are still on another broker.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,7 +3,9 @@
 //! At most one policy of each scope applies to a queue or exchange: the matching one with the highest priority, with ties going to the
 //! first by name. A policy does not match a queue whose type does not support one of its keys.
 //!
-//! [`super::record`] combines policy keys with declared arguments.
+//! [`super::record`] combines policy keys with declared arguments. `internal` names the queues to which no policy applies.
+
+mod internal;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +15,7 @@ use super::pattern::PatternError;
 use super::policy_keys::{
     CLASSIC, MergeRule, QUORUM, STREAM, format_erlang_term, is_valid_value, key_row, required_level,
 };
-use super::record::QueueKind;
+use super::record::{QueueKind, QueueRecord};
 use super::table::integer;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::ClusterLevel;
@@ -174,6 +176,15 @@ pub(super) enum PolicySubject {
     Queue(QueueKind),
 }
 
+impl PolicySubject {
+    /// Returns whether the object belongs to the broker, so that no policy applies to it.
+    fn is_exempt(self, level: ClusterLevel, name: &str) -> bool {
+        self != Self::Exchange
+            && level >= ClusterLevel::SEVENTH
+            && QueueRecord::is_internal_name(name)
+    }
+}
+
 fn queue_kind_bit(kind: QueueKind) -> u8 {
     match kind {
         QueueKind::Classic => CLASSIC,
@@ -260,7 +271,7 @@ impl Policies {
         subject: PolicySubject,
         name: &str,
     ) -> Option<Arc<EffectivePolicy>> {
-        if self.is_empty() {
+        if self.is_empty() || subject.is_exempt(level, name) {
             return None;
         }
         let best = |scope| self.best(level, scope, subject, name);
@@ -359,7 +370,7 @@ impl<'a> PolicyMatcher<'a> {
         name: &str,
         before: Option<&EffectivePolicy>,
     ) -> Option<Arc<EffectivePolicy>> {
-        if policies.is_empty() {
+        if policies.is_empty() || subject.is_exempt(self.level, name) {
             return None;
         }
         let user = before.and_then(|before| before.policy.as_deref());

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use super::table::{TableReader, TableWriter};
 use leveret_amqp::AMQPValue;
 use leveret_base::{Digest, Millis};
-use leveret_topology::Topology;
+use leveret_topology::{QueueRecord, Topology};
 
 /// The parameter component for topics. Each parameter is named after its topic.
 pub const TOPICS: &str = "topic";
 /// The parameter component for subscriptions. Each parameter is named `TOPIC/SUBSCRIPTION`.
 pub const SUBSCRIPTIONS: &str = "topic-subscription";
 /// The name prefix of subscription queues.
-const SUBSCRIPTION_QUEUE_PREFIX: &str = "subscription:";
+const SUBSCRIPTION_QUEUE_PREFIX: &str = QueueRecord::SUBSCRIPTION_PREFIX;
 /// The name suffix that marks a FIFO topic, as for FIFO queues.
 pub const FIFO_SUFFIX: &str = ".fifo";
 /// The maximum length of a queue name in AMQP, in bytes.
@@ -191,7 +191,7 @@ pub struct Subscription {
 /// Returns whether a queue belongs to a subscription.
 #[must_use]
 pub fn is_subscription_queue(queue: &str) -> bool {
-    queue.starts_with(SUBSCRIPTION_QUEUE_PREFIX)
+    QueueRecord::is_subscription_name(queue)
 }
 
 /// Returns the queue name for the subscription with this parameter name.

@@ -1,0 +1,132 @@
+//! The queues that belong to the broker. From feature level 7 on, no policy or operator policy applies to them.
+//!
+//! They store messages on their way to other queues or endpoints, so a length limit, a TTL or an expiry that was meant for applications'
+//! queues would lose confirmed messages. Each is declared as a classic queue, so no default queue type or delivery limit applies either.
+//!
+//! The queues of MQTT sessions and STOMP subscriptions, and the upstream queues of federation links, are not internal. Operators set
+//! policies on them, as they do in RabbitMQ.
+
+use crate::migration::HOLDING_PREFIX;
+use crate::record::{HISTORY_PREFIX, QueueRecord};
+
+/// The name prefix of the queues in which `x-delayed-message` exchanges keep their messages.
+const DELAYED_PREFIX: &str = "amq.delayed.";
+
+impl QueueRecord {
+    /// The name prefix of the queues that hold the backlog of a topic's subscription.
+    pub const SUBSCRIPTION_PREFIX: &'static str = "subscription:";
+
+    /// Returns whether a queue with this name belongs to the broker.
+    #[must_use]
+    pub fn is_internal_name(name: &str) -> bool {
+        [HISTORY_PREFIX, DELAYED_PREFIX, HOLDING_PREFIX]
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
+            || Self::is_subscription_name(name)
+    }
+
+    /// Returns whether a name has the form `subscription:TOPIC/NAME`, or that of such a name after it was shortened with `~` and a digest.
+    #[must_use]
+    pub fn is_subscription_name(name: &str) -> bool {
+        name.strip_prefix(Self::SUBSCRIPTION_PREFIX)
+            .is_some_and(|key| key.contains(['/', '~']))
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use leveret_amqp::{AMQPValue, FieldTable};
+    use leveret_base::ClusterLevel;
+
+    use crate::test::{args, declare, open, queue, run};
+    use crate::{
+        ApplyTo, DeclareQueue, MembersCommand, Pattern, Policy, PolicyScope, QueueDefaults,
+        SettingsCommand, Topology, TopologyCommand,
+    };
+
+    const INTERNAL: [&str; 4] = [
+        "amq.recent-history.news",
+        "amq.delayed.reminders",
+        "leveret.migration.hold.7",
+        "subscription:orders/mail",
+    ];
+    const ORDINARY: [&str; 5] = [
+        "amq.gen-abc",
+        "federation: orders -> paris",
+        "mqtt-subscription-sensorqos1",
+        "stomp-subscription-abc",
+        "subscription:renewals",
+    ];
+
+    fn enable(topology: &mut Topology, level: ClusterLevel) {
+        let command = MembersCommand::EnableLevel { level };
+        run(topology, TopologyCommand::Members(command)).unwrap();
+    }
+
+    fn declare_all(topology: &mut Topology) {
+        for name in INTERNAL.into_iter().chain(ORDINARY) {
+            let declaration = DeclareQueue {
+                server_named: true,
+                ..queue(name, FieldTable::default())
+            };
+            declare(topology, declaration).unwrap();
+        }
+    }
+
+    fn limit_all(topology: &mut Topology, scope: PolicyScope) {
+        let policy = Policy {
+            vhost: "/".into(),
+            name: "all".into(),
+            pattern: Pattern::new(".*".into()),
+            apply_to: ApplyTo::All,
+            priority: 0,
+            definition: args(&[("max-length", AMQPValue::LongLongInt(10))]),
+        };
+        let command = SettingsCommand::PutPolicy { scope, policy };
+        run(topology, TopologyCommand::Settings(command)).unwrap();
+    }
+
+    /// Returns the queues with a length limit, which must be the same after a restart.
+    fn limited(topology: &Topology) -> Vec<String> {
+        let mut restored = Topology::new();
+        restored.restore(&topology.snapshot()).unwrap();
+        let [names, restored_names] = [topology, &restored].map(|topology| {
+            let queues = topology.queues().filter(|queue| {
+                let config = queue.config(&QueueDefaults::default(), topology.level());
+                config.max_length.is_some()
+            });
+            queues.map(|queue| queue.name.clone()).collect::<Vec<_>>()
+        });
+        assert_eq!(names, restored_names);
+        names
+    }
+
+    #[test]
+    fn policies_skip_internal_queues_whichever_is_created_first() {
+        for scope in [PolicyScope::User, PolicyScope::Operator] {
+            let [mut queues_first, mut policy_first] = [open(), open()];
+            enable(&mut queues_first, ClusterLevel::SEVENTH);
+            declare_all(&mut queues_first);
+            limit_all(&mut queues_first, scope);
+            assert_eq!(limited(&queues_first), ORDINARY);
+
+            enable(&mut policy_first, ClusterLevel::SEVENTH);
+            limit_all(&mut policy_first, scope);
+            declare_all(&mut policy_first);
+            assert_eq!(limited(&policy_first), ORDINARY);
+        }
+    }
+
+    #[test]
+    fn internal_queues_lose_their_policies_when_level_7_is_enabled() {
+        let mut topology = open();
+        enable(&mut topology, ClusterLevel::SIXTH);
+        declare_all(&mut topology);
+        limit_all(&mut topology, PolicyScope::User);
+        assert_eq!(limited(&topology), [&INTERNAL[..], &ORDINARY[..]].concat());
+        let version = topology.policies_version;
+        enable(&mut topology, ClusterLevel::SEVENTH);
+        assert_eq!(limited(&topology), ORDINARY);
+        assert_ne!(topology.policies_version, version);
+    }
+}
