@@ -1,7 +1,10 @@
 //! Moves messages from one endpoint to another, for federation links and migrations.
 //!
-//! The relay keeps only the tags of the messages in flight, so its memory does not depend on the prefetch. A message that the destination
-//! refuses is requeued at the source, and no more are taken for a pause that doubles while the refusals continue.
+//! A message that the destination refuses is requeued at the source, and no more are taken for a pause that doubles while the refusals
+//! continue. If the source counts that towards a limit (`delivery_limit`), the relay publishes it again from a copy instead. Of all
+//! other messages in flight it keeps only the tags.
+
+mod delivery_limit;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -40,6 +43,21 @@ pub enum RelayEvent {
     Forwarded(u64),
 }
 
+/// A message that the destination has not stored yet.
+struct Unconfirmed {
+    tag: u64,
+    /// The message, if it must not be requeued at the source.
+    copy: Option<Box<Outgoing>>,
+}
+
+fn copy_of(outgoing: &Outgoing) -> Outgoing {
+    Outgoing {
+        message: outgoing.message.clone(),
+        mandatory: outgoing.mandatory,
+        link: outgoing.link.clone(),
+    }
+}
+
 /// A source and a destination, with the messages in flight between them.
 pub struct Relay {
     /// The source.
@@ -48,8 +66,12 @@ pub struct Relay {
     pub to: Endpoint,
     ack_mode: AckMode,
     is_blocked: BlockedProbe,
-    /// The tags of the messages that were published and do not count as forwarded yet, in order.
-    in_flight: VecDeque<u64>,
+    /// The messages that were published and do not count as forwarded yet, in order.
+    in_flight: VecDeque<Unconfirmed>,
+    /// The refused messages that are published again after the pause, in the order of their tags. The prefetch bounds their number.
+    refused: VecDeque<Unconfirmed>,
+    /// Whether a refused message may still be unsettled, so that an ack with `multiple` could cover it.
+    is_retrying: bool,
     /// The end and the length of the last pause, until a message is confirmed again.
     refusal: Option<(Instant, Duration)>,
     must_yield: bool,
@@ -66,6 +88,8 @@ impl Relay {
             ack_mode,
             is_blocked,
             in_flight: VecDeque::new(),
+            refused: VecDeque::new(),
+            is_retrying: false,
             refusal: None,
             must_yield: false,
         }
@@ -79,7 +103,20 @@ impl Relay {
 
     /// Returns the number of messages that the source has delivered and the destination has not stored yet.
     pub fn pending(&mut self) -> u64 {
-        self.in_flight() + self.from.inbox().buffered() as u64
+        self.in_flight() + (self.refused.len() + self.from.inbox().buffered()) as u64
+    }
+
+    /// Returns whether refused messages are waiting to be published again.
+    #[must_use]
+    pub fn has_refused(&self) -> bool {
+        !self.refused.is_empty()
+    }
+
+    /// Requeues those messages at the source.
+    pub fn requeue_refused(&mut self) {
+        for Unconfirmed { tag, .. } in self.refused.drain(..) {
+            self.from.settle(Settle::Requeue(tag));
+        }
     }
 
     /// Returns why the destination is not taking messages, if that is so.
@@ -118,6 +155,10 @@ impl Relay {
                 .map(|(until, _)| until)
                 .filter(|until| *until > Instant::now());
             if pause.is_none() && !self.to.has_unsent() {
+                if self.has_refused() {
+                    self.retry_refused();
+                    continue;
+                }
                 let batch: Vec<_> = std::iter::from_fn(|| self.from.try_next_delivery())
                     .take(limit.min(BATCH))
                     .collect();
@@ -146,14 +187,29 @@ impl Relay {
         let mut messages = Vec::with_capacity(deliveries.len());
         for delivery in deliveries {
             let tag = delivery.tag;
+            let needs_copy = self.ack_mode == AckMode::OnConfirm && delivery.counts_requeues();
             let message = convert(delivery);
             if message.is_none() || self.ack_mode == AckMode::NoAck {
                 self.from.settle(Settle::Ack(tag));
             }
-            self.in_flight.extend(message.as_ref().map(|_| tag));
+            self.in_flight
+                .extend(message.as_ref().map(|message| Unconfirmed {
+                    tag,
+                    copy: needs_copy.then(|| Box::new(copy_of(message))),
+                }));
             messages.extend(message);
         }
         self.to.publish(messages);
+    }
+
+    fn retry_refused(&mut self) {
+        let count = self.refused.len().min(BATCH);
+        let copies = self
+            .refused
+            .range(..count)
+            .filter_map(|one| one.copy.as_deref());
+        self.to.publish(copies.map(copy_of));
+        self.in_flight.extend(self.refused.drain(..count));
     }
 
     /// Settles the messages whose outcome is known, and returns how many of them were forwarded.
@@ -164,16 +220,28 @@ impl Relay {
             _ => vec![PublishOutcome::Confirmed; self.in_flight.len()],
         };
         let (mut forwarded, mut last_confirmed, mut result) = (0, None, Ok(()));
-        for (outcome, tag) in outcomes
+        for (outcome, message) in outcomes
             .into_iter()
             .zip(std::iter::from_fn(|| self.in_flight.pop_front()))
         {
+            let tag = message.tag;
             if outcome == PublishOutcome::Confirmed {
-                (forwarded, last_confirmed) = (forwarded + 1, Some(tag));
+                forwarded += 1;
+                if self.is_retrying {
+                    self.from.settle(Settle::Ack(tag));
+                } else {
+                    last_confirmed = Some(tag);
+                }
                 self.refusal.take_if(|(until, _)| *until <= Instant::now());
                 continue;
             }
-            self.from.settle(Settle::Requeue(tag));
+            if outcome == PublishOutcome::Refused && message.copy.is_some() {
+                let at = self.refused.partition_point(|earlier| earlier.tag < tag);
+                self.refused.insert(at, message);
+                self.is_retrying = true;
+            } else {
+                self.from.settle(Settle::Requeue(tag));
+            }
             if outcome == PublishOutcome::Returned {
                 result = Err(EndpointError::Other(
                     "the destination queue no longer exists",
@@ -191,6 +259,7 @@ impl Relay {
         if let Some(tag) = last_confirmed.filter(|_| self.ack_mode != AckMode::NoAck) {
             self.from.settle(Settle::AckThrough(tag));
         }
+        self.is_retrying &= self.has_refused() || !self.in_flight.is_empty();
         result.map(|()| forwarded)
     }
 
@@ -220,6 +289,7 @@ impl Relay {
             self.to.check()?;
         }
         self.from.inbox().answers.clear();
+        self.refused.clear();
         while self.from.try_next_delivery().is_some() {}
         self.from.settle(Settle::RequeueAll);
         Ok(forwarded)

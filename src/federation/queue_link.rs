@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::table;
 use leveret_client::{ChannelRequest, QueueDeclaration};
+use leveret_core::DirectClient;
 use leveret_endpoint::{
     BrokerUri, DeclaredQueue, Endpoint, EndpointError, Relay, RelayEvent, declaration,
     passive_declaration,
@@ -89,6 +90,16 @@ impl QueueLink {
             .is_some_and(|demand| demand.wants_messages)
     }
 
+    async fn has_consumers(worker: &LinkWorker) -> Result<bool, EndpointError> {
+        let key = &worker.definition.key;
+        let client = DirectClient::operator(&worker.node, &key.vhost);
+        let Some((_, queue)) = client.queue(&key.name) else {
+            return Ok(false);
+        };
+        let [_, _, consumers] = client.counts(&queue).await?;
+        Ok(consumers > 0)
+    }
+
     pub async fn run(
         &self,
         worker: &LinkWorker,
@@ -119,6 +130,13 @@ impl QueueLink {
                 _ => {}
             }
             if next_count.take_if(|at| *at <= Instant::now()).is_some() {
+                // Without a local consumer, nothing makes room for refused messages, and the upstream's consumers may want them.
+                if relay.has_refused()
+                    && !relay.from.is_consuming()
+                    && !relay.from.serve_during(Self::has_consumers(worker)).await?
+                {
+                    relay.requeue_refused();
+                }
                 relay
                     .from
                     .send(ChannelRequest::DeclareQueue(passive_declaration(queue)));

@@ -85,18 +85,24 @@ impl LinkWorker {
                 opened = self.open(uri) => opened,
                 () = &mut stop => return,
             };
-            let started = Instant::now();
+            let mut lasted = Duration::ZERO;
             let error = match opened {
                 Err(error) => error,
-                Ok((mut relay, mut link)) => tokio::select! {
-                    error = self.forward(&mut relay, &mut link) => error,
-                    // A link that cannot finish in time leaves its messages at the upstream.
-                    () = &mut stop => return drop(timeout(STOP_TIMEOUT, relay.finish()).await),
-                },
+                Ok((mut relay, mut link)) => {
+                    let started = Instant::now();
+                    let error = tokio::select! {
+                        error = self.forward(&mut relay, &mut link) => error,
+                        // A link that cannot finish in time leaves its messages at the upstream.
+                        () = &mut stop => return drop(timeout(STOP_TIMEOUT, relay.finish()).await),
+                    };
+                    lasted = started.elapsed();
+                    relay.from.abandon().await;
+                    error
+                }
             };
             self.set_state(LinkState::Error(error.to_string()));
             // The upstream's other nodes are tried at once, and so is any node after a connection that worked.
-            if untried.is_empty() && started.elapsed() < LAG_INTERVAL {
+            if untried.is_empty() && lasted < LAG_INTERVAL {
                 tokio::select! {
                     () = sleep(delay) => {}
                     () = &mut stop => return,

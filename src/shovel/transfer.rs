@@ -1,7 +1,8 @@
 //! Transfers messages between a shovel's open source and destination.
 //!
 //! Available deliveries are published as a batch. Confirms arrive in order, and their deliveries are acknowledged together. A message that
-//! the destination refuses is retried, and no more are taken for [`REFUSED_PAUSE`].
+//! the destination refuses is retried, and no more are taken for [`REFUSED_PAUSE`]. It is requeued for that, unless the source would not
+//! redeliver it or would count the requeue towards a delivery limit.
 //!
 //! A message that must stay in the source (its original queue is unknown, it does not match the filter, or its headers are too large) is
 //! held unsettled until the transfer ends. All held messages are then requeued together, so they keep their positions.
@@ -95,7 +96,7 @@ pub(super) enum TransferEnd {
 /// A published message that is waiting for its confirm.
 struct Unconfirmed {
     tag: u64,
-    /// A copy of the message, if the source would not redeliver it.
+    /// A copy of the message, if it must not be requeued.
     retry_copy: Option<Box<Publication>>,
 }
 
@@ -329,9 +330,11 @@ impl ShovelTransfer<'_> {
             self.ack_batch(&tags);
         }
         let mut messages = Vec::with_capacity(batch.len());
-        for Delivery { tag, message, .. } in batch {
+        for delivery in batch {
+            let needs_copy = self.definition.read_only || delivery.counts_requeues();
+            let Delivery { tag, message, .. } = delivery;
             if self.definition.ack_mode == AckMode::OnConfirm {
-                let retry_copy = self.definition.read_only.then(|| Box::new(message.clone()));
+                let retry_copy = needs_copy.then(|| Box::new(message.clone()));
                 self.in_flight
                     .unconfirmed
                     .push_back(Unconfirmed { tag, retry_copy });
@@ -462,11 +465,15 @@ impl ShovelTransfer<'_> {
             match retry_copy {
                 Some(message) => {
                     self.held.out_of_order = true;
-                    self.held.next.push_back(Delivery {
-                        tag,
-                        redelivered: true,
-                        message: *message,
-                    });
+                    let at = self.held.next.partition_point(|earlier| earlier.tag < tag);
+                    self.held.next.insert(
+                        at,
+                        Delivery {
+                            tag,
+                            redelivered: true,
+                            message: *message,
+                        },
+                    );
                 }
                 None => self.from.settle(Settle::Requeue(tag)),
             }

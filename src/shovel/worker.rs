@@ -14,7 +14,7 @@ use super::results::{FinishedShovel, ShovelResults};
 use super::status::{DeclaredQueues, ShovelProgress, ShovelState, ShovelStatus};
 use super::transfer::{HeldMessages, InFlight, ShovelTransfer, TransferEnd};
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::{Clock, WallClock};
+use leveret_base::{BrokerError, Clock, WallClock};
 use leveret_client::{BindingRequest, ChannelRequest, QueueDeclaration};
 use leveret_core::{Broker, BrokerEvent, DirectClient};
 use leveret_endpoint::BrokerUri;
@@ -24,6 +24,7 @@ use leveret_topology::{SettingsCommand, TopologyCommand};
 
 /// The time that a stopped shovel waits for messages in flight.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const DELETE_RETRY_DELAY: Duration = Duration::from_secs(1);
 const AMQP10_UNSUPPORTED: &str = "AMQP 1.0 is not supported";
 const FULL: &str = "the shovel reached its limit of skipped messages and requeued them; remove them from the queue to reach the \
                     messages behind them";
@@ -69,11 +70,16 @@ impl ShovelWorker {
         let (mut last_reason, mut forwarded_earlier) = (String::new(), 0);
         while !stop.is_cancelled() {
             self.set_state(ShovelState::Starting, None);
-            match self.attempt(&definition, stop).await {
+            match self.attempt(&definition, forwarded_earlier, stop).await {
                 Ok(TransferEnd::Completed) => {
                     // Record the result first, because a client that sees the shovel disappear will request it.
                     self.record_result(true, forwarded_earlier);
-                    return self.delete_parameter().await;
+                    // A parameter that stays would run the shovel again after a restart.
+                    while let Err(error) = self.delete_parameter().await {
+                        tracing::warn!(vhost, name, %error, "failed to delete a finished shovel; retrying");
+                        tokio::time::sleep(DELETE_RETRY_DELAY).await;
+                    }
+                    return;
                 }
                 Ok(TransferEnd::Stopped) => return self.record_result(false, forwarded_earlier),
                 Ok(TransferEnd::HeldLimitReached) => {
@@ -145,7 +151,7 @@ impl ShovelWorker {
     }
 
     /// Deletes the parameter of a finished shovel, unless its definition has changed since.
-    async fn delete_parameter(&self) {
+    async fn delete_parameter(&self) -> Result<(), BrokerError> {
         let (vhost, name) = (self.vhost.clone(), self.name.clone());
         let topology = self.node.topology();
         let same = topology.read(|topology| {
@@ -153,7 +159,7 @@ impl ShovelWorker {
             known == Some(&self.value)
         });
         if !same {
-            return;
+            return Ok(());
         }
         tracing::info!(vhost, name, "shovel finished moving its messages");
         let delete = SettingsCommand::DeleteParameter {
@@ -162,18 +168,17 @@ impl ShovelWorker {
             name: name.clone(),
         };
         let direct = DirectClient::operator(&self.node, &vhost);
-        if let Err(error) = direct
+        direct
             .change_topology(TopologyCommand::Settings(delete))
             .await
-        {
-            tracing::warn!(vhost, name, %error, "failed to delete a finished shovel");
-        }
+            .map(drop)
     }
 
-    /// Makes one attempt: connects, declares the queues and transfers messages.
+    /// Makes one attempt: connects, declares the queues and transfers messages. `forwarded_earlier` counts those of the earlier attempts.
     async fn attempt(
         &self,
         definition: &ShovelDefinition,
+        forwarded_earlier: u64,
         stop: &CancellationToken,
     ) -> Result<TransferEnd, EndpointError> {
         let connection_name = format!("Shovel {}", self.name);
@@ -213,7 +218,7 @@ impl ShovelWorker {
                 // The ready count does not include retained messages, so run until there are no more.
                 DeleteAfter::QueueLength if definition.rewind_to.is_some() => None,
                 DeleteAfter::QueueLength => Some(ready),
-                DeleteAfter::Messages(count) => Some(count),
+                DeleteAfter::Messages(count) => Some(count.saturating_sub(forwarded_earlier)),
             },
             ..ShovelProgress::default()
         };
@@ -262,7 +267,13 @@ impl ShovelWorker {
             held: HeldMessages::default(),
             in_flight: InFlight::default(),
         };
-        let end = transfer.transfer(&self.status, stop).await?;
+        let end = match transfer.transfer(&self.status, stop).await {
+            Err(error) if !definition.read_only => {
+                from.abandon().await;
+                return Err(error);
+            }
+            end => end?,
+        };
         // The close follows the acks, so once it completes the broker has received them.
         tokio::try_join!(from.close(), to.close())?;
         Ok(end)
@@ -304,7 +315,7 @@ async fn ensure_queue(
 ) -> Result<Option<u64>, EndpointError> {
     match endpoint.inspect_queue(queue).await {
         Ok(found) => Ok(Some(found.ready)),
-        Err(error) if predeclared => Err(error),
+        Err(error) if predeclared || !error.has_code(404) => Err(error),
         Err(_) => {
             let durable = QueueDeclaration {
                 durable: true,
