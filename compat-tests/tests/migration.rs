@@ -1,9 +1,13 @@
-//! `leveret migrate` against a real RabbitMQ.
+//! `leveret migrate` against a real RabbitMQ. The submodules use a second Leveret as the source.
+
+mod definitions;
+mod delivery_limits;
+mod messages;
 
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use compat_tests::{Broker, binary, eventually, skip_on_external_broker};
+use compat_tests::{Broker, Settings, binary, eventually, skip_on_external_broker};
 use lapin::types::AMQPValue;
 use serde_json::{Value, json};
 
@@ -27,6 +31,102 @@ fn migrate(broker: &Broker, arguments: &[&str]) -> Result<String, String> {
     } else {
         Err(text)
     }
+}
+
+/// Two brokers, between which messages move.
+struct Pair {
+    _source: Broker,
+    broker: Broker,
+    old: Site,
+    new: Site,
+}
+
+impl Pair {
+    /// Returns `None` if the test has to be skipped.
+    fn start(source_settings: Settings<'_>) -> Option<Self> {
+        if skip_on_external_broker("starting two brokers") {
+            return None;
+        }
+        let source = Broker::start_with(source_settings);
+        let broker = Broker::start_with(&[("cluster_name", "new")]);
+        Some(Self {
+            old: Site::of(&source),
+            new: Site::of(&broker),
+            _source: source,
+            broker,
+        })
+    }
+
+    fn migrate(&self, quiet_period: u64) {
+        let request = json!({"from": self.old.management_url(), "quiet_period": quiet_period});
+        let (_, check) = self
+            .new
+            .request("POST", "leveret/migration", &request.to_string());
+        assert!(check.contains(r#""errors":[]"#), "{check}");
+    }
+
+    fn wait_for_phase(&self, phase: &str) {
+        eventually(LINK_TIMEOUT, || {
+            (get(&self.new, "leveret/migration")["phase"] == phase).then_some(())
+        });
+    }
+
+    /// Waits until the state of the migration's only queue contains `text`.
+    fn wait_for_state(&self, text: &str) {
+        eventually(LINK_TIMEOUT, || {
+            let status = get(&self.new, "leveret/migration");
+            status["queues"][0]["state"]
+                .as_str()?
+                .contains(text)
+                .then_some(())
+        });
+    }
+}
+
+fn get(site: &Site, path: &str) -> Value {
+    serde_json::from_str(&site.request("GET", path, "").1).unwrap_or_default()
+}
+
+fn declare(site: &Site, queue: &str, arguments: &Value) {
+    site.write(
+        "PUT",
+        &format!("queues/%2f/{queue}"),
+        &json!({"durable": true, "arguments": arguments}),
+    );
+}
+
+fn set_policy(site: &Site, name: &str, pattern: &str, priority: u8, definition: &Value) {
+    let policy = json!({"pattern": pattern, "priority": priority, "definition": definition});
+    site.write("PUT", &format!("policies/%2f/{name}"), &policy);
+}
+
+fn publish_with(site: &Site, queue: &str, body: &str, properties: &Value) {
+    let message = json!({"routing_key": queue, "payload": body, "payload_encoding": "string", "properties": properties});
+    site.write("POST", "exchanges/%2f/amq.default/publish", &message);
+}
+
+fn publish(site: &Site, queue: &str, bodies: &[String]) {
+    for body in bodies {
+        publish_with(site, queue, body, &json!({}));
+    }
+}
+
+/// Removes `count` messages from a queue, one at a time, and returns their bodies.
+fn take(site: &Site, queue: &str, count: usize) -> Vec<String> {
+    let request =
+        json!({"count": 1, "ackmode": "ack_requeue_false", "encoding": "auto"}).to_string();
+    let next = || {
+        let (_, text) = site.request("POST", &format!("queues/%2f/{queue}/get"), &request);
+        let messages: Value = serde_json::from_str(&text).ok()?;
+        messages[0]["payload"].as_str().map(str::to_owned)
+    };
+    (0..count).map(|_| eventually(LINK_TIMEOUT, next)).collect()
+}
+
+fn wait_for_depth(site: &Site, queue: &str, depth: u64) {
+    eventually(LINK_TIMEOUT, || {
+        (get(site, &format!("queues/%2f/{queue}"))["messages"] == depth).then_some(())
+    });
 }
 
 /// Checks that every message of `sent` arrives as it was published. A crash may duplicate messages.

@@ -133,4 +133,8 @@ pub struct MigratedQueue {
     pub offset_difference: Option<i64>,
     /// For a stream: the source's offset from which copying continues.
     pub next_offset: Option<i64>,
+    /// The size of the source's next message, if it did not fit below the queue's `max-length-bytes`.
+    pub next_message_bytes: Option<u64>,
+    /// Whether its messages are left to expire at the source, unless a consumer in this cluster wants them.
+    pub waits_for_expiry: bool,
 }

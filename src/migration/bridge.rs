@@ -1,29 +1,28 @@
 //! Moves the messages of one queue, with their exchange, routing key and properties.
 //!
 //! While the queue has other consumers at the side that it leaves, the bridge consumes with a lower priority, and only for idle consumers
-//! at the other side. Otherwise it takes everything that fits below the destination's length limit. It requeues a message only when it
-//! stops, because every redelivery counts towards a quorum queue's delivery limit.
+//! at the other side. Otherwise it takes everything that fits below the destination's length limit. Every redelivery counts towards a
+//! quorum queue's delivery limit, so the bridge fetches only messages that it has room for, and moves them before it stops.
 
-use std::convert::Infallible;
+mod convert;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use leveret_amqp::value::{as_int, long_string, table};
+use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_client::{
-    BindingRequest, ChannelRequest, ExchangeDeclaration, LinkOptions, SourceSequence,
-};
-use leveret_core::{Broker, DirectClient, QueueDemand, SEQUENCE_HEADER_ARGUMENT, take_sequence};
+use leveret_client::{BindingRequest, ChannelRequest, ExchangeDeclaration};
+use leveret_core::{Broker, DirectClient, QueueDemand, SEQUENCE_HEADER_ARGUMENT};
 use leveret_endpoint::{
-    AckMode, BrokerUri, DeclaredQueue, Delivery, Endpoint, EndpointError, Outgoing, Relay,
-    RelayEvent, passive_declaration,
+    AckMode, BrokerUri, DeclaredQueue, Delivery, Endpoint, EndpointError, Relay, RelayEvent,
+    passive_declaration,
 };
 
+use super::room::{LengthLimits, Room};
 use super::source::{CONNECTION_NAME, QueueKey};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -32,11 +31,12 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(500);
 const DEMAND_INTERVAL: Duration = Duration::from_millis(100);
 /// The prefetch while consumers at the other side compete for the messages.
 const DEMAND_PREFETCH: u16 = 100;
+/// A consumer is replaced when the room at the destination allows this many times its prefetch.
+const PREFETCH_GROWTH: u16 = 4;
 /// A stream is copied at most this far beyond its stored offset, so that this cluster recognises what is copied again after a failure.
 const STREAM_LEAD_MAX: i64 = 50_000;
 /// The prefix of the fanout exchanges through which an abort returns messages with their routing keys.
 const RETURN_EXCHANGE: &str = "leveret.migration.return.";
-const ORIGINAL_EXCHANGE: &str = "x-original-exchange";
 
 /// Where a bridge takes its messages from and brings them to.
 #[derive(Clone, Debug)]
@@ -57,6 +57,8 @@ pub(crate) struct BridgePlan {
     /// Whether the bridge must not consume beside other consumers.
     pub waits_for_consumers: bool,
     pub has_dead_letter_exchange: bool,
+    /// The queue's limits at the source. They apply to the messages that move back.
+    pub source_limits: LengthLimits,
     /// For a stream: a number that identifies it as the source of this migration.
     pub stream: Option<u128>,
 }
@@ -76,6 +78,10 @@ pub(crate) struct BridgeProgress {
     pub last_active: Option<Instant>,
     /// Whether messages wait in the queue to expire, so that only a consumer's demand moves them.
     pub is_delay_queue: bool,
+    /// The size of the next message, if it did not fit into the destination.
+    pub next_message_bytes: Option<u64>,
+    /// Whether the bridge has stopped without leaving a connection open, so that it holds no messages.
+    pub is_closed: bool,
     pub offset_difference: Option<i64>,
     pub next_offset: Option<i64>,
     pub stored_offset: Option<i64>,
@@ -87,7 +93,27 @@ pub(crate) struct BridgeHandle {
     _stop: DropGuard,
 }
 
+impl BridgeHandle {
+    pub fn stop(self) -> StoppingBridge {
+        StoppingBridge(self.progress)
+    }
+}
+
+/// A bridge that was told to stop.
+pub(crate) struct StoppingBridge(Arc<Mutex<BridgeProgress>>);
+
+impl StoppingBridge {
+    /// Waits for the bridge's task, which has a time limit and holds the other reference.
+    pub async fn join(self) -> BridgeProgress {
+        while Arc::strong_count(&self.0) > 1 {
+            sleep(Duration::from_millis(5)).await;
+        }
+        self.0.lock().clone()
+    }
+}
+
 struct Bridge {
+    stop: CancellationToken,
     node: Arc<Broker>,
     plan: BridgePlan,
     progress: Arc<Mutex<BridgeProgress>>,
@@ -118,14 +144,14 @@ pub(crate) fn start(
         format!("{RETURN_EXCHANGE}{}", id.unwrap_or(0)),
     );
     let bridge = Bridge {
+        stop: stop.clone(),
         node: Arc::clone(node),
         plan,
         progress: Arc::clone(&progress),
         sequence_header,
         return_exchange,
     };
-    node.supervisor
-        .spawn("migration bridge", bridge.run(stop.clone()));
+    node.supervisor.spawn("migration bridge", bridge.run());
     BridgeHandle {
         progress,
         _stop: stop.drop_guard(),
@@ -133,38 +159,48 @@ pub(crate) fn start(
 }
 
 impl Bridge {
-    async fn run(self, stop: CancellationToken) {
+    async fn run(self) {
         let mut relay = None;
-        let attempts = async {
-            loop {
-                let Err(error) = self.attempt(&mut relay).await;
-                relay = None;
-                let state = match error.to_string() {
-                    text if text.contains("exclusive use") => {
-                        "waiting for its exclusive consumer to leave".to_owned()
-                    }
-                    text => format!("failed: {text}"),
-                };
-                if self.progress.lock().state != state {
-                    tracing::warn!(
-                        vhost = self.plan.queue.0,
-                        queue = self.plan.queue.1,
-                        "a queue's migration is {}",
-                        state.replacen("failed", "retrying after an error", 1)
-                    );
-                }
-                self.update(|progress| (progress.state, progress.counts) = (state, None));
-                sleep(RETRY_DELAY).await;
-            }
-        };
         tokio::select! {
-            () = attempts => {}
-            () = stop.cancelled() => {}
+            () = self.run_with_retries(&mut relay) => {}
+            () = async { self.stop.cancelled().await; sleep(STOP_TIMEOUT).await } => {}
             () = self.node.supervisor.stopping() => {}
         }
-        if let Some(relay) = relay {
-            // If this fails, the messages stay at the side that they were leaving.
-            drop(timeout(STOP_TIMEOUT, self.finish(relay)).await);
+        // If this fails, the messages stay at the side that they were leaving.
+        let is_closed = match relay {
+            Some(relay) => matches!(timeout(STOP_TIMEOUT, self.finish(relay)).await, Ok(Ok(()))),
+            None => true,
+        };
+        self.update(|progress| progress.is_closed = is_closed);
+    }
+
+    /// Moves messages until the bridge is told to stop.
+    async fn run_with_retries(&self, relay: &mut Option<Relay>) {
+        while let Some(connected) = self.stop.run_until_cancelled(self.connect()).await {
+            let result = match connected {
+                Ok(connected) => self.transfer(relay.insert(connected)).await,
+                Err(error) => Err(error),
+            };
+            let Err(error) = result else { return };
+            let state = match error.to_string() {
+                text if text.contains("exclusive use") => {
+                    "waiting for its exclusive consumer to leave".to_owned()
+                }
+                text => format!("failed: {text}"),
+            };
+            if self.progress.lock().state != state {
+                tracing::warn!(
+                    vhost = self.plan.queue.0,
+                    queue = self.plan.queue.1,
+                    "a queue's migration is {}",
+                    state.replacen("failed", "retrying after an error", 1)
+                );
+            }
+            self.update(|progress| (progress.state, progress.counts) = (state, None));
+            if let Some(failed) = relay.take() {
+                failed.from.abandon().await;
+            }
+            self.stop.run_until_cancelled(sleep(RETRY_DELAY)).await;
         }
     }
 
@@ -194,7 +230,7 @@ impl Bridge {
         }
     }
 
-    async fn attempt(&self, relay: &mut Option<Relay>) -> Result<Infallible, EndpointError> {
+    async fn connect(&self) -> Result<Relay, EndpointError> {
         let (vhost, queue) = &self.plan.queue;
         let (local, remote) = (BrokerUri::local(vhost), |uri: &BrokerUri| BrokerUri {
             vhost: vhost.clone(),
@@ -233,15 +269,11 @@ impl Bridge {
             ]))
             .await?;
         }
-        self.transfer(relay.insert(Relay::new(from, to, AckMode::OnConfirm)))
-            .await
+        Ok(Relay::new(from, to, AckMode::OnConfirm))
     }
 
-    /// Returns the destination's demand, and the room below its length limits in messages and in bytes.
-    async fn destination(
-        &self,
-        relay: &mut Relay,
-    ) -> Result<(QueueDemand, [u64; 2]), EndpointError> {
+    /// Returns the destination's demand, and the room below its length limits.
+    async fn destination(&self, relay: &mut Relay) -> Result<(QueueDemand, Room), EndpointError> {
         let client = DirectClient::operator(&self.node, &self.plan.queue.0);
         let (_, record) = client
             .queue(&self.plan.queue.1)
@@ -267,27 +299,30 @@ impl Bridge {
                     .await?
             }
         };
-        // Both sides have the same limits. Without a size, only an empty queue is known to have room.
         let config = Some(self.node.queue_config(&record))
             .filter(|config| config.stream.is_none())
             .unwrap_or_default();
-        let bytes = demand
-            .ready_bytes
-            .unwrap_or(if demand.ready == 0 { 0 } else { u64::MAX });
-        let room = |limit: Option<u64>, used: u64| {
-            limit.map_or(u64::MAX, |limit| limit.max(1).saturating_sub(used))
+        let mut limits = LengthLimits {
+            messages: config.max_length,
+            bytes: config.max_length_bytes,
         };
-        Ok((
-            demand,
-            [
-                room(config.max_length, demand.ready),
-                room(config.max_length_bytes, bytes),
-            ],
-        ))
+        if matches!(self.plan.direction, Direction::Back(_)) {
+            // The limits here apply too, because a source without statistics does not report its policies.
+            limits = limits.stricter(self.plan.source_limits);
+        }
+        let room = limits.room(demand).at_most(self.stream_room());
+        // The demand may not include the messages in flight.
+        let is_known = !room.is_limited() || relay.in_flight() == 0;
+        Ok((demand, if is_known { room } else { Room::NONE }))
     }
 
-    async fn transfer(&self, relay: &mut Relay) -> Result<Infallible, EndpointError> {
-        let (mut next_count, mut others, mut waiting) = (Instant::now(), 0, None);
+    /// Moves messages until the bridge is told to stop, and then those that it has fetched.
+    async fn transfer(&self, relay: &mut Relay) -> Result<(), EndpointError> {
+        let (mut next_count, mut others) = (Instant::now(), 0);
+        let mut intake = Intake {
+            largest: self.progress.lock().next_message_bytes,
+            ..Intake::default()
+        };
         loop {
             if next_count <= Instant::now() {
                 let mut counts = relay
@@ -305,7 +340,7 @@ impl Bridge {
                     counts = DeclaredQueue::default();
                 }
                 let (pending, now) = (
-                    relay.pending() + u64::from(waiting.is_some()),
+                    relay.pending() + u64::from(intake.waiting.is_some()),
                     Instant::now(),
                 );
                 (others, next_count) = (counts.consumers, now + COUNT_INTERVAL);
@@ -317,13 +352,18 @@ impl Bridge {
                 });
             }
             let (demand, room) = self.destination(relay).await?;
-            let is_delay_queue = self.progress.lock().is_delay_queue;
-            let room = [room[0].min(self.stream_room()), room[1]];
-            let is_full =
-                room[0] == 0 || (demand.ready > 0 && waiting.as_ref().map_or(0, size) >= room[1]);
+            let (is_stopping, is_stream) = (self.stop.is_cancelled(), self.plan.stream.is_some());
+            let (is_delay_queue, next_bytes) = {
+                let progress = self.progress.lock();
+                (progress.is_delay_queue, progress.next_message_bytes)
+            };
+            let is_full = !room.fits(next_bytes.unwrap_or(1));
+            let has_alarm = matches!(self.plan.direction, Direction::In(_))
+                && self.node.alarm.borrow().reason().is_some();
             let (prefetch, state) = match others {
                 1.. if self.plan.waits_for_consumers => (0, "waiting for its consumers to move"),
                 _ if is_full => (0, "waiting for room at the destination"),
+                _ if has_alarm => (0, "waiting for a resource alarm to end"),
                 1.. => (
                     DEMAND_PREFETCH * u16::from(demand.wants_messages),
                     "shared with consumers that have not moved",
@@ -340,39 +380,52 @@ impl Bridge {
                     .unwrap_or(state)
                     .clone_into(&mut progress.state)
             });
+            let prefetch = match prefetch.min(self.plan.prefetch) {
+                _ if is_stopping => 0,
+                prefetch if is_stream => prefetch,
+                prefetch => prefetch.min(room.prefetch(intake.largest)),
+            };
             // A stream's consumer is kept, because a new one would start at an offset of its own.
-            match (prefetch.min(self.plan.prefetch), relay.from.is_consuming()) {
-                (0, true) if self.plan.stream.is_none() => relay.cancel().await?,
-                (prefetch @ 1.., false) if relay.pending() == 0 && waiting.is_none() => {
-                    self.consume(relay, prefetch).await?
-                }
-                _ => {}
+            let must_cancel = prefetch == 0
+                || room.count(intake.largest).max(1) < intake.prefetch.into()
+                || prefetch / PREFETCH_GROWTH >= intake.prefetch;
+            if must_cancel && !is_stream {
+                self.cancel(relay).await?;
             }
-            let is_watched = state != "bridged" || room != [u64::MAX; 2];
-            let until = if is_watched {
+            let has_messages = relay.pending() > 0 || intake.waiting.is_some();
+            if is_stopping && (is_stream || is_full || !has_messages) {
+                return Ok(());
+            }
+            if prefetch > 0 && !relay.from.is_consuming() && !has_messages {
+                self.consume(relay, prefetch).await?;
+                intake.prefetch = prefetch;
+            }
+            let until = if state != "bridged" || room.is_limited() || is_stopping {
                 Instant::now() + DEMAND_INTERVAL
             } else {
                 next_count
             };
-            self.move_until(
-                relay,
-                until,
-                if is_full { [0; 2] } else { room },
-                demand,
-                &mut waiting,
-            )
-            .await?;
+            let room = if is_full { Room::NONE } else { room };
+            self.move_until(relay, until, room, demand, &mut intake)
+                .await?;
         }
     }
 
-    fn stream_room(&self) -> u64 {
+    fn stream_room(&self) -> Option<u64> {
         let progress = self.progress.lock();
-        let lead = progress
-            .next_offset
-            .map(|next| next - progress.stored_offset.unwrap_or(next));
-        lead.map_or(u64::MAX, |lead| {
-            (STREAM_LEAD_MAX - lead).max(0).unsigned_abs()
-        })
+        let next = progress.next_offset?;
+        let lead = next - progress.stored_offset.unwrap_or(next);
+        Some((STREAM_LEAD_MAX - lead).max(0).unsigned_abs())
+    }
+
+    /// Cancels the consumer, if there is one. RabbitMQ requeues the deliveries that reach its channel after the cancellation, so a request
+    /// first lets them arrive.
+    async fn cancel(&self, relay: &mut Relay) -> Result<(), EndpointError> {
+        if relay.from.is_consuming() {
+            let inspect = relay.from.inspect_queue(self.source_queue());
+            relay.to.serve_during(inspect).await?;
+        }
+        relay.cancel().await
     }
 
     async fn consume(&self, relay: &mut Relay, prefetch: u16) -> Result<(), EndpointError> {
@@ -399,17 +452,18 @@ impl Bridge {
     }
 
     /// Moves messages that fit into `room` until the deadline. With a limit, it also waits for their confirms, so that the next count
-    /// includes them. `waiting` is a message that did not fit.
+    /// includes them.
     async fn move_until(
         &self,
         relay: &mut Relay,
-        until: Instant,
-        mut room: [u64; 2],
+        mut until: Instant,
+        mut room: Room,
         demand: QueueDemand,
-        waiting: &mut Option<Delivery>,
+        intake: &mut Intake,
     ) -> Result<(), EndpointError> {
-        let (is_limited, mut is_empty) = (room != [u64::MAX; 2], demand.ready == 0);
-        let (mut batch, mut has_moved) = (Vec::from_iter(waiting.take_if(|_| room[0] > 0)), false);
+        let (is_limited, mut is_stopping) = (room.is_limited(), self.stop.is_cancelled());
+        let waiting = intake.waiting.take_if(|delivery| room.fits(size(delivery)));
+        let (mut batch, mut has_moved) = (Vec::from_iter(waiting), false);
         loop {
             if self.finds_delay_queue(&batch, demand) {
                 let moved = relay.pause().await?;
@@ -418,37 +472,35 @@ impl Bridge {
                 });
                 return Ok(());
             }
-            match batch.first().map(size) {
-                Some(bytes) if bytes > room[1] && !is_empty => {
-                    (*waiting, room) = (batch.pop(), [0; 2])
+            if let Some(bytes) = batch.iter().map(size).max() {
+                intake.largest = intake.largest.max(Some(bytes));
+                let fits = room.fits(bytes);
+                self.update(|progress| progress.next_message_bytes = (!fits).then_some(bytes));
+                if fits {
+                    room.take(batch.len() as u64, bytes);
+                } else {
+                    (intake.waiting, room) = (batch.pop(), Room::NONE);
                 }
-                Some(bytes) => {
-                    (room, is_empty, has_moved) = (
-                        [room[0] - batch.len() as u64, room[1].saturating_sub(bytes)],
-                        false,
-                        true,
-                    );
-                    relay.forward(std::mem::take(&mut batch), |delivery| {
-                        Some(self.convert(delivery, demand))
-                    });
+                // Each acknowledgement lets the source deliver another message.
+                if self.plan.stream.is_none() && room.count(intake.largest) < intake.prefetch.into()
+                {
+                    self.cancel(relay).await?;
                 }
-                None => {}
+                has_moved |= fits;
+                relay.forward(std::mem::take(&mut batch), |delivery| {
+                    Some(self.convert(delivery, demand))
+                });
             }
-            let (must_wait, limit) = (
-                is_limited && relay.in_flight() > 0,
-                if Instant::now() < until { room[0] } else { 0 },
-            );
+            let must_wait = is_limited && relay.in_flight() > 0;
+            let has_more = relay.from.is_consuming() || relay.pending() > 0;
+            let may_take = has_more && intake.waiting.is_none() && Instant::now() < until;
+            let limit = if may_take { room.batch_max() } else { 0 };
             if limit == 0 && has_moved && !must_wait {
                 return Ok(());
             }
-            // A limit in bytes is applied to one message at a time.
-            let limit = if room[1] < u64::MAX / 2 {
-                limit.min(1)
-            } else {
-                limit
-            };
             tokio::select! {
-                event = relay.next(usize::try_from(limit).unwrap_or(usize::MAX)) => match event? {
+                () = self.stop.cancelled(), if !is_stopping => (until, is_stopping) = (Instant::now(), true),
+                event = relay.next(limit) => match event? {
                     RelayEvent::Deliveries(deliveries) => batch = deliveries,
                     RelayEvent::Forwarded(count) => self.update(|progress| {
                         (progress.moved, progress.last_active) = (progress.moved + count, Some(Instant::now()));
@@ -470,78 +522,16 @@ impl Bridge {
                 .any(|delivery| delivery.message.properties.expiration().is_some())
             && !self.progress.lock().is_delay_queue
     }
+}
 
-    fn convert(&self, delivery: Delivery, demand: QueueDemand) -> Outgoing {
-        let mut message = delivery.message;
-        let mut sequence = take_sequence(&mut message.properties, &self.sequence_header);
-        let offset = message
-            .properties
-            .header(b"x-stream-offset")
-            .as_ref()
-            .and_then(as_int);
-        if let Some((source, offset)) = self.plan.stream.zip(offset) {
-            sequence = Some(SourceSequence {
-                source,
-                number: offset.unsigned_abs(),
-            });
-            message.properties = message
-                .properties
-                .without_header(b"x-stream-offset")
-                .without_empty_headers();
-            self.update(|progress| {
-                progress
-                    .offset_difference
-                    .get_or_insert(i64::try_from(demand.ready).unwrap_or(0) - offset);
-                progress
-                    .stored_offset
-                    .get_or_insert(*progress.next_offset.get_or_insert(offset));
-            });
-        }
-        if delivery.redelivered {
-            self.update(|progress| progress.redelivered += 1);
-            message.properties = message
-                .properties
-                .without_header(b"x-delivery-count")
-                .without_header(b"x-acquired-count")
-                .without_empty_headers();
-        }
-        if let Direction::Back(uri) = &self.plan.direction {
-            let mut headers = vec![(
-                ORIGINAL_EXCHANGE,
-                AMQPValue::LongString(message.exchange[..].into()),
-            )];
-            // RabbitMQ refuses a user ID other than the publisher's.
-            if let Some(user) = message
-                .properties
-                .user_id()
-                .filter(|user| uri.login.as_ref().is_none_or(|(own, _)| own != user))
-            {
-                headers.push(("x-original-user-id", AMQPValue::LongString(user[..].into())));
-                message.properties = message.properties.without_user_id();
-            }
-            (message.properties, message.exchange) = (
-                message.properties.with_headers_set(&headers),
-                self.return_exchange.clone().into(),
-            );
-        } else if message.exchange.starts_with(RETURN_EXCHANGE.as_bytes())
-            && let Some(AMQPValue::LongString(exchange)) =
-                message.properties.header(ORIGINAL_EXCHANGE.as_bytes())
-        {
-            message.exchange = Bytes::copy_from_slice(exchange.as_bytes());
-            message.properties = message
-                .properties
-                .without_header(ORIGINAL_EXCHANGE.as_bytes())
-                .without_empty_headers();
-        }
-        Outgoing {
-            message,
-            mandatory: true,
-            link: Some(Box::new(LinkOptions {
-                queue: Some(self.plan.queue.1.clone().into()),
-                sequence,
-            })),
-        }
-    }
+/// The state of a bridge's consumer.
+#[derive(Default)]
+struct Intake {
+    prefetch: u16,
+    /// The size of the largest message so far.
+    largest: Option<u64>,
+    /// A message that did not fit into the destination.
+    waiting: Option<Delivery>,
 }
 
 fn size(delivery: &Delivery) -> u64 {

@@ -9,6 +9,7 @@ use leveret_api_types::migration::{MigrationCheck, MigrationRequest};
 use leveret_api_types::rabbitmq::BUILT_IN_PLUGINS;
 use leveret_core::Broker;
 use leveret_endpoint::{BrokerUri, Endpoint};
+use leveret_topology::QueueRecord;
 
 use super::MigrationHost;
 use super::definitions::{self, SECTIONS, describe_row, is_paused};
@@ -113,6 +114,17 @@ pub(crate) async fn check(
         &mut check,
     )
     .await;
+    // A Leveret source has subscriptions of its own, which are copied with their queues.
+    let has_subscriptions = rows(&document["parameters"])
+        .iter()
+        .any(|row| row["component"] == "topic-subscription");
+    let reserved =
+        moved().filter(|queue| !has_subscriptions && QueueRecord::is_internal_name(&queue.key().1));
+    report(
+        &mut check.errors,
+        "Leveret reserves the names of these queues; move their messages to other queues and delete them first",
+        reserved.map(SourceQueue::title),
+    );
     check_definitions(node, host, &document, &mut check.warnings);
     check_queues(&queues, request, &mut check.warnings);
     let largest = moved().filter(|queue| {

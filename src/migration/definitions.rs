@@ -1,5 +1,8 @@
 //! Copies the source's definitions. Only rows that have changed at the source are imported, and nothing is deleted.
 //!
+//! The topology has a digest of each row that was copied. A job that resumes therefore does not undo what an administrator has changed in
+//! this cluster meanwhile.
+//!
 //! Shovels and federation upstreams would move messages twice while the source runs them too. They are stored under another component
 //! until the migration has finished.
 
@@ -9,11 +12,13 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use leveret_amqp::value::{as_text, long_string};
+use leveret_api_types::migration::MigrationStatus;
+use leveret_base::Digest;
 use leveret_core::Broker;
 use leveret_topology::SettingsCommand;
 
 use super::MigrationHost;
-use super::record::change_setting;
+use super::record::{change_setting, copied_rows, store_copied_rows};
 use super::source::{Source, SourceQueue, rows, text};
 
 /// The sections of a definitions document, in the order of import.
@@ -124,75 +129,165 @@ pub(crate) async fn read(source: &Source, queues: &[SourceQueue]) -> Result<Valu
             "parameters" => row["component"] != "federation",
             _ => true,
         });
+        if section == "policies" {
+            // A broad policy would otherwise trim a queue before the policy that overrides it has arrived.
+            list.sort_by_key(|row| std::cmp::Reverse(row["priority"].as_i64()));
+        }
     }
     Ok(document)
 }
 
+/// The digest is stored, so it must not change between releases. The keys of a JSON object are written in sorted order.
+fn digest(row: &Value) -> u64 {
+    let mut digest = Digest::default();
+    digest.bytes(row.to_string().as_bytes());
+    digest.value()
+}
+
+/// Returns whether this cluster lacks the queue that a row defines or binds. Such a queue is declared again, because the source's messages
+/// need it.
+fn lacks_queue(node: &Broker, section: &str, row: &Value) -> bool {
+    let key = match section {
+        "queues" => "name",
+        "bindings" if row["destination_type"] == "queue" => "destination",
+        _ => return false,
+    };
+    node.topology()
+        .read(|topology| topology.queue(text(row, "vhost"), text(row, key)).is_none())
+}
+
+/// Returns whether importing a row could replace a setting of this cluster, or grant access.
+fn may_overwrite(node: &Broker, section: &str, row: &Value) -> bool {
+    match section {
+        "exchanges" | "queues" | "bindings" => false,
+        "vhosts" => node
+            .topology()
+            .read(|topology| topology.vhost_settings(text(row, "name")).is_some()),
+        _ => true,
+    }
+}
+
 /// The rows that were copied, and those that could not be.
-#[derive(Default)]
 pub(crate) struct DefinitionCopier {
-    copied: BTreeSet<String>,
+    started_at: u64,
+    /// The digests of the copied rows, as the topology has them.
+    copied: BTreeMap<&'static str, BTreeSet<u64>>,
+    /// Whether an earlier job has copied the definitions. If that job ran in release 0.3.0, it has stored no digests.
+    has_copied: bool,
     pub problems: Vec<String>,
 }
 
 impl DefinitionCopier {
+    pub fn resume(node: &Broker, status: &MigrationStatus) -> Self {
+        let stored = |section| Some((section, copied_rows(node, status.started_at, section)?));
+        Self {
+            started_at: status.started_at,
+            copied: SECTIONS.into_iter().filter_map(stored).collect(),
+            // Every complete round leaves one of these.
+            has_copied: !status.queues.is_empty()
+                || !status.clients.is_empty()
+                || status.delayed > 0
+                || status.ends_at.is_some(),
+            problems: status.problems.clone(),
+        }
+    }
+
+    /// Records that nothing was copied yet, unless an earlier job has. This tells later jobs that the digests are complete.
+    pub async fn begin(&mut self, node: &Arc<Broker>) -> Result<(), String> {
+        for section in SECTIONS {
+            if !self.has_copied && !self.copied.contains_key(section) {
+                self.record(node, section, BTreeSet::new()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn record(
+        &mut self,
+        node: &Arc<Broker>,
+        section: &'static str,
+        digests: BTreeSet<u64>,
+    ) -> Result<(), String> {
+        if self.copied.get(section) != Some(&digests) {
+            store_copied_rows(node, self.started_at, section, &digests).await?;
+            self.copied.insert(section, digests);
+        }
+        Ok(())
+    }
+
+    /// Imports the rows of one section that were not copied yet. Returns the digests of all that are copied then.
+    async fn copy_section(
+        &self,
+        node: &Arc<Broker>,
+        host: &dyn MigrationHost,
+        (section, list): (&str, &[Value]),
+        problems: &mut Vec<String>,
+    ) -> Result<BTreeSet<u64>, String> {
+        let (mut copied, mut changed) = (BTreeSet::new(), Vec::new());
+        for row in list
+            .iter()
+            .filter(|row| row["name"] != "internal_cluster_id")
+        {
+            let digest = digest(row);
+            let was_copied = match self.copied.get(section) {
+                Some(digests) => digests.contains(&digest),
+                // Without digests, a row that differs here may have been changed here.
+                None => may_overwrite(node, section, row),
+            };
+            if was_copied && !lacks_queue(node, section, row) {
+                copied.insert(digest);
+            } else if is_paused(section, row) {
+                let command = SettingsCommand::PutParameter {
+                    component: PAUSED.to_owned(),
+                    vhost: text(row, "vhost").to_owned(),
+                    name: format!("{} {}", text(row, "component"), text(row, "name")),
+                    value: long_string(&row.to_string()),
+                };
+                change_setting(node, command).await?;
+                copied.insert(digest);
+            } else {
+                changed.push((digest, row));
+            }
+        }
+        let all: Vec<_> = changed.iter().map(|(_, row)| row).collect();
+        let is_imported = all.is_empty() || host.import(&json!({section: all})).await.is_ok();
+        for (digest, row) in changed {
+            // The import stops at the first invalid row, so each is tried alone after a failure.
+            if !is_imported && let Err(error) = host.import(&json!({section: [row]})).await {
+                problems.push(error);
+            } else {
+                copied.insert(digest);
+            }
+        }
+        Ok(copied)
+    }
+
     pub async fn copy(
         &mut self,
         node: &Arc<Broker>,
         host: &dyn MigrationHost,
         document: &Value,
     ) -> Result<(), String> {
-        let (mut copied, mut problems) = (BTreeSet::new(), Vec::new());
+        // A missing queue has lost its bindings. This is recorded before the queue is declared again, in case the job is interrupted.
+        if let Some(mut bindings) = self.copied.get("bindings").cloned() {
+            for row in rows(&document["bindings"]) {
+                if lacks_queue(node, "bindings", row) {
+                    bindings.remove(&digest(row));
+                }
+            }
+            self.record(node, "bindings", bindings).await?;
+        }
+        let mut problems = Vec::new();
         for section in SECTIONS {
-            let is_missing = |row: &Value| {
-                node.topology().read(|topology| {
-                    topology
-                        .queue(text(row, "vhost"), text(row, "name"))
-                        .is_none()
-                })
+            let copied = match document[section].as_array() {
+                Some(list) => {
+                    self.copy_section(node, host, (section, list), &mut problems)
+                        .await?
+                }
+                // A section that the source has left out is unknown, not empty.
+                None => self.copied.get(section).cloned().unwrap_or_default(),
             };
-            let mut changed = Vec::new();
-            for row in rows(&document[section])
-                .iter()
-                .filter(|row| row["name"] != "internal_cluster_id")
-            {
-                let identity = format!("{section} {row}");
-                if self.copied.contains(&identity) && !(section == "queues" && is_missing(row)) {
-                    copied.insert(identity);
-                } else if is_paused(section, row) {
-                    let (vhost, name) = (
-                        text(row, "vhost").to_owned(),
-                        format!("{} {}", text(row, "component"), text(row, "name")),
-                    );
-                    let value = long_string(&row.to_string());
-                    change_setting(
-                        node,
-                        SettingsCommand::PutParameter {
-                            component: PAUSED.to_owned(),
-                            vhost,
-                            name,
-                            value,
-                        },
-                    )
-                    .await?;
-                    copied.insert(identity);
-                } else {
-                    changed.push((identity, row));
-                }
-            }
-            let all: Vec<_> = changed.iter().map(|(_, row)| row).collect();
-            let is_imported = all.is_empty() || host.import(&json!({section: all})).await.is_ok();
-            for (identity, row) in changed {
-                // The import stops at the first invalid row, so each is tried alone after a failure.
-                match if is_imported {
-                    Ok(())
-                } else {
-                    host.import(&json!({section: [row]})).await
-                } {
-                    Ok(()) => drop(copied.insert(identity)),
-                    Err(error) => problems.push(error),
-                }
-            }
+            self.record(node, section, copied).await?;
         }
         for problem in problems
             .iter()
@@ -200,7 +295,7 @@ impl DefinitionCopier {
         {
             tracing::warn!(problem, "the migration could not copy a definition");
         }
-        (self.copied, self.problems) = (copied, problems);
+        self.problems = problems;
         Ok(())
     }
 

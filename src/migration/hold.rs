@@ -12,17 +12,15 @@ use leveret_amqp::value::{long_string, table};
 use leveret_core::{Broker, DirectClient};
 use leveret_topology::{MIGRATION_HOLDS, PublishHold, QueueRecord, SettingsCommand};
 
-use super::bridge::{self, BridgeHandle, BridgePlan, BridgeProgress, Direction};
+use super::bridge::{self, BridgeHandle, BridgePlan, BridgeProgress, Direction, StoppingBridge};
 use super::record::change_setting;
+use super::room::LengthLimits;
+use super::source::QueueKey;
 
 /// Publishers are made to wait only when the holding queue is shorter than this, and for at most [`RELEASE_TIMEOUT`].
 const RELEASE_BELOW: u64 = 2000;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const RELEASE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
-
-pub(crate) fn holding_queue(queue: &QueueRecord) -> String {
-    format!("leveret.migration.hold.{}", queue.id.0)
-}
 
 /// The hold on one queue.
 #[derive(Default)]
@@ -36,7 +34,7 @@ async fn set_hold(
     blocks: Option<bool>,
 ) -> Result<(), String> {
     let hold = blocks.map(|blocks| PublishHold {
-        holding_queue: holding_queue(queue),
+        holding_queue: queue.holding_queue(),
         blocks,
     });
     if node
@@ -67,7 +65,59 @@ async fn set_hold(
     change_setting(node, command).await
 }
 
+fn held_queues(node: &Broker) -> Vec<(String, String, String)> {
+    node.topology().read(|topology| {
+        let holds = topology.parameters_of(MIGRATION_HOLDS);
+        holds.map(|(key, _)| key.clone()).collect()
+    })
+}
+
+/// Lets the publishers continue that an interrupted release has left waiting. Their messages go to the holding queues again.
+pub(crate) async fn unblock_all(node: &Arc<Broker>) -> Result<(), String> {
+    for (_, vhost, name) in held_queues(node) {
+        if let Some((_, queue)) = DirectClient::operator(node, &vhost).queue(&name)
+            && node
+                .topology()
+                .read(|topology| topology.publish_hold(&vhost, &name))
+                .is_some_and(|hold| hold.blocks)
+        {
+            set_hold(node, &queue, Some(false)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Sends all publishes straight to their queues.
+pub(crate) async fn end_all(node: &Arc<Broker>) -> Result<(), String> {
+    for (component, vhost, name) in held_queues(node) {
+        let command = SettingsCommand::DeleteParameter {
+            component,
+            vhost,
+            name,
+        };
+        change_setting(node, command).await?;
+    }
+    Ok(())
+}
+
 impl Hold {
+    /// Stops moving held messages. The holding queue keeps them.
+    pub fn stop(&mut self) -> Option<StoppingBridge> {
+        self.bridge.take().map(BridgeHandle::stop)
+    }
+
+    /// Like [`Self::release`], for a queue whose messages do not move and which may not exist in this cluster.
+    pub async fn release_by_name(
+        &mut self,
+        node: &Arc<Broker>,
+        (vhost, name): &QueueKey,
+    ) -> Result<(), String> {
+        match DirectClient::operator(node, vhost).queue(name) {
+            Some((_, queue)) => self.release(node, &queue).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
     /// Returns whether publishes go straight to the queue.
     pub fn is_released(&self, node: &Broker, queue: &QueueRecord) -> bool {
         self.bridge.is_some()
@@ -80,7 +130,7 @@ impl Hold {
         self.bridge = None;
         let (client, name) = (
             DirectClient::operator(node, &queue.vhost),
-            holding_queue(queue),
+            queue.holding_queue(),
         );
         if client.queue(&name).is_none() {
             // A held message whose own TTL ends is dead-lettered as it would be in its queue.
@@ -109,7 +159,7 @@ impl Hold {
         queue: &QueueRecord,
     ) -> Result<u64, String> {
         let client = DirectClient::operator(node, &queue.vhost);
-        let Some((_, holding)) = client.queue(&holding_queue(queue)) else {
+        let Some((_, holding)) = client.queue(&queue.holding_queue()) else {
             return set_hold(node, queue, None).await.map(|()| 0);
         };
         self.bridge.get_or_insert_with(|| {
@@ -119,6 +169,7 @@ impl Hold {
                 prefetch: 1000,
                 waits_for_consumers: false,
                 has_dead_letter_exchange: false,
+                source_limits: LengthLimits::default(),
                 stream: None,
             };
             bridge::start(node, plan, BridgeProgress::default())

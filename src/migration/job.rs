@@ -1,6 +1,8 @@
 //! Coordinates a migration on the topology's leader. Each round reads the source, copies definitions, starts the bridges that are needed,
 //! stores the status, and ends the migration once one side has had no messages and no clients for the quiet period.
 
+mod end;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,15 +14,16 @@ use leveret_api_types::migration::{
 };
 use leveret_base::{Clock, WallClock};
 use leveret_core::{Broker, DirectClient, QueueStats};
-use leveret_endpoint::{BrokerUri, Endpoint};
-use leveret_topology::{MIGRATION_HOLDS, QueueRecord, SettingsCommand};
+use leveret_endpoint::BrokerUri;
+use leveret_topology::QueueRecord;
 
 use super::MigrationHost;
 use super::bridge::{self, BridgeHandle, BridgePlan, BridgeProgress, Direction};
 use super::definitions::{self, DefinitionCopier};
-use super::hold::{Hold, holding_queue};
+use super::hold::{self, Hold};
 use super::record::{self, JobRecord};
-use super::source::{CONNECTION_NAME, QueueKey, Source, SourceQueue, describe_client};
+use super::room::LengthLimits;
+use super::source::{QueueKey, Source, SourceQueue, describe_client};
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Each this many queues lengthen a round by [`ROUND_INTERVAL`], because listing them costs the source time.
@@ -40,6 +43,8 @@ struct QueueJob {
     status: MigratedQueue,
     bridge: Option<BridgeHandle>,
     hold: Hold,
+    /// Whether a count over AMQP has found messages that the source's management API did not report.
+    has_unlisted_messages: bool,
 }
 
 struct Job<'a> {
@@ -90,7 +95,7 @@ pub(crate) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, record: &J
             },
         )
     });
-    let (queues, copier) = (queues.collect(), DefinitionCopier::default());
+    let (queues, copier) = (queues.collect(), DefinitionCopier::resume(node, &status));
     let mut job = Job {
         node,
         host,
@@ -172,29 +177,38 @@ impl Job<'_> {
         Ok(())
     }
 
-    async fn stop_bridges(&mut self) {
-        let is_aborting = self.is_aborting();
-        for queue in self.queues.values_mut() {
-            queue.hold = Hold::default();
-            let Some(progress) = queue
-                .bridge
-                .take()
-                .map(|bridge| Arc::clone(&bridge.progress))
-            else {
-                continue;
-            };
-            // The bridge's task has a time limit, and holds the other reference.
-            while Arc::strong_count(&progress) > 1 {
-                sleep(Duration::from_millis(5)).await;
+    /// Returns whether every bridge has closed its connections, so that it holds no more messages.
+    async fn stop_bridges(&mut self) -> bool {
+        let (is_aborting, mut are_closed) = (self.is_aborting(), true);
+        let stopping: Vec<_> = self
+            .queues
+            .values_mut()
+            .map(|queue| {
+                (
+                    queue.bridge.take().map(BridgeHandle::stop),
+                    queue.hold.stop(),
+                )
+            })
+            .collect();
+        for (queue, (bridge, held)) in self.queues.values_mut().zip(stopping) {
+            if let Some(bridge) = bridge {
+                let mut progress = bridge.join().await;
+                are_closed &= progress.is_closed;
+                queue.add_counts(&mut progress, is_aborting);
             }
-            queue.add_counts(&mut progress.lock(), is_aborting);
+            if let Some(held) = held {
+                are_closed &= held.join().await.is_closed;
+            }
         }
+        are_closed
     }
 
     async fn round(&mut self) -> Result<(), String> {
         if self.status.phase.has_ended() {
             return Ok(());
         }
+        hold::unblock_all(self.node).await?;
+        self.copier.begin(self.node).await?;
         let uri = match &self.uri {
             Some(uri) => uri.clone(),
             None => self.uri.insert(self.source.amqp_uri().await?).clone(),
@@ -233,6 +247,7 @@ impl Job<'_> {
                 .and_then(|record| Some((record, stats.next()?)));
             is_quiet &= self.update_queue(queue, local, &uri, listed.len()).await?;
         }
+        is_quiet &= !self.has_held_messages().await?;
         (self.status.clients, self.status.delayed) = match self.is_aborting() {
             true => (self.host.clients().await, 0),
             false => (
@@ -264,7 +279,7 @@ impl Job<'_> {
             .as_secs()
             >= self.request.quiet_period
         {
-            self.end(&listed, &existing, &uri).await?;
+            self.end(&listed, &uri).await?;
         }
         Ok(())
     }
@@ -275,7 +290,7 @@ impl Job<'_> {
         self.queues.retain(|key, queue| {
             listed.contains(key) || !queue.status.state.starts_with("skipped")
         });
-        for ((vhost, name), queue) in self
+        for (key, queue) in self
             .queues
             .iter_mut()
             .filter(|(key, _)| !listed.contains(*key))
@@ -285,9 +300,7 @@ impl Job<'_> {
                 SideCounts::default(),
                 "deleted at the source".to_owned(),
             );
-            if let Some((_, record)) = DirectClient::operator(self.node, vhost).queue(name) {
-                queue.hold.release(self.node, &record).await?;
-            }
+            queue.hold.release_by_name(self.node, key).await?;
         }
         Ok(())
     }
@@ -317,6 +330,7 @@ impl Job<'_> {
                 .map_or("not in this cluster".to_owned(), |reason| {
                     format!("skipped: {reason}")
                 });
+            queue.hold.release_by_name(self.node, &key).await?;
             return Ok(listed.skip_reason().is_some() || is_aborting || at_source == 0);
         };
         let ready = stats.ready + stats.delayed + stats.dead_letters;
@@ -327,6 +341,7 @@ impl Job<'_> {
         };
         if listed.is_stream() && (is_aborting || !self.request.streams) {
             "stream: not copied".clone_into(&mut queue.status.state);
+            queue.hold.release(self.node, record).await?;
             return Ok(true);
         }
         if self.node.queue_config(record).expires.is_some() {
@@ -345,7 +360,7 @@ impl Job<'_> {
         let remaining = if is_aborting {
             ready + stats.unsettled
         } else {
-            at_source
+            at_source.max(queue.has_unlisted_messages.into())
         };
         let idle_after = IDLE_AFTER.min(Duration::from_secs(self.request.quiet_period.max(1)));
         let progress = queue
@@ -403,6 +418,7 @@ impl Job<'_> {
                     prefetch: (PREFETCH_BYTES / mean_size.max(1)).clamp(1, 1000) as u16,
                     waits_for_consumers: is_ordered,
                     has_dead_letter_exchange: listed.has("dead-letter-exchange"),
+                    source_limits: LengthLimits::at_source(listed),
                     stream: listed.is_stream().then_some(
                         u128::from(self.status.started_at) << 64 | u128::from(record.id.0),
                     ),
@@ -410,17 +426,23 @@ impl Job<'_> {
                 let MigratedQueue {
                     offset_difference,
                     next_offset,
+                    next_message_bytes,
+                    waits_for_expiry,
                     ..
                 } = queue.status;
-                let is_delay_queue = listed.is_delay_queue();
+                // Finding these two out again would cost the source's messages another delivery.
+                let is_delay_queue = listed.is_delay_queue() || (waits_for_expiry && !is_aborting);
+                let next_message_bytes = next_message_bytes.filter(|_| !is_aborting);
                 let progress = BridgeProgress {
                     is_delay_queue,
+                    next_message_bytes,
                     offset_difference,
                     next_offset,
                     stored_offset: next_offset,
                     ..BridgeProgress::default()
                 };
                 queue.bridge = Some(bridge::start(self.node, plan, progress));
+                queue.has_unlisted_messages = false;
             }
             return Ok(false);
         };
@@ -447,103 +469,13 @@ impl Job<'_> {
                 leaving.unacknowledged
             };
         }
-        let is_empty = listed.is_stream() || leaving.ready + leaving.unacknowledged == 0;
+        let is_empty = progress.pending == 0
+            && (listed.is_stream() || leaving.ready + leaving.unacknowledged == 0);
         let has_moved = progress.moved > 0
             || progress
                 .last_active
                 .is_some_and(|at| at.elapsed() < ROUND_INTERVAL && counts.consumers == 0);
         Ok(is_empty && held == 0 && !has_moved)
-    }
-
-    /// Counts the source's queues once more over AMQP, because the management API may be behind. Ends the migration if nothing remains.
-    async fn end(
-        &mut self,
-        listed: &[SourceQueue],
-        records: &[QueueRecord],
-        uri: &BrokerUri,
-    ) -> Result<(), String> {
-        let is_aborting = self.is_aborting();
-        self.stop_bridges().await;
-        let mut connection: Option<(String, Endpoint)> = None;
-        for queue in listed
-            .iter()
-            .filter(|queue| queue.skip_reason().is_none() && !queue.is_stream())
-        {
-            let key = queue.key();
-            let endpoint = match connection.take().filter(|(vhost, _)| *vhost == key.0) {
-                Some((_, endpoint)) => Ok(endpoint),
-                None => {
-                    Endpoint::connect(
-                        self.node,
-                        "source",
-                        &BrokerUri {
-                            vhost: key.0.clone(),
-                            ..uri.clone()
-                        },
-                        CONNECTION_NAME,
-                    )
-                    .await
-                }
-            };
-            let (_, endpoint) =
-                connection.insert((key.0.clone(), endpoint.map_err(|error| error.to_string())?));
-            let counts = endpoint
-                .inspect_queue(&key.1)
-                .await
-                .map_err(|error| error.to_string())?;
-            if let Some(queue) = self.queues.get_mut(&key) {
-                (queue.status.source.ready, queue.status.source.consumers) =
-                    (counts.ready, counts.consumers);
-                queue.status.source.unacknowledged *= u64::from(counts.consumers > 0);
-                (if is_aborting { "returned" } else { "done" }).clone_into(&mut queue.status.state);
-            }
-            if counts.ready > 0 && !is_aborting {
-                self.quiet_since = None;
-                return Ok(());
-            }
-        }
-        let holds: Vec<_> = self.node.topology().read(|topology| {
-            topology
-                .parameters_of(MIGRATION_HOLDS)
-                .map(|(key, _)| key.clone())
-                .collect()
-        });
-        for (component, vhost, name) in holds {
-            record::change_setting(
-                self.node,
-                SettingsCommand::DeleteParameter {
-                    component,
-                    vhost,
-                    name,
-                },
-            )
-            .await?;
-        }
-        for record in records {
-            let client = DirectClient::operator(self.node, &record.vhost);
-            client
-                .delete_queue(&holding_queue(record), false, true)
-                .await
-                .map_err(|error| error.text)?;
-        }
-        if !is_aborting {
-            self.copier
-                .copy(
-                    self.node,
-                    self.host,
-                    &definitions::read(&self.source, listed).await?,
-                )
-                .await?;
-        }
-        self.copier
-            .end_pause(self.node, self.host, !is_aborting)
-            .await?;
-        self.status.phase = if is_aborting {
-            MigrationPhase::Aborted
-        } else {
-            MigrationPhase::Finished
-        };
-        Ok(())
     }
 }
 
@@ -568,5 +500,9 @@ impl QueueJob {
         status.redelivered += std::mem::take(&mut progress.redelivered);
         (status.offset_difference, status.next_offset) =
             (progress.offset_difference, progress.next_offset);
+        if !is_aborting {
+            (status.next_message_bytes, status.waits_for_expiry) =
+                (progress.next_message_bytes, progress.is_delay_queue);
+        }
     }
 }

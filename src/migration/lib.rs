@@ -1,7 +1,8 @@
 //! Live migration from RabbitMQ: `leveret migrate`.
 //!
 //! - `source`: reads the source's management API. `check`: the dry run. `definitions`: copies definitions.
-//! - `bridge`: moves the messages of one queue, in either direction. `hold`: keeps new publishes behind them.
+//! - `bridge`: moves the messages of one queue, in either direction. `room`: what its destination can take.
+//! - `hold`: keeps new publishes behind the moved messages.
 //! - `job`: coordinates these on the topology's leader. `record`: the state in the topology, from which another leader resumes.
 //!
 //! A message is acknowledged at one side only after the other has confirmed it, so a failure can duplicate messages but never lose them.
@@ -12,6 +13,7 @@ mod definitions;
 mod hold;
 mod job;
 mod record;
+mod room;
 mod source;
 
 use std::sync::Arc;
@@ -32,6 +34,7 @@ use record::JobRecord;
 use source::Source;
 
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The operations of the management API that a migration needs.
 pub trait MigrationHost: Send + Sync {
@@ -94,14 +97,16 @@ pub async fn start(
     Ok(check)
 }
 
+fn running_job(node: &Broker) -> Option<JobRecord> {
+    JobRecord::read(node).filter(|_| status(node).is_some_and(|status| !status.phase.has_ended()))
+}
+
 /// Reverses the running migration, so that messages move back to the source.
 ///
 /// # Errors
 /// No migration is running.
 pub async fn abort(node: &Arc<Broker>) -> Result<(), String> {
-    let record = JobRecord::read(node)
-        .filter(|_| status(node).is_some_and(|status| !status.phase.has_ended()));
-    let mut record = record.ok_or("no migration is running")?;
+    let mut record = running_job(node).ok_or("no migration is running")?;
     record.is_aborted = true;
     record.store(node).await
 }
@@ -112,10 +117,15 @@ pub fn run(node: Arc<Broker>, host: Arc<dyn MigrationHost>) -> BoxedTask {
     Box::pin(async move {
         let mut changes = node.topology().changes();
         while !node.supervisor.is_stopping() {
-            let record = JobRecord::read(&node)
-                .filter(|_| status(&node).is_some_and(|status| !status.phase.has_ended()));
-            if let Some(record) = record.as_ref().filter(|_| node.leads_topology()) {
-                job::run(&node, &*host, record).await;
+            let record = running_job(&node);
+            // A new leader may not have applied its predecessor's last steps yet, and would repeat them.
+            if record.is_some()
+                && node.leads_topology()
+                && let Ok(Ok(())) =
+                    tokio::time::timeout(CATCH_UP_TIMEOUT, node.cluster.topology_barrier()).await
+                && let Some(record) = running_job(&node)
+            {
+                job::run(&node, &*host, &record).await;
             }
             tokio::select! {
                 () = async { tokio::time::sleep(LEADER_CHECK_INTERVAL).await; if record.is_none() { drop(changes.changed().await) } } => {}

@@ -1,5 +1,7 @@
-//! A migration's state in the topology: two global parameters with JSON texts. The API writes the request, and the job writes the status.
+//! A migration's state in the topology: global parameters with JSON texts. The API writes the request. The job writes the status, and
+//! the digests of the definitions that it has copied.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use base64::Engine;
@@ -13,6 +15,8 @@ use leveret_core::{Broker, DirectClient};
 use leveret_topology::{MIGRATION, SettingsCommand, TopologyCommand};
 
 const STATUS: &str = "leveret-migration-status";
+/// The name of a section of the definitions follows this prefix.
+const COPIED: &str = "leveret-migration-copied-";
 const NO_KEY: &str = "this node cannot use the cluster's key, which protects the source's password; give all nodes the same secret";
 
 /// The operator's request.
@@ -113,6 +117,21 @@ pub fn status(node: &Broker) -> Option<MigrationStatus> {
         };
     }
     Some(status)
+}
+
+/// Returns the digests of a section's rows that this migration has copied, or `None` if it has recorded none.
+pub(crate) fn copied_rows(node: &Broker, started_at: u64, section: &str) -> Option<BTreeSet<u64>> {
+    let (migration, digests): (u64, _) = read(node, &format!("{COPIED}{section}"))?;
+    (migration == started_at).then_some(digests)
+}
+
+pub(crate) async fn store_copied_rows(
+    node: &Arc<Broker>,
+    started_at: u64,
+    section: &str,
+    digests: &BTreeSet<u64>,
+) -> Result<(), String> {
+    store(node, &format!("{COPIED}{section}"), &(started_at, digests)).await
 }
 
 pub(crate) async fn store_status(
