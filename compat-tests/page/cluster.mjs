@@ -1,6 +1,7 @@
 // A cluster that tests can stop, kill and restart, with the working copy of the UI served in front of it.
 //
-// LEVERET_BIN names the binary. Each node has its own loopback address, which avoids port conflicts.
+// LEVERET_BIN names the binary. Each node has its own loopback address, which avoids port conflicts. The ports are not the default ones,
+// because a broker with default settings listens on every address.
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { mkdirSync, mkdtempSync, openSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
@@ -11,6 +12,7 @@ import { after } from 'node:test';
 import { api, until } from './harness.mjs';
 
 export const binary = process.env.LEVERET_BIN;
+const [AMQP_PORT, MANAGEMENT_PORT, HTTP_PORT] = [10672, 11672, 11324];
 const network = `127.${1 + (process.pid % 250)}.${(process.pid >> 8) % 250}`;
 /** @type {Promise<Node[]> | undefined} */
 let nodes;
@@ -27,16 +29,17 @@ after(stopCluster);
 class Node {
   constructor(directory, host, hosts, more) {
     this.host = host;
+    this.amqpPort = AMQP_PORT;
     this.name = `rabbit@${host}`;
     /** The node's API and embedded UI. */
-    this.url = `http://${host}:15672${more['management.path_prefix'] ?? ''}/`;
+    this.url = `http://${host}:${MANAGEMENT_PORT}${more['management.path_prefix'] ?? ''}/`;
     this.directory = join(directory, host);
     mkdirSync(this.directory);
     const settings = {
-      'listeners.tcp.1': `${host}:5672`,
+      'listeners.tcp.1': `${host}:${AMQP_PORT}`,
       'management.tcp.ip': host,
-      'management.tcp.port': 15672,
-      'leveret.http.tcp.listener': `${host}:9324`,
+      'management.tcp.port': MANAGEMENT_PORT,
+      'leveret.http.tcp.listener': `${host}:${HTTP_PORT}`,
       'leveret.cluster.listener': `${host}:25672`,
       'leveret.cluster.secret': 'page',
       'cluster_formation.peer_discovery_backend': 'classic_config',

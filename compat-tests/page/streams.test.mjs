@@ -45,7 +45,7 @@ describe('AMQP 1.0 and the stream protocol', { skip }, () => {
 
   test('the page of an AMQP 1.0 connection shows its container ID, sessions and links', async (t) => {
     await declareStream('readings');
-    const login = { host: node.host, port: 5672, username: 'guest', password: 'guest', reconnect: false };
+    const login = { host: node.host, port: node.amqpPort, username: 'guest', password: 'guest', reconnect: false };
     const connection = rhea.create_container({ id: MARKUP }).connect(login);
     connection.on('disconnected', () => {});
     onCleanup(t, () => connection.close());

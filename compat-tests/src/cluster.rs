@@ -19,6 +19,18 @@ pub use scrape::{SetView, Sets};
 use crate::eventually;
 use node::Node;
 
+// A broker with default settings listens on every address of the host, so the nodes must not use its ports. These ports are also outside
+// the range of `free_port`.
+
+/// The port of every node's AMQP listener.
+pub const AMQP_PORT: u16 = 10_672;
+/// The port of every node's management API.
+pub const MANAGEMENT_PORT: u16 = 11_672;
+/// The port of every node's metrics.
+pub const METRICS_PORT: u16 = 11_692;
+/// The port of every node's HTTP queue APIs.
+pub const HTTP_PORT: u16 = 11_324;
+
 /// The default cluster secret.
 const SECRET: &str = "a secret of the tests";
 const LOG_LINES_SHOWN: usize = 60;
@@ -136,6 +148,30 @@ impl TestCluster {
         format!("{}:25672", self.net.host(node))
     }
 
+    /// The address of a node's AMQP listener.
+    #[must_use]
+    pub fn amqp_address(&self, node: usize) -> String {
+        format!("{}:{AMQP_PORT}", self.net.host(node))
+    }
+
+    /// The address of a node's management API.
+    #[must_use]
+    pub fn management_address(&self, node: usize) -> String {
+        format!("{}:{MANAGEMENT_PORT}", self.net.host(node))
+    }
+
+    /// The address of a node's metrics.
+    #[must_use]
+    pub fn metrics_address(&self, node: usize) -> String {
+        format!("{}:{METRICS_PORT}", self.net.host(node))
+    }
+
+    /// The address of a node's HTTP queue APIs.
+    #[must_use]
+    pub fn http_address(&self, node: usize) -> String {
+        format!("{}:{HTTP_PORT}", self.net.host(node))
+    }
+
     /// The IP address of a node.
     #[must_use]
     pub fn host(&self, node: usize) -> String {
@@ -145,7 +181,7 @@ impl TestCluster {
     /// The AMQP URL of a node.
     #[must_use]
     pub fn url(&self, node: usize) -> String {
-        format!("amqp://guest:guest@{}:5672/%2f", self.net.host(node))
+        format!("amqp://guest:guest@{}/%2f", self.amqp_address(node))
     }
 
     /// Starts a node's process without waiting for it, because it may need its peers to become ready.
@@ -298,7 +334,7 @@ impl TestCluster {
     /// The state of a node's replicas, from its metrics; `None` if it does not respond.
     #[must_use]
     pub fn sets(&self, node: usize) -> Option<Sets> {
-        scrape::sets(&self.net.host(node))
+        scrape::sets(&self.metrics_address(node))
     }
 
     /// The leader of `set`: among the nodes that claim leadership, the one with the highest term.

@@ -129,10 +129,10 @@ impl TestNode {
         cluster.wait_balanced();
         let leader = eventually(Duration::from_secs(60), || cluster.leader(0));
         let client = (leader + 1) % cluster.len();
-        let (url, host) = (cluster.url(client), cluster.net().host(client));
-        let management = format!("http://{host}:15672");
-        let metrics = format!("http://{host}:15692/metrics");
-        let http = format!("http://{host}:9324");
+        let url = cluster.url(client);
+        let management = format!("http://{}", cluster.management_address(client));
+        let metrics = format!("http://{}/metrics", cluster.metrics_address(client));
+        let http = format!("http://{}", cluster.http_address(client));
         let endpoints = [management, metrics, http, mail];
         let nodes = Nodes::Three { cluster, client };
         Self::new(nodes, 3, &url, endpoints, &tls_ports[client], certificates)

@@ -185,11 +185,7 @@ fn alarm_blocks_publishers_on_all_nodes_until_it_clears_or_its_node_dies() {
         return;
     }
     let mut cluster = TestCluster::start();
-    let socket = {
-        let peers = cluster.peer_address(1);
-        let host = peers.split(':').next().expect("a host");
-        std::net::TcpStream::connect((host, 5672)).expect("connected")
-    };
+    let socket = std::net::TcpStream::connect(cluster.amqp_address(1)).expect("connected");
     let mut publisher = RawClient::from_socket(socket, true);
     let set_limit = |to: &str| {
         let line = format!("rabbitmqctl set_vm_memory_high_watermark absolute {to}");

@@ -490,13 +490,13 @@ async fn nodes_join_and_leave_with_rabbitmqctl() {
     );
     ok(&second, "rabbitmq-upgrade drain");
     let gone = eventually(RESPONSE_TIMEOUT, || {
-        std::net::TcpStream::connect(format!("{}:5672", second.name(0).split('@').nth(1)?)).err()
+        std::net::TcpStream::connect(second.amqp_address(0)).err()
     });
     assert_eq!(gone.kind(), std::io::ErrorKind::ConnectionRefused);
     assert_eq!(running_nodes(&first), all());
     ok(&second, "rabbitmq-upgrade revive");
     eventually(RESPONSE_TIMEOUT, || {
-        std::net::TcpStream::connect(format!("{}:5672", second.name(0).split('@').nth(1)?)).ok()
+        std::net::TcpStream::connect(second.amqp_address(0)).ok()
     });
 
     // A stopped node is reported as not running, and returns with its data.

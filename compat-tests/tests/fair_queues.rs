@@ -79,10 +79,10 @@ fn groups_take_turns_and_purged_messages_stay_deleted_after_a_leader_failure() {
         return;
     }
     let mut cluster = TestCluster::start();
-    let key = AccessKey::create(&format!("{}:15672", cluster.host(1)));
+    let key = AccessKey::create(&cluster.management_address(1));
     let client = Client {
         key,
-        host: format!("{}:9324", cluster.host(1)),
+        host: cluster.http_address(1),
     };
     // Each broker set gets one of these queues, so the failed node leads at least one.
     let queues = ["one", "two", "three"];
@@ -129,7 +129,7 @@ fn groups_take_turns_and_purged_messages_stay_deleted_after_a_leader_failure() {
     cluster.spawn(0);
     cluster.wait_ready(0);
     let client = Client {
-        host: format!("{}:9324", cluster.host(0)),
+        host: cluster.http_address(0),
         ..client
     };
     for queue in queues {

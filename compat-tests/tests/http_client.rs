@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use compat_tests::cluster::{ClusterSpec, TestCluster};
+use compat_tests::cluster::{ClusterSpec, MANAGEMENT_PORT, TestCluster};
 use compat_tests::{Broker, eventually};
 use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
 use lapin::types::FieldTable;
@@ -266,7 +266,7 @@ fn any_node_reports_on_the_cluster_and_shows_a_dead_node_as_down() {
     let hosts: Vec<String> = (0..3).map(host).collect();
     let apis: Vec<Api> = hosts
         .iter()
-        .map(|host| client(&format!("http://{host}:15672")))
+        .map(|host| client(&format!("http://{host}:{MANAGEMENT_PORT}")))
         .collect();
     check_topology(&apis[1]);
     check_cluster(&apis[2], 3);

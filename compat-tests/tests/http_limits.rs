@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::thread;
 
-use compat_tests::cluster::{ClusterSpec, TestCluster};
+use compat_tests::cluster::{ClusterSpec, HTTP_PORT, MANAGEMENT_PORT, TestCluster};
 use compat_tests::{Broker, eventually, skip_on_external_broker};
 use serde_json::{Value, json};
 
@@ -305,8 +305,8 @@ fn without_a_quorum_every_request_fails_with_the_cause_and_publishers_are_bounde
     cluster.wait_balanced();
     let host = cluster.net().host(0);
     let node = Listeners {
-        management: format!("{host}:15672"),
-        queues: format!("{host}:9324"),
+        management: format!("{host}:{MANAGEMENT_PORT}"),
+        queues: format!("{host}:{HTTP_PORT}"),
     };
     let key = node.prepare();
     node.set_up("POST", PUBLISH, &message("x", &json!({})));

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use crate::common::web::send;
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
-use compat_tests::cluster::{ClusterSpec, TestCluster};
+use compat_tests::cluster::{ClusterSpec, MANAGEMENT_PORT, TestCluster};
 use compat_tests::{eventually, skip_on_external_broker};
 use lapin::options::{
     ExchangeDeclareOptions, ExchangeDeleteOptions, QueueDeclareOptions, QueueDeleteOptions,
@@ -221,7 +221,7 @@ async fn audit_events_are_logged_once_without_secrets_and_debug_excludes_depende
     let peers = cluster.peer_address(0);
     let (host, _) = peers.split_once(':').unwrap();
     let request_status = |method: &str, path: &str, user: Option<&str>, body: &str| {
-        let stream = TcpStream::connect((host, 15672)).unwrap();
+        let stream = TcpStream::connect((host, MANAGEMENT_PORT)).unwrap();
         send(stream, method, path, user, body).0
     };
     let user = r#"{"password":"secret-word","tags":"management"}"#;

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 
 use crate::common::RESPONSE_TIMEOUT;
 use crate::common::web::{connect_tcp, get, request, send};
-use compat_tests::cluster::{ClusterSpec, TestCluster};
+use compat_tests::cluster::{ClusterSpec, MANAGEMENT_PORT, TestCluster};
 use compat_tests::{Broker, Certificates, eventually, free_port, skip_on_external_broker};
 use lapin::options::{BasicAckOptions, BasicGetOptions, BasicPublishOptions};
 use lapin::types::{AMQPValue, FieldTable};
@@ -392,7 +392,7 @@ fn any_node_reports_on_other_nodes_and_the_cluster_size() {
         })
         .collect();
     let web = |node: usize| {
-        let stream = TcpStream::connect((&*hosts[node], 15672)).unwrap();
+        let stream = TcpStream::connect((&*hosts[node], MANAGEMENT_PORT)).unwrap();
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
         stream
     };

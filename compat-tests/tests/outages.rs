@@ -32,7 +32,7 @@ fn start(nodes: usize, settings: &[(&'static str, &str)]) -> TestCluster {
 }
 
 fn api(cluster: &TestCluster, node: usize, path: &str) -> Value {
-    let address = cluster.peer_address(node).replace(":25672", ":15672");
+    let address = cluster.management_address(node);
     let stream = TcpStream::connect(address).expect("a connection");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     let (status, body) = get(stream, path, Some("guest:guest"));

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use compat_tests::cluster::{ClusterSpec, TestCluster};
+use compat_tests::cluster::{ClusterSpec, METRICS_PORT, TestCluster};
 use compat_tests::suite::{python, require_tool};
 use compat_tests::{Broker, suite_dir};
 
@@ -37,7 +37,7 @@ fn every_query_of_the_dashboards_has_data_in_a_real_prometheus() {
             authority.split(':').next().expect("host").to_owned()
         };
         let metrics: Vec<String> = (0..3)
-            .map(|node| format!("http://{}:15692/metrics", host(node)))
+            .map(|node| format!("http://{}:{METRICS_PORT}/metrics", host(node)))
             .collect();
         dashboards_have_data(&nodes.url(0), &metrics);
         return;

@@ -263,7 +263,7 @@ async fn a_disk_alarm_blocks_only_the_publishers_whose_queue_cannot_move() {
     )
     .await;
     assert_eq!(publish(&free, "free", 0..100).await.len(), 100);
-    let socket = TcpStream::connect(cluster.peer_address(3).replace(":25672", ":5672")).unwrap();
+    let socket = TcpStream::connect(cluster.amqp_address(3)).unwrap();
     let mut stuck = RawClient::from_socket(socket, true);
 
     // Node 1 is a member of the sets 1, 5 and 6.

@@ -198,10 +198,10 @@ fn answered_change_is_in_force_on_every_node() {
         return;
     }
     let cluster = TestCluster::start();
-    let key = &AccessKey::create(&format!("{}:15672", cluster.host(0)));
+    let key = &AccessKey::create(&cluster.management_address(0));
     let nodes = [0, 1, 2].map(|node| Client {
         key,
-        host: format!("{}:9324", cluster.host(node)),
+        host: cluster.http_address(node),
     });
     for node in &nodes {
         eventually(WAIT_TIMEOUT, || {
@@ -217,7 +217,7 @@ fn answered_change_is_in_force_on_every_node() {
         let (paused, name) = ((leader + 1) % 3, format!("topic-{round}"));
         // The leader does not wait for a node that it considers unreachable.
         eventually(WAIT_TIMEOUT, || {
-            let stream = TcpStream::connect((cluster.host(leader), 15672)).ok()?;
+            let stream = TcpStream::connect(cluster.management_address(leader)).ok()?;
             let (_, body) = web::get(stream, "/api/nodes", Some("guest:guest"));
             (body.matches("\"running\":true").count() == 3).then_some(())
         });

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use compat_tests::cluster::{ClusterSpec, Net, TestCluster};
+use compat_tests::cluster::{ClusterSpec, HTTP_PORT, Net, TestCluster};
 use compat_tests::{Broker, TempDir, eventually, skip_on_external_broker};
 
 use crate::common::cmq::AccessKey;
@@ -116,7 +116,7 @@ fn nodes_that_start_together_subscribe_once_and_report_a_lost_quorum_as_unhealth
     }
     let net = Net::loopback(3);
     let hosts: Vec<String> = (0..3)
-        .map(|node| format!("{}:9324", net.host(node)))
+        .map(|node| format!("{}:{HTTP_PORT}", net.host(node)))
         .collect();
     let settings = [
         KEY,

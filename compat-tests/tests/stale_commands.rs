@@ -35,7 +35,7 @@ async fn requests_that_failed_without_quorum_do_not_run_when_the_node_returns() 
 
     cluster.kill(1);
     cluster.kill(2);
-    let host = cluster.peer_address(0).replace(":25672", ":15672");
+    let host = cluster.management_address(0);
     std::thread::scope(|scope| {
         for (method, path, body) in [
             ("DELETE", "/api/queues/%2F/orders/contents", ""),

@@ -34,7 +34,7 @@ async fn a_surplus_set_takes_no_new_queues_and_is_deleted_when_it_is_empty() {
         .run_cluster_command(0, &["forget", cluster.name(3)])
         .unwrap();
     eventually(TIMEOUT, || {
-        let stream = TcpStream::connect((cluster.host(0), 15672)).ok()?;
+        let stream = TcpStream::connect(cluster.management_address(0)).ok()?;
         stream.set_read_timeout(Some(TIMEOUT)).ok()?;
         let (_, sets) = get(stream, "/api/leveret/sets", Some("guest:guest"));
         sets.contains(r#""retiring":true"#).then_some(())

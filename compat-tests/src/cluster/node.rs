@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use super::ClusterSpec;
+use super::{AMQP_PORT, ClusterSpec, HTTP_PORT, MANAGEMENT_PORT, METRICS_PORT};
 use crate::{build, eventually};
 
 const READY_LINE: &str = "Server startup complete";
@@ -39,8 +39,8 @@ impl Node {
     ) -> Self {
         let host = hosts[number].clone();
         let mut text = format!(
-            "listeners.tcp.1 = {host}:5672\nprometheus.tcp.ip = {host}\nprometheus.tcp.port = 15692\n\
-             management.tcp.ip = {host}\nmanagement.tcp.port = 15672\n\
+            "listeners.tcp.1 = {host}:{AMQP_PORT}\nprometheus.tcp.ip = {host}\nprometheus.tcp.port = {METRICS_PORT}\n\
+             management.tcp.ip = {host}\nmanagement.tcp.port = {MANAGEMENT_PORT}\n\
              leveret.cluster.listener = {host}:25672\nleveret.cluster.secret = {}\nloopback_users = none\n\
              leveret.cluster.sets_per_node = 1\n\
              cluster_formation.peer_discovery_backend = classic_config\n",
@@ -104,7 +104,7 @@ impl Node {
             String::from_utf8_lossy(&help.expect("the binary starts").stdout).contains("--http")
         };
         if self.binary == build::binary() || has_http_option() {
-            command.args(["--http", &format!("{}:9324", self.host)]);
+            command.args(["--http", &format!("{}:{HTTP_PORT}", self.host)]);
         }
         if let Some(library) = &self.preload {
             command

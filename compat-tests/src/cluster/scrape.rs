@@ -25,8 +25,8 @@ pub struct SetView {
 /// The replicas of a node by set; 0 is the topology.
 pub type Sets = BTreeMap<u32, SetView>;
 
-pub(super) fn sets(host: &str) -> Option<Sets> {
-    let text = metrics(host).ok()?;
+pub(super) fn sets(address: &str) -> Option<Sets> {
+    let text = metrics(address).ok()?;
     let mut sets = Sets::new();
     for line in text.lines() {
         let Some((name, set, value)) = gauge(line) else {
@@ -52,10 +52,8 @@ fn gauge(line: &str) -> Option<(&str, u32, u64)> {
     Some((name, set.parse().ok()?, rest.trim().parse().ok()?))
 }
 
-fn metrics(host: &str) -> std::io::Result<String> {
-    let address: SocketAddr = format!("{host}:15692")
-        .parse()
-        .map_err(std::io::Error::other)?;
+fn metrics(address: &str) -> std::io::Result<String> {
+    let address: SocketAddr = address.parse().map_err(std::io::Error::other)?;
     let mut socket = TcpStream::connect_timeout(&address, TIMEOUT)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;

@@ -16,7 +16,7 @@ const NODES: usize = 6;
 
 /// Whether all replicas on `node` are quiet.
 fn is_quiet(cluster: &TestCluster, node: usize) -> bool {
-    let stream = TcpStream::connect((cluster.host(node), 15692)).expect("a connection");
+    let stream = TcpStream::connect(cluster.metrics_address(node)).expect("a connection");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     let (_, metrics) = get(stream, "/metrics", None);
     let lines = metrics.lines();

@@ -336,7 +336,7 @@ async fn move_is_recorded_in_the_message_trace() {
     let mut arguments = FieldTable::default();
     arguments.insert("x-trace".into(), lapin::types::AMQPValue::Boolean(true));
     channel_with_queue(&connection, TRACED, arguments).await;
-    let host = cluster.peer_address(1).replace(":25672", ":15672");
+    let host = cluster.management_address(1);
     let moves = || {
         let stream = std::net::TcpStream::connect(&host).expect("connected");
         let path = "/api/leveret/trace/%2F?queue=followed";

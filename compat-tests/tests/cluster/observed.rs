@@ -24,7 +24,7 @@ fn request(
     (method, path): (&str, &str),
     body: &str,
 ) -> (u16, Value) {
-    let stream = TcpStream::connect((cluster.host(node), 15672)).expect("connected");
+    let stream = TcpStream::connect(cluster.management_address(node)).expect("connected");
     let (status, body) = web::send(stream, method, &format!("/api/{path}"), Some(user), body);
     (status, serde_json::from_str(&body).unwrap_or_default())
 }
@@ -47,7 +47,7 @@ fn wait_for(
 
 /// The sum of a node's series whose lines start with `prefix` and contain `label`.
 fn metric(cluster: &TestCluster, node: usize, path: &str, (prefix, label): (&str, &str)) -> u64 {
-    let stream = TcpStream::connect((cluster.host(node), 15692)).expect("connected");
+    let stream = TcpStream::connect(cluster.metrics_address(node)).expect("connected");
     let (_, text) = web::get(stream, path, None);
     let lines = text.lines();
     let lines = lines.filter(|line| line.starts_with(prefix) && line.contains(label));

@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use compat_tests::cluster::{ClusterSpec, Net, TestCluster};
+use compat_tests::cluster::{
+    ClusterSpec, HTTP_PORT, MANAGEMENT_PORT, METRICS_PORT, Net, TestCluster,
+};
 use compat_tests::{eventually, skip_on_external_broker};
 
 use crate::common::cmq::{AccessKey, cmq_params, cmq_params_with_list};
@@ -59,7 +61,7 @@ impl SharedTexts {
 pub(super) fn start() -> (TestCluster, Vec<String>, AccessKey) {
     let net = Net::loopback(3);
     let hosts: Vec<String> = (0..3).map(|node| net.host(node)).collect();
-    let address = |host: &String| format!("{host}:9324");
+    let address = |host: &String| format!("{host}:{HTTP_PORT}");
     let pushes = [("listed", "127.0.0.1"), ("only_listed", "true")];
     let shape = ClusterSpec {
         settings: vec![
@@ -71,7 +73,7 @@ pub(super) fn start() -> (TestCluster, Vec<String>, AccessKey) {
     let mut cluster = TestCluster::on(net, &shape);
     cluster.start_all();
     cluster.wait_balanced();
-    let key = AccessKey::create(&format!("{}:15672", hosts[SENDER]));
+    let key = AccessKey::create(&format!("{}:{MANAGEMENT_PORT}", hosts[SENDER]));
     (cluster, hosts.iter().map(address).collect(), key)
 }
 
@@ -285,7 +287,7 @@ pub(super) fn start_endpoint(got: &SharedTexts, status: &'static str) -> u16 {
 /// The number of messages that a node has pushed successfully.
 fn pushed_count(cluster: &mut TestCluster, node: usize) -> Option<f64> {
     let host = cluster.net().host(node);
-    let stream = TcpStream::connect((host.as_str(), 15692)).ok()?;
+    let stream = TcpStream::connect((host.as_str(), METRICS_PORT)).ok()?;
     let (_, text) = web::get(stream, "/metrics", None);
     let lines = text
         .lines()

@@ -33,7 +33,7 @@ pub(super) fn call(
 }
 
 pub(super) fn management(cluster: &TestCluster, node: usize) -> String {
-    format!("{}:15672", cluster.host(node))
+    cluster.management_address(node)
 }
 
 /// Pauses or resumes a queue. Repeats the request while the cluster has no leader or has not enabled its feature level.
@@ -209,7 +209,7 @@ async fn a_pause_covers_all_partitions_streams_and_long_polls() {
     change(&api, "log", "resume");
     assert_eq!(next(&mut reader).await.data, [0]);
 
-    let (key, host) = (AccessKey::create(&api), format!("{}:9324", cluster.host(0)));
+    let (key, host) = (AccessKey::create(&api), cluster.http_address(0));
     key.request_ok(&host, "CreateQueue", &cmq_params([("queueName", "jobs")]));
     change(&api, "jobs", "pause");
     key.request_ok(

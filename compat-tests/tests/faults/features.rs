@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use compat_tests::cluster::TestCluster;
+use compat_tests::cluster::{MANAGEMENT_PORT, TestCluster};
 use compat_tests::journal::{Journal, Rule, Summary};
 use compat_tests::{env_number, skip_on_external_broker};
 use rand::rngs::StdRng;
@@ -253,7 +253,7 @@ async fn queue_features_keep_their_guarantees_whatever_fails() {
     let (mut cluster, links, clocks, disks) = super::fault_environment(nodes, &settings);
     cluster.start_all();
     let hosts: Vec<String> = (0..nodes).map(|node| cluster.host(node)).collect();
-    let key = AccessKey::create(&format!("{}:15672", hosts[0]));
+    let key = AccessKey::create(&format!("{}:{MANAGEMENT_PORT}", hosts[0]));
     let clients = Arc::new(Clients::new(hosts, key));
     let mut rng = StdRng::seed_from_u64(seed);
     let queues = queues::draw(&mut rng, &clients.journal);

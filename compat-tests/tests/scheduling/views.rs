@@ -2,7 +2,7 @@
 
 use std::net::TcpStream;
 
-use compat_tests::cluster::TestCluster;
+use compat_tests::cluster::{MANAGEMENT_PORT, METRICS_PORT, TestCluster};
 use compat_tests::{eventually, skip_on_external_broker};
 use lapin::types::{AMQPValue, FieldTable};
 use serde_json::{Value, json};
@@ -14,7 +14,11 @@ use crate::common::web;
 const OBSERVER: usize = 4;
 
 fn request(cluster: &TestCluster, method: &str, path: &str, body: &str) -> (u16, String) {
-    let port = if path == "/metrics" { 15692 } else { 15672 };
+    let port = if path == "/metrics" {
+        METRICS_PORT
+    } else {
+        MANAGEMENT_PORT
+    };
     let socket = TcpStream::connect((cluster.host(OBSERVER), port)).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     web::send(socket, method, path, Some("guest:guest"), body)

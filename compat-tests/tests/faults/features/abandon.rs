@@ -7,6 +7,7 @@
 use std::net::TcpStream;
 use std::time::Duration;
 
+use compat_tests::cluster::AMQP_PORT;
 use compat_tests::journal::Properties;
 use lapin::options::BasicGetOptions;
 use serde_json::json;
@@ -58,7 +59,7 @@ impl Run {
         }
         let host = self.cluster.host(node);
         let holder = retry(async || hold_all(&host, &queues).await).await?;
-        let connect = || TcpStream::connect((host.as_str(), 5672));
+        let connect = || TcpStream::connect((host.as_str(), AMQP_PORT));
         let amqp = [connect()?, connect()?, connect()?]
             .map(|socket| RawClient::from_socket(socket, false));
 

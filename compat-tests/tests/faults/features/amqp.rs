@@ -3,6 +3,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use compat_tests::cluster::AMQP_PORT;
 use compat_tests::journal::{Journal, MessageId};
 use futures_util::StreamExt;
 use lapin::message::Delivery;
@@ -58,7 +59,7 @@ impl Drop for Client {
 impl Client {
     /// Connects to a node of the cluster.
     pub async fn connect(host: &str) -> Result<Self> {
-        Self::connect_to(&format!("amqp://guest:guest@{host}:5672/%2f")).await
+        Self::connect_to(&format!("amqp://guest:guest@{host}:{AMQP_PORT}/%2f")).await
     }
 
     pub async fn connect_to(url: &str) -> Result<Self> {

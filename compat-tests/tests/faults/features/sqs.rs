@@ -1,5 +1,6 @@
 //! SQS clients that record what they do in the journal, and the requests of the management API that the faults need.
 
+use compat_tests::cluster::{HTTP_PORT, MANAGEMENT_PORT};
 use compat_tests::journal::MessageId;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -28,7 +29,7 @@ impl Request {
         action: &str,
         parameters: &[(&str, &str)],
     ) -> Self {
-        let address = format!("{host}:9324");
+        let address = format!("{host}:{HTTP_PORT}");
         let url = format!("http://{address}/000000000000/{}", queue.name);
         let parameters = [&[("QueueUrl", url.as_str())], parameters].concat();
         let text = sqs::request(&clients.key, &address, action, &parameters);
@@ -55,7 +56,7 @@ impl Request {
         let body = body.map(|body| body.to_string()).unwrap_or_default();
         let (credentials, length) = (base64(b"guest:guest"), body.len());
         Self {
-            address: format!("{host}:15672"),
+            address: format!("{host}:{MANAGEMENT_PORT}"),
             text: format!(
                 "{method} /api{path} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Basic {credentials}\r\nConnection: close\r\n\
                  Content-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
