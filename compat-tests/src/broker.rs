@@ -4,18 +4,18 @@
 //! line. Dropping it kills the process, and prints the log if the test is failing. The process has 120 s to start and 60 s to stop.
 
 use std::fmt::Write as _;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::fs::File;
+use std::io::{Read, Seek, SeekFrom, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::{build, eventually, external_broker_url};
 
 const READY_LINE: &str = "Server startup complete";
+const LOG_BYTES_MAX: u64 = 1 << 20;
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -41,8 +41,8 @@ pub struct Broker {
     http_port: u16,
     environment: Vec<(String, String)>,
     child: Option<Child>,
-    log: Arc<Mutex<String>>,
-    stderr: Arc<Mutex<String>>,
+    stdout: OutputFile,
+    stderr: OutputFile,
     startup: Duration,
 }
 
@@ -107,8 +107,8 @@ impl Broker {
             http_port: free_port(),
             environment: Vec::new(),
             child: None,
-            log: Arc::default(),
-            stderr: Arc::default(),
+            stdout: OutputFile::new(),
+            stderr: OutputFile::new(),
             startup: Duration::ZERO,
         };
         if foreign.is_none() {
@@ -153,16 +153,21 @@ impl Broker {
         self.data.path()
     }
 
-    /// The last megabyte of the process's standard output and standard error.
+    /// The last megabyte of the process's standard output, followed by that of its standard error.
     #[must_use]
     pub fn log(&self) -> String {
-        self.log.lock().expect("log").clone()
+        self.stdout.tail() + &self.stderr.tail()
+    }
+
+    fn clear_log(&self) {
+        self.stdout.clear();
+        self.stderr.clear();
     }
 
     /// Prints and clears the log. Call this before printing failure details, so that they are not buried under the log.
     pub fn print_log(&self) {
-        let log = self.log.lock().map(|mut log| std::mem::take(&mut *log));
-        let log = log.unwrap_or_default();
+        let log = self.log();
+        self.clear_log();
         if !log.is_empty() {
             println!("---- log of the broker ----\n{log}---- end of log ----");
         }
@@ -308,42 +313,33 @@ impl Broker {
 
     fn try_launch(&mut self) -> Result<(), StartupFailure> {
         let begin = Instant::now();
-        let mut child = Command::new(build::binary())
+        self.clear_log();
+        let child = Command::new(build::binary())
             .arg("--data-dir")
             .arg(self.data.path().join("data"))
             .arg("--config")
             .arg(self.data.path().join("test.conf"))
             .envs(self.environment.iter().cloned())
             .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
+            .stdout(self.stdout.writer())
+            .stderr(self.stderr.writer())
             .spawn()
             .expect("the broker's binary starts");
-        self.log.lock().expect("log").clear();
-        self.stderr.lock().expect("log").clear();
-        let (out, err) = (child.stdout.take(), child.stderr.take());
-        let both = Arc::clone(&self.log);
-        capture(out.expect("stdout"), vec![Arc::clone(&both)]);
-        let stderr_reader = capture(err.expect("stderr"), vec![both, Arc::clone(&self.stderr)]);
         // From here on a panic drops `self`, and with it the process.
-        let child = self.child.insert(child);
-        let log = Arc::clone(&self.log);
+        self.child = Some(child);
         let exit_status = eventually(READY_TIMEOUT, || {
-            if log.lock().expect("log").contains(READY_LINE) {
+            if self.log().contains(READY_LINE) {
                 return Some(None);
             }
-            child.try_wait().expect("wait").map(Some)
+            self.exit_status().map(Some)
         });
         self.startup = begin.elapsed();
         let Some(status) = exit_status else {
             return Ok(());
         };
-        stderr_reader
-            .join()
-            .expect("standard error is read to the end");
         Err(StartupFailure {
             status,
-            stderr: self.stderr.lock().expect("log").clone(),
+            stderr: self.stderr.tail(),
         })
     }
 }
@@ -363,28 +359,33 @@ impl Drop for Broker {
     }
 }
 
-/// Copies lines into the logs, so the process never blocks on a full pipe. A log keeps the last megabyte.
-fn capture(stream: impl Read + Send + 'static, logs: Vec<Arc<Mutex<String>>>) -> JoinHandle<()> {
-    std::thread::spawn(move || {
-        for line in BufReader::new(stream).lines().map_while(Result::ok) {
-            for log in &logs {
-                append(&mut log.lock().expect("log"), &line);
-            }
-        }
-    })
-}
+/// A temporary file for one of the process's output streams. Unlike with a pipe, a test can read a line as soon as it has been written.
+struct OutputFile(tempfile::NamedTempFile);
 
-fn append(log: &mut String, line: &str) {
-    if log.len() > 1 << 20 {
-        let middle = log.len() / 2;
-        let half = log.as_bytes()[..middle]
-            .iter()
-            .rposition(|byte| *byte == b'\n')
-            .map_or(0, |end| end + 1);
-        log.drain(..half);
+impl OutputFile {
+    fn new() -> Self {
+        let file = tempfile::Builder::new().append(true).tempfile();
+        Self(file.expect("a temporary file"))
     }
-    log.push_str(line);
-    log.push('\n');
+
+    fn writer(&self) -> File {
+        self.0.as_file().try_clone().expect("a second handle")
+    }
+
+    fn clear(&self) {
+        self.0.as_file().set_len(0).expect("the file is emptied");
+    }
+
+    /// The last [`LOG_BYTES_MAX`] of the output.
+    fn tail(&self) -> String {
+        let mut file = self.0.reopen().expect("the file opens");
+        let length = file.metadata().expect("its length").len();
+        let start = SeekFrom::Start(length.saturating_sub(LOG_BYTES_MAX));
+        file.seek(start).expect("a position in the file");
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes).expect("the output");
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
 }
 
 /// Returns a free port below the ephemeral range. An outgoing connection could take an ephemeral port before the broker binds it.

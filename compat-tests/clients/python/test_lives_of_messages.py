@@ -320,7 +320,7 @@ def test_of_two_delivery_limits_the_lower_counts_unless_one_is_none(channel, mak
 # 12.9
 
 def test_a_message_that_waits_for_its_retry_is_not_ready_and_takes_its_place(channel, make):  # noqa: F811
-    q = make("", x_queue_type="quorum", x_delayed_retry_type="all", x_delayed_retry_min=300, x_max_length=1, x_overflow="reject-publish")
+    q = make("", x_queue_type="quorum", x_delayed_retry_type="all", x_delayed_retry_min=2000, x_max_length=1, x_overflow="reject-publish")
     put(channel, q, b"1")
     channel.basic_nack(take(channel, q)[0].delivery_tag, requeue=True)
     assert count(channel, q) == 0

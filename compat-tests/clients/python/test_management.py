@@ -325,6 +325,8 @@ def test_limits_of_vhosts_and_users_hold_in_rabbitmqs_words(user, vhost):
     done("PUT", f"user-limits/{user}/max-connections", body={"value": -1})
     login(user, vhost).close()
     connection.close()
+    # The channels of a closed connection count until the broker has removed it.
+    eventually(lambda: not get(f"connections/username/{user}"))
     done("PUT", f"user-limits/{user}/max-channels", body={"value": 1})
     connection = login(user, vhost)
     connection.channel()

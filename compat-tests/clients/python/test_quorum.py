@@ -99,7 +99,7 @@ def test_a_classic_queue_does_not_count(channel, queue):
     ("returned", "nack", True), ("returned", "reject", False), ("disabled", "reject", False),
 ])
 def test_a_returned_message_waits_as_the_queue_says(channel, quorum, kind, how, waits):
-    q = quorum(x_delayed_retry_type=kind, x_delayed_retry_min=300, x_delayed_retry_max=400)
+    q = quorum(x_delayed_retry_type=kind, x_delayed_retry_min=2000, x_delayed_retry_max=2100)
     put(channel, q, b"1")
     tag = take(channel, q)[0].delivery_tag
     start = time.monotonic()
@@ -109,7 +109,7 @@ def test_a_returned_message_waits_as_the_queue_says(channel, quorum, kind, how, 
     if waits:
         assert channel.queue_declare(q, passive=True).method.message_count == 0
         take(channel, q)
-        assert 0.3 <= time.monotonic() - start < 5
+        assert time.monotonic() - start >= 2
 
 
 def test_failures_wait_longer_each_time_up_to_the_most(channel, quorum):

@@ -78,7 +78,8 @@ def test_channels_show_what_they_hold(channel, other, queue):
     (row,) = eventually(held)
     assert row["message_stats"]["get"] == 1 and row["message_stats"]["deliver_get"] == 1
     publishing = [row for row in get("channels") if row["message_stats"]["publish"] >= 3]
-    assert publishing and publishing[0]["confirm"] and publishing[0]["messages_unconfirmed"] == 0
+    # The list may still have channels of earlier tests.
+    assert any(row["confirm"] and row["messages_unconfirmed"] == 0 for row in publishing)
     one = get("channels/" + quote(row["name"]))
     assert one["consumer_details"] == [] and one["number"] == row["number"]
 

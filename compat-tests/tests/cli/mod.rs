@@ -11,7 +11,9 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use compat_tests::{Broker, binary};
+use compat_tests::{Broker, binary, eventually};
+
+use crate::common::RESPONSE_TIMEOUT;
 
 const TOOL_NAMES: [&str; 7] = [
     "leveret",
@@ -95,6 +97,13 @@ impl Tools {
             "{line}: {}",
             result.err
         );
+    }
+
+    /// Repeats a command until it succeeds with exactly this standard output.
+    fn wait_for_output(&self, line: &str, expected: &str) {
+        eventually(RESPONSE_TIMEOUT, || {
+            (self.ok(line) == expected).then_some(())
+        });
     }
 
     /// Asserts that a command succeeds, and returns its standard output.

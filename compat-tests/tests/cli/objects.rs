@@ -226,6 +226,8 @@ async fn queues_bindings_connections_and_consumers_are_listed_and_acted_on() {
     eventually(Duration::from_secs(20), || {
         (!connection.status().connected()).then_some(())
     });
+    // The client learns of the close before the broker removes the connection.
+    tools.wait_for_output("rabbitmqctl -s list_connections pid", "");
     tools.assert_fails("rabbitmqctl close_connection <1.2.3> bye", 69, "<1.2.3>");
     tools.assert_output(
         "rabbitmqctl close_all_connections bye",
