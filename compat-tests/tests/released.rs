@@ -6,7 +6,9 @@
 //! `LEVERET_BIN=leveret COMPAT_WRITE_RELEASED=NAME cargo test --release -p compat-tests --test suites released::writes`.
 //!
 //! The upgrade test runs once for each release in `COMPAT_RELEASED`. That is a binary, a binary packed as `.zst`, or a directory
-//! that holds such files named `leveret*`, directly or in subdirectories. The default is `../shared/released`, if it exists.
+//! that holds such files named `leveret*`, directly or in subdirectories. Without the variable, that test is skipped.
+
+mod later_features;
 
 use crate::common::load;
 
@@ -22,7 +24,7 @@ use compat_tests::cluster::TestCluster;
 use compat_tests::history::History;
 use compat_tests::suite::skip;
 use compat_tests::{
-    Broker, Settings, binary, eventually_async, skip_on_external_broker, workspace_dir,
+    Broker, Settings, binary, eventually_async, free_port, skip_on_external_broker, workspace_dir,
 };
 use lapin::BasicProperties;
 use lapin::options::{
@@ -230,12 +232,13 @@ async fn assert_messages(broker: &Broker) {
 }
 
 /// Queues whose rules [`exercise`] triggers, with their arguments.
-const RULES: [(&str, &str); 9] = [
+const RULES: [(&str, &str); 10] = [
     (
         "deduplicating",
         r#"{"x-deduplication": 3600000, "x-max-length": 4, "x-overflow": "reject-publish"}"#,
     ),
     ("grouped", r#"{"x-message-groups": true}"#),
+    ("fair", r#"{"x-fair-queuing": true}"#),
     ("rewindable", r#"{"x-rewind": 3600000}"#),
     ("single", r#"{"x-single-active-consumer": true}"#),
     (
@@ -382,6 +385,8 @@ async fn exercise(broker: &Broker) {
                 .collect::<Vec<_>>(),
         );
     }
+    sqs_call("ReceiveMessage", &[queue]);
+    sqs_call("PurgeQueue", &[queue]);
 }
 
 fn run<T>(work: impl Future<Output = T>) -> T {
@@ -402,7 +407,18 @@ fn writes_a_fixture_on_request() {
     let Ok(name) = std::env::var("COMPAT_WRITE_RELEASED") else {
         return;
     };
-    let mut broker = Broker::start_with(SMALL_SEGMENTS);
+    let (mqtt_port, stream_port) = (free_port(), free_port());
+    let [mqtt, stream] = [mqtt_port, stream_port].map(|port| format!("127.0.0.1:{port}"));
+    let listeners = [
+        ("mqtt.listeners.tcp.default", mqtt.as_str()),
+        ("stream.listeners.tcp.default", stream.as_str()),
+    ];
+    let mut broker = Broker::start_with(&[SMALL_SEGMENTS, &listeners].concat());
+    run(later_features::exercise(
+        &mut broker,
+        mqtt_port,
+        stream_port,
+    ));
     create_definitions(&broker);
     run(fill(&broker));
     run(exercise(&broker));
@@ -619,10 +635,8 @@ async fn a_cluster_is_upgraded_node_by_node_and_back_under_load() {
     if skip_on_external_broker("an upgrade") {
         return;
     }
-    let configured = std::env::var_os("COMPAT_RELEASED").map(PathBuf::from);
-    let default = Some(workspace_dir().join("../shared/released")).filter(|path| path.exists());
-    let Some(location) = configured.or(default) else {
-        skip("released", "no release binary found; set COMPAT_RELEASED");
+    let Some(location) = std::env::var_os("COMPAT_RELEASED").map(PathBuf::from) else {
+        skip("released", "COMPAT_RELEASED names no release binary");
         return;
     };
     let releases = releases_in(&location);

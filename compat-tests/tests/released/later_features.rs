@@ -1,0 +1,194 @@
+//! Puts the commands of the features that came with feature level 6 into a fixture's logs.
+//!
+//! Nothing that expires or is not durable may remain afterwards, because the fixture's definitions must be complete whenever it is opened.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use compat_tests::{Broker, eventually};
+use futures_util::StreamExt;
+use lapin::options::{BasicConsumeOptions, QueueDeleteOptions};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::{Channel, Connection};
+use serde_json::json;
+
+use super::{api, publish_mixed, table};
+use crate::common::site::Site;
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
+
+/// Uses each feature, kills and restarts the broker, and deletes what would not last.
+pub async fn exercise(broker: &mut Broker, mqtt_port: u16, stream_port: u16) {
+    api(broker, "PUT", "/api/feature-flags/all/enable", &json!({}));
+    let site = Site::of(broker);
+    let connection = connect(broker.url()).await;
+    let channel = channel_with_queue(&connection, "shared", FieldTable::default()).await;
+    for action in ["pause", "resume"] {
+        site.write("PUT", &format!("queues/%2F/shared/{action}"), &json!({}));
+        publish_mixed(&channel, "shared").await;
+    }
+    share_a_backlog(&connection, &channel).await;
+    use_exchanges(&site, &channel).await;
+    track_a_stream(&site, stream_port);
+    let session = use_an_mqtt_session(mqtt_port);
+    let expires = json!({"durable": true, "arguments": {"x-expires": 1000}});
+    site.write("PUT", "queues/%2F/unused", &expires);
+
+    broker.restart();
+    drop(session);
+    for clean_session in [false, true] {
+        MqttClient::connect(mqtt_port, clean_session).send(0xE0, &[]);
+    }
+    let connection = connect(broker.url()).await;
+    let channel = connection.create_channel().await.unwrap();
+    let deleted = channel.exchange_delete("transient".into(), Default::default());
+    deleted.await.unwrap();
+    let deleted = channel.queue_delete("waiting".into(), QueueDeleteOptions::default());
+    deleted.await.unwrap();
+    eventually(RESPONSE_TIMEOUT, || {
+        let (status, queues) = site.request("GET", "queues?columns=name", "");
+        (status == 200 && !queues.contains("unused") && !queues.contains("mqtt-")).then_some(())
+    });
+}
+
+/// Takes a backlog with `basic.get` and with several consumers on one node, which use a lease pool, and then without acknowledgements.
+async fn share_a_backlog(connection: &Connection, publisher: &Channel) {
+    for _ in 0..300 {
+        let confirmed = publish_confirmed(publisher, "shared", b"backlog").await;
+        assert!(confirmed.unwrap());
+    }
+    let channel = connection.create_channel().await.unwrap();
+    for _ in 0..100 {
+        let got = channel.basic_get("shared".into(), Default::default()).await;
+        let got = got.unwrap().unwrap();
+        got.acker.ack(Default::default()).await.unwrap();
+    }
+    channel.basic_qos(1, Default::default()).await.unwrap();
+    let consume = async |no_ack| {
+        let options = BasicConsumeOptions {
+            no_ack,
+            ..Default::default()
+        };
+        let consumer =
+            channel.basic_consume("shared".into(), "".into(), options, FieldTable::default());
+        consumer.await.unwrap()
+    };
+    let mut deliveries = futures_util::stream::select(consume(false).await, consume(false).await);
+    for _ in 0..150 {
+        let delivery = deliveries.next().await.unwrap().unwrap();
+        delivery.ack(Default::default()).await.unwrap();
+    }
+    consume(true).await.next().await.unwrap().unwrap();
+    channel.close(200, "".into()).await.unwrap();
+}
+
+/// Publishes delayed messages through an exchange that is not durable and through one of the type `x-delayed-message`.
+async fn use_exchanges(site: &Site, channel: &Channel) {
+    site.write("PUT", "queues/%2F/waiting", &json!({"durable": true}));
+    let delayed = json!({"type": "x-delayed-message", "durable": true, "arguments": {"x-delayed-type": "fanout"}});
+    let transient = json!({"type": "fanout", "durable": false});
+    for (exchange, declaration) in [("delayed", delayed), ("transient", transient)] {
+        site.write("PUT", &format!("exchanges/%2F/{exchange}"), &declaration);
+        let binding = format!("bindings/%2F/e/{exchange}/q/waiting");
+        site.write("POST", &binding, &json!({}));
+        for delay_ms in [1, 3_600_000] {
+            let headers = table("x-delay", AMQPValue::LongLongInt(delay_ms));
+            let (options, properties) = (Default::default(), persistent().with_headers(headers));
+            let sent =
+                channel.basic_publish(exchange.into(), "".into(), options, b"later", properties);
+            assert!(sent.await.unwrap().await.unwrap().is_ack());
+        }
+    }
+}
+
+fn connect_tcp(port: u16) -> TcpStream {
+    let socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    socket.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
+    socket
+}
+
+/// A string of MQTT and of the stream protocol.
+fn string(text: &str) -> Vec<u8> {
+    let length = u16::try_from(text.len()).unwrap();
+    [&length.to_be_bytes(), text.as_bytes()].concat()
+}
+
+/// Stores a consumer's offset over the stream protocol.
+fn track_a_stream(site: &Site, port: u16) {
+    let stream = json!({"durable": true, "arguments": {"x-queue-type": "stream"}});
+    site.write("PUT", "queues/%2F/tracked", &stream);
+    let mut socket = connect_tcp(port);
+    let (correlation, position) = ([0, 0, 0, 1], [string("reader"), string("tracked")].concat());
+    let login = [&string("PLAIN")[..], b"\0\0\0\x0c\0guest\0guest"].concat();
+    // The key of each frame, its fields, and the key of the frame to wait for.
+    let steps: [(u16, Vec<u8>, Option<u16>); 7] = [
+        (0x11, [correlation, [0; 4]].concat(), Some(0x8011)),
+        (0x12, correlation.to_vec(), Some(0x8012)),
+        (0x13, [&correlation[..], &login].concat(), Some(0x14)),
+        (0x14, vec![0, 16, 0, 0, 0, 0, 0, 0], None),
+        (
+            0x15,
+            [&correlation[..], &string("/")].concat(),
+            Some(0x8015),
+        ),
+        (0x0A, [&position[..], &[0; 8]].concat(), None),
+        (0x0B, [&correlation[..], &position].concat(), Some(0x800B)),
+    ];
+    for (key, fields, mut awaited) in steps {
+        let size = u32::try_from(fields.len() + 4).unwrap().to_be_bytes();
+        let frame = [&size[..], &key.to_be_bytes(), &[0, 1], &fields].concat();
+        socket.write_all(&frame).unwrap();
+        while let Some(key) = awaited {
+            let mut size = [0; 4];
+            socket.read_exact(&mut size).unwrap();
+            let mut frame = vec![0; u32::from_be_bytes(size) as usize];
+            socket.read_exact(&mut frame).unwrap();
+            awaited = awaited.filter(|_| frame[..2] != key.to_be_bytes());
+        }
+    }
+}
+
+/// Subscribes in a persistent session, and publishes a retained message with QoS 2 to it. Returns the connected client.
+fn use_an_mqtt_session(port: u16) -> MqttClient {
+    let mut client = MqttClient::connect(port, false);
+    client.send(0x82, &[&[0, 1], &string("sensors/#"), &[2]]);
+    client.wait_for(0x90);
+    client.send(0x35, &[&string("sensors/a"), &[0, 2], b"retained"]);
+    client.wait_for(0x50);
+    client.send(0x62, &[&[0, 2]]);
+    client.wait_for(0x70);
+    client
+}
+
+/// An MQTT 3.1.1 connection whose packets are shorter than 128 bytes.
+struct MqttClient(TcpStream);
+
+impl MqttClient {
+    /// Connects as the client `sensor`, with a will.
+    fn connect(port: u16, clean_session: bool) -> Self {
+        let mut client = Self(connect_tcp(port));
+        let level_flags_keepalive = [4, 0x04 | (u8::from(clean_session) << 1), 0, 0];
+        let payload = ["sensor", "wills/sensor", "gone"].map(string).concat();
+        client.send(0x10, &[&string("MQTT"), &level_flags_keepalive, &payload]);
+        assert_eq!(client.wait_for(0x20)[1], 0, "the return code");
+        client
+    }
+
+    fn send(&mut self, first_byte: u8, fields: &[&[u8]]) {
+        let body = fields.concat();
+        let header = [first_byte, u8::try_from(body.len()).unwrap()];
+        self.0.write_all(&[&header[..], &body].concat()).unwrap();
+    }
+
+    /// Skips packets until one starts with `first_byte`, and returns its body.
+    fn wait_for(&mut self, first_byte: u8) -> Vec<u8> {
+        loop {
+            let mut header = [0; 2];
+            self.0.read_exact(&mut header).unwrap();
+            let mut body = vec![0; usize::from(header[1])];
+            self.0.read_exact(&mut body).unwrap();
+            if header[0] == first_byte {
+                return body;
+            }
+        }
+    }
+}
