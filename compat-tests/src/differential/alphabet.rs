@@ -278,7 +278,7 @@ fn argument(rng: &mut Rng, quorum: bool, unusual: bool) -> (String, Value) {
             text(rng.pick(&["~q0", "~q1", "~q2", "a.b"])),
         ),
         8 => ("x-single-active-consumer", Value::Bool(rng.chance(80))),
-        _ => ("x-max-priority", small(rng, &[1, 5, 10, 0, 255])),
+        _ => ("x-max-priority", small(rng, &[1, 5, 10, 0, 16])),
     };
     (name.into(), value)
 }

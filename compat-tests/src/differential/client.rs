@@ -33,6 +33,27 @@ pub struct Address {
     pub vhost: String,
 }
 
+impl Address {
+    /// Parses `amqp://user:password@host:port/vhost,vhost…` into one address for each virtual host.
+    ///
+    /// # Errors
+    /// If the URL has another form.
+    pub fn parse_all(url: &str) -> Result<Vec<Self>, String> {
+        let bad = || format!("not amqp://user:password@host:port/vhost,…: {url}");
+        let rest = url.strip_prefix("amqp://").ok_or_else(bad)?;
+        let (login, rest) = rest.split_once('@').ok_or_else(bad)?;
+        let (user, password) = login.split_once(':').ok_or_else(bad)?;
+        let (socket, vhosts) = rest.split_once('/').ok_or_else(bad)?;
+        let address = |vhost: &str| Self {
+            socket: socket.into(),
+            user: user.into(),
+            password: password.into(),
+            vhost: vhost.replace("%2f", "/"),
+        };
+        Ok(vhosts.split(',').map(address).collect())
+    }
+}
+
 /// An open connection.
 pub struct Client {
     stream: TcpStream,
@@ -40,7 +61,7 @@ pub struct Client {
     frame_max: usize,
 }
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Client {
     /// Connects and opens the virtual host.

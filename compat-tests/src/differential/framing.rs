@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use super::client::{Address, Client, Incoming, frame};
-use super::known;
+use super::lockstep::BrokerPair;
 use super::method::{Method, Properties};
+use super::{REPETITIONS, known};
 
 /// A fixed program.
 pub struct Case {
@@ -238,11 +239,26 @@ pub const CASES: &[Case] = &[
     }),
 ];
 
-/// Runs a case and returns the broker's responses as text.
+/// Runs a case on both brokers, and returns the responses of the oracle and of Leveret. A slow broker can seem silent, so a case that
+/// differs unexpectedly is repeated.
 ///
 /// # Errors
-/// If the connection cannot be opened.
-pub fn responses(address: &Address, case: &Case) -> Result<Vec<String>, String> {
+/// If a connection cannot be opened.
+pub fn compare_responses(
+    pair: &BrokerPair,
+    case: &Case,
+) -> Result<(Vec<String>, Vec<String>), String> {
+    let mut repetitions = 0..REPETITIONS;
+    loop {
+        let (theirs, ours) = (responses(&pair.oracle, case)?, responses(&pair.ours, case)?);
+        if theirs == ours || case.differs.is_some() || repetitions.next().is_none() {
+            return Ok((theirs, ours));
+        }
+    }
+}
+
+/// Runs a case and returns the broker's responses as text.
+fn responses(address: &Address, case: &Case) -> Result<Vec<String>, String> {
     let mut timeout = Duration::from_secs(5);
     let mut client = Client::open(address)?;
     client.send(1, &Method::new("channel.open"))?;

@@ -116,6 +116,10 @@ pub const AVOIDED: &[(&str, &str)] = &[
         "the tag of a direct reply-to consumer taken again",
         "530 here; RabbitMQ goes on and finds something else wrong, or nothing",
     ),
+    (
+        "queues with hundreds of priorities",
+        "RabbitMQ takes seconds to declare one",
+    ),
     ("expiry of queues", "asking a queue renews its lease"),
     (
         "priorities on quorum queues",

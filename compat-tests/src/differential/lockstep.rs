@@ -1,7 +1,7 @@
 //! Runs one program on two brokers, step by step.
 //!
 //! Brokers are asynchronous, so two independently recorded traces would differ by chance. Instead, each step is sent to both, and both are
-//! polled until their views match. Only a mismatch that lasts for [`CONVERGENCE_TIMEOUT`] is a difference. Agreement costs no waiting, and
+//! polled until their views match. Only a mismatch that lasts for `CONVERGENCE_TIMEOUT` is a difference. Agreement costs no waiting, and
 //! the next step finds both brokers in the same state.
 //!
 //! A race inside a broker can still cause a difference, so [`reproduce_difference`] repeats the program before it is reported.
@@ -17,6 +17,8 @@ use super::side::{Side, View};
 
 /// The time allowed for the two brokers' views to match.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The same for the last run before a difference is reported. It allows for a broker that is slow on a busy host.
+const FINAL_CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longer than the short TTL in [`super::alphabet`], so that such messages have expired on both brokers before they are compared.
 const EXPIRY_WAIT: Duration = Duration::from_millis(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
@@ -48,6 +50,22 @@ pub struct Difference {
 /// # Errors
 /// If a broker is unreachable. That aborts the comparison and does not count as a difference.
 pub fn run(pair: &BrokerPair, program: &[Step]) -> Result<Option<Difference>, String> {
+    run_with_timeout(pair, program, CONVERGENCE_TIMEOUT)
+}
+
+/// Whether a program still differs if the brokers have [`FINAL_CONVERGENCE_TIMEOUT`] for each step.
+///
+/// # Errors
+/// As [`run`].
+pub(super) fn difference_persists(pair: &BrokerPair, program: &[Step]) -> Result<bool, String> {
+    Ok(run_with_timeout(pair, program, FINAL_CONVERGENCE_TIMEOUT)?.is_some())
+}
+
+fn run_with_timeout(
+    pair: &BrokerPair,
+    program: &[Step],
+    timeout: Duration,
+) -> Result<Option<Difference>, String> {
     static RUNS: AtomicU64 = AtomicU64::new(0);
     let number = RUNS.fetch_add(1, Ordering::Relaxed);
     let prefix = format!("D{:x}x{number:x}-", std::process::id());
@@ -67,7 +85,7 @@ pub fn run(pair: &BrokerPair, program: &[Step]) -> Result<Option<Difference>, St
         } else if short_lived {
             std::thread::sleep(EXPIRY_WAIT);
         }
-        if let Some((theirs, own)) = await_agreement(&mut oracle, &mut ours) {
+        if let Some((theirs, own)) = await_agreement(&mut oracle, &mut ours, timeout) {
             found = Some(difference(index, &theirs, &own));
             break;
         }
@@ -79,8 +97,8 @@ pub fn run(pair: &BrokerPair, program: &[Step]) -> Result<Option<Difference>, St
 }
 
 /// Polls until the views match. Returns both views if they still differ at the timeout.
-fn await_agreement(oracle: &mut Side, ours: &mut Side) -> Option<(View, View)> {
-    let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
+fn await_agreement(oracle: &mut Side, ours: &mut Side, timeout: Duration) -> Option<(View, View)> {
+    let deadline = Instant::now() + timeout;
     loop {
         oracle.sync();
         ours.sync();

@@ -2,8 +2,7 @@
 //!
 //! No written list of RabbitMQ's rules is complete, so RabbitMQ itself is the oracle. [`generate`] makes programs from seeds, and
 //! [`lockstep`] runs one on both brokers and compares after each step. [`side`] is one broker's run, [`known`] lists the accepted
-//! differences, [`framing`] has fixed cases of malformed frames, and [`oracle`] starts a RabbitMQ. [`compare`] runs many seeds and shrinks
-//! the failures.
+//! differences, and [`framing`] has fixed cases of malformed frames. [`compare`] runs many seeds and shrinks the failures.
 //!
 //! A difference counts only if every repetition reproduces it. The test covers what a client sees over AMQP 0-9-1, on one node and without
 //! restarts.
@@ -17,7 +16,6 @@ pub mod lockstep;
 pub mod method;
 pub mod names;
 pub mod observer;
-pub mod oracle;
 pub mod program;
 pub mod rng;
 pub mod side;
@@ -27,7 +25,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use lockstep::{BrokerPair, Difference, reproduce_difference, run, shrink};
+use lockstep::{BrokerPair, Difference, difference_persists, reproduce_difference, run, shrink};
 use program::Step;
 
 /// The number of runs that must reproduce a difference.
@@ -135,7 +133,9 @@ fn confirm_and_shrink(
         return Ok(None);
     };
     let (program, found) = shrink(pair, program, found)?;
-    Ok(reproduce_difference(pair, &program, REPETITIONS)?.map(|_| (program, found)))
+    let is_confirmed = reproduce_difference(pair, &program, REPETITIONS)?.is_some()
+        && (known::explained(&program, &found).is_some() || difference_persists(pair, &program)?);
+    Ok(is_confirmed.then_some((program, found)))
 }
 
 impl std::fmt::Display for Report {

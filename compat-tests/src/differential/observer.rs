@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::client::{Address, Client, Incoming};
 use super::method::Method;
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, PartialEq)]
 enum QueueState {

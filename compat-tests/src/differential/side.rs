@@ -21,7 +21,7 @@ use super::program::{Action, ChannelRef, Settlement, Step, TagChoice, body_text}
 use super::value::Value;
 
 /// How long a broker may take to answer.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a confirm is awaited before the program goes on.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
