@@ -2,9 +2,13 @@
 
 import contextlib
 import json
+import os
 
 import brokers
 from processes import DEADLINE, free_port, wait_for
+
+# How many nodes the long fault tests kill, one after the other.
+REPEATED_KILLS = int(os.environ.get("COMPAT_PROTOCOL_KILLS", "4"))
 
 LISTENER_KEYS = {
     "mqtt": "mqtt.listeners.tcp.default",

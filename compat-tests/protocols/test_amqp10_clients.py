@@ -41,7 +41,7 @@ def python(run):
 
 @pytest.fixture(scope="module")
 def javascript(run):
-    run("npm", "install", "--ignore-scripts", "--no-audit", "--no-fund", timeout=BUILD_DEADLINE)
+    run("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", timeout=BUILD_DEADLINE)
     return ["node", "scenario.mjs"]
 
 
@@ -98,5 +98,5 @@ def test_the_go_clients(amqp, run, go, client):
 
 
 def test_fe2o3(leveret_amqp, run):
-    command = ["cargo", "run", "--quiet", "-j1", "--manifest-path", "rust/Cargo.toml", url(leveret_amqp), leveret_amqp.queue("quorum")]
-    assert run(*command, timeout=BUILD_DEADLINE) == "passed\n"
+    cargo = ["cargo", "run", "--quiet", "--locked", "-j1", "--manifest-path", "rust/Cargo.toml"]
+    assert run(*cargo, url(leveret_amqp), leveret_amqp.queue("quorum"), timeout=BUILD_DEADLINE) == "passed\n"

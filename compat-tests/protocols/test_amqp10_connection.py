@@ -241,6 +241,7 @@ def test_a_link_that_loses_its_permission_with_a_new_token_ends_its_session(conf
 
 
 @pytest.mark.long
+@pytest.mark.idle_host
 def test_an_expired_token_closes_the_connection_unless_it_was_refreshed(configured_amqp):
     expiring, refreshed = [configured_amqp.connect("", token(exp=int(time.time()) + seconds)) for seconds in [4, 3]]
     Management(refreshed.session()).request("PUT", "/auth/tokens", token().encode())

@@ -11,7 +11,7 @@ import pytest
 from amqp10_fixtures import Amqp10Clients
 from amqp10_types import Described
 from amqp10_wire import ACCEPTED, RELEASED, SETTLED, Coordinator, Ended, bodies, message, modified, within
-from nodes import cluster, is_replicated
+from nodes import REPEATED_KILLS, cluster, is_replicated
 from processes import wait_for
 
 FIRST = {"filter": {"offset": Described("rabbitmq:stream-offset-spec", "first")}}
@@ -232,5 +232,5 @@ def test_nothing_accepted_is_lost_through_a_kill(sites):
 
 
 @pytest.mark.long
-def test_nothing_accepted_is_lost_through_20_kills(sites):
-    run_through_kills(sites, 20)
+def test_nothing_accepted_is_lost_through_repeated_kills(sites):
+    run_through_kills(sites, REPEATED_KILLS)

@@ -163,6 +163,7 @@ def test_a_stopping_node_tells_its_clients(own):
 
 
 @pytest.mark.long
+@pytest.mark.idle_host
 def test_a_silent_client_is_closed_and_one_that_sends_empty_frames_is_not(tmp_path):
     with Leveret(tmp_path, {"heartbeat": 2}).start() as node, Amqp10Clients(node) as amqp:
         alive, silent = amqp.connect(idle_time_out=1000), amqp.connect()

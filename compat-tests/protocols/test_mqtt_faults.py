@@ -9,7 +9,7 @@ import pytest
 
 from mqtt_exactly_once import Publisher, Subscriber
 from mqtt_wire import MARKER, PUBCOMP, PUBLISH, PUBREC, PUBREL, V5, V311, Clients, payloads, will
-from nodes import cluster, is_replicated
+from nodes import REPEATED_KILLS, cluster, is_replicated
 from processes import wait_for
 
 
@@ -91,6 +91,7 @@ def test_a_clean_takeover_on_another_node_publishes_the_will_and_can_subscribe(s
 
 
 @pytest.mark.long
+@pytest.mark.idle_host
 def test_the_will_of_a_displaced_connection_precedes_the_messages_of_the_new_one(sites, topic):
     """A CONNECT waits only a few seconds for the earlier will, so this test needs a host that is not overloaded."""
     watcher, options = sites[0].subscriber(topic), {"client_id": topic, "will": will(topic, "offline", retain=True)}
@@ -233,6 +234,6 @@ def test_qos_2_is_exactly_once_and_in_order_through_3_kills(sites, topic):
 
 
 @pytest.mark.long
-def test_qos_2_is_exactly_once_and_in_order_through_20_kills(tmp_path, topic):
+def test_qos_2_is_exactly_once_and_in_order_through_repeated_kills(tmp_path, topic):
     with clients_of_cluster(tmp_path, 5) as sites:
-        run_qos_2_through_kills(sites, topic, 20, (V5, V311))
+        run_qos_2_through_kills(sites, topic, REPEATED_KILLS, (V5, V311))

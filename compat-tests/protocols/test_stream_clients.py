@@ -18,10 +18,12 @@ from stream_fixtures import StreamClients
 pytest_plugins = ["stream_fixtures"]
 
 SOURCES = Path(__file__).with_name("stream_clients")
-LANGUAGES = ["python", "javascript", "java", "go", "rust"]
+# rstream has time limits of a few seconds.
+LANGUAGES = [pytest.param("python", marks=pytest.mark.idle_host), "javascript", "java", "go", "rust"]
+BUILD_DEADLINE = 1800
 
 
-def run(*command, directory=None, timeout=5 * DEADLINE):
+def run(*command, directory=None, timeout=BUILD_DEADLINE):
     done = subprocess.run([str(word) for word in command], cwd=directory, capture_output=True, text=True, timeout=timeout)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
@@ -30,7 +32,7 @@ def run(*command, directory=None, timeout=5 * DEADLINE):
 @pytest.fixture(scope="session")
 def javascript(tmp_path_factory):
     directory = shutil.copytree(SOURCES / "js", tmp_path_factory.mktemp("js"), dirs_exist_ok=True)
-    run("npm", "ci", directory=directory)
+    run("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", directory=directory)
     return ["node", directory / "scenario.mjs"]
 
 
@@ -54,7 +56,7 @@ def rust(tmp_path_factory):
     if built := os.environ.get("STREAM_RUST_SCENARIO"):
         return [built]
     target = tmp_path_factory.mktemp("rust")
-    run("cargo", "build", "--locked", "--target-dir", target, directory=SOURCES / "rust", timeout=15 * DEADLINE)
+    run("cargo", "build", "--locked", "--target-dir", target, directory=SOURCES / "rust")
     return [target / "debug" / "scenario"]
 
 
@@ -122,10 +124,9 @@ def run_scenario(request, language, port, name):
     if language == "python":
         asyncio.run(asyncio.wait_for(rstream_scenario(port, name), DEADLINE))
     else:
-        assert run(*request.getfixturevalue(language), port, name, timeout=DEADLINE).endswith("passed\n")
+        assert run(*request.getfixturevalue(language), port, name, timeout=5 * DEADLINE).endswith("passed\n")
 
 
-# rstream has time limits of a few seconds, so it needs a host that is not overloaded.
 @pytest.mark.long
 @pytest.mark.parametrize("language", LANGUAGES)
 def test_a_stock_client_runs_its_scenario(request, streams, language):

@@ -79,6 +79,7 @@ def test_close_is_answered_after_the_earlier_commands(streams):
 
 
 @pytest.mark.long
+@pytest.mark.idle_host
 def test_the_broker_sends_heartbeats_and_drops_a_silent_client(streams):
     client = streams.connect(heartbeat=1)
     client.expect(Key.HEARTBEAT)
@@ -207,6 +208,7 @@ def test_a_renewal_with_an_unsuitable_token_is_refused(configured_streams, claim
 
 
 @pytest.mark.long
+@pytest.mark.idle_host
 def test_a_connection_ends_with_its_token_unless_it_is_renewed(configured_streams):
     expiring, renewed = [configured_streams.connect("", token(exp=int(time.time()) + seconds)) for seconds in (6, 4)]
     assert renewed.authenticate("", token()) == Code.OK

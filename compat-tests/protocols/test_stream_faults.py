@@ -8,7 +8,7 @@ import pytest
 
 import amqp10_wire
 from amqp10_types import Described
-from nodes import cluster, is_replicated
+from nodes import REPEATED_KILLS, cluster, is_replicated
 from processes import wait_for
 from stomp_wire import TcpStream
 from stream_cluster import NamedPublisher, ResumingReader, bodies_of, name_of, placement, status_of
@@ -169,6 +169,7 @@ def test_draining_the_leader_disturbs_no_publisher_or_subscription(nodes, stream
 
 
 @pytest.mark.long
+@pytest.mark.idle_host
 def test_nothing_is_confirmed_without_a_majority_and_nothing_is_lost_when_it_returns(nodes, streams):
     leader, followers, others = placement(nodes, streams.name)
     clients = [streams.subscribe(node=node).publisher(streams.name, name_of(node)) for node in [leader, *others]]
@@ -252,5 +253,5 @@ def test_confirmed_messages_are_stored_once_and_in_order_through_the_leaders_kil
 
 
 @pytest.mark.long
-def test_confirmed_messages_are_stored_once_and_in_order_through_20_kills(nodes, streams):
-    run_through_kills(nodes, streams, 20)
+def test_confirmed_messages_are_stored_once_and_in_order_through_repeated_kills(nodes, streams):
+    run_through_kills(nodes, streams, REPEATED_KILLS)

@@ -218,6 +218,7 @@ def test_an_alarm_blocks_publishers_but_not_consumers(start_streams, command, ra
 
 
 @pytest.mark.long
+@pytest.mark.idle_host
 def test_a_blocked_publisher_is_not_dropped_for_its_unread_heartbeats(start_streams):
     streams = start_streams()
     publisher = streams.create(heartbeat=2)

@@ -26,6 +26,45 @@ fn every_protocol_test_passes() {
     pytest(&TestNode::start(&[]), SUITE, &environment);
 }
 
+/// Runs the tests that are marked `long`, and whose names match `keywords`. `.ci/run` runs those marked `idle_host` at its end.
+fn run_long_tests(keywords: &str) {
+    let options = format!("-m 'long and not idle_host and not peers' -k '{keywords}'");
+    // Maven's local repository is not safe for concurrent downloads, and other suites use the default one.
+    let repository = install_dir(SUITE).join("maven");
+    let inherited = std::env::var("MAVEN_OPTS").unwrap_or_default();
+    let maven = format!("{inherited} -Dmaven.repo.local={}", repository.display());
+    let environment = [
+        ("LEVERET_BIN", binary().to_str().expect("a UTF-8 path")),
+        ("PYTEST_ADDOPTS", &options),
+        ("MAVEN_OPTS", &maven),
+    ];
+    pytest(&TestNode::start(&[]), SUITE, &environment);
+}
+
+#[test]
+#[ignore = "slow: kills nodes many times, and waits for timeouts"]
+fn long_protocol_tests_pass() {
+    run_long_tests("not _clients.py");
+}
+
+#[test]
+#[ignore = "slow: compiles clients in five languages"]
+fn compiled_clients_run_their_scenarios() {
+    let tools = [
+        ["npm", "--version"],
+        ["javac", "-version"],
+        ["mvn", "-version"],
+        ["go", "version"],
+    ];
+    // Qpid Proton compiles a C library that uses OpenSSL.
+    let openssl = ["pkg-config", "--exists", "openssl"];
+    if tools.iter().all(|tool| require_tool(SUITE, tool))
+        && require_apt_packages(SUITE, &["libssl-dev", "pkg-config"], &openssl)
+    {
+        run_long_tests("_clients.py");
+    }
+}
+
 #[test]
 fn the_protocol_suite_passes_its_lints() {
     let Some(python) = python(SUITE) else {
