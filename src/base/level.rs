@@ -27,6 +27,7 @@ impl ClusterLevel {
     /// Adds fair queuing, SMS subscriptions, and a purge that removes messages in every state.
     pub const SIXTH: Self = Self(6);
     /// Delayed exchanges route when the delay ends, downtime does not count as disuse, and internal queues ignore policies.
+    /// A delivery without acknowledgement is made at most once.
     pub const SEVENTH: Self = Self(7);
     /// The highest level that this build supports.
     pub const NEWEST: Self = Self::SEVENTH;
@@ -54,7 +55,7 @@ impl ClusterLevel {
         ),
         (
             Self::SEVENTH,
-            "Delayed exchanges that route when the delay ends, expiry that ignores downtime, and internal queues without policies",
+            "Delayed exchanges that route late, expiry that ignores downtime, at-most-once delivery, and internal queues without policies",
         ),
     ];
 }

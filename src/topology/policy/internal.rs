@@ -6,11 +6,9 @@
 //! The queues of MQTT sessions and STOMP subscriptions, and the upstream queues of federation links, are not internal. Operators set
 //! policies on them, as they do in RabbitMQ.
 
+use crate::delayed::DELAYED_PREFIX;
 use crate::migration::HOLDING_PREFIX;
 use crate::record::{HISTORY_PREFIX, QueueRecord};
-
-/// The name prefix of the queues in which `x-delayed-message` exchanges keep their messages.
-const DELAYED_PREFIX: &str = "amq.delayed.";
 
 impl QueueRecord {
     /// The name prefix of the queues that hold the backlog of a topic's subscription.
