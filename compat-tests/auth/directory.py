@@ -25,6 +25,7 @@ def group(name):
 
 
 # `engineers` and `juniors` contain each other. The server hides the group `hidden`, and the members of `sealed`.
+# It lets clients search `unlisted`, but leaves it out of every result.
 MEMBERS = {
     "admins": [person("alice")],
     "staff": [group("engineers")],
@@ -33,6 +34,7 @@ MEMBERS = {
     "vhost-sales": [person("alice")],
     "hidden": [person("bob")],
     "sealed": [person("bob")],
+    "unlisted": [person("bob")],
 }
 
 
@@ -74,6 +76,7 @@ access to attrs=userPassword by * auth
 access to attrs=sn by * none
 access to dn.exact="{group("hidden")}" by * none
 access to dn.exact="{group("sealed")}" attrs=member by * none
+access to dn.exact="{group("unlisted")}" by * search
 access to * by * read
 """)
         subprocess.run(["/usr/sbin/slapadd", "-q", "-f", self.config], input="\n\n".join(entries()).encode() + b"\n", check=True)

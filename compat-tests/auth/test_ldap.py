@@ -103,7 +103,7 @@ def verdicts_for_bob(start, directory, queries, settings=None):
 
 def test_unknown_condition_never_grants_and_false_one_does_under_not(start, directory):
     unknown = [
-        *(in_group(name, form) for name in ["nobody", "hidden", "sealed"] for form in ["in_group", "in_group_nested"]),
+        *(in_group(name, form) for name in ["nobody", "hidden", "sealed", "unlisted"] for form in ["in_group", "in_group_nested"]),
         f'{{in_group, "{group("admins")}", "misspelt"}}',
         f'{{exists, "{group("hidden")}"}}',
         attribute_is_x(group("hidden"), "cn"),

@@ -82,16 +82,18 @@ fn stored_messages(reply: &Reply) -> u64 {
 
 /// Keeps the holding queues in line with the exchanges while this node leads the topology. Never returns.
 pub(super) async fn maintain_delayed_queues(node: Arc<Broker>) {
-    let (mut checked_version, mut retry_at) = (None, None);
+    let (mut checked_version, mut has_work, mut retry_at) = (None, false, Instant::now());
     loop {
         sleep(CHECK_INTERVAL).await;
         let version = Some(node.topology().version());
         if !node.leads_topology() {
             checked_version = None;
-        } else if version != checked_version || retry_at.is_some_and(|at| at <= Instant::now()) {
+        } else if (version != checked_version || has_work) && retry_at <= Instant::now() {
             checked_version = version;
-            let is_complete = create_missing(&node).await & delete_unused(&node).await;
-            retry_at = (!is_complete).then(|| Instant::now() + RETRY_AFTER);
+            has_work = !(create_missing(&node).await & delete_unused(&node).await);
+            if has_work {
+                retry_at = Instant::now() + RETRY_AFTER;
+            }
         }
     }
 }

@@ -7,10 +7,10 @@ use tokio::time::Instant;
 
 use leveret_amqp::RawProperties;
 use leveret_base::{QueueId, SetId};
-use leveret_queue::batch::Message;
+use leveret_queue::batch::{Message, PublishOptions};
 use leveret_queue::set::{DeadLetter, Overflow};
 use leveret_topology::route::{QueueTarget, RouteInput};
-use leveret_topology::{GroupUsage, QueueRecord, Topology, TraceMode};
+use leveret_topology::{QueueRecord, Topology, TraceMode};
 
 use super::dead_letter_routing::{OutgoingLetter, Prepared};
 use super::death::routing_keys;
@@ -18,9 +18,11 @@ use super::log_limit::LogLimit;
 use super::message_trace::TracedDeath;
 use super::node::Broker;
 use super::protocol_counters::ProtocolLabel;
-use super::publish_options::options_after_delay;
+use super::publish_options::{options_after_delay, partition_selector};
 use super::queue_limits::QueueLimits;
-use super::routes::{group_by_set, switching_version};
+use super::routes::{
+    avoid_full_sets, extract_partitioned, group_by_set, select_partitions, switching_version,
+};
 
 /// The state that the dead-letter worker keeps for delayed messages.
 #[derive(Default)]
@@ -34,8 +36,7 @@ pub(super) struct DelayedRouter {
 struct DueRoute {
     /// The queues of each publish.
     publishes: Vec<(SetId, Vec<QueueId>)>,
-    deduplicates: bool,
-    groups: GroupUsage,
+    options: PublishOptions,
     traces: TraceMode,
     switching: bool,
     /// Whether a migration makes the publishers of a target queue wait.
@@ -58,7 +59,7 @@ impl DelayedRouter {
         let exchange = record.delayed_exchange().unwrap_or_default();
         let route = node
             .topology()
-            .read(|topology| find_route(node, topology, &record.vhost, exchange, &message));
+            .read(|topology| find_route(node, topology, record, letter, &message));
         if route.publishes.is_empty() && !may_drop {
             return Prepared::Unproven;
         }
@@ -88,7 +89,7 @@ impl DelayedRouter {
             }
             return Prepared::Discard;
         }
-        let options = options_after_delay(&properties, route.deduplicates, route.groups);
+        let options = route.options;
         Prepared::OutgoingLetter(Box::new(OutgoingLetter {
             exchange: message.exchange.clone(),
             routing_key: message.routing_key.clone(),
@@ -149,10 +150,12 @@ impl DelayedRouter {
 fn find_route(
     node: &Broker,
     topology: &Topology,
-    vhost: &str,
-    exchange: &str,
+    holding_queue: &QueueRecord,
+    letter: &DeadLetter,
     message: &Message,
 ) -> DueRoute {
+    let vhost = &*holding_queue.vhost;
+    let exchange = holding_queue.delayed_exchange().unwrap_or_default();
     let properties = RawProperties(message.properties.clone());
     let visible_keys = routing_keys(message, properties.headers().as_ref());
     let keys = visible_keys.iter().chain(&message.bcc_keys);
@@ -178,13 +181,23 @@ fn find_route(
             config.overflow != Overflow::DropHead
         })
     };
+    let options = options_after_delay(
+        &properties,
+        topology.any_deduplicates(&targets),
+        topology.group_usage(&targets),
+    );
+    let mut partitioned = extract_partitioned(topology, &mut targets);
+    avoid_full_sets(node, &targets, &mut partitioned);
+    let selector = options.key.map_or(letter.id, partition_selector);
+    for (set, queues) in select_partitions(&[], &partitioned, selector).iter() {
+        targets.extend(queues.iter().map(|&queue| QueueTarget { queue, set: *set }));
+    }
     let (alone, together): (Vec<_>, Vec<_>) = targets.iter().copied().partition(may_refuse);
     let mut publishes = group_by_set(&together);
     publishes.extend(alone.iter().map(|to| (to.set, vec![to.queue])));
     DueRoute {
         publishes,
-        deduplicates: topology.any_deduplicates(&targets),
-        groups: topology.group_usage(&targets),
+        options,
         traces: topology.trace_mode(vhost, exchange, &targets),
         switching: switching_version(topology, targets.iter().map(|to| to.queue)).is_some(),
         blocked,

@@ -125,9 +125,23 @@ pub(super) fn options_after_delay(
         delay: None,
         key: deduplicates
             .then(|| deduplication_key(properties, false))
-            .flatten(),
+            .flatten()
+            .map(without_order),
         group,
         fair,
+    }
+}
+
+/// Turns a publisher's sequence number into an ID. Delays reorder messages, and a queue would drop each one with a lower number.
+fn without_order(key: DeduplicationKey) -> DeduplicationKey {
+    if key.number == 0 {
+        return key;
+    }
+    let name = [&key.name.to_le_bytes()[..], &key.number.to_le_bytes()].concat();
+    DeduplicationKey {
+        name: digest(b"delayed", &name),
+        number: 0,
+        ..key
     }
 }
 

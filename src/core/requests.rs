@@ -202,6 +202,10 @@ impl Caller {
         self.authorized(|t| {
             let (name, limit) = (&request.exchange, self.node.options.objects.exchanges);
             t.check_declare_exchange(&self.user, &self.vhost, &request.kind, name)?;
+            if request.kind == "x-delayed-message" {
+                let queue_limit = self.node.options.objects.queues.map(u64::from);
+                t.check_room_for_delayed_exchange(&self.vhost, name, queue_limit)?;
+            }
             match limit.filter(|limit| t.exchange_count() >= u64::from(*limit)) {
                 Some(limit) if t.check_exchange_passive(&self.vhost, name).is_err() => {
                     let text = format!(

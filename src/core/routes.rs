@@ -192,7 +192,7 @@ pub(super) fn switching_version(
 }
 
 /// Leaves out the partitions in broker sets that have a disk alarm. Returns whether a queue has no other partition.
-fn avoid_full_sets(
+pub(super) fn avoid_full_sets(
     node: &Broker,
     targets: &[QueueTarget],
     partitioned: &mut [(QueueId, Vec<SetId>)],

@@ -71,10 +71,12 @@ impl UriTls {
         host: &str,
     ) -> TlsClientOptions {
         let (own, defaults) = (self.clone(), defaults.clone());
+        // The default key belongs to the default certificate.
+        let default_key = defaults.key.filter(|_| own.certificate.is_none());
         let mut options = TlsClientOptions {
             authorities: own.authorities.or(defaults.authorities),
             certificate: own.certificate.or(defaults.certificate),
-            key: own.key.or(defaults.key),
+            key: own.key.or(default_key),
             password: own.password.or(defaults.password),
             verify: own.verify.unwrap_or(defaults.verify),
             ..defaults
@@ -332,6 +334,7 @@ mod test {
         let defaults = TlsClientOptions {
             authorities: Some("/ca".into()),
             certificate: Some("/own".into()),
+            key: Some("/key".into()),
             server_name: Some("paris".into()),
             ..TlsClientOptions::default()
         };
@@ -345,6 +348,7 @@ mod test {
             tls_options("amqps://rome?cacertfile=/other", &defaults),
             expected
         );
+        assert_eq!(tls_options("amqps://rome?certfile=/both", &defaults).key, None);
         assert!(
             tls_options("amqps://rome?server_name_indication=disable", &defaults).accepts_any_name
         );

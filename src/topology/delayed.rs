@@ -116,6 +116,39 @@ impl Topology {
         }
     }
 
+    /// Checks that the holding queues of deleted exchanges leave room for a new delayed exchange. Each may have messages for years, so a
+    /// client could otherwise pass every limit by declaring and deleting exchanges.
+    ///
+    /// # Errors
+    /// 406 if they alone reach the vhost's limit on queues, or `cluster_limit`.
+    pub fn check_room_for_delayed_exchange(
+        &self,
+        vhost: &str,
+        exchange: &str,
+        cluster_limit: Option<u64>,
+    ) -> Result<(), BrokerError> {
+        let vhost_limit = self.vhost(vhost).and_then(|vhost| vhost.settings.max_queues);
+        let vhost_limit = vhost_limit.and_then(|limit| u64::try_from(limit).ok());
+        if self.queue(vhost, &delayed_queue(exchange)).is_some() {
+            return Ok(());
+        }
+        for (scope, limit) in [(Some(vhost), vhost_limit), (None, cluster_limit)] {
+            let Some(limit) = limit else { continue };
+            let left = self.queues().filter(|queue| {
+                queue.is_delayed_queue()
+                    && scope.is_none_or(|vhost| *queue.vhost == *vhost)
+                    && self.check_queue_deletable(queue).is_ok()
+            });
+            if left.count() as u64 >= limit.max(1) {
+                return Err(precondition(format!(
+                    "cannot declare exchange '{exchange}' in vhost '{vhost}': the holding queues of deleted delayed exchanges have \
+                     reached the queue limit ({limit})"
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns whether a vhost, or else the cluster, has at least `limit` queues. Holding queues do not count.
     #[must_use]
     pub fn has_reached_queue_limit(&self, vhost: Option<&str>, limit: u64) -> bool {

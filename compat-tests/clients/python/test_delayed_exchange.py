@@ -4,6 +4,7 @@ import pytest
 
 from conftest import channel_error, drained, ours_only, put, take
 from management import URL as API, call, done, eventually, get
+from test_management import allow, login
 
 pytestmark = [ours_only, pytest.mark.skipif(not API, reason="needs the management API")]
 HOUR = 3_600_000
@@ -165,6 +166,29 @@ def test_a_queue_deduplicates_delayed_messages(channel, later, new_queue):
     put(channel, "k", b"original", b"duplicate", exchange=later, headers={"x-delay": 1}, message_id="id")
     await_routed(later)
     assert drained(channel, queue) == [b"original"]
+
+
+def test_a_sequence_number_is_no_duplicate_because_a_later_one_overtook_it(channel, later, new_queue):
+    queue = new_queue(later, arguments={"x-deduplication": HOUR})
+    for number, delay in [(1, HOUR), (1, HOUR), (2, 0)]:
+        put(channel, "k", b"%d" % number, exchange=later, headers={"x-delay": delay, "x-publisher-id": "p", "x-publisher-sequence": number})
+    end_delays(later)
+    await_routed(later)
+    assert drained(channel, queue) == [b"2", b"1"]
+
+
+def test_a_holding_queue_needs_the_permission_on_its_exchange_too(later):
+    done("PUT", f"users/{later}", body={"password": later, "tags": ""})
+
+    def purge_with(pattern):
+        allow(later, read=pattern)
+        with login(later) as connection:
+            connection.channel().queue_purge(f"amq.delayed.{later}")
+
+    code, text = channel_error(lambda: purge_with(r"^amq\."))
+    assert code == 403 and f"exchange '{later}'" in text
+    purge_with(rf"^(amq\.|{later}$)")
+    done("DELETE", f"users/{later}")
 
 
 def test_waiting_messages_outlive_their_exchange_and_an_empty_holding_queue_does_not(channel, later, new_queue):

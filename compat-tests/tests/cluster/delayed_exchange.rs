@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
-use compat_tests::cluster::TestCluster;
+use compat_tests::cluster::{AMQP_PORT, MANAGEMENT_PORT, TestCluster};
 use compat_tests::{Broker, eventually, skip_on_external_broker, workspace_dir};
 use serde_json::{Value, json};
 
@@ -65,7 +65,7 @@ fn waiting_and_due_messages_survive_a_restore_and_the_loss_of_their_leader() {
     let mut cluster = TestCluster::start();
     let set = cluster.wait_balanced()[0];
     let sites: Vec<Site> = (0..3)
-        .map(|node| Site::new(&cluster.host(node), 5672, 15672))
+        .map(|node| Site::new(&cluster.host(node), AMQP_PORT, MANAGEMENT_PORT))
         .collect();
     declare_exchange(&sites[0]);
     let move_queue = ["move", "amq.delayed.later", &set.to_string()];
@@ -112,5 +112,25 @@ fn an_existing_exchange_gets_its_holding_queue_when_the_upgrade_is_complete() {
         publish(&site, "waiting", HOUR_MS);
         let row = request(&site, "GET", HOLDING_QUEUE, &json!({}));
         (row["messages_delayed"].as_u64() > Some(0)).then_some(())
+    });
+}
+
+#[test]
+fn due_messages_are_spread_over_the_partitions_of_a_queue() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let cluster = TestCluster::start();
+    cluster.wait_balanced();
+    let site = Site::new(&cluster.host(0), AMQP_PORT, MANAGEMENT_PORT);
+    declare_exchange(&site);
+    // The limit applies to each partition, so one partition cannot hold all the messages.
+    bind_queue(&site, "jobs", &json!({"x-parts": 2, "x-max-length": 90}));
+    for number in 0..100 {
+        publish(&site, &number.to_string(), 1);
+    }
+    eventually(RECOVERY_TIMEOUT, || {
+        let row = request(&site, "GET", "queues/%2F/jobs", &json!({}));
+        (row["messages"].as_u64() >= Some(100)).then_some(())
     });
 }

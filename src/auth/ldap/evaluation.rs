@@ -194,8 +194,10 @@ impl QueryEvaluation<'_> {
         }
         self.check_user_dn()?;
         // If the server cannot evaluate a filter, the entry matches neither it nor its negation (RFC 4511, 4.5.1.7).
-        if !self.has_entry(group, &format!("(!{filter})")).await?
-            && self.has_entry(group, ANY_ENTRY).await?
+        // A server may also leave an entry out of a successful result, so only an assertion tells these cases apart.
+        let negation = format!("(!{filter})");
+        if !self.has_entry(group, &negation).await?
+            && !self.session.confirms(group, &negation).await?
         {
             return Err(unreadable_attribute(group, attribute));
         }

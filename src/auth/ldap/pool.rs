@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use ldap3::controls::{Assertion, RawControl};
 use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, Scope, SearchEntry, SearchResult};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -115,6 +116,18 @@ impl LdapSession {
             INVALID_DN_SYNTAX => Err(BackendRefusal::Denied(reason())),
             _ => Err(BackendRefusal::Failed(reason())),
         }
+    }
+
+    /// Returns whether the server confirms that an entry matches a valid filter (RFC 4528). That needs no right to read the entry.
+    pub async fn confirms(&mut self, dn: &str, filter: &str) -> BackendResult<bool> {
+        let assertion = RawControl {
+            crit: true,
+            ..Assertion::new(filter)
+        };
+        let ldap = self.ldap.with_controls(assertion);
+        let found = ldap.search(dn, Scope::Base, filter, ["1.1"]).await;
+        let SearchResult(_, result) = found.map_err(|error| self.broken(&error))?;
+        Ok(result.rc == SUCCESS)
     }
 }
 

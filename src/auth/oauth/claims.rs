@@ -54,7 +54,8 @@ fn names_at(value: &Value, path: &[&str], server_id: &str) -> Vec<String> {
 /// is for another cluster, or ambiguous.
 fn location_patterns(location: &str, server_id: &str) -> Option<String> {
     let mut attributes = BTreeMap::new();
-    for (key, value) in location.split('/').filter_map(|part| part.split_once(':')) {
+    for part in location.split('/').filter(|part| !part.is_empty()) {
+        let (key, value) = part.split_once(':').unwrap_or(("", part));
         // Text before the first attribute is a prefix. A later unknown key may be a misspelt restriction.
         if !LOCATION_KEYS.contains(&key) && attributes.is_empty() {
             continue;
@@ -243,6 +244,8 @@ mod test {
             details("cluster:mq/cluster:other", json!("read")),
             details("cluster:mq/queue:a/exchange:b", json!("management")),
             details("cluster:mq/vhosts:shop", json!("read")),
+            details("cluster:mq/vhost=shop", json!("read")),
+            details("cluster:mq/shop", json!("read")),
             details("cluster:mq{vhost}", json!("read")),
             details("vhost:shop", json!("read")),
         ] {

@@ -66,15 +66,18 @@ pub(super) static TLS: &[ConfigKey] = &[
         "amqp_client.ssl_options.server_name_indication",
         "host name, disable",
         "",
-        "the name that the certificate must have if the URI's host is an IP address; `disable` accepts any name",
+        "the name that the certificate must have if the URI's host is an IP address; `disable` accepts any name from a CA in `cacertfile`",
         server_name,
     ),
     set(
         "amqp_client.ssl_options.sni",
         "host name, none",
         "",
-        "like `server_name_indication`, with `none` in place of `disable`",
-        |d, name, v| server_name(d, name, if v == "none" { "disable" } else { v }),
+        "like `server_name_indication`; `none` leaves it unset",
+        |d, name, v| match v {
+            "none" => Ok(None),
+            _ => server_name(d, name, v),
+        },
     ),
     ignored("amqp_client.ssl_options", "`none` is the default"),
     ignored("amqp_client.ssl_options.*", FIXED).named(&[

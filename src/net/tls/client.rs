@@ -27,7 +27,7 @@ pub struct TlsClientOptions {
     pub verify: bool,
     /// The server name to request, if it differs from the host.
     pub server_name: Option<String>,
-    /// Requests no server name, and accepts a certificate from a trusted CA for any name.
+    /// Requests no server name, and accepts a certificate for any name. It needs `authorities`, because public CAs certify anyone.
     pub accepts_any_name: bool,
 }
 
@@ -92,7 +92,9 @@ pub fn build(options: &TlsClientOptions) -> Result<ClientConfig, TlsError> {
             Some(roots)
         }
     };
-    config(roots, options.accepts_any_name, identity(options)?)
+    let has_own_authorities = options.authorities.is_some();
+    let accepts_any_name = options.accepts_any_name && (has_own_authorities || !options.verify);
+    config(roots, accepts_any_name, identity(options)?)
 }
 
 /// Like [`build`], but the server must have a certificate from one of `roots`, whatever `options` say about verification.

@@ -122,3 +122,25 @@ fn holding_queues_are_exempt_from_queue_limits() {
     declare(&mut topology, queue("third", none())).unwrap();
     assert!(topology.has_reached_queue_limit(None, 3));
 }
+
+#[test]
+fn holding_queues_of_deleted_exchanges_limit_new_delayed_exchanges() {
+    let mut topology = with_delayed_exchange(ClusterLevel::SEVENTH);
+    open_holding_queue(&mut topology);
+    let has_room = |topology: &Topology, name, limit| {
+        let room = topology.check_room_for_delayed_exchange("/", name, limit);
+        room.is_ok()
+    };
+    assert!(has_room(&topology, "other", Some(1)));
+    let delete = TopologyCommand::DeleteExchange {
+        vhost: "/".into(),
+        name: "later".into(),
+        if_unused: false,
+    };
+    run(&mut topology, delete).unwrap();
+    assert!(has_room(&topology, "other", Some(2)));
+    assert!(!has_room(&topology, "other", Some(1)));
+    topology.vhosts.get_mut("/").unwrap().settings.max_queues = Some(1);
+    assert!(!has_room(&topology, "other", None));
+    assert!(has_room(&topology, "later", None));
+}
