@@ -97,3 +97,34 @@ async fn queues_and_exchanges_survive_a_long_outage_and_the_restore_of_an_old_ba
         assert_eq!(depth(broker.url(), "bound").await, 1);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_durable_auto_delete_queue_survives_a_clean_restart() {
+    if skip_on_external_broker("restarting the broker") {
+        return;
+    }
+    let mut broker = Broker::start();
+    let connection = connect(broker.url()).await;
+    let channel = channel_with_queue(&connection, "other", FieldTable::default()).await;
+    let options = QueueDeclareOptions {
+        auto_delete: true,
+        ..QueueDeclareOptions::durable()
+    };
+    let declared = channel.queue_declare("jobs".into(), options, FieldTable::default());
+    declared.await.unwrap();
+    assert!(publish_confirmed(&channel, "jobs", b"job").await.unwrap());
+    let consuming = channel.basic_consume(
+        "jobs".into(),
+        "".into(),
+        Default::default(),
+        FieldTable::default(),
+    );
+    let mut consumer = consuming.await.unwrap();
+    consumer.next().await.unwrap().unwrap();
+    broker.stop();
+    broker.restart();
+    eventually_async(RESPONSE_TIMEOUT, || async {
+        (depth(broker.url(), "jobs").await == 1).then_some(())
+    })
+    .await;
+}

@@ -58,6 +58,39 @@ async fn messages_taken_without_acknowledgement_do_not_come_again_after_a_crash(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ending_a_consumer_without_acknowledgements_loses_nothing() {
+    let broker = Broker::start();
+    let connection = connect(broker.url()).await;
+    let channel = channel_with_queue(&connection, QUEUE, FieldTable::default()).await;
+    let no_ack = BasicConsumeOptions {
+        no_ack: true,
+        ..BasicConsumeOptions::default()
+    };
+    let consume = async || {
+        let consuming =
+            channel.basic_consume(QUEUE.into(), "c".into(), no_ack, FieldTable::default());
+        consuming.await.unwrap()
+    };
+    let publishes = (0..200).map(async |_| {
+        assert!(publish_confirmed(&channel, QUEUE, b"m").await.unwrap());
+    });
+    join_all(publishes).await;
+
+    let consumer = consume().await;
+    let cancelled = channel.basic_cancel("c".into(), Default::default());
+    cancelled.await.unwrap();
+    let received = consumer.count().await;
+    let left = channel.queue_purge(QUEUE.into(), Default::default());
+    assert_eq!(received + left.await.unwrap() as usize, 200);
+
+    let mut consumer = consume().await;
+    assert!(publish_confirmed(&channel, QUEUE, b"last").await.unwrap());
+    let deleted = channel.queue_delete(QUEUE.into(), Default::default());
+    assert_eq!(deleted.await.unwrap(), 0);
+    assert_eq!(consumer.next().await.unwrap().unwrap().data, b"last");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_timeout_cancels_the_consumer_unless_it_is_configured_to_be_silent() {
     if skip_on_external_broker("configuring the broker") {
         return;

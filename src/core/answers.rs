@@ -94,6 +94,7 @@ impl Connection {
                 let attached = self.part_consumers(consumer);
                 self.report_sent(|one, _| attached.contains(&one));
                 for one in attached {
+                    self.requeue_unsent(one);
                     self.detach_consumer(one);
                 }
             }
@@ -111,6 +112,8 @@ impl Connection {
             Posted::ChannelClosed(channel) => self.channel_closed(channel),
             Posted::AllClosed => self.frontend.released(),
             Posted::Announced(consumer, until) => self.on_announced(consumer, until),
+            Posted::QueueDeleted(consumer) => self.on_queue_deleted(consumer),
+            Posted::Cancelled(consumer) => self.cancelled(consumer),
             Posted::Unreadable(set, delivery) => self.requeue_delivery(set, &delivery),
             Posted::Reply(reply) => self.direct_reply(&reply),
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use leveret_base::{ChannelId, ConsumerId, QueueId, SetId};
+use leveret_base::{ChannelId, ClusterLevel, ConsumerId, QueueId, SetId};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::TopologyCommand;
 
@@ -150,9 +150,28 @@ impl Connection {
         });
     }
 
+    /// Detaches the consumers of durable auto-delete queues, so that these outlast the restart of this node.
+    fn keep_auto_delete_queues(&mut self) {
+        let is_kept = |queue| {
+            let record = self.node.record_of(queue);
+            record.is_some_and(|record| record.durable && record.auto_delete)
+        };
+        let consumers = self.consumers.all.iter();
+        let kept = consumers.filter(|(_, entry)| is_kept(entry.queue));
+        let mut kept: Vec<_> = kept.map(|(id, entry)| (*id, entry.set)).collect();
+        kept.sort_unstable();
+        self.report_sent(|consumer, _| kept.iter().any(|(id, _)| *id == consumer));
+        for (consumer, set) in kept {
+            self.context.push(set, &Command::Detach { consumer });
+        }
+    }
+
     /// Sends the commands that close the session in each set at once. The returned future does the remaining cleanup.
     fn release(&mut self) -> impl Future<Output = ()> + Send + 'static {
         self.return_unsent(None);
+        if self.node.supervisor.is_stopping() && self.node.level() >= ClusterLevel::SEVENTH {
+            self.keep_auto_delete_queues();
+        }
         let ended = self.cancel_no_ack_consumers(|_| true);
         let close = Command::CloseSession {
             session: self.context.caller.session,

@@ -68,6 +68,10 @@ pub(super) enum Posted {
     StreamRead(ConsumerId, u32, Option<Box<leveret_queue::set::StreamView>>),
     /// A no-ack consumer's deliveries up to this number may be sent.
     Announced(ConsumerId, u64),
+    /// The queue of a no-ack consumer was deleted.
+    QueueDeleted(ConsumerId),
+    /// A no-ack consumer's broker set has cancelled it, and nothing more may be sent to it.
+    Cancelled(ConsumerId),
     /// A lease whose messages could not be read is due to be given back.
     Unreadable(SetId, Delivery),
     /// A direct reply.
@@ -210,7 +214,7 @@ impl Connection {
                 Event::SkippedEntries(set, skipped) => self.skipped(set, &skipped),
                 Event::Refused(set, seq) => self.context.on_refused(set, seq),
                 Event::Applied(set, seq) => self.on_pipe_applied(set, seq),
-                Event::Cancelled(consumer) => self.cancelled(consumer),
+                Event::Cancelled(consumer) => self.cancel_after_held(consumer),
                 Event::TimedOut(timed_out) => self.timed_out(timed_out),
                 Event::SettledByReceipt(consumer, no) => self.on_settled_by_receipt(consumer, no),
                 Event::Recalled(consumer) => self.recalled(consumer),

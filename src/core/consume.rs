@@ -241,10 +241,6 @@ impl Connection {
                 entry.cancelling = true;
             }
         }
-        let announcements: Vec<_> = parts
-            .iter()
-            .filter_map(|(_, part)| Some((*part, self.announce_all(*part)?)))
-            .collect();
         let replies: Vec<_> = parts
             .into_iter()
             .filter_map(|(set, consumer)| {
@@ -252,13 +248,8 @@ impl Connection {
                 Some(handle.send_request(&Command::Unsubscribe { consumer }))
             })
             .collect();
-        let (caller, post) = (self.caller(), self.rare.posted.sender());
+        let caller = self.caller();
         self.spawn_task(async move {
-            for (part, reply) in announcements {
-                if caller.node.unless_unavailable(reply).await == Some(Reply::Done) {
-                    post.send(Posted::Announced(part, u64::MAX));
-                }
-            }
             let mut deleted_queue = None;
             for reply in replies {
                 if let Some(Reply::Unsubscribed { deleted }) =

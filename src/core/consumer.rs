@@ -303,6 +303,7 @@ impl Connection {
         if gone.is_empty() {
             return;
         }
+        drop(self.cancel_no_ack_consumers(|entry| entry.set == set));
         let close = Command::CloseSession {
             session: self.context.caller.session,
             channel: None,

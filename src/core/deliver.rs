@@ -99,7 +99,7 @@ impl Connection {
             entry.early.push((delivery, body.cloned()));
             return None;
         }
-        if entry.no_ack && self.hold_unannounced(&delivery, body) {
+        if (entry.no_ack || entry.link.is_some()) && self.hold_unannounced(&delivery, body) {
             return None;
         }
         let entry = self.consumers.all.get_mut(&delivery.consumer)?;

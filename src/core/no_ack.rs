@@ -4,17 +4,18 @@
 //! return to the queue after a crash of this node. Deliveries are announced only while the client's socket takes more, so a crash loses
 //! little more than the socket holds.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::timeout;
 
 use leveret_base::{ClusterLevel, ConsumerId};
 use leveret_client::CreditReport;
-use leveret_cluster::PendingReply;
 use leveret_queue::set::{Command, Delivery, Reply};
 
 use super::connection::{Connection, Posted, Work};
-use super::consumer::LocalConsumer;
+use super::consumer::{HolderKind, LocalConsumer};
 
 /// The size of one announcement. It also takes the rest of the last run.
 const ANNOUNCED_BYTES_MAX: u64 = 2 * 1024 * 1024;
@@ -22,10 +23,14 @@ const ANNOUNCED_BYTES_MAX: u64 = 2 * 1024 * 1024;
 const MESSAGE_OVERHEAD_BYTES: u64 = 256;
 /// The pause before a failed announcement or read is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The longest time that a cancellation waits to learn whether the queue was deleted.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A no-ack consumer's progress in announcing its deliveries.
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
+    /// Whether the front end acknowledges the deliveries itself, after sending them.
+    is_settled_on_send: bool,
     /// The highest delivery number that may be sent.
     until: u64,
     /// Whether a [`Posted::Announced`] will release its held deliveries.
@@ -36,7 +41,11 @@ pub(super) struct Announcements {
 
 impl LocalConsumer {
     fn must_announce(&self) -> bool {
-        self.keeps_unsent() && !self.stream
+        let is_settled_on_send =
+            self.announcements.is_settled_on_send && !self.reads_retained && !self.set.is_local();
+        (self.keeps_unsent() || is_settled_on_send)
+            && !self.stream
+            && self.kind != HolderKind::Cancelled
     }
 }
 
@@ -46,6 +55,9 @@ impl Connection {
         let Some(entry) = self.consumers.all.get_mut(&delivery.consumer) else {
             return false;
         };
+        if entry.link.is_some() {
+            entry.announcements.is_settled_on_send = self.frontend.sends_settled(entry.main);
+        }
         let last = delivery.first_no + u64::from(delivery.count) - 1;
         if !entry.must_announce()
             || last <= entry.announcements.until
@@ -96,15 +108,41 @@ impl Connection {
         });
     }
 
-    /// Announces all deliveries of a consumer that its client is cancelling, because they must precede the answer.
-    pub(super) fn announce_all(&self, consumer: ConsumerId) -> Option<PendingReply> {
-        let entry = self.consumers.all.get(&consumer)?;
-        if !entry.must_announce() || self.node.level() < ClusterLevel::SEVENTH {
-            return None;
+    /// Returns the deliveries that a cancelled consumer was not sent to their queue. Those that were sent must have been reported.
+    pub(super) fn requeue_unsent(&mut self, consumer: ConsumerId) {
+        let entry = self.consumers.all.get(&consumer);
+        if let Some(entry) = entry.filter(|entry| entry.keeps_unsent())
+            && self.node.level() >= ClusterLevel::SEVENTH
+        {
+            self.context.push(entry.set, &Command::Detach { consumer });
         }
-        let until = u64::MAX;
-        let handle = self.node.cluster.set(entry.set)?;
-        Some(handle.send_request(&Command::AnnounceSend { consumer, until }))
+    }
+
+    /// Handles a set's cancellation of a consumer. If its queue was deleted, the held deliveries cannot return and are sent first.
+    pub(super) fn cancel_after_held(&mut self, consumer: ConsumerId) {
+        let entry = self.consumers.all.get(&consumer);
+        let found = entry
+            .filter(|entry| entry.must_announce() && self.node.level() >= ClusterLevel::SEVENTH)
+            .and_then(|entry| Some((self.node.cluster.set(entry.set)?, entry.queue)));
+        let Some((handle, queue)) = found else {
+            return self.cancelled(consumer);
+        };
+        let reply = handle.send_request(&Command::InspectPart { queue });
+        let node = Arc::clone(&self.node);
+        self.wait_for(async move {
+            let reply = timeout(INSPECTION_TIMEOUT, node.unless_unavailable(reply)).await;
+            Some(match reply {
+                Ok(Some(Reply::NoQueue)) => Posted::QueueDeleted(consumer),
+                _ => Posted::Cancelled(consumer),
+            })
+        });
+    }
+
+    /// Sends a consumer's held deliveries, and then cancels it.
+    pub(super) fn on_queue_deleted(&mut self, consumer: ConsumerId) {
+        self.work
+            .push_front(Work::Posted(Posted::Cancelled(consumer)));
+        self.on_announced(consumer, u64::MAX);
     }
 
     /// Moves a consumer's held deliveries to the front of the work queue. Those after `until` are then held again.

@@ -348,7 +348,10 @@ mod test {
             tls_options("amqps://rome?cacertfile=/other", &defaults),
             expected
         );
-        assert_eq!(tls_options("amqps://rome?certfile=/both", &defaults).key, None);
+        assert_eq!(
+            tls_options("amqps://rome?certfile=/both", &defaults).key,
+            None
+        );
         assert!(
             tls_options("amqps://rome?server_name_indication=disable", &defaults).accepts_any_name
         );

@@ -339,8 +339,13 @@ impl DiskFile for FaultyFile {
         let mut state = self.disk.lock();
         state.check_power()?;
         count_down(&mut state.writes_until_full, libc::ENOSPC)?;
-        let growth = (offset as usize + bytes.len()).saturating_sub(self.inode.lock().current.len());
-        if growth > 0 && state.capacity.is_some_and(|max| state.used_bytes() + growth > max) {
+        let growth =
+            (offset as usize + bytes.len()).saturating_sub(self.inode.lock().current.len());
+        if growth > 0
+            && state
+                .capacity
+                .is_some_and(|max| state.used_bytes() + growth > max)
+        {
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));
         }
         if state.count_operation() {

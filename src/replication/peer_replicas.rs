@@ -37,6 +37,14 @@ impl PeerReplicas {
         &self.topology
     }
 
+    /// Returns whether a broker set has a member besides this node.
+    pub(crate) fn has_others(&self, set: SetId) -> bool {
+        self.topology.read(|topology| {
+            let mut members = topology.set(set).into_iter().flat_map(|set| &set.members);
+            members.any(|node| *node != self.own_node)
+        })
+    }
+
     /// Fetches the entry that holds the message at `position` from the first replica with an intact copy.
     pub async fn entry(&self, set: SetId, position: Position) -> Option<Bytes> {
         let members = self.topology.read(|topology| {

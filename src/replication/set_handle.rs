@@ -32,7 +32,7 @@ pub enum ReadError {
     /// This node does not have the entry, for example because its local set has dropped the message.
     #[error("the message is gone")]
     Gone,
-    /// No member of a remote set returned the entry.
+    /// No other member of the set returned the entry.
     #[error("no replica could provide the message")]
     NoReplica,
     /// The read task ended early because the node is stopping.
@@ -355,7 +355,8 @@ impl SetHandle {
         else {
             return local_result;
         };
-        if matches!(error, ReadError::Log(LogError::Damaged { .. })) {
+        let is_damaged = matches!(error, ReadError::Log(LogError::Damaged { .. }));
+        if is_damaged {
             group.report_damage(index);
         }
         // A committed entry has the same bytes on every replica.
@@ -364,6 +365,8 @@ impl SetHandle {
                 tracing::warn!(set = %outbox.set(), index, %error, "an entry was read from another replica");
                 Ok(payload)
             }
+            // Another replica may have an intact copy, although none has provided it now.
+            None if is_damaged && peers.has_others(outbox.set()) => Err(ReadError::NoReplica),
             None => local_result,
         }
     }

@@ -127,7 +127,9 @@ impl Topology {
         exchange: &str,
         cluster_limit: Option<u64>,
     ) -> Result<(), BrokerError> {
-        let vhost_limit = self.vhost(vhost).and_then(|vhost| vhost.settings.max_queues);
+        let vhost_limit = self
+            .vhost(vhost)
+            .and_then(|vhost| vhost.settings.max_queues);
         let vhost_limit = vhost_limit.and_then(|limit| u64::try_from(limit).ok());
         if self.queue(vhost, &delayed_queue(exchange)).is_some() {
             return Ok(());

@@ -17,11 +17,20 @@ impl QueueRecord {
     /// Returns the lease length for a client that expects silent redelivery and sets no length itself.
     #[must_use]
     pub fn visibility_timeout(&self, defaults: &QueueDefaults) -> Millis {
+        // Such a lease may outlive its connection, so it must end even if the consumer timeout is turned off.
+        let default = match defaults.consumer_timeout {
+            UNLIMITED_LEASE => CONSUMER_TIMEOUT_DEFAULT,
+            timeout => timeout,
+        };
+        self.own_lease_length().unwrap_or(default)
+    }
+
+    fn own_lease_length(&self) -> Option<Millis> {
         // Without a minimum, a lease could expire at once and the consumer would receive the same message forever.
         self.number_argument("x-visibility-timeout")
             .map(|span| span.max(VISIBILITY_TIMEOUT_MS_MIN))
             .or_else(|| self.min_of_argument_and_policy("consumer-timeout"))
-            .map_or(defaults.consumer_timeout, Millis)
+            .map(Millis)
     }
 
     /// Returns the lease length of the queue's consumers, and the action at its end.
@@ -43,6 +52,9 @@ impl QueueRecord {
                 TimeoutAction::Nothing
             }
             None if has_own_timeout => TimeoutAction::Cancel,
+            None if defaults.consumer_timeout == UNLIMITED_LEASE && !self.has_receipts() => {
+                return (UNLIMITED_LEASE, TimeoutAction::Nothing);
+            }
             None if is_silent => TimeoutAction::Nothing,
             None if is_set || self.kind == QueueKind::Quorum => TimeoutAction::Cancel,
             None => return (UNLIMITED_LEASE, TimeoutAction::Nothing),
@@ -109,13 +121,20 @@ mod test {
             silent_consumer_timeout: true,
             ..default
         };
+        let off = QueueDefaults {
+            consumer_timeout: UNLIMITED_LEASE,
+            ..set
+        };
         let quorum = [("x-queue-type", long("quorum"))];
         let visibility = [("x-visibility-timeout", AMQPValue::LongInt(5_000))];
         let receipts = [("x-receipt-handle", AMQPValue::Boolean(true))];
         let by_time = [("x-lease-mode", long("time"))];
         let strict = [("x-strict-lease", AMQPValue::Boolean(true))];
         let (half_an_hour, none) = (1_800_000, &[][..]);
-        let table: [(QueueDefaults, Arguments<'_>, Arguments<'_>, _); 12] = [
+        let table: [(QueueDefaults, Arguments<'_>, Arguments<'_>, _); 15] = [
+            (off, &quorum, none, (UNLIMITED_LEASE.0, Nothing)),
+            (off, &receipts, none, (half_an_hour, Nothing)),
+            (off, &quorum, &by_time, (half_an_hour, Nothing)),
             (default, none, none, (UNLIMITED_LEASE.0, Nothing)),
             (default, &quorum, none, (half_an_hour, Cancel)),
             (set, none, none, (half_an_hour, Cancel)),

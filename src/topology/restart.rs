@@ -20,10 +20,15 @@ impl Topology {
             self.exchanges()
                 .filter(|exchange| !exchange.durable && exchange.node == node)
         };
-        let bindings = owned()
-            .flat_map(|one| self.bindings_of(&one.vhost, Resource::Exchange(&one.name)))
-            .map(|binding| self.rebinding(&binding));
-        owned().map(redeclaration).chain(bindings).collect()
+        let bindings =
+            || owned().flat_map(|one| self.bindings_of(&one.vhost, Resource::Exchange(&one.name)));
+        // An auto-delete exchange goes with its last binding.
+        let sources = bindings()
+            .filter_map(|binding| self.exchange(binding.vhost, binding.source))
+            .filter(|source| source.auto_delete && (source.durable || source.node != node));
+        let declarations = owned().chain(sources).map(redeclaration);
+        let rebindings = bindings().map(|binding| self.rebinding(&binding));
+        declarations.chain(rebindings).collect()
     }
 
     fn rebinding(&self, binding: &BindingRef<'_>) -> TopologyCommand {
@@ -52,7 +57,7 @@ fn redeclaration(exchange: &Exchange) -> TopologyCommand {
         vhost: exchange.vhost.to_string(),
         name: exchange.name.to_string(),
         kind: exchange.kind.name().to_owned(),
-        durable: false,
+        durable: exchange.durable,
         auto_delete: exchange.auto_delete,
         internal: exchange.internal,
         arguments: exchange.arguments.clone(),

@@ -53,6 +53,7 @@ const TRACK_STREAM: u8 = 38;
 const ANNOTATE: u8 = 39;
 const EXPORT_FORWARDED: u8 = 40;
 const ANNOUNCE_SEND: u8 = 41;
+const DETACH: u8 = 42;
 
 /// Encodes any command except a publish, which the builder writes together with its message.
 pub(super) fn encode(out: &mut BytesMut, command: &Command) {
@@ -245,6 +246,10 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_u8(READ_AHEAD);
             out.put_varint(consumer.0);
             out.put_varint(u64::from(*count));
+        }
+        Command::Detach { consumer } => {
+            out.put_u8(DETACH);
+            out.put_varint(consumer.0);
         }
         Command::AnnounceSend { consumer, until } => {
             out.put_u8(ANNOUNCE_SEND);
@@ -456,6 +461,9 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
         READ_AHEAD => Command::ReadAhead {
             consumer: ConsumerId(reader.varint()?),
             count: get_varint_u32(reader)?,
+        },
+        DETACH => Command::Detach {
+            consumer: ConsumerId(reader.varint()?),
         },
         ANNOUNCE_SEND => Command::AnnounceSend {
             consumer: ConsumerId(reader.varint()?),

@@ -357,6 +357,7 @@ fn every_command_round_trips() {
             channel: Some(8),
         },
         Command::Recall { consumer, first: 7 },
+        Command::Detach { consumer },
         Command::AnnounceSend {
             consumer,
             until: u64::MAX,

@@ -81,9 +81,12 @@ pub enum Command {
     Unsubscribe { consumer: ConsumerId },
     /// Adds `add` messages of credit to a consumer with [`Credit::Window`].
     Grant { consumer: ConsumerId, add: u32 },
-    /// Reports that a no-ack consumer's node is about to send its deliveries up to number `until`. They do not return to the queue if the
-    /// node is lost (from [`ClusterLevel::SEVENTH`] on). `Reply::Done`, or `Reply::NoQueue` if the consumer does not exist.
+    /// Reports that a consumer's node is about to send its deliveries up to number `until`, and expects no ack. They do not return to
+    /// the queue if the node is lost (from [`ClusterLevel::SEVENTH`] on). `Reply::Done`, or `Reply::NoQueue` without the consumer.
     AnnounceSend { consumer: ConsumerId, until: u64 },
+    /// Detaches a consumer without auto-deleting its queue, and requeues the no-ack deliveries that were not reported as sent. Its leases
+    /// remain. There is no reply. From [`ClusterLevel::SEVENTH`] on.
+    Detach { consumer: ConsumerId },
     /// Lets a consumer with [`Credit::Window`] receive messages up to delivery number `until`. With `drain`, it keeps none of that credit
     /// beyond the messages that are ready now. `Reply::Counts` or `Reply::NoQueue`. From [`ClusterLevel::SIXTH`] on.
     SetCredit {

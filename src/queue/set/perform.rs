@@ -65,6 +65,7 @@ impl SetMachine {
                 return;
             }
             Command::AnnounceSend { consumer, until } => self.announce_send(consumer, until),
+            Command::Detach { consumer } => return self.detach_and_requeue(consumer, effects),
             Command::SetCredit {
                 consumer,
                 until,

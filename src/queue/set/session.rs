@@ -227,22 +227,9 @@ impl SetMachine {
             self.members.remove(&member);
             return;
         }
-        while consumer.purged_unsent > 0
-            && let Some(purged) = consumer
-                .in_flight
-                .take(u32::try_from(consumer.purged_unsent).unwrap_or(u32::MAX))
-        {
-            let count = u64::from(purged.run.count);
-            consumer.purged_unsent -= count;
-            self.context.live.remove(purged.run.first, count);
-        }
         let read_only = consumer.read_only;
         let mut taken = TakenLeases::new();
         consumer.leases.take(0, u64::MAX, &mut taken);
-        let (queue_id, unsent) = match self.level >= ClusterLevel::SECOND {
-            true => (consumer.queue, std::mem::take(&mut consumer.in_flight)),
-            false => (consumer.queue, InFlightRuns::default()),
-        };
         // Only the first unsettled message counts as failed. The client was working on it, and the others were only prefetched.
         let mut to_fail = match self.level >= ClusterLevel::SECOND && !consumer.is_get_holder {
             true => 1,
@@ -268,12 +255,7 @@ impl SetMachine {
                 queue.holders.remove(&id);
             }
         }
-        // If the queue was deleted, its unsent messages were released with it.
-        if let Some(queue) = self.queues.get_mut(&queue_id) {
-            for piece in unsent.0 {
-                queue.requeue(piece, false, &mut self.context, effects);
-            }
-        }
+        self.requeue_unsent(id, effects);
         self.remove_consumer(id);
     }
 
@@ -319,9 +301,7 @@ impl SetMachine {
     ) {
         if self.level >= ClusterLevel::SEVENTH {
             for id in self.members_of(session, None) {
-                if let Some(consumer) = self.context.consumers.get_mut(&id) {
-                    consumer.give_up_announced();
-                }
+                self.give_up_announced(id, effects);
                 if keeps_queues {
                     self.detach(id);
                 }

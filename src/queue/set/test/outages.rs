@@ -112,6 +112,33 @@ fn only_unannounced_deliveries_of_a_no_ack_consumer_return_after_a_crash() {
 }
 
 #[test]
+fn announced_leases_do_not_return_after_a_crash() {
+    let mut set = at_level(ClusterLevel::SEVENTH, plain());
+    set.consume(1, 5);
+    set.publish(10);
+    let consumer = ConsumerId(1);
+    set.run(Command::AnnounceSend { consumer, until: 3 });
+    restart(&mut set);
+    let totals = set.machine.totals();
+    assert_eq!((totals.ready, totals.late_settles), (7, 0));
+}
+
+#[test]
+fn detaching_a_no_ack_consumer_requeues_its_unsent_deliveries() {
+    let mut set = at_level(ClusterLevel::SEVENTH, plain());
+    set.consume_as(1, 0, |config| {
+        (config.no_ack, config.until_sent) = (true, true);
+        config.credit = Credit::Window(100);
+    });
+    set.publish(10);
+    let consumer = ConsumerId(1);
+    set.run(Command::AnnounceSend { consumer, until: 6 });
+    set.run(Command::Grant { consumer, add: 2 });
+    set.run(Command::Detach { consumer });
+    assert_eq!(set.machine.totals().ready, 8);
+}
+
+#[test]
 fn publish_is_confirmed_without_a_queue_only_if_that_was_deleted() {
     let mut set = at_level(ClusterLevel::SEVENTH, plain());
     set.run(Command::Delete {

@@ -208,6 +208,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         1 => (queue(), 0..6u32).prop_map(|(queue, size)| Command::ResizePool { queue, pool: ConsumerId(300), size }),
         2 => (queue(), consumer(), 1..4u64).prop_map(|(queue, consumer, no)| Command::Claim { queue, consumer, no, no_ack: false }),
         2 => (consumer(), 1..20u64).prop_map(|(consumer, first)| Command::Recall { consumer, first }),
+        1 => consumer().prop_map(|consumer| Command::Detach { consumer }),
         2 => (consumer(), 1..20u64).prop_map(|(consumer, until)| Command::AnnounceSend { consumer, until }),
         3 => (queue(), 1..4u64, 0..2u16, any::<bool>()).prop_map(|(queue, session, channel, no_ack)| Command::Get {
             queue, holder: ConsumerId(100 + session * 2 + u64::from(channel)), session: SessionId(session), channel,

@@ -85,6 +85,15 @@ impl ReferenceModel {
                 self.dispatch_all(touched);
                 return self.remove_idle_consumers();
             }
+            Command::Detach { consumer } => {
+                let queue = self.consumers.get(&consumer).map(|c| c.queue);
+                if let Some(queue) = queue.filter(|_| self.seventh) {
+                    self.detach(consumer);
+                    self.requeue_unsent(consumer);
+                    self.dispatch(queue);
+                }
+                return self.remove_idle_consumers();
+            }
             Command::AnnounceSend { consumer, until } => match self.consumers.get_mut(&consumer) {
                 Some(c) => {
                     c.announced = c.announced.max(until * u64::from(self.seventh));

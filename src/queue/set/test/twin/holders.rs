@@ -46,6 +46,10 @@ impl ReferenceModel {
                 for (message, no) in c.in_flight.iter_mut().rev().zip((1..c.next_no).rev()) {
                     message.purged |= no <= c.announced;
                 }
+                let announced = c.announced;
+                if announced > 0 {
+                    self.settle(id, 1, announced, Outcome::Ack);
+                }
                 if self.seventh && keeps_queues {
                     self.detach(id);
                 }
@@ -97,24 +101,8 @@ impl ReferenceModel {
             let failed = !self.second || getter || first[&lease.consumer] == lease.no;
             self.requeue(lease, failed);
         }
-        let keeps = self.second;
-        let ended = members.iter().filter(|_| keeps);
-        for id in ended {
-            let Some(consumer) = self.consumers.get_mut(id) else {
-                continue;
-            };
-            let queue = consumer.queue;
-            consumer.in_flight.retain(|message| !message.purged);
-            for message in std::mem::take(&mut consumer.in_flight) {
-                let lease = ModelLease {
-                    consumer: *id,
-                    no: 0,
-                    queue,
-                    message,
-                    deadline: 0,
-                };
-                self.requeue(lease, false);
-            }
+        if self.second {
+            members.iter().for_each(|id| self.requeue_unsent(*id));
         }
         self.consumers.retain(|id, _| !members.contains(id));
         self.limits
@@ -124,6 +112,24 @@ impl ReferenceModel {
         }
         self.dispatch_all(touched.into_iter().collect());
         deleted
+    }
+
+    pub(super) fn requeue_unsent(&mut self, id: ConsumerId) {
+        let Some(consumer) = self.consumers.get_mut(&id) else {
+            return;
+        };
+        let queue = consumer.queue;
+        consumer.in_flight.retain(|message| !message.purged);
+        for message in std::mem::take(&mut consumer.in_flight) {
+            let lease = ModelLease {
+                consumer: id,
+                no: 0,
+                queue,
+                message,
+                deadline: 0,
+            };
+            self.requeue(lease, false);
+        }
     }
 
     pub(super) fn subscribe(
