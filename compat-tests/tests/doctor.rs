@@ -57,7 +57,7 @@ fn run_doctor(cluster: &TestCluster, node: usize) -> (Option<i32>, Vec<(String, 
 
 /// The value of a series in a node's metrics. `series` is the name with its labels.
 fn sample(cluster: &TestCluster, node: usize, series: &str) -> Option<f64> {
-    let host = cluster.peer_address(node).replace(":25672", ":15692");
+    let host = cluster.metrics_address(node);
     let stream = std::net::TcpStream::connect(host).ok()?;
     let (_, metrics) = get(stream, "/metrics", None);
     let mut lines = metrics.lines();

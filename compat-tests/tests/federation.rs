@@ -1,5 +1,6 @@
 //! Federation between Leveret clusters, and with RabbitMQ in both directions.
 
+use compat_tests::cluster::{AMQP_PORT, MANAGEMENT_PORT};
 use compat_tests::{Broker, eventually, eventually_async, skip_on_external_broker};
 use serde_json::json;
 
@@ -115,7 +116,7 @@ async fn a_link_resumes_on_another_node_when_its_node_dies() {
     }
     let (_upstream, up) = start("up");
     let mut cluster = replica_moves::start(3, Vec::new());
-    let nodes = [0, 1, 2].map(|node| Site::new(&cluster.host(node), 5672, 15672));
+    let nodes = [0, 1, 2].map(|node| Site::new(&cluster.host(node), AMQP_PORT, MANAGEMENT_PORT));
     up.declare("orders", "local");
     nodes[0].declare("orders", "copy");
     nodes[0].federate("orders", &json!({"uri": up.uri(), "prefetch-count": 50}));

@@ -23,7 +23,7 @@ fn wait_for_shovels(
     nodes: &[usize],
 ) -> BTreeMap<String, usize> {
     eventually(TIMEOUT, || {
-        let stream = TcpStream::connect((cluster.host(asked), 15672)).ok()?;
+        let stream = TcpStream::connect(cluster.management_address(asked)).ok()?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).ok()?;
         let rows: Vec<Value> =
             serde_json::from_str(&get(stream, "/api/shovels", Some("guest:guest")).1).ok()?;

@@ -57,7 +57,7 @@ struct Report {
     /// The broker's context switches per message.
     broker_switches: f64,
     own_us: f64,
-    /// See [`cpu::stolen`]. Above about 10, the p99 reflects the host more than the broker.
+    /// See [`cpu::steal_seconds`]. Above about 10, the p99 reflects the host more than the broker.
     stolen_ms_per_s: f64,
     /// Growth of the broker's resident memory since before the first queue was declared.
     broker_grew_mb: f64,

@@ -187,7 +187,7 @@ def test_shovels_are_counted_by_how_they_are(shovel, queues):
     # They are counted where they run.
     here = row["node"] == get("overview")["node"]
     counts = {'status="running"': 1, 'status="terminated"': 1} if here else {}
-    assert named(scrape(), "rabbitmq_shovel_dynamic") == counts
+    eventually(lambda: named(scrape(), "rabbitmq_shovel_dynamic") == counts)
 
 
 def test_what_is_added_to_the_headers_tells_the_way(channel, shovel, queues, name):

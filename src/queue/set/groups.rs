@@ -8,7 +8,7 @@
 //! A consumer gets one message of a group at a time. An HTTP receive gets as many as are available, in order, and the group stays locked
 //! until all of them are deleted or visible again.
 //!
-//! Returned and skipped messages are stored individually. The ready index has no message after `last`. At most [`limits::GROUPS_AHEAD_MAX`]
+//! Returned and skipped messages are stored individually. The ready index has no message after `last`. At most [`limits::GROUP_BLOCKED_MAX`]
 //! messages are skipped, and the messages behind them wait, whatever their group. Two groups may have the same key, and then block each
 //! other. A queue with groups has one priority level and retains no messages. The broker computes group keys (`leveret_core`).
 
