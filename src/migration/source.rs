@@ -187,14 +187,25 @@ impl Source {
     }
 
     pub async fn queues(&self) -> Result<Vec<SourceQueue>, String> {
-        let list = self.get(&format!("queues?columns={QUEUE_COLUMNS}")).await?;
+        let list = self
+            .list(&format!("queues?columns={QUEUE_COLUMNS}"))
+            .await?;
         Ok(rows(&list).iter().cloned().map(SourceQueue).collect())
+    }
+
+    /// Requests a list. Any other response must not pass for an empty one, because a migration ends when the source has nothing left.
+    async fn list(&self, path: &str) -> Result<Value, String> {
+        let response = self.get(path).await?;
+        match response.is_array() {
+            true => Ok(response),
+            false => Err(format!("the source's response to {path} is not a list")),
+        }
     }
 
     /// Returns the connections other than the migration's and the source's own.
     pub async fn clients(&self) -> Result<Vec<Value>, String> {
         let list = self
-            .get("connections?columns=name,user,vhost,protocol,type,client_properties")
+            .list("connections?columns=name,user,vhost,protocol,type,client_properties")
             .await?;
         let is_client = |row: &&Value| {
             row["type"] != "direct"
@@ -205,7 +216,7 @@ impl Source {
 
     /// Returns the number of messages in delayed-message exchanges.
     pub async fn delayed_messages(&self) -> Result<u64, String> {
-        let list = self.get("exchanges?columns=messages_delayed").await?;
+        let list = self.list("exchanges?columns=messages_delayed").await?;
         Ok(rows(&list)
             .iter()
             .filter_map(|row| row["messages_delayed"].as_u64())

@@ -154,13 +154,14 @@ impl Topology {
     /// deleted before it is applied.
     ///
     /// # Errors
-    /// 403 if a permission is missing, or the error that the declaration would fail with before that.
+    /// 403 if a permission is missing or the name is reserved, or the error that the declaration would fail with before that.
     pub fn authorize_queue_declaration(
         &self,
         user: &Principal,
         declare: &DeclareQueue,
     ) -> Result<Option<&QueueRecord>, BrokerError> {
-        match self.check_dead_letter_permissions(user, declare) {
+        let allowed = check_not_internal(user, &declare.name);
+        match allowed.and_then(|()| self.check_dead_letter_permissions(user, declare)) {
             Ok(()) => Ok(None),
             Err(denied) => self.equivalent_queue(declare)?.ok_or(denied).map(Some),
         }
@@ -268,6 +269,15 @@ impl Topology {
         removed.queues.push(record);
         self.bump_version();
     }
+}
+
+/// Policies do not apply to internal queues, so a client must not create a queue with such a name. `amq.` is reserved elsewhere.
+fn check_not_internal(user: &Principal, name: &str) -> Result<(), BrokerError> {
+    if user.is_operator() || name.starts_with("amq.") || !QueueRecord::is_internal_name(name) {
+        return Ok(());
+    }
+    let text = format!("queue name '{name}' is reserved for the broker's internal queues");
+    Err(refused(text))
 }
 
 fn check_queue_limit(topology: &Topology, vhost: &Vhost, name: &str) -> Result<(), BrokerError> {

@@ -116,6 +116,17 @@ mod test {
     }
 
     #[test]
+    fn a_client_cannot_create_an_internal_queue() {
+        let topology = open();
+        let client = crate::Principal::internal("guest", Vec::new());
+        for (name, is_allowed) in [("subscription:a/b", false), ("subscription:a", true)] {
+            let declare = queue(name, FieldTable::default());
+            let authorized = topology.authorize_queue_declaration(&client, &declare);
+            assert_eq!(authorized.is_ok(), is_allowed, "{name}");
+        }
+    }
+
+    #[test]
     fn internal_queues_lose_their_policies_when_level_7_is_enabled() {
         let mut topology = open();
         enable(&mut topology, ClusterLevel::SIXTH);
