@@ -320,7 +320,7 @@ fn any_node_reports_on_the_cluster_and_shows_a_dead_node_as_down() {
 /// `/api/nodes`, as text.
 fn raw_nodes(host: &str) -> String {
     use std::io::{Read, Write};
-    let mut socket = std::net::TcpStream::connect((host, 15_672)).unwrap();
+    let mut socket = std::net::TcpStream::connect((host, MANAGEMENT_PORT)).unwrap();
     socket
         .set_read_timeout(Some(Duration::from_secs(10)))
         .unwrap();

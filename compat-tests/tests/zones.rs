@@ -30,7 +30,7 @@ fn start(settings: impl Fn(usize) -> Vec<(&'static str, &'static str)>) -> TestC
 
 /// Sends a request to the management API of node 0, and returns the response.
 fn api(cluster: &TestCluster, method: &str, path: &str, body: &Value) -> Value {
-    let stream = TcpStream::connect((cluster.host(0), 15_672)).expect("connected");
+    let stream = TcpStream::connect(cluster.management_address(0)).expect("connected");
     stream.set_read_timeout(Some(DEADLINE)).expect("a timeout");
     let body = Some(body).filter(|body| !body.is_null());
     let body = body.map(Value::to_string).unwrap_or_default();
