@@ -4,8 +4,8 @@
 //! before any listener opens, and all mistakes are reported together. Later sources override earlier ones, and within a file the last line
 //! wins.
 //!
-//! [`keys`] is the table of all keys. [`file`] parses lines, [`mod@read`] reads files, [`value`] parses values, and [`source`] orders the
-//! sources.
+//! [`keys`] is the table of all keys. [`mod@file`] parses lines, [`mod@read`] reads files, [`value`] parses values, and [`source`] orders
+//! the sources.
 //!
 //! A loaded [`Config`] contains only values within the ranges documented on its fields. This module applies nothing: it opens no socket and
 //! creates no directory.

@@ -78,15 +78,16 @@ pub fn bytes(value: &str) -> Result<u64, Expected> {
 /// Parses a size for the few RabbitMQ keys in which every unit is a power of two.
 ///
 /// # Errors
-/// As [`bytes`].
+/// As [`bytes()`].
 pub fn binary_bytes(value: &str) -> Result<u64, Expected> {
     parse_size(value, [1_024, 1_024])
 }
 
-/// Parses a size for Leveret's own keys, and for RabbitMQ keys that take no unit there. Like [`bytes`], but bare letters are powers of two.
+/// Parses a size for Leveret's own keys, and for RabbitMQ keys that take no unit there. Like [`bytes()`], but bare letters are powers of
+/// two.
 ///
 /// # Errors
-/// As [`bytes`].
+/// As [`bytes()`].
 pub fn own_bytes(value: &str) -> Result<u64, Expected> {
     parse_size(value, [1_024, 1_000])
 }

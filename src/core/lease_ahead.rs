@@ -1,7 +1,7 @@
 //! Buffers extra leased messages for a fast consumer, so that the next one is sent as soon as one is settled.
 //!
 //! Prefetch credit returns only when a settlement is committed, so a consumer with a prefetch of 1 would wait for a disk write after every
-//! message. While no other consumer takes messages, the broker set therefore leases some beyond the prefetch ([`Command::LeaseAhead`]), and
+//! message. While no other consumer takes messages, the broker set therefore leases some beyond the prefetch ([`Command::ReadAhead`]), and
 //! they wait here until the client has settled enough. Their number is what the client processes, at its recent rate, in the time of four
 //! commits, clamped to between [`WORK_MIN`] and [`WORK_MAX`]. Settlements are sent together when half of that number has accumulated.
 //!

@@ -28,7 +28,7 @@ pub const MOVED_COUNT: &str = "x-moved-count";
 /// The number of messages leased at a time, and held in memory while they are republished.
 const BATCH_SIZE: usize = 64;
 
-/// The location of a message, as reported in [`crate::Found`].
+/// The location of a message, as reported in [`crate::PeekedMessage`].
 pub type MessageLocation = (SetId, Position);
 
 /// The action to apply to the selected messages.

@@ -8,18 +8,19 @@
 //! A consumer gets one message of a group at a time. An HTTP receive gets as many as are available, in order, and the group stays locked
 //! until all of them are deleted or visible again.
 //!
-//! Returned and skipped messages are stored individually. The ready index has no message after `last`. At most [`limits::GROUP_BLOCKED_MAX`]
-//! messages are skipped, and the messages behind them wait, whatever their group. Two groups may have the same key, and then block each
-//! other. A queue with groups has one priority level and retains no messages. The broker computes group keys (`leveret_core`).
+//! Returned and skipped messages are stored individually. The ready index has no message after `last`. At most
+//! [`limits::GROUP_BLOCKED_MAX`] messages are skipped, and the messages behind them wait, whatever their group. Two groups may have the
+//! same key, and then block each other. A queue with groups has one priority level and retains no messages. The broker computes group keys
+//! (`leveret_core`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::command::QueueConfig;
 use super::lease::Piece;
-use super::page_access::PageContext;
 use super::pages::Run;
 use super::priority_level::PriorityLevel;
 use super::queue::{Queue, QueueContext};
+use super::ready::PageContext;
 use leveret_base::{Position, limits};
 
 /// The message group state of one queue.

@@ -4,9 +4,9 @@
 //! ready index is not rewritten: it records a tombstone until the message reaches the head ([`super::ready`]). A picked message that is
 //! requeued is delivered first, like any returned message, but a delayed one waits for its due time again.
 //!
-//! A queue has at most [`limits::REMOVED_AHEAD_MAX`] tombstones, after which picks are refused. A pick reads up to [`PAGES_MAX`] index pages that
-//! may hold the messages, and scans the delayed messages only for those not found elsewhere. `leveret_core` decides what happens to picked
-//! messages.
+//! A queue has at most [`limits::REMOVED_AHEAD_MAX`] tombstones, after which picks are refused. A pick reads up to [`PAGES_MAX`] index
+//! pages that may hold the messages, and scans the delayed messages only for those not found elsewhere. `leveret_core` decides what happens
+//! to picked messages.
 
 use std::collections::BTreeSet;
 
@@ -14,10 +14,9 @@ use super::effect::{Effects, Reply};
 use super::history::History;
 use super::lease::Piece;
 use super::machine::SetMachine;
-use super::page_access::PageContext;
 use super::pages::{NEVER, Run};
 use super::queue::{Queue, QueueContext};
-use super::ready::ReadyIndex;
+use super::ready::{PageContext, ReadyIndex};
 use leveret_base::{
     ClusterLevel, ConsumerId, Millis, PipeId, Position, QueueId, SessionId, limits,
 };
