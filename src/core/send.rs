@@ -107,7 +107,9 @@ impl PendingPublishes {
                 match event {
                     Event::Refused(set, seq) => context.on_refused(set, seq),
                     Event::OutcomeUnknown(set, seq) => {
-                        let text = format!("The message may or may not have been published, because the reply of broker set {set} was lost.");
+                        let text = format!(
+                            "The message may or may not have been published, because the reply of broker set {set} was lost."
+                        );
                         failure = PublishFailure::Timeout(text);
                         confirms.fail_up_to(set, seq);
                     }

@@ -5,8 +5,8 @@
 //! a prefix of them (as a journalling file system does), or any subset (as POSIX allows). Only changes that involve the same name stay in
 //! order. File contents are independent of names: a file whose rename is lost comes back under its old name with its new contents.
 //!
-//! A test can also make syncs or reads fail, fill the disk, cut the power during a write, and flip a bit in a read of a segment. To corrupt durable
-//! data, tests change real files instead. The host of a log's writer simulates stalls.
+//! A test can also make syncs or reads fail, fill the disk, cut the power during a write, and flip a bit in a read of a segment. To
+//! corrupt durable data, tests change real files instead. The host of a log's writer simulates stalls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -44,6 +44,7 @@ mod queue_settings;
 mod queue_settings_test;
 mod record;
 mod restart;
+mod restore;
 mod retirement;
 pub mod route;
 mod runners;

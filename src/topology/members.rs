@@ -8,14 +8,13 @@
 
 use bytes::BufMut;
 
-use super::command::{CodecError, Removed, TopologyCommand, TopologyReply};
+use super::command::{CodecError, Removed, TopologyReply};
 use super::layout::NodeProfile;
 use super::parts::{get_parts, put_parts};
 use super::record::Part;
 use super::{RetireSet, Runners, Topology, precondition};
 use leveret_base::coding::{Reader, Writer};
-use leveret_base::{BrokerError, ClusterLevel, Millis, NodeId, QueueId, SetId};
-use leveret_queue::Meta;
+use leveret_base::{BrokerError, ClusterLevel, NodeId, QueueId, SetId};
 
 /// The intended role of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,7 +141,7 @@ impl Topology {
         self.bump_version();
     }
 
-    fn add_node(
+    pub(super) fn add_node(
         &mut self,
         name: String,
         address: String,
@@ -182,41 +181,7 @@ impl Topology {
         Ok(TopologyReply::Node(id))
     }
 
-    /// Converts this into the topology of a new cluster whose single node holds all broker sets, to restore a backup. This is not a
-    /// command, and must not be used on a replicated state machine.
-    ///
-    /// The cluster starts at the newest feature level, so that the backup's age does not count as its clients' absence. Its ID differs from
-    /// the old one by `random` in the upper half only. The lower half lets MQTT sessions recognise the messages that they have in flight.
-    ///
-    /// # Errors
-    /// If no node ID is left.
-    pub fn found_from_backup(
-        &mut self,
-        now: Millis,
-        random: u32,
-        (name, address, token): (&str, &str, u64),
-    ) -> Result<NodeId, BrokerError> {
-        let level = ClusterLevel::NEWEST;
-        let raise = TopologyCommand::Members(MembersCommand::EnableLevel { level });
-        self.apply(Meta { index: 0, now }, raise);
-        self.release_mqtt_sessions(None, u64::MAX);
-        let others: Vec<NodeId> = self.nodes.keys().copied().collect();
-        self.add_node(name.to_owned(), address.to_owned(), token)?;
-        let founder = self.last_node;
-        self.cluster ^= u64::from(random.max(1)) << 32;
-        for set in self.sets.values_mut() {
-            (set.members, set.leader) = (vec![founder], founder);
-            set.generation += 1;
-        }
-        for node in others {
-            self.remove_node(node)?;
-        }
-        self.update_layout();
-        self.bump_version();
-        Ok(founder)
-    }
-
-    fn remove_node(&mut self, node: NodeId) -> Result<TopologyReply, BrokerError> {
+    pub(super) fn remove_node(&mut self, node: NodeId) -> Result<TopologyReply, BrokerError> {
         let holds = self.sets.values().find(|set| set.members.contains(&node));
         if let Some(set) = holds {
             let text = format!("node {node} still holds a replica of set {}", set.id);

@@ -109,7 +109,8 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "consumer_timeout",
         "ms",
         "1800000 for quorum queues",
-        "time that a consumer has to acknowledge a delivery, or `infinity`, unless the queue or consumer sets its own timeout; applies to classic queues only if it is set",
+        "time that a consumer has to acknowledge a delivery, or `infinity`, unless the queue or consumer sets its own timeout; \
+         applies to classic queues only if it is set",
         |d, _, v| {
             let timeout = match v {
                 "infinity" => u64::MAX,

@@ -25,7 +25,11 @@ impl SetReplica {
     fn abort_after(&self, fault: PageError) -> ! {
         // A read error may pass. If it hit most replicas and each were rebuilt, none could start again.
         if matches!(fault, PageError::Unreadable { .. }) {
-            tracing::error!(set = %self.set, %fault, "failed to read the broker set's index; aborting. Check the disk, then restart the node");
+            tracing::error!(
+                set = %self.set,
+                %fault,
+                "failed to read the broker set's index; aborting. Check the disk, then restart the node"
+            );
         } else {
             tracing::error!(
                 set = %self.set,

@@ -1,0 +1,42 @@
+//! The topology of a cluster that is restored from a backup.
+
+use leveret_base::{BrokerError, ClusterLevel, Millis, NodeId};
+use leveret_queue::Meta;
+
+use super::{MembersCommand, Topology, TopologyCommand};
+
+impl Topology {
+    /// Converts this into the topology of a new cluster whose single node holds all broker sets, to restore a backup. This is not a
+    /// command, and must not be used on a replicated state machine.
+    ///
+    /// The cluster starts at the newest feature level, so that the backup's age does not count as its clients' absence. Its ID differs from
+    /// the old one by `random` in the upper half only. The lower half lets MQTT sessions recognise the messages that they have in flight.
+    ///
+    /// # Errors
+    /// If no node ID is left.
+    pub fn found_from_backup(
+        &mut self,
+        now: Millis,
+        random: u32,
+        (name, address, token): (&str, &str, u64),
+    ) -> Result<NodeId, BrokerError> {
+        let level = ClusterLevel::NEWEST;
+        let raise = TopologyCommand::Members(MembersCommand::EnableLevel { level });
+        self.apply(Meta { index: 0, now }, raise);
+        self.release_mqtt_sessions(None, u64::MAX);
+        let others: Vec<NodeId> = self.nodes.keys().copied().collect();
+        self.add_node(name.to_owned(), address.to_owned(), token)?;
+        let founder = self.last_node;
+        self.cluster ^= u64::from(random.max(1)) << 32;
+        for set in self.sets.values_mut() {
+            (set.members, set.leader) = (vec![founder], founder);
+            set.generation += 1;
+        }
+        for node in others {
+            self.remove_node(node)?;
+        }
+        self.update_layout();
+        self.bump_version();
+        Ok(founder)
+    }
+}
