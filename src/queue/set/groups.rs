@@ -17,10 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::command::QueueConfig;
 use super::lease::Piece;
+use super::page_access::PageContext;
 use super::pages::Run;
 use super::priority_level::PriorityLevel;
 use super::queue::{Queue, QueueContext};
-use super::ready::PageContext;
 use leveret_base::{Position, limits};
 
 /// The message group state of one queue.

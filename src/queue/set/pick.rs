@@ -14,9 +14,10 @@ use super::effect::{Effects, Reply};
 use super::history::History;
 use super::lease::Piece;
 use super::machine::SetMachine;
+use super::page_access::PageContext;
 use super::pages::{NEVER, Run};
 use super::queue::{Queue, QueueContext};
-use super::ready::{PageContext, ReadyIndex};
+use super::ready::ReadyIndex;
 use leveret_base::{
     ClusterLevel, ConsumerId, Millis, PipeId, Position, QueueId, SessionId, limits,
 };
