@@ -4,9 +4,14 @@ use std::path::PathBuf;
 
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Remark, TLS_LISTED, TLS_REST, ignored, set, text};
+use super::{ConfigKey, Remark, ignored, set, text};
 
 const FIXED: &str = "connections to other brokers use TLS 1.2 or 1.3 with fixed options, and check the host name with wildcards";
+const FIXED_NAMES: &str = "bypass_pem_cache cacerts.$name cert ciphers.$n client_renegotiation crl_check crl_sources.$n \
+                           crl_sources.$n.path crl_sources.$n.timeout depth dh dhfile fail_if_no_peer_cert groups.$n \
+                           honor_cipher_order honor_ecc_order hostname_verification key.DSAPrivateKey key.PrivateKeyInfo \
+                           key.RSAPrivateKey log_alert log_level psk_identity reuse_session reuse_sessions \
+                           secure_renegotiate versions.$n";
 
 fn path(field: &mut Option<PathBuf>, value: &str) -> Result<Remark, Expected> {
     let mut path = String::new();
@@ -80,9 +85,5 @@ pub(super) static TLS: &[ConfigKey] = &[
         },
     ),
     ignored("amqp_client.ssl_options", "`none` is the default"),
-    ignored("amqp_client.ssl_options.*", FIXED).named(&[
-        TLS_LISTED,
-        TLS_REST,
-        "hostname_verification",
-    ]),
+    ignored("amqp_client.ssl_options.*", FIXED).named(&[FIXED_NAMES]),
 ];
