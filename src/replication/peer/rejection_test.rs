@@ -146,7 +146,8 @@ async fn leader_retries_a_proposal_that_raft_rejected() {
     outbox.push(&Command::Tick);
     outbox.kick();
     // The state machine does not report to the outbox, so the batch stays in flight as if it had been rejected.
-    let count = |count| move |all: &Vec<Bytes>| all.len() == count;
+    // The entry with which a leader resumes after a start precedes it.
+    let count = |count| move |all: &Vec<Bytes>| all.len() > count;
     timeout(TIMEOUT, applied.wait_for(count(1)))
         .await
         .unwrap()
@@ -155,8 +156,8 @@ async fn leader_retries_a_proposal_that_raft_rejected() {
     let all = timeout(TIMEOUT, applied.wait_for(count(2)))
         .await
         .unwrap()
-        .unwrap()
-        .clone();
+        .unwrap()[1..]
+        .to_vec();
     // The same batch is proposed again with a later timestamp.
     let times: Vec<Millis> = all.iter().filter_map(|payload| stamp(payload)).collect();
     assert!(Millis(1) < times[0] && times[0] <= times[1], "{times:?}");
