@@ -21,7 +21,7 @@ use crate::proposer::Proposer;
 use crate::ring::EventRing;
 use leveret_base::{Millis, NodeId, PipeId, SetId};
 use leveret_log::OsDisk;
-use leveret_queue::batch::{Batch, BatchBuilder, restamped, stamp};
+use leveret_queue::batch::{Batch, BatchBuilder, restamped, resumption, stamp};
 use leveret_queue::set::Command;
 use leveret_raft::{Group, GroupOptions, Lane, Machine, MachineError, Peer, PeerFrame, Transport};
 use leveret_runtime::Supervisor;
@@ -146,8 +146,14 @@ async fn leader_retries_a_proposal_that_raft_rejected() {
     outbox.push(&Command::Tick);
     outbox.kick();
     // The state machine does not report to the outbox, so the batch stays in flight as if it had been rejected.
-    // The entry with which a leader resumes after a start precedes it.
-    let count = |count| move |all: &Vec<Bytes>| all.len() > count;
+    let batches = |all: &[Bytes]| -> Vec<Bytes> {
+        let is_resumption = |entry: &Bytes| *entry == resumption(stamp(entry).unwrap());
+        all.iter()
+            .filter(|entry| !is_resumption(entry))
+            .cloned()
+            .collect()
+    };
+    let count = |count| move |all: &Vec<Bytes>| batches(all).len() == count;
     timeout(TIMEOUT, applied.wait_for(count(1)))
         .await
         .unwrap()
@@ -156,8 +162,8 @@ async fn leader_retries_a_proposal_that_raft_rejected() {
     let all = timeout(TIMEOUT, applied.wait_for(count(2)))
         .await
         .unwrap()
-        .unwrap()[1..]
-        .to_vec();
+        .map(|all| batches(&all))
+        .unwrap();
     // The same batch is proposed again with a later timestamp.
     let times: Vec<Millis> = all.iter().filter_map(|payload| stamp(payload)).collect();
     assert!(Millis(1) < times[0] && times[0] <= times[1], "{times:?}");
