@@ -35,6 +35,7 @@ MEMBERS = {
     "hidden": [person("bob")],
     "sealed": [person("bob")],
     "unlisted": [person("bob")],
+    **{f"around-{name}": [group(name)] for name in ["hidden", "sealed", "unlisted", "admins"]},
 }
 
 

@@ -104,6 +104,7 @@ def verdicts_for_bob(start, directory, queries, settings=None):
 def test_unknown_condition_never_grants_and_false_one_does_under_not(start, directory):
     unknown = [
         *(in_group(name, form) for name in ["nobody", "hidden", "sealed", "unlisted"] for form in ["in_group", "in_group_nested"]),
+        *(in_group(f"around-{name}", "in_group_nested") for name in ["hidden", "sealed", "unlisted"]),
         f'{{in_group, "{group("admins")}", "misspelt"}}',
         f'{{exists, "{group("hidden")}"}}',
         attribute_is_x(group("hidden"), "cn"),
@@ -117,6 +118,7 @@ def test_unknown_condition_never_grants_and_false_one_does_under_not(start, dire
     false = [
         in_group("admins"),
         in_group("admins", "in_group_nested"),
+        in_group("around-admins", "in_group_nested"),
         attribute_is_x("${user_dn}", "description"),
         attribute_is_x("${user_dn}", "title"),
         f"{{'and', [{in_group('nobody')}, {in_group('admins')}]}}",

@@ -239,7 +239,40 @@ impl QueryEvaluation<'_> {
             next += 1;
         }
         // The searches also miss a group that is hidden or outside the base, or whose DN the server spells differently.
-        Ok(is_negated && self.has_member(group, attribute, &members, true).await?)
+        Ok(is_negated
+            && self
+                .reaches_member(group, attribute, &members, base)
+                .await?)
+    }
+
+    /// Follows the members of `group` that are under `base`, and returns whether one of these entries lists one of `members`. The result
+    /// is unknown if an entry cannot be read, because it may be a group that contains the user.
+    async fn reaches_member(
+        &mut self,
+        group: &str,
+        attribute: &str,
+        members: &[String],
+        base: &str,
+    ) -> Result<bool, Undecided> {
+        let base = normalized(base);
+        let mut seen = BTreeSet::from([normalized(group)]);
+        let mut pending = vec![group.to_owned()];
+        while let Some(entry) = pending.pop() {
+            let listed = self.attribute_values(&entry, attribute, true).await?;
+            if !listed.is_empty() && self.has_member(&entry, attribute, members, true).await? {
+                return Ok(true);
+            }
+            pending.extend(listed.into_iter().filter(|member| {
+                let dn = normalized(member);
+                dn.ends_with(&base) && seen.insert(dn)
+            }));
+            if seen.len() > NESTED_GROUPS_MAX {
+                return Err(Undecided::Unknown(format!(
+                    "the group {group:?} has more than {NESTED_GROUPS_MAX} members under auth_ldap.group_lookup_base"
+                )));
+            }
+        }
+        Ok(false)
     }
 
     async fn values(
@@ -247,29 +280,39 @@ impl QueryEvaluation<'_> {
         text: &LdapText,
         is_negated: bool,
     ) -> Result<Vec<String>, Undecided> {
-        let (dn, name) = match text {
-            LdapText::Attribute(dn, name) => (self.dn(dn)?, name),
+        match text {
+            LdapText::Attribute(dn, name) => {
+                self.attribute_values(&self.dn(dn)?, name, is_negated).await
+            }
             LdapText::Pattern(pattern) => {
                 self.check_variables(pattern)?;
                 if is_negated && pattern.contains("${user_dn}") {
                     self.check_user_dn()?;
                 }
-                return Ok(vec![self.variables.fill(pattern)]);
+                Ok(vec![self.variables.fill(pattern)])
             }
-        };
+        }
+    }
+
+    async fn attribute_values(
+        &mut self,
+        dn: &str,
+        name: &str,
+        is_negated: bool,
+    ) -> Result<Vec<String>, Undecided> {
         let mut entries = self
             .session
-            .search(&dn, Scope::Base, ANY_ENTRY, Some(name))
+            .search(dn, Scope::Base, ANY_ENTRY, Some(name))
             .await?;
-        let attributes = entries.pop().ok_or_else(|| unreadable(&dn))?.attrs;
+        let attributes = entries.pop().ok_or_else(|| unreadable(dn))?.attrs;
         // Active Directory returns only the first values of a long list, under a name such as `member;range=0-1499`.
         let is_partial = attributes.keys().any(|name| name.contains(";range="));
         let values: Vec<_> = attributes.into_values().flatten().collect();
         if is_negated
             && (is_partial
-                || (values.is_empty() && !self.has_entry(&dn, &format!("(!({name}=*))")).await?))
+                || (values.is_empty() && !self.has_entry(dn, &format!("(!({name}=*))")).await?))
         {
-            return Err(unreadable_attribute(&dn, name));
+            return Err(unreadable_attribute(dn, name));
         }
         Ok(values)
     }

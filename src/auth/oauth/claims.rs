@@ -14,6 +14,8 @@ const SCOPES_MAX: usize = 2048;
 /// The place of the scopes in a Requesting Party Token from Keycloak.
 const KEYCLOAK_PATH: [&str; 3] = ["authorization", "permissions", "scopes"];
 const LOCATION_KEYS: [&str; 5] = ["cluster", "vhost", "queue", "exchange", "routing-key"];
+/// The URI schemes with which a location's prefix may begin.
+const PREFIX_SCHEMES: [&str; 3] = ["urn", "http", "https"];
 
 /// Returns a string, or the strings in a list.
 fn strings_in(value: &Value) -> Vec<&str> {
@@ -56,8 +58,9 @@ fn location_patterns(location: &str, server_id: &str) -> Option<String> {
     let mut attributes = BTreeMap::new();
     for part in location.split('/').filter(|part| !part.is_empty()) {
         let (key, value) = part.split_once(':').unwrap_or(("", part));
-        // Text before the first attribute is a prefix. A later unknown key may be a misspelt restriction.
-        if !LOCATION_KEYS.contains(&key) && attributes.is_empty() {
+        // A prefix may precede the attributes. Any other unknown key may be a misspelt restriction.
+        let is_prefix = !part.contains([':', '=']) || PREFIX_SCHEMES.contains(&key);
+        if is_prefix && attributes.is_empty() {
             continue;
         }
         let earlier = attributes.insert(key, value);
@@ -185,7 +188,7 @@ mod test {
             "https://x.example/roles": "mq.d",
             "groups": {"mq": ["e"], "other": ["mq.f"]},
             "authorization_details": [
-                {"type": "broker", "locations": ["urn:x/cluster:m*/vhost:v/queue:q", "cluster:other"], "actions": ["write", "monitoring"]},
+                {"type": "broker", "locations": ["urn:x/vrn/cluster:m*/vhost:v/queue:q", "cluster:x"], "actions": ["write", "monitoring"]},
                 {"type": "other", "locations": "cluster:mq", "actions": "read"},
             ],
         });
@@ -245,6 +248,8 @@ mod test {
             details("cluster:mq/queue:a/exchange:b", json!("management")),
             details("cluster:mq/vhosts:shop", json!("read")),
             details("cluster:mq/vhost=shop", json!("read")),
+            details("vhosts:shop/cluster:mq", json!("read")),
+            details("vhost=shop/cluster:mq", json!("read")),
             details("cluster:mq/shop", json!("read")),
             details("cluster:mq{vhost}", json!("read")),
             details("vhost:shop", json!("read")),
