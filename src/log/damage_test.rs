@@ -91,6 +91,17 @@ fn flipped_byte_is_recovered_or_reported_and_never_returns_wrong_data() {
 }
 
 #[test]
+fn segment_with_a_zeroed_header_is_reported_and_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = write(dir.path(), 1..6);
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[..4096].fill(0);
+    std::fs::write(&path, &bytes).unwrap();
+    assert!(matches!(open(dir.path()), Err(LogError::Damaged { .. })));
+    assert_eq!(std::fs::read(&path).unwrap(), bytes);
+}
+
+#[test]
 fn after_a_failed_sync_nothing_more_is_written() {
     let disk = FaultyDisk::new(1);
     let (log, _) = Log::open(Arc::new(disk.clone()), "/log", options()).unwrap();

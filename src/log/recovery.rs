@@ -2,7 +2,7 @@
 //!
 //! | Finding | Condition | Meaning | Action |
 //! | --- | --- | --- | --- |
-//! | Newest file has a foreign or empty header | | Crash before its first write | Remove it |
+//! | Newest file has a foreign header, or only zeros | | Crash before its first write | Remove it |
 //! | Older file has the next segment's header | No write follows | Release 0.2.0 reused it and the rename was lost | Remove it |
 //! | Any other invalid header | | Corruption | Fail |
 //! | Newest segment ends in an invalid item | No later frame marks it durable | Torn, unacknowledged write | Truncate there |
@@ -409,7 +409,10 @@ fn read_heads(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentFile>, LogError>
         let read = read_full(&*file, &mut block, 0).map_err(failed)?;
         let head = SegmentHeader::decode(&block[..read]);
         let foreign = head.is_some_and(|head| head.number != number);
-        let unwritten = foreign || block.iter().all(|byte| *byte == 0);
+        // The header is durable before any record is written, so a blank header in front of data is corruption.
+        let is_blank = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
+        let unwritten =
+            foreign || (is_blank(&block) && is_blank(&read_file(&*file).map_err(failed)?));
         // Number 0 marks a file that was never written, which distinguishes it from one with a corrupt header (`None`).
         read_heads.push((
             number,
