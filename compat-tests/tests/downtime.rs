@@ -1,4 +1,4 @@
-//! A crash, a restart or a restore deletes nothing that clients still use.
+//! A crash, a suspension, a restart or a restore deletes nothing that clients still use.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ async fn queues_and_exchanges_survive_a_long_outage_and_the_restore_of_an_old_ba
     if skip_on_external_broker("restarting the broker") {
         return;
     }
-    let mut broker = Broker::start();
+    let (mut broker, suspended) = (Broker::start(), Broker::start());
     let connection = connect(broker.url()).await;
     let mut expires = FieldTable::default();
     let expires_ms = AMQPValue::LongLongInt(EXPIRES.as_millis() as i64);
@@ -59,16 +59,21 @@ async fn queues_and_exchanges_survive_a_long_outage_and_the_restore_of_an_old_ba
     let mut consumer = consuming.await.unwrap();
     consumer.next().await.unwrap().unwrap();
 
-    let expiring = channel_with_queue(&connection, "expiring", expires).await;
-    assert!(
-        publish_confirmed(&expiring, "expiring", b"job")
-            .await
-            .unwrap()
-    );
+    for connection in [&connect(suspended.url()).await, &connection] {
+        let expiring = channel_with_queue(connection, "expiring", expires.clone()).await;
+        assert!(
+            publish_confirmed(&expiring, "expiring", b"job")
+                .await
+                .unwrap()
+        );
+    }
+    suspended.signal("STOP");
     let backup = download(&broker.data_dir().join("data"), 0, || {});
     broker.kill();
     // The outage itself is the subject of this test.
     tokio::time::sleep(EXPIRES).await;
+    suspended.signal("CONT");
+    assert_eq!(depth(suspended.url(), "expiring").await, 1);
 
     let starts: [Box<dyn FnOnce() -> Broker>; 2] = [
         Box::new(move || {

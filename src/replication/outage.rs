@@ -1,11 +1,14 @@
-//! Decides whether a new leader takes over after an outage of its Raft group, or after an ordinary failover.
+//! Decides whether a new leader takes over after an outage of its Raft group, or after an ordinary failover. A leader whose
+//! process was suspended has had an outage too.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 /// A group that has no leader for this long has an outage. An election takes less.
-const LEADERLESS_MIN: Duration = Duration::from_secs(5);
+pub(crate) const LEADERLESS_MIN: Duration = Duration::from_secs(5);
+/// An idle leader wakes this often, so that a gap of [`LEADERLESS_MIN`] shows that it was suspended.
+pub(crate) const SUSPENSION_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// A node that becomes the leader this soon after an outage reports it, because a leader in between may have failed to.
 const REPORT_WITHIN: Duration = Duration::from_secs(30);
 

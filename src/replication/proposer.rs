@@ -25,7 +25,7 @@ use leveret_raft::{Group, Leadership};
 use leveret_runtime::{BoxedTask, LazyTimer, Supervisor};
 
 use super::clock::SharedLeaderClock;
-use super::outage::OutageTracker;
+use super::outage::{LEADERLESS_MIN, OutageTracker, SUSPENSION_CHECK_INTERVAL};
 use super::outbox::Outbox;
 use super::peer::PeerLinks;
 use super::replica::Deadline;
@@ -181,6 +181,7 @@ impl<R: Send + 'static> Proposer<R> {
             }
         });
         let mut timer = LazyTimer::default();
+        let mut last_turn = Instant::now();
         outbox.resend();
         loop {
             outbox.gather_commands().await;
@@ -191,6 +192,10 @@ impl<R: Send + 'static> Proposer<R> {
             let (Some(stamp), now) = (self.clock.now(), Instant::now()) else {
                 return true;
             };
+            if now - std::mem::replace(&mut last_turn, now) >= LEADERLESS_MIN {
+                drop(self.group.propose_in(tenure.term, batch::resumption(stamp)));
+            }
+            timer.expire_by(now + SUSPENSION_CHECK_INTERVAL);
             resend_timer.resend_if_overdue(outbox, now);
             self.propose(tenure.term, stamp);
             if let Some(due) = self.deadline.get() {
