@@ -124,12 +124,8 @@ impl Connection {
             return;
         };
         entry.kind = HolderKind::Open;
-        let set = entry.set;
-        let has_config = entry.config.is_some();
-        for (delivery, body) in std::mem::take(&mut entry.early).into_iter().rev() {
-            self.work.push_front(Work::Deliver(set, delivery, body));
-        }
-        if has_config {
+        entry.resume_deliveries(&mut self.work);
+        if entry.config.is_some() {
             self.attach_to_new_parts(consumer);
             self.resume_cursor(consumer);
         }

@@ -13,6 +13,7 @@ use super::connection::{Connection, Posted};
 use super::consumer::{HolderKind, LocalConsumer};
 use super::credit::LinkProgress;
 use super::links::SEQUENCE_HEADER_ARGUMENT;
+use super::no_ack::Announcements;
 use super::node::random_name;
 use super::parts::prefetch_per_part;
 use super::peek::consumer_features_unavailable;
@@ -38,8 +39,10 @@ impl Connection {
             HolderKind::Opening => vec![(set, consumer)],
             _ => Vec::new(),
         };
+        let handle = self.node.cluster.set(set);
         let entry = LocalConsumer {
             parts,
+            announcements: Announcements::new(handle.map_or(0, |handle| handle.outbox().epoch())),
             has_delivery_counts: record.kind == QueueKind::Quorum,
             stream: record.kind == QueueKind::Stream,
             ..LocalConsumer::new(channel, set, kind, record.id, consumer)

@@ -160,6 +160,13 @@ impl LocalConsumer {
         }
     }
 
+    /// Moves its held deliveries to the front of the connection's work queue.
+    pub(super) fn resume_deliveries(&mut self, work: &mut VecDeque<Work>) {
+        for (delivery, body) in self.early.drain(..).rev() {
+            work.push_front(Work::Deliver(self.set, delivery, body));
+        }
+    }
+
     /// Returns whether its set keeps delivered messages until they are reported as sent. An in-memory set does not.
     pub(super) fn keeps_unsent(&self) -> bool {
         self.window && self.no_ack && !self.reads_retained && !self.set.is_local()

@@ -60,12 +60,8 @@ impl Connection {
 
     pub(super) fn release_held(&mut self, consumer: ConsumerId) {
         for part in self.part_consumers(consumer) {
-            let Some(entry) = self.consumers.all.get_mut(&part) else {
-                continue;
-            };
-            for (delivery, body) in entry.early.drain(..).rev() {
-                self.work
-                    .push_front(Work::Deliver(entry.set, delivery, body));
+            if let Some(entry) = self.consumers.all.get_mut(&part) {
+                entry.resume_deliveries(&mut self.work);
             }
         }
     }

@@ -37,13 +37,25 @@ pub(super) struct Announcements {
     is_waiting: bool,
     /// The answer to its client's link credit, which must follow those deliveries.
     report: Option<(CreditReport, u64)>,
+    /// The epoch of the node's pipe when the consumer subscribed. It advances if the broker set gives up the node.
+    epoch: u64,
+}
+
+impl Announcements {
+    pub fn new(epoch: u64) -> Self {
+        Self {
+            epoch,
+            ..Self::default()
+        }
+    }
 }
 
 impl LocalConsumer {
-    fn must_announce(&self) -> bool {
+    fn must_announce(&self, level: ClusterLevel) -> bool {
         let is_settled_on_send =
             self.announcements.is_settled_on_send && !self.reads_retained && !self.set.is_local();
         (self.keeps_unsent() || is_settled_on_send)
+            && level >= ClusterLevel::SEVENTH
             && !self.stream
             && self.kind != HolderKind::Cancelled
     }
@@ -59,10 +71,7 @@ impl Connection {
             entry.announcements.is_settled_on_send = self.frontend.sends_settled(entry.main);
         }
         let last = delivery.first_no + u64::from(delivery.count) - 1;
-        if !entry.must_announce()
-            || last <= entry.announcements.until
-            || self.node.level() < ClusterLevel::SEVENTH
-        {
+        if last <= entry.announcements.until || !entry.must_announce(self.node.level()) {
             return false;
         }
         entry.early.push((*delivery, body.cloned()));
@@ -122,17 +131,27 @@ impl Connection {
     pub(super) fn cancel_after_held(&mut self, consumer: ConsumerId) {
         let entry = self.consumers.all.get(&consumer);
         let found = entry
-            .filter(|entry| entry.must_announce() && self.node.level() >= ClusterLevel::SEVENTH)
-            .and_then(|entry| Some((self.node.cluster.set(entry.set)?, entry.queue)));
-        let Some((handle, queue)) = found else {
+            .filter(|entry| entry.must_announce(self.node.level()))
+            .and_then(|entry| {
+                Some((
+                    self.node.cluster.set(entry.set)?,
+                    entry.queue,
+                    entry.announcements.epoch,
+                ))
+            });
+        let Some((handle, queue, epoch)) = found else {
             return self.cancelled(consumer);
         };
         let reply = handle.send_request(&Command::InspectPart { queue });
         let node = Arc::clone(&self.node);
+        let outbox = Arc::clone(handle.outbox());
         self.wait_for(async move {
             let reply = timeout(INSPECTION_TIMEOUT, node.unless_unavailable(reply)).await;
             Some(match reply {
-                Ok(Some(Reply::NoQueue)) => Posted::QueueDeleted(consumer),
+                // If the set has given up this node, other consumers may have had the messages before the queue was deleted.
+                Ok(Some(Reply::NoQueue)) if outbox.epoch() == epoch => {
+                    Posted::QueueDeleted(consumer)
+                }
                 _ => Posted::Cancelled(consumer),
             })
         });
@@ -157,10 +176,7 @@ impl Connection {
             let report = Posted::CreditSet(entry.main, report, ready);
             self.work.push_front(Work::Posted(report));
         }
-        for (delivery, body) in entry.early.drain(..).rev() {
-            self.work
-                .push_front(Work::Deliver(entry.set, delivery, body));
-        }
+        entry.resume_deliveries(&mut self.work);
     }
 
     /// Postpones the answer to a consumer's link credit while deliveries that could use it are held. Returns whether it did.

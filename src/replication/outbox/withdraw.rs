@@ -103,6 +103,11 @@ impl<R> Outbox<R> {
         seqs.into_iter().filter(move |seq| *seq > applied)
     }
 
+    /// Returns the epoch in which the pipe sends its batches.
+    pub fn epoch(&self) -> u64 {
+        self.inner.lock().withdrawals.epoch
+    }
+
     /// Handles the set's refusal of a batch from before `epoch`: everything in flight is sent again in that epoch.
     pub fn fenced(&self, epoch: u64) {
         let mut inner = self.inner.lock();
