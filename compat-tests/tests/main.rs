@@ -18,6 +18,7 @@ mod cluster_members;
 mod connection_close;
 mod crash;
 mod damage;
+mod dead_letters;
 mod deadlines;
 mod differential;
 mod disk_full;

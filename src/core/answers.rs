@@ -3,7 +3,7 @@
 use leveret_client::ChannelAnswer;
 use leveret_queue::batch::{Message, MessageFlags};
 
-use super::connection::{Connection, Posted, Work};
+use super::connection::{Connection, Posted};
 use super::consumer::HolderKind;
 
 impl Connection {
@@ -112,6 +112,7 @@ impl Connection {
             Posted::ChannelClosed(channel) => self.channel_closed(channel),
             Posted::AllClosed => self.frontend.released(),
             Posted::Announced(consumer, until) => self.on_announced(consumer, until),
+            Posted::ReadyToClose => self.close_all_now(),
             Posted::QueueDeleted(consumer) => self.on_queue_deleted(consumer),
             Posted::Cancelled(consumer) => self.cancelled(consumer),
             Posted::Unreadable(set, delivery) => self.requeue_delivery(set, &delivery),

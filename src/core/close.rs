@@ -143,6 +143,16 @@ impl Connection {
 
     /// Releases all of the session's resources. Its close or close-ok is sent afterwards.
     pub(super) fn close_all(&mut self) {
+        match self.consumers.rejected.before_release(&self.node, None) {
+            Some(published) => self.wait_for(async move {
+                published.await;
+                Some(Posted::ReadyToClose)
+            }),
+            None => self.close_all_now(),
+        }
+    }
+
+    pub(super) fn close_all_now(&mut self) {
         let release = self.release();
         self.spawn_task(async move {
             release.await;
@@ -241,6 +251,9 @@ impl Connection {
         }
         self.context.flush_commands();
         self.context.flush_deferred();
+        if let Some(published) = self.consumers.rejected.before_release(&self.node, None) {
+            published.await;
+        }
         self.release().await;
         self.unregister();
         self.cleaned_up = true;

@@ -11,7 +11,7 @@ use leveret_base::{ChannelId, ConsumerId};
 use leveret_client::{CreditReport, Lease};
 use leveret_queue::set::{Command, Delivery, Reply};
 
-use super::connection::{Connection, Posted, Work};
+use super::connection::{Connection, Posted};
 
 /// The most messages that one partition leases ahead of the socket, however high the credit is.
 const LEASES_MAX: u64 = 8192;

@@ -161,7 +161,7 @@ impl Caller {
             for set in record.sets() {
                 self.node.send_feature_level(self.set(set)?);
             }
-            if several && self.has_delayed_messages(record).await? {
+            if several && self.has_waiting_messages(record).await? {
                 return Ok(Reply::NotEmpty);
             }
         }
@@ -197,11 +197,12 @@ impl Caller {
         Ok(Reply::Count(total))
     }
 
-    async fn has_delayed_messages(&self, record: &QueueRecord) -> Result<bool, BrokerError> {
+    /// Returns whether the queue has delayed messages or dead letters.
+    async fn has_waiting_messages(&self, record: &QueueRecord) -> Result<bool, BrokerError> {
         let inspect = Command::InspectPart { queue: record.id };
         let replies = self.request_every_part(record, &inspect).await?;
-        let has_delayed = |reply: &Reply| matches!(reply, Reply::Part(part) if part.delayed > 0);
-        Ok(replies.iter().any(has_delayed))
+        let has_waiting = |reply: &Reply| matches!(reply, Reply::Part(part) if part.delayed + part.dead_letters > 0);
+        Ok(replies.iter().any(has_waiting))
     }
 
     /// See [`drop_parts`].

@@ -19,6 +19,7 @@ use leveret_trace as trace;
 
 use super::connection::{Connection, Posted};
 use super::node::{Broker, random_name};
+use super::rejected::PendingDeadLetters;
 use super::replies::ReplyRegistry;
 use super::stream::check_not_stream;
 
@@ -412,6 +413,9 @@ impl Caller {
         // A stream is deleted regardless of its messages and consumers.
         let has_conditions = record.kind != QueueKind::Stream;
         let (if_unused, if_empty) = (if_unused && has_conditions, if_empty && has_conditions);
+        PendingDeadLetters::of_queue(&self.node, &record)
+            .published(&self.node)
+            .await;
         let messages = match self.delete_parts(&record, if_unused, if_empty).await? {
             Reply::Count(messages) => messages,
             Reply::InUse => {

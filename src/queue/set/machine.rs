@@ -26,6 +26,9 @@ use leveret_base::{
     ClusterLevel, ConsumerId, Digest, Millis, NodeId, PipeId, Position, QueueId, SessionId, limits,
 };
 
+/// A queue that has dead letters when it would expire counts as used for this long. That also limits how often its timer fires.
+const DEAD_LETTER_GRACE: Millis = Millis(1_000);
+
 /// The result of applying a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applied {
@@ -203,6 +206,10 @@ impl SetMachine {
         };
         if !queue.attached.is_empty() {
             return;
+        }
+        let has_dead_letters = self.level >= ClusterLevel::SEVENTH && !queue.outbox.is_empty();
+        if has_dead_letters && queue.last_used.plus(expires) <= at {
+            queue.last_used = self.context.now.plus(DEAD_LETTER_GRACE);
         }
         let due = queue.last_used.plus(expires);
         if due > at {

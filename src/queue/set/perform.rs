@@ -358,8 +358,9 @@ impl SetMachine {
             self.remember_deleted(id);
             return Reply::Count(0);
         };
-        let has_delayed = self.level >= ClusterLevel::SEVENTH && queue.delayed_count > 0;
-        if if_empty && (queue.ready + queue.pooled() > 0 || has_delayed) {
+        let has_waiting = self.level >= ClusterLevel::SEVENTH
+            && (queue.delayed_count > 0 || !queue.outbox.is_empty());
+        if if_empty && (queue.ready + queue.pooled() > 0 || has_waiting) {
             return Reply::NotEmpty;
         }
         if if_unused && !queue.attached.is_empty() {

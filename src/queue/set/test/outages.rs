@@ -151,3 +151,25 @@ fn publish_is_confirmed_without_a_queue_only_if_that_was_deleted() {
     set.machine.deleted.clear();
     assert!(matches!(set.publish(1)[..], [Effect::Refused(_)]));
 }
+
+#[test]
+fn queue_with_dead_letters_neither_expires_nor_is_empty() {
+    let config = QueueConfig {
+        expires: Some(Millis(500)),
+        message_ttl: Some(Millis(400)),
+        dead_letters: true,
+        ..plain()
+    };
+    let mut set = at_level(ClusterLevel::SEVENTH, config);
+    set.publish(1);
+    set.tick(600);
+    set.run(Command::Delete {
+        queue: Q,
+        if_unused: false,
+        if_empty: true,
+    });
+    let id = set.machine.pending_dead_letters()[0].id;
+    set.run(Command::DeadLettered { queue: Q, id });
+    set.tick(1_500);
+    assert!(!set.machine.has_queue(Q));
+}

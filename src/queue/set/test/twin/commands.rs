@@ -197,7 +197,11 @@ impl ReferenceModel {
                 if_empty,
             } => match self.queues.get(&queue) {
                 Some(q) if if_empty && q.ready_count() > 0 => Reply::NotEmpty,
-                Some(q) if if_empty && self.seventh && !q.delayed.is_empty() => Reply::NotEmpty,
+                Some(q)
+                    if if_empty && self.seventh && !(q.delayed.is_empty() && q.dead.is_empty()) =>
+                {
+                    Reply::NotEmpty
+                }
                 Some(q) if if_unused && !q.attached.is_empty() => Reply::InUse,
                 None if self.second => {
                     self.moved.remove(&queue);
