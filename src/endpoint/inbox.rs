@@ -77,6 +77,8 @@ pub(super) struct Inbox {
     pub confirms: Option<Confirms>,
     /// Whether the broker blocks publishes.
     pub blocked: Arc<AtomicBool>,
+    /// Whether a delivery has shown that the broker [counts requeues](Delivery::counts_requeues).
+    pub has_counted_redelivery: bool,
     deliveries: VecDeque<Delivery>,
     buffered_bytes: usize,
 }
@@ -109,6 +111,7 @@ impl Inbox {
     }
 
     pub fn add_delivery(&mut self, delivery: Delivery) {
+        self.has_counted_redelivery |= delivery.counts_requeues();
         self.buffered_bytes += size(&delivery.message);
         self.deliveries.push_back(delivery);
     }

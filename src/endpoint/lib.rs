@@ -29,7 +29,7 @@ use leveret_client::{
 use leveret_core::{Broker, Publication};
 
 pub use error::EndpointError;
-pub use relay::{AckMode, Relay, RelayEvent};
+pub use relay::{AckMode, RedeliveryBackoff, Relay, RelayEvent};
 pub use uri::{BrokerUri, InvalidUri, UriTls};
 
 use inbox::{Confirms, Inbox};
@@ -131,6 +131,7 @@ pub struct Endpoint {
     transport: Transport,
     /// The consumer that was started last, until [`Self::cancel`].
     consumer: Option<ConsumerId>,
+    has_acknowledged: bool,
 }
 
 impl Endpoint {
@@ -154,6 +155,7 @@ impl Endpoint {
             let mut endpoint = Self {
                 transport,
                 consumer: None,
+                has_acknowledged: false,
             };
             endpoint.call(ChannelRequest::Open).await?;
             Ok(endpoint)
@@ -428,6 +430,7 @@ impl Endpoint {
 
     /// Records a settlement. It is sent when the endpoint next runs.
     pub fn settle(&mut self, settle: Settle) {
+        self.has_acknowledged |= matches!(settle, Settle::Ack(_) | Settle::AckThrough(_));
         match &mut self.transport {
             Transport::Local(local) => local.settle(settle),
             Transport::Remote(remote) => remote.settle(settle),

@@ -13,6 +13,8 @@ use tokio::time::Instant;
 
 use leveret_client::ChannelAnswer;
 
+pub use delivery_limit::RedeliveryBackoff;
+
 use super::inbox::Confirms;
 use super::{BlockedProbe, Delivery, Endpoint, EndpointError, Outgoing, PublishOutcome, Settle};
 

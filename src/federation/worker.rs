@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use leveret_base::{Clock, WallClock};
 use leveret_core::{Broker, BrokerEvent};
-use leveret_endpoint::{BrokerUri, Endpoint, EndpointError, Relay};
+use leveret_endpoint::{BrokerUri, Endpoint, EndpointError, RedeliveryBackoff, Relay};
 
 use super::exchange_link::{self, ExchangeLink};
 use super::link::{LinkDefinition, LinkKind};
@@ -72,6 +72,7 @@ impl LinkWorker {
         let upstream = &self.definition.upstream;
         let delay = upstream.reconnect_delay.max(RECONNECT_DELAY_MIN);
         let mut untried = Vec::new();
+        let mut backoff = RedeliveryBackoff::default();
         loop {
             if untried.is_empty() {
                 untried.extend(upstream.uris.iter().enumerate());
@@ -96,17 +97,17 @@ impl LinkWorker {
                         () = &mut stop => return drop(timeout(STOP_TIMEOUT, relay.finish()).await),
                     };
                     lasted = started.elapsed();
-                    relay.from.abandon().await;
+                    relay.from.abandon(&mut backoff).await;
                     error
                 }
             };
             self.set_state(LinkState::Error(error.to_string()));
             // The upstream's other nodes are tried at once, and so is any node after a connection that worked.
-            if untried.is_empty() && lasted < LAG_INTERVAL {
-                tokio::select! {
-                    () = sleep(delay) => {}
-                    () = &mut stop => return,
-                }
+            let must_wait = untried.is_empty() && lasted < LAG_INTERVAL;
+            let pause = backoff.take_pause(if must_wait { delay } else { Duration::ZERO });
+            tokio::select! {
+                () = sleep(pause) => {}
+                () = &mut stop => return,
             }
         }
     }

@@ -18,8 +18,8 @@ use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_client::{BindingRequest, ChannelRequest, ExchangeDeclaration};
 use leveret_core::{Broker, DirectClient, QueueDemand, SEQUENCE_HEADER_ARGUMENT};
 use leveret_endpoint::{
-    AckMode, BrokerUri, DeclaredQueue, Delivery, Endpoint, EndpointError, Relay, RelayEvent,
-    passive_declaration,
+    AckMode, BrokerUri, DeclaredQueue, Delivery, Endpoint, EndpointError, RedeliveryBackoff, Relay,
+    RelayEvent, passive_declaration,
 };
 
 use super::room::{LengthLimits, Room};
@@ -176,6 +176,7 @@ impl Bridge {
 
     /// Moves messages until the bridge is told to stop.
     async fn run_with_retries(&self, relay: &mut Option<Relay>) {
+        let mut backoff = RedeliveryBackoff::default();
         while let Some(connected) = self.stop.run_until_cancelled(self.connect()).await {
             let result = match connected {
                 Ok(connected) => self.transfer(relay.insert(connected)).await,
@@ -198,9 +199,10 @@ impl Bridge {
             }
             self.update(|progress| (progress.state, progress.counts) = (state, None));
             if let Some(failed) = relay.take() {
-                failed.from.abandon().await;
+                failed.from.abandon(&mut backoff).await;
             }
-            self.stop.run_until_cancelled(sleep(RETRY_DELAY)).await;
+            let pause = backoff.take_pause(RETRY_DELAY);
+            self.stop.run_until_cancelled(sleep(pause)).await;
         }
     }
 

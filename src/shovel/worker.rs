@@ -19,7 +19,7 @@ use leveret_client::{BindingRequest, ChannelRequest, QueueDeclaration};
 use leveret_core::{Broker, BrokerEvent, DirectClient};
 use leveret_endpoint::BrokerUri;
 use leveret_endpoint::EndpointError;
-use leveret_endpoint::{BlockedProbe, Endpoint, declaration};
+use leveret_endpoint::{BlockedProbe, Endpoint, RedeliveryBackoff, declaration};
 use leveret_topology::{SettingsCommand, TopologyCommand};
 
 /// The time that a stopped shovel waits for messages in flight.
@@ -68,9 +68,16 @@ impl ShovelWorker {
             return self.set_terminated(AMQP10_UNSUPPORTED.to_owned());
         }
         let (mut last_reason, mut forwarded_earlier) = (String::new(), 0);
+        let mut backoff = RedeliveryBackoff::default();
         while !stop.is_cancelled() {
             self.set_state(ShovelState::Starting, None);
-            match self.attempt(&definition, forwarded_earlier, stop).await {
+            let result = self
+                .attempt(&definition, forwarded_earlier, &mut backoff, stop)
+                .await;
+            let delay = definition
+                .reconnect_delay
+                .map(|delay| backoff.take_pause(delay));
+            match result {
                 Ok(TransferEnd::Completed) => {
                     // Record the result first, because a client that sees the shovel disappear will request it.
                     self.record_result(true, forwarded_earlier);
@@ -90,12 +97,12 @@ impl ShovelWorker {
                     forwarded_earlier += self.status.current_progress().forwarded;
                     self.status.progress(ShovelProgress::default());
                     let reason = error.to_string();
-                    let next = match definition.reconnect_delay {
+                    let next = match delay {
                         Some(delay) => format!("retrying in {} s", delay.as_secs()),
                         None => "it will not restart automatically".to_owned(),
                     };
-                    // Log a repeated failure as a warning only once.
-                    match reason == last_reason {
+                    // Log a repeated failure as a warning only once, unless it lengthens the pause.
+                    match reason == last_reason && delay == definition.reconnect_delay {
                         true => tracing::debug!(vhost, name, reason, "shovel failed again"),
                         false => {
                             tracing::warn!(vhost, name, error = reason, "shovel failed; {next}");
@@ -105,7 +112,7 @@ impl ShovelWorker {
                     self.set_terminated(reason);
                 }
             }
-            let Some(delay) = definition.reconnect_delay else {
+            let Some(delay) = delay else {
                 return;
             };
             tokio::select! {
@@ -179,6 +186,7 @@ impl ShovelWorker {
         &self,
         definition: &ShovelDefinition,
         forwarded_earlier: u64,
+        backoff: &mut RedeliveryBackoff,
         stop: &CancellationToken,
     ) -> Result<TransferEnd, EndpointError> {
         let connection_name = format!("Shovel {}", self.name);
@@ -269,7 +277,7 @@ impl ShovelWorker {
         };
         let end = match transfer.transfer(&self.status, stop).await {
             Err(error) if !definition.read_only => {
-                from.abandon().await;
+                from.abandon(backoff).await;
                 return Err(error);
             }
             end => end?,

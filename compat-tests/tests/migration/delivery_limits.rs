@@ -146,4 +146,19 @@ fn shovels_and_federation_links_keep_the_messages_that_their_destination_refuses
         let queues = old.list("queues");
         (queues.len() == 2 && queues.iter().all(|queue| queue["messages"] == 0)).then_some(())
     });
+
+    // If the destination fails instead, each attempt costs a delivery, so the pauses grow.
+    declare(old, "doomed", &quorum(20));
+    publish(old, "doomed", &sent);
+    let shovel = json!({
+        "src-uri": old.uri(), "src-queue": "doomed", "dest-uri": "amqp://", "dest-exchange": "missing", "reconnect-delay": 1,
+    });
+    new.write(
+        "PUT",
+        "parameters/shovel/%2f/failing",
+        &json!({"value": shovel}),
+    );
+    eventually(LINK_TIMEOUT, || {
+        broker.log().contains("retrying in 9 s").then_some(())
+    });
 }
