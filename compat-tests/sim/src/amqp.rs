@@ -22,6 +22,8 @@ pub enum Field {
 }
 
 pub const GET_EMPTY: MethodId = (60, 72);
+pub const CANCEL_OK: MethodId = (60, 31);
+const CONSUMER_TAG: &str = "consumer";
 
 /// A method or delivery from the broker.
 #[derive(Debug)]
@@ -213,10 +215,18 @@ impl Client {
         let mut consume = BytesMut::new();
         consume.put_u16(0);
         short(&mut consume, queue);
-        short(&mut consume, "");
+        short(&mut consume, CONSUMER_TAG);
         consume.put_u8(u8::from(prefetch.is_none()) << 1);
         consume.put_u32(0);
         self.call((60, 20), &consume).await
+    }
+
+    /// Sends basic.cancel. Deliveries may arrive until [`CANCEL_OK`].
+    pub fn cancel(&self) {
+        let mut cancel = BytesMut::new();
+        short(&mut cancel, CONSUMER_TAG);
+        cancel.put_u8(0);
+        self.send(CHANNEL, (60, 30), &cancel);
     }
 
     /// Sends basic.get with an acknowledgement. The response is a delivery, or [`GET_EMPTY`].

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::amqp::{Client, GET_EMPTY, Incoming};
+use crate::amqp::{CANCEL_OK, Client, GET_EMPTY, Incoming};
 use crate::clients::{RETRY_EVERY, connect, pause, wait_for_phase};
 use crate::history::{Delivery, MessageId};
 use crate::plan::Scenario;
@@ -19,6 +19,8 @@ const BUFFER_BYTES: usize = 16 << 10;
 /// The interval between the shifts of a pooled queue. Each lasts half of it.
 const SHIFT_EVERY_S: u64 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The reason for the end of a consumer that the client has cancelled.
+const UNSUBSCRIBED: &str = "it unsubscribed";
 
 struct Consumer {
     world: World,
@@ -56,7 +58,9 @@ pub async fn run(world: World, queue: usize) {
             && !plan.only_outage
             && plan.scenario != Scenario::Scheduling;
         let polls = prefetch == Some(1) && may_poll;
-        if let Some(mut client) = connect(&world, at, buffer_bytes).await
+        let client = connect(&world, at, buffer_bytes).await;
+        let mut may_lose = prefetch.is_none() && client.is_some();
+        if let Some(mut client) = client
             && (polls || client.consume(name, prefetch).await.is_some())
         {
             let number = world.client();
@@ -77,6 +81,11 @@ pub async fn run(world: World, queue: usize) {
             let end = consumer.consume().await;
             world.with(|state| state.history.consumer_ends(number));
             world.note(&format!("consumer {number} ended: {end}"));
+            may_lose &= end != UNSUBSCRIBED;
+        }
+        if may_lose {
+            let now = world.now();
+            world.with(|state| state.history.interrupted.insert(queue, now));
         }
         sleep(RETRY_EVERY).await;
     }
@@ -110,6 +119,7 @@ impl Consumer {
                 heard = self.client.receive() => match heard {
                     Some(Incoming::Delivered { tag, redelivered, body }) => self.on_delivery(tag, redelivered, &body),
                     Some(Incoming::Cancelled) => return "cancelled".to_owned(),
+                    Some(Incoming::Reply(CANCEL_OK)) => return UNSUBSCRIBED.to_owned(),
                     Some(Incoming::Closed(why)) => return why,
                     Some(Incoming::Reply(GET_EMPTY)) => {
                         sleep(POLL_INTERVAL).await;
@@ -168,6 +178,11 @@ impl Consumer {
             });
             if let Err(violation) = checked {
                 world.violation(violation);
+            }
+            // Below feature level 7, a cancellation hides the unsent messages.
+            if world.phase() == Phase::Load && !world.plan.upgrades() && world.random_in(0..50) == 0
+            {
+                self.client.cancel();
             }
             return world.consumed(id, world.now());
         }

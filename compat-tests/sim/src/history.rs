@@ -146,6 +146,8 @@ pub struct History {
     /// the time at which those reached the maximum.
     watched: BTreeMap<u64, ((usize, usize), u32, Duration)>,
     removals: Vec<Removal>,
+    /// For each queue, the last time at which a consumer without acks ended without having cancelled. It may have lost earlier messages.
+    pub interrupted: BTreeMap<usize, Duration>,
     /// Queues for which a client has received `declare-ok`.
     pub declared: BTreeSet<QueueId>,
     /// Queues that a client has tried to delete, by index.
@@ -166,6 +168,7 @@ impl History {
             overlaps: BTreeMap::new(),
             watched: BTreeMap::new(),
             removals: Vec::new(),
+            interrupted: BTreeMap::new(),
             declared: BTreeSet::new(),
             deleted: BTreeMap::new(),
             clocks_jumped: false,
@@ -437,9 +440,15 @@ impl History {
             removals
                 .any(|one| one.queue == record.message.id.queue && record.published <= one.until)
         };
+        let may_be_dropped = |record: &MessageRecord| {
+            let queue = record.message.id.queue;
+            // For a backup, the restore interrupts every consumer.
+            (self.plan.queues[queue].auto_ack && consumed_by < Duration::MAX)
+                || self.interrupted.get(&queue) >= Some(&record.published)
+        };
         let outstanding = self.records.values().filter(|record| {
             record.protected
-                && !self.plan.queues[record.message.id.queue].auto_ack
+                && !may_be_dropped(record)
                 && record.confirmed.is_some_and(|at| at < confirmed_by)
                 && record.consumed.is_none_or(|at| at > consumed_by)
                 && !self.queue_was_missing(record)
