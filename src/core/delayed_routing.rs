@@ -41,7 +41,7 @@ struct DueRoute {
     switching: bool,
     /// Whether a migration makes the publishers of a target queue wait.
     blocked: bool,
-    /// Why a bound queue was left out.
+    /// The error text, if the message exceeds the size limit of a bound queue.
     too_large: Option<String>,
 }
 

@@ -99,7 +99,7 @@ impl BridgeHandle {
     }
 }
 
-/// A bridge that was told to stop.
+/// A bridge that the job is stopping.
 pub(crate) struct StoppingBridge(Arc<Mutex<BridgeProgress>>);
 
 impl StoppingBridge {
@@ -174,7 +174,7 @@ impl Bridge {
         self.update(|progress| progress.is_closed = is_closed);
     }
 
-    /// Moves messages until the bridge is told to stop.
+    /// Moves messages until the job stops the bridge.
     async fn run_with_retries(&self, relay: &mut Option<Relay>) {
         let mut backoff = RedeliveryBackoff::default();
         while let Some(connected) = self.stop.run_until_cancelled(self.connect()).await {
@@ -318,7 +318,7 @@ impl Bridge {
         Ok((demand, if is_known { room } else { Room::NONE }))
     }
 
-    /// Moves messages until the bridge is told to stop, and then those that it has fetched.
+    /// Moves messages until the job stops the bridge, and then those that it has fetched.
     async fn transfer(&self, relay: &mut Relay) -> Result<(), EndpointError> {
         let (mut next_count, mut others) = (Instant::now(), 0);
         let mut intake = Intake {

@@ -47,7 +47,7 @@ impl LengthLimits {
     }
 }
 
-/// What a queue can still take. `None` means that it has no such limit.
+/// The messages and bytes that a queue can still take. `None` means that it has no such limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Room {
     messages: Option<u64>,
