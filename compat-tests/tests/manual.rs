@@ -1,7 +1,7 @@
 //! The manual's code samples run, and its links resolve.
 //!
-//! The words after a code block's opening fence select its check; docs/contributing/making-changes.md lists them. Each page runs
-//! against a new broker, so its samples can build on each other and on nothing else.
+//! The words after a code block's opening fence select its check; docs/contributing/making-changes.md lists them. The samples run
+//! on one broker in the order of the index, as a reader would try them, so each page needs its own object names.
 
 mod markdown;
 mod samples;
@@ -11,7 +11,7 @@ use std::process::Command;
 use compat_tests::{Certificates, binary, skip_on_external_broker, workspace_dir};
 
 use markdown::{Page, pages};
-use samples::{Language, run_page};
+use samples::{Language, Sandbox, run_page};
 
 const TUTORIAL: &str = "docs/getting-started/first-messages.md";
 
@@ -79,7 +79,20 @@ fn configuration_and_json_samples_are_valid() {
     assert!(checked > 0, "no configuration sample was found");
 }
 
-/// Runs the samples in `languages` of every page that has some.
+/// All pages, in the order in which the index first links to them. Unlisted pages, such as the project's README, come first.
+fn pages_in_reading_order() -> Vec<Page> {
+    let index = Page::read(&workspace_dir().join("docs/README.md"));
+    let links = index.local_links();
+    let listed: Vec<_> = links
+        .iter()
+        .filter_map(|link| index.resolve(link))
+        .collect();
+    let mut pages = pages();
+    pages.sort_by_key(|page| listed.iter().position(|path| *path == page.path));
+    pages
+}
+
+/// Runs the samples in `languages` of all pages on one broker.
 fn run_samples(languages: &[Language]) {
     if skip_on_external_broker("the manual") {
         return;
@@ -88,7 +101,11 @@ fn run_samples(languages: &[Language]) {
     let Some(tools) = tools.collect::<Option<Vec<_>>>() else {
         return;
     };
-    let ran: usize = pages().iter().map(|page| run_page(page, &tools)).sum();
+    let sandbox = Sandbox::start();
+    let ran: usize = pages_in_reading_order()
+        .iter()
+        .map(|page| run_page(page, &tools, &sandbox))
+        .sum();
     assert!(ran > 0, "no sample in {languages:?} was found");
 }
 

@@ -1,4 +1,4 @@
-//! Runs a page's samples against a new broker, with the clients that the stock client suites install.
+//! Runs a page's samples against a broker, with the clients that the stock client suites install.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -67,8 +67,7 @@ impl Language {
 }
 
 /// Runs the page's samples in the languages of `tools`, checks their output, and returns how many there were.
-pub fn run_page(page: &Page, tools: &[Tool]) -> usize {
-    let mut sandbox = None;
+pub fn run_page(page: &Page, tools: &[Tool], sandbox: &Sandbox) -> usize {
     let mut ran = 0;
     for (index, block) in page.blocks.iter().enumerate() {
         let matches = |tool: &&Tool| tool.language.fence() == block.fence;
@@ -76,7 +75,6 @@ pub fn run_page(page: &Page, tools: &[Tool]) -> usize {
             continue;
         };
         let location = page.location(block);
-        let sandbox = sandbox.get_or_insert_with(Sandbox::start);
         let (succeeded, output) = sandbox.run(tool, &block.code);
         assert!(succeeded, "{location} failed:\n{output}");
 
@@ -93,13 +91,13 @@ pub fn run_page(page: &Page, tools: &[Tool]) -> usize {
 }
 
 /// A broker and a working directory, set up like the installation that the manual describes.
-struct Sandbox {
+pub struct Sandbox {
     broker: Broker,
     directory: TempDir,
 }
 
 impl Sandbox {
-    fn start() -> Self {
+    pub fn start() -> Self {
         let sandbox = Self {
             // No sample may make the broker connect to another host.
             broker: Broker::start_with(&[("leveret.http.push.only_listed", "true")]),
