@@ -204,13 +204,15 @@ pub async fn read_body(
     limit: Duration,
 ) -> Result<Bytes, BodyError> {
     let start = Instant::now();
-    let mut parts: Vec<Bytes> = Vec::new();
+    // Each part keeps a whole read buffer alive, so only a body of one part is returned without a copy.
+    let mut first = Bytes::new();
+    let mut joined: Vec<u8> = Vec::new();
     let (mut bytes, mut deadline) = (0, start + limit);
     loop {
         let frame = match next_frame(&mut body, deadline).await {
             Ok(Some(Ok(frame))) => frame,
-            Ok(None) if parts.len() > 1 => return Ok(parts.concat().into()),
-            Ok(None) => return Ok(parts.pop().unwrap_or_default()),
+            Ok(None) if joined.is_empty() => return Ok(first),
+            Ok(None) => return Ok(joined.into()),
             Ok(Some(Err(_))) | Err(_) => return Err(BodyError::Incomplete),
         };
         let part = frame.into_data().unwrap_or_default();
@@ -218,7 +220,12 @@ pub async fn read_body(
         if bytes > bytes_max {
             return Err(BodyError::TooLarge);
         }
-        parts.push(part);
+        if bytes == part.len() {
+            first = part;
+        } else {
+            joined.extend_from_slice(&std::mem::take(&mut first));
+            joined.extend_from_slice(&part);
+        }
         let earned = Duration::from_millis(bytes as u64 * 1000 / BODY_BYTES_PER_SECOND_MIN);
         deadline = Instant::now().min(start + earned) + limit;
     }
@@ -249,6 +256,21 @@ mod test {
     use futures_util::stream;
 
     use super::*;
+
+    #[tokio::test]
+    async fn body_in_several_parts_keeps_no_read_buffer() {
+        let buffer = Bytes::from(b"abc".to_vec());
+        let parts = (0..3).map(move |at| {
+            assert!(at < 2 || buffer.is_unique());
+            Ok::<_, std::io::Error>(buffer.slice(at..=at))
+        });
+        let read = read_body(
+            Body::from_stream(stream::iter(parts)),
+            3,
+            Duration::from_secs(60),
+        );
+        assert_eq!(read.await, Ok("abc".into()));
+    }
 
     #[tokio::test]
     async fn each_phase_of_a_connection_has_its_own_limit() {

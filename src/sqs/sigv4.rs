@@ -214,6 +214,11 @@ impl<'a> RequestSignature<'a> {
         if !self.headers.split(';').any(|name| name == "host") {
             return Err(SignatureError::Malformed("the Host header is not signed"));
         }
+        if has_excess_names(self.headers) {
+            return Err(SignatureError::Malformed(
+                "SignedHeaders repeats a name or has more than 100",
+            ));
+        }
         let body = digest(&SHA256, &request.body);
         let mut hosts = public_hosts(public_url).chain([request.host.as_str()]);
         let valid = hosts.any(|host| {
@@ -291,6 +296,18 @@ impl<'a> RequestSignature<'a> {
     }
 }
 
+/// Returns whether a list of signed headers is too long or repeats a name. The canonical request has a copy of a header for each mention.
+fn has_excess_names(list: &str) -> bool {
+    const SIGNED_HEADERS_MAX: usize = 100;
+    let names: Vec<&str> = list.split(';').take(SIGNED_HEADERS_MAX + 1).collect();
+    let is_repeated = |at: usize| {
+        names[..at]
+            .iter()
+            .any(|earlier| earlier.eq_ignore_ascii_case(names[at]))
+    };
+    names.len() > SIGNED_HEADERS_MAX || (0..names.len()).any(is_repeated)
+}
+
 #[cfg(test)]
 mod test {
     use super::super::wire::test::test_request;
@@ -342,6 +359,15 @@ mod test {
             check(&short, SECRET, NOW),
             Err(SignatureError::Malformed(_))
         ));
+    }
+
+    #[test]
+    fn repeated_signed_header_is_malformed() {
+        let request = signed_request(VALID_SIGNATURE, "{}");
+        let mut signed = RequestSignature::from_request(&request).unwrap();
+        signed.headers = "content-type;host;Content-Type";
+        let checked = signed.check(&request, None, &signed.signing_key(SECRET), NOW);
+        assert!(matches!(checked, Err(SignatureError::Malformed(_))));
     }
 
     #[test]
