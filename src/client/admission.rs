@@ -9,6 +9,13 @@ use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::limits::{BODY_SIZE_CEILING_BYTES, TTL_MS_MAX};
 use leveret_base::{BrokerError, ErrorCode};
 
+/// The prefix of a direct reply-to address.
+pub const REPLY_ADDRESS_PREFIX: &[u8] = b"amq.rabbitmq.reply-to.";
+/// The limit on the words in the keys of `CC` and `BCC`. A topic exchange may compare each word with every binding.
+const EXTRA_WORDS_MAX: usize = 16_384;
+/// The limit on the direct reply-to addresses among those keys. Each gets its own copy of the message.
+const EXTRA_REPLY_ADDRESSES_MAX: usize = 16;
+
 fn precondition(text: impl Into<String>) -> BrokerError {
     BrokerError::new(ErrorCode::PreconditionFailed, text)
 }
@@ -65,6 +72,9 @@ pub fn check_properties(
         true => cc_and_bcc_keys(properties)?,
         false => (Vec::new(), 0),
     };
+    if !extra_keys.is_empty() {
+        check_extra_keys(&extra_keys)?;
+    }
     if let Some(id) = properties.user_id()
         && id[..] != *user.as_bytes()
         && !is_impersonator()
@@ -79,6 +89,31 @@ pub fn check_properties(
         extra_keys,
         bcc_count,
     })
+}
+
+fn check_extra_keys(keys: &[Bytes]) -> Result<(), BrokerError> {
+    let words = keys
+        .iter()
+        .filter(|key| !key.is_empty())
+        .flat_map(|key| key.split(|byte| *byte == b'.'));
+    let addresses = keys
+        .iter()
+        .filter(|key| key.starts_with(REPLY_ADDRESS_PREFIX));
+    for (count, max, unit) in [
+        (words.count(), EXTRA_WORDS_MAX, "words"),
+        (
+            addresses.count(),
+            EXTRA_REPLY_ADDRESSES_MAX,
+            "direct reply-to addresses",
+        ),
+    ] {
+        if count > max {
+            return Err(precondition(format!(
+                "the headers CC and BCC have {count} {unit}; the limit is {max}"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Reads the same values from a message that the broker accepted earlier. An `expiration` above the limit, which older releases
@@ -164,6 +199,20 @@ fn parse_expiration(text: &[u8]) -> Result<u64, BrokerError> {
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn cc_is_limited_in_words_and_reply_addresses() {
+        for (key, max) in [("a.b", 8_192), ("amq.rabbitmq.reply-to.x", 16)] {
+            let is_accepted = |count| {
+                let keys = vec![AMQPValue::LongString(key.into()); count];
+                let properties = leveret_amqp::Properties::default().encode();
+                let properties =
+                    properties.with_headers_set(&[("CC", AMQPValue::FieldArray(keys.into()))]);
+                check_properties(&properties, "", || false).is_ok()
+            };
+            assert!(is_accepted(max) && !is_accepted(max + 1), "{key}");
+        }
+    }
 
     #[test]
     fn expiration_is_parsed_like_rabbitmq() {

@@ -21,7 +21,7 @@ use super::node::random_name;
 const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The prefix of a reply-to address, before its token.
-pub(super) const ADDRESS_PREFIX: &[u8] = b"amq.rabbitmq.reply-to.";
+pub(super) const ADDRESS_PREFIX: &[u8] = leveret_client::admission::REPLY_ADDRESS_PREFIX;
 
 /// The result of sending a reply to a routing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,6 +4,8 @@
 //! parsed once per message from the raw properties, and then every binding is tried, so the cost is linear in the number of bindings.
 //! Malformed properties count as having no headers, and never cause a panic.
 
+use std::cell::OnceCell;
+
 use super::Target;
 use crate::table::{Value, erlang_term, lookup, text, view};
 use leveret_amqp::value::{table_from_body, type_name};
@@ -64,14 +66,29 @@ struct HeaderBinding {
     expected: Vec<(String, AMQPValue)>,
 }
 
+/// A header of the message that is being routed.
+struct MessageHeader<'a> {
+    name: &'a [u8],
+    value: Value<'a>,
+    /// An array or table is decoded when the first binding needs it.
+    decoded: OnceCell<Option<Box<AMQPValue>>>,
+}
+
 impl HeaderBinding {
-    fn matches(&self, headers: &[(&[u8], Value<'_>)]) -> bool {
+    /// `headers` are sorted by name.
+    fn matches(&self, headers: &[MessageHeader<'_>]) -> bool {
         let is_satisfied = |(name, value): &(String, AMQPValue)| {
             // As in RabbitMQ (mc_amqpl.erl, routing_headers), the last of several headers with the same name is used.
-            let last = headers.iter().rfind(|(other, _)| *other == name.as_bytes());
-            last.is_some_and(|(_, actual)| match (view(value), actual) {
+            let end = headers.partition_point(|header| header.name <= name.as_bytes());
+            let last = headers[..end]
+                .last()
+                .filter(|header| header.name == name.as_bytes());
+            last.is_some_and(|header| match (view(value), &header.value) {
                 (Value::Void, _) => true,
-                (Value::Other(expected), Value::Wire(bytes)) => equals_encoded(expected, bytes),
+                // All elements of an array or table must be equal, including their types.
+                (Value::Other(expected), Value::Wire(bytes)) => {
+                    header.decoded.get_or_init(|| decode(bytes)).as_deref() == Some(expected)
+                }
                 (expected, actual) => expected == *actual,
             })
         };
@@ -122,7 +139,8 @@ impl HeaderBindings {
         properties: &RawProperties,
         found: &mut impl FnMut(&'a Target),
     ) {
-        let headers = read_headers(&properties.0).unwrap_or_default();
+        let mut headers = read_headers(&properties.0).unwrap_or_default();
+        headers.sort_by_key(|header| header.name);
         for binding in self.0.iter().filter(|binding| binding.matches(&headers)) {
             found(&binding.target);
         }
@@ -150,7 +168,7 @@ fn long<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 /// Parses the headers table from raw properties, skipping the flags, content type and content encoding before it.
-fn read_headers(properties: &[u8]) -> Option<Vec<(&[u8], Value<'_>)>> {
+fn read_headers(properties: &[u8]) -> Option<Vec<MessageHeader<'_>>> {
     let mut rest = properties;
     let flags = u16::from_be_bytes(fixed(&mut rest)?);
     let mut more = flags;
@@ -169,16 +187,19 @@ fn read_headers(properties: &[u8]) -> Option<Vec<(&[u8], Value<'_>)>> {
     let mut headers = Vec::new();
     while !table.is_empty() {
         let name = short(&mut table)?;
-        headers.push((name, wire_value(&mut table)?));
+        headers.push(MessageHeader {
+            name,
+            value: wire_value(&mut table)?,
+            decoded: OnceCell::new(),
+        });
     }
     Some(headers)
 }
 
-/// Compares an array or table with an encoded value. All elements must be equal, including their types.
-fn equals_encoded(expected: &AMQPValue, bytes: &[u8]) -> bool {
-    // Decode the value as a table with one unnamed entry.
-    let table = table_from_body(&[&[0], bytes].concat());
-    table.is_ok_and(|table| table.inner().values().next() == Some(expected))
+/// Decodes a value as a table with one unnamed entry.
+fn decode(bytes: &[u8]) -> Option<Box<AMQPValue>> {
+    let table = table_from_body(&[&[0], bytes].concat()).ok()?;
+    table.inner().values().next().cloned().map(Box::new)
 }
 
 fn wire_value<'a>(rest: &mut &'a [u8]) -> Option<Value<'a>> {
