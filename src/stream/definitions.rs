@@ -17,6 +17,8 @@ const NUMBER_ARGUMENTS: [&str; 4] = [
     "stream-filter-size-bytes",
 ];
 const TEXT_ARGUMENTS: [&str; 2] = ["max-age", "queue-leader-locator"];
+/// Each partition of a super stream stores its own copy of a setting.
+const TEXT_BYTES_MAX: usize = 255;
 
 /// Returns the queue arguments for the settings of a Create, or `None` if one is invalid. Unknown settings are left out, as in RabbitMQ.
 #[must_use]
@@ -28,7 +30,9 @@ pub fn stream_arguments(settings: &[(String, String)]) -> Option<FieldTable> {
                 AMQPValue::LongLongInt(text.parse().ok().filter(|size| (16..=255).contains(size))?)
             }
             name if NUMBER_ARGUMENTS.contains(&name) => AMQPValue::LongLongInt(text.parse().ok()?),
-            name if TEXT_ARGUMENTS.contains(&name) => long_string(text),
+            name if TEXT_ARGUMENTS.contains(&name) => {
+                (text.len() <= TEXT_BYTES_MAX).then(|| long_string(text))?
+            }
             _ => continue,
         };
         arguments.insert(format!("x-{name}").into(), value);
