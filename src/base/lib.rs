@@ -8,6 +8,7 @@ mod digest;
 mod error;
 mod hash;
 mod id;
+pub mod json_limit;
 mod level;
 pub mod limits;
 pub mod network;

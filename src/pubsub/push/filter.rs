@@ -10,13 +10,17 @@
 use serde_json::{Map, Number, Value};
 
 use leveret_amqp::attributes::Attributes;
+use leveret_base::json_limit::has_too_many_values;
 use leveret_base::network::Network;
 
 const KEYS_MAX: usize = 5;
 const COMBINATIONS_MAX: usize = 150;
+/// The limit on the conditions of a policy, including each value of `anything-but`. Each is compared with every element of a list.
+const CONDITIONS_MAX: usize = 500;
 const NUMBER_MAX: f64 = 1e9;
 /// Numbers are compared to five decimal places.
 const PRECISION_SCALE: f64 = 1e5;
+const TOO_COMPLEX: &str = "FilterPolicy: Filter policy is too complex";
 const OR_KEY: &str = "$or";
 /// Dots in a key are not expanded beyond this depth, which bounds the recursion.
 const DOTTED_DEPTH_MAX: usize = 32;
@@ -159,6 +163,15 @@ fn combinations(rules: &[Rule], depth: usize) -> Result<usize, Text> {
     })
 }
 
+fn count_conditions(rules: &[Rule]) -> usize {
+    let count = |rule: &Rule| match rule {
+        Rule::Field(_, conditions) => conditions.iter().map(Condition::count).sum(),
+        Rule::Nested(_, rules) => 1 + count_conditions(rules),
+        Rule::AnyOf(branches) => branches.iter().map(|rules| count_conditions(rules)).sum(),
+    };
+    rules.iter().map(count).sum()
+}
+
 fn condition(value: &Value) -> Result<Condition, Text> {
     match value {
         Value::Number(number) => {
@@ -261,6 +274,10 @@ fn matches_wildcard(parts: &[Text], text: &str) -> bool {
         return false;
     };
     for part in middle {
+        // A search first reads the whole pattern, however short the text is.
+        if part.len() > rest.len() {
+            return false;
+        }
         let Some(at) = rest.find(part.as_str()) else {
             return false;
         };
@@ -270,6 +287,15 @@ fn matches_wildcard(parts: &[Text], text: &str) -> bool {
 }
 
 impl Condition {
+    /// Returns the number of comparisons that it can take.
+    fn count(&self) -> usize {
+        match self {
+            Self::None(others) => 1 + others.iter().map(Self::count).sum::<usize>(),
+            Self::Wildcard(parts) => parts.len(),
+            _ => 1,
+        }
+    }
+
     /// Returns whether a value that is present satisfies the condition.
     fn matches(&self, value: &Value) -> bool {
         let text = value.as_str();
@@ -370,7 +396,9 @@ fn attributes_to_json(attributes: &Attributes) -> Map<Text, Value> {
             let number = text.parse().ok().and_then(Number::from_f64);
             number.map_or(Value::Null, Value::Number)
         }
-        "String.Array" => serde_json::from_str(text).unwrap_or_else(|_| Value::from(text)),
+        "String.Array" if !has_too_many_values(text.as_bytes()) => {
+            serde_json::from_str(text).unwrap_or_else(|_| Value::from(text))
+        }
         _ => Value::from(text),
     };
     let texts = attributes.iter().filter(|(_, attribute)| !attribute.binary);
@@ -392,13 +420,16 @@ impl FilterPolicy {
     /// # Errors
     /// The policy is invalid, or exceeds a limit.
     pub fn check(text: &str, body_scope: bool) -> Result<(), InvalidFilterPolicy> {
+        if has_too_many_values(text.as_bytes()) {
+            return Err(InvalidFilterPolicy(TOO_COMPLEX.to_owned()));
+        }
         let rules = Self::read(text, body_scope)?.rules;
         let reason = match combinations(&rules, 1) {
             _ if rules.len() > KEYS_MAX => {
                 "FilterPolicy: Filter policy can not have more than 5 keys".to_owned()
             }
-            Ok(..=COMBINATIONS_MAX) => return Ok(()),
-            Ok(_) => "FilterPolicy: Filter policy is too complex".to_owned(),
+            Ok(..=COMBINATIONS_MAX) if count_conditions(&rules) <= CONDITIONS_MAX => return Ok(()),
+            Ok(_) => TOO_COMPLEX.to_owned(),
             Err(reason) => reason,
         };
         Err(InvalidFilterPolicy(reason))
@@ -415,6 +446,12 @@ impl FilterPolicy {
         };
         let rules = rules.map_err(InvalidFilterPolicy)?;
         Ok(Self { rules, body_scope })
+    }
+
+    /// Returns whether [`Self::accepts`] may be called with this body.
+    #[must_use]
+    pub fn can_examine(&self, body: &[u8]) -> bool {
+        !(self.body_scope && has_too_many_values(body))
     }
 
     /// Returns whether a message matches the policy. `attributes` is called only if the policy applies to them.

@@ -175,15 +175,17 @@ impl DeliveryPlan {
         })
     }
 
-    /// Returns whether the subscription's filter lets a message through.
-    pub fn accepts(&self, message: &PushMessage) -> bool {
+    /// Returns whether the subscription's filter lets a message through, or `None` if the body is too large for the filter.
+    pub fn accepts(&self, message: &PushMessage) -> Option<bool> {
         let filter_tags = &self.form.subscription.filter_tags;
         let tagged =
             filter_tags.is_empty() || message.tags().iter().any(|tag| filter_tags.contains(tag));
-        let filter = self.filter.as_ref();
-        message.token.is_some()
-            || tagged
-                && filter
-                    .is_none_or(|filter| filter.accepts(|| message.attributes(), &message.body))
+        match &self.filter {
+            _ if message.token.is_some() => Some(true),
+            Some(filter) if tagged => filter
+                .can_examine(&message.body)
+                .then(|| filter.accepts(|| message.attributes(), &message.body)),
+            _ => Some(tagged),
+        }
     }
 }

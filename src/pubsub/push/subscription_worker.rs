@@ -159,21 +159,24 @@ impl PushTarget for SubscriptionWorker {
     async fn deliver(&self, items: &[PushItem]) -> Vec<DeliveryResult> {
         let changed_plan = self.changed_plan();
         let attempt = self.attempt(changed_plan.as_ref());
-        let accepted: Vec<bool> = items
+        let accepted: Vec<Option<bool>> = items
             .iter()
             .map(|item| attempt.plan.accepts(&item.message))
             .collect();
         let selected = items
             .iter()
             .zip(&accepted)
-            .filter(|(_, accepted)| **accepted);
+            .filter(|(_, accepted)| **accepted == Some(true));
         let selected: Vec<&PushMessage> = selected.map(|(item, _)| &item.message).collect();
         let mut attempts = attempt.deliver(selected).await.into_iter();
-        let result = |accepted: bool| match accepted {
-            true => attempts
+        let result = |accepted: Option<bool>| match accepted {
+            Some(true) => attempts
                 .next()
                 .unwrap_or(DeliveryResult::Failed("no answer".to_owned())),
-            false => DeliveryResult::Filtered,
+            Some(false) => DeliveryResult::Filtered,
+            None => DeliveryResult::Failed(
+                "the body has too many JSON values for the filter policy".to_owned(),
+            ),
         };
         let results: Vec<DeliveryResult> = accepted.into_iter().map(result).collect();
         let now = WallClock.now();

@@ -13,6 +13,7 @@ use crate::settings::{
     DEAD_LETTER_QUEUE, RECEIVE_LIMIT, number_setting, put_setting, text_setting, text_value,
 };
 use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_base::json_limit::has_too_many_values;
 use leveret_topology::QueueRecord;
 
 const DEAD_LETTER_AFTER: &str = "dead-letter-after";
@@ -192,7 +193,8 @@ impl CmqCall {
         if matches!(policy.trim(), "" | "{}") {
             return Ok(());
         }
-        let Ok(Value::Object(policy)) = serde_json::from_str(policy) else {
+        let policy = Some(policy).filter(|policy| !has_too_many_values(policy.as_bytes()));
+        let Some(Ok(Value::Object(policy))) = policy.map(serde_json::from_str) else {
             return Err(CmqError::wrong_type(DEAD_LETTER_POLICY));
         };
         let target = policy.get("deadLetterQueue").and_then(Value::as_str);

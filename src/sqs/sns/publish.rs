@@ -14,6 +14,7 @@ use crate::error::uuid;
 use crate::sqs::{self, SENDER};
 use leveret_amqp::attributes::{self, Attributes, TRACE};
 use leveret_amqp::{AMQPValue, FieldTable, LongString, ShortString};
+use leveret_base::json_limit::has_too_many_values;
 use leveret_pubsub::topics::{Topic, TopicMessage, header};
 
 const DEFAULT_SIZE_MAX: u64 = 256 << 10;
@@ -28,6 +29,9 @@ fn text(value: &str) -> AMQPValue {
 /// Splits a JSON-structured message into the body for queues and the bodies for other protocols.
 fn protocol_bodies(message: &str) -> Result<(String, FieldTable), SnsError> {
     let invalid = |reason: &str| SnsError::invalid(format!("Message Structure - {reason}"));
+    if has_too_many_values(message.as_bytes()) {
+        return Err(invalid("JSON message body has too many values"));
+    }
     let Ok(Value::Object(mut all)) = serde_json::from_str::<Value>(message) else {
         return Err(invalid("JSON message body failed to parse"));
     };

@@ -30,6 +30,10 @@ impl SnsCall {
         name: &str,
         value: &str,
     ) -> Result<(), SnsError> {
+        const VALUE_BYTES_MAX: usize = 256 << 10;
+        if value.len() > VALUE_BYTES_MAX {
+            return Err(SnsError::invalid(format!("{name} Reason: too long")));
+        }
         let flag = |value: &str| match value {
             "" => Ok(false),
             value => parse_switch(value)

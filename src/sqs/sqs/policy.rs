@@ -10,6 +10,7 @@ use super::settings;
 use super::{ActionResult, SqsCall};
 use crate::settings::{number_setting, put_setting, text_setting, text_value};
 use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_base::json_limit::has_too_many_values;
 use leveret_topology::QueueRecord;
 
 use crate::settings::{DEAD_LETTER_QUEUE, RECEIVE_LIMIT};
@@ -31,8 +32,12 @@ const SHAREABLE_ACTIONS: [&str; 8] = [
     "SendMessage",
 ];
 
-/// Parses an attribute as a JSON object, converting a string `maxReceiveCount` to a number. Returns `None` if it is not an object.
+/// Parses an attribute as a JSON object, converting a string `maxReceiveCount` to a number. Returns `None` if it is not an object,
+/// or too large.
 pub fn parse_policy(text: &str) -> Option<Map<String, Value>> {
+    if has_too_many_values(text.as_bytes()) {
+        return None;
+    }
     let Ok(Value::Object(mut policy)) = serde_json::from_str(text) else {
         return None;
     };

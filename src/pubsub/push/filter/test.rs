@@ -198,3 +198,15 @@ fn stored_policy_with_an_empty_list_still_filters() {
     let policy = json!({"$or": [{"a": []}, {"b": ["1"]}]});
     assert!(accepts(policy, &[("b", "String", "1")]));
 }
+
+#[test]
+fn long_exclusion_list_is_refused_and_huge_body_is_not_examined() {
+    let policy = |count| json!({"a": [{"anything-but": vec![1; count]}]}).to_string();
+    assert!(FilterPolicy::check(&policy(499), true).is_ok());
+    assert!(FilterPolicy::check(&policy(500), true).is_err());
+    let body = format!("[{}0]", "{},".repeat(100_000));
+    for body_scope in [false, true] {
+        let read = FilterPolicy::read(&policy(1), body_scope).unwrap();
+        assert_eq!(read.can_examine(body.as_bytes()), !body_scope);
+    }
+}
