@@ -419,7 +419,7 @@ impl DirectClient {
                     if traced {
                         self.record_get(record, redelivered, &properties, settlement);
                     }
-                    bytes += body.len();
+                    bytes += body.len() + properties.len();
                     messages.push(FetchedMessage {
                         redelivered,
                         exchange,

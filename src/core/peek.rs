@@ -22,6 +22,8 @@ use super::stream::check_not_stream;
 const SCANNED_MAX: u64 = 20_000;
 /// The maximum bytes of log entries read for one page.
 const BYTES_MAX: usize = 64 << 20;
+/// A byte of properties counts this many times towards a page's size, because the caller decodes them into much larger values.
+const PROPERTIES_WEIGHT: usize = 8;
 /// The number of messages requested from the state machine at a time.
 const LIST_BATCH_SIZE: u64 = 500;
 
@@ -143,7 +145,8 @@ impl PageReader<'_> {
                     };
                     match self.message(seen).await? {
                         Some(peeked) if self.matches_query(&peeked) => {
-                            bytes += peeked.message.body.len();
+                            bytes += peeked.message.body.len()
+                                + PROPERTIES_WEIGHT * peeked.message.properties.len();
                             page.messages.push(peeked);
                         }
                         Some(_) => {}

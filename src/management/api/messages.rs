@@ -14,8 +14,10 @@ use leveret_core::{FetchedMessage, SettleOutcome};
 
 /// The maximum number of messages in one get request.
 const COUNT_MAX: i64 = 100_000;
-/// A get request stops fetching once the bodies total this many bytes.
+/// A get request stops fetching once the bodies and properties total this many bytes.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Above this size of all properties, a response is rendered one message at a time. Decoded headers can take a hundred times their size.
+const RENDERED_PROPERTY_BYTES_MAX: usize = 256 * 1024;
 
 pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> HandlerResult {
     let exchange = name_from_path(exchange);
@@ -164,8 +166,18 @@ pub async fn get(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
         force_base64,
         truncate,
     };
-    let rows = messages.iter().map(|got| row(got, format));
-    Ok(ApiResponse::Json(rows.collect()))
+    let property_bytes: usize = messages.iter().map(|got| got.properties.len()).sum();
+    let rows = messages.into_iter().map(move |got| row(&got, format));
+    if property_bytes <= RENDERED_PROPERTY_BYTES_MAX {
+        return Ok(ApiResponse::Json(rows.collect()));
+    }
+    let chunks = rows
+        .enumerate()
+        .map(|(at, row)| format!("{}{row}", if at == 0 { '[' } else { ',' }));
+    let chunks = chunks.chain(["]".to_owned()]).map(String::into_bytes);
+    Ok(ApiResponse::Rows(Box::pin(futures_util::stream::iter(
+        chunks,
+    ))))
 }
 
 /// How to render message bodies.
