@@ -37,7 +37,7 @@ fn unreadable(dn: &str) -> Undecided {
 
 fn unreadable_attribute(dn: &str, attribute: &str) -> Undecided {
     Undecided::Unknown(format!(
-        "the attribute '{attribute}' of {dn:?} cannot be read or compared"
+        "the attribute '{attribute}' of {dn:?} is missing, or cannot be read or compared"
     ))
 }
 
@@ -113,22 +113,38 @@ impl QueryEvaluation<'_> {
             LdapQuery::And(queries) => Ok(!self.has_result(queries, false, is_negated).await?),
             LdapQuery::Or(queries) => Ok(self.has_result(queries, true, is_negated).await?),
             LdapQuery::Equals(left, right) => {
-                let left = self.values(left, is_negated).await?;
-                let right = self.values(right, is_negated).await?;
+                let ignores_spelling =
+                    is_negated && (has_login_name(left) || has_login_name(right));
+                let mut left = self.values(left, is_negated).await?;
+                let mut right = self.values(right, is_negated).await?;
+                if ignores_spelling {
+                    for value in left.iter_mut().chain(&mut right) {
+                        *value = normalized_name(value);
+                    }
+                }
                 Ok(left.iter().any(|value| right.contains(value)))
             }
             LdapQuery::Matches(text, patterns) => {
-                let patterns = match patterns {
+                let ignores_spelling =
+                    is_negated && (has_login_name(text) || has_login_name(patterns));
+                let mut patterns = match patterns {
                     LdapText::Pattern(pattern) => {
                         self.check_variables(pattern)?;
                         vec![variables.fill_with(pattern, |_, value| fancy_regex::escape(value))]
                     }
                     attribute => self.values(attribute, is_negated).await?,
                 };
-                Ok(any_matches(
-                    &self.values(text, is_negated).await?,
-                    &patterns,
-                )?)
+                let mut values = self.values(text, is_negated).await?;
+                if ignores_spelling {
+                    values.extend(values.clone().iter().map(|value| normalized_name(value)));
+                    patterns.extend(
+                        patterns
+                            .clone()
+                            .iter()
+                            .map(|pattern| format!("(?i){pattern}")),
+                    );
+                }
+                Ok(any_matches(&values, &patterns)?)
             }
         }
     }
@@ -195,7 +211,8 @@ impl QueryEvaluation<'_> {
         self.check_user_dn()?;
         // If the server cannot evaluate a filter, the entry matches neither it nor its negation (RFC 4511, 4.5.1.7).
         // A server may also leave an entry out of a successful result, so only an assertion tells these cases apart.
-        let negation = format!("(!{filter})");
+        // A group without the attribute may list its members in another one.
+        let negation = format!("(&({attribute}=*)(!{filter}))");
         if !self.has_entry(group, &negation).await?
             && !self.session.confirms(group, &negation).await?
         {
@@ -259,7 +276,8 @@ impl QueryEvaluation<'_> {
         let mut pending = vec![group.to_owned()];
         while let Some(entry) = pending.pop() {
             let listed = self.attribute_values(&entry, attribute, true).await?;
-            if !listed.is_empty() && self.has_member(&entry, attribute, members, true).await? {
+            let is_group = entry == group || !listed.is_empty();
+            if is_group && self.has_member(&entry, attribute, members, true).await? {
                 return Ok(true);
             }
             pending.extend(listed.into_iter().filter(|member| {
@@ -316,6 +334,19 @@ impl QueryEvaluation<'_> {
         }
         Ok(values)
     }
+}
+
+/// Returns whether a text contains the name as the user typed it. The directory accepts that name in any case and with extra spaces, so
+/// a rule that denies it must do the same.
+fn has_login_name(text: &LdapText) -> bool {
+    const VARIABLES: [&str; 4] = ["${username}", "${user_dn}", "${ad_user}", "${ad_domain}"];
+    matches!(text, LdapText::Pattern(pattern) if VARIABLES.iter().any(|name| pattern.contains(name)))
+}
+
+/// Like [`normalized`], but also drops escaped, repeated and trailing spaces.
+fn normalized_name(name: &str) -> String {
+    let unescaped = name.replace("\\20", " ").replace("\\ ", " ");
+    normalized(&Vec::from_iter(unescaped.split_whitespace()).join(" "))
 }
 
 /// Returns a DN in lower case and without spaces around its separators.
