@@ -156,6 +156,15 @@ def test_deliveries_and_the_answer_to_drain_wait_for_the_sessions_window(amqp, k
     assert link.count == 10
 
 
+def test_a_settled_delivery_that_waits_for_the_window_does_not_return_to_its_queue(amqp):
+    address = amqp.queue(bodies=FIVE[:3], visibility_timeout=1000)
+    stalled = amqp.connect().session(window=1).receiver(address, mode=SETTLED).flow(2)
+    assert stalled.receive().body == b"0"
+    # This lease begins later, so the other one would have ended first.
+    other = amqp.session.receiver(address).flow(2)
+    assert bodies([other.receive(), other.receive()]) == [b"2", b"2"]
+
+
 def test_a_window_of_one_frame_paces_a_large_delivery(amqp):
     body, session = os.urandom(3000), amqp.connect(max_frame_size=512).session(window=0)
     link, frames = consumer(amqp, "classic", [body], session, credit=1), []

@@ -60,11 +60,6 @@ pub trait Frontend: Send {
         true
     }
 
-    /// Returns whether the front end acknowledges a consumer's deliveries itself, as it sends them. They must then arrive at most once.
-    fn sends_settled(&mut self, _consumer: ConsumerId) -> bool {
-        false
-    }
-
     /// Announces that a consumer will be cancelled because its user may no longer read the queue.
     fn revoke_consumer(&mut self, _consumer: ConsumerId, _queue: &str) {}
 

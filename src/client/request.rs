@@ -291,6 +291,8 @@ pub struct ConsumeRequest {
     /// Empty: the broker generates `amq.ctag-…`. Uniqueness on the channel is already checked.
     pub tag: String,
     pub no_ack: bool,
+    /// Whether the front end acknowledges the deliveries itself, as it sends them. They must then arrive at most once.
+    pub sends_settled: bool,
     pub exclusive: bool,
     pub arguments: FieldTable,
     /// 0 = unlimited.

@@ -91,12 +91,7 @@ impl Connection {
             }
             Posted::Unsubscribed { channel, consumer } => {
                 self.frontend.answer_channel(channel, ChannelAnswer::Done);
-                let attached = self.part_consumers(consumer);
-                self.report_sent(|one, _| attached.contains(&one));
-                for one in attached {
-                    self.requeue_unsent(one);
-                    self.detach_consumer(one);
-                }
+                self.detach_all_parts(consumer);
             }
             Posted::CreditSet(consumer, report, ready) => {
                 self.on_credit_set(consumer, report, ready)

@@ -7,7 +7,9 @@ use leveret_base::limits::WINDOW_MESSAGES;
 use leveret_base::{BrokerError, ChannelId, ClusterLevel, ConsumerId, ErrorCode, QueueId, SetId};
 use leveret_client::{ChannelAnswer, ConsumeRequest};
 use leveret_queue::set::{Command, ConsumerConfig, Credit, Reply};
-use leveret_topology::{ConsumerArguments, Permission, QueueKind, QueueRecord, TopologyCommand};
+use leveret_topology::{
+    ConsumerArguments, Permission, QueueKind, QueueRecord, TopologyCommand, UNLIMITED_LEASE,
+};
 
 use super::connection::{Connection, Posted};
 use super::consumer::{HolderKind, LocalConsumer};
@@ -91,6 +93,7 @@ impl Connection {
             && request.credit.is_some()
             && request.prefetch == 0
             && !request.no_ack;
+        let is_settled_on_send = request.sends_settled && leases_by_credit;
         let window = request.no_ack || request.prefetch == 0 || has_cursor;
         let reads = arguments.reads_retained(&record);
         let receipts = arguments.receipts && !request.no_ack && self.level() >= ClusterLevel::THIRD;
@@ -107,6 +110,7 @@ impl Connection {
             (entry.reads_retained, entry.receipts) = (reads, receipts && !reads);
             entry.groups = record.has_groups();
             entry.no_ack = request.no_ack;
+            entry.announcements.is_settled_on_send = is_settled_on_send;
             entry.window = window;
             entry.cursor = has_cursor.then(|| Box::new(StreamCursor::new(consumer)));
             entry.link = leases_by_credit.then(LinkProgress::default);
@@ -134,7 +138,10 @@ impl Connection {
                     record.active_sets().count(),
                 ))
             },
-            visibility: arguments.visibility,
+            // If such a lease ended while its delivery waits for the client, the message would be sent twice.
+            visibility: is_settled_on_send
+                .then_some(UNLIMITED_LEASE)
+                .or(arguments.visibility),
             start: arguments.start,
             timeout_action: arguments.timeout_action,
         };

@@ -512,9 +512,15 @@ impl Connection {
             self.context.push(set, &Command::Unsubscribe { consumer });
         }
         self.frontend.cancel_consumer(channel, main);
+        self.detach_all_parts(main);
+    }
+
+    /// Detaches a cancelled consumer from every partition, and returns the messages that it was not sent.
+    pub(super) fn detach_all_parts(&mut self, main: ConsumerId) {
         let attached = self.part_consumers(main);
         self.report_sent(|one, _| attached.contains(&one));
         for one in attached {
+            self.requeue_unsent(one);
             self.detach_consumer(one);
         }
     }

@@ -30,7 +30,7 @@ const INSPECTION_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
     /// Whether the front end acknowledges the deliveries itself, after sending them.
-    is_settled_on_send: bool,
+    pub is_settled_on_send: bool,
     /// The highest delivery number that may be sent.
     until: u64,
     /// Whether a [`Posted::Announced`] will release its held deliveries.
@@ -67,9 +67,6 @@ impl Connection {
         let Some(entry) = self.consumers.all.get_mut(&delivery.consumer) else {
             return false;
         };
-        if entry.link.is_some() {
-            entry.announcements.is_settled_on_send = self.frontend.sends_settled(entry.main);
-        }
         let last = delivery.first_no + u64::from(delivery.count) - 1;
         if last <= entry.announcements.until || !entry.must_announce(self.node.level()) {
             return false;

@@ -249,6 +249,7 @@ impl Connection {
         let missing: Vec<SetId> = missing.collect();
         let (channel, no_ack, window) = (entry.channel, entry.no_ack, entry.window);
         let (reads, receipts) = (entry.reads_retained, entry.receipts);
+        let is_settled_on_send = entry.announcements.is_settled_on_send;
         let link = entry.link.map(|_| super::credit::LinkProgress::default());
         let needs_credit =
             link.is_some() && (!missing.is_empty() || entry.link.is_some_and(|link| link.is_new()));
@@ -258,6 +259,7 @@ impl Connection {
             if let Some(entry) = self.consumers.all.get_mut(&part) {
                 entry.main = consumer;
                 entry.no_ack = no_ack;
+                entry.announcements.is_settled_on_send = is_settled_on_send;
                 (entry.window, entry.link) = (window, link);
                 entry.sequence = sequence_header
                     .clone()

@@ -367,6 +367,7 @@ impl Endpoint {
             queue: queue.to_owned(),
             tag: tag.to_owned(),
             no_ack: false,
+            sends_settled: false,
             exclusive: false,
             arguments: arguments.clone(),
             prefetch,

@@ -159,6 +159,7 @@ impl TestClient {
             queue: queue.to_owned(),
             tag: String::new(),
             no_ack: false,
+            sends_settled: false,
             exclusive: false,
             arguments: FieldTable::default(),
             prefetch: 10,

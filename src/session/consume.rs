@@ -130,6 +130,7 @@ impl Channel {
             queue,
             tag,
             no_ack: consume.no_ack,
+            sends_settled: false,
             exclusive: consume.exclusive,
             arguments: consume.arguments,
             prefetch: self.prefetch,

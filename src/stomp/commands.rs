@@ -122,6 +122,7 @@ fn consume(
         queue,
         tag,
         no_ack,
+        sends_settled: false,
         exclusive: false,
         arguments,
         prefetch,

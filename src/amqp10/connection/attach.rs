@@ -151,6 +151,7 @@ impl PendingAttach {
             queue: queue.to_owned(),
             tag: self.handle.to_string(),
             no_ack: false,
+            sends_settled: self.sends_settled(),
             exclusive: false,
             arguments: table(
                 of_queue

@@ -183,11 +183,6 @@ impl Frontend for Amqp10Connection {
             .is_some()
     }
 
-    fn sends_settled(&mut self, consumer: ConsumerId) -> bool {
-        let link = self.link_of(consumer);
-        link.is_some_and(|(link, _)| link.sends_settled)
-    }
-
     fn has_credit(&mut self, consumer: ConsumerId) -> bool {
         // The messages of a link that is being detached are held, and requeued when its consumer is cancelled.
         self.link_of(consumer).is_some_and(|(link, can_transfer)| {

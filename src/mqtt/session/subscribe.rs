@@ -115,6 +115,7 @@ impl MqttSession {
             queue: self.queue_name(&queue),
             tag: CONSUMER_TAG.to_owned(),
             no_ack: qos == 0,
+            sends_settled: false,
             exclusive: false,
             arguments: table(
                 needs_identity.then(|| (SEQUENCE_HEADER_ARGUMENT, long_string(SEQUENCE_HEADER))),

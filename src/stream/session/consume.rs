@@ -164,6 +164,7 @@ impl StreamSession {
                     queue: results.stream()?.name.clone(),
                     tag: format!("stream.subid-{id}"),
                     no_ack: false,
+                    sends_settled: false,
                     exclusive: false,
                     arguments: table(filter.into_iter().flatten()),
                     prefetch: 0,
