@@ -231,7 +231,8 @@ impl Worker {
     async fn send(&mut self, set: SetId, letter: DeadLetter) {
         let key = (set, letter.queue, letter.id);
         let may_drop = self.unproven.is_topology_newer(&self.node, set, &letter);
-        let record = self.node.record_of(letter.queue);
+        let topology = self.node.topology();
+        let record = topology.read(|topology| topology.governing_queue(letter.queue).cloned());
         let prepared = match &record {
             Some(record) => {
                 let router = LetterRouter {

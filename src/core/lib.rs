@@ -126,7 +126,7 @@ pub use filter::{FilterableMessage, MessageFilter};
 pub use handle::ClientHandle;
 pub use leveret_client::{Frontend, SettleOutcome};
 pub use leveret_cluster::{DecryptedAccessKey, RunnerAssignments};
-pub use leveret_queue::set::{QueueDemand, QueueStats};
+pub use leveret_queue::set::{Overflow, QueueDemand, QueueStats};
 pub use leveret_queue::set::{
     StreamQuery, StreamStart, StreamView, TrackingAction, stream_publisher_source,
 };

@@ -161,8 +161,11 @@ impl Caller {
             for set in record.sets() {
                 self.node.send_feature_level(self.set(set)?);
             }
-            if several && self.has_waiting_messages(record).await? {
-                return Ok(Reply::NotEmpty);
+            let holding = self.holding_queue_of(record);
+            for queue in holding.iter().chain(several.then_some(record)) {
+                if self.has_waiting_messages(queue).await? {
+                    return Ok(Reply::NotEmpty);
+                }
             }
         }
         if several && (if_unused || if_empty) {
@@ -197,11 +200,20 @@ impl Caller {
         Ok(Reply::Count(total))
     }
 
-    /// Returns whether the queue has delayed messages or dead letters.
+    /// Returns the queue in which a migration holds this queue's new messages.
+    pub(super) fn holding_queue_of(&self, record: &QueueRecord) -> Option<QueueRecord> {
+        self.node.topology().read(|topology| {
+            topology
+                .queue(&record.vhost, &record.holding_queue())
+                .cloned()
+        })
+    }
+
+    /// Returns whether the queue has undelivered or delayed messages, or dead letters.
     async fn has_waiting_messages(&self, record: &QueueRecord) -> Result<bool, BrokerError> {
         let inspect = Command::InspectPart { queue: record.id };
         let replies = self.request_every_part(record, &inspect).await?;
-        let has_waiting = |reply: &Reply| matches!(reply, Reply::Part(part) if part.delayed + part.dead_letters > 0);
+        let has_waiting = |reply: &Reply| matches!(reply, Reply::Part(part) if part.undelivered + part.delayed + part.dead_letters > 0);
         Ok(replies.iter().any(has_waiting))
     }
 

@@ -122,7 +122,8 @@ impl ClientContext {
             more_keys,
             ignores_holds: message.direct_queue().is_some(),
             properties: message.properties,
-            size: message.size,
+            // A message that moves with its queue was accepted before, so the queue's size limit does not apply.
+            size: message.direct_queue().map_or(message.size, |_| 0),
         };
         let mut route = self.publisher.routes.find(node, &request)?;
         let is_delayed = message.direct_queue().is_none()

@@ -29,7 +29,7 @@ impl QueueLimits {
     pub fn apply(topology: &Topology, targets: &mut Vec<QueueTarget>, size: usize) -> Self {
         let mut limits = Self::default();
         targets.retain(|target| {
-            let Some(queue) = topology.queue_by_id(target.queue) else {
+            let Some(queue) = topology.governing_queue(target.queue) else {
                 return true;
             };
             if let Some(size_max) = number_setting(queue, "max-message-size") {
@@ -39,13 +39,16 @@ impl QueueLimits {
                 }
                 limits.size_max = Some(size_max.min(limits.size_max.unwrap_or(u64::MAX)));
             }
-            let delay = number_setting(queue, "delay");
-            limits
-                .delays
-                .extend(delay.map(|delay| (target.queue, Millis(delay))));
+            if let Some(delay) = number_setting(queue, "delay").map(Millis) {
+                // The two IDs differ during a hold, which may end before a transaction commits.
+                limits
+                    .delays
+                    .extend([(target.queue, delay), (queue.id, delay)]);
+            }
             true
         });
         limits.delays.sort_unstable();
+        limits.delays.dedup();
         limits
     }
 

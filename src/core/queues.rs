@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leveret_amqp::FieldTable;
-use leveret_base::{BrokerError, ChannelId, ClusterLevel, ErrorCode, SessionId, SetId};
+use leveret_base::{BrokerError, ChannelId, ClusterLevel, ErrorCode, QueueId, SessionId, SetId};
 use leveret_client::{self as client, ChannelAnswer};
 use leveret_cluster::SetHandle;
 use leveret_queue::set::{Command, Reply};
@@ -335,8 +335,8 @@ impl Caller {
             // A holding queue has no ready messages.
             return self.send_purge_all(&record).await;
         }
-        let purge = Command::Purge { queue: record.id };
-        self.send_purge(&record, &purge).await
+        self.send_purge(&record, |queue| Command::Purge { queue })
+            .await
     }
 
     /// Removes a queue's messages in every state. Below feature level 6, it does the same as `queue.purge`.
@@ -352,18 +352,21 @@ impl Caller {
         for set in record.sets() {
             self.node.send_feature_level(self.set(set)?);
         }
-        let purge = Command::PurgeAll { queue: record.id };
-        self.send_purge(record, &purge).await
+        self.send_purge(record, |queue| Command::PurgeAll { queue })
+            .await
     }
 
-    /// Sends a purge to every partition, and records it in the message trace.
+    /// Sends a purge to every partition, also of the queue's holding queue, and records it in the message trace.
     async fn send_purge(
         &self,
         record: &QueueRecord,
-        purge: &Command,
+        purge: fn(QueueId) -> Command,
     ) -> Result<ChannelAnswer, BrokerError> {
         check_not_stream(record, "queue.purge")?;
-        let replies = self.request_every_part(record, purge).await?;
+        let mut replies = Vec::new();
+        for queue in self.holding_queue_of(record).iter().chain([record]) {
+            replies.extend(self.request_every_part(queue, &purge(queue.id)).await?);
+        }
         let counts = replies.iter().filter_map(|reply| match reply {
             Reply::Count(messages) => Some(*messages),
             _ => None,

@@ -28,6 +28,8 @@ pub(super) struct Route {
     pub sets: Vec<(SetId, Vec<QueueId>)>,
     /// The partitioned queues, each with its broker sets.
     pub partitioned: Vec<(QueueId, Vec<SetId>)>,
+    /// The holding queues among the targets, each with the queue that it stands in for.
+    pub held: Vec<(QueueId, QueueId)>,
     /// Whether any target queue deduplicates messages.
     pub deduplicates: bool,
     /// How the target queues use the message's group.
@@ -94,24 +96,27 @@ impl Route {
     /// Returns a route to the same queues at their current placement, leaving out deleted queues.
     pub fn with_current_placement(&self, node: &Broker) -> Self {
         let (topology, version) = (node.topology(), node.topology().version());
-        let queues = self.target_queues();
+        // A hold may have ended, and its holding queue may have been deleted.
+        let queues = self.target_queues().map(|queue| {
+            let held = self.held.iter().find(|(holding, _)| *holding == queue);
+            held.map_or(queue, |(_, held)| *held)
+        });
         let mut targets = Vec::new();
         let mut partitioned = Vec::new();
         let mut switching = None;
         topology.read(|topology| {
-            switching = switching_version(topology, queues.clone());
-            for queue in queues {
-                match topology.spread(queue) {
-                    Some(parts) => partitioned.push((queue, parts.to_vec())),
-                    None => targets.extend(topology.queue_target(queue)),
-                }
-            }
+            targets.extend(queues.filter_map(|queue| topology.queue_target(queue)));
+            let is_held = !self.held.is_empty() && topology.apply_publish_holds(&mut targets);
+            switching = switching_version(topology, targets.iter().map(|to| to.queue))
+                .or(is_held.then(|| topology.version()));
+            partitioned = extract_partitioned(topology, &mut targets);
         });
         node.cluster.reroute_publishes();
         Self {
             full: avoid_full_sets(node, &targets, &mut partitioned).then_some(version),
             sets: group_by_set(&targets),
             partitioned,
+            held: self.held.clone(),
             deduplicates: self.deduplicates,
             groups: self.groups,
             delayed: None,
@@ -357,6 +362,7 @@ impl RouteCache {
         self.targets.clear();
         self.random = rand::random();
         let mut partitioned = Vec::new();
+        let mut held = Vec::new();
         let mut found = 0;
         let mut limits = QueueLimits::default();
         let (mut deduplicates, mut groups) = (false, GroupUsage::default());
@@ -398,6 +404,7 @@ impl RouteCache {
                 true => topology.route_delayed(&input, &mut self.targets),
                 false => topology.route(&input, &mut self.targets),
             };
+            groups = topology.group_usage(&self.targets);
             let has_holds = *self
                 .has_holds
                 .get_or_insert_with(|| topology.has_publish_holds());
@@ -407,7 +414,12 @@ impl RouteCache {
             limits = QueueLimits::apply(topology, &mut self.targets, publish.size);
             found = self.targets.len();
             deduplicates = topology.any_deduplicates(&self.targets);
-            groups = topology.group_usage(&self.targets);
+            if has_holds {
+                let with_owner = |to: &QueueTarget| {
+                    Some((to.queue, topology.queue_by_id(to.queue)?.held_queue()?))
+                };
+                held.extend(self.targets.iter().filter_map(with_owner));
+            }
             traces = topology.trace_mode(publish.vhost, &name, &self.targets);
             switching = switching_version(topology, self.targets.iter().map(|to| to.queue))
                 .or(is_held.then(|| topology.version()));
@@ -423,6 +435,7 @@ impl RouteCache {
             sets: group_by_set(&self.targets),
             queues: found.saturating_sub(result.histories) as u64,
             partitioned,
+            held,
             deduplicates,
             groups,
             delayed: None,

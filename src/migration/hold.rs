@@ -9,7 +9,8 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use leveret_amqp::value::{long_string, table};
-use leveret_core::{Broker, DirectClient};
+use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_core::{Broker, DirectClient, Overflow};
 use leveret_topology::{MIGRATION_HOLDS, PublishHold, QueueRecord, SettingsCommand};
 
 use super::bridge::{self, BridgeHandle, BridgePlan, BridgeProgress, Direction, StoppingBridge};
@@ -100,6 +101,45 @@ pub(crate) async fn end_all(node: &Arc<Broker>) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns the arguments that make a holding queue refuse, deduplicate and dead-letter as its queue would. It never drops its oldest
+/// messages, because no consumer has had a chance to take them.
+fn holding_arguments(node: &Broker, queue: &QueueRecord) -> FieldTable {
+    let config = node.queue_config(queue);
+    let overflow = match config.overflow {
+        Overflow::DropHead => None,
+        Overflow::RejectPublish => Some("reject-publish"),
+        Overflow::RejectPublishDlx => Some("reject-publish-dlx"),
+    };
+    let target = queue.dead_letter.as_ref();
+    let texts = [
+        ("x-queue-type", Some("classic")),
+        ("x-overflow", overflow),
+        (
+            "x-dead-letter-exchange",
+            target.map(|to| to.exchange.as_str()),
+        ),
+        (
+            "x-dead-letter-routing-key",
+            target.and_then(|to| to.routing_key.as_deref()),
+        ),
+    ];
+    let numbers = [
+        ("x-max-length", overflow.and(config.max_length)),
+        ("x-max-length-bytes", overflow.and(config.max_length_bytes)),
+        (
+            "x-deduplication",
+            config.deduplication.map(|window| window.0),
+        ),
+    ];
+    let texts = texts
+        .into_iter()
+        .filter_map(|(key, text)| Some((key, long_string(text?))));
+    let numbers = numbers
+        .into_iter()
+        .filter_map(|(key, number)| Some((key, AMQPValue::LongLongInt(number?.try_into().ok()?))));
+    table(texts.chain(numbers))
+}
+
 impl Hold {
     /// Stops moving held messages. The holding queue keeps them.
     pub fn stop(&mut self) -> Option<StoppingBridge> {
@@ -133,19 +173,8 @@ impl Hold {
             queue.holding_queue(),
         );
         if client.queue(&name).is_none() {
-            // A held message whose own TTL ends is dead-lettered as it would be in its queue.
-            let target = queue.dead_letter.iter();
-            let target = target.flat_map(|to| {
-                [
-                    ("x-dead-letter-exchange", Some(&to.exchange)),
-                    ("x-dead-letter-routing-key", to.routing_key.as_ref()),
-                ]
-            });
-            let arguments = target
-                .filter_map(|(key, value)| Some((key, long_string(value?))))
-                .chain([("x-queue-type", long_string("classic"))]);
             client
-                .import_queue(name, true, false, table(arguments))
+                .import_queue(name, true, false, holding_arguments(node, queue))
                 .await
                 .map_err(|error| error.text)?;
         }

@@ -73,6 +73,16 @@ impl Topology {
         })
     }
 
+    /// Returns the queue whose settings apply to the messages in `queue`. For a holding queue that is the held queue, if it still exists.
+    #[must_use]
+    pub fn governing_queue(&self, queue: QueueId) -> Option<&QueueRecord> {
+        let record = self.queue_by_id(queue)?;
+        record
+            .held_queue()
+            .and_then(|held| self.queue_by_id(held))
+            .or(Some(record))
+    }
+
     /// Replaces each held queue among `targets` with its holding queue. Returns whether the publisher must wait instead.
     pub fn apply_publish_holds(&self, targets: &mut [QueueTarget]) -> bool {
         let mut blocks = false;

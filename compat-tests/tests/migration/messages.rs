@@ -1,10 +1,11 @@
 //! The messages that this cluster confirms during a migration.
 
+use compat_tests::eventually;
 use serde_json::json;
 
-use super::{Pair, declare, publish, publish_with, set_policy, take, wait_for_depth};
-use crate::common::connect;
-use crate::common::site::numbered;
+use super::{Pair, declare, get, publish, publish_with, set_policy, take, wait_for_depth};
+use crate::common::site::{LINK_TIMEOUT, numbered};
+use crate::common::{connect, persistent, publish_confirmed};
 
 /// Starts the migration of the ordered queue `ledger`. Its publishes are held until the returned connection is closed.
 async fn hold_ledger(pair: &Pair) -> (lapin::Connection, lapin::Consumer) {
@@ -80,4 +81,101 @@ fn an_abort_respects_a_length_limit_that_only_the_source_has() {
     wait_for_depth(&pair.old, "orders", 3);
     pair.wait_for_state("waiting for room");
     assert_eq!(take(&pair.old, "orders", 10), sent);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_that_began_during_a_hold_commits_after_the_migration() {
+    let Some(pair) = Pair::start(&[]) else {
+        return;
+    };
+    let (connection, _consumer) = hold_ledger(&pair).await;
+    let publisher = connect(&pair.new.uri()).await;
+    let channel = publisher.create_channel().await.unwrap();
+    channel.tx_select().await.unwrap();
+    let published = channel.basic_publish(
+        "".into(),
+        "ledger".into(),
+        Default::default(),
+        b"entry",
+        persistent(),
+    );
+    published.await.unwrap();
+    // The response follows the routing of the publish.
+    channel.tx_select().await.unwrap();
+    connection.close(200, "done".into()).await.unwrap();
+    pair.wait_for_phase("finished");
+    channel.tx_commit().await.unwrap();
+    assert_eq!(take(&pair.new, "ledger", 1), ["entry"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn held_messages_follow_the_rules_of_their_queue() {
+    let Some(pair) = Pair::start(&[]) else {
+        return;
+    };
+    let arguments =
+        json!({"x-max-length": 2, "x-overflow": "reject-publish", "x-deduplication": 600_000});
+    declare(&pair.new, "ledger", &arguments);
+    let (connection, _consumer) = hold_ledger(&pair).await;
+    publish_with(&pair.new, "ledger", "purged", &json!({}));
+    assert_eq!(
+        pair.new
+            .request("DELETE", "queues/%2f/ledger?if-empty=true", "")
+            .0,
+        400
+    );
+    pair.new
+        .write("DELETE", "queues/%2f/ledger/contents", &json!({}));
+    for number in [1, 1, 2] {
+        let properties =
+            json!({"headers": {"x-publisher-id": "p", "x-publisher-sequence": number}});
+        publish_with(&pair.new, "ledger", &number.to_string(), &properties);
+    }
+    let publisher = connect(&pair.new.uri()).await;
+    let channel = publisher.create_channel().await.unwrap();
+    channel.confirm_select(Default::default()).await.unwrap();
+    assert!(!publish_confirmed(&channel, "ledger", b"3").await.unwrap());
+    connection.close(200, "done".into()).await.unwrap();
+    assert_eq!(take(&pair.new, "ledger", 2), ["1", "2"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_held_message_is_dead_lettered_at_least_once() {
+    let Some(pair) = Pair::start(&[]) else {
+        return;
+    };
+    let arguments = json!({
+        "x-queue-type": "quorum", "x-overflow": "reject-publish", "x-dead-letter-strategy": "at-least-once",
+        "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead",
+    });
+    declare(&pair.new, "ledger", &arguments);
+    declare(
+        &pair.new,
+        "dead",
+        &json!({"x-max-length": 1, "x-overflow": "reject-publish"}),
+    );
+    let _held = hold_ledger(&pair).await;
+    for _ in 0..2 {
+        publish_with(&pair.new, "ledger", "expired", &json!({"expiration": "0"}));
+    }
+    wait_for_depth(&pair.new, "dead", 1);
+    assert_eq!(take(&pair.new, "dead", 2), ["expired"; 2]);
+}
+
+#[test]
+fn a_message_above_the_size_limit_of_its_queue_moves() {
+    let Some(pair) = Pair::start(&[]) else {
+        return;
+    };
+    declare(&pair.old, "jobs", &json!({}));
+    declare(&pair.new, "jobs", &json!({}));
+    pair.new.write(
+        "PUT",
+        "leveret/queues/%2f/jobs/settings",
+        &json!({"settings": {"max-message-size": 1024}}),
+    );
+    let sent = ["x".repeat(5000)];
+    publish(&pair.old, "jobs", &sent);
+    pair.migrate(600);
+    assert_eq!(take(&pair.new, "jobs", 1), sent);
 }
