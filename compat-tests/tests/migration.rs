@@ -35,7 +35,7 @@ fn migrate(broker: &Broker, arguments: &[&str]) -> Result<String, String> {
 
 /// Two brokers, between which messages move.
 struct Pair {
-    _source: Broker,
+    source: Broker,
     broker: Broker,
     old: Site,
     new: Site,
@@ -52,7 +52,7 @@ impl Pair {
         Some(Self {
             old: Site::of(&source),
             new: Site::of(&broker),
-            _source: source,
+            source,
             broker,
         })
     }

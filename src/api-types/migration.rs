@@ -91,7 +91,7 @@ pub struct MigrationStatus {
     pub problems: Vec<String>,
     /// The clients that have not moved yet.
     pub clients: Vec<String>,
-    /// The messages that wait in the source's delayed-message exchanges.
+    /// The messages that wait in the source's delayed-message exchanges, or in this cluster's during an abort.
     pub delayed: u64,
     /// Every queue of the source.
     pub queues: Vec<MigratedQueue>,

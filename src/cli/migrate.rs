@@ -203,7 +203,7 @@ fn progress(status: &MigrationStatus) -> String {
             )
         }
         MigrationPhase::Aborting => {
-            let left = left(|queue| queue.here.ready + queue.here.unacknowledged);
+            let left = left(|queue| queue.here.ready + queue.here.unacknowledged) + status.delayed;
             format!(
                 "Returning to {}: {returned} messages returned; {left} messages and {clients} clients here",
                 status.source

@@ -82,6 +82,9 @@ pub(crate) struct BridgeProgress {
     pub next_message_bytes: Option<u64>,
     /// Whether the bridge has stopped without leaving a connection open, so that it holds no messages.
     pub is_closed: bool,
+    /// The number of messages to move one at a time, because the destination has closed its channel over one of them. The messages
+    /// that are sent with that one may be stored without a confirm, and would be duplicated at every attempt.
+    pub unbatched: u64,
     pub offset_difference: Option<i64>,
     pub next_offset: Option<i64>,
     pub stored_offset: Option<i64>,
@@ -198,7 +201,11 @@ impl Bridge {
                 );
             }
             self.update(|progress| (progress.state, progress.counts) = (state, None));
-            if let Some(failed) = relay.take() {
+            if let Some(mut failed) = relay.take() {
+                if error.has_code(406) {
+                    let pending = failed.pending();
+                    self.update(|progress| progress.unbatched = progress.unbatched.max(pending));
+                }
                 failed.from.abandon(&mut backoff).await;
             }
             let pause = backoff.take_pause(RETRY_DELAY);
@@ -385,6 +392,7 @@ impl Bridge {
             let prefetch = match prefetch.min(self.plan.prefetch) {
                 _ if is_stopping => 0,
                 prefetch if is_stream => prefetch,
+                prefetch if self.progress.lock().unbatched > 0 => prefetch.min(1),
                 prefetch => prefetch.min(room.prefetch(intake.largest)),
             };
             // A stream's consumer is kept, because a new one would start at an offset of its own.
@@ -506,6 +514,7 @@ impl Bridge {
                     RelayEvent::Deliveries(deliveries) => batch = deliveries,
                     RelayEvent::Forwarded(count) => self.update(|progress| {
                         (progress.moved, progress.last_active) = (progress.moved + count, Some(Instant::now()));
+                        progress.unbatched = progress.unbatched.saturating_sub(count);
                         progress.next_offset = progress.next_offset.map(|next| next.saturating_add_unsigned(count));
                     }),
                     RelayEvent::Answer(_) => {}

@@ -167,6 +167,22 @@ fn may_overwrite(node: &Broker, section: &str, row: &Value) -> bool {
     }
 }
 
+/// Returns why a paused shovel or upstream must not be defined when the migration finishes.
+fn reason_not_to_start(node: &Broker, row: &Value) -> Option<&'static str> {
+    let [component, vhost, name] = ["component", "vhost", "name"].map(|key| text(row, key));
+    if node
+        .topology()
+        .read(|topology| topology.parameter(component, vhost, name).is_some())
+    {
+        return Some("this cluster has its own");
+    }
+    let limits = ["src-delete-after", "delete-after"].map(|key| &row["value"][key]);
+    let runs_once = limits
+        .iter()
+        .any(|limit| !limit.is_null() && **limit != "never");
+    runs_once.then_some("it has src-delete-after and has already run at the source")
+}
+
 /// The rows that were copied, and those that could not be.
 pub(crate) struct DefinitionCopier {
     started_at: u64,
@@ -317,8 +333,14 @@ impl DefinitionCopier {
                 .and_then(|row| serde_json::from_str::<Value>(row).ok())
                 .filter(|_| start)
             {
-                self.problems
-                    .extend(host.import(&json!({"parameters": [row]})).await.err());
+                let problem = match reason_not_to_start(node, &row) {
+                    Some(reason) => Some(format!(
+                        "{} was not copied, because {reason}",
+                        describe_row("parameters", &row)
+                    )),
+                    None => host.import(&json!({"parameters": [row]})).await.err(),
+                };
+                self.problems.extend(problem);
             }
             change_setting(
                 node,

@@ -2,6 +2,7 @@
 //! stores the status, and ends the migration once one side has had no messages and no clients for the quiet period.
 
 mod end;
+mod expiry;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use leveret_api_types::migration::{
     MigratedQueue, MigrationPhase, MigrationRequest, MigrationStatus, SideCounts,
 };
 use leveret_base::{Clock, WallClock};
-use leveret_core::{Broker, DirectClient, QueueStats};
+use leveret_core::{Broker, QueueStats};
 use leveret_endpoint::BrokerUri;
 use leveret_topology::QueueRecord;
 
@@ -116,6 +117,7 @@ pub(crate) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, record: &J
     tokio::select! {
         () = job.run() => return,
         () = lost => {}
+        never = expiry::keep_queues_alive(node) => match never {},
         () = node.supervisor.stopping() => return,
     }
     if node.leads_topology() {
@@ -249,7 +251,7 @@ impl Job<'_> {
         }
         is_quiet &= !self.has_held_messages().await?;
         (self.status.clients, self.status.delayed) = match self.is_aborting() {
-            true => (self.host.clients().await, 0),
+            true => (self.host.clients().await, self.delayed_here().await?),
             false => (
                 self.source
                     .clients()
@@ -257,7 +259,7 @@ impl Job<'_> {
                     .iter()
                     .map(describe_client)
                     .collect(),
-                self.source.delayed_messages().await?,
+                self.source.delayed_messages(&listed).await?,
             ),
         };
         if !(is_quiet && self.status.clients.is_empty() && self.status.delayed == 0) {
@@ -343,12 +345,6 @@ impl Job<'_> {
             "stream: not copied".clone_into(&mut queue.status.state);
             queue.hold.release(self.node, record).await?;
             return Ok(true);
-        }
-        if self.node.queue_config(record).expires.is_some() {
-            DirectClient::operator(self.node, &key.0)
-                .keep_alive(record)
-                .await
-                .map_err(|error| error.text)?;
         }
         let is_ordered = listed.has("single-active-consumer")
             || self

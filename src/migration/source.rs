@@ -18,7 +18,7 @@ pub(crate) const CONNECTION_NAME: &str = "Leveret migration";
 const TIMEOUT: Duration = Duration::from_secs(20);
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 const QUEUE_COLUMNS: &str = "vhost,name,type,exclusive,auto_delete,arguments,effective_policy_definition,messages_ready,\
-                             messages_unacknowledged,message_bytes,consumers";
+                             messages_unacknowledged,messages_delayed,message_bytes,consumers";
 
 /// Returns a string field of a row, or an empty string.
 pub(crate) fn text<'a>(row: &'a Value, key: &str) -> &'a str {
@@ -214,11 +214,12 @@ impl Source {
         Ok(rows(&list).iter().filter(is_client).cloned().collect())
     }
 
-    /// Returns the number of messages in delayed-message exchanges.
-    pub async fn delayed_messages(&self) -> Result<u64, String> {
+    /// Returns the number of messages in delayed-message exchanges. If the source is Leveret, its queues report them.
+    pub async fn delayed_messages(&self, queues: &[SourceQueue]) -> Result<u64, String> {
         let list = self.list("exchanges?columns=messages_delayed").await?;
         Ok(rows(&list)
             .iter()
+            .chain(queues.iter().map(|queue| &queue.0))
             .filter_map(|row| row["messages_delayed"].as_u64())
             .sum())
     }
@@ -238,9 +239,9 @@ impl Source {
                 let (login, host) = (&self.login, &self.host);
                 match (port("amqp/ssl").zip(self.request.cacertfile.as_ref()), port("amqp")) {
                     (Some((port, file)), _) => {
- let file = percent_encode(file);
- format!("amqps://{login}@{host}:{port}?verify=verify_peer&cacertfile={file}")
-}
+                        let file = percent_encode(file);
+                        format!("amqps://{login}@{host}:{port}?verify=verify_peer&cacertfile={file}")
+                    }
                     (None, Some(port)) if self.address.starts_with("http:") => format!("amqp://{login}@{host}:{port}"),
                     _ => return Err("give the source's AMQP address with --amqp, or its CA certificates with --cacertfile".to_owned()),
                 }

@@ -74,3 +74,32 @@ fn a_queue_that_is_declared_again_gets_its_bindings_back() {
     pair.new.write("DELETE", "queues/%2f/orders", &json!({}));
     wait_for_binding(&pair, "orders");
 }
+
+#[test]
+fn the_end_neither_replaces_an_upstream_nor_repeats_a_finite_shovel() {
+    let Some(pair) = Pair::start(&[]) else {
+        return;
+    };
+    let upstream = "parameters/federation-upstream/%2f/up";
+    for (site, hops) in [(&pair.old, 1), (&pair.new, 2)] {
+        site.write(
+            "PUT",
+            upstream,
+            &json!({"value": {"uri": site.uri(), "max-hops": hops}}),
+        );
+    }
+    // Its source queue is missing, so it keeps no connection that the migration would wait for.
+    let shovel = json!({
+        "src-uri": "amqp://", "src-queue": "a", "src-predeclared": true, "src-delete-after": 5,
+        "dest-uri": "amqp://", "dest-exchange": "amq.fanout", "reconnect-delay": 0,
+    });
+    pair.old.write(
+        "PUT",
+        "parameters/shovel/%2f/once",
+        &json!({"value": shovel}),
+    );
+    pair.migrate(1);
+    pair.wait_for_phase("finished");
+    assert_eq!(get(&pair.new, upstream)["value"]["max-hops"], 2);
+    assert_eq!(get(&pair.new, "parameters/shovel"), json!([]));
+}

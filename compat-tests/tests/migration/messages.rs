@@ -179,3 +179,65 @@ fn a_message_above_the_size_limit_of_its_queue_moves() {
     pair.migrate(600);
     assert_eq!(take(&pair.new, "jobs", 1), sent);
 }
+
+#[test]
+fn a_queue_does_not_expire_while_the_source_hangs() {
+    let Some(pair) = Pair::start(&[]) else {
+        return;
+    };
+    declare(&pair.old, "jobs", &json!({"x-expires": 20_000}));
+    publish(&pair.old, "jobs", &numbered("job", 1));
+    pair.migrate(600);
+    wait_for_depth(&pair.new, "jobs", 1);
+    pair.wait_for_state("bridged");
+    pair.source.signal("STOP");
+    declare(&pair.new, "control", &json!({"x-expires": 21_000}));
+    eventually(LINK_TIMEOUT, || {
+        (pair.new.request("GET", "queues/%2f/control", "").0 == 404).then_some(())
+    });
+    pair.source.signal("CONT");
+    assert_eq!(take(&pair.new, "jobs", 1), numbered("job", 1));
+}
+
+#[test]
+fn delayed_messages_count_on_the_side_that_they_have_to_leave() {
+    let Some(pair) = Pair::start(&[]) else {
+        return;
+    };
+    for (site, count) in [(&pair.old, 1), (&pair.new, 2)] {
+        site.write("PUT", "exchanges/%2f/later", &json!({"type": "x-delayed-message", "durable": true, "arguments": {"x-delayed-type": "fanout"}}));
+        let message = json!({"routing_key": "", "payload": "", "payload_encoding": "string", "properties": {"headers": {"x-delay": 3_600_000}}});
+        for _ in 0..count {
+            site.write("POST", "exchanges/%2f/later/publish", &message);
+        }
+    }
+    let wait_for = |count: u64| {
+        eventually(LINK_TIMEOUT, || {
+            (get(&pair.new, "leveret/migration")["delayed"] == count).then_some(())
+        })
+    };
+    pair.migrate(1);
+    wait_for(1);
+    pair.new.write("DELETE", "leveret/migration", &json!({}));
+    wait_for(2);
+}
+
+#[test]
+fn an_abort_finishes_with_the_messages_before_one_that_the_source_refuses() {
+    let Some(pair) = Pair::start(&[("max_message_size", "4096")]) else {
+        return;
+    };
+    declare(&pair.old, "jobs", &json!({}));
+    declare(&pair.new, "jobs", &json!({}));
+    publish(&pair.new, "jobs", &numbered("small", 5));
+    publish(&pair.new, "jobs", &["x".repeat(5000)]);
+    pair.migrate(600);
+    pair.new.write("DELETE", "leveret/migration", &json!({}));
+    wait_for_depth(&pair.new, "jobs", 1);
+    assert!(
+        get(&pair.old, "queues/%2f/jobs")["messages"]
+            .as_u64()
+            .unwrap()
+            <= 10
+    );
+}

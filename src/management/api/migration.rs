@@ -91,17 +91,17 @@ impl MigrationHost for Host {
 
     fn clients(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async {
-            let keys = peers::client_keys(
-                &context(&self.0, ApiUser::operator()),
-                "connections",
-                &ClientFilter::default(),
-            )
-            .await;
+            let context = context(&self.0, ApiUser::operator());
+            let keys = peers::client_keys(&context, "connections", &ClientFilter::default()).await;
             let clients = keys
                 .into_iter()
                 .filter(|key| key.user != display_user_name(OPERATOR));
+            let unreachable = context.unreachable_nodes.lock().clone().into_iter();
+            let unknown = unreachable
+                .map(|node| format!("any on {node}, which does not respond; start or remove it"));
             clients
                 .map(|key| format!("{} (user '{}')", key.name, key.user))
+                .chain(unknown)
                 .collect()
         })
     }

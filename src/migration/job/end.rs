@@ -103,6 +103,23 @@ impl Job<'_> {
         Ok(ready)
     }
 
+    /// Returns the number of messages in this cluster's delayed-message exchanges.
+    pub(super) async fn delayed_here(&self) -> Result<u64, String> {
+        let records: Vec<_> = self.node.topology().read(|topology| {
+            topology
+                .queues()
+                .filter(|queue| queue.is_delayed_queue())
+                .cloned()
+                .collect()
+        });
+        let stats = self.host.queue_stats(&records).await;
+        let stats = stats.ok_or("a delayed exchange in this cluster is unavailable")?;
+        Ok(stats
+            .iter()
+            .map(|stats| stats.delayed + stats.dead_letters)
+            .sum())
+    }
+
     async fn holding_queues(&self) -> Result<Vec<HoldingQueue>, String> {
         let (records, owners): (Vec<_>, Vec<_>) = self.node.topology().read(|topology| {
             let queues = topology.queues().filter_map(|queue| {
