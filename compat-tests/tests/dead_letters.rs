@@ -1,11 +1,12 @@
 //! A rejected message reaches its dead-letter queue, even if its own queue is deleted right afterwards.
 
-use compat_tests::{Broker, eventually_async};
+use compat_tests::{Broker, eventually, eventually_async};
 use futures_util::StreamExt;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};
 
 use crate::common::load::depth;
+use crate::common::site::Site;
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -55,5 +56,9 @@ async fn a_rejected_message_survives_the_deletion_of_its_queue() {
             (depth(broker.url(), &target).await == 1).then_some(())
         })
         .await;
+        let path = format!("queues/%2f/{ending}");
+        eventually(RESPONSE_TIMEOUT, || {
+            (Site::of(&broker).request("GET", &path, "").0 == 404).then_some(())
+        });
     }
 }

@@ -107,7 +107,6 @@ impl Connection {
             Posted::ChannelClosed(channel) => self.channel_closed(channel),
             Posted::AllClosed => self.frontend.released(),
             Posted::Announced(consumer, until) => self.on_announced(consumer, until),
-            Posted::ReadyToClose => self.close_all_now(),
             Posted::QueueDeleted(consumer) => self.on_queue_deleted(consumer),
             Posted::Cancelled(consumer) => self.cancelled(consumer),
             Posted::Unreadable(set, delivery) => self.requeue_delivery(set, &delivery),

@@ -70,8 +70,6 @@ pub(super) enum Posted {
     Announced(ConsumerId, u64),
     /// The queue of a no-ack consumer was deleted.
     QueueDeleted(ConsumerId),
-    /// The dead letters that a closing connection has waited for are published.
-    ReadyToClose,
     /// A no-ack consumer's broker set has cancelled it, and nothing more may be sent to it.
     Cancelled(ConsumerId),
     /// A lease whose messages could not be read is due to be given back.

@@ -1,6 +1,6 @@
 //! Publishes that wait while their queue is switched to another broker set (see `leveret_cluster`), or while its set's disks are full.
-//! Requests that wait for a decision of the user's authentication backend, for this node's copy of the topology, or for dead letters, are
-//! kept in the same way.
+//! Requests that wait for a decision of the user's authentication backend, or for this node's copy of the topology, are kept in the same
+//! way.
 //!
 //! The connection keeps the request, and its front end reads nothing further until the topology changes, so publishes stay in order.
 
@@ -26,7 +26,7 @@ pub(super) struct PausedRequest {
     settlements: Option<Vec<Settlement>>,
     /// A version of the topology in which the switch was in progress.
     pub version: u64,
-    /// The wait for missing decisions, the topology or dead letters, until it ends.
+    /// The wait for missing decisions or for the topology, until it ends.
     pub fetch: Option<BoxedTask>,
     /// Requests that the front end made before it noticed the pause.
     later: Vec<(ChannelId, ChannelRequest)>,

@@ -4,17 +4,15 @@
 //! from there with basic.get. So a basic.get that finds nothing waits for the channel's dead letters, and then tries once more.
 //!
 //! A queue keeps its dead letters until they are published, and they would be deleted with it. So `queue.delete` waits for them too, and
-//! so does a cancel or close that may delete an auto-delete or exclusive queue.
+//! so does the deletion of an auto-delete or exclusive queue.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use leveret_base::{ChannelId, ClusterLevel, QueueId, SetId};
 use leveret_queue::set::{Command, Reply};
-use leveret_runtime::BoxedTask;
 use leveret_topology::QueueRecord;
 
 use super::node::Broker;
@@ -30,14 +28,7 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 /// Each channel's last rejection in each partition of a queue. Old entries are removed at the channel's next `basic.get`, or
 /// when it closes.
 #[derive(Debug, Default)]
-pub(super) struct Rejections(BTreeMap<(ChannelId, SetId, QueueId), Rejection>);
-
-#[derive(Debug)]
-struct Rejection {
-    at: Instant,
-    /// Whether a request of the channel has already waited for it.
-    is_awaited: bool,
-}
+pub(super) struct Rejections(BTreeMap<(ChannelId, SetId, QueueId), Instant>);
 
 /// Partitions that may have dead letters, each with the end of the wait for them.
 pub(super) struct PendingDeadLetters(Vec<(SetId, QueueId, Instant)>);
@@ -45,11 +36,7 @@ pub(super) struct PendingDeadLetters(Vec<(SetId, QueueId, Instant)>);
 impl Rejections {
     pub fn record(&mut self, channel: ChannelId, set: SetId, queue: QueueId) {
         let at = Instant::now();
-        let rejection = Rejection {
-            at,
-            is_awaited: false,
-        };
-        if self.0.insert((channel, set, queue), rejection).is_none() {
+        if self.0.insert((channel, set, queue), at).is_none() {
             self.expire(at);
         }
     }
@@ -65,41 +52,23 @@ impl Rejections {
         let recent = self
             .0
             .iter()
-            .filter(|((of, ..), last)| *of == channel && last.at.elapsed() < GET_TIMEOUT);
+            .filter(|((of, ..), last)| *of == channel && last.elapsed() < GET_TIMEOUT);
         PendingDeadLetters(
             recent
-                .map(|((_, set, queue), last)| (*set, *queue, last.at + GET_TIMEOUT))
+                .map(|((_, set, queue), last)| (*set, *queue, *last + GET_TIMEOUT))
                 .collect(),
         )
     }
 
-    /// Returns the wait for the dead letters of the queues that may be deleted when a channel's consumers end, or when the connection
-    /// ends. A channel gets that wait only once for each rejection, so its request can be repeated afterwards.
-    pub fn before_release(
-        &mut self,
-        node: &Arc<Broker>,
-        channel: Option<ChannelId>,
-    ) -> Option<BoxedTask> {
-        self.expire(Instant::now());
-        let is_temporary = |record: QueueRecord| record.auto_delete || record.exclusive.is_some();
-        let mut pending = PendingDeadLetters(Vec::new());
-        for ((of, set, queue), last) in &mut self.0 {
-            if channel.is_none_or(|channel| channel == *of && !last.is_awaited)
-                && node.record_of(*queue).is_some_and(is_temporary)
-            {
-                last.is_awaited = true;
-                pending.0.push((*set, *queue, last.at + DELETION_TIMEOUT));
-            }
-        }
-        if pending.is_empty() || node.supervisor.is_stopping() {
-            return None;
-        }
-        let node = Arc::clone(node);
-        Some(Box::pin(async move { pending.published(&node).await }))
+    /// Returns whether any channel has rejected a message of this queue recently.
+    pub fn concern(&self, queue: QueueId) -> bool {
+        self.0
+            .iter()
+            .any(|((.., of), last)| *of == queue && last.elapsed() < DELETION_TIMEOUT)
     }
 
     fn expire(&mut self, now: Instant) {
-        self.0.retain(|_, last| now < last.at + DELETION_TIMEOUT);
+        self.0.retain(|_, last| now < *last + DELETION_TIMEOUT);
     }
 }
 

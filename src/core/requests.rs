@@ -70,16 +70,6 @@ impl Connection {
 
     /// Dispatches a request.
     pub(super) fn handle_channel(&mut self, channel: ChannelId, request: ChannelRequest) {
-        if matches!(
-            request,
-            ChannelRequest::Cancel { .. } | ChannelRequest::Close
-        ) && let Some(published) = self
-            .consumers
-            .rejected
-            .before_release(&self.node, Some(channel))
-        {
-            return self.pause_until(published, channel, Vec::new(), Some(request));
-        }
         match request {
             ChannelRequest::Publish(publish) => self.publish_each(channel, [publish]),
             ChannelRequest::Publishes(run) => self.publish_run(channel, &run),
