@@ -16,6 +16,7 @@ use crate::backend::{BackendRefusal, BackendResult};
 /// The most groups that one `in_group_nested` visits.
 const NESTED_GROUPS_MAX: usize = 2000;
 const ANY_ENTRY: &str = "(objectClass=*)";
+const ANY_GROUP: &str = "(|(member=*)(uniqueMember=*)(memberUid=*)(memberURL=*))";
 
 /// The reason why a condition is neither true nor false.
 enum Undecided {
@@ -118,8 +119,9 @@ impl QueryEvaluation<'_> {
                 let mut left = self.values(left, is_negated).await?;
                 let mut right = self.values(right, is_negated).await?;
                 if ignores_spelling {
+                    self.check_login_spelling()?;
                     for value in left.iter_mut().chain(&mut right) {
-                        *value = normalized_name(value);
+                        *value = normalized(value);
                     }
                 }
                 Ok(left.iter().any(|value| right.contains(value)))
@@ -136,7 +138,8 @@ impl QueryEvaluation<'_> {
                 };
                 let mut values = self.values(text, is_negated).await?;
                 if ignores_spelling {
-                    values.extend(values.clone().iter().map(|value| normalized_name(value)));
+                    self.check_login_spelling()?;
+                    values.extend(values.clone().iter().map(|value| normalized(value)));
                     patterns.extend(
                         patterns
                             .clone()
@@ -166,6 +169,18 @@ impl QueryEvaluation<'_> {
     fn check_variables(&self, pattern: &str) -> Result<(), Undecided> {
         let missing = self.variables.missing_in(pattern);
         missing.map_or(Ok(()), |name| Err(no_value(name)))
+    }
+
+    /// A directory ignores extra spaces and compatibility forms such as full-width letters in a name, but a comparison of texts does not.
+    fn check_login_spelling(&self) -> Result<(), Undecided> {
+        let name = self.variables.get("username").unwrap_or_default();
+        let plain = Vec::from_iter(name.split_whitespace()).join(" ");
+        if plain != name || !unicode_normalization::is_nfkc(name) {
+            return Err(Undecided::Unknown(
+                "the login name has extra spaces or is not in Unicode's form NFKC".to_owned(),
+            ));
+        }
+        Ok(())
     }
 
     fn check_user_dn(&self) -> Result<(), Undecided> {
@@ -276,7 +291,8 @@ impl QueryEvaluation<'_> {
         let mut pending = vec![group.to_owned()];
         while let Some(entry) = pending.pop() {
             let listed = self.attribute_values(&entry, attribute, true).await?;
-            let is_group = entry == group || !listed.is_empty();
+            let is_group =
+                entry == group || !listed.is_empty() || self.has_entry(&entry, ANY_GROUP).await?;
             if is_group && self.has_member(&entry, attribute, members, true).await? {
                 return Ok(true);
             }
@@ -341,12 +357,6 @@ impl QueryEvaluation<'_> {
 fn has_login_name(text: &LdapText) -> bool {
     const VARIABLES: [&str; 4] = ["${username}", "${user_dn}", "${ad_user}", "${ad_domain}"];
     matches!(text, LdapText::Pattern(pattern) if VARIABLES.iter().any(|name| pattern.contains(name)))
-}
-
-/// Like [`normalized`], but also drops escaped, repeated and trailing spaces.
-fn normalized_name(name: &str) -> String {
-    let unescaped = name.replace("\\20", " ").replace("\\ ", " ");
-    normalized(&Vec::from_iter(unescaped.split_whitespace()).join(" "))
 }
 
 /// Returns a DN in lower case and without spaces around its separators.
