@@ -18,4 +18,5 @@ def test_every_message_is_either_sent_or_requeued(tmp_path):
         node.api("PUT", "permissions/%2F/guest", {"configure": ".*", "write": ".*", "read": "^$"})
         connection.update_secret("guest", "renewed")
         wait_for(lambda: connection.process_data_events(1) or cancelled, "the cancellation")
-        assert len(received) + channel.queue_declare("jobs", passive=True).method.message_count == COUNT
+        unsent = COUNT - len(received)
+        wait_for(lambda: channel.queue_declare("jobs", passive=True).method.message_count == unsent, "the unsent messages to return")

@@ -185,12 +185,19 @@ fn a_queue_does_not_expire_while_the_source_hangs() {
     let Some(pair) = Pair::start(&[]) else {
         return;
     };
-    declare(&pair.old, "jobs", &json!({"x-expires": 20_000}));
+    declare(&pair.old, "jobs", &json!({}));
     publish(&pair.old, "jobs", &numbered("job", 1));
     pair.migrate(600);
     wait_for_depth(&pair.new, "jobs", 1);
     pair.wait_for_state("bridged");
     pair.source.signal("STOP");
+    set_policy(
+        &pair.new,
+        "expiry",
+        "^jobs$",
+        0,
+        &json!({"expires": 20_000}),
+    );
     declare(&pair.new, "control", &json!({"x-expires": 21_000}));
     eventually(LINK_TIMEOUT, || {
         (pair.new.request("GET", "queues/%2f/control", "").0 == 404).then_some(())
