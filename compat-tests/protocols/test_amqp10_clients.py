@@ -98,5 +98,5 @@ def test_the_go_clients(amqp, run, go, client):
 
 
 def test_fe2o3(leveret_amqp, run):
-    cargo = ["cargo", "run", "--quiet", "--locked", "-j1", "--manifest-path", "rust/Cargo.toml"]
+    cargo = ["cargo", "run", "--quiet", "--locked", "--manifest-path", "rust/Cargo.toml"]
     assert run(*cargo, url(leveret_amqp), leveret_amqp.queue("quorum"), timeout=BUILD_DEADLINE) == "passed\n"

@@ -37,6 +37,8 @@ fn run_long_tests(keywords: &str) {
         ("LEVERET_BIN", binary().to_str().expect("a UTF-8 path")),
         ("PYTEST_ADDOPTS", &options),
         ("MAVEN_OPTS", &maven),
+        // Optimising the C libraries of the clients takes much longer than their scenarios.
+        ("CFLAGS", "-O0 -g0"),
     ];
     pytest(&TestNode::start(&[]), SUITE, &environment);
 }
