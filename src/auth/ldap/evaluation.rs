@@ -113,17 +113,15 @@ impl QueryEvaluation<'_> {
             LdapQuery::Not(query) => Ok(!self.evaluate(query, !is_negated).await?),
             LdapQuery::And(queries) => Ok(!self.has_result(queries, false, is_negated).await?),
             LdapQuery::Or(queries) => Ok(self.has_result(queries, true, is_negated).await?),
+            LdapQuery::Equals(left, right) if is_negated && has_login_name(left) => {
+                self.names_user(left, right).await
+            }
+            LdapQuery::Equals(left, right) if is_negated && has_login_name(right) => {
+                self.names_user(right, left).await
+            }
             LdapQuery::Equals(left, right) => {
-                let ignores_spelling =
-                    is_negated && (has_login_name(left) || has_login_name(right));
-                let mut left = self.values(left, is_negated).await?;
-                let mut right = self.values(right, is_negated).await?;
-                if ignores_spelling {
-                    self.check_login_spelling()?;
-                    for value in left.iter_mut().chain(&mut right) {
-                        *value = normalized(value);
-                    }
-                }
+                let left = self.values(left, is_negated).await?;
+                let right = self.values(right, is_negated).await?;
                 Ok(left.iter().any(|value| right.contains(value)))
             }
             LdapQuery::Matches(text, patterns) => {
@@ -150,6 +148,24 @@ impl QueryEvaluation<'_> {
                 Ok(any_matches(&values, &patterns)?)
             }
         }
+    }
+
+    /// Decides `equals` under `not`, where `user` contains the login name.
+    async fn names_user(&mut self, user: &LdapText, other: &LdapText) -> Result<bool, Undecided> {
+        self.check_login_spelling()?;
+        let names = self.values(user, true).await?;
+        if let LdapText::Attribute(dn, attribute) = other {
+            // The server must compare, because it may withhold single values without saying so.
+            return self
+                .has_member(&self.dn(dn)?, attribute, &names, true)
+                .await;
+        }
+        let others = self.values(other, true).await?;
+        Ok(names.iter().any(|name| {
+            others
+                .iter()
+                .any(|other| normalized(name) == normalized(other))
+        }))
     }
 
     async fn has_result(
