@@ -387,15 +387,20 @@ fn systemd_is_notified_of_ready_watchdog_reload_and_stop() {
         ("NOTIFY_SOCKET", path.as_str()),
         ("WATCHDOG_USEC", "200000"),
     ];
+    // The socket queues only ten datagrams, so it must be read during startup too.
+    let (sender, notifications) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        let mut buffer = [0; 512];
+        while let Ok(count) = socket.recv(&mut buffer) {
+            drop(sender.send(String::from_utf8_lossy(&buffer[..count]).into_owned()));
+        }
+    });
     let mut broker = Broker::start_with_env(&environment, &[]);
     let wait_for_notification = |word: &str| {
-        let mut buffer = [0; 512];
-        loop {
-            let count = socket.recv(&mut buffer).expect("a message in time");
-            if String::from_utf8_lossy(&buffer[..count]).contains(word) {
-                return;
-            }
-        }
+        assert!(
+            notifications.iter().any(|text| text.contains(word)),
+            "{word}"
+        );
     };
     for word in [
         "EXTEND_TIMEOUT_USEC=",

@@ -11,6 +11,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// The time by which each progress notification extends the startup timeout.
 const START_GRACE: Duration = Duration::from_secs(60);
+/// A send waits while the receiver's queue is full, but not for longer than this.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection to systemd's notification socket, if there is one.
 #[derive(Debug)]
@@ -28,7 +30,9 @@ impl Systemd {
                 Some(name) => abstract_address(name),
                 None => SocketAddr::from_pathname(&name),
             };
-            Some((UnixDatagram::unbound().ok()?, address.ok()?))
+            let socket = UnixDatagram::unbound().ok()?;
+            socket.set_write_timeout(Some(SEND_TIMEOUT)).ok()?;
+            Some((socket, address.ok()?))
         });
         let for_this_process = env("WATCHDOG_PID").is_none_or(|id| id == pid.to_string());
         let timeout_us = env("WATCHDOG_USEC").and_then(|text| text.parse().ok());
