@@ -11,11 +11,12 @@ use tokio::time::Instant;
 
 use leveret_base::{BrokerError, ChannelId, ClusterLevel, ConsumerId, ErrorCode, QueueId, SetId};
 use leveret_client::{ChannelAnswer, Lease};
-use leveret_cluster::{PendingReply, ReadError, SetHandle};
+use leveret_cluster::{PendingReply, ReadError, SetHandle, SetUnavailable};
 use leveret_queue::batch;
 use leveret_queue::set::{Command, Delivery, Reply};
 use leveret_topology::{Permission, QueueKind, QueueRecord};
 
+use super::SettleOutcome;
 use super::annotations::with_annotations;
 use super::claim::PooledGet;
 use super::connection::{Connection, Posted, Work};
@@ -25,6 +26,7 @@ use super::lease_pool::GET_BACKLOG_MIN;
 use super::node::Broker;
 use super::queues::{Caller, channel_error, no_queue, saturating_count};
 use super::requests::answer_or_failure;
+use super::settle::settle_command;
 use super::stats::QueueType;
 use super::stream::check_not_stream;
 
@@ -69,17 +71,22 @@ async fn get_from_partitions<'a>(
         for (handle, get) in requests {
             let pending = sent.take().unwrap_or_else(|| handle.send_request(get));
             let set = pending.set();
-            let reply = async {
-                match get {
-                    // Without acknowledgements, a repeat would consume a second message.
-                    Command::Get { no_ack: true, .. } => pending.reply_without_retry().await.ok(),
-                    _ => pending.reply().await.ok(),
+            let reply = if matches!(get, Command::Get { no_ack: true, .. }) {
+                // Without acknowledgements, a repeat would consume a second message.
+                node.unless_skipped(queue, set, pending.reply_without_retry())
+                    .await
+            } else {
+                let mut pending = Box::pin(pending.reply());
+                let reply = node.unless_skipped(queue, set, &mut pending).await;
+                if reply.is_none() {
+                    node.supervisor.spawn_cancellable(
+                        "requeue a late get",
+                        requeue_late_reply(handle.clone(), pending),
+                    );
                 }
+                reply
             };
-            let reply = node
-                .unless_skipped(queue, set, reply)
-                .await
-                .unwrap_or(Some(Reply::GotNothing));
+            let reply = reply.map_or(Some(Reply::GotNothing), Result::ok);
             last = Some(match reply {
                 Some(Reply::Late) => {
                     late = true;
@@ -93,6 +100,23 @@ async fn get_from_partitions<'a>(
         if !late || !withheld.retry(node, queue).await {
             return last;
         }
+    }
+}
+
+/// Requeues the message that a broker set leases after its queue has failed over. The client has had another answer by then.
+async fn requeue_late_reply(
+    handle: SetHandle,
+    reply: impl Future<Output = Result<Reply, SetUnavailable>>,
+) {
+    if let Ok(Reply::Got { delivery, .. }) = reply.await {
+        let lease = delivery.first_no..=delivery.first_no;
+        handle.discard_fetched_body(delivery.first);
+        handle.push(&settle_command(
+            delivery.consumer,
+            lease,
+            SettleOutcome::Requeue,
+        ));
+        handle.kick();
     }
 }
 
