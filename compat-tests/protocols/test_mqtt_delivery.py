@@ -195,9 +195,10 @@ def test_waiting_and_retained_messages_expire_and_report_their_remaining_time(mq
     mqtt.subscriber(f"{topic}/+", client_id=topic, session_expiry=3600).disconnect()
     mqtt.publish(f"{topic}/a", "short", retain=True, message_expiry=1)
     mqtt.publish(f"{topic}/b", "long", retain=True, message_expiry=3600)
-    expired = time.time() + 2
-    wait_for(lambda: time.time() > expired, "the first message to expire")
-    [waiting] = mqtt.received(mqtt.resume(topic), f"{topic}/c")
+    expired, queue = time.time() + 2, f"queues/%2F/mqtt-subscription-{topic}qos1"
+    wait_for(lambda: time.time() > expired and mqtt.broker.api("GET", queue).get("messages") == 1, "the first message to expire")
+    waiting, *others = mqtt.received(mqtt.resume(topic), f"{topic}/c")
+    assert payloads(others) == []
     assert mqtt.retained(f"{topic}/a", f"{topic}/a") == []
     for message in [waiting, mqtt.subscriber(f"{topic}/b").receive()]:
         assert message.payload == b"long" and 3000 < message.properties["message_expiry"] < 3600
