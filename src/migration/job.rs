@@ -25,6 +25,7 @@ use super::hold::{self, Hold};
 use super::record::{self, JobRecord};
 use super::room::LengthLimits;
 use super::source::{QueueKey, Source, SourceQueue, describe_client};
+use expiry::MigratedQueues;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Each this many queues lengthen a round by [`ROUND_INTERVAL`], because listing them costs the source time.
@@ -56,6 +57,7 @@ struct Job<'a> {
     uri: Option<BrokerUri>,
     copier: DefinitionCopier,
     queues: BTreeMap<QueueKey, QueueJob>,
+    migrated: &'a MigratedQueues,
     status: MigrationStatus,
     rounds: u32,
     quiet_since: Option<Instant>,
@@ -97,6 +99,12 @@ pub(crate) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, record: &J
         )
     });
     let (queues, copier) = (queues.collect(), DefinitionCopier::resume(node, &status));
+    let migrated = status
+        .queues
+        .iter()
+        .filter(|queue| !queue.state.starts_with("skipped"))
+        .map(|queue| (queue.vhost.clone(), queue.name.clone()));
+    let migrated = MigratedQueues::new(migrated.collect());
     let mut job = Job {
         node,
         host,
@@ -105,6 +113,7 @@ pub(crate) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, record: &J
         uri: None,
         copier,
         queues,
+        migrated: &migrated,
         status,
         rounds: 0,
         quiet_since: None,
@@ -117,7 +126,7 @@ pub(crate) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, record: &J
     tokio::select! {
         () = job.run() => return,
         () = lost => {}
-        never = expiry::keep_queues_alive(node) => match never {},
+        never = expiry::keep_queues_alive(node, &migrated) => match never {},
         () = node.supervisor.stopping() => return,
     }
     if node.leads_topology() {
@@ -216,6 +225,8 @@ impl Job<'_> {
             None => self.uri.insert(self.source.amqp_uri().await?).clone(),
         };
         let listed = self.source.queues().await?;
+        let copied = listed.iter().filter(|queue| queue.skip_reason().is_none());
+        self.migrated.lock().extend(copied.map(SourceQueue::key));
         if !self.is_aborting() && self.rounds.is_multiple_of(ROUNDS_PER_COPY) {
             self.copier
                 .copy(

@@ -7,20 +7,24 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use leveret_core::{Broker, DirectClient};
 use leveret_topology::QueueRecord;
 
 use super::ROUND_INTERVAL;
-use crate::record;
+use crate::source::QueueKey;
 
-pub(super) async fn keep_queues_alive(node: &Arc<Broker>) -> Infallible {
+/// The queues that the migration copies. A round adds a queue before it creates or fills it.
+pub(super) type MigratedQueues = Mutex<BTreeSet<QueueKey>>;
+
+pub(super) async fn keep_queues_alive(node: &Arc<Broker>, queues: &MigratedQueues) -> Infallible {
     // Each queue has at most one renewal in progress, so an unavailable broker set neither delays the others nor collects commands.
     let mut in_progress = BTreeSet::new();
     let mut renewals = FuturesUnordered::new();
     loop {
-        for queue in expiring_queues(node) {
+        for queue in expiring_queues(node, queues) {
             if in_progress.insert(queue.id) {
                 renewals.push(async move {
                     drop(
@@ -41,17 +45,17 @@ pub(super) async fn keep_queues_alive(node: &Arc<Broker>) -> Infallible {
 }
 
 /// Returns the queues of the migration that have an expiry.
-fn expiring_queues(node: &Broker) -> Vec<QueueRecord> {
-    let status = record::status(node).unwrap_or_default();
-    let migrated = status
-        .queues
-        .iter()
-        .filter(|queue| !queue.state.starts_with("skipped"));
-    let mut queues: Vec<_> = node.topology().read(|topology| {
-        migrated
-            .filter_map(|queue| topology.queue(&queue.vhost, &queue.name).cloned())
-            .collect()
-    });
-    queues.retain(|queue| node.queue_config(queue).expires.is_some());
-    queues
+fn expiring_queues(node: &Broker, queues: &MigratedQueues) -> Vec<QueueRecord> {
+    let defaults = &node.options.queue_defaults;
+    let queues = queues.lock();
+    node.topology().read(|topology| {
+        let records = queues
+            .iter()
+            .filter_map(|(vhost, name)| topology.queue(vhost, name));
+        let expires = |queue: &&QueueRecord| {
+            let config = queue.config(defaults, topology.level());
+            config.expires.is_some()
+        };
+        records.filter(expires).cloned().collect()
+    })
 }
