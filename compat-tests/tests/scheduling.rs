@@ -329,9 +329,26 @@ async fn publishers_continue_while_a_set_has_no_quorum_and_nothing_confirmed_is_
         assert_eq!(publish(channel, queue, 0..10).await.len(), 10);
     }
 
+    let _polled = queue_in_first_set(&cluster, 3, "polled", FieldTable::default(), false).await;
+    let poller = connect(&cluster.url(3)).await;
+    let polling = poller.create_channel().await.unwrap();
+
     cluster.kill(0);
     cluster.kill(1);
     let began = Instant::now();
+    // The node opens the channel after it has read the get. Only a very busy host fails over before that.
+    let (polled, was_in_flight) = tokio::join!(
+        biased;
+        in_time(polling.basic_get("polled".into(), BasicGetOptions { no_ack: true })),
+        async {
+            let is_open = in_time(poller.create_channel()).await.is_ok();
+            is_open && (0..6).all(|node| !cluster.log(node).contains("marked set 1"))
+        }
+    );
+    if was_in_flight {
+        let error = polled.unwrap_err().to_string();
+        assert!(error.contains("the outcome of a get"), "{error}");
+    }
     let waits = send(&waiting, "waiting", 10).await;
     let (confirmed, elsewhere) = tokio::join!(
         publish(&ordered, "ordered", 10..300),

@@ -73,8 +73,9 @@ async fn get_from_partitions<'a>(
             let set = pending.set();
             let reply = if matches!(get, Command::Get { no_ack: true, .. }) {
                 // Without acknowledgements, a repeat would consume a second message.
-                node.unless_skipped(queue, set, pending.reply_without_retry())
-                    .await
+                let reply = node.unless_skipped(queue, set, pending.reply_without_retry());
+                // If the queue fails over first, the set may still remove a message. The client must not be told that it was empty.
+                reply.await.or(Some(Err(SetUnavailable)))
             } else {
                 let mut pending = Box::pin(pending.reply());
                 let reply = node.unless_skipped(queue, set, &mut pending).await;
@@ -316,7 +317,12 @@ impl Caller {
             // The queue exists but is not in this broker set: it is being moved or created.
             Some(Reply::GotNothing | Reply::NoQueue) => return Ok(self.get_empty(record)),
             Some(_) => return Err(no_queue(&record.name, &record.vhost)),
-            None => return Err(BrokerError::shutdown()),
+            None if self.node.supervisor.is_stopping() => return Err(BrokerError::shutdown()),
+            None => {
+                let (title, cause) = (record.title(), self.node.stall_cause());
+                let text = format!("the outcome of a get from {title} is unknown: {cause}");
+                return Err(BrokerError::new(ErrorCode::ResourceError, text));
+            }
         };
         self.get_ok(
             (handle, handle.load(delivery.first).await),
