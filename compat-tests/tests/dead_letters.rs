@@ -1,9 +1,10 @@
-//! A rejected message reaches its dead-letter queue, even if its own queue is deleted right afterwards.
+//! A dead letter reaches its dead-letter queue, even if its own queue is deleted right afterwards.
 
-use compat_tests::{Broker, eventually, eventually_async};
+use compat_tests::{Broker, eventually, eventually_async, skip_on_external_broker};
 use futures_util::StreamExt;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};
+use serde_json::json;
 
 use crate::common::load::depth;
 use crate::common::site::Site;
@@ -61,4 +62,43 @@ async fn a_rejected_message_survives_the_deletion_of_its_queue() {
             (Site::of(&broker).request("GET", &path, "").0 == 404).then_some(())
         });
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_letter_survives_the_deletion_of_its_queue_and_a_crash() {
+    if skip_on_external_broker("restarting the broker") {
+        return;
+    }
+    let mut broker = Broker::start();
+    let site = Site::of(&broker);
+    let arguments = json!({
+        "x-queue-type": "quorum",
+        "x-message-ttl": 0,
+        "x-overflow": "reject-publish",
+        "x-dead-letter-strategy": "at-least-once",
+        "x-dead-letter-exchange": "",
+        "x-dead-letter-routing-key": "dead",
+    });
+    site.write(
+        "PUT",
+        "queues/%2f/jobs",
+        &json!({"durable": true, "arguments": arguments}),
+    );
+    let message = json!({"routing_key": "jobs", "payload": "job", "payload_encoding": "string", "properties": {}});
+    site.write("POST", "exchanges/%2f/amq.default/publish", &message);
+    eventually(RESPONSE_TIMEOUT, || {
+        broker
+            .log()
+            .contains("keeping the dead letters")
+            .then_some(())
+    });
+    // The next attempt is seconds away.
+    site.write("PUT", "queues/%2f/dead", &json!({"durable": true}));
+    assert_eq!(site.request("DELETE", "queues/%2f/jobs", "").0, 204);
+    broker.kill();
+    broker.restart();
+    eventually_async(RESPONSE_TIMEOUT, || async {
+        (depth(broker.url(), "dead").await > 0).then_some(())
+    })
+    .await;
 }

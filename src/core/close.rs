@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use leveret_base::{ChannelId, ClusterLevel, ConsumerId, QueueId, SetId};
 use leveret_queue::set::{Command, Reply};
-use leveret_topology::{QueueRecord, TopologyCommand};
+use leveret_topology::TopologyCommand;
 
 use super::claim::PoolWaiter;
 use super::clients::Client;
 use super::connection::{Connection, Posted, Work};
-use super::consumer::{HolderKind, LocalConsumer};
+use super::consumer::HolderKind;
 use super::queues::Caller;
-use super::rejected::PendingDeadLetters;
 
 /// Requests get this long to finish after their client has left, such as a queue.delete with no-wait just before the close.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -89,38 +88,11 @@ impl Connection {
         }
     }
 
-    /// Detaches the selected consumers of auto-delete queues that may have dead letters, so that their end does not delete those queues.
-    /// Returns the queues for [`Caller::delete_if_unused`].
-    pub(super) fn postpone_auto_delete(
-        &mut self,
-        selected: impl Fn(&LocalConsumer) -> bool,
-    ) -> Vec<QueueId> {
-        let mut queues = Vec::new();
-        if self.node.level() < ClusterLevel::SEVENTH || self.node.supervisor.is_stopping() {
-            return queues;
-        }
-        let may_lose = |record: QueueRecord| record.auto_delete && record.dead_letter.is_some();
-        for (&consumer, entry) in &self.consumers.all {
-            // Detaching a no-ack consumer would requeue deliveries that it is still being sent.
-            if selected(entry)
-                && matches!(entry.kind, HolderKind::Open | HolderKind::Part)
-                && !entry.no_ack
-                && self.consumers.rejected.concern(entry.queue)
-                && self.node.record_of(entry.queue).is_some_and(may_lose)
-            {
-                self.context.push(entry.set, &Command::Detach { consumer });
-                queues.push(entry.queue);
-            }
-        }
-        queues
-    }
-
     pub(super) fn close_channel(&mut self, channel: ChannelId) {
         self.return_unsent(Some(channel));
         self.context.publisher.confirms.forget(channel);
         self.transactions.forget(channel);
         let ended = self.cancel_no_ack_consumers(|entry| entry.channel == channel);
-        let postponed = self.postpone_auto_delete(|entry| entry.channel == channel);
         let close = Command::CloseSession {
             session: self.context.caller.session,
             channel: Some(channel.0),
@@ -139,7 +111,6 @@ impl Connection {
                     .forget_queues(deleted_queues(caller.node.unless_unavailable(reply).await))
                     .await;
             }
-            caller.delete_if_unused(postponed).await;
             Some(Posted::ChannelClosed(channel))
         });
     }
@@ -202,7 +173,6 @@ impl Connection {
             self.keep_auto_delete_queues();
         }
         let ended = self.cancel_no_ack_consumers(|_| true);
-        let postponed = self.postpone_auto_delete(|_| true);
         let close = Command::CloseSession {
             session: self.context.caller.session,
             channel: None,
@@ -219,15 +189,7 @@ impl Connection {
                     .forget_queues(deleted_queues(caller.node.unless_unavailable(reply).await))
                     .await;
             }
-            caller.delete_if_unused(postponed).await;
             for queue in exclusive {
-                if let Some(record) = caller.node.record_of(queue)
-                    && !caller.node.supervisor.is_stopping()
-                {
-                    PendingDeadLetters::of_queue(&caller.node, &record)
-                        .published(&caller.node)
-                        .await;
-                }
                 if caller
                     .drop_contents(caller.node.cluster.local(), queue)
                     .await
@@ -321,17 +283,6 @@ impl Connection {
 }
 
 impl Caller {
-    /// Deletes those of these auto-delete queues that have no consumer left.
-    pub(super) async fn delete_if_unused(&self, queues: Vec<QueueId>) {
-        for queue in queues {
-            if let Some(record) = self.node.record_of(queue)
-                && let Err(error) = self.delete_record(record, true, false).await
-            {
-                tracing::debug!(%queue, %error, "an auto-delete queue was not deleted");
-            }
-        }
-    }
-
     /// Removes auto-deleted queues from the topology.
     async fn forget_queues(&self, queues: Vec<QueueId>) {
         for id in queues {

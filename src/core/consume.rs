@@ -251,7 +251,6 @@ impl Connection {
                 entry.cancelling = true;
             }
         }
-        let postponed = self.postpone_auto_delete(|entry| entry.main == consumer);
         let replies: Vec<_> = parts
             .into_iter()
             .filter_map(|(set, consumer)| {
@@ -276,7 +275,6 @@ impl Connection {
                     return Some(Posted::Answer(channel, ChannelAnswer::Failed(error)));
                 }
             }
-            caller.delete_if_unused(postponed).await;
             Some(Posted::Unsubscribed { channel, consumer })
         });
     }

@@ -231,8 +231,13 @@ impl Worker {
     async fn send(&mut self, set: SetId, letter: DeadLetter) {
         let key = (set, letter.queue, letter.id);
         let may_drop = self.unproven.is_topology_newer(&self.node, set, &letter);
-        let topology = self.node.topology();
-        let record = topology.read(|topology| topology.governing_queue(letter.queue).cloned());
+        let (record, retains) = self.node.topology().read(|topology| {
+            match topology.governing_queue(letter.queue) {
+                Some(record) => (Some(record.clone()), retains(record)),
+                // Nobody could purge the dead letters of a deleted queue, so they do not wait for a missing or full target.
+                None => (topology.deleted_queue(letter.queue).cloned(), false),
+            }
+        });
         let prepared = match &record {
             Some(record) => {
                 let router = LetterRouter {
@@ -248,7 +253,7 @@ impl Worker {
         };
         let mut flight = InFlightLetter {
             letter,
-            retains: record.as_ref().is_some_and(retains),
+            retains,
             remaining: 0,
             refused: false,
             outcome_unknown: false,

@@ -19,7 +19,6 @@ use leveret_trace as trace;
 
 use super::connection::{Connection, Posted};
 use super::node::{Broker, random_name};
-use super::rejected::PendingDeadLetters;
 use super::replies::ReplyRegistry;
 use super::stream::check_not_stream;
 
@@ -416,27 +415,6 @@ impl Caller {
         // A stream is deleted regardless of its messages and consumers.
         let has_conditions = record.kind != QueueKind::Stream;
         let (if_unused, if_empty) = (if_unused && has_conditions, if_empty && has_conditions);
-        self.delete_record(QueueRecord::clone(&record), if_unused, if_empty)
-            .await
-    }
-
-    /// Deletes a queue after its dead letters have been published. It checks no permission.
-    pub(super) async fn delete_record(
-        &self,
-        mut record: QueueRecord,
-        if_unused: bool,
-        if_empty: bool,
-    ) -> Result<ChannelAnswer, BrokerError> {
-        let dead_letters = PendingDeadLetters::of_queue(&self.node, &record);
-        if !dead_letters.is_empty() {
-            dead_letters.published(&self.node).await;
-            // The queue may have moved during the wait.
-            self.node.cluster.sync_topology().await?;
-            let Some(current) = self.node.record_of(record.id) else {
-                return Ok(ChannelAnswer::Count(0));
-            };
-            record = current;
-        }
         let messages = match self.delete_parts(&record, if_unused, if_empty).await? {
             Reply::Count(messages) => messages,
             Reply::InUse => {

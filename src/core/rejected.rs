@@ -2,9 +2,6 @@
 //!
 //! A rejected message reaches its dead-letter queue a few commits later. Applications often reject a message and at once fetch it
 //! from there with basic.get. So a basic.get that finds nothing waits for the channel's dead letters, and then tries once more.
-//!
-//! A queue keeps its dead letters until they are published, and they would be deleted with it. So `queue.delete` waits for them too, and
-//! so does the deletion of an auto-delete or exclusive queue.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,31 +10,26 @@ use tokio::time::Instant;
 
 use leveret_base::{ChannelId, ClusterLevel, QueueId, SetId};
 use leveret_queue::set::{Command, Reply};
-use leveret_topology::QueueRecord;
 
 use super::node::Broker;
 
-/// A `basic.get` waits for dead letters until this long after the rejection. Their target queue may be full or unavailable.
-const GET_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for a request that deletes their queue.
-const DELETION_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause between two inspections doubles within this range.
-const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
-const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
+/// Dead letters are awaited until this long after the rejection. Their target queue may be full or unavailable.
+const DEAD_LETTER_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Each channel's last rejection in each partition of a queue. Old entries are removed at the channel's next `basic.get`, or
+/// The time of each channel's last rejection in each partition of a queue. Old entries are removed at the channel's next `basic.get`, or
 /// when it closes.
 #[derive(Debug, Default)]
 pub(super) struct Rejections(BTreeMap<(ChannelId, SetId, QueueId), Instant>);
 
-/// Partitions that may have dead letters, each with the end of the wait for them.
-pub(super) struct PendingDeadLetters(Vec<(SetId, QueueId, Instant)>);
+/// The recent rejections of one channel, with their deadlines.
+pub(super) struct RecentRejections(Vec<(SetId, QueueId, Instant)>);
 
 impl Rejections {
     pub fn record(&mut self, channel: ChannelId, set: SetId, queue: QueueId) {
-        let at = Instant::now();
-        if self.0.insert((channel, set, queue), at).is_none() {
-            self.expire(at);
+        let now = Instant::now();
+        if self.0.insert((channel, set, queue), now).is_none() {
+            self.expire(now);
         }
     }
 
@@ -45,48 +37,30 @@ impl Rejections {
         self.0.retain(|(owner, ..), _| *owner != channel);
     }
 
-    pub fn recent(&mut self, channel: ChannelId) -> PendingDeadLetters {
+    pub fn recent(&mut self, channel: ChannelId) -> RecentRejections {
         if !self.0.is_empty() {
             self.expire(Instant::now());
         }
-        let recent = self
-            .0
-            .iter()
-            .filter(|((of, ..), last)| *of == channel && last.elapsed() < GET_TIMEOUT);
-        PendingDeadLetters(
+        let recent = self.0.iter().filter(|((of, ..), _)| *of == channel);
+        RecentRejections(
             recent
-                .map(|((_, set, queue), last)| (*set, *queue, *last + GET_TIMEOUT))
+                .map(|((_, set, queue), at)| (*set, *queue, *at + DEAD_LETTER_TIMEOUT))
                 .collect(),
         )
     }
 
-    /// Returns whether any channel has rejected a message of this queue recently.
-    pub fn concern(&self, queue: QueueId) -> bool {
-        self.0
-            .iter()
-            .any(|((.., of), last)| *of == queue && last.elapsed() < DELETION_TIMEOUT)
-    }
-
     fn expire(&mut self, now: Instant) {
-        self.0.retain(|_, last| now < *last + DELETION_TIMEOUT);
+        self.0.retain(|_, at| now < *at + DEAD_LETTER_TIMEOUT);
     }
 }
 
-impl PendingDeadLetters {
-    /// Returns the partitions of a queue that is about to be deleted.
-    pub fn of_queue(node: &Broker, record: &QueueRecord) -> Self {
-        let deadline = Instant::now() + DELETION_TIMEOUT;
-        let has_target = node.queue_config(record).dead_letters;
-        let sets = node.usable_sets(record).into_iter().filter(|_| has_target);
-        Self(sets.map(|set| (set, record.id, deadline)).collect())
-    }
-
+impl RecentRejections {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Completes when the queues have no dead letters waiting to be published, or the deadlines have passed.
-    pub async fn published(&self, node: &Broker) {
+    pub async fn wait_for_dead_letters(&self, node: &Broker) {
         if node.level() < ClusterLevel::SIXTH {
             return;
         }
@@ -97,11 +71,9 @@ impl PendingDeadLetters {
             // The command follows the rejection in the same pipe.
             let inspect = Command::InspectPart { queue };
             let published = async {
-                let mut pause = POLL_INTERVAL_MIN;
                 while matches!(handle.request(&inspect).await, Ok(Reply::Part(part)) if part.dead_letters > 0)
                 {
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(POLL_INTERVAL_MAX);
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
             drop(tokio::time::timeout_at(deadline, published).await);

@@ -8,6 +8,8 @@ mod about;
 #[cfg(test)]
 mod client_api_test;
 #[cfg(test)]
+mod dead_letter_test;
+#[cfg(test)]
 mod deadline_test;
 mod definitions;
 mod discovery;

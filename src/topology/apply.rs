@@ -47,6 +47,10 @@ impl Topology {
                 self.remove_queue(id, &mut removed);
                 Ok(TopologyReply::Removed(removed))
             }
+            TopologyCommand::ForgetDeletedQueues { set, queues } => {
+                self.deleted.forget(set, &queues);
+                Ok(TopologyReply::Done)
+            }
             TopologyCommand::AddVhost {
                 name,
                 default_queue_type,
@@ -177,6 +181,7 @@ impl Topology {
         for id in queues {
             self.remove_queue(id, &mut removed);
         }
+        self.deleted.remove_where(|queue| queue.vhost == vhost_name);
         if let Some(mut vhost) = self.vhosts.remove(name) {
             let names: Vec<String> = vhost.exchanges.keys().cloned().collect();
             for exchange in names {

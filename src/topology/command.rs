@@ -162,6 +162,8 @@ pub enum TopologyCommand {
     DeclareQueue(DeclareQueue),
     /// Reply: `Removed`.
     DeleteQueue { id: QueueId },
+    /// Reports that a broker set has no dead letters left of these deleted queues. Reply: `Done`.
+    ForgetDeletedQueues { set: SetId, queues: Vec<QueueId> },
     /// Creates a vhost, or updates its default queue type. An empty type means classic. Reply: `Done`.
     AddVhost {
         name: String,

@@ -250,6 +250,7 @@ impl Topology {
     }
 
     pub(super) fn remove_queue(&mut self, id: QueueId, removed: &mut Removed) {
+        self.keep_for_dead_letters(id);
         let Some(record) = self.queues.remove(&id).map(Arc::unwrap_or_clone) else {
             return;
         };

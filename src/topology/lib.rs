@@ -20,6 +20,7 @@ mod declare;
 #[cfg(test)]
 mod declare_test;
 mod delayed;
+mod deleted;
 mod exchange;
 mod exchange_record;
 mod federation;
@@ -135,6 +136,7 @@ pub struct Topology {
     /// Vhosts by account number.
     accounts: BTreeMap<u64, String>,
     queues: BTreeMap<QueueId, Arc<QueueRecord>>,
+    deleted: deleted::DeletedQueues,
     /// The broker set that accepts each queue's messages. Lookup only.
     queue_sets: HashMap<QueueId, SetId>,
     /// The queues with several active partitions. Lookup only.
@@ -221,6 +223,7 @@ impl Topology {
             vhosts: BTreeMap::new(),
             accounts: BTreeMap::new(),
             queues: BTreeMap::new(),
+            deleted: deleted::DeletedQueues::default(),
             queue_sets: HashMap::default(),
             spread: HashMap::default(),
             deduplicating: HashSet::default(),

@@ -11,7 +11,7 @@ use bytes::BufMut;
 use super::command::{CodecError, Removed, TopologyReply};
 use super::layout::NodeProfile;
 use super::parts::{get_parts, put_parts};
-use super::record::Part;
+use super::record::{Part, QueueRecord};
 use super::{RetireSet, Runners, Topology, precondition};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, ClusterLevel, NodeId, QueueId, SetId};
@@ -243,13 +243,15 @@ impl Topology {
     pub(super) fn close_node(&mut self, node: NodeId, incarnation: u64) -> Removed {
         self.release_mqtt_sessions(Some(node), incarnation);
         let mut removed = Removed::default();
-        let owned = self.queues.values().filter(|queue| {
+        let is_owned = |queue: &QueueRecord| {
             queue.node == node && queue.incarnation <= incarnation && queue.is_local()
-        });
+        };
+        let owned = self.queues().filter(|queue| is_owned(queue));
         let owned: Vec<QueueId> = owned.map(|queue| queue.id).collect();
         for id in owned {
             self.remove_queue(id, &mut removed);
         }
+        self.deleted.remove_where(is_owned);
         if self.level >= ClusterLevel::SEVENTH {
             return removed;
         }

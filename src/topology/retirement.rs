@@ -147,6 +147,11 @@ impl Topology {
             RetirementStep::Remove if self.queues_in(set) > 0 => {
                 return Err(precondition(format!("set {set} still has queues")));
             }
+            RetirementStep::Remove if self.deleted.in_set(set).next().is_some() => {
+                return Err(precondition(format!(
+                    "set {set} may still have dead letters"
+                )));
+            }
             RetirementStep::Remove => {
                 self.sets.remove(&set);
                 self.loads.remove(&set);

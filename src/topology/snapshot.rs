@@ -7,8 +7,9 @@
 //! - Version 3 is written at feature level 1.
 //! - Version 4 is written at feature levels 2 and 3, and appends the level.
 //! - Version 5 is written at feature levels 4 and 5, and also appends access keys, queue settings and account numbers.
-//! - Version 6 is written from feature level 6 on, and also appends the pause states of queues, the retiring sets, the nodes of
+//! - Version 6 is written at feature level 6, and also appends the pause states of queues, the retiring sets, the nodes of
 //!   shovels, the layout of the nodes, the scheduling state, and the state of MQTT if there is any.
+//! - Version 7 is written from feature level 7 on, and has the records of deleted queues before the state of MQTT.
 
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ use bytes::BufMut;
 
 use super::access::{Permission, Permissions, TopicPermissions, User};
 use super::command::{CodecError, get_texts, put_texts};
+use super::deleted::DeletedQueues;
 use super::exchange_record::{Exchange, ExchangeKind};
 use super::keys::{get_keys, put_keys};
 use super::members::{NodeRecord, SetRecord};
@@ -33,7 +35,9 @@ use super::{ExchangeState, Target, Topology, Vhost};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{ClusterLevel, Digest, NodeId, QueueId, SessionId};
 
-const VERSION: u8 = 6;
+const VERSION: u8 = 7;
+/// The format without deleted queues.
+const VERSION_WITH_LAYOUT: u8 = 6;
 /// The format without pause states.
 const VERSION_WITH_KEYS: u8 = 5;
 /// The format without the additions of feature level 4.
@@ -53,6 +57,7 @@ impl Topology {
             ClusterLevel::FIRST => VERSION_WITHOUT_LEVEL,
             level if level < ClusterLevel::FOURTH => VERSION_WITH_LEVEL,
             level if level < ClusterLevel::SIXTH => VERSION_WITH_KEYS,
+            ClusterLevel::SIXTH => VERSION_WITH_LAYOUT,
             _ => VERSION,
         });
         out.put_varint(self.version);
@@ -122,6 +127,9 @@ impl Topology {
             self.retirements.encode(&mut out);
             self.runners.encode(&mut out);
             self.put_scheduling(&mut out);
+            if self.level >= ClusterLevel::SEVENTH {
+                self.deleted.encode(&mut out);
+            }
             self.mqtt.encode(&mut out);
         }
         out
@@ -207,12 +215,15 @@ impl Topology {
                 topology.assign_account(&reader.text()?, account);
             }
         }
-        if version == VERSION {
+        if version >= VERSION_WITH_LAYOUT {
             topology.layout = super::Layout::decode(reader)?;
             topology.get_pauses(reader)?;
             topology.retirements = super::retirement::Retirements::decode(reader)?;
             topology.runners = super::Runners::decode(reader)?;
             topology.get_scheduling(reader)?;
+            if version == VERSION {
+                topology.deleted = DeletedQueues::decode(reader, &topology)?;
+            }
             topology.mqtt = super::MqttState::decode(reader)?;
         }
         topology.assign_missing_accounts();
@@ -403,7 +414,7 @@ fn get_user(reader: &mut Reader<'_>, has_settings: bool) -> Result<User, CodecEr
     Ok(user)
 }
 
-fn put_queue(out: &mut Vec<u8>, queue: &QueueRecord) {
+pub(super) fn put_queue(out: &mut Vec<u8>, queue: &QueueRecord) {
     out.put_varint(queue.id.0);
     out.put_blob(queue.vhost.as_bytes());
     out.put_blob(queue.name.as_bytes());
@@ -423,7 +434,10 @@ fn put_queue(out: &mut Vec<u8>, queue: &QueueRecord) {
     }
 }
 
-fn get_queue(reader: &mut Reader<'_>, topology: &Topology) -> Result<QueueRecord, CodecError> {
+pub(super) fn get_queue(
+    reader: &mut Reader<'_>,
+    topology: &Topology,
+) -> Result<QueueRecord, CodecError> {
     let id = QueueId(reader.varint()?);
     let vhost = topology
         .vhosts

@@ -10,6 +10,7 @@ pub(super) mod balance;
 pub(super) mod conditions;
 pub(super) mod control;
 pub(super) mod controller;
+pub(super) mod deleted_queues;
 pub(super) mod departed;
 pub(super) mod elections;
 pub(super) mod formation;

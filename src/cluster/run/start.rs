@@ -262,6 +262,7 @@ impl Cluster {
             moves::wake_consumers_on_placement_change(shared()),
         );
         supervisor.spawn_cancellable("queue repair", super::queue_repair::run(shared()));
+        supervisor.spawn_cancellable("deleted queues", super::deleted_queues::run(shared()));
         supervisor.spawn_cancellable("policies", policies::run(shared()));
         supervisor.spawn_cancellable("access keys", keys::reseal(shared()));
         supervisor.spawn_cancellable("watch nodes", controller::watch_nodes(shared(), timeouts));

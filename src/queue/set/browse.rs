@@ -259,16 +259,16 @@ impl SetMachine {
                 }
             }
             MessageState::Dead => {
-                for (position, reason, size) in queue.outbox.values() {
+                for (position, reason, size) in queue.dead_letters.iter() {
                     let run = Run {
-                        first: *position,
+                        first: position,
                         count: 1,
-                        size: *size,
+                        size,
                         expires_at: NEVER,
                         group: 0,
                     };
                     page.add(BrowsedRun {
-                        death: Some(*reason),
+                        death: Some(reason),
                         ..BrowsedRun::from_piece(&Piece::new(run, 0), NEVER)
                     });
                 }

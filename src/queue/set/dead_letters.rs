@@ -1,37 +1,159 @@
-//! A queue's pending dead letters. The queue keeps each one until it has been published to its destination.
+//! A queue's pending dead letters. The broker set keeps each one until it has been published to its destination.
+//!
+//! From feature level 7 on, dead letters outlive their queue: deleting it moves them to `SetMachine::orphaned`.
 
+use std::collections::BTreeMap;
+
+use super::LiveMap;
 use super::effect::{DeadLetter, DeathReason};
-use super::queue::{Queue, QueueContext};
-use leveret_base::Position;
+use super::machine::SetMachine;
+use super::stored::{In, Out, Stored, fields};
+use leveret_base::coding::Truncated;
+use leveret_base::{ClusterLevel, Position, QueueId, limits};
 
-impl Queue {
-    /// Removes a dead letter that has been forwarded.
-    pub fn remove_dead_letter(&mut self, id: u64, context: &mut QueueContext) {
-        if let Some((position, _, size)) = self.outbox.remove(&id) {
-            self.outbox_bytes -= u64::from(size);
-            context.live.remove(position, 1);
+/// The pending dead letters of one queue. Each holds a reference to its log entry in the [`LiveMap`].
+#[derive(Debug)]
+pub(super) struct DeadLetters {
+    /// By ID, each with its body size.
+    pending: BTreeMap<u64, (Position, DeathReason, u32)>,
+    bytes: u64,
+    next_id: u64,
+}
+
+fields!(DeadLetters {
+    pending,
+    bytes,
+    next_id
+});
+
+impl Default for DeadLetters {
+    fn default() -> Self {
+        Self {
+            pending: BTreeMap::new(),
+            bytes: 0,
+            next_id: 1,
+        }
+    }
+}
+
+impl DeadLetters {
+    pub fn count(&self) -> u64 {
+        self.pending.len() as u64
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// The sum of the body sizes.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// The position, reason and body size of each dead letter, oldest first.
+    pub fn iter(&self) -> impl Iterator<Item = (Position, DeathReason, u32)> + '_ {
+        self.pending.values().copied()
+    }
+
+    /// Adds a message that is still live, and returns its ID.
+    pub fn push(&mut self, position: Position, reason: DeathReason, size: u32) -> u64 {
+        let id = self.next_id;
+        self.next_id += 1;
+        self.pending.insert(id, (position, reason, size));
+        self.bytes += u64::from(size);
+        id
+    }
+
+    /// Drops all dead letters.
+    pub fn clear(&mut self, live: &mut LiveMap) {
+        for (position, ..) in std::mem::take(&mut self.pending).into_values() {
+            live.remove(position, 1);
+        }
+        self.bytes = 0;
+    }
+
+    fn remove(&mut self, id: u64, live: &mut LiveMap) {
+        if let Some((position, _, size)) = self.pending.remove(&id) {
+            self.bytes -= u64::from(size);
+            live.remove(position, 1);
         }
     }
 
-    /// Drops all pending dead letters.
-    pub fn clear_dead_letters(&mut self, context: &mut QueueContext) {
-        for (position, ..) in std::mem::take(&mut self.outbox).into_values() {
-            context.live.remove(position, 1);
-        }
-        self.outbox_bytes = 0;
+    fn after(&self, queue: QueueId, id: u64) -> impl Iterator<Item = DeadLetter> + '_ {
+        let later = self.pending.range(id.saturating_add(1)..);
+        later.map(move |(&id, &(position, reason, _))| DeadLetter {
+            queue,
+            id,
+            position,
+            reason,
+        })
     }
+}
 
-    /// Returns up to `max` dead letters after the one with this ID, in order.
-    pub fn dead_letters_after(&self, id: u64, max: usize) -> Vec<DeadLetter> {
-        let from = id.saturating_add(1);
-        let later = self.outbox.range(from..).take(max);
-        let letter =
-            |(&id, &(position, reason, _)): (&u64, &(Position, DeathReason, u32))| DeadLetter {
-                queue: self.id,
-                id,
-                position,
-                reason,
+impl SetMachine {
+    /// Returns the pending dead letters, for a new leader. For an at-least-once queue, returns only as many as may be in flight at once.
+    /// O(queues + dead letters).
+    #[must_use]
+    pub fn pending_dead_letters(&self) -> Vec<DeadLetter> {
+        let of_queues = self.queues.values().flat_map(|queue| {
+            let max = if queue.config.at_least_once {
+                limits::RETAINED_IN_FLIGHT_MAX
+            } else {
+                usize::MAX
             };
-        later.map(letter).collect()
+            queue.dead_letters.after(queue.id, 0).take(max)
+        });
+        let orphaned = self.orphaned.iter();
+        let orphaned = orphaned.flat_map(|(queue, letters)| letters.after(*queue, 0));
+        of_queues.chain(orphaned).collect()
+    }
+
+    /// The next dead letters of a queue after the one with this ID, in order.
+    #[must_use]
+    pub fn dead_letters_after(&self, queue: QueueId, id: u64, max: usize) -> Vec<DeadLetter> {
+        let letters = self.dead_letters_of(queue).into_iter();
+        let later = letters.flat_map(|letters| letters.after(queue, id));
+        later.take(max).collect()
+    }
+
+    /// The ID of a queue's newest dead letter.
+    #[must_use]
+    pub fn last_dead_letter(&self, queue: QueueId) -> Option<u64> {
+        let (id, _) = self.dead_letters_of(queue)?.pending.last_key_value()?;
+        Some(*id)
+    }
+
+    /// Whether this broker set has neither the queue nor any of its dead letters.
+    #[must_use]
+    pub fn has_nothing_of(&self, queue: QueueId) -> bool {
+        self.dead_letters_of(queue).is_none()
+    }
+
+    fn dead_letters_of(&self, queue: QueueId) -> Option<&DeadLetters> {
+        let existing = self.queues.get(&queue).map(|queue| &queue.dead_letters);
+        existing.or_else(|| self.orphaned.get(&queue))
+    }
+
+    /// Removes a dead letter that has been published.
+    pub(super) fn remove_dead_letter(&mut self, queue: QueueId, id: u64) {
+        let live = &mut self.context.live;
+        if let Some(queue) = self.queues.get_mut(&queue) {
+            queue.dead_letters.remove(id, live);
+        } else if let Some(letters) = self.orphaned.get_mut(&queue) {
+            letters.remove(id, live);
+            if letters.is_empty() {
+                self.orphaned.remove(&queue);
+            }
+        }
+    }
+
+    /// Takes over the dead letters of a queue that is being deleted.
+    pub(super) fn orphan_dead_letters(&mut self, queue: QueueId, mut letters: DeadLetters) {
+        if self.level < ClusterLevel::SEVENTH {
+            letters.clear(&mut self.context.live);
+        }
+        if !letters.is_empty() {
+            self.orphaned.insert(queue, letters);
+        }
     }
 }

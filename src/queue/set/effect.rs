@@ -93,7 +93,7 @@ pub struct TimedOut {
 pub struct DeadLetter {
     /// The source queue.
     pub queue: QueueId,
-    /// The dead letter's ID in the queue's outbox.
+    /// The dead letter's ID among those of its queue.
     pub id: u64,
     /// The message's position in the log.
     pub position: Position,

@@ -96,15 +96,19 @@ impl SetMachine {
             if queue.last_history_offset == 0
                 && queue.levels.iter().all(|level| level.history.is_none())
             {
-                let dead = queue.outbox.values();
-                dead.for_each(|(position, ..)| add(*position, 1));
+                let dead = queue.dead_letters.iter();
+                dead.for_each(|(position, ..)| add(position, 1));
             } else {
                 // A rewind may have restored a message that is also a pending dead letter.
-                live += queue.outbox.len() as u64;
+                live += queue.dead_letters.count();
             }
             assert_eq!(
-                queue.outbox_bytes,
-                queue.outbox.values().map(|o| u64::from(o.2)).sum::<u64>()
+                queue.dead_letters.bytes(),
+                queue
+                    .dead_letters
+                    .iter()
+                    .map(|o| u64::from(o.2))
+                    .sum::<u64>()
             );
             let readers_may_wait = queue.config.pause.is_paused();
             assert!(
@@ -168,6 +172,10 @@ impl SetMachine {
             .iter()
             .map(|retained| retained.size().0)
             .sum::<u64>();
+        for (id, letters) in &self.orphaned {
+            assert!(!letters.is_empty() && !self.has_queue(*id), "queue {id}");
+            live += letters.count();
+        }
         assert_eq!(self.live().total(), live);
         self.check_consumers();
     }

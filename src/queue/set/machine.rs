@@ -13,21 +13,19 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
+use super::dead_letters::DeadLetters;
 use super::forwarded::ForwardedMessages;
 use super::lease::Timer;
 use super::page_access::{PageAccess, PageContext};
 use super::queue::{Queue, QueueContext};
 use super::{
-    Command, DeadLetter, DeduplicationKey, Effect, Effects, Enqueue, LiveMap, MemoryPages,
-    PageError, Pages, QueueConfig, QueueCounters, QueueStats, SetTotals, Source,
+    Command, DeduplicationKey, Effect, Effects, Enqueue, LiveMap, MemoryPages, PageError, Pages,
+    QueueConfig, QueueCounters, QueueStats, SetTotals, Source,
 };
 use crate::Meta;
 use leveret_base::{
     ClusterLevel, ConsumerId, Digest, Millis, NodeId, PipeId, Position, QueueId, SessionId, limits,
 };
-
-/// A queue that has dead letters when it would expire counts as used for this long. That also limits how often its timer fires.
-const DEAD_LETTER_GRACE: Millis = Millis(1_000);
 
 /// The result of applying a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +68,8 @@ pub struct SetMachine {
     pub(super) moved: BTreeSet<QueueId>,
     /// The queues that were deleted last, oldest first (from feature level 7 on). A publish to any other unknown queue is refused.
     pub(super) deleted: VecDeque<QueueId>,
+    /// The pending dead letters of deleted queues (from feature level 7 on). No entry is empty.
+    pub(super) orphaned: BTreeMap<QueueId, DeadLetters>,
     /// For each node that was declared lost: its incarnation, and how often that has happened ([`Self::epoch`]).
     pub(super) epochs: BTreeMap<NodeId, (u64, u64)>,
     pub(super) forwarded: ForwardedMessages,
@@ -99,6 +99,7 @@ impl SetMachine {
             opened: BTreeSet::new(),
             moved: BTreeSet::new(),
             deleted: VecDeque::new(),
+            orphaned: BTreeMap::new(),
             epochs: BTreeMap::new(),
             forwarded: ForwardedMessages::default(),
             context: QueueContext {
@@ -207,10 +208,6 @@ impl SetMachine {
         if !queue.attached.is_empty() {
             return;
         }
-        let has_dead_letters = self.level >= ClusterLevel::SEVENTH && !queue.outbox.is_empty();
-        if has_dead_letters && queue.last_used.plus(expires) <= at {
-            queue.last_used = self.context.now.plus(DEAD_LETTER_GRACE);
-        }
         let due = queue.last_used.plus(expires);
         if due > at {
             let armed = &mut queue.expires_armed;
@@ -282,35 +279,6 @@ impl SetMachine {
         self.context.timers.first().map(|(at, _)| *at)
     }
 
-    /// Returns the pending dead letters, for a new leader. For an at-least-once queue, returns only as many as may be in flight at once.
-    /// O(queues + dead letters).
-    #[must_use]
-    pub fn pending_dead_letters(&self) -> Vec<DeadLetter> {
-        let of = |queue: &Queue| {
-            let max = if queue.config.at_least_once {
-                limits::RETAINED_IN_FLIGHT_MAX
-            } else {
-                usize::MAX
-            };
-            queue.dead_letters_after(0, max)
-        };
-        self.queues.values().map(Box::as_ref).flat_map(of).collect()
-    }
-
-    /// The next dead letters of a queue after the one with this id, in order.
-    #[must_use]
-    pub fn dead_letters_after(&self, queue: QueueId, id: u64, max: usize) -> Vec<DeadLetter> {
-        let queue = self.queues.get(&queue);
-        queue.map_or_else(Vec::new, |queue| queue.dead_letters_after(id, max))
-    }
-
-    /// The ID of a queue's newest dead letter.
-    #[must_use]
-    pub fn last_dead_letter(&self, queue: QueueId) -> Option<u64> {
-        let (id, _) = self.queues.get(&queue)?.outbox.last_key_value()?;
-        Some(*id)
-    }
-
     /// IDs of the external pages that the state refers to.
     pub fn page_ids(&self) -> impl Iterator<Item = u64> + '_ {
         let levels = self.queues.values().flat_map(|queue| &queue.levels);
@@ -378,10 +346,10 @@ impl SetMachine {
             pooled.for_each(|piece| add(piece.run.first, piece.run.count));
             let delayed = queue.delayed.iter();
             delayed.for_each(|(_, p)| add(p.run.first, p.run.count));
-            queue
-                .outbox
-                .values()
-                .for_each(|(position, ..)| add(*position, 1));
+        }
+        let dead_letters = self.queues.values().map(|queue| &queue.dead_letters);
+        for letters in dead_letters.chain(self.orphaned.values()) {
+            letters.iter().for_each(|(position, ..)| add(position, 1));
         }
         for consumer in self.context.consumers.values() {
             consumer

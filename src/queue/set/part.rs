@@ -166,7 +166,7 @@ impl Queue {
             undelivered: self.ready + self.pooled() + ahead,
             leased: self.unsettled + unwritten,
             delayed: self.delayed_count,
-            dead_letters: self.outbox.len() as u64,
+            dead_letters: self.dead_letters.count(),
             retained: self.retained_count(),
             active: active.map(|consumer| (consumer.session, consumer.channel)),
             pause: self.config.pause,

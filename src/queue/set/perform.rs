@@ -97,12 +97,7 @@ impl SetMachine {
                 no,
                 no_ack,
             } => return self.claim(source.pipe, queue, (consumer, no), no_ack, effects),
-            Command::DeadLettered { queue, id } => {
-                if let Some(queue) = self.queues.get_mut(&queue) {
-                    queue.remove_dead_letter(id, &mut self.context);
-                }
-                return;
-            }
+            Command::DeadLettered { queue, id } => return self.remove_dead_letter(queue, id),
             Command::OpenPipe => {
                 self.release_older(source.pipe, effects);
                 return;
@@ -283,6 +278,8 @@ impl SetMachine {
         let config = self.supported_config(config);
         if !self.queues.contains_key(&id) {
             let mut queue = Queue::new(id, self.shared_config(id, config), self.context.now);
+            // A queue is created again if the topology never learned of its deletion.
+            queue.dead_letters = self.orphaned.remove(&id).unwrap_or_default();
             queue.touch(&mut self.context);
             self.queues.insert(id, Box::new(queue));
             self.context.totals.queues += 1;
@@ -359,7 +356,7 @@ impl SetMachine {
             return Reply::Count(0);
         };
         let has_waiting = self.level >= ClusterLevel::SEVENTH
-            && (queue.delayed_count > 0 || !queue.outbox.is_empty());
+            && (queue.delayed_count > 0 || !queue.dead_letters.is_empty());
         if if_empty && (queue.ready + queue.pooled() > 0 || has_waiting) {
             return Reply::NotEmpty;
         }
@@ -400,7 +397,7 @@ impl SetMachine {
         }
     }
 
-    /// Deletes a queue with all its messages, and cancels its consumers. Returns the number of ready messages.
+    /// Deletes a queue with all its messages except the dead letters, and cancels its consumers. Returns the number of ready messages.
     pub(super) fn delete(&mut self, id: QueueId, effects: &mut Effects) -> u64 {
         let Some(mut queue) = self.queues.remove(&id) else {
             return 0;
@@ -415,7 +412,6 @@ impl SetMachine {
                 .live
                 .remove(piece.run.first, u64::from(piece.run.count));
         }
-        queue.clear_dead_letters(context);
         let timers = [
             (queue.heads_armed, Timer::MessageExpiry(id)),
             (queue.delayed_armed, Timer::Delayed(id)),
@@ -437,6 +433,7 @@ impl SetMachine {
         for holder in std::mem::take(&mut queue.holders) {
             self.drop_holder(holder, &mut queue, &mut touched);
         }
+        self.orphan_dead_letters(id, queue.dead_letters);
         for queue in touched {
             self.dispatch(queue, effects);
         }

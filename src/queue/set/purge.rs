@@ -21,7 +21,7 @@ impl SetMachine {
             return Reply::Count(0);
         }
         if queue.config.at_least_once {
-            queue.clear_dead_letters(&mut self.context);
+            queue.dead_letters.clear(&mut self.context.live);
         }
         queue.close_pool(false, &mut self.context, effects);
         let count = queue.purge(&mut self.context);

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::command::QueueConfig;
+use super::dead_letters::DeadLetters;
 use super::deduplication::DeduplicationWindow;
 use super::delayed::DelayedMessages;
 use super::effect::{DeadLetter, DeathReason, Effect, Effects};
@@ -96,10 +97,7 @@ pub(super) struct Queue {
     pub delayed: DelayedMessages,
     pub delayed_count: u64,
     pub delayed_bytes: u64,
-    /// Pending dead letters, each with its body size.
-    pub outbox: BTreeMap<u64, (Position, DeathReason, u32)>,
-    pub outbox_bytes: u64,
-    pub next_dead_letter_id: u64,
+    pub dead_letters: DeadLetters,
     /// The consumers, in order of subscription.
     pub attached: Vec<ConsumerId>,
     pub rotation: BTreeMap<Reverse<i32>, VecDeque<ConsumerId>>,
@@ -159,9 +157,7 @@ impl Queue {
             delayed: DelayedMessages::default(),
             delayed_count: 0,
             delayed_bytes: 0,
-            outbox: BTreeMap::new(),
-            outbox_bytes: 0,
-            next_dead_letter_id: 1,
+            dead_letters: DeadLetters::default(),
             attached: Vec::new(),
             rotation: BTreeMap::new(),
             active: None,
@@ -197,7 +193,7 @@ impl Queue {
             unsettled: self.unsettled,
             unsettled_bytes: self.unsettled_bytes,
             delayed: self.delayed_count,
-            dead_letters: self.outbox.len() as u64,
+            dead_letters: self.dead_letters.count(),
             consumers: u32::try_from(self.attached.len()).unwrap_or(u32::MAX),
             active: self.active,
             retained: self.retained_count(),
@@ -362,7 +358,7 @@ impl Queue {
         }
     }
 
-    /// Moves a run to the dead-letter outbox, or drops it if there is no dead-letter exchange. In a stream, only the lease ends.
+    /// Adds a run to the pending dead letters, or drops it if there is no dead-letter exchange. In a stream, only the lease ends.
     pub fn dead_letter(
         &mut self,
         piece: Piece,
@@ -388,10 +384,7 @@ impl Queue {
         }
         for slot in 0..piece.run.count {
             let position = piece.run.first.plus(slot);
-            let id = self.next_dead_letter_id;
-            self.next_dead_letter_id += 1;
-            self.outbox.insert(id, (position, reason, piece.run.size));
-            self.outbox_bytes += u64::from(piece.run.size);
+            let id = self.dead_letters.push(position, reason, piece.run.size);
             effects.push(Effect::DeadLetter(DeadLetter {
                 queue: self.id,
                 id,
@@ -508,8 +501,8 @@ impl Queue {
         let mut length = self.ready - self.replay_count + self.delayed_count;
         let mut bytes = self.ready_bytes - self.replay_bytes + self.delayed_bytes;
         if self.config.at_least_once {
-            length += self.outbox.len() as u64;
-            bytes += self.outbox_bytes;
+            length += self.dead_letters.count();
+            bytes += self.dead_letters.bytes();
         }
         let count = self
             .config

@@ -13,7 +13,7 @@
 //! | From version 11 | | Epochs of pipes; per queue, partition flags, contention, deduplication gaps and pause state |
 //! | | | Per consumer, the number of unsent messages that were purged; per queue, fair queuing and its lanes |
 //! | | | Per queue, its lease pool; the numbers of recently forwarded messages |
-//! | From version 12 | | The announced deliveries of no-ack consumers; recently deleted queues |
+//! | From version 12 | | The announced deliveries of no-ack consumers; recently deleted queues; the dead letters of deleted queues |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
 //! Version 9 ([`GROUPS`]) was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
@@ -437,6 +437,7 @@ impl SetMachine {
         let announced = announced.filter(|(_, until)| *until > 0);
         announced.collect::<Vec<_>>().put(out);
         self.deleted.put(out);
+        self.orphaned.put(out);
     }
 
     fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -445,6 +446,7 @@ impl SetMachine {
             consumer.ok_or(Truncated)?.announced = Stored::get(from)?;
         }
         self.deleted = Stored::get(from)?;
+        self.orphaned = Stored::get(from)?;
         Ok(())
     }
 

@@ -225,6 +225,13 @@ impl TopologyCommand {
             Self::Bind(bind) | Self::Unbind(bind) => bind.encode(out),
             Self::DeclareQueue(declare) => declare.encode(out),
             Self::DeleteQueue { id } => out.put_varint(id.0),
+            Self::ForgetDeletedQueues { set, queues } => {
+                out.put_u32_le(set.0);
+                out.put_varint(queues.len() as u64);
+                for queue in queues {
+                    out.put_varint(queue.0);
+                }
+            }
             Self::AddVhost {
                 name,
                 default_queue_type,
@@ -298,6 +305,7 @@ impl TopologyCommand {
             Self::PauseQueue(_) => 20,
             Self::Scheduling(_) => 80,
             Self::Mqtt(_) => 81,
+            Self::ForgetDeletedQueues { .. } => 82,
         }
     }
 
@@ -311,6 +319,7 @@ impl TopologyCommand {
             Self::DeclareExchange(declare) if declare.name == crate::EVENT_EXCHANGE => {
                 ClusterLevel::SIXTH
             }
+            Self::ForgetDeletedQueues { .. } => ClusterLevel::SEVENTH,
             _ => ClusterLevel::FIRST,
         }
     }
@@ -383,6 +392,14 @@ impl TopologyCommand {
             20 => Self::PauseQueue(PauseQueue::decode(reader)?),
             81 => Self::Mqtt(crate::MqttCommand::decode(reader)?),
             80 => Self::Scheduling(SchedulingCommand::decode(reader)?),
+            82 => {
+                let set = SetId(reader.u32()?);
+                let mut queues = Vec::new();
+                for _ in 0..reader.varint()? {
+                    queues.push(QueueId(reader.varint()?));
+                }
+                Self::ForgetDeletedQueues { set, queues }
+            }
             other => return Err(CodecError::UnknownTag(other)),
         })
     }

@@ -152,24 +152,49 @@ fn publish_is_confirmed_without_a_queue_only_if_that_was_deleted() {
     assert!(matches!(set.publish(1)[..], [Effect::Refused(_)]));
 }
 
-#[test]
-fn queue_with_dead_letters_neither_expires_nor_is_empty() {
+fn with_one_dead_letter(level: ClusterLevel) -> TestSet {
     let config = QueueConfig {
         expires: Some(Millis(500)),
         message_ttl: Some(Millis(400)),
         dead_letters: true,
         ..plain()
     };
-    let mut set = at_level(ClusterLevel::SEVENTH, config);
+    let mut set = at_level(level, config);
     set.publish(1);
-    set.tick(600);
+    set.tick(400);
+    set
+}
+
+#[test]
+fn queue_with_dead_letters_is_not_empty() {
+    let mut set = with_one_dead_letter(ClusterLevel::SEVENTH);
     set.run(Command::Delete {
         queue: Q,
         if_unused: false,
         if_empty: true,
     });
-    let id = set.machine.pending_dead_letters()[0].id;
-    set.run(Command::DeadLettered { queue: Q, id });
-    set.tick(1_500);
-    assert!(!set.machine.has_queue(Q));
+    assert!(set.machine.has_queue(Q));
+}
+
+#[test]
+fn dead_letters_outlive_their_queue_from_level_7_on() {
+    let mut set = with_one_dead_letter(ClusterLevel::SIXTH);
+    set.tick(200);
+    assert!(set.machine.has_nothing_of(Q));
+
+    let mut set = with_one_dead_letter(ClusterLevel::SEVENTH);
+    let letter = set.machine.pending_dead_letters()[0];
+    set.tick(200);
+    let pages = Box::new(MemoryPages::default());
+    set.machine = SetMachine::restore(&set.machine.snapshot(), pages).unwrap();
+    assert!(!set.machine.has_queue(Q) && !set.machine.has_nothing_of(Q));
+    assert_eq!(set.machine.pending_dead_letters(), [letter]);
+    let live = set.machine.live_positions(0, u64::MAX).unwrap();
+    assert_eq!(live, [(letter.position, 1)]);
+    set.run(Command::DeadLettered {
+        queue: Q,
+        id: letter.id,
+    });
+    assert!(set.machine.has_nothing_of(Q));
+    assert_eq!(set.machine.live().total(), 0);
 }

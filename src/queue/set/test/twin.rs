@@ -201,6 +201,8 @@ struct ReferenceModel {
     moved: BTreeSet<QueueId>,
     /// The queues that were deleted at feature level 7.
     deleted: BTreeSet<QueueId>,
+    /// The dead letters of those queues.
+    orphaned: BTreeMap<QueueId, Vec<(Message, DeathReason)>>,
     /// For each node, its incarnation and how often that has returned.
     returns: BTreeMap<NodeId, (u64, u64)>,
     seen: ObservedEffects,
@@ -280,9 +282,6 @@ impl ReferenceModel {
                         }
                     }
                     self.dispatch(queue);
-                }
-                _ if self.seventh && !self.queues[&queue].dead.is_empty() => {
-                    self.queues.get_mut(&queue).unwrap().last_used = self.now + 1_000;
                 }
                 _ => {
                     self.delete(queue);
@@ -489,6 +488,9 @@ impl ReferenceModel {
         let Some(q) = self.queues.remove(&queue) else {
             return 0;
         };
+        if self.seventh {
+            self.orphaned.insert(queue, q.dead);
+        }
         self.seen.cancelled.extend(&q.attached);
         let notified = q.waiting_nodes.values();
         let notified = notified.map(|pipe| (pipe.node, pipe.incarnation, queue));

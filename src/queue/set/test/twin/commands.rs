@@ -161,7 +161,10 @@ impl ReferenceModel {
                 self.moved.remove(&queue);
                 self.queues.entry(queue).or_insert_with(|| {
                     let levels = [self.second, self.fourth, self.fifth, self.sixth];
-                    ModelQueue::new(supported_config(*config, levels), now)
+                    ModelQueue {
+                        dead: self.orphaned.remove(&queue).unwrap_or_default(),
+                        ..ModelQueue::new(supported_config(*config, levels), now)
+                    }
                 });
                 Reply::Done
             }

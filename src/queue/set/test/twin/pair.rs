@@ -83,14 +83,15 @@ impl Pair {
         };
         if let Command::DeadLettered { queue, id } = &command {
             let pending = self.machine.pending_dead_letters();
-            if let Some(letter) = pending.iter().find(|d| (d.queue, d.id) == (*queue, *id))
-                && let Some(q) = self.model.queues.get_mut(queue)
-            {
+            if let Some(letter) = pending.iter().find(|d| (d.queue, d.id) == (*queue, *id)) {
+                let dead = match self.model.queues.get_mut(queue) {
+                    Some(q) => &mut q.dead,
+                    None => self.model.orphaned.get_mut(queue).unwrap(),
+                };
                 let same = |d: &(Message, DeathReason)| {
                     (d.0.position, d.1) == (letter.position, letter.reason)
                 };
-                let at = q.dead.iter().position(same).unwrap();
-                q.dead.remove(at);
+                dead.remove(dead.iter().position(same).unwrap());
             }
         }
         assert_eq!(
@@ -147,6 +148,10 @@ impl Pair {
             self.machine.queues().collect::<Vec<_>>(),
             self.model.stats()
         );
+        for (queue, dead) in &self.model.orphaned {
+            let kept = self.machine.dead_letters_after(*queue, 0, usize::MAX);
+            assert_eq!(kept.len(), dead.len(), "deleted queue {queue}");
+        }
         for ModelLease { queue, message, .. } in &self.model.leases {
             let stored = self
                 .machine

@@ -1,0 +1,201 @@
+//! The records of deleted queues whose dead letters may still be pending (feature level 7).
+//!
+//! A broker set keeps a queue's dead letters after the queue's deletion, and its leader needs the record to route them. The record
+//! therefore stays here until each of the queue's sets has reported that it has nothing left of the queue.
+//!
+//! Invariant: the vhost of every record exists, and so does every broker set that a record waits for.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::command::CodecError;
+use super::record::QueueRecord;
+use super::snapshot::{get_queue, put_queue};
+use super::table::{get_table, put_table};
+use super::{QueueSettings, Topology};
+use leveret_base::coding::{Reader, Writer};
+use leveret_base::{ClusterLevel, QueueId, SetId};
+
+/// The kept records. Their `parts` are those in the broker sets that have not reported yet.
+#[derive(Debug, Default)]
+pub(super) struct DeletedQueues {
+    records: BTreeMap<QueueId, QueueRecord>,
+    /// The same partitions by broker set. Lookup only.
+    by_set: BTreeSet<(SetId, QueueId)>,
+}
+
+impl DeletedQueues {
+    fn insert(&mut self, record: QueueRecord) {
+        self.by_set
+            .extend(record.sets().map(|set| (set, record.id)));
+        self.records.insert(record.id, record);
+    }
+
+    pub fn in_set(&self, set: SetId) -> impl Iterator<Item = QueueId> + '_ {
+        let range = (set, QueueId(0))..=(set, QueueId(u64::MAX));
+        self.by_set.range(range).map(|(_, queue)| *queue)
+    }
+
+    /// Records that `set` has nothing left of these queues.
+    pub fn forget(&mut self, set: SetId, queues: &[QueueId]) {
+        for queue in queues {
+            self.by_set.remove(&(set, *queue));
+            if let Some(record) = self.records.get_mut(queue) {
+                record.parts.retain(|part| part.set != set);
+                if record.parts.is_empty() {
+                    self.records.remove(queue);
+                }
+            }
+        }
+    }
+
+    /// Drops the records that `is_selected` selects, whatever their broker sets still have.
+    pub fn remove_where(&mut self, is_selected: impl Fn(&QueueRecord) -> bool) {
+        self.records.retain(|_, record| !is_selected(record));
+        self.by_set
+            .retain(|(_, queue)| self.records.contains_key(queue));
+    }
+
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_varint(self.records.len() as u64);
+        for record in self.records.values() {
+            put_queue(out, record);
+            put_table(out, &record.settings.values);
+        }
+    }
+
+    pub fn decode(reader: &mut Reader<'_>, topology: &Topology) -> Result<Self, CodecError> {
+        let mut deleted = Self::default();
+        for _ in 0..reader.varint()? {
+            let mut record = get_queue(reader, topology)?;
+            record.settings.values = get_table(reader)?;
+            deleted.insert(record);
+        }
+        Ok(deleted)
+    }
+}
+
+impl Topology {
+    /// Returns the record by which the dead letters of a deleted queue are routed. It has no policy, only the policy's dead-letter target.
+    #[must_use]
+    pub fn deleted_queue(&self, queue: QueueId) -> Option<&QueueRecord> {
+        self.deleted.records.get(&queue)
+    }
+
+    /// Returns the deleted queues of which `set` may still have dead letters.
+    pub fn deleted_queues_in(&self, set: SetId) -> impl Iterator<Item = QueueId> + '_ {
+        self.deleted.in_set(set)
+    }
+
+    /// Keeps the record of a queue that is about to be removed, if the queue has a dead-letter target. The dead letters of a delayed
+    /// exchange's queue are its waiting messages, which the deletion is meant to remove.
+    pub(super) fn keep_for_dead_letters(&mut self, id: QueueId) {
+        let (Some(queue), Some(governing)) = (self.queue_by_id(id), self.governing_queue(id))
+        else {
+            return;
+        };
+        if self.level < ClusterLevel::SEVENTH
+            || governing.dead_letter.is_none()
+            || governing.is_delayed_queue()
+        {
+            return;
+        }
+        self.deleted.insert(QueueRecord {
+            id,
+            parts: queue.parts.clone(),
+            node: queue.node,
+            incarnation: queue.incarnation,
+            effective: None,
+            settings: QueueSettings {
+                values: governing.settings.values.clone(),
+                ..QueueSettings::default()
+            },
+            ..governing.clone()
+        });
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use leveret_base::NodeId;
+
+    use super::*;
+    use crate::test::{args, declare, long, none, open, queue, run};
+    use crate::{DeclareQueue, TopologyCommand};
+
+    fn at_level(level: ClusterLevel) -> Topology {
+        let mut topology = open();
+        topology.level = level;
+        topology
+    }
+
+    fn with_target(name: &str) -> DeclareQueue {
+        queue(name, args(&[("x-dead-letter-exchange", long("dlx"))]))
+    }
+
+    fn declare_and_delete(topology: &mut Topology, queue: DeclareQueue) -> QueueId {
+        let id = declare(topology, queue).unwrap();
+        run(topology, TopologyCommand::DeleteQueue { id }).unwrap();
+        id
+    }
+
+    #[test]
+    fn record_stays_until_its_broker_set_has_reported() {
+        let mut topology = at_level(ClusterLevel::SEVENTH);
+        let id = declare_and_delete(&mut topology, with_target("jobs"));
+        let mut restored = Topology::new();
+        restored.restore(&topology.snapshot()).unwrap();
+        assert_eq!(restored.deleted_queue(id), topology.deleted_queue(id));
+        let record = restored.deleted_queue(id).unwrap();
+        assert_eq!(record.dead_letter.as_ref().unwrap().exchange, "dlx");
+        let set = record.set();
+        assert!(restored.deleted_queues_in(set).eq([id]));
+        assert_ne!(declare(&mut restored, with_target("jobs")), Ok(id));
+        for (set, is_kept) in [(SetId(set.0 + 1), true), (set, false)] {
+            let queues = vec![id];
+            let forget = TopologyCommand::ForgetDeletedQueues { set, queues };
+            run(&mut restored, forget).unwrap();
+            assert_eq!(restored.deleted_queue(id).is_some(), is_kept);
+        }
+        assert_eq!(restored.deleted_queues_in(set).count(), 0);
+    }
+
+    #[test]
+    fn no_record_stays_without_a_target_or_below_level_7() {
+        for (level, queue) in [
+            (ClusterLevel::SEVENTH, queue("plain", none())),
+            (ClusterLevel::SIXTH, with_target("jobs")),
+        ] {
+            let mut topology = at_level(level);
+            let id = declare_and_delete(&mut topology, queue);
+            assert_eq!(topology.deleted_queue(id), None);
+        }
+    }
+
+    #[test]
+    fn record_goes_with_its_vhost() {
+        let mut topology = at_level(ClusterLevel::SEVENTH);
+        let deleted = declare_and_delete(&mut topology, with_target("deleted"));
+        let existing = declare(&mut topology, with_target("existing")).unwrap();
+        let name = "/".to_owned();
+        run(&mut topology, TopologyCommand::DeleteVhost { name }).unwrap();
+        assert_eq!(topology.deleted_queue(deleted), None);
+        assert_eq!(topology.deleted_queue(existing), None);
+        assert_eq!(topology.deleted.by_set.len(), 0);
+    }
+
+    #[test]
+    fn record_of_a_non_durable_queue_goes_with_its_node() {
+        let (mut topology, node) = (at_level(ClusterLevel::SEVENTH), NodeId(1));
+        let non_durable = DeclareQueue {
+            durable: false,
+            sets: vec![SetId::local(node)],
+            ..with_target("non-durable")
+        };
+        let non_durable = declare_and_delete(&mut topology, non_durable);
+        let durable = declare_and_delete(&mut topology, with_target("durable"));
+        assert!(topology.deleted_queue(non_durable).is_some());
+        topology.close_node(node, 1);
+        assert_eq!(topology.deleted_queue(non_durable), None);
+        assert!(topology.deleted_queue(durable).is_some());
+    }
+}
