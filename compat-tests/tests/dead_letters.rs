@@ -1,8 +1,10 @@
 //! A dead letter reaches its dead-letter queue, even if its own queue is deleted right afterwards.
 
+use std::time::{Duration, Instant};
+
 use compat_tests::{Broker, eventually, eventually_async, skip_on_external_broker};
 use futures_util::StreamExt;
-use lapin::options::QueueDeclareOptions;
+use lapin::options::{BasicNackOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use serde_json::json;
 
@@ -65,6 +67,39 @@ async fn a_rejected_message_survives_the_deletion_of_its_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_letters_have_arrived_when_the_deletion_of_their_queue_is_confirmed() {
+    const COUNT: u32 = 3000;
+    let broker = Broker::start();
+    let connection = connect(broker.url()).await;
+    let channel = channel_with_queue(&connection, "remains", FieldTable::default()).await;
+    let arguments = json!({"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "remains"});
+    let declaration = json!({"durable": true, "arguments": arguments});
+    Site::of(&broker).write("PUT", "queues/%2f/ending", &declaration);
+    let publishes = (0..COUNT).map(|_| publish_confirmed(&channel, "ending", b"job"));
+    futures_util::future::try_join_all(publishes).await.unwrap();
+    let consuming = channel.basic_consume(
+        "ending".into(),
+        "c".into(),
+        Default::default(),
+        FieldTable::default(),
+    );
+    let mut last = consuming.await.unwrap().skip(COUNT as usize - 1);
+    let tag = last.next().await.unwrap().unwrap().delivery_tag;
+    let all = BasicNackOptions {
+        multiple: true,
+        requeue: false,
+    };
+    channel.basic_nack(tag, all).await.unwrap();
+    let started = Instant::now();
+    channel
+        .queue_delete("ending".into(), Default::default())
+        .await
+        .unwrap();
+    let has_timed_out = started.elapsed() >= Duration::from_secs(5);
+    assert!(has_timed_out || depth(broker.url(), "remains").await == COUNT);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_letter_survives_the_deletion_of_its_queue_and_a_crash() {
     if skip_on_external_broker("restarting the broker") {
         return;
@@ -92,7 +127,6 @@ async fn a_dead_letter_survives_the_deletion_of_its_queue_and_a_crash() {
             .contains("keeping the dead letters")
             .then_some(())
     });
-    // The next attempt is seconds away.
     site.write("PUT", "queues/%2f/dead", &json!({"durable": true}));
     assert_eq!(site.request("DELETE", "queues/%2f/jobs", "").0, 204);
     broker.kill();

@@ -235,7 +235,13 @@ impl Worker {
             match topology.governing_queue(letter.queue) {
                 Some(record) => (Some(record.clone()), retains(record)),
                 // Nobody could purge the dead letters of a deleted queue, so they do not wait for a missing or full target.
-                None => (topology.deleted_queue(letter.queue).cloned(), false),
+                None => {
+                    let deleted = topology.deleted_queue(letter.queue);
+                    (
+                        deleted.filter(|record| record.has_part_in(set)).cloned(),
+                        false,
+                    )
+                }
             }
         });
         let prepared = match &record {

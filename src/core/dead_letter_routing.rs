@@ -83,11 +83,12 @@ impl LetterRouter<'_> {
             Ok(payload) => payload,
             // No copy of the message exists any more.
             Err(ReadError::Gone) => return Prepared::Discard,
-            Err(error) => return self.unreadable(set, record, &error),
+            Err(error) if error.may_pass() => return self.unreadable(set, record, &error),
+            Err(error) => return self.damaged(set, record, &error),
         };
         let mut message = match batch::message(&payload, position.slot()) {
             Ok(message) => message,
-            Err(error) => return self.unreadable(set, record, &error),
+            Err(error) => return self.damaged(set, record, &error),
         };
         if record.is_delayed_queue() {
             return self
@@ -175,6 +176,19 @@ impl LetterRouter<'_> {
             sets,
             trace,
         }))
+    }
+
+    /// Handles a dead letter without an intact copy. An operator gets rid of it by deleting its queue.
+    fn damaged(&self, set: SetId, record: &QueueRecord, error: &dyn std::fmt::Display) -> Prepared {
+        if self
+            .node
+            .topology()
+            .read(|topology| topology.deleted_queue(record.id).is_none())
+        {
+            return self.unreadable(set, record, error);
+        }
+        tracing::error!(%set, queue = record.name, %error, "a damaged dead letter of a deleted queue was dropped");
+        Prepared::Discard
     }
 
     fn unreadable(

@@ -189,7 +189,7 @@ impl Connection {
             let mut taken = get_from_partitions((&caller.node, queue), &requests, first).await;
             if !rejected.is_empty() && matches!(taken, Some((_, Some(Reply::GotNothing)))) {
                 // The client may be looking for the messages that it has just rejected.
-                rejected.wait_for_dead_letters(&caller.node).await;
+                rejected.published(&caller.node).await;
                 taken = get_from_partitions((&caller.node, queue), &requests, None).await;
             }
             let result = match taken {

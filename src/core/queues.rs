@@ -19,6 +19,7 @@ use leveret_trace as trace;
 
 use super::connection::{Connection, Posted};
 use super::node::{Broker, random_name};
+use super::rejected::PendingDeadLetters;
 use super::replies::ReplyRegistry;
 use super::stream::check_not_stream;
 
@@ -395,7 +396,7 @@ impl Caller {
             // A broker set that the queue has left would report it as empty and unused.
             self.node.cluster.sync_topology().await?;
         }
-        let record = match self.await_queue(queue, Permission::Configure).await {
+        let mut record = match self.await_queue(queue, Permission::Configure).await {
             Ok(record) => record,
             Err(error) if error.code == ErrorCode::NotFound => return Ok(ChannelAnswer::Count(0)),
             Err(error) => return Err(error),
@@ -415,6 +416,16 @@ impl Caller {
         // A stream is deleted regardless of its messages and consumers.
         let has_conditions = record.kind != QueueKind::Stream;
         let (if_unused, if_empty) = (if_unused && has_conditions, if_empty && has_conditions);
+        let dead_letters = PendingDeadLetters::of_queue(&self.node, &record);
+        if !dead_letters.is_empty() {
+            dead_letters.published(&self.node).await;
+            // The queue may have moved during the wait.
+            self.node.cluster.sync_topology().await?;
+            let Some(current) = self.node.record_of(record.id) else {
+                return Ok(ChannelAnswer::Count(0));
+            };
+            record = Arc::new(current);
+        }
         let messages = match self.delete_parts(&record, if_unused, if_empty).await? {
             Reply::Count(messages) => messages,
             Reply::InUse => {

@@ -2,6 +2,8 @@
 //!
 //! A rejected message reaches its dead-letter queue a few commits later. Applications often reject a message and at once fetch it
 //! from there with basic.get. So a basic.get that finds nothing waits for the channel's dead letters, and then tries once more.
+//!
+//! `queue.delete` waits for the queue's dead letters too, because the client may delete the dead-letter exchange next.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,20 +12,25 @@ use tokio::time::Instant;
 
 use leveret_base::{ChannelId, ClusterLevel, QueueId, SetId};
 use leveret_queue::set::{Command, Reply};
+use leveret_topology::QueueRecord;
 
 use super::node::Broker;
 
 /// Dead letters are awaited until this long after the rejection. Their target queue may be full or unavailable.
 const DEAD_LETTER_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// `queue.delete` waits this long for them.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause between two inspections doubles within this range.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 /// The time of each channel's last rejection in each partition of a queue. Old entries are removed at the channel's next `basic.get`, or
 /// when it closes.
 #[derive(Debug, Default)]
 pub(super) struct Rejections(BTreeMap<(ChannelId, SetId, QueueId), Instant>);
 
-/// The recent rejections of one channel, with their deadlines.
-pub(super) struct RecentRejections(Vec<(SetId, QueueId, Instant)>);
+/// Partitions that may have dead letters, each with the end of the wait for them.
+pub(super) struct PendingDeadLetters(Vec<(SetId, QueueId, Instant)>);
 
 impl Rejections {
     pub fn record(&mut self, channel: ChannelId, set: SetId, queue: QueueId) {
@@ -37,12 +44,12 @@ impl Rejections {
         self.0.retain(|(owner, ..), _| *owner != channel);
     }
 
-    pub fn recent(&mut self, channel: ChannelId) -> RecentRejections {
+    pub fn recent(&mut self, channel: ChannelId) -> PendingDeadLetters {
         if !self.0.is_empty() {
             self.expire(Instant::now());
         }
         let recent = self.0.iter().filter(|((of, ..), _)| *of == channel);
-        RecentRejections(
+        PendingDeadLetters(
             recent
                 .map(|((_, set, queue), at)| (*set, *queue, *at + DEAD_LETTER_TIMEOUT))
                 .collect(),
@@ -54,13 +61,21 @@ impl Rejections {
     }
 }
 
-impl RecentRejections {
+impl PendingDeadLetters {
+    /// Returns the partitions of a queue that is about to be deleted.
+    pub fn of_queue(node: &Broker, record: &QueueRecord) -> Self {
+        let deadline = Instant::now() + DELETION_TIMEOUT;
+        let has_target = node.queue_config(record).dead_letters;
+        let sets = node.usable_sets(record).into_iter().filter(|_| has_target);
+        Self(sets.map(|set| (set, record.id, deadline)).collect())
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Completes when the queues have no dead letters waiting to be published, or the deadlines have passed.
-    pub async fn wait_for_dead_letters(&self, node: &Broker) {
+    pub async fn published(&self, node: &Broker) {
         if node.level() < ClusterLevel::SIXTH {
             return;
         }
@@ -71,9 +86,11 @@ impl RecentRejections {
             // The command follows the rejection in the same pipe.
             let inspect = Command::InspectPart { queue };
             let published = async {
+                let mut pause = POLL_INTERVAL_MIN;
                 while matches!(handle.request(&inspect).await, Ok(Reply::Part(part)) if part.dead_letters > 0)
                 {
-                    tokio::time::sleep(POLL_INTERVAL).await;
+                    tokio::time::sleep(pause).await;
+                    pause = (pause * 2).min(POLL_INTERVAL_MAX);
                 }
             };
             drop(tokio::time::timeout_at(deadline, published).await);

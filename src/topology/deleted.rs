@@ -88,12 +88,17 @@ impl Topology {
 
     /// Keeps the record of a queue that is about to be removed, if the queue has a dead-letter target. The dead letters of a delayed
     /// exchange's queue are its waiting messages, which the deletion is meant to remove.
+    ///
+    /// A partition in an unavailable broker set is left out. It is deleted only later, and its messages may expire until then.
     pub(super) fn keep_for_dead_letters(&mut self, id: QueueId) {
         let (Some(queue), Some(governing)) = (self.queue_by_id(id), self.governing_queue(id))
         else {
             return;
         };
+        let mut parts = queue.parts.clone();
+        parts.retain(|part| !self.is_unavailable(part.set));
         if self.level < ClusterLevel::SEVENTH
+            || parts.is_empty()
             || governing.dead_letter.is_none()
             || governing.is_delayed_queue()
         {
@@ -101,7 +106,7 @@ impl Topology {
         }
         self.deleted.insert(QueueRecord {
             id,
-            parts: queue.parts.clone(),
+            parts,
             node: queue.node,
             incarnation: queue.incarnation,
             effective: None,
@@ -169,6 +174,16 @@ mod test {
             let id = declare_and_delete(&mut topology, queue);
             assert_eq!(topology.deleted_queue(id), None);
         }
+    }
+
+    #[test]
+    fn no_record_stays_for_an_unavailable_broker_set() {
+        let mut topology = at_level(ClusterLevel::SEVENTH);
+        let id = declare(&mut topology, with_target("jobs")).unwrap();
+        let set = topology.queue_by_id(id).unwrap().set();
+        topology.scheduling.unavailable.insert(set);
+        run(&mut topology, TopologyCommand::DeleteQueue { id }).unwrap();
+        assert_eq!(topology.deleted_queue(id), None);
     }
 
     #[test]

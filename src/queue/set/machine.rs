@@ -27,6 +27,9 @@ use leveret_base::{
     ClusterLevel, ConsumerId, Digest, Millis, NodeId, PipeId, Position, QueueId, SessionId, limits,
 };
 
+/// An at-least-once queue that has dead letters when it would expire counts as used for this long.
+const DEAD_LETTER_GRACE: Millis = Millis(1_000);
+
 /// The result of applying a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applied {
@@ -207,6 +210,11 @@ impl SetMachine {
         };
         if !queue.attached.is_empty() {
             return;
+        }
+        // The dead letters of a deleted queue do not wait for a missing or full target.
+        let must_stay = queue.config.at_least_once && queue.dead_letters.count() > 0;
+        if self.level >= ClusterLevel::SEVENTH && must_stay && queue.last_used.plus(expires) <= at {
+            queue.last_used = self.context.now.plus(DEAD_LETTER_GRACE);
         }
         let due = queue.last_used.plus(expires);
         if due > at {

@@ -152,11 +152,12 @@ fn publish_is_confirmed_without_a_queue_only_if_that_was_deleted() {
     assert!(matches!(set.publish(1)[..], [Effect::Refused(_)]));
 }
 
-fn with_one_dead_letter(level: ClusterLevel) -> TestSet {
+fn with_one_dead_letter(level: ClusterLevel, at_least_once: bool) -> TestSet {
     let config = QueueConfig {
         expires: Some(Millis(500)),
         message_ttl: Some(Millis(400)),
         dead_letters: true,
+        at_least_once,
         ..plain()
     };
     let mut set = at_level(level, config);
@@ -167,7 +168,7 @@ fn with_one_dead_letter(level: ClusterLevel) -> TestSet {
 
 #[test]
 fn queue_with_dead_letters_is_not_empty() {
-    let mut set = with_one_dead_letter(ClusterLevel::SEVENTH);
+    let mut set = with_one_dead_letter(ClusterLevel::SEVENTH, false);
     set.run(Command::Delete {
         queue: Q,
         if_unused: false,
@@ -178,11 +179,11 @@ fn queue_with_dead_letters_is_not_empty() {
 
 #[test]
 fn dead_letters_outlive_their_queue_from_level_7_on() {
-    let mut set = with_one_dead_letter(ClusterLevel::SIXTH);
+    let mut set = with_one_dead_letter(ClusterLevel::SIXTH, false);
     set.tick(200);
     assert!(set.machine.has_nothing_of(Q));
 
-    let mut set = with_one_dead_letter(ClusterLevel::SEVENTH);
+    let mut set = with_one_dead_letter(ClusterLevel::SEVENTH, false);
     let letter = set.machine.pending_dead_letters()[0];
     set.tick(200);
     let pages = Box::new(MemoryPages::default());
@@ -197,4 +198,15 @@ fn dead_letters_outlive_their_queue_from_level_7_on() {
     });
     assert!(set.machine.has_nothing_of(Q));
     assert_eq!(set.machine.live().total(), 0);
+}
+
+#[test]
+fn at_least_once_queue_expires_only_after_its_dead_letters() {
+    let mut set = with_one_dead_letter(ClusterLevel::SEVENTH, true);
+    set.tick(60_000);
+    assert!(set.machine.has_queue(Q));
+    let id = set.machine.pending_dead_letters()[0].id;
+    set.run(Command::DeadLettered { queue: Q, id });
+    set.tick(1_500);
+    assert!(set.machine.has_nothing_of(Q));
 }

@@ -283,6 +283,12 @@ impl ReferenceModel {
                     }
                     self.dispatch(queue);
                 }
+                _ if self.seventh
+                    && self.queues[&queue].config.at_least_once
+                    && !self.queues[&queue].dead.is_empty() =>
+                {
+                    self.queues.get_mut(&queue).unwrap().last_used = self.now + 1_000;
+                }
                 _ => {
                     self.delete(queue);
                     self.seen.deleted.insert(queue);
