@@ -32,6 +32,8 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 const QUEUES_PER_INTERVAL: usize = 100;
 const ROUNDS_PER_COPY: u32 = 6;
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The time until a node tries again to open a request that it could not open, for example because a CA file is missing.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Each bridge has a connection. Above this many queues, only those with recent messages have a bridge.
 const ALWAYS_BRIDGED_MAX: usize = 200;
 const BRIDGES_MAX: usize = 500;
@@ -68,23 +70,24 @@ pub(crate) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, record: &J
     let Some(mut status) = record::status(node) else {
         return;
     };
+    let migrated = status
+        .queues
+        .iter()
+        .filter(|queue| !queue.state.starts_with("skipped"))
+        .map(|queue| (queue.vhost.clone(), queue.name.clone()));
+    let migrated = MigratedQueues::new(migrated.collect());
     let opened = record
         .request(node)
         .and_then(|request| Ok((Source::new(node, &request)?, request)));
     let (source, request) = match opened {
         Ok(opened) => opened,
-        Err(error) if status.error.as_ref() == Some(&error) => return,
         Err(error) => {
-            return drop(
-                record::store_status(
-                    node,
-                    &MigrationStatus {
-                        error: Some(error),
-                        ..status
-                    },
-                )
-                .await,
-            );
+            if status.error.replace(error.clone()) != Some(error) {
+                drop(record::store_status(node, &status).await);
+            }
+            // The messages that have moved must outlast the error.
+            let alive = expiry::keep_queues_alive(node, &migrated);
+            return drop(tokio::time::timeout(RETRY_INTERVAL, alive).await);
         }
     };
     tracing::info!(source = status.source, phase = ?status.phase, "this node runs the migration");
@@ -99,12 +102,6 @@ pub(crate) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, record: &J
         )
     });
     let (queues, copier) = (queues.collect(), DefinitionCopier::resume(node, &status));
-    let migrated = status
-        .queues
-        .iter()
-        .filter(|queue| !queue.state.starts_with("skipped"))
-        .map(|queue| (queue.vhost.clone(), queue.name.clone()));
-    let migrated = MigratedQueues::new(migrated.collect());
     let mut job = Job {
         node,
         host,

@@ -93,6 +93,8 @@ impl Topology {
             if let Some(hold) = self.publish_hold(&queue.vhost, &queue.name)
                 && let Some(holding) = self
                     .queue(&queue.vhost, &hold.holding_queue)
+                    // The hold may be that of an earlier queue with the same name.
+                    .filter(|holding| holding.held_queue() == Some(queue.id))
                     .and_then(|holding| self.queue_target(holding.id))
             {
                 blocks |= hold.blocks;

@@ -51,6 +51,25 @@ async fn policies_for_other_queues_do_not_drop_held_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_held_queue_that_is_declared_again_gets_its_publishes() {
+    let Some(pair) = Pair::start(&[]) else {
+        return;
+    };
+    let (connection, _consumer) = hold_ledger(&pair).await;
+    pair.new.write("DELETE", "queues/%2f/ledger", &json!({}));
+    declare(
+        &pair.new,
+        "ledger",
+        &json!({"x-single-active-consumer": true}),
+    );
+    let sent = numbered("new", 10);
+    publish(&pair.new, "ledger", &sent);
+    connection.close(200, "done".into()).await.unwrap();
+    pair.wait_for_phase("finished");
+    assert_eq!(take(&pair.new, "ledger", 10), sent);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_held_message_with_a_delay_reaches_its_queue() {
     let Some(pair) = Pair::start(&[]) else {
         return;
