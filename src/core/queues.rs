@@ -112,10 +112,6 @@ impl Caller {
             .shared_queue(&self.vhost, queue)
             .ok_or_else(|| no_queue(queue, &self.vhost))?;
         check_owner(record, self.session)?;
-        // Many permission patterns allow every name that starts with `amq.`, so the queue's name alone must not suffice.
-        if let Some(exchange) = record.delayed_exchange().map(Resource::Exchange) {
-            topology.check_permission(&self.user, &self.vhost, exchange, permission)?;
-        }
         Ok(Arc::clone(record))
     }
 

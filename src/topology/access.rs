@@ -177,7 +177,13 @@ impl Topology {
         };
         let authorizer = user.authorizer();
         if authorizer.allows_resource(self, user.name(), vhost, resource, permission) {
-            return Ok(());
+            let owner = match resource {
+                Resource::Queue(name) => self.owner_permission(vhost, name, permission),
+                Resource::Exchange(_) => None,
+            };
+            return owner.map_or(Ok(()), |(owner, permission)| {
+                self.check_permission(user, vhost, owner, permission)
+            });
         }
         let title = match resource {
             Resource::Exchange(name) => exchange_title(vhost, name),

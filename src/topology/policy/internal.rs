@@ -9,6 +9,7 @@
 use crate::delayed::DELAYED_PREFIX;
 use crate::migration::HOLDING_PREFIX;
 use crate::record::{HISTORY_PREFIX, QueueRecord};
+use crate::{Permission, Resource, Topology};
 
 impl QueueRecord {
     /// The name prefix of the queues that hold the backlog of a topic's subscription.
@@ -28,6 +29,34 @@ impl QueueRecord {
     pub fn is_subscription_name(name: &str) -> bool {
         name.strip_prefix(Self::SUBSCRIPTION_PREFIX)
             .is_some_and(|key| key.contains(['/', '~']))
+    }
+}
+
+impl Topology {
+    /// Returns the further permission that `permission` on an internal queue needs: one on the resource whose messages the queue stores.
+    /// The broker chose the queue's name, so a permission pattern may match it by accident.
+    pub(crate) fn owner_permission<'a>(
+        &'a self,
+        vhost: &str,
+        queue: &'a str,
+        permission: Permission,
+    ) -> Option<(Resource<'a>, Permission)> {
+        if !QueueRecord::is_internal_name(queue) {
+            return None;
+        }
+        if let Some(key) = queue.strip_prefix(QueueRecord::SUBSCRIPTION_PREFIX) {
+            let (topic, _) = key.split_once('/').or_else(|| key.rsplit_once('~'))?;
+            return Some((Resource::Exchange(topic), Permission::Read));
+        }
+        let prefixes = [HISTORY_PREFIX, DELAYED_PREFIX];
+        if let Some(exchange) = prefixes
+            .iter()
+            .find_map(|prefix| queue.strip_prefix(prefix))
+        {
+            return Some((Resource::Exchange(exchange), permission));
+        }
+        let held = self.queue_by_id(self.queue(vhost, queue)?.held_queue()?)?;
+        Some((Resource::Queue(&held.name), permission))
     }
 }
 
@@ -112,6 +141,37 @@ mod test {
             limit_all(&mut policy_first, scope);
             declare_all(&mut policy_first);
             assert_eq!(limited(&policy_first), ORDINARY);
+        }
+    }
+
+    #[test]
+    fn an_internal_queue_needs_a_permission_on_its_owner() {
+        let mut topology = open();
+        let permissions = TopologyCommand::SetPermissions {
+            user: "guest".into(),
+            vhost: "/".into(),
+            configure: String::new(),
+            write: String::new(),
+            read: "^(?!secret)".into(),
+        };
+        run(&mut topology, permissions).unwrap();
+        let client = crate::Principal::internal("guest", Vec::new());
+        for (owner, is_allowed) in [("secret", false), ("public", true)] {
+            let id = declare(&mut topology, queue(owner, FieldTable::default())).unwrap();
+            let holding = topology.queue_by_id(id).unwrap().holding_queue();
+            declare(&mut topology, queue(&holding, FieldTable::default())).unwrap();
+            for name in [
+                holding,
+                format!("amq.delayed.{owner}"),
+                format!("amq.recent-history.{owner}"),
+                format!("subscription:{owner}/mail"),
+                format!("subscription:{owner}~0123456789abcdef"),
+            ] {
+                let resource = crate::Resource::Queue(&name);
+                let checked =
+                    topology.check_permission(&client, "/", resource, crate::Permission::Read);
+                assert_eq!(checked.is_ok(), is_allowed, "{name}");
+            }
         }
     }
 
