@@ -52,6 +52,7 @@ def entries():
     for name, members in MEMBERS.items():
         lines = "".join(f"\nmember: {member}" for member in members)
         yield f"dn: {group(name)}\nobjectClass: groupOfNames\ncn: {name}\nowner: {person('carol')}{lines}"
+    yield f"dn: {group('banned')}\nobjectClass: posixGroup\ncn: banned\ngidNumber: 1\nmemberUid: alice"
 
 
 class Directory(Server):
@@ -63,6 +64,7 @@ class Directory(Server):
 include /etc/ldap/schema/core.schema
 include /etc/ldap/schema/cosine.schema
 include /etc/ldap/schema/inetorgperson.schema
+include /etc/ldap/schema/nis.schema
 modulepath /usr/lib/ldap
 moduleload back_mdb
 allow bind_anon_dn

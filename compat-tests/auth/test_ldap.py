@@ -135,9 +135,10 @@ def test_unknown_condition_never_grants_and_false_one_does_under_not(start, dire
     wait_for(lambda: f'the entry "{group("hidden")}" is missing or hidden' in node.log(), "the reason in the log")
 
 
-def test_a_denied_name_is_denied_in_every_spelling(start, directory):
-    node = start(LDAP | directory.settings() | {"auth_ldap.queries.resource_access": negated('{equals, "${username}", "bob"}')})
-    expected = {"alice": OK, "bob": DENIED, "BOB": DENIED, "\uff42ob": DENIED}
+@pytest.mark.parametrize("denied", ['"alice"', f'{{attribute, "{group("banned")}", "memberUid"}}'], ids=["text", "attribute"])
+def test_a_denied_name_is_denied_in_every_spelling(start, directory, denied):
+    node = start(LDAP | directory.settings() | {"auth_ldap.queries.resource_access": negated(f'{{equals, "${{username}}", {denied}}}')})
+    expected = {"bob": OK, "jürgen": OK, "JÜRGEN": OK} | dict.fromkeys(["alice", "ALICE", "\uff41lice", "al\u0130ce"], DENIED)
     assert {name: verdict_of(node, None, by_ldap("", name, "declare q", None)) for name in expected} == expected
 
 

@@ -52,6 +52,8 @@ pub(super) struct QueryEvaluation<'a> {
     pub variables: &'a QueryVariables,
     pub is_dn_assumed: bool,
     pub group_base: Option<&'a str>,
+    /// The attribute by which the user's entry was found, if it was searched for.
+    pub login_attribute: Option<&'a str>,
     /// The reason why a condition under `not` was unknown.
     pub unproven: Option<String>,
 }
@@ -136,7 +138,7 @@ impl QueryEvaluation<'_> {
                 };
                 let mut values = self.values(text, is_negated).await?;
                 if ignores_spelling {
-                    self.check_login_spelling()?;
+                    self.check_login_spelling().await?;
                     values.extend(values.clone().iter().map(|value| normalized(value)));
                     patterns.extend(
                         patterns
@@ -152,15 +154,19 @@ impl QueryEvaluation<'_> {
 
     /// Decides `equals` under `not`, where `user` contains the login name.
     async fn names_user(&mut self, user: &LdapText, other: &LdapText) -> Result<bool, Undecided> {
-        self.check_login_spelling()?;
+        self.check_login_spelling().await?;
         let names = self.values(user, true).await?;
-        if let LdapText::Attribute(dn, attribute) = other {
-            // The server must compare, because it may withhold single values without saying so.
-            return self
-                .has_member(&self.dn(dn)?, attribute, &names, true)
-                .await;
-        }
-        let others = self.values(other, true).await?;
+        // The server may withhold single values without saying so, and it compares some attributes by exact case. So both sides compare.
+        let others = match other {
+            LdapText::Attribute(dn, attribute) => {
+                let dn = self.dn(dn)?;
+                if self.has_member(&dn, attribute, &names, true).await? {
+                    return Ok(true);
+                }
+                self.attribute_values(&dn, attribute, false).await?
+            }
+            LdapText::Pattern(_) => self.values(other, true).await?,
+        };
         Ok(names.iter().any(|name| {
             others
                 .iter()
@@ -188,12 +194,30 @@ impl QueryEvaluation<'_> {
     }
 
     /// A directory ignores extra spaces and compatibility forms such as full-width letters in a name, but a comparison of texts does not.
-    fn check_login_spelling(&self) -> Result<(), Undecided> {
-        let name = self.variables.get("username").unwrap_or_default();
+    /// Servers differ in which other characters they equate, so a name outside ASCII must be spelled as in the user's entry.
+    async fn check_login_spelling(&mut self) -> Result<(), Undecided> {
+        let variables = self.variables;
+        let name = variables.get("username").unwrap_or_default();
         let plain = Vec::from_iter(name.split_whitespace()).join(" ");
         if plain != name || !unicode_normalization::is_nfkc(name) {
             return Err(Undecided::Unknown(
                 "the login name has extra spaces or is not in Unicode's form NFKC".to_owned(),
+            ));
+        }
+        if name.is_ascii() {
+            return Ok(());
+        }
+        let dn = variables.get("user_dn").unwrap_or_default();
+        let found = self
+            .session
+            .search(dn, Scope::Base, ANY_ENTRY, self.login_attribute);
+        let entry = found.await?.pop().ok_or_else(|| unreadable(dn))?;
+        let spellings = entry.attrs.values().flatten().map(String::as_str);
+        let mut spellings = spellings.chain(entry.dn.split([',', '=', '+']));
+        let names = [name, variables.get("ad_user").unwrap_or(name)].map(str::to_lowercase);
+        if !spellings.any(|spelling| names.contains(&spelling.to_lowercase())) {
+            return Err(Undecided::Unknown(
+                "the user's entry spells the login name differently".to_owned(),
             ));
         }
         Ok(())

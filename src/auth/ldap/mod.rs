@@ -204,6 +204,7 @@ impl LdapUser {
             variables: &self.variables,
             is_dn_assumed: self.is_dn_assumed,
             group_base,
+            login_attribute: settings.dn_lookup_attribute.as_deref(),
             unproven: None,
         };
         let is_allowed = evaluation.evaluate(query, false).await?;
