@@ -6,7 +6,7 @@
 use tokio::time::Instant;
 
 use leveret_amqp::RawProperties;
-use leveret_base::{QueueId, SetId};
+use leveret_base::{ErrorCode, QueueId, SetId};
 use leveret_queue::batch::{Message, PublishOptions};
 use leveret_queue::set::{DeadLetter, Overflow};
 use leveret_topology::route::{QueueTarget, RouteInput};
@@ -39,7 +39,7 @@ struct DueRoute {
     options: PublishOptions,
     traces: TraceMode,
     switching: bool,
-    /// Whether a migration makes the publishers of a target queue wait.
+    /// Whether a migration makes the publishers of a target queue wait, or the current bindings take too many steps to match.
     blocked: bool,
     /// The error text, if the message exceeds the size limit of a bound queue.
     too_large: Option<String>,
@@ -168,8 +168,11 @@ fn find_route(
         random: rand::random(),
     };
     let mut targets = Vec::new();
-    if topology.route(&input, &mut targets).is_err() {
-        return DueRoute::default();
+    if let Err(error) = topology.route(&input, &mut targets) {
+        return DueRoute {
+            blocked: error.code != ErrorCode::NotFound,
+            ..DueRoute::default()
+        };
     }
     let blocked = topology.has_publish_holds() && topology.apply_publish_holds(&mut targets);
     let size = message.body.len();

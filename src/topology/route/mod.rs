@@ -15,9 +15,11 @@ use std::sync::Arc;
 
 use self::headers::HeaderBindings;
 use self::spread::{WeightedTargets, hash};
-use self::topic::Trie;
+use self::topic::{STEPS_MAX, Trie};
 use crate::delayed::DELAYED_PREFIX;
-use crate::{Exchange, ExchangeKind, HopLimit, Topology, Vhost, history_queue, no_exchange};
+use crate::{
+    Exchange, ExchangeKind, HopLimit, Topology, Vhost, history_queue, no_exchange, precondition,
+};
 use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
 use leveret_base::{BrokerError, HashMap, QueueId, SetId};
 
@@ -216,7 +218,7 @@ impl Topology {
     /// Clears `out`, and fills it with the queues that `input` routes to, sorted by ID and without duplicates.
     ///
     /// # Errors
-    /// 404 if the exchange does not exist.
+    /// 404 if the exchange does not exist, and 406 if matching the keys against topic bindings takes too many steps.
     pub fn route(
         &self,
         input: &RouteInput<'_>,
@@ -228,7 +230,7 @@ impl Topology {
     /// Like [`Self::route`], for a message whose delay has not ended. A delayed exchange routes it to its holding queue only.
     ///
     /// # Errors
-    /// 404 if the exchange does not exist.
+    /// 404 if the exchange does not exist, and 406 if matching the keys against topic bindings takes too many steps.
     pub fn route_delayed(
         &self,
         input: &RouteInput<'_>,
@@ -269,7 +271,7 @@ impl Topology {
             added: (input.keys.len() > 1).then(BTreeSet::new),
         };
         let mut state = first;
-        let mut next = 0;
+        let (mut next, mut steps) = (0, STEPS_MAX);
         loop {
             walk.found = false;
             let holding = self.open_delayed_queue(&state.exchange);
@@ -312,7 +314,9 @@ impl Topology {
                 }
                 BindingIndex::Topic(trie) => {
                     for key in input.keys {
-                        trie.matches(key, &mut |targets| walk.add_targets(targets));
+                        let left =
+                            trie.matches(key, steps, &mut |targets| walk.add_targets(targets));
+                        steps = left.ok_or_else(|| too_many_steps(&state.exchange))?;
                     }
                 }
                 BindingIndex::Headers(bindings) => {
@@ -366,6 +370,13 @@ impl Topology {
             }
         }
     }
+}
+
+fn too_many_steps(exchange: &Exchange) -> BrokerError {
+    precondition(format!(
+        "matching the routing keys against the bindings of exchange '{}' takes more than {STEPS_MAX} steps",
+        exchange.name
+    ))
 }
 
 /// Routes as the default exchange. A holding queue is left out, because its exchange's permissions would not be checked.

@@ -2,12 +2,15 @@ use proptest::prelude::*;
 
 use super::topic::Trie;
 use super::*;
+use leveret_base::ErrorCode;
 
 fn hits(pattern: &str, key: &str) -> bool {
     let mut trie = Trie::default();
     trie.insert(pattern.as_bytes(), &Target::Queue(QueueId(1)));
     let mut hit = false;
-    trie.matches(key.as_bytes(), &mut |targets| hit |= !targets.is_empty());
+    trie.matches(key.as_bytes(), STEPS_MAX, &mut |targets| {
+        hit |= !targets.is_empty()
+    });
     hit
 }
 
@@ -41,6 +44,37 @@ fn topic_patterns_match_the_expected_keys() {
     ];
     for (pattern, key, expected) in table {
         assert_eq!(hits(pattern, key), expected, "{pattern:?} on {key:?}");
+    }
+}
+
+#[test]
+fn message_that_takes_too_many_steps_is_refused() {
+    use crate::test::{binding, declare, exchange, none, open, queue, run, to_queue};
+
+    let mut topology = open();
+    declare(&mut topology, queue("q", none())).unwrap();
+    let declaration = exchange("t", "topic", none());
+    run(
+        &mut topology,
+        crate::TopologyCommand::DeclareExchange(declaration),
+    )
+    .unwrap();
+    for number in 0..1000 {
+        let bind = binding("t", to_queue("q"), &format!("#.{number}.#"), none());
+        run(&mut topology, crate::TopologyCommand::Bind(bind)).unwrap();
+    }
+    let words = (0..60).map(|number| number.to_string());
+    let key = Vec::from_iter(words).join(".");
+    for (count, expected) in [(100, None), (1000, Some(ErrorCode::PreconditionFailed))] {
+        let input = RouteInput {
+            vhost: "/",
+            exchange: b"t",
+            keys: &vec![key.as_bytes(); count],
+            properties: &RawProperties::default(),
+            random: 0,
+        };
+        let routed = topology.route(&input, &mut Vec::new());
+        assert_eq!(routed.err().map(|error| error.code), expected);
     }
 }
 
@@ -81,7 +115,7 @@ proptest! {
             trie.remove(pattern.as_bytes(), &Target::Queue(QueueId(at as u64)));
         }
         let mut found = Vec::new();
-        trie.matches(key.as_bytes(), &mut |targets| {
+        trie.matches(key.as_bytes(), STEPS_MAX, &mut |targets| {
             found.extend(targets.0.iter().map(|(target, _)| target.clone()));
         });
         found.sort();

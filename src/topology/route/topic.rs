@@ -2,10 +2,14 @@
 //!
 //! All patterns are matched in one pass. Nodes are stored in an arena, and each has children by word plus one `*` and one `#` child.
 //! Matching tracks the set of nodes reached after each word, and a `#` node stays in that set. Each step visits a node at most once, so a
-//! match is O(words × nodes) for any patterns, never exponential. Words are compared as bytes.
+//! match is O(words × nodes) for any patterns, never exponential. A message may take [`STEPS_MAX`] such visits. Words are compared as
+//! bytes.
 
 use super::{Target, Targets};
 use leveret_base::{HashMap, QueueId};
+
+/// The most nodes that the routing of one message visits, for all of its keys and exchanges. That takes about 20 ms.
+pub(super) const STEPS_MAX: usize = 1_000_000;
 
 /// A topic exchange's bindings.
 #[derive(Debug)]
@@ -125,8 +129,13 @@ impl Trie {
         }
     }
 
-    /// Calls `found` for every pattern that matches `key`.
-    pub(super) fn matches<'a>(&'a self, key: &[u8], found: &mut impl FnMut(&'a Targets)) {
+    /// Calls `found` for every pattern that matches `key`. Returns how many of `steps` are left, or `None` if they do not suffice.
+    pub(super) fn matches<'a>(
+        &'a self,
+        key: &[u8],
+        mut steps: usize,
+        found: &mut impl FnMut(&'a Targets),
+    ) -> Option<usize> {
         let mut states = Vec::with_capacity(16);
         let mut next_states = Vec::with_capacity(16);
         self.enter(0, &mut states);
@@ -141,6 +150,7 @@ impl Trie {
                     self.enter(child, &mut next_states);
                 }
             }
+            steps = steps.checked_sub(next_states.len())?;
             next_states.sort_unstable();
             next_states.dedup();
             std::mem::swap(&mut states, &mut next_states);
@@ -148,6 +158,7 @@ impl Trie {
         for at in states {
             found(&self.nodes[at as usize].targets);
         }
+        Some(steps)
     }
 
     /// Adds a node to `states`, along with the nodes reached from it by `#` matching zero words.
@@ -182,8 +193,9 @@ impl KeyPattern {
     #[must_use]
     pub fn matches(&self, key: &[u8]) -> bool {
         let mut matched = false;
-        self.0
-            .matches(key, &mut |targets| matched |= !targets.is_empty());
+        self.0.matches(key, usize::MAX, &mut |targets| {
+            matched |= !targets.is_empty()
+        });
         matched
     }
 }
