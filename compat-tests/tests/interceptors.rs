@@ -1,5 +1,5 @@
 //! The properties and headers that `message_interceptors.*` adds to messages, as clients see them. The overwrite rules are tested in
-//! `src/session/interceptors.rs`.
+//! `src/broker/client/interceptors.rs`.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

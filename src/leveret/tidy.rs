@@ -1,49 +1,60 @@
-//! Source conventions that the compiler does not check. Cargo enforces the dependencies between crates.
+//! Source conventions that the compiler does not check. Cargo enforces the dependencies between crates, and this module their direction.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+/// The directories of `src` by layer, lowest first. A crate may depend on its own directory and on lower layers.
+const LAYERS: &[&[&str]] = &[
+    &["foundation"],
+    &["state", "storage"],
+    &["cluster"],
+    &["broker"],
+    &["links", "protocols"],
+    &["management"],
+    &["leveret"],
+];
+
 /// Calls that may appear only in the listed files.
 const RESTRICTED_CALLS: &[(&str, &[&str])] = &[
-    ("SystemTime::", &["base/clock.rs", "node/telemetry.rs"]),
+    (
+        "SystemTime::",
+        &["foundation/base/clock.rs", "leveret/node/telemetry.rs"],
+    ),
     // A replica owns its two tasks and joins them at shutdown.
     // The heartbeat and pipe tasks end with their last quiet replica or pipe.
     // HTTP/2 tasks and request handlers end with their inter-node connection.
     (
         "tokio::spawn(",
         &[
-            "runtime/lib.rs",
-            "raft/group.rs",
-            "raft/node_heartbeats.rs",
-            "replication/peer/executor.rs",
-            "replication/peer/service.rs",
+            "foundation/runtime/lib.rs",
+            "cluster/raft/group.rs",
+            "cluster/raft/node_heartbeats.rs",
+            "cluster/replication/peer/executor.rs",
+            "cluster/replication/peer/service.rs",
         ],
     ),
 ];
 
 /// The crates that a publish, a delivery or an HTTP request passes through.
 const MESSAGE_PATH: &[&str] = &[
-    "base/",
-    "amqp/",
-    "client/",
-    "session/",
-    "queue/",
-    "topology/",
-    "log/",
-    "raft/",
-    "replication/",
+    "foundation/base/",
+    "foundation/amqp/",
+    "foundation/net/",
+    "state/",
+    "storage/",
     "cluster/",
-    "net/",
-    "core/",
-    "amqp-server/",
-    "http/",
+    "broker/client/",
+    "broker/core/",
+    "protocols/amqp091/",
+    "protocols/amqp091-server/",
+    "protocols/http/",
+    "protocols/http-queues/",
     "management/",
-    "sqs/",
 ];
 
 /// CMQ and SNS never import SQS, and reuse its type names for their own equivalents.
-const DIALECTS: &[&str] = &["sqs/cmq/", "sqs/sns/"];
+const DIALECTS: &[&str] = &["protocols/http-queues/cmq/", "protocols/http-queues/sns/"];
 
 const LINES_MAX: usize = 600;
 const LINE_WIDTH_MAX: usize = 140;
@@ -95,6 +106,37 @@ fn code(text: &str) -> impl Iterator<Item = &str> {
 }
 
 #[test]
+fn crates_depend_only_on_their_own_directory_and_lower_layers() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let manifest = fs::read_to_string(root.join("Cargo.toml")).unwrap();
+    let crates: BTreeMap<&str, &str> = manifest
+        .lines()
+        .filter_map(|line| line.strip_suffix("\" }")?.split_once(" = { path = \"src/"))
+        .collect();
+    assert!(crates.contains_key("leveret-core"));
+    let place = |path: &str| {
+        let directory = path.split('/').next().unwrap().to_owned();
+        let layer = LAYERS.iter().position(|layer| layer.contains(&&*directory));
+        (
+            layer.unwrap_or_else(|| panic!("{path} is in no layer")),
+            directory,
+        )
+    };
+    for (name, path) in &crates {
+        let manifest = fs::read_to_string(root.join("src").join(path).join("Cargo.toml")).unwrap();
+        let keys = manifest
+            .lines()
+            .filter_map(|line| line.split(['.', ' ']).next());
+        for used in keys.filter_map(|key| crates.get(key)) {
+            assert!(
+                place(used) == place(path) || place(used).0 < place(path).0,
+                "{name} must not depend on src/{used}"
+            );
+        }
+    }
+}
+
+#[test]
 fn code_after_a_test_item_is_checked() {
     let text = "#[cfg(test)]\nmod test;\nuse a;\nimpl B {\n    #[cfg(test)]\n    fn c() {\n        d;\n    }\n    // e\n    fn f() {}\n}";
     let read: Vec<_> = code(text).collect();
@@ -128,7 +170,7 @@ fn public_types_on_the_message_path_have_unique_names() {
 }
 
 fn is_test(name: &str) -> bool {
-    name.contains("test") || name == "tidy.rs"
+    name.contains("test") || name == "leveret/tidy.rs"
 }
 
 #[test]

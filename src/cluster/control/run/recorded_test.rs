@@ -24,7 +24,7 @@ use leveret_replication::topology_replica::{SharedTopology, TopologyReplica};
 
 const FIXTURES_DIR: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/../..",
+    "/../../..",
     "/compat-tests/fixtures/released"
 );
 /// A pipe that does not occur in any log.

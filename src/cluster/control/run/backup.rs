@@ -4,7 +4,7 @@
 //! | --- | --- | --- | --- | --- |
 //! | head | | | | none of these, but `LVRTSAVE`, version (4): 1, the cluster's level (1) |
 //! | a set begins | 1 | its id | 0 | |
-//! | frame of the set | 2 | its id | n | n bytes, as a new member receives them (`src/raft/transfer.rs`) |
+//! | frame of the set | 2 | its id | n | n bytes, as a new member receives them (`src/cluster/raft/transfer.rs`) |
 //! | end | 3 | 0 | 0 | |
 //! | restart | 4 | 0 | 0 | nothing; all earlier sets are void, and the topology follows again |
 //!
