@@ -24,7 +24,8 @@ impl ClusterLevel {
     /// Adds ordered delivery within message groups, and leases beyond the prefetch for fast consumers.
     pub const FIFTH: Self = Self(5);
     /// Abandoned commands expire, queues move in order and can be paused, and a refused message is not remembered as a duplicate.
-    /// Adds fair queuing, SMS subscriptions, and a purge that removes messages in every state.
+    /// Adds fair queuing, SMS subscriptions, federation, lease pools, a purge that removes messages in every state, and the state that
+    /// MQTT, AMQP 1.0 and the stream protocol need.
     pub const SIXTH: Self = Self(6);
     /// Delayed exchanges route when the delay ends, downtime does not count as disuse, and internal queues ignore policies.
     /// A delivery without acknowledgement is made at most once.

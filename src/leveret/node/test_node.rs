@@ -1,6 +1,6 @@
 //! A complete node inside the test process, on free loopback ports and with a temporary data directory.
 //!
-//! Tests of `broker` and `http` use it to act as clients while they inspect internal state. Tests with signals or kills are in
+//! Tests of the core and the HTTP APIs use it to act as clients while they inspect internal state. Tests with signals or kills are in
 //! `compat-tests`.
 
 use std::net::SocketAddr;

@@ -194,7 +194,7 @@ impl FieldReader {
     fn start(&mut self) -> Option<Option<StreamStart>> {
         Some(Some(match self.u16()? {
             0 => return Some(None),
-            1 => StreamStart::OriginalPublish,
+            1 => StreamStart::First,
             2 => StreamStart::Last,
             3 => StreamStart::Next,
             4 => StreamStart::Offset(self.u64()?),

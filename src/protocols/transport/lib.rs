@@ -1,7 +1,8 @@
 //! The path from a socket to a protocol's session.
 //!
-//! [`accept`] runs a listener for any protocol, with the PROXY protocol and TLS. MQTT and STOMP also share WebSocket and one connection
-//! loop, [`run_session`], which connects a [`ProtocolSession`] to the client API of `leveret-core`. AMQP 0-9-1 has its own loop.
+//! [`accept`] runs a listener for any protocol, with the PROXY protocol and TLS. AMQP 1.0, MQTT, STOMP and the stream protocol also share
+//! WebSocket and one connection loop, [`run_session`], which connects a [`ProtocolSession`] to the client API of `leveret-core`.
+//! AMQP 0-9-1 has its own loop.
 
 mod budget;
 mod connection;

@@ -200,7 +200,7 @@ fn parse_stream_offset(value: &AMQPValue) -> Result<StreamStart, String> {
     }
     if let Some(word) = text(value) {
         return match word {
-            b"first" => Ok(StreamStart::OriginalPublish),
+            b"first" => Ok(StreamStart::First),
             b"last" => Ok(StreamStart::Last),
             b"next" => Ok(StreamStart::Next),
             _ => max_age(value).map(StreamStart::Ago).map_err(|_| bad()),

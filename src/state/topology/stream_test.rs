@@ -148,7 +148,7 @@ fn consumer_offset_and_filter_are_parsed_from_arguments() {
         parsed.map_err(|error| error.text.to_string())
     };
     for (value, start) in [
-        (long("first"), StreamStart::OriginalPublish),
+        (long("first"), StreamStart::First),
         (long("last"), StreamStart::Last),
         (long("next"), StreamStart::Next),
         (int(0), StreamStart::Offset(0)),

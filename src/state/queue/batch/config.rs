@@ -183,7 +183,7 @@ pub(super) fn encode_consumer(out: &mut BytesMut, config: &ConsumerConfig) {
     out.put_u8(config.timeout_action.map_or(0xFF, |overdue| overdue as u8));
     let (start, value) = match config.start {
         StreamStart::Next => (0, 0),
-        StreamStart::OriginalPublish => (1, 0),
+        StreamStart::First => (1, 0),
         StreamStart::Last => (2, 0),
         StreamStart::Offset(offset) => (3, offset),
         StreamStart::Time(time) => (4, time.0),
@@ -197,7 +197,7 @@ fn decode_start(reader: &mut Reader<'_>) -> Result<StreamStart, Truncated> {
     let (start, value) = (reader.u8()?, reader.varint()?);
     Ok(match start {
         0 => StreamStart::Next,
-        1 => StreamStart::OriginalPublish,
+        1 => StreamStart::First,
         2 => StreamStart::Last,
         3 => StreamStart::Offset(value),
         4 => StreamStart::Time(Millis(value)),

@@ -1,5 +1,7 @@
 //! The commands of a broker set's state machine. The time and every external decision are inputs that arrive with the command.
 
+#[cfg(doc)]
+use super::Reply;
 use super::part::PartChange;
 use super::tracking::TrackingAction;
 #[cfg(doc)]
@@ -27,8 +29,8 @@ pub enum Command {
         queue: QueueId,
         config: Box<QueueConfig>,
     },
-    /// Deletes a queue, its messages and consumers. [`Reply::MessageCounter`](super::Reply::Count) or
-    /// [`Reply::InUse`](super::Reply::InUse) / [`Reply::NotEmpty`](super::Reply::NotEmpty) (emptiness is tested first).
+    /// Deletes a queue, its messages and consumers. [`Reply::Count`] or
+    /// [`Reply::InUse`] / [`Reply::NotEmpty`] (emptiness is tested first).
     /// From [`ClusterLevel::SEVENTH`] on, a queue with delayed messages is not empty.
     Delete {
         queue: QueueId,
@@ -37,58 +39,58 @@ pub enum Command {
     },
     /// Deletes a partition of a queue that has moved, if it is empty. From [`ClusterLevel::SECOND`] on, messages on their way to a consumer
     /// count too. From [`ClusterLevel::SIXTH`] on, the partition must be sealed. Later publishes are refused. `Reply::Count(0)`,
-    /// `Reply::NotEmpty` or `Reply::NoQueue`.
+    /// [`Reply::NotEmpty`] or [`Reply::NoQueue`].
     Retire { queue: QueueId },
-    /// Performs one step of a queue move. `Reply::Part`, `Reply::NotEmpty` or `Reply::NoQueue`; `Reply::Timeout` if a change with a
+    /// Performs one step of a queue move. [`Reply::Part`], [`Reply::NotEmpty`] or [`Reply::NoQueue`]; [`Reply::Late`] if a change with a
     /// higher `epoch` was applied, or below [`ClusterLevel::SIXTH`].
     ChangePart {
         queue: QueueId,
         epoch: u64,
         change: PartChange,
     },
-    /// Reads the state of a queue partition (from [`ClusterLevel::SIXTH`] on). `Reply::Part` or `Reply::NoQueue`.
+    /// Reads the state of a queue partition (from [`ClusterLevel::SIXTH`] on). [`Reply::Part`] or [`Reply::NoQueue`].
     InspectPart { queue: QueueId },
     /// Reads the next [`limits::DEDUPLICATION_KEYS_PER_COMMAND`] keys of a queue's deduplication window (from [`ClusterLevel::SIXTH`] on).
-    /// `Reply::Window` or `Reply::NoQueue`.
+    /// [`Reply::Window`] or [`Reply::NoQueue`].
     ExportWindow { queue: QueueId, after: Option<u128> },
     /// Reads the sources and numbers of the last forwarded messages that a queue has stored (from [`ClusterLevel::SIXTH`] on).
-    /// `Reply::Window` or `Reply::NoQueue`.
+    /// [`Reply::Window`] or [`Reply::NoQueue`].
     ExportForwarded { queue: QueueId },
     /// Removes the ready messages. Unsettled messages stay, except those received over HTTP from a queue with message groups.
-    /// `Reply::MessageCounter`, with the number of ready messages.
+    /// [`Reply::Count`], with the number of ready messages.
     Purge { queue: QueueId },
-    /// Removes the ready, delayed, leased and retained messages. `Reply::Count`, which excludes the retained ones. Below
+    /// Removes the ready, delayed, leased and retained messages. [`Reply::Count`], which excludes the retained ones. Below
     /// [`ClusterLevel::SIXTH`] it acts as [`Command::Purge`].
     PurgeAll { queue: QueueId },
-    /// Makes retained messages visible again, or undoes that. With `dry_run`, only reports the effect. `Reply::Rewound` or
-    /// `Reply::NoQueue`.
+    /// Makes retained messages visible again, or undoes that. With `dry_run`, only reports the effect. [`Reply::Rewound`] or
+    /// [`Reply::NoQueue`].
     Rewind {
         queue: QueueId,
         to: Rewind,
         dry_run: bool,
     },
-    /// Counts the ready messages and consumers. `touch` renews the queue's expiry, as a declaration does. `Reply::Counts`.
+    /// Counts the ready messages and consumers. `touch` renews the queue's expiry, as a declaration does. [`Reply::Counts`].
     Inspect { queue: QueueId, touch: bool },
-    /// Attaches a consumer. `Reply::Subscribed`, `Reply::ExclusiveUse`, `Reply::NoQueue`, or `Reply::Timeout` if its options need a higher
-    /// feature level.
+    /// Attaches a consumer. [`Reply::Subscribed`], [`Reply::ExclusiveUse`], [`Reply::NoQueue`], or [`Reply::Late`] if its options need a
+    /// higher feature level.
     Subscribe {
         consumer: ConsumerId,
         queue: QueueId,
         config: ConsumerConfig,
     },
     /// Detaches a consumer (basic.cancel). Its unsettled messages stay leased to it until they are settled or
-    /// the session closes. `Reply::Unsubscribed`.
+    /// the session closes. [`Reply::Unsubscribed`].
     Unsubscribe { consumer: ConsumerId },
     /// Adds `add` messages of credit to a consumer with [`Credit::Window`].
     Grant { consumer: ConsumerId, add: u32 },
     /// Reports that a consumer's node is about to send its deliveries up to number `until`, and expects no ack. They do not return to
-    /// the queue if the node is lost (from [`ClusterLevel::SEVENTH`] on). `Reply::Done`, or `Reply::NoQueue` without the consumer.
+    /// the queue if the node is lost (from [`ClusterLevel::SEVENTH`] on). [`Reply::Done`], or [`Reply::NoQueue`] without the consumer.
     AnnounceSend { consumer: ConsumerId, until: u64 },
     /// Detaches a consumer without auto-deleting its queue, and requeues the no-ack deliveries that were not reported as sent. Its leases
     /// remain. There is no reply. From [`ClusterLevel::SEVENTH`] on.
     Detach { consumer: ConsumerId },
     /// Lets a consumer with [`Credit::Window`] receive messages up to delivery number `until`. With `drain`, it keeps none of that credit
-    /// beyond the messages that are ready now. `Reply::Counts` or `Reply::NoQueue`. From [`ClusterLevel::SIXTH`] on.
+    /// beyond the messages that are ready now. [`Reply::Counts`] or [`Reply::NoQueue`]. From [`ClusterLevel::SIXTH`] on.
     SetCredit {
         consumer: ConsumerId,
         until: u64,
@@ -142,8 +144,8 @@ pub enum Command {
         limit: u32,
     },
     /// basic.get. Leases the next message to `holder` (created on first use, owned by `session`), or consumes it immediately if `no_ack`.
-    /// `Reply::Got`, `Reply::GotNothing` or `Reply::NoQueue`. From [`ClusterLevel::SIXTH`] on, `Reply::Late` means that the next message
-    /// is withheld to keep the order, and the caller should retry.
+    /// [`Reply::Got`], [`Reply::GotNothing`] or [`Reply::NoQueue`]. From [`ClusterLevel::SIXTH`] on, [`Reply::Late`] means that the next
+    /// message is withheld to keep the order, and the caller should retry.
     Get {
         queue: QueueId,
         holder: ConsumerId,
@@ -152,14 +154,14 @@ pub enum Command {
         no_ack: bool,
     },
     /// Leases the next messages to a holder that belongs to the queue, not to a session. Such a lease ends only by
-    /// [`Command::SettleByReceipt`] or at its deadline. `Reply::ReceivedMessage`, `Reply::NoQueue`, or `Reply::Timeout` below
+    /// [`Command::SettleByReceipt`] or at its deadline. [`Reply::Received`], [`Reply::NoQueue`], or [`Reply::Late`] below
     /// [`ClusterLevel::FOURTH`].
     Receive {
         queue: QueueId,
         options: ReceiveOptions,
     },
     /// Leases the unleased messages at `positions`, anywhere in the queue, to a holder as [`Command::Get`] does. Without `take`, only
-    /// reports which are present. `Reply::PickOutcome`, `Reply::HeldLimitReached`, `Reply::NoQueue`, or `Reply::Timeout` below
+    /// reports which are present. [`Reply::Picked`], [`Reply::Full`], [`Reply::NoQueue`], or [`Reply::Late`] below
     /// [`ClusterLevel::FOURTH`].
     Pick {
         queue: QueueId,
@@ -176,10 +178,9 @@ pub enum Command {
         last: u64,
         outcome: Outcome,
     },
-    /// Ends or extends lease `no` of `consumer`, for a client that presents its receipt (from [`ClusterLevel::THIRD`] on).
-    /// `Reply::WriteCallback`,
-    /// or `Reply::Timeout` if the lease has ended. With a `claim` (from [`ClusterLevel::FOURTH`] on), `Reply::Ended` reports the state of a
-    /// message whose lease has ended.
+    /// Ends or extends lease `no` of `consumer`, for a client that presents its receipt (from [`ClusterLevel::THIRD`] on). [`Reply::Done`],
+    /// or [`Reply::Late`] if the lease has ended. With a `claim` (from [`ClusterLevel::FOURTH`] on), [`Reply::EndedLease`] reports the
+    /// state of a message whose lease has ended.
     SettleByReceipt {
         consumer: ConsumerId,
         no: u64,
@@ -187,7 +188,7 @@ pub enum Command {
         claim: Option<ReceiptClaim>,
     },
     /// Reports a closed channel or connection. Detaches the consumers of the session, or of one channel, and immediately requeues their
-    /// messages as `failed`. `Reply::Closed` lists the queues that were auto-deleted as a result.
+    /// messages as `failed`. [`Reply::Closed`] lists the queues that were auto-deleted as a result.
     CloseSession {
         session: SessionId,
         channel: Option<u16>,
@@ -197,15 +198,14 @@ pub enum Command {
     /// queues, as a node's local set does on restart.
     OpenPipe,
     /// Declares a node lost: releases everything held by its incarnations up to this one, and ends their consumers. Does nothing if this
-    /// incarnation has returned more than `returns` times. `Reply::WriteCallback` or `Reply::Returned`. From [`ClusterLevel::SIXTH`] on, it
-    /// also
+    /// incarnation has returned more than `returns` times. [`Reply::Done`] or [`Reply::Returned`]. From [`ClusterLevel::SIXTH`] on, it also
     /// advances the epoch of the node's pipe, which fences the batches that the node sent.
     CloseNode {
         node: NodeId,
         incarnation: u64,
         returns: u64,
     },
-    /// Reports that this pipe's node is reachable again, which voids any earlier decision to close it. `Reply::WriteCallback`.
+    /// Reports that this pipe's node is reachable again, which voids any earlier decision to close it. [`Reply::Done`].
     NodeReturned,
     /// Removes dead letter `id` of `queue`, after it was published or found unroutable.
     DeadLettered { queue: QueueId, id: u64 },
@@ -426,7 +426,7 @@ pub struct StreamRules {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StreamStart {
     /// The oldest stored message.
-    OriginalPublish,
+    First,
     /// The start of the newest run.
     Last,
     /// The next message published after the consumer attaches.
@@ -500,7 +500,7 @@ pub struct ConsumerConfig {
     /// The start position in a stream, or in a queue's retained messages.
     pub start: StreamStart,
     /// The consumer reads a queue's retained messages, and removes nothing. Below [`ClusterLevel::THIRD`] it is refused with
-    /// [`Reply::Timeout`](super::Reply::Late).
+    /// [`Reply::Late`].
     pub read_only: bool,
     /// The leases outlive the consumer, until they are settled by receipt or time out. Refused below the same feature level.
     pub keep_leases: bool,

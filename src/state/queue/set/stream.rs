@@ -214,7 +214,7 @@ impl StreamIndex {
     /// The offset a reader begins at.
     pub fn seek(&self, start: StreamStart, now: Millis, store: &mut PageContext) -> u64 {
         match start {
-            StreamStart::OriginalPublish => self.first(),
+            StreamStart::First => self.first(),
             StreamStart::Last => {
                 let last = self.tail.back().or(self.head.back());
                 last.map_or(self.next, |span| span.offset)

@@ -221,7 +221,7 @@ impl Stored for ReadFrom {
         let pair: (u8, u64) = match *self {
             Self::Subscription(consumer) => (0, consumer.0),
             Self::Offset(offset) => (1, offset),
-            Self::Start(StreamStart::OriginalPublish) => (2, 0),
+            Self::Start(StreamStart::First) => (2, 0),
             Self::Start(StreamStart::Last) => (3, 0),
             Self::Start(StreamStart::Next) => (2, u64::MAX),
             Self::Start(StreamStart::Offset(offset)) => (2, offset),

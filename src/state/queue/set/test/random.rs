@@ -144,7 +144,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         (0..9u32).prop_map(Credit::Window)
     ];
     let start = prop_oneof![
-        Just(StreamStart::OriginalPublish),
+        Just(StreamStart::First),
         Just(StreamStart::Last),
         Just(StreamStart::Next),
         (0..60u64).prop_map(StreamStart::Offset),

@@ -51,7 +51,7 @@ impl TestSet {
 fn consumer_starts_at_the_requested_position() {
     // Three runs of three messages, at 1000, 1010 and 1020.
     for (start, offset) in [
-        (StreamStart::OriginalPublish, Some(0)),
+        (StreamStart::First, Some(0)),
         (StreamStart::Last, Some(6)),
         (StreamStart::Next, None),
         (StreamStart::Offset(0), Some(0)),
@@ -99,10 +99,7 @@ fn every_consumer_reads_all_messages_without_removing_them() {
     let mut set = TestSet::new(stream());
     set.publish(3);
     for id in 1..=3 {
-        assert_eq!(
-            set.read_from(id, 10, StreamStart::OriginalPublish),
-            [(id, 0, 3)]
-        );
+        assert_eq!(set.read_from(id, 10, StreamStart::First), [(id, 0, 3)]);
     }
     let mut all = read(&set.publish(2));
     all.sort_unstable();
@@ -112,7 +109,7 @@ fn every_consumer_reads_all_messages_without_removing_them() {
     }
     assert_eq!(set.stored(), (5, 50));
     assert_eq!(
-        set.read_from(4, 10, StreamStart::OriginalPublish),
+        set.read_from(4, 10, StreamStart::First),
         [(4, 0, 3), (4, 3, 2)]
     );
 }
@@ -127,10 +124,7 @@ fn any_settlement_only_returns_credit() {
     ] {
         let mut set = TestSet::new(stream());
         set.publish(10);
-        assert_eq!(
-            set.read_from(1, 4, StreamStart::OriginalPublish),
-            [(1, 0, 4)]
-        );
+        assert_eq!(set.read_from(1, 4, StreamStart::First), [(1, 0, 4)]);
         let next = set.settle(1, 2, 3, outcome);
         assert_eq!(read(&next), [(1, 4, 2)], "{outcome:?}");
         assert_eq!(next.len(), 1, "no dead letter: {next:?}");
@@ -184,14 +178,8 @@ fn queue_only_features_have_no_effect() {
         channel: 1,
         limit: 1,
     });
-    assert_eq!(
-        set.read_from(1, 9, StreamStart::OriginalPublish),
-        [(1, 0, 3)]
-    );
-    assert_eq!(
-        set.read_from(2, 9, StreamStart::OriginalPublish),
-        [(2, 0, 3)]
-    );
+    assert_eq!(set.read_from(1, 9, StreamStart::First), [(1, 0, 3)]);
+    assert_eq!(set.read_from(2, 9, StreamStart::First), [(2, 0, 3)]);
 }
 
 #[test]
@@ -208,7 +196,7 @@ fn size_limit_is_exact_and_keeps_the_newest_message() {
         set.publish(3);
         assert_eq!(set.stored().0, stored, "{max}");
         assert_eq!(set.machine.live().total(), stored);
-        let first = set.read_from(1, 1, StreamStart::OriginalPublish);
+        let first = set.read_from(1, 1, StreamStart::First);
         assert_eq!(first, [(1, 8 - stored, 1)], "{max}");
         // An offset that has been dropped starts at the oldest remaining message.
         let late = set.read_from(2, 1, StreamStart::Offset(0));
@@ -240,10 +228,7 @@ fn max_age_drops_old_messages_and_a_policy_applies_immediately() {
     assert_eq!(set.machine.live().total(), 0);
     assert_eq!(set.machine.next_deadline(), None);
     set.publish(3);
-    assert_eq!(
-        set.read_from(1, 1, StreamStart::OriginalPublish),
-        [(1, 4, 1)]
-    );
+    assert_eq!(set.read_from(1, 1, StreamStart::First), [(1, 4, 1)]);
     set.tick(200);
     set.run(Command::Configure {
         queue: Q,
@@ -261,7 +246,7 @@ fn max_age_drops_old_messages_and_a_policy_applies_immediately() {
 fn deleting_a_stream_releases_its_messages_and_cancels_its_consumers() {
     let mut set = TestSet::new(stream());
     set.publish(5);
-    set.read_from(1, 2, StreamStart::OriginalPublish);
+    set.read_from(1, 2, StreamStart::First);
     let effects_of_delete = set.run(Command::Delete {
         queue: Q,
         if_unused: false,
@@ -346,7 +331,7 @@ fn long_stream_is_paged_out_and_a_seek_reads_one_page() {
     // A consumer reads each page only once, however small its prefetch.
     let before = reads.load(Ordering::Relaxed);
     let mut next = 0;
-    let mut deliveries = set.read_from(4, 100, StreamStart::OriginalPublish);
+    let mut deliveries = set.read_from(4, 100, StreamStart::First);
     while let Some((_, offset, count)) = deliveries.pop() {
         let no = next + 1;
         next = offset + u64::from(count);

@@ -169,9 +169,7 @@ impl ModelQueue {
             found.map_or(self.next_offset, |m| m.offset)
         };
         match start {
-            StreamStart::OriginalPublish => {
-                self.ready.first().map_or(self.next_offset, |m| m.offset)
-            }
+            StreamStart::First => self.ready.first().map_or(self.next_offset, |m| m.offset),
             StreamStart::Last => {
                 // Find the start of the last run: consecutive messages of one entry and one size.
                 let mut first = self.next_offset;
