@@ -9,7 +9,7 @@ use super::effect::Delivery;
 use super::machine::SetMachine;
 use super::stored::{In, Out, Stored};
 use leveret_base::coding::Truncated;
-use leveret_base::{ClusterLevel, ConsumerId, Position, QueueId};
+use leveret_base::{ConsumerId, Position, QueueId};
 
 /// The most bytes of one message's annotations. A change that would exceed it is ignored.
 const MESSAGE_ANNOTATION_BYTES_MAX: usize = 64 * 1024;
@@ -101,7 +101,7 @@ impl SetMachine {
         let consumer = context
             .consumers
             .get(&id)
-            .filter(|consumer| self.level >= ClusterLevel::SIXTH && !consumer.read_only);
+            .filter(|consumer| !consumer.read_only);
         if let Some((queue, position)) =
             consumer.and_then(|consumer| Some((consumer.queue, consumer.leases.position(no)?)))
         {

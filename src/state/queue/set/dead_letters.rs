@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 
 use super::LiveMap;
 use super::effect::{DeadLetter, DeathReason};
+use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::stored::{In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
-use leveret_base::{ClusterLevel, Position, QueueId, limits};
+use leveret_base::{Position, QueueId, limits};
 
 /// The pending dead letters of one queue. Each holds a reference to its log entry in the [`LiveMap`].
 #[derive(Debug)]
@@ -149,7 +150,7 @@ impl SetMachine {
 
     /// Takes over the dead letters of a queue that is being deleted.
     pub(super) fn orphan_dead_letters(&mut self, queue: QueueId, mut letters: DeadLetters) {
-        if self.level < ClusterLevel::SEVENTH {
+        if self.rules.include(OldRule::DeadLettersGoWithTheirQueue) {
             letters.clear(&mut self.context.live);
         }
         if !letters.is_empty() {

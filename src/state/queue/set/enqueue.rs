@@ -7,10 +7,11 @@ use super::command::{DeduplicationKey, Enqueue, Overflow};
 use super::deduplication::PublishOutcome;
 use super::effect::{DeathReason, Effect, Effects};
 use super::lease::Piece;
+use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::pages::{NEVER, Run};
 use super::queue::{Queue, QueueContext};
-use leveret_base::{ClusterLevel, Millis, Position};
+use leveret_base::{Millis, Position};
 
 impl SetMachine {
     /// Enqueues one message, unless the queue's deduplication window contains its key.
@@ -18,7 +19,7 @@ impl SetMachine {
         &mut self,
         source: Source,
         run: Enqueue,
-        mut key: DeduplicationKey,
+        key: DeduplicationKey,
         effects: &mut Effects,
     ) {
         let queue = self.queues.get_mut(&run.queue);
@@ -26,11 +27,14 @@ impl SetMachine {
             && let Some(window) = queue.config.deduplication
         {
             let refuses = queue.refuses_when_full() && queue.remaining_capacity(run.size) == 0;
-            let outcome = match (self.level >= ClusterLevel::SIXTH, refuses) {
-                (false, _) => PublishOutcome::Unchecked,
-                (true, true) => PublishOutcome::Refused,
-                (true, false) if queue.part.moved_in => PublishOutcome::StoredAfterMove,
-                (true, false) => PublishOutcome::Stored,
+            let outcome = if self.rules.include(OldRule::RefusedPublishIsRemembered) {
+                PublishOutcome::Unchecked
+            } else if refuses {
+                PublishOutcome::Refused
+            } else if queue.part.moved_in {
+                PublishOutcome::StoredAfterMove
+            } else {
+                PublishOutcome::Stored
             };
             let seen_keys = queue.deduplication.get_or_insert_default();
             seen_keys.expire(window, self.context.now);
@@ -40,7 +44,6 @@ impl SetMachine {
                 effects.extend(first.map(|first| Effect::Duplicate(source, *first)));
                 return;
             }
-            key.first = key.first.filter(|_| self.level >= ClusterLevel::FIFTH);
             seen_keys.record(key, outcome, self.context.now);
         }
         self.enqueue(source, 0, run, effects);
@@ -62,8 +65,8 @@ impl SetMachine {
         let queue = self.queues.get_mut(&run.queue);
         let sealed = queue.as_ref().is_some_and(|queue| queue.part.sealed);
         let Some(queue) = queue.filter(|_| !sealed) else {
-            let may_exist =
-                self.level >= ClusterLevel::SEVENTH && !self.deleted.contains(&run.queue);
+            let may_exist = !self.rules.include(OldRule::UnknownQueueCountsAsDeleted)
+                && !self.deleted.contains(&run.queue);
             if sealed || self.moved.contains(&run.queue) || may_exist {
                 // The queue has moved or is still being created, so the publish must not be confirmed.
                 let seqs = (skip..run.count).map(|slot| source.seq + u64::from(slot));
@@ -80,7 +83,7 @@ impl SetMachine {
         let delay = run.delay.filter(|delay| delay.0 > 0);
         let visible_at = context.now.plus(delay.unwrap_or_default());
         let level = queue.config.level_of(run.priority);
-        let keeps_group = queue.groups.is_some() || queue.config.schedules_fairly(&run, self.level);
+        let keeps_group = queue.groups.is_some() || queue.config.schedules_fairly(&run);
         let fresh = Run {
             first: run.first.plus(skip),
             count: run.count - skip,

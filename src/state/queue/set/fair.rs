@@ -18,7 +18,7 @@ use super::lease::Piece;
 use super::pages::RUNS_MAX;
 use super::priority_level::PriorityLevel;
 use super::queue::{Queue, QueueContext};
-use leveret_base::{ClusterLevel, limits};
+use leveret_base::limits;
 
 /// The level index of the first lane. Lower indexes are priorities.
 const FIRST_LANE: usize = limits::FAIR_PRIORITY_MAX as usize + 1;
@@ -68,9 +68,8 @@ impl QueueConfig {
     }
 
     /// Whether these messages join the lane of their group, if they have one.
-    pub(super) fn schedules_fairly(&self, run: &Enqueue, level: ClusterLevel) -> bool {
+    pub(super) fn schedules_fairly(&self, run: &Enqueue) -> bool {
         (self.fair || run.fair)
-            && level >= ClusterLevel::SIXTH
             && self.supports_fair_queuing()
             && self.level_of(run.priority) == self.level_of(None)
     }

@@ -12,7 +12,7 @@ use super::command::{DeduplicationKey, Enqueue, Source};
 use super::deduplication::WindowEntry;
 use super::effect::{Effect, Effects, Reply};
 use super::machine::SetMachine;
-use leveret_base::{ClusterLevel, Millis, QueueId};
+use leveret_base::{Millis, QueueId};
 
 /// The most numbers that are remembered for one source.
 const NUMBERS_PER_SOURCE_MAX: usize = 1 << 16;
@@ -181,8 +181,7 @@ impl SetMachine {
         let is_refused = effects[before..]
             .iter()
             .any(|effect| matches!(effect, Effect::Refused(_)));
-        if self.level >= ClusterLevel::SIXTH && !is_refused && self.queues.contains_key(&run.queue)
-        {
+        if !is_refused && self.queues.contains_key(&run.queue) {
             self.forwarded.insert(key, run.queue, self.context.now);
         }
     }

@@ -3,7 +3,7 @@
 use super::command::Credit;
 use super::effect::{Effects, Reply};
 use super::machine::SetMachine;
-use leveret_base::{ClusterLevel, ConsumerId};
+use leveret_base::ConsumerId;
 
 impl SetMachine {
     fn set_window(&mut self, id: ConsumerId, until: u64) {
@@ -26,7 +26,7 @@ impl SetMachine {
             .consumers
             .get(&id)
             .map(|consumer| consumer.queue);
-        let Some(queue) = queue.filter(|_| self.level >= ClusterLevel::SIXTH) else {
+        let Some(queue) = queue else {
             return Reply::NoQueue;
         };
         self.set_window(id, until);

@@ -16,6 +16,7 @@ use std::ops::Bound;
 use super::dead_letters::DeadLetters;
 use super::forwarded::ForwardedMessages;
 use super::lease::Timer;
+use super::legacy::{OldRule, Rules};
 use super::page_access::{PageAccess, PageContext};
 use super::queue::{Queue, QueueContext};
 use super::{
@@ -24,7 +25,7 @@ use super::{
 };
 use crate::Meta;
 use leveret_base::{
-    ClusterLevel, ConsumerId, Digest, Millis, NodeId, PipeId, Position, QueueId, SessionId, limits,
+    ConsumerId, Digest, Millis, NodeId, PipeId, Position, QueueId, SessionId, limits,
 };
 
 /// An at-least-once queue that has dead letters when it would expire counts as used for this long.
@@ -59,7 +60,7 @@ pub enum SnapshotError {
 /// All queues of one broker set.
 pub struct SetMachine {
     pub(super) index: u64,
-    pub(super) level: ClusterLevel,
+    pub(super) rules: Rules,
     /// False for a node's local set, which has no snapshots.
     pub(super) is_durable: bool,
     pub(super) pipes: BTreeMap<NodeId, Pipe>,
@@ -94,7 +95,7 @@ impl SetMachine {
     pub fn new(pages: Box<dyn Pages>) -> Self {
         Self {
             index: 0,
-            level: ClusterLevel::FIRST,
+            rules: Rules::INITIAL,
             is_durable: true,
             pipes: BTreeMap::new(),
             queues: BTreeMap::new(),
@@ -135,7 +136,7 @@ impl SetMachine {
     /// Restarts the `x-expires` timers, because no client could use a queue during an outage. Call it before [`Self::begin`] for a
     /// [`resumption`](crate::batch::resumption). O(queues).
     pub fn resume(&mut self, now: Millis) {
-        if self.level < ClusterLevel::SEVENTH {
+        if self.rules.include(OldRule::OutageCountsAsDisuse) {
             return;
         }
         self.context.now = self.context.now.max(now);
@@ -485,12 +486,6 @@ impl SetMachine {
         known
             .filter(|known| known.incarnation == pipe.incarnation)
             .copied()
-    }
-
-    /// The feature level whose rules the state machine follows.
-    #[must_use]
-    pub fn level(&self) -> ClusterLevel {
-        self.level
     }
 
     /// Queues whose partition in this broker set was retired. They may have been deleted since.

@@ -19,6 +19,7 @@ mod history;
 #[cfg(test)]
 mod invariants;
 mod lease;
+mod legacy;
 mod link_credit;
 mod live;
 mod machine;

@@ -5,17 +5,16 @@
 
 use super::command::Outcome;
 use super::effect::{Effects, Reply};
+use super::legacy::OldRule;
 use super::machine::SetMachine;
-use leveret_base::{ClusterLevel, ConsumerId};
+use leveret_base::ConsumerId;
 
 impl SetMachine {
     pub(super) fn announce_send(&mut self, id: ConsumerId, until: u64) -> Reply {
         let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return Reply::NoQueue;
         };
-        if self.level >= ClusterLevel::SEVENTH {
-            consumer.announced = consumer.announced.max(until);
-        }
+        consumer.announced = consumer.announced.max(until);
         Reply::Done
     }
 
@@ -40,12 +39,10 @@ impl SetMachine {
         let Some(queue) = consumer.map(|consumer| consumer.queue) else {
             return;
         };
-        if self.level >= ClusterLevel::SEVENTH {
-            self.detach(id);
-            self.requeue_unsent(id, effects);
-            self.dispatch(queue, effects);
-            self.remove_if_idle(id);
-        }
+        self.detach(id);
+        self.requeue_unsent(id, effects);
+        self.dispatch(queue, effects);
+        self.remove_if_idle(id);
     }
 
     /// Requeues the deliveries of a no-ack consumer that its node has not reported as sent, except those that were purged.
@@ -62,7 +59,7 @@ impl SetMachine {
             consumer.purged_unsent -= count;
             self.context.live.remove(purged.run.first, count);
         }
-        if self.level < ClusterLevel::SECOND {
+        if self.rules.include(OldRule::UnsentMessagesAreLost) {
             return;
         }
         let unsent = std::mem::take(&mut consumer.in_flight);

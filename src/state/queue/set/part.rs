@@ -12,7 +12,7 @@ use super::effect::{Effects, Reply};
 use super::machine::SetMachine;
 use super::pause::PauseState;
 use super::queue::{Queue, QueueContext};
-use leveret_base::{ClusterLevel, ConsumerId, QueueId, SessionId, limits};
+use leveret_base::{ConsumerId, QueueId, SessionId, limits};
 
 /// The channel of a consumer. A consumer has a different ID in each partition of its queue, but the same channel.
 pub type ConsumerChannel = (SessionId, u16);
@@ -99,7 +99,7 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id) else {
             return Reply::NoQueue;
         };
-        if self.level < ClusterLevel::SIXTH || epoch < queue.part.epoch {
+        if epoch < queue.part.epoch {
             return Reply::Late;
         }
         let context = &mut self.context;

@@ -8,10 +8,11 @@ use super::command::QueueConfig;
 use super::effect::{Effect, Effects, Reply};
 use super::lease::TakenLeases;
 use super::lease::{Consumer, InFlightRuns, Leases, Timer};
+use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::queue::Queue;
-use super::{Command, Credit, PauseState, Rewind, Source, receiver_of};
-use leveret_base::{ClusterLevel, ConsumerId, PipeId, QueueId, SessionId};
+use super::{Command, Credit, Rewind, Source, receiver_of};
+use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
 
 /// The number of deleted queues for which publishes that were already under way are still confirmed.
 const DELETED_QUEUES_MAX: usize = 1024;
@@ -21,9 +22,15 @@ impl SetMachine {
         &mut self,
         source: Source,
         skip: u32,
-        command: Command,
+        mut command: Command,
         effects: &mut Effects,
     ) {
+        if self
+            .adapt_to_level(source, &mut command, effects)
+            .is_break()
+        {
+            return;
+        }
         self.recall_pool_for(&command, effects);
         let reply = match command {
             Command::Enqueue(run) => {
@@ -162,7 +169,8 @@ impl SetMachine {
                 Some(pipe) if pipe.returns > returns => Reply::Returned(pipe.returns),
                 _ => {
                     self.close_node(node, incarnation, effects);
-                    if incarnation == Command::ALL_INCARNATIONS && self.level >= ClusterLevel::SIXTH
+                    if incarnation == Command::ALL_INCARNATIONS
+                        && !self.rules.include(OldRule::LostNodeIsNotFenced)
                     {
                         self.pipes.remove(&node);
                         self.epochs.remove(&node);
@@ -215,32 +223,6 @@ impl SetMachine {
         reply
     }
 
-    /// Removes the settings that need a higher feature level. The queue is configured again once that level is enabled.
-    fn supported_config(&self, mut config: QueueConfig) -> QueueConfig {
-        if self.level < ClusterLevel::SECOND {
-            (config.retain, config.deduplication) = (None, None);
-        }
-        if self.level < ClusterLevel::FOURTH {
-            config.receive_limit = None;
-        }
-        config.groups &= self.level >= ClusterLevel::FIFTH;
-        if self.level < ClusterLevel::SIXTH {
-            (config.pause, config.fair) = (PauseState::INITIAL, false);
-        }
-        config.normalized()
-    }
-
-    /// Switches to the rules of a feature level. Outside a command, only a state machine that has no other replica may do so.
-    pub fn enable_level(&mut self, level: ClusterLevel) {
-        if self.level < ClusterLevel::SECOND && level >= ClusterLevel::SECOND {
-            // Replicas restored from a level 1 snapshot know only the positions of in-flight messages, so all replicas discard the rest.
-            for consumer in self.context.consumers.values_mut() {
-                consumer.in_flight = InFlightRuns::from_positions(consumer.in_flight.positions());
-            }
-        }
-        self.level = self.level.max(level);
-    }
-
     pub(super) fn grant(&mut self, id: ConsumerId, add: u32, effects: &mut Effects) {
         let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return;
@@ -275,7 +257,7 @@ impl SetMachine {
 
     pub(super) fn create(&mut self, id: QueueId, config: QueueConfig) -> Reply {
         self.moved.remove(&id);
-        let config = self.supported_config(config);
+        let config = config.normalized();
         if !self.queues.contains_key(&id) {
             let mut queue = Queue::new(id, self.shared_config(id, config), self.context.now);
             // A queue is created again if the topology never learned of its deletion.
@@ -293,7 +275,7 @@ impl SetMachine {
         config: QueueConfig,
         effects: &mut Effects,
     ) -> Reply {
-        let config = self.supported_config(config);
+        let config = config.normalized();
         let config = self.queues.get(&id).map(|queue| {
             let stream = queue.is_stream().then(|| config.stream.unwrap_or_default());
             let groups = queue.config.groups;
@@ -348,14 +330,14 @@ impl SetMachine {
         effects: &mut Effects,
     ) -> Reply {
         let Some(queue) = self.queues.get(&id) else {
-            if self.level >= ClusterLevel::SECOND {
+            if !self.rules.include(OldRule::DeletedQueueStaysMoved) {
                 // The queue no longer exists anywhere, so late publishes are dropped as for any deleted queue.
                 self.moved.remove(&id);
             }
             self.remember_deleted(id);
             return Reply::Count(0);
         };
-        let has_waiting = self.level >= ClusterLevel::SEVENTH
+        let has_waiting = !self.rules.include(OldRule::OnlyReadyMessagesCount)
             && (queue.delayed_count > 0 || !queue.dead_letters.is_empty());
         if if_empty && (queue.ready + queue.pooled() > 0 || has_waiting) {
             return Reply::NotEmpty;
@@ -375,12 +357,12 @@ impl SetMachine {
             let consumer = self.context.consumers.get(id);
             consumer.is_some_and(|consumer| !consumer.in_flight.is_empty())
         };
-        let any_in_flight =
-            self.level >= ClusterLevel::SECOND && queue.holders.iter().any(has_in_flight);
+        let any_in_flight = !self.rules.include(OldRule::UnsentMessagesAreLost)
+            && queue.holders.iter().any(has_in_flight);
         let held =
             stats.ready + stats.unsettled + stats.delayed + stats.dead_letters + stats.retained;
         // A late command must not retire a partition that has become active again.
-        let open = self.level >= ClusterLevel::SIXTH && !queue.part.sealed;
+        let open = !queue.part.sealed && !self.rules.include(OldRule::UnsealedPartitionRetires);
         if held > 0 || any_in_flight || open {
             return Reply::NotEmpty;
         }
@@ -389,7 +371,8 @@ impl SetMachine {
     }
 
     fn remember_deleted(&mut self, id: QueueId) {
-        if self.level >= ClusterLevel::SEVENTH && !self.deleted.contains(&id) {
+        if !self.rules.include(OldRule::UnknownQueueCountsAsDeleted) && !self.deleted.contains(&id)
+        {
             if self.deleted.len() >= DELETED_QUEUES_MAX {
                 self.deleted.pop_front();
             }
@@ -497,7 +480,7 @@ impl SetMachine {
             self.context.totals.got_nothing += 1;
             return Reply::GotNothing;
         }
-        if self.level >= ClusterLevel::SIXTH {
+        if !self.rules.include(OldRule::CompetitorsOvertakeReadAhead) {
             queue.start_contention(&mut self.context);
         }
         if queue.awaits_recall(&self.context)

@@ -18,9 +18,7 @@ use super::page_access::PageContext;
 use super::pages::{NEVER, Run};
 use super::queue::{Queue, QueueContext};
 use super::ready::ReadyIndex;
-use leveret_base::{
-    ClusterLevel, ConsumerId, Millis, PipeId, Position, QueueId, SessionId, limits,
-};
+use leveret_base::{ConsumerId, Millis, PipeId, Position, QueueId, SessionId, limits};
 
 /// Maximum index pages read for one command: a million runs.
 const PAGES_MAX: usize = 256;
@@ -265,9 +263,6 @@ impl SetMachine {
         positions: Vec<Position>,
         effects: &mut Effects,
     ) -> Reply {
-        if self.level < ClusterLevel::FOURTH {
-            return Reply::Late;
-        }
         let Some(queue) = self.queues.get_mut(&id).filter(|queue| !queue.is_stream()) else {
             return Reply::NoQueue;
         };

@@ -17,9 +17,10 @@ use std::collections::VecDeque;
 use super::command::{Command, Credit};
 use super::effect::{Effect, Effects};
 use super::lease::{Consumer, Piece, Timer};
+use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::queue::{Queue, QueueContext};
-use leveret_base::{ClusterLevel, ConsumerId, Millis, PipeId, QueueId, limits};
+use leveret_base::{ConsumerId, Millis, PipeId, QueueId, limits};
 
 /// The messages of a queue that are reserved for one node.
 #[derive(Clone, Debug)]
@@ -60,7 +61,7 @@ impl SetMachine {
     pub fn can_open_pool(&self, queue: QueueId, pipe: PipeId, backlog: u64) -> bool {
         let can_open =
             |queue: &Queue| queue.ready >= backlog && queue.accepts_pool(pipe, &self.context);
-        self.level >= ClusterLevel::SIXTH
+        !self.rules.include(OldRule::NoLeasePools)
             && self.queues.get(&queue).is_some_and(|queue| can_open(queue))
     }
 
@@ -99,8 +100,7 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         let (context, size) = (&mut self.context, size.min(limits::POOLED_MESSAGES_MAX));
-        let queue = self.queues.get_mut(&queue);
-        let Some(queue) = queue.filter(|_| self.level >= ClusterLevel::SIXTH) else {
+        let Some(queue) = self.queues.get_mut(&queue) else {
             return effects.push(Effect::Cancelled(id));
         };
         if !queue.accepts_pool(pipe, context) {
@@ -149,8 +149,7 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         let context = &mut self.context;
-        let queue = self.queues.get_mut(&queue);
-        let Some(queue) = queue.filter(|_| self.level >= ClusterLevel::SIXTH) else {
+        let Some(queue) = self.queues.get_mut(&queue) else {
             return;
         };
         let is_next = |pool: &&mut Pool| pool.pipe == pipe && pool.next_no - pool.count == no;

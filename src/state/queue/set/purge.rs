@@ -9,7 +9,7 @@ use super::lease::{TakenLeases, Timer};
 use super::machine::SetMachine;
 use super::queue::{Queue, QueueContext};
 use super::receiver_of;
-use leveret_base::{ClusterLevel, ConsumerId, QueueId};
+use leveret_base::{ConsumerId, QueueId};
 
 impl SetMachine {
     /// Removes the ready messages, and replies with their number.
@@ -35,9 +35,7 @@ impl SetMachine {
     /// Removes all messages, and replies with the number of ready, delayed and leased ones.
     pub(super) fn purge_all(&mut self, id: QueueId, effects: &mut Effects) -> Reply {
         let queue = self.queues.get_mut(&id);
-        let Some(queue) =
-            queue.filter(|queue| !queue.is_stream() && self.level >= ClusterLevel::SIXTH)
-        else {
+        let Some(queue) = queue.filter(|queue| !queue.is_stream()) else {
             return self.purge_ready(id, effects);
         };
         let count = queue.ready + queue.pooled() + queue.delayed_count + queue.unsettled;

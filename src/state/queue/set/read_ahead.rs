@@ -16,7 +16,7 @@ use super::lease::TakenLeases;
 use super::lease::{Consumer, Timer};
 use super::machine::SetMachine;
 use super::queue::{Queue, QueueContext};
-use leveret_base::{ClusterLevel, ConsumerId, Millis, QueueId, limits};
+use leveret_base::{ConsumerId, Millis, QueueId, limits};
 
 impl Consumer {
     /// The number of its leases that exceed its prefetch.
@@ -44,11 +44,11 @@ impl Consumer {
 }
 
 impl SetMachine {
-    /// Returns the consumer if it can use read-ahead: it removes messages from a queue, and the feature level is high enough.
+    /// Returns the consumer if it can use read-ahead: it removes messages from a queue.
     fn read_ahead_consumer(&mut self, id: ConsumerId) -> Option<&mut Consumer> {
         let consumer = self.context.consumers.get_mut(&id)?;
         let consumes = !consumer.is_get_holder && consumer.cursor.is_none() && !consumer.read_only;
-        (consumes && self.level >= ClusterLevel::FIFTH).then_some(consumer)
+        consumes.then_some(consumer)
     }
 
     pub(super) fn set_read_ahead(&mut self, id: ConsumerId, count: u32, effects: &mut Effects) {

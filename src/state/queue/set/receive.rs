@@ -16,9 +16,7 @@ use super::effect::{DeathReason, Effect, Effects, EndedLease, ReceivedRun, Reply
 use super::lease::{Consumer, InFlightRuns, LeasedRun, Leases, Piece};
 use super::machine::SetMachine;
 use super::queue::{Queue, QueueContext};
-use leveret_base::{
-    ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId, limits,
-};
+use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId, limits};
 
 /// Marks the ID of a queue's own holder, whose lower bits are the queue ID. Nodes never generate such IDs.
 const RECEIVER_BIT: u64 = 1 << 53;
@@ -91,9 +89,6 @@ impl SetMachine {
         options: ReceiveOptions,
         effects: &mut Effects,
     ) -> Reply {
-        if self.level < ClusterLevel::FOURTH {
-            return Reply::Late;
-        }
         let Some(queue) = self.queues.get_mut(&id).filter(|queue| !queue.is_stream()) else {
             return Reply::NoQueue;
         };

@@ -10,8 +10,9 @@ use super::command::{Command, ConsumerConfig};
 use super::effect::{Effect, Effects, Reply};
 use super::lease::TakenLeases;
 use super::lease::{ChannelLimit, Consumer, InFlightRuns, Leases};
+use super::legacy::OldRule;
 use super::machine::SetMachine;
-use leveret_base::{ClusterLevel, ConsumerId, NodeId, PipeId, QueueId, SessionId};
+use leveret_base::{ConsumerId, NodeId, PipeId, QueueId, SessionId};
 
 impl SetMachine {
     pub(super) fn subscribe(
@@ -23,7 +24,6 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         let reply = |reply| Effect::Reply(source, reply);
-        let supports_third_level = self.level >= ClusterLevel::THIRD;
         let Some(queue) = self.queues.get_mut(&queue_id) else {
             effects.push(reply(Reply::NoQueue));
             return;
@@ -31,11 +31,6 @@ impl SetMachine {
         let read_only = config.read_only && !queue.is_stream();
         if self.context.consumers.contains_key(&id) {
             effects.push(reply(Reply::Subscribed));
-            return;
-        }
-        if !supports_third_level && (read_only || config.keep_leases) {
-            // As an ordinary consumer, it would remove messages that it should only read.
-            effects.push(reply(Reply::Late));
             return;
         }
         let alone = queue.attached.is_empty() && !queue.config.single_active;
@@ -90,7 +85,8 @@ impl SetMachine {
             queue.dispatch(&mut self.context, effects);
             return;
         }
-        if self.level >= ClusterLevel::SIXTH && !queue.config.single_active {
+        if !queue.config.single_active && !self.rules.include(OldRule::CompetitorsOvertakeReadAhead)
+        {
             queue.start_contention(&mut self.context);
         }
         self.context.totals.consumers += 1;
@@ -231,10 +227,9 @@ impl SetMachine {
         let mut taken = TakenLeases::new();
         consumer.leases.take(0, u64::MAX, &mut taken);
         // Only the first unsettled message counts as failed. The client was working on it, and the others were only prefetched.
-        let mut to_fail = match self.level >= ClusterLevel::SECOND && !consumer.is_get_holder {
-            true => 1,
-            false => u32::MAX,
-        };
+        let all_fail =
+            consumer.is_get_holder || self.rules.include(OldRule::EveryPrefetchedMessageFails);
+        let mut to_fail = if all_fail { u32::MAX } else { 1 };
         for (_, lease) in taken {
             if read_only {
                 self.context.release_entries(&lease.piece);
@@ -271,7 +266,7 @@ impl SetMachine {
 
     /// Releases everything held by a node that is considered lost. If it is still alive, its consumers are cancelled.
     pub(super) fn close_node(&mut self, node: NodeId, incarnation: u64, effects: &mut Effects) {
-        if self.level >= ClusterLevel::SIXTH {
+        if !self.rules.include(OldRule::LostNodeIsNotFenced) {
             let next = (incarnation, self.epoch(PipeId { node, incarnation }) + 1);
             let epoch = self.epochs.entry(node).or_default();
             *epoch = next.max(*epoch);
@@ -299,12 +294,12 @@ impl SetMachine {
         keeps_queues: bool,
         effects: &mut Effects,
     ) {
-        if self.level >= ClusterLevel::SEVENTH {
-            for id in self.members_of(session, None) {
+        for id in self.members_of(session, None) {
+            if !self.rules.include(OldRule::NoAckDeliveriesMayRepeat) {
                 self.give_up_announced(id, effects);
-                if keeps_queues {
-                    self.detach(id);
-                }
+            }
+            if keeps_queues && !self.rules.include(OldRule::OutageCountsAsDisuse) {
+                self.detach(id);
             }
         }
         self.close(session, None, effects);

@@ -7,9 +7,10 @@ use super::command::{Outcome, ReceiptClaim, TimeoutAction};
 use super::effect::{DeathReason, Effect, Effects, Reply, TimedOut};
 use super::lease::TakenLeases;
 use super::lease::{Consumer, LeasedRun, Piece, Timer};
+use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::queue::{Queue, QueueContext};
-use leveret_base::{ClusterLevel, ConsumerId, Millis, QueueId, SessionId, limits};
+use leveret_base::{ConsumerId, Millis, QueueId, SessionId, limits};
 
 impl SetMachine {
     /// Ends or extends the leases `first ..= last` of a consumer.
@@ -169,7 +170,10 @@ impl SetMachine {
             timeout: consumer.visibility.unwrap_or(config.visibility),
         }));
         // The lease may have ended during an outage. If the consumer's node is running, it cancels the consumer itself.
-        if self.level >= ClusterLevel::SEVENTH && config.auto_delete && queue.attached == [id] {
+        if config.auto_delete
+            && queue.attached == [id]
+            && !self.rules.include(OldRule::OutageCountsAsDisuse)
+        {
             return None;
         }
         self.detach(id)
@@ -283,7 +287,7 @@ impl SetMachine {
 
     /// Removes a cancelled consumer whose last lease has ended.
     pub(super) fn remove_if_idle(&mut self, id: ConsumerId) {
-        let keeps_in_flight = self.level >= ClusterLevel::SECOND;
+        let keeps_in_flight = !self.rules.include(OldRule::UnsentMessagesAreLost);
         let idle = |c: &Consumer| {
             let all_sent = !keeps_in_flight || c.in_flight.is_empty();
             !c.attached && !c.is_get_holder && c.leases.is_empty() && all_sent

@@ -25,6 +25,7 @@ use super::LiveMap;
 use super::deduplication::DeduplicationWindow;
 use super::forwarded::ForwardedMessages;
 use super::lease::{InFlightRuns, Piece, Timer};
+use super::legacy::Rules;
 use super::machine::{SetMachine, SnapshotError};
 use super::pages::Pages;
 use super::part::PartFlags;
@@ -62,8 +63,8 @@ impl SetMachine {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.extend_from_slice(MAGIC);
-        let first = self.level == ClusterLevel::FIRST;
-        out.push(match self.level {
+        let first = self.level() == ClusterLevel::FIRST;
+        out.push(match self.level() {
             ClusterLevel::FIRST => FIRST,
             ClusterLevel::SECOND => SECOND,
             ClusterLevel::THIRD => THIRD,
@@ -89,7 +90,7 @@ impl SetMachine {
         }
         context.store.next_id().put(&mut out);
         if !first {
-            self.level.0.put(&mut out);
+            self.level().0.put(&mut out);
             let consumers = context.consumers.iter();
             let in_flight = consumers.filter(|(_, consumer)| !consumer.in_flight.is_empty());
             let in_flight: Vec<_> = in_flight.collect();
@@ -110,20 +111,20 @@ impl SetMachine {
             context.garbage.put(&mut out);
             context.garbage_armed.put(&mut out);
         }
-        if self.level >= ClusterLevel::THIRD {
+        if self.level() >= ClusterLevel::THIRD {
             self.put_readers(&mut out);
         }
-        if self.level >= ClusterLevel::FOURTH {
+        if self.level() >= ClusterLevel::FOURTH {
             self.put_received(&mut out);
         }
-        if self.level >= ClusterLevel::FIFTH {
+        if self.level() >= ClusterLevel::FIFTH {
             self.put_grouped(&mut out);
             self.put_read_ahead(&mut out);
         }
-        if self.level >= ClusterLevel::SIXTH {
+        if self.level() >= ClusterLevel::SIXTH {
             self.put_sixth(&mut out);
         }
-        if self.level >= ClusterLevel::SEVENTH {
+        if self.level() >= ClusterLevel::SEVENTH {
             self.put_seventh(&mut out);
         }
         let crc = crc32fast::hash(&out);
@@ -216,7 +217,7 @@ impl SetMachine {
 
     /// Decodes the section added in version 6 (feature level 2).
     fn get_second(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
-        self.level = ClusterLevel(Stored::get(from)?);
+        self.rules = Rules::at(ClusterLevel(Stored::get(from)?));
         for _ in 0..from.varint()? {
             let id = ConsumerId::get(from)?;
             let consumer = self.context.consumers.get_mut(&id).ok_or(Truncated)?;

@@ -14,7 +14,7 @@ use super::machine::SetMachine;
 use super::queue::QueueContext;
 use super::stored::{In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
-use leveret_base::{ClusterLevel, ConsumerId, Millis, QueueId};
+use leveret_base::{ConsumerId, Millis, QueueId};
 
 /// The most offsets, publishers and groups of one stream. Beyond it, the least recently used offset or publisher is forgotten.
 pub(super) const NAMES_MAX: usize = 10_000;
@@ -204,7 +204,6 @@ impl SetMachine {
             .get_mut(&queue)
             .filter(|queue| queue.is_stream())
         {
-            _ if self.level < ClusterLevel::SIXTH => Reply::Late,
             Some(queue) => {
                 queue
                     .tracking
@@ -223,8 +222,7 @@ impl SetMachine {
         key: DeduplicationKey,
         effects: &mut Effects,
     ) -> bool {
-        let applies =
-            key.name & PUBLISHER_MARK == PUBLISHER_MARK && self.level >= ClusterLevel::SIXTH;
+        let applies = key.name & PUBLISHER_MARK == PUBLISHER_MARK;
         let Some(queue) = self
             .queues
             .get_mut(&run.queue)

@@ -1,0 +1,101 @@
+//! The behaviour of earlier feature levels. Logs of released versions are replayed, and a cluster stays at its level during a rolling
+//! upgrade, so a command must have the same effect at a given level for ever.
+//!
+//! The other modules implement the newest level, and name no level. They differ from an earlier level in two ways:
+//!
+//! - A command or option is newer than that level. [`commands`] answers or rewrites the command before its handler runs.
+//! - A rule has changed. The handler asks whether its [`Rules`] still include that [`OldRule`].
+
+mod commands;
+
+use super::lease::InFlightRuns;
+use super::machine::SetMachine;
+use leveret_base::ClusterLevel;
+
+/// A rule that a later feature level has replaced.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum OldRule {
+    /// The unsent messages of a no-ack consumer are lost when it ends, and they do not keep a partition from retiring.
+    UnsentMessagesAreLost,
+    /// When a consumer's channel closes, all its unsettled messages count as failed deliveries.
+    EveryPrefetchedMessageFails,
+    /// A publish to a retired partition is refused even after the queue's deletion.
+    DeletedQueueStaysMoved,
+    /// A publish counts for deduplication even if the queue refuses it.
+    RefusedPublishIsRemembered,
+    /// A new consumer or a get does not wait for the messages that another consumer has leased ahead.
+    CompetitorsOvertakeReadAhead,
+    /// The commands that a node sent before it was declared lost are still applied, and a removed node keeps its pipe.
+    LostNodeIsNotFenced,
+    /// A partition can retire although it takes publishes.
+    UnsealedPartitionRetires,
+    /// No queue has a lease pool.
+    NoLeasePools,
+    /// A publish to an unknown queue is confirmed and dropped.
+    UnknownQueueCountsAsDeleted,
+    /// A queue with only delayed messages or dead letters is empty.
+    OnlyReadyMessagesCount,
+    /// A queue's pending dead letters are deleted with it.
+    DeadLettersGoWithTheirQueue,
+    /// An outage counts as the absence of a queue's clients, so it can expire the queue or end its last consumer.
+    OutageCountsAsDisuse,
+    /// The messages that a lost node was sending to a no-ack consumer return to their queue.
+    NoAckDeliveriesMayRepeat,
+}
+
+impl OldRule {
+    /// The first level without this rule.
+    fn replaced_at(self) -> ClusterLevel {
+        match self {
+            Self::UnsentMessagesAreLost
+            | Self::EveryPrefetchedMessageFails
+            | Self::DeletedQueueStaysMoved => ClusterLevel::SECOND,
+            Self::RefusedPublishIsRemembered
+            | Self::CompetitorsOvertakeReadAhead
+            | Self::LostNodeIsNotFenced
+            | Self::UnsealedPartitionRetires
+            | Self::NoLeasePools => ClusterLevel::SIXTH,
+            Self::UnknownQueueCountsAsDeleted
+            | Self::OnlyReadyMessagesCount
+            | Self::DeadLettersGoWithTheirQueue
+            | Self::OutageCountsAsDisuse
+            | Self::NoAckDeliveriesMayRepeat => ClusterLevel::SEVENTH,
+        }
+    }
+}
+
+/// A state machine's feature level. Only this module and the snapshot format compare it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rules(ClusterLevel);
+
+impl Rules {
+    /// The rules of a new state machine.
+    pub const INITIAL: Self = Self(ClusterLevel::FIRST);
+
+    pub fn at(level: ClusterLevel) -> Self {
+        Self(level)
+    }
+
+    pub fn include(self, rule: OldRule) -> bool {
+        self.0 < rule.replaced_at()
+    }
+}
+
+impl SetMachine {
+    /// The feature level whose rules the state machine follows.
+    #[must_use]
+    pub fn level(&self) -> ClusterLevel {
+        self.rules.0
+    }
+
+    /// Switches to the rules of a feature level. Outside a command, only a state machine that has no other replica may do so.
+    pub fn enable_level(&mut self, level: ClusterLevel) {
+        if self.level() < ClusterLevel::SECOND && level >= ClusterLevel::SECOND {
+            // Replicas restored from a level 1 snapshot know only the positions of in-flight messages, so all replicas discard the rest.
+            for consumer in self.context.consumers.values_mut() {
+                consumer.in_flight = InFlightRuns::from_positions(consumer.in_flight.positions());
+            }
+        }
+        self.rules = Rules(self.level().max(level));
+    }
+}
