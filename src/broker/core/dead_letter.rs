@@ -41,7 +41,7 @@ const READ_RETRY_AFTER: Duration = Duration::from_secs(15);
 
 /// Runs until the node stops.
 ///
-/// The future is boxed, so that this crate compiles it. The calling crate is not optimised.
+/// The future is boxed, so that this crate compiles it at its own optimisation level.
 #[must_use]
 pub fn run(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) -> BoxedTask {
     Box::pin(async move {

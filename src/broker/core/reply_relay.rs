@@ -123,7 +123,7 @@ impl Broker {
 
 /// Passes replies from other nodes to their requesters, until the node stops.
 ///
-/// The future is boxed, so that this crate compiles it. The calling crate is not optimised.
+/// The future is boxed, so that this crate compiles it at its own optimisation level.
 #[must_use]
 pub fn run(node: Arc<Broker>, supervisor: Supervisor) -> BoxedTask {
     Box::pin(relay_replies(node, supervisor))

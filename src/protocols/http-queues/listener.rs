@@ -17,7 +17,7 @@ use leveret_http::web::{ClientAddress, WebListener, client_presence};
 impl QueueApi {
     /// Serves until the node stops. `scheme` is the URL scheme of this listener.
     ///
-    /// The future is boxed, so that this crate compiles it with full optimisation. Otherwise the calling crate would compile it.
+    /// The future is boxed, so that this crate compiles it at its own optimisation level.
     pub fn serve(
         self: Arc<Self>,
         listener: WebListener,

@@ -91,7 +91,7 @@ pub struct ListenerOptions {
 /// Accepts connections until the node stops. While the node is suspended the socket is closed, so that clients are refused and try another
 /// node.
 ///
-/// The future is boxed, so that this crate compiles it with full optimisation. Otherwise the calling crate would compile it.
+/// The future is boxed, so that this crate compiles it at its own optimisation level.
 pub fn accept(
     broker: Arc<Broker>,
     listener: TcpListener,

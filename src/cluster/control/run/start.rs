@@ -176,7 +176,7 @@ impl Cluster {
 
     /// Starts the topology, the sets and the local set, and opens this incarnation's pipes.
     ///
-    /// The future is boxed, so that this crate compiles it with full optimisation. Otherwise the calling crate would compile it.
+    /// The future is boxed, so that this crate compiles it at its own optimisation level.
     ///
     /// # Errors
     /// [`StartError`].

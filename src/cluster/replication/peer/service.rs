@@ -110,7 +110,7 @@ impl LogThrottle {
 
 /// Serves peers on `listener` until the node stops.
 ///
-/// The future is boxed, so that this crate compiles it with full optimisation. Otherwise the calling crate would compile it.
+/// The future is boxed, so that this crate compiles it at its own optimisation level.
 ///
 /// # Errors
 /// TLS cannot be set up.
