@@ -137,6 +137,23 @@ fn crates_depend_only_on_their_own_directory_and_lower_layers() {
 }
 
 #[test]
+fn state_machines_name_a_feature_level_only_in_their_legacy_modules_and_encodings() {
+    const ENCODINGS: [&str; 2] = ["/snapshot.rs", "/codec.rs"];
+    for (name, text) in sources() {
+        let is_exempt =
+            name.contains("/legacy/") || ENCODINGS.iter().any(|file| name.ends_with(file));
+        if name.starts_with("state/") && !is_test(&name) && !is_exempt {
+            for line in code(&text) {
+                let line = line
+                    .replace("ClusterLevel::NEWEST", "")
+                    .replace("ClusterLevel::FIRST", "");
+                assert!(!line.contains("ClusterLevel::"), "{name}: {line}");
+            }
+        }
+    }
+}
+
+#[test]
 fn code_after_a_test_item_is_checked() {
     let text = "#[cfg(test)]\nmod test;\nuse a;\nimpl B {\n    #[cfg(test)]\n    fn c() {\n        d;\n    }\n    // e\n    fn f() {}\n}";
     let read: Vec<_> = code(text).collect();

@@ -1,11 +1,12 @@
 //! Account numbers, which identify a vhost in the names and URLs of the HTTP queue APIs.
 //!
-//! Each vhost has a unique twelve-digit number, from [`ClusterLevel::FOURTH`] on. Unless one is set explicitly, `/` has 0 and any other
+//! Each vhost has a unique twelve-digit number, from feature level 4 on. Unless one is set explicitly, `/` has 0 and any other
 //! vhost derives its number from its name, so it is the same in every cluster.
 
 use super::command::TopologyReply;
 use super::{Topology, no_vhost, precondition};
-use leveret_base::{BrokerError, ClusterLevel, Digest};
+use crate::legacy::TopologyRule;
+use leveret_base::{BrokerError, Digest};
 
 /// Number of digits in an account number.
 pub const ACCOUNT_DIGITS: usize = 12;
@@ -59,7 +60,7 @@ impl Topology {
 
     /// Gives a number to each vhost that has none.
     pub(super) fn assign_missing_accounts(&mut self) {
-        if self.level < ClusterLevel::FOURTH {
+        if !self.follows(TopologyRule::Accounts) {
             return;
         }
         let without = self.vhosts.iter();

@@ -8,7 +8,8 @@ use super::members::{NodeRecord, NodeState};
 use super::password::Hashing;
 use super::settings::VhostSettings;
 use super::{Topology, Vhost, no_vhost};
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, NodeId, QueueId};
+use crate::legacy::TopologyRule;
+use leveret_base::{BrokerError, ErrorCode, Millis, NodeId, QueueId};
 use leveret_queue::Meta;
 
 impl Topology {
@@ -94,11 +95,7 @@ impl Topology {
                 let before = self.level;
                 let reply = self.change_members(command);
                 self.update_layout();
-                if before < ClusterLevel::SIXTH && self.level >= ClusterLevel::SIXTH {
-                    // Patterns that needed too many steps match from this level on, as they do on a replica that loads a snapshot.
-                    self.match_all_policies();
-                    self.pin_spread_queues();
-                }
+                self.finish_level_change(before);
                 reply
             }
             TopologyCommand::ClearPermissions { user, vhost } => {
@@ -117,7 +114,7 @@ impl Topology {
         incarnation: u64,
         first: Option<InitialDefinitions>,
     ) -> TopologyReply {
-        if self.level >= ClusterLevel::SIXTH && self.has_left(node) {
+        if self.follows(TopologyRule::DepartedNodesStayOut) && self.has_left(node) {
             return TopologyReply::Removed(Removed::default());
         }
         if let Some(seed) = first.filter(|_| self.vhosts.is_empty() && self.users.is_empty()) {

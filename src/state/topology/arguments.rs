@@ -166,18 +166,6 @@ const TABLE: &[KnownArgument] = &[
     ("x-stream-filter-size-bytes", STREAM, ArgumentRule::AtLeast0),
 ];
 
-/// The feature level from which an argument is checked. Nodes of earlier releases accept any value for it.
-fn required_level(key: &str) -> ClusterLevel {
-    match key {
-        "x-retention" | "x-rewind" | "x-deduplication" => ClusterLevel::SECOND,
-        "x-trace" | "x-receipt-handle" => ClusterLevel::THIRD,
-        "x-receive-limit" => ClusterLevel::FOURTH,
-        "x-message-groups" => ClusterLevel::FIFTH,
-        "x-fair-queuing" => ClusterLevel::SIXTH,
-        _ => ClusterLevel::FIRST,
-    }
-}
-
 /// The arguments of a quorum queue that RabbitMQ compares before the rest of the table.
 const QUORUM_COMPARED_FIRST: &[&str] = &[
     "x-dead-letter-exchange",
@@ -226,7 +214,7 @@ pub(super) fn validate(
     if let Some(value) = lookup(arguments, TYPE) {
         expect_text(value).map_err(|reason| invalid(TYPE, &title, &reason))?;
     }
-    let known = |(key, ..): &&KnownArgument| level >= required_level(key);
+    let known = |(key, ..): &&KnownArgument| level >= crate::legacy::argument_level(key);
     for (key, kinds, rule) in TABLE.iter().filter(known) {
         if kinds & bit(kind) != 0
             && let Some(value) = lookup(arguments, key)
@@ -385,7 +373,7 @@ pub(super) fn check_equivalent(
         QueueKind::Classic | QueueKind::Stream => &[],
     };
     let known = |(key, kinds, _): &&KnownArgument| {
-        level >= required_level(key) && kinds & bit(queue.kind) != 0
+        level >= crate::legacy::argument_level(key) && kinds & bit(queue.kind) != 0
     };
     let known = TABLE.iter().filter(known);
     let keys = first.iter().chain(known.map(|(key, ..)| key));

@@ -20,6 +20,7 @@ use super::{
     Permission, QueueTarget, Resource, Target, Topology, Vhost, locked, no_vhost, precondition,
     refused,
 };
+use crate::legacy::TopologyRule;
 use leveret_amqp::value::type_name;
 use leveret_amqp::{AMQPValue, FieldTable, LongString, ShortString};
 use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, QueueId, SetId};
@@ -104,7 +105,7 @@ impl Topology {
             settings: QueueSettings::default(),
             pause: leveret_queue::set::PauseState::INITIAL,
         };
-        if self.level >= ClusterLevel::FOURTH {
+        if self.follows(TopologyRule::QueueTimes) {
             (record.settings.created, record.settings.modified) = (now, now);
         }
         record.set_effective(effective);

@@ -10,9 +10,10 @@ use std::collections::BTreeMap;
 
 use super::route::QueueTarget;
 use super::{Exchange, ExchangeKind, QueueRecord, Topology, UpdateQueue, precondition};
+use crate::legacy::TopologyRule;
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::{BrokerError, ClusterLevel, QueueId};
+use leveret_base::{BrokerError, QueueId};
 
 /// The name prefix of holding queues. Clients cannot use it.
 pub(crate) const DELAYED_PREFIX: &str = "amq.delayed.";
@@ -95,7 +96,7 @@ impl Topology {
     /// Returns whether the exchange needs a holding queue, and has none that is open.
     #[must_use]
     pub fn lacks_delayed_queue(&self, exchange: &Exchange) -> bool {
-        self.level >= ClusterLevel::SEVENTH
+        self.follows(TopologyRule::DelayedQueues)
             && exchange.kind == ExchangeKind::Delayed
             && self.open_delayed_queue(exchange).is_none()
     }

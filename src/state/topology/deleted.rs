@@ -12,8 +12,9 @@ use super::record::QueueRecord;
 use super::snapshot::{get_queue, put_queue};
 use super::table::{get_table, put_table};
 use super::{QueueSettings, Topology};
+use crate::legacy::TopologyRule;
 use leveret_base::coding::{Reader, Writer};
-use leveret_base::{ClusterLevel, QueueId, SetId};
+use leveret_base::{QueueId, SetId};
 
 /// The kept records. Their `parts` are those in the broker sets that have not reported yet.
 #[derive(Debug, Default)]
@@ -97,7 +98,7 @@ impl Topology {
         };
         let mut parts = queue.parts.clone();
         parts.retain(|part| !self.is_unavailable(part.set));
-        if self.level < ClusterLevel::SEVENTH
+        if !self.follows(TopologyRule::DeadLettersOutliveTheirQueue)
             || parts.is_empty()
             || governing.dead_letter.is_none()
             || governing.is_delayed_queue()
@@ -121,7 +122,7 @@ impl Topology {
 
 #[cfg(test)]
 mod test {
-    use leveret_base::NodeId;
+    use leveret_base::{ClusterLevel, NodeId};
 
     use super::*;
     use crate::test::{args, declare, long, none, open, queue, run};

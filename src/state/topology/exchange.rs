@@ -21,6 +21,7 @@ use super::{
     BindingIndex, ExchangeState, Permission, Resource, Target, Topology, Vhost, default_refused,
     no_vhost, precondition, refused,
 };
+use crate::legacy::TopologyRule;
 use crate::route::HashSource;
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::type_name;
@@ -110,7 +111,10 @@ impl Vhost {
 
 fn known_kind(kind: &str, level: ClusterLevel) -> Result<ExchangeKind, BrokerError> {
     ExchangeKind::from_name(kind)
-        .filter(|kind| *kind != ExchangeKind::FederationUpstream || level >= ClusterLevel::SIXTH)
+        .filter(|kind| {
+            *kind != ExchangeKind::FederationUpstream
+                || TopologyRule::FederationExchanges.holds_at(level)
+        })
         .ok_or_else(|| precondition(format!("unknown exchange type '{kind}'")))
 }
 
@@ -152,7 +156,7 @@ fn reserved_prefix(name: &str) -> BrokerError {
 }
 
 fn is_event_exchange(name: &str, level: ClusterLevel) -> bool {
-    name == EVENT_EXCHANGE && level >= ClusterLevel::SIXTH
+    name == EVENT_EXCHANGE && TopologyRule::EventExchange.holds_at(level)
 }
 
 fn check_deletable(vhost: &str, name: &str) -> Result<(), BrokerError> {

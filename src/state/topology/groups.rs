@@ -4,9 +4,10 @@
 use super::record::QueueRecord;
 use super::table::{integer, lookup};
 use super::{QueueTarget, Topology};
+use crate::legacy::TopologyRule;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::FAIR_PRIORITY_MAX;
-use leveret_base::{ClusterLevel, HashSet, QueueId};
+use leveret_base::{HashSet, QueueId};
 
 /// How the target queues of a publish use its message group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,9 +49,9 @@ impl Topology {
         let any_in = |queues: &HashSet<QueueId>| {
             !queues.is_empty() && targets.iter().any(|to| queues.contains(&to.queue))
         };
-        let fair_on_request = self.level >= ClusterLevel::SIXTH;
+        let fair_on_request = self.follows(TopologyRule::FairQueuing);
         GroupUsage {
-            ordered: self.level >= ClusterLevel::FIFTH && any_in(&self.grouped),
+            ordered: self.follows(TopologyRule::MessageGroups) && any_in(&self.grouped),
             fair: fair_on_request && any_in(&self.fair),
             fair_on_request,
         }

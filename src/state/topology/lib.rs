@@ -28,6 +28,7 @@ mod groups;
 mod keys;
 mod layout;
 mod lease_timeout;
+mod legacy;
 mod members;
 #[cfg(test)]
 mod members_test;
@@ -44,7 +45,6 @@ mod queue_settings;
 #[cfg(test)]
 mod queue_settings_test;
 mod record;
-mod restart;
 mod restore;
 mod retirement;
 pub mod route;

@@ -13,6 +13,7 @@ use super::layout::NodeProfile;
 use super::parts::{get_parts, put_parts};
 use super::record::{Part, QueueRecord};
 use super::{RetireSet, Runners, Topology, precondition};
+use crate::legacy::TopologyRule;
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, ClusterLevel, NodeId, QueueId, SetId};
 
@@ -155,7 +156,7 @@ impl Topology {
             }
             return Ok(TopologyReply::Node(id));
         }
-        let id_max = match self.level >= ClusterLevel::SIXTH {
+        let id_max = match self.follows(TopologyRule::WideIds) {
             true => NodeId::MAX,
             false => NodeId::NARROW_MAX,
         };
@@ -217,7 +218,7 @@ impl Topology {
         if set.id == SetId::TOPOLOGY {
             set.id = self.next_set_id();
         }
-        let id_max = match self.level >= ClusterLevel::SIXTH {
+        let id_max = match self.follows(TopologyRule::WideIds) {
             true => SetRecord::ID_MAX,
             false => SetRecord::COUNT_MAX as u32,
         };
@@ -252,7 +253,7 @@ impl Topology {
             self.remove_queue(id, &mut removed);
         }
         self.deleted.remove_where(is_owned);
-        if self.level >= ClusterLevel::SEVENTH {
+        if self.follows(TopologyRule::ExchangesOutliveTheirNode) {
             return removed;
         }
         for vhost in self.vhosts.values_mut() {
@@ -560,13 +561,7 @@ impl Topology {
                 parts,
             } => self.set_parts(queue, Some(&expected), parts),
             MembersCommand::EnableLevel { level } => {
-                self.level = self.level.max(level);
-                if level >= ClusterLevel::SEVENTH {
-                    // Internal queues lose their policies, as they do on a replica that loads a snapshot.
-                    self.match_all_policies();
-                }
-                self.assign_missing_accounts();
-                self.bump_version();
+                self.enable_level(level);
                 Ok(TopologyReply::Done)
             }
         }

@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use fancy_regex::{Expr, Regex, RegexBuilder};
 
 use super::automaton::Automaton;
+use crate::legacy::TopologyRule;
 use leveret_base::ClusterLevel;
 
 /// Backtracking steps after which a search is abandoned.
@@ -71,7 +72,7 @@ impl Pattern {
 
     /// Checks `source` by the rules of a feature level.
     pub(super) fn check_at(level: ClusterLevel, source: &str) -> Result<(), PatternError> {
-        if level >= ClusterLevel::SIXTH {
+        if TopologyRule::BoundedPatterns.holds_at(level) {
             automaton(source)?;
         }
         compile(source)
@@ -99,7 +100,7 @@ impl Pattern {
                 .filter(|built| !built.is_plain())
                 .map(Box::new)
         };
-        if level >= ClusterLevel::SIXTH
+        if TopologyRule::BoundedPatterns.holds_at(level)
             && let Some(automaton) = self.automaton.get_or_init(build)
         {
             return automaton.search(name);

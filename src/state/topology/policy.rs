@@ -13,10 +13,11 @@ use std::sync::Arc;
 use super::pattern::Pattern;
 use super::pattern::PatternError;
 use super::policy_keys::{
-    CLASSIC, MergeRule, QUORUM, STREAM, format_erlang_term, is_valid_value, key_row, required_level,
+    CLASSIC, MergeRule, QUORUM, STREAM, format_erlang_term, is_valid_value, key_row,
 };
 use super::record::{QueueKind, QueueRecord};
 use super::table::integer;
+use crate::legacy::{TopologyRule, policy_key_level};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::ClusterLevel;
 
@@ -145,7 +146,7 @@ pub fn validate_policy(
     let known = |key: &str| {
         key_row(key).filter(|row| {
             (scope == PolicyScope::User || row.3 != MergeRule::UserOnly)
-                && level >= required_level(row.0)
+                && level >= policy_key_level(row.0)
         })
     };
     let unknown: Vec<String> = (&policy.definition)
@@ -180,7 +181,7 @@ impl PolicySubject {
     /// Returns whether the object belongs to the broker, so that no policy applies to it.
     fn is_exempt(self, level: ClusterLevel, name: &str) -> bool {
         self != Self::Exchange
-            && level >= ClusterLevel::SEVENTH
+            && TopologyRule::InternalQueuesHaveNoPolicy.holds_at(level)
             && QueueRecord::is_internal_name(name)
     }
 }

@@ -3,7 +3,6 @@
 
 use super::table::{Value, erlang_binary, integer, text, view};
 use leveret_amqp::AMQPValue;
-use leveret_base::ClusterLevel;
 use leveret_base::limits::{PARTS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN};
 
 #[derive(Clone, Copy)]
@@ -38,18 +37,6 @@ const OVERFLOWS: &[&str] = &["drop-head", "reject-publish", "reject-publish-dlx"
 const STRATEGIES: &[&str] = &["at-most-once", "at-least-once"];
 const RETRIES: &[&str] = &["disabled", "all", "failed", "returned"];
 pub(super) const SEGMENT_BYTES_MAX: i64 = 3_000_000_000;
-
-/// Returns the feature level that introduced a key. Keys from later levels must be allowed on all queue types, because releases that do not
-/// know a key ignore it when matching.
-pub(super) fn required_level(key: &str) -> ClusterLevel {
-    match key {
-        "retention" | "rewind" | "deduplication" => ClusterLevel::SECOND,
-        "trace" => ClusterLevel::THIRD,
-        "receive-limit" => ClusterLevel::FOURTH,
-        "fair-queuing" | "max-parts" | "failover" => ClusterLevel::SIXTH,
-        _ => ClusterLevel::FIRST,
-    }
-}
 
 /// The known keys. Keys that only affect exchanges list all queue types, so that they do not stop a policy from matching a queue.
 const KEYS: &[(&str, u8, ValueRule, MergeRule, &str)] = {

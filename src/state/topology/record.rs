@@ -307,15 +307,8 @@ impl QueueRecord {
     #[must_use]
     pub fn config(&self, defaults: &QueueDefaults, level: ClusterLevel) -> QueueConfig {
         let mut config = self.config_at_newest_level(defaults);
-        if level < ClusterLevel::SECOND {
-            config.message_ttl = self.min_of_argument_and_policy("message-ttl").map(Millis);
-            (config.retain, config.deduplication) = (None, None);
-        }
-        if level < ClusterLevel::FOURTH {
-            config.receive_limit = None;
-        }
-        config.groups &= level >= ClusterLevel::FIFTH;
-        config.fair &= level >= ClusterLevel::SIXTH;
+        let message_ttl = || self.min_of_argument_and_policy("message-ttl").map(Millis);
+        crate::legacy::limit_to_level(&mut config, level, message_ttl);
         config.normalized()
     }
 

@@ -5,8 +5,8 @@ use super::policy::EffectivePolicy;
 use super::record::QueueRecord;
 use super::table::lookup;
 use super::{QueueTarget, Topology};
+use crate::legacy::TopologyRule;
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::ClusterLevel;
 
 /// Specifies which publishes are traced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl Topology {
     /// Returns the trace mode for publishes to `exchange` that are routed to `targets`.
     #[must_use]
     pub fn trace_mode(&self, vhost: &str, exchange: &str, targets: &[QueueTarget]) -> TraceMode {
-        if self.level < ClusterLevel::THIRD {
+        if !self.follows(TopologyRule::Tracing) {
             return TraceMode::Never;
         }
         let queue = !self.traced.is_empty()

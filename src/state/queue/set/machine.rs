@@ -213,8 +213,10 @@ impl SetMachine {
             return;
         }
         // The dead letters of a deleted queue do not wait for a missing or full target.
-        let must_stay = queue.config.at_least_once && queue.dead_letters.count() > 0;
-        if self.level >= ClusterLevel::SEVENTH && must_stay && queue.last_used.plus(expires) <= at {
+        let must_stay = queue.config.at_least_once
+            && queue.dead_letters.count() > 0
+            && !self.rules.include(OldRule::DeadLettersGoWithTheirQueue);
+        if must_stay && queue.last_used.plus(expires) <= at {
             queue.last_used = self.context.now.plus(DEAD_LETTER_GRACE);
         }
         let due = queue.last_used.plus(expires);

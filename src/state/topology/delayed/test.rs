@@ -5,6 +5,7 @@ use crate::test::{
 };
 use crate::{DeclareQueue, Destination, MembersCommand, TopologyCommand};
 use leveret_amqp::RawProperties;
+use leveret_base::ClusterLevel;
 
 /// Returns a topology in which `front` (a fanout) is bound to the queue 1 and to the delayed exchange `later`, which is bound to queue 2.
 fn with_delayed_exchange(level: ClusterLevel) -> Topology {

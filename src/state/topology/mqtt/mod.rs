@@ -21,7 +21,8 @@ use sha2::{Digest, Sha256};
 pub use self::retained::RetainedLimits;
 use self::retained::RetainedMessages;
 use super::{Removed, Topology, TopologyReply, no_vhost};
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, NodeId, PipeId, SessionId};
+use crate::legacy::TopologyRule;
+use leveret_base::{BrokerError, ErrorCode, Millis, NodeId, PipeId, SessionId};
 
 /// The number of earlier owners whose leases a new owner ends.
 const EARLIER_OWNERS_MAX: usize = 3;
@@ -334,7 +335,7 @@ impl Topology {
     /// Restarts the expiry and the will delay of each session without an owner, because no client could connect during an outage. It is
     /// called for a [`resumption`](leveret_queue::batch::resumption). O(sessions).
     pub fn resume(&mut self, now: Millis) {
-        if self.level < ClusterLevel::SEVENTH {
+        if !self.follows(TopologyRule::OutageIsNoAbsence) {
             return;
         }
         for (_, key) in std::mem::take(&mut self.mqtt.deadlines) {
@@ -349,7 +350,7 @@ impl Topology {
         &mut self,
         command: MqttCommand,
     ) -> Result<TopologyReply, BrokerError> {
-        if self.level < ClusterLevel::SIXTH {
+        if !self.follows(TopologyRule::Mqtt) {
             return Err(BrokerError::new(
                 ErrorCode::PreconditionFailed,
                 "MQTT needs feature level 6",

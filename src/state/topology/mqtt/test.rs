@@ -1,5 +1,6 @@
 use super::*;
 use crate::{DeclareQueue, MembersCommand, TopologyCommand};
+use leveret_base::ClusterLevel;
 use leveret_base::SetId;
 use leveret_base::coding::Reader;
 use leveret_queue::Meta;

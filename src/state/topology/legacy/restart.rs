@@ -3,9 +3,10 @@
 //! At those levels, [`TopologyCommand::OpenNode`] deletes them with their bindings, and replicas of earlier releases cannot apply another
 //! rule. The node therefore declares them again in the commands that follow.
 
-use leveret_base::{ClusterLevel, NodeId, SessionId};
+use leveret_base::{NodeId, SessionId};
 
-use super::{
+use super::TopologyRule;
+use crate::{
     Bind, BindingRef, DeclareExchange, Destination, Exchange, Resource, Topology, TopologyCommand,
 };
 
@@ -13,7 +14,7 @@ impl Topology {
     /// Returns the commands that restore the exchanges and bindings which the restart of `node` is about to delete.
     #[must_use]
     pub fn redeclarations_after_restart(&self, node: NodeId) -> Vec<TopologyCommand> {
-        if self.level >= ClusterLevel::SEVENTH {
+        if self.follows(TopologyRule::ExchangesOutliveTheirNode) {
             return Vec::new();
         }
         let owned = || {
@@ -70,6 +71,7 @@ fn redeclaration(exchange: &Exchange) -> TopologyCommand {
 #[cfg(test)]
 mod test {
     use leveret_amqp::FieldTable;
+    use leveret_base::ClusterLevel;
     use leveret_base::Millis;
     use leveret_queue::Meta;
 
