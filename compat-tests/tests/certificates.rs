@@ -14,6 +14,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::{Value, json};
 
+use crate::common::site::{LINK_TIMEOUT, Site};
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed, web};
 use crate::otlp::api;
 
@@ -460,4 +461,36 @@ async fn nodes_with_version_1_certificates_form_a_cluster() {
     let response = files.exchange(&cluster.peer_address(0), "-tls1_3", "expired", "");
     assert_eq!(response, "");
     wait_for_refusals(|| cluster.log(0), "expired", "expired at 2021", 1);
+}
+
+#[test]
+fn a_migrated_queue_does_not_expire_while_the_ca_file_is_missing() {
+    let Some(files) = Files::new() else { return };
+    files.version_3("source", "ca", "subjectAltName=IP:127.0.0.1");
+    let port = free_port().to_string();
+    let source = Broker::start_with(&[
+        ("management.ssl.ip", "127.0.0.1"),
+        ("management.ssl.port", &port),
+        ("management.ssl.certfile", &files.path("source.pem")),
+        ("management.ssl.keyfile", &files.path("source.key")),
+    ]);
+    let mut broker = Broker::start_with(&[("cluster_name", "new")]);
+    let (old, new) = (Site::of(&source), Site::of(&broker));
+    old.write("PUT", "queues/%2f/jobs", &json!({"durable": true}));
+    let from = format!("https://guest:guest@127.0.0.1:{port}");
+    let request = json!({"from": from, "amqp": old.uri(), "cacertfile": files.path("ca.pem"), "quiet_period": 600});
+    new.write("POST", "leveret/migration", &request);
+    let status = || new.request("GET", "leveret/migration", "").1;
+    eventually(LINK_TIMEOUT, || status().contains("bridged").then_some(()));
+    broker.kill();
+    std::fs::remove_file(files.path("ca.pem")).unwrap();
+    broker.restart();
+    eventually(LINK_TIMEOUT, || status().contains("ca.pem").then_some(()));
+    let policy = json!({"pattern": "^jobs$", "definition": {"expires": 20_000}});
+    new.write("PUT", "policies/%2f/expiry", &policy);
+    let control = json!({"durable": true, "arguments": {"x-expires": 21_000}});
+    new.write("PUT", "queues/%2f/control", &control);
+    let exists = |queue: &str| new.request("GET", &format!("queues/%2f/{queue}"), "").0 != 404;
+    eventually(LINK_TIMEOUT, || (!exists("control")).then_some(()));
+    assert!(exists("jobs"));
 }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use crate::common::site::{LINK_TIMEOUT, Site};
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
 use compat_tests::{
     Broker, Settings, StartupFailure, TempDir, env_number, eventually, skip_on_external_broker,
@@ -18,6 +19,7 @@ use compat_tests::{
 use futures_util::StreamExt;
 use lapin::options::{BasicConsumeOptions, BasicPublishOptions};
 use lapin::types::FieldTable;
+use serde_json::json;
 
 const QUEUE: &str = "damaged";
 /// Published after the start on a corrupt directory. All surviving messages are delivered before it.
@@ -501,4 +503,35 @@ fn a_flipped_bit_in_any_file_never_becomes_a_wrong_message() {
             }
         }
     });
+}
+
+#[test]
+fn a_damaged_dead_letter_is_retried_until_its_queue_is_deleted() {
+    if skip_on_external_broker("damaging the data directory") {
+        return;
+    }
+    let mut broker = Broker::start_with(SMALL_SEGMENTS);
+    run(fill(&broker, MANY, 500));
+    broker.stop();
+    let (dir, first) = (broker.data_dir().join("data"), body(0));
+    for path in files(&dir).iter().map(|path| dir.join(path)) {
+        let mut bytes = std::fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(first.len()).position(|part| part == first) {
+            bytes[at] ^= 1;
+            std::fs::write(path, bytes).unwrap();
+        }
+    }
+    broker.restart();
+    let site = Site::of(&broker);
+    let definition = json!({"max-length": MANY - 1, "dead-letter-exchange": "amq.fanout"});
+    site.write(
+        "PUT",
+        "policies/%2f/limit",
+        &json!({"pattern": QUEUE, "definition": definition}),
+    );
+    let wait_for_log =
+        |text| eventually(LINK_TIMEOUT, || broker.log().contains(text).then_some(()));
+    wait_for_log("failed to read a dead letter");
+    site.write("DELETE", &format!("queues/%2f/{QUEUE}"), &json!({}));
+    wait_for_log("a damaged dead letter of a deleted queue was dropped");
 }
