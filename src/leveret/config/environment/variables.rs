@@ -25,8 +25,8 @@ pub static VARIABLES: &[(&str, &str)] = &[
     ),
     (
         "RABBITMQ_ENABLED_PLUGINS_FILE",
-        "list of plugins, default `/etc/rabbitmq/enabled_plugins`; if it exists, the management, Prometheus, MQTT \
-         and STOMP listeners open only if their plugins are listed, or required by a listed plugin",
+        "list of plugins, default `/etc/rabbitmq/enabled_plugins`; if it exists, the listeners for management, Prometheus, MQTT, \
+         STOMP, streams and WebSocket open only if their plugins are listed, or required by a listed plugin",
     ),
     (
         "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
@@ -175,7 +175,7 @@ pub static NO_EFFECT: &[(&str, &str)] = &[
         "QUORUM_DIR STREAM_DIR",
     ),
     (
-        "all feature flags are always enabled",
+        "the cluster enables a feature level when all nodes support it",
         "FEATURE_FLAGS FEATURE_FLAGS_FILE",
     ),
     (
