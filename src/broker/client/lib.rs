@@ -13,8 +13,9 @@ mod sasl;
 pub use channel_state::ChannelState;
 pub use frontend::{FailedOperation, Frontend, OutgoingMessage};
 pub use interceptors::MessageInterceptors;
+pub use leveret_base::SourceSequence;
 pub use request::{
     BindingRequest, Body, ChannelAnswer, ChannelRequest, ConsumeRequest, Credentials, CreditReport,
     ExchangeDeclaration, Lease, LinkOptions, PublishRequest, PublishRun, QueueDeclaration,
-    SettleOutcome, Settlement, SourceSequence,
+    SettleOutcome, Settlement,
 };

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use leveret_amqp::{FieldTable, PlainPublishes, RawProperties};
-use leveret_base::{BrokerError, ConsumerId};
+use leveret_base::{BrokerError, ConsumerId, SourceSequence};
 
 /// The credentials that a client presents.
 #[derive(Clone, PartialEq, Eq)]
@@ -194,15 +194,6 @@ pub struct LinkOptions {
     pub queue: Option<Bytes>,
     /// Lets the queues recognise the message if it is forwarded again.
     pub sequence: Option<SourceSequence>,
-}
-
-/// The identity of a message at its source, which is the same in each delivery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SourceSequence {
-    /// The source queue, or one of its partitions.
-    pub source: u128,
-    /// The message's number in it.
-    pub number: u64,
 }
 
 /// Consecutive publishes whose properties need no validation or rewriting.

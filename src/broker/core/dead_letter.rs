@@ -509,7 +509,7 @@ impl Worker {
             ttl: None,
             priority: letter.properties.priority(),
             delay: None,
-            key: None,
+            identity: Default::default(),
             group: letter.group.0,
             fair: letter.group.1,
         });

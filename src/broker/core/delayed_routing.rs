@@ -191,7 +191,7 @@ fn find_route(
     );
     let mut partitioned = extract_partitioned(topology, &mut targets);
     avoid_full_sets(node, &targets, &mut partitioned);
-    let selector = options.key.map_or(letter.id, partition_selector);
+    let selector = partition_selector(&options.identity).unwrap_or(letter.id);
     for (set, queues) in select_partitions(&[], &partitioned, selector).iter() {
         targets.extend(queues.iter().map(|&queue| QueueTarget { queue, set: *set }));
     }

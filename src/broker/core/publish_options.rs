@@ -12,11 +12,11 @@ use sha2::{Digest as _, Sha256};
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::limits::MESSAGE_DELAY_MS_MAX;
-use leveret_base::{BrokerError, ErrorCode, Millis};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis};
 use leveret_client::SourceSequence;
 use leveret_client::admission::read_stored;
 use leveret_queue::batch::PublishOptions;
-use leveret_queue::set::{DeduplicationKey, OriginalPublish};
+use leveret_queue::set::{DeduplicationKey, OriginalPublish, PublishIdentity};
 use leveret_topology::GroupUsage;
 
 use super::routes::Route;
@@ -101,10 +101,13 @@ pub(super) fn publish_options<'a>(
         ttl,
         priority: properties.priority(),
         delay,
-        key: route
-            .deduplicates
-            .then(|| deduplication_key(properties, route.groups.ordered))
-            .flatten(),
+        identity: PublishIdentity {
+            key: route
+                .deduplicates
+                .then(|| deduplication_key(properties, route.groups.ordered))
+                .flatten(),
+            sequence: None,
+        },
         group,
         fair,
     };
@@ -123,10 +126,13 @@ pub(super) fn options_after_delay(
         ttl: ttl_ms.map(Millis),
         priority: properties.priority(),
         delay: None,
-        key: deduplicates
-            .then(|| deduplication_key(properties, false))
-            .flatten()
-            .map(without_order),
+        identity: PublishIdentity {
+            key: deduplicates
+                .then(|| deduplication_key(properties, false))
+                .flatten()
+                .map(without_order),
+            sequence: None,
+        },
         group,
         fair,
     }
@@ -192,7 +198,6 @@ fn deduplication_key(
     let number = properties.header(b"x-publisher-sequence");
     if let (Some(AMQPValue::LongString(id)), Some(number)) = (publisher, number) {
         return Some(DeduplicationKey {
-            forwarded: false,
             name: digest(b"publisher", id.as_bytes()),
             number: u64::try_from(as_int(&number)?).ok()?,
             first: None,
@@ -207,7 +212,6 @@ fn deduplication_key(
             name.extend(group_id(properties));
         }
         return Some(DeduplicationKey {
-            forwarded: false,
             name: digest(b"deduplication", &name),
             number: 0,
             first: report_original
@@ -217,35 +221,32 @@ fn deduplication_key(
     }
     let id: Bytes = properties.message_id().filter(|id| !id.is_empty())?;
     Some(DeduplicationKey {
-        forwarded: false,
         name: digest(b"message", &id),
         number: 0,
         first: None,
     })
 }
 
-/// Returns the deduplication key of a message that a link forwards. An ID takes precedence, because other sites may send the same message.
-/// A publisher's sequence number is not used, because a link that reconnects can change the order of messages.
-pub(super) fn link_key(
-    own: Option<DeduplicationKey>,
+/// Returns the identity of a message that a link forwards. A publisher's sequence number is left out, because a link that reconnects can
+/// change the order of messages.
+pub(super) fn link_identity(
+    key: Option<DeduplicationKey>,
     sequence: Option<SourceSequence>,
-) -> Option<DeduplicationKey> {
-    let forwarded = |SourceSequence { source, number }| DeduplicationKey {
-        name: source,
-        number,
-        first: None,
-        forwarded: true,
-    };
-    own.filter(|own| own.number == 0)
-        .or(sequence.map(forwarded))
+    level: impl FnOnce() -> ClusterLevel,
+) -> PublishIdentity {
+    let key = key.filter(|key| key.number == 0);
+    // Earlier releases cannot read a publish that has both.
+    let sequence = sequence.filter(|_| key.is_none() || level() >= ClusterLevel::SEVENTH);
+    PublishIdentity { key, sequence }
 }
 
-/// Returns the number that selects the partition for a deduplication key. Consecutive forwarded messages share one.
-pub(super) fn partition_selector(key: DeduplicationKey) -> u64 {
-    match key.forwarded {
-        true => (key.number >> 6).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32,
-        false => key.name as u64,
-    }
+/// Returns the number that selects the partition of a message with an identity. Consecutive forwarded messages share one.
+#[inline]
+pub(super) fn partition_selector(identity: &PublishIdentity) -> Option<u64> {
+    let of_sequence =
+        |sequence: SourceSequence| (sequence.number >> 6).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    let of_key = identity.key.map(|key| key.name as u64);
+    of_key.or_else(|| identity.sequence.map(of_sequence))
 }
 
 /// Returns the key of a message's group, or 0 if no target queue uses it, and whether the message requests fair queuing.
@@ -398,11 +399,14 @@ mod test {
                 ("x-deduplication-scope", text(scope)),
                 ("x-group-id", text(group)),
             ];
-            options_for(&headers).0.key.unwrap().name
+            options_for(&headers).0.identity.key.unwrap().name
         };
         assert_eq!(named("a", "queue"), named("b", "queue"));
         assert_ne!(named("a", "messageGroup"), named("b", "messageGroup"));
-        assert_ne!(named("a", "queue"), options_for(&[]).0.key.unwrap().name);
+        assert_ne!(
+            named("a", "queue"),
+            options_for(&[]).0.identity.key.unwrap().name
+        );
     }
 
     #[test]
@@ -423,7 +427,7 @@ mod test {
     #[test]
     fn redriven_dead_letter_is_not_a_duplicate() {
         let deaths = AMQPValue::FieldArray(Vec::new().into());
-        assert_eq!(options_for(&[("x-death", deaths)]).0.key, None);
+        assert_eq!(options_for(&[("x-death", deaths)]).0.identity.key, None);
     }
 
     #[test]
@@ -461,9 +465,9 @@ mod test {
                 ("x-publisher-sequence", AMQPValue::LongInt(number)),
             ])
         };
-        let by_id = options_for(&[]).0.key.unwrap();
-        let first = number(1).0.key.unwrap();
-        let second = number(2).0.key.unwrap();
+        let by_id = options_for(&[]).0.identity.key.unwrap();
+        let first = number(1).0.identity.key.unwrap();
+        let second = number(2).0.identity.key.unwrap();
         assert_eq!((by_id.number, first.number, second.number), (0, 1, 2));
         assert_eq!(first.name, second.name);
         assert_ne!(first.name, by_id.name);

@@ -16,7 +16,7 @@ use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 
 use super::confirms::{ConfirmOutcome, PendingConfirms};
 use super::context::ClientContext;
-use super::publish_options::{check_delay, link_key, partition_selector, publish_options};
+use super::publish_options::{check_delay, link_identity, partition_selector, publish_options};
 use super::replies::{ADDRESS_PREFIX, ReplyMessage};
 use super::routes::{Route, RouteCache, RouteRequest, select_partitions};
 use super::tally::Tally;
@@ -173,16 +173,16 @@ impl ClientContext {
             (options.delay, properties) = (None, Cow::Borrowed(message.properties));
         }
         if let Some(link) = message.link {
-            options.key = link_key(options.key, link.sequence);
+            options.identity = link_identity(options.identity.key, link.sequence, || {
+                self.caller.node.level()
+            });
         }
         self.publisher.rotation = self
             .publisher
             .rotation
             .wrapping_add(u64::from(!route.partitioned.is_empty()));
-        // A deduplication key always selects the same partition, which is the only one that knows the key.
-        let rotation = options
-            .key
-            .map_or(self.publisher.rotation, partition_selector);
+        // An identity always selects the same partition, which is the only one that knows it.
+        let rotation = partition_selector(&options.identity).unwrap_or(self.publisher.rotation);
         let mut targets = select_partitions(&route.sets, &route.partitioned, rotation);
         let uses_queue_delays =
             options.delay.is_none() && !is_direct && route.limits.delays(message.properties);

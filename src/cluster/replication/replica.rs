@@ -405,7 +405,7 @@ impl SetReplica {
             group: publish.group,
             fair: publish.fair,
         };
-        if publish.queue_count() == 1 && publish.key.is_none() {
+        if publish.queue_count() == 1 && publish.identity.is_empty() {
             if let Some((_, open)) = run {
                 let next = Enqueue {
                     first: open.first.plus(open.count),
@@ -424,14 +424,14 @@ impl SetReplica {
         self.flush(run);
         let applied = self.machine.apply(
             source,
-            Command::publish(enqueue, publish.key),
+            Command::publish(enqueue, publish.identity),
             &mut self.effects,
         );
         if applied == Applied::Done {
             for queue in queues {
                 let enqueue = Enqueue { queue, ..enqueue };
                 self.machine
-                    .enqueue_also(source, enqueue, publish.key, &mut self.effects);
+                    .enqueue_also(source, enqueue, publish.identity, &mut self.effects);
             }
         }
     }

@@ -126,3 +126,12 @@ impl fmt::Debug for Position {
         write!(f, "{}/{}", self.index(), self.slot())
     }
 }
+
+/// The identity of a message at its source, which is the same in each delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SourceSequence {
+    /// The source: a partition of a link's source queue, an MQTT session or a stream publisher.
+    pub source: u128,
+    /// The message's number in it.
+    pub number: u64,
+}

@@ -139,7 +139,7 @@ fn copy_publish(
         ttl: publish.ttl,
         priority: publish.priority,
         delay: publish.delay,
-        key: publish.key,
+        identity: publish.identity,
         group: publish.group,
         fair: publish.fair,
     };

@@ -1,8 +1,8 @@
 //! Reads an entry: its chunks, and each chunk's commands in order. Message bodies are skipped without being read.
 
-use crate::set::{Command, DeduplicationKey, OriginalPublish};
+use crate::set::{Command, DeduplicationKey, OriginalPublish, PublishIdentity};
 use leveret_base::coding::{Reader, Truncated};
-use leveret_base::{Millis, NodeId, PipeId, QueueId};
+use leveret_base::{Millis, NodeId, PipeId, QueueId, SourceSequence};
 
 use super::{HEADER_SIZE, MAGIC_BATCH, VERSION, command};
 
@@ -85,8 +85,8 @@ pub struct PublishItem<'a> {
     pub priority: Option<u8>,
     /// Delay.
     pub delay: Option<Millis>,
-    /// The deduplication key.
-    pub key: Option<DeduplicationKey>,
+    /// The values by which duplicates are recognised.
+    pub identity: PublishIdentity,
     /// The key of its message group, 0 for none.
     pub group: u32,
     /// The publisher requests fair queuing.
@@ -246,21 +246,9 @@ impl<'a> ChunkItems<'_, 'a> {
         } else {
             None
         };
-        let key = if flags & 8 != 0 {
-            Some(DeduplicationKey {
-                name: get_u128(reader)?,
-                number: reader.varint()?,
-                forwarded: flags & 128 != 0,
-                first: match flags & 32 {
-                    0 => None,
-                    _ => Some(OriginalPublish {
-                        id: get_u128(reader)?,
-                        number: reader.u64()?,
-                    }),
-                },
-            })
-        } else {
-            None
+        let identity = match flags & (8 | 128) {
+            0 => PublishIdentity::default(),
+            _ => get_identity(reader, flags)?,
         };
         let group = match flags & 16 {
             0 => 0,
@@ -280,9 +268,34 @@ impl<'a> ChunkItems<'_, 'a> {
             ttl,
             priority,
             delay,
-            key,
+            identity,
             group,
             fair: flags & 64 != 0,
         })
     }
+}
+
+/// Reads the identity of a publish that has one. Flag 8 alone announces a key, flags 8 and 128 a sequence, and flag 128 alone both.
+fn get_identity(reader: &mut Reader<'_>, flags: u8) -> Result<PublishIdentity, BatchError> {
+    let mut identity = PublishIdentity::default();
+    if flags & (8 | 128) != 8 | 128 {
+        identity.key = Some(DeduplicationKey {
+            name: get_u128(reader)?,
+            number: reader.varint()?,
+            first: match flags & 32 {
+                0 => None,
+                _ => Some(OriginalPublish {
+                    id: get_u128(reader)?,
+                    number: reader.u64()?,
+                }),
+            },
+        });
+    }
+    if flags & 128 != 0 {
+        identity.sequence = Some(SourceSequence {
+            source: get_u128(reader)?,
+            number: reader.varint()?,
+        });
+    }
+    Ok(identity)
 }

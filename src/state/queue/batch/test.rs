@@ -2,8 +2,8 @@ use bytes::Bytes;
 
 use crate::set::{
     Command, ConsumerConfig, Credit, DeduplicationKey, OriginalPublish, Outcome, PartChange,
-    QueueConfig, ReceiptClaim, ReceiveOptions, RetainConfig, Rewind, StreamRules, StreamStart,
-    TimeoutAction, TrackingAction, WindowEntry,
+    PublishIdentity, QueueConfig, ReceiptClaim, ReceiveOptions, RetainConfig, Rewind, StreamRules,
+    StreamStart, TimeoutAction, TrackingAction, WindowEntry,
 };
 use leveret_base::{
     ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId,
@@ -38,15 +38,17 @@ fn sealed() -> Bytes {
         ttl: Some(Millis(5)),
         priority: Some(9),
         delay: None,
-        key: Some(DeduplicationKey {
-            forwarded: true,
-            name: 1 << 100 | 7,
-            number: 300,
-            first: Some(OriginalPublish {
-                id: 1 << 90 | 3,
-                number: 9,
+        identity: PublishIdentity {
+            key: Some(DeduplicationKey {
+                name: 1 << 100 | 7,
+                number: 300,
+                first: Some(OriginalPublish {
+                    id: 1 << 90 | 3,
+                    number: 9,
+                }),
             }),
-        }),
+            sequence: None,
+        },
         group: 77,
         fair: true,
     };
@@ -54,6 +56,39 @@ fn sealed() -> Bytes {
     builder.command(&Command::Tick);
     builder.publish(&[QueueId(2)], PublishOptions::default(), &parts(b"", &[]));
     builder.seal(PIPE, 41, Millis(1_000))
+}
+
+#[test]
+fn identity_keeps_the_released_flags_unless_it_has_both_parts() {
+    let key = Some(DeduplicationKey {
+        name: 1,
+        number: 2,
+        first: None,
+    });
+    let sequence = Some(leveret_base::SourceSequence {
+        source: 3,
+        number: 4,
+    });
+    for (key, sequence, flags) in [
+        (None, None, 0),
+        (key, None, 8),
+        (None, sequence, 136),
+        (key, sequence, 128),
+    ] {
+        let identity = PublishIdentity { key, sequence };
+        let mut builder = BatchBuilder::default();
+        let options = PublishOptions {
+            identity,
+            ..PublishOptions::default()
+        };
+        builder.publish(&[QueueId(1)], options, &parts(b"", &[]));
+        let payload = builder.seal(PIPE, 1, Millis(0));
+        assert_eq!(payload[HEADER_SIZE + CHUNK_HEADER_SIZE + 1], flags);
+        let mut batch = Batch::new(&payload).unwrap();
+        let (_, mut items) = batch.next_chunk().unwrap().unwrap();
+        let item = items.next_item().unwrap();
+        assert!(matches!(item, Some(BatchItem::Publish(publish)) if publish.identity == identity));
+    }
 }
 
 #[test]
@@ -79,7 +114,7 @@ fn commands_and_messages_round_trip_in_order() {
     );
     assert_eq!((first.slot, first.size, first.priority), (0, 11, Some(9)));
     assert_eq!((first.group, first.fair), (77, true));
-    let key = first.key.unwrap();
+    let key = first.identity.key.unwrap();
     assert_eq!((key.name, key.number), (1 << 100 | 7, 300));
     let first = key.first.unwrap();
     assert_eq!((first.id, first.number), (1 << 90 | 3, 9));

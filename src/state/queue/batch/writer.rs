@@ -6,7 +6,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::set::{Command, DeduplicationKey};
+use crate::set::{Command, PublishIdentity};
 #[cfg(doc)]
 use leveret_base::ClusterLevel;
 use leveret_base::coding::{Reader, Writer};
@@ -33,8 +33,8 @@ pub struct PublishOptions {
     pub priority: Option<u8>,
     /// Delay, ms.
     pub delay: Option<Millis>,
-    /// The deduplication key.
-    pub key: Option<DeduplicationKey>,
+    /// The values by which duplicates are recognised.
+    pub identity: PublishIdentity,
     /// The key of its message group, 0 for none (from [`ClusterLevel::FIFTH`] on).
     pub group: u32,
     /// The publisher requests fair queuing (from [`ClusterLevel::SIXTH`] on).
@@ -116,14 +116,15 @@ impl BatchBuilder {
         self.reserve(parts.properties.len() + size);
         let out = &mut self.buffer;
         out.put_u8(command::PUBLISH);
+        let PublishIdentity { key, sequence } = &options.identity;
         let flags = u8::from(options.ttl.is_some())
             | u8::from(options.priority.is_some()) << 1
             | u8::from(options.delay.is_some()) << 2
-            | u8::from(options.key.is_some()) << 3
+            | u8::from(key.is_some() != sequence.is_some()) << 3
             | u8::from(options.group > 0) << 4
-            | u8::from(options.key.is_some_and(|key| key.first.is_some())) << 5
+            | u8::from(key.is_some_and(|key| key.first.is_some())) << 5
             | u8::from(options.fair) << 6
-            | u8::from(options.key.is_some_and(|key| key.forwarded)) << 7;
+            | u8::from(sequence.is_some()) << 7;
         out.put_u8(flags);
         out.put_varint(queues.len() as u64);
         for queue in queues {
@@ -138,13 +139,17 @@ impl BatchBuilder {
         if let Some(delay) = options.delay {
             out.put_varint(delay.0);
         }
-        if let Some(key) = options.key {
+        if let Some(key) = key {
             out.put_u128_le(key.name);
             out.put_varint(key.number);
             if let Some(first) = key.first {
                 out.put_u128_le(first.id);
                 out.put_u64_le(first.number);
             }
+        }
+        if let Some(sequence) = sequence {
+            out.put_u128_le(sequence.source);
+            out.put_varint(sequence.number);
         }
         if options.group > 0 {
             out.put_u32_le(options.group);

@@ -7,7 +7,7 @@ use super::tracking::TrackingAction;
 #[cfg(doc)]
 use leveret_base::limits;
 use leveret_base::{
-    ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId,
+    ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId, SourceSequence,
 };
 
 /// A command, sent through a pipe. Its sequence number is [`Source::seq`].
@@ -18,7 +18,7 @@ pub enum Command {
     /// the queue was deleted, the messages are dropped. From [`ClusterLevel::SEVENTH`] on, they are refused if the queue is unknown.
     Enqueue(Enqueue),
     /// Adds one message, unless the queue has already seen its key (`x-deduplication`). A duplicate is still confirmed.
-    EnqueueDeduplicated(Box<(Enqueue, DeduplicationKey)>),
+    EnqueueDeduplicated(Box<(Enqueue, PublishIdentity)>),
     /// Creates a queue. Idempotent: an existing queue with this ID keeps its messages and its configuration.
     Create {
         queue: QueueId,
@@ -238,12 +238,13 @@ impl Command {
         )
     }
 
-    /// Creates the command for a run, or for one message with a deduplication key.
+    /// Creates the command for a run, or for one message with an identity.
     #[must_use]
-    pub fn publish(run: Enqueue, key: Option<DeduplicationKey>) -> Self {
-        match key {
-            Some(key) => Self::EnqueueDeduplicated(Box::new((run, key))),
-            None => Self::Enqueue(run),
+    pub fn publish(run: Enqueue, identity: PublishIdentity) -> Self {
+        if identity.is_empty() {
+            Self::Enqueue(run)
+        } else {
+            Self::EnqueueDeduplicated(Box::new((run, identity)))
         }
     }
 }
@@ -280,7 +281,44 @@ pub struct Enqueue {
     pub fair: bool,
 }
 
-/// The key by which duplicate publishes are detected.
+/// The values by which a queue recognises a publish that it has already stored. A publish can have both from
+/// [`ClusterLevel::SEVENTH`] on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PublishIdentity {
+    /// The application's key, which only a queue with `x-deduplication` checks.
+    pub key: Option<DeduplicationKey>,
+    /// The transport's number, which every queue checks (from [`ClusterLevel::SIXTH`] on).
+    pub sequence: Option<SourceSequence>,
+}
+
+impl PublishIdentity {
+    /// Returns whether nothing identifies the publish.
+    #[must_use]
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.key.is_none() && self.sequence.is_none()
+    }
+}
+
+impl From<DeduplicationKey> for PublishIdentity {
+    fn from(key: DeduplicationKey) -> Self {
+        Self {
+            key: Some(key),
+            sequence: None,
+        }
+    }
+}
+
+impl From<SourceSequence> for PublishIdentity {
+    fn from(sequence: SourceSequence) -> Self {
+        Self {
+            key: None,
+            sequence: Some(sequence),
+        }
+    }
+}
+
+/// The key that an application gives a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeduplicationKey {
     /// A digest of the message ID, or of the publisher's ID.
@@ -289,8 +327,6 @@ pub struct DeduplicationKey {
     pub number: u64,
     /// The identity reported to a client that publishes a duplicate (from [`ClusterLevel::FIFTH`] on).
     pub first: Option<OriginalPublish>,
-    /// The key is a link's source and the message's number there. It applies to any queue (from [`ClusterLevel::SIXTH`] on).
-    pub forwarded: bool,
 }
 
 /// The identity of the first publish with a deduplication key.

@@ -3,8 +3,7 @@
 //! A refused message has no effect other than the refusal and its dead letter. Dropping from a full queue is in deliver.rs.
 
 use super::Source;
-use super::command::{DeduplicationKey, Enqueue, Overflow};
-use super::deduplication::PublishOutcome;
+use super::command::{Enqueue, Overflow};
 use super::effect::{DeathReason, Effect, Effects};
 use super::lease::Piece;
 use super::legacy::OldRule;
@@ -14,41 +13,6 @@ use super::queue::{Queue, QueueContext};
 use leveret_base::{Millis, Position};
 
 impl SetMachine {
-    /// Enqueues one message, unless the queue's deduplication window contains its key.
-    pub(super) fn enqueue_deduplicated(
-        &mut self,
-        source: Source,
-        run: Enqueue,
-        key: DeduplicationKey,
-        effects: &mut Effects,
-    ) {
-        let queue = self.queues.get_mut(&run.queue);
-        if let Some(queue) = queue.filter(|queue| !queue.part.sealed)
-            && let Some(window) = queue.config.deduplication
-        {
-            let refuses = queue.refuses_when_full() && queue.remaining_capacity(run.size) == 0;
-            let outcome = if self.rules.include(OldRule::RefusedPublishIsRemembered) {
-                PublishOutcome::Unchecked
-            } else if refuses {
-                PublishOutcome::Refused
-            } else if queue.part.moved_in {
-                PublishOutcome::StoredAfterMove
-            } else {
-                PublishOutcome::Stored
-            };
-            let seen_keys = queue.deduplication.get_or_insert_default();
-            seen_keys.expire(window, self.context.now);
-            if seen_keys.is_duplicate(key) {
-                queue.counters.duplicates += 1;
-                let first = key.first.and(seen_keys.originals.get(&key.name));
-                effects.extend(first.map(|first| Effect::Duplicate(source, *first)));
-                return;
-            }
-            seen_keys.record(key, outcome, self.context.now);
-        }
-        self.enqueue(source, 0, run, effects);
-    }
-
     pub(super) fn enqueue(
         &mut self,
         source: Source,
@@ -124,7 +88,7 @@ impl SetMachine {
 }
 
 impl Queue {
-    fn refuses_when_full(&self) -> bool {
+    pub(super) fn refuses_when_full(&self) -> bool {
         !self.is_stream() && self.config.overflow != Overflow::DropHead
     }
 }

@@ -14,13 +14,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use super::dead_letters::DeadLetters;
-use super::forwarded::ForwardedMessages;
+use super::deduplication::ForwardedMessages;
 use super::lease::Timer;
 use super::legacy::{OldRule, Rules};
 use super::page_access::{PageAccess, PageContext};
 use super::queue::{Queue, QueueContext};
 use super::{
-    Command, DeduplicationKey, Effect, Effects, Enqueue, LiveMap, MemoryPages, PageError, Pages,
+    Command, Effect, Effects, Enqueue, LiveMap, MemoryPages, PageError, Pages, PublishIdentity,
     QueueConfig, QueueCounters, QueueStats, SetTotals, Source,
 };
 use crate::Meta;
@@ -276,11 +276,11 @@ impl SetMachine {
         &mut self,
         source: Source,
         run: Enqueue,
-        key: Option<DeduplicationKey>,
+        identity: PublishIdentity,
         effects: &mut Effects,
     ) {
         if self.page_error().is_none() {
-            self.perform(source, 0, Command::publish(run, key), effects);
+            self.perform(source, 0, Command::publish(run, identity), effects);
         }
     }
 

@@ -12,7 +12,6 @@ mod deliver;
 mod effect;
 mod enqueue;
 mod fair;
-mod forwarded;
 mod groups;
 mod held;
 mod history;
@@ -55,8 +54,8 @@ pub use browse::{BrowsedRun, MessageState};
 pub use capacity::{ConsumerCapacity, QueueDemand};
 pub use command::{
     Command, ConsumerConfig, Credit, DeduplicationKey, DelayedRetry, Enqueue, OriginalPublish,
-    Outcome, Overflow, QueueConfig, ReceiptClaim, ReceiveOptions, RetainConfig, Rewind, Source,
-    StreamRules, StreamStart, TimeoutAction,
+    Outcome, Overflow, PublishIdentity, QueueConfig, ReceiptClaim, ReceiveOptions, RetainConfig,
+    Rewind, Source, StreamRules, StreamStart, TimeoutAction,
 };
 pub use deduplication::WindowEntry;
 pub use effect::{

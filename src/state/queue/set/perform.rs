@@ -38,11 +38,7 @@ impl SetMachine {
                 return;
             }
             Command::EnqueueDeduplicated(publish) => {
-                let (run, key) = *publish;
-                match key.forwarded {
-                    true => self.enqueue_forwarded(source, run, key, effects),
-                    false => self.enqueue_deduplicated(source, run, key, effects),
-                }
+                self.enqueue_once(source, publish.0, publish.1, effects);
                 return;
             }
             Command::Settle {

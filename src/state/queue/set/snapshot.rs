@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use super::LiveMap;
 use super::deduplication::DeduplicationWindow;
-use super::forwarded::ForwardedMessages;
+use super::deduplication::ForwardedMessages;
 use super::lease::{InFlightRuns, Piece, Timer};
 use super::legacy::Rules;
 use super::machine::{SetMachine, SnapshotError};

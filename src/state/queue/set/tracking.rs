@@ -8,17 +8,16 @@
 
 use std::collections::BTreeMap;
 
-use super::command::{DeduplicationKey, Enqueue, Source};
-use super::effect::{Effect, Effects, Reply};
+use super::effect::Reply;
 use super::machine::SetMachine;
 use super::queue::QueueContext;
 use super::stored::{In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
-use leveret_base::{ConsumerId, Millis, QueueId};
+use leveret_base::{ConsumerId, Millis, QueueId, SourceSequence};
 
 /// The most offsets, publishers and groups of one stream. Beyond it, the least recently used offset or publisher is forgotten.
 pub(super) const NAMES_MAX: usize = 10_000;
-/// The high bits of a [`DeduplicationKey::name`] that stands for a stream publisher.
+/// The high bits of a [`SourceSequence::source`] that stands for a stream publisher.
 const PUBLISHER_MARK: u128 = u128::MAX << 80;
 
 /// An operation on the offset, publisher or group with a given name.
@@ -213,55 +212,35 @@ impl SetMachine {
             None => Reply::NoQueue,
         }
     }
+}
 
-    /// Enqueues a message if its key is a stream publisher's, unless it is a duplicate. Returns `false`, and does nothing, for other keys.
-    pub(super) fn enqueue_from_publisher(
-        &mut self,
-        source: Source,
-        run: Enqueue,
-        key: DeduplicationKey,
-        effects: &mut Effects,
-    ) -> bool {
-        let applies = key.name & PUBLISHER_MARK == PUBLISHER_MARK;
-        let Some(queue) = self
-            .queues
-            .get_mut(&run.queue)
-            .filter(|queue| applies && queue.is_stream())
-        else {
-            return false;
-        };
-        let (hash, remaining) = (key.name as u64, (key.name >> 64) as u16);
-        let last = queue
-            .tracking
-            .get_or_insert_default()
-            .publisher(hash, self.context.now)
-            .last;
-        if last.is_some_and(|(id, to_come)| {
-            key.number < id || (key.number == id && remaining >= to_come)
-        }) {
-            queue.counters.duplicates += 1;
-            return true;
+/// Returns whether the source was made by [`stream_publisher_source`].
+pub(super) fn is_stream_publisher(sequence: SourceSequence) -> bool {
+    sequence.source & PUBLISHER_MARK == PUBLISHER_MARK
+}
+
+/// Returns the hash of a stream publisher's name, and the number of messages that follow in the sub-entry batch.
+fn publisher_of(sequence: SourceSequence) -> (u64, u16) {
+    (sequence.source as u64, (sequence.source >> 64) as u16)
+}
+
+impl StreamTracking {
+    /// Returns whether the stream has stored this message of a named publisher.
+    pub fn has_stored(&mut self, sequence: SourceSequence, now: Millis) -> bool {
+        let (hash, remaining) = publisher_of(sequence);
+        let last = self.publisher(hash, now).last;
+        last.is_some_and(|(id, to_come)| {
+            sequence.number < id || (sequence.number == id && remaining >= to_come)
+        })
+    }
+
+    pub fn record_stored(&mut self, sequence: SourceSequence, now: Millis) {
+        let (hash, remaining) = publisher_of(sequence);
+        let publisher = self.publisher(hash, now);
+        publisher.last = Some((sequence.number, remaining));
+        if remaining == 0 {
+            publisher.complete = Some(sequence.number);
         }
-        let before = effects.len();
-        self.enqueue(source, 0, run, effects);
-        let is_stored = !effects[before..]
-            .iter()
-            .any(|effect| matches!(effect, Effect::Refused(_)));
-        if let Some(tracking) = self
-            .queues
-            .get_mut(&run.queue)
-            .and_then(|queue| queue.tracking.as_mut())
-            .filter(|_| is_stored)
-        {
-            let publisher = tracking.publisher(hash, self.context.now);
-            publisher.last = Some((key.number, remaining));
-            publisher.complete = if remaining == 0 {
-                Some(key.number)
-            } else {
-                publisher.complete
-            };
-        }
-        true
     }
 }
 

@@ -83,6 +83,14 @@ impl SetMachine {
 }
 
 fn remove_later_options(command: &mut Command, level: ClusterLevel) {
+    if let Command::EnqueueDeduplicated(publish) = command
+        && level < ClusterLevel::SEVENTH
+    {
+        let identity = &mut publish.1;
+        identity
+            .sequence
+            .take_if(|_| identity.key.is_some() || level < ClusterLevel::SIXTH);
+    }
     if level >= ClusterLevel::SIXTH {
         return;
     }
@@ -92,13 +100,14 @@ fn remove_later_options(command: &mut Command, level: ClusterLevel) {
         }
         Command::Enqueue(run) => run.fair = false,
         Command::EnqueueDeduplicated(publish) => {
-            let (run, key) = &mut **publish;
+            let (run, identity) = &mut **publish;
             run.fair = false;
-            if level < ClusterLevel::FIFTH {
+            if let Some(key) = identity
+                .key
+                .as_mut()
+                .filter(|_| level < ClusterLevel::FIFTH)
+            {
                 key.first = None;
-            }
-            if key.forwarded {
-                *command = Command::Enqueue(*run);
             }
         }
         Command::PurgeAll { queue } => *command = Command::Purge { queue: *queue },

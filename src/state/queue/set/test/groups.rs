@@ -213,7 +213,6 @@ fn duplicate_publish_reports_the_original_id() {
     let send = |set: &mut TestSet, id| {
         let first = Some(OriginalPublish { id, number: 7 });
         let key = DeduplicationKey {
-            forwarded: false,
             name: 1,
             number: 0,
             first,
@@ -229,7 +228,7 @@ fn duplicate_publish_reports_the_original_id() {
             group: 1,
             fair: false,
         };
-        let mut effects = set.run(Command::publish(run, Some(key))).into_iter();
+        let mut effects = set.run(Command::publish(run, key.into())).into_iter();
         effects.find_map(|effect| match effect {
             Effect::Duplicate(_, first) => Some(first.id),
             _ => None,

@@ -60,12 +60,11 @@ fn publish_with_id(set: &mut TestSet, name: u128) -> Vec<Effect> {
     };
     let (number, first) = (0, None);
     let key = DeduplicationKey {
-        forwarded: false,
         name,
         number,
         first,
     };
-    set.run(Command::publish(run, Some(key)))
+    set.run(Command::publish(run, key.into()))
 }
 
 fn ready(set: &TestSet) -> u64 {

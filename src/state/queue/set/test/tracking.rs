@@ -43,13 +43,11 @@ impl TestSet {
             group: 0,
             fair: false,
         };
-        let key = DeduplicationKey {
-            name: stream_publisher_source(publisher, remaining),
+        let key = leveret_base::SourceSequence {
+            source: stream_publisher_source(publisher, remaining),
             number,
-            first: None,
-            forwarded: true,
         };
-        self.run(Command::EnqueueDeduplicated(Box::new((run, key))));
+        self.run(Command::EnqueueDeduplicated(Box::new((run, key.into()))));
         self.machine.queue_stats(Q).unwrap().ready > before
     }
 

@@ -230,8 +230,7 @@ impl ReferenceModel {
             Command::Purge { queue } => self.purge_ready(queue),
             Command::PurgeAll { queue } => self.purge_all(queue),
             Command::EnqueueDeduplicated(publish) => {
-                let (run, key) = *publish;
-                return self.enqueue_deduplicated(source, run, key);
+                return self.enqueue_once(source, publish.0, publish.1);
             }
             Command::ChangePart {
                 queue,

@@ -218,10 +218,12 @@ fn extra() -> impl Strategy<Value = Command> {
             .prop_map(|(consumer, no, outcome)| Command::SettleByReceipt { consumer, no, outcome, claim: None }),
         2 => ((1..4u64).prop_map(QueueId), rewind(), 0..4u8)
             .prop_map(|(queue, to, dry_run)| Command::Rewind { queue, to, dry_run: dry_run == 0 }),
-        2 => ((1..4u64).prop_map(QueueId), 0..5u128, 0..part::NUMBERS, 0..30u32).prop_map(|(queue, name, number, size)| {
+        2 => ((1..4u64).prop_map(QueueId), 0..6u128, 0..part::NUMBERS, 0..30u32).prop_map(|(queue, name, number, size)| {
             let run = Enqueue {
                 queue, first: Position::new(0, 0), count: 1, size, ttl: None, priority: None, delay: None, group: 0, fair: false };
-            Command::EnqueueDeduplicated(Box::new((run, DeduplicationKey { name, number, first: None, forwarded: name >= 3 })))
+            let key = (name < 3 || name == 5).then_some(DeduplicationKey { name: name % 3, number, first: None });
+            let sequence = (name >= 3).then_some(leveret_base::SourceSequence { source: name.min(4), number });
+            Command::publish(run, PublishIdentity { key, sequence })
         }),
     ]
 }
@@ -347,7 +349,7 @@ fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
                 ..run
             };
             pair.machine
-                .enqueue_also(source, also, None, &mut pair.effects);
+                .enqueue_also(source, also, PublishIdentity::default(), &mut pair.effects);
             pair.model.enqueue(source, also);
         }
         pair.compare();

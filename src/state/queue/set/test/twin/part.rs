@@ -14,24 +14,27 @@ pub(super) struct ModelKey {
 }
 
 impl ReferenceModel {
-    pub(super) fn enqueue_deduplicated(
-        &mut self,
-        source: Source,
-        run: Enqueue,
-        key: DeduplicationKey,
-    ) {
-        let (now, sixth) = (self.now, self.sixth);
-        if key.forwarded {
-            let (stored, refused) = ((key.name, key.number, run.queue), self.seen.refused.len());
-            if self.forwarded.contains(&stored) {
-                return;
-            }
-            self.enqueue(source, run);
-            if sixth && self.seen.refused.len() == refused && self.queues.contains_key(&run.queue) {
-                self.forwarded.push(stored);
-            }
+    pub(super) fn enqueue_once(&mut self, source: Source, run: Enqueue, identity: PublishIdentity) {
+        let is_checked = self.seventh || (self.sixth && identity.key.is_none());
+        let number = identity
+            .sequence
+            .filter(|_| is_checked)
+            .map(|sequence| (sequence.source, sequence.number, run.queue));
+        if number.is_some_and(|number| self.forwarded.contains(&number)) {
             return;
         }
+        let refused = self.seen.refused.len();
+        match identity.key {
+            Some(key) => self.enqueue_deduplicated(source, run, key),
+            None => self.enqueue(source, run),
+        }
+        if self.seen.refused.len() == refused && self.queues.contains_key(&run.queue) {
+            self.forwarded.extend(number);
+        }
+    }
+
+    fn enqueue_deduplicated(&mut self, source: Source, run: Enqueue, key: DeduplicationKey) {
+        let (now, sixth) = (self.now, self.sixth);
         if let Some(q) = self.queues.get_mut(&run.queue).filter(|q| !q.sealed)
             && let Some(window) = q.config.deduplication
         {

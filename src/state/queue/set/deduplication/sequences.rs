@@ -8,11 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::command::{DeduplicationKey, Enqueue, Source};
-use super::deduplication::WindowEntry;
-use super::effect::{Effect, Effects, Reply};
-use super::machine::SetMachine;
-use leveret_base::{Millis, QueueId};
+use super::WindowEntry;
+use leveret_base::{Millis, QueueId, SourceSequence};
 
 /// The most numbers that are remembered for one source.
 const NUMBERS_PER_SOURCE_MAX: usize = 1 << 16;
@@ -25,7 +22,7 @@ const EXPORTED_MAX: usize = 1 << 14;
 const IDLE_MAX: Millis = Millis(24 * 3_600_000);
 
 /// A source's ID, the time of its last message, and its remembered numbers, oldest first.
-pub(super) type StoredSource = (u128, Millis, VecDeque<(u64, QueueId)>);
+pub(in crate::set) type StoredSource = (u128, Millis, VecDeque<(u64, QueueId)>);
 
 #[derive(Default)]
 struct SourceHistory {
@@ -47,23 +44,23 @@ impl SourceHistory {
 
 /// The messages that links have recently forwarded to the queues of one broker set.
 #[derive(Default)]
-pub(super) struct ForwardedMessages(BTreeMap<u128, SourceHistory>);
+pub(in crate::set) struct ForwardedMessages(BTreeMap<u128, SourceHistory>);
 
 impl ForwardedMessages {
-    fn contains(&self, key: DeduplicationKey, queue: QueueId) -> bool {
-        let source = self.0.get(&key.name);
-        source.is_some_and(|source| source.stored.contains(&(key.number, queue)))
+    pub fn contains(&self, sequence: SourceSequence, queue: QueueId) -> bool {
+        let source = self.0.get(&sequence.source);
+        source.is_some_and(|source| source.stored.contains(&(sequence.number, queue)))
     }
 
-    fn insert(&mut self, key: DeduplicationKey, queue: QueueId, now: Millis) {
-        if !self.0.contains_key(&key.name) {
+    pub fn insert(&mut self, sequence: SourceSequence, queue: QueueId, now: Millis) {
+        if !self.0.contains_key(&sequence.source) {
             self.make_room_for_source(now);
         }
         let limit = numbers_per_source(self.0.len());
-        let source = self.0.entry(key.name).or_default();
+        let source = self.0.entry(sequence.source).or_default();
         source.last_used = now;
-        source.order.push_back((key.number, queue));
-        source.stored.insert((key.number, queue));
+        source.order.push_back((sequence.number, queue));
+        source.stored.insert((sequence.number, queue));
         source.truncate(limit);
     }
 
@@ -84,7 +81,7 @@ impl ForwardedMessages {
     }
 
     /// Returns a queue's last numbers, oldest first. Its sources share [`EXPORTED_MAX`] equally.
-    fn export(&self, queue: QueueId) -> Vec<WindowEntry> {
+    pub fn export(&self, queue: QueueId) -> Vec<WindowEntry> {
         let is_of_queue = |(_, of): &&(u64, QueueId)| *of == queue;
         let sources: Vec<_> = self
             .0
@@ -112,14 +109,12 @@ impl ForwardedMessages {
 
     pub fn import(&mut self, queue: QueueId, entries: &[WindowEntry], now: Millis) {
         for entry in entries {
-            let key = DeduplicationKey {
-                name: entry.name,
+            let sequence = SourceSequence {
+                source: entry.name,
                 number: entry.last,
-                first: None,
-                forwarded: true,
             };
-            if !self.contains(key, queue) {
-                self.insert(key, queue, now);
+            if !self.contains(sequence, queue) {
+                self.insert(sequence, queue, now);
             }
         }
     }
@@ -151,52 +146,14 @@ fn numbers_per_source(sources: usize) -> usize {
     (NUMBERS_MAX / sources.max(1)).min(NUMBERS_PER_SOURCE_MAX)
 }
 
-impl SetMachine {
-    pub(super) fn export_forwarded(&self, queue: QueueId) -> Reply {
-        match self.queues.contains_key(&queue) {
-            true => Reply::Window(self.forwarded.export(queue)),
-            false => Reply::NoQueue,
-        }
-    }
-
-    /// Enqueues one message from a link, unless its queue has already stored it. A duplicate is still confirmed.
-    pub(super) fn enqueue_forwarded(
-        &mut self,
-        source: Source,
-        run: Enqueue,
-        key: DeduplicationKey,
-        effects: &mut Effects,
-    ) {
-        if self.enqueue_from_publisher(source, run, key, effects) {
-            return;
-        }
-        if self.forwarded.contains(key, run.queue) {
-            if let Some(queue) = self.queues.get_mut(&run.queue) {
-                queue.counters.duplicates += 1;
-            }
-            return;
-        }
-        let before = effects.len();
-        self.enqueue(source, 0, run, effects);
-        let is_refused = effects[before..]
-            .iter()
-            .any(|effect| matches!(effect, Effect::Refused(_)));
-        if !is_refused && self.queues.contains_key(&run.queue) {
-            self.forwarded.insert(key, run.queue, self.context.now);
-        }
-    }
-}
-
 #[cfg(test)]
 mod test {
     use super::*;
 
-    fn key(name: usize, number: usize) -> DeduplicationKey {
-        DeduplicationKey {
-            name: name as u128,
+    fn key(name: usize, number: usize) -> SourceSequence {
+        SourceSequence {
+            source: name as u128,
             number: number as u64,
-            first: None,
-            forwarded: true,
         }
     }
 

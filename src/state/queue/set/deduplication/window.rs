@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use super::command::{DeduplicationKey, OriginalPublish};
+use crate::set::command::{DeduplicationKey, OriginalPublish};
 use leveret_base::{Millis, limits};
 
 /// Gaps remembered per publisher. Beyond this the two lowest are merged.
@@ -36,7 +36,7 @@ pub struct WindowEntry {
 
 /// The result of a publish that was not a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PublishOutcome {
+pub(in crate::set) enum PublishOutcome {
     /// The rule below feature level 6: the publish is remembered whether or not it was stored.
     Unchecked,
     /// The queue stored it.
@@ -49,7 +49,7 @@ pub(super) enum PublishOutcome {
 
 /// The keys that one queue remembers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct DeduplicationWindow {
+pub(in crate::set) struct DeduplicationWindow {
     /// For each key, the time of its last use and its highest number.
     pub keys: BTreeMap<u128, (Millis, u64)>,
     /// The same keys, ordered by age.
@@ -206,7 +206,6 @@ mod test {
     ) -> bool {
         let first = Some(OriginalPublish { id: name, number });
         let key = DeduplicationKey {
-            forwarded: false,
             name,
             number,
             first,
