@@ -3,6 +3,7 @@
 //! - `local`, `local_channel`: a connection to this cluster, through the core's client API.
 //! - `remote`: an AMQP 0-9-1 client. It uses the broker's own codec, so that properties and routing keys pass through byte for byte.
 //! - `relay`: moves messages from one endpoint to another.
+//! - `worker`: runs a relay, and connects again after a failure.
 //!
 //! An endpoint has no task of its own. It makes progress, sends heartbeats and answers the management API only while one of its methods is
 //! awaited. Its user therefore waits for one endpoint inside [`Endpoint::serve_during`] of the other.
@@ -14,6 +15,7 @@ mod local_channel;
 mod relay;
 mod remote;
 mod uri;
+mod worker;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,7 +23,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use leveret_amqp::FieldTable;
-use leveret_amqp::oversized::{OMITTED_HEADERS, fits_frame};
 use leveret_base::ConsumerId;
 use leveret_client::{
     ChannelAnswer, ChannelRequest, ConsumeRequest, LinkOptions, QueueDeclaration,
@@ -29,8 +30,9 @@ use leveret_client::{
 use leveret_core::{Broker, Publication};
 
 pub use error::EndpointError;
-pub use relay::{AckMode, RedeliveryBackoff, Relay, RelayEvent};
+pub use relay::{AckMode, Declined, Disposition, Relay, RelayEvent};
 pub use uri::{BrokerUri, InvalidUri, UriTls};
+pub use worker::{Link, run_link};
 
 use inbox::{Confirms, Inbox};
 use local::LocalEndpoint;
@@ -66,7 +68,7 @@ pub struct Outgoing {
 
 /// A settlement of deliveries, which are identified by their tags.
 #[derive(Clone, Copy, Debug)]
-pub enum Settle {
+enum Settle {
     /// Acknowledges one delivery.
     Ack(u64),
     /// Acknowledges all unsettled deliveries up to and including this one.
@@ -79,7 +81,7 @@ pub enum Settle {
 
 /// The destination's answer to a publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PublishOutcome {
+enum PublishOutcome {
     /// The destination has stored or dropped it.
     Confirmed,
     /// The message was mandatory, and no queue took it.
@@ -258,22 +260,12 @@ impl Endpoint {
         }
     }
 
-    /// Returns whether a message can be forwarded to `to` with all of its headers. AMQP 0-9-1 limits them to one frame.
-    #[must_use]
-    pub fn can_forward(&self, to: &Self, message: &Publication) -> bool {
-        // The allowance for the headers that a shovel adds.
-        const ADDED_BYTES: u32 = 1024;
-        let properties = &message.properties;
-        let incomplete = matches!(self.transport, Transport::Remote(_))
-            && properties.header(OMITTED_HEADERS.as_bytes()).is_some();
-        let fits = match &to.transport {
-            Transport::Local(_) => true,
-            Transport::Remote(remote) => fits_frame(
-                &properties.0,
-                remote.frame_max().saturating_sub(ADDED_BYTES),
-            ),
-        };
-        fits && !incomplete
+    /// Returns the size of a frame, which limits a message's headers, if the connection uses AMQP 0-9-1.
+    fn frame_max(&self) -> Option<u32> {
+        match &self.transport {
+            Transport::Local(_) => None,
+            Transport::Remote(remote) => Some(remote.frame_max()),
+        }
     }
 
     /// Starts a request that declares, binds or deletes, after the earlier ones. Its answer becomes a [`RelayEvent`].
@@ -411,26 +403,13 @@ impl Endpoint {
             .is_some_and(|consumer| !self.inbox().has_consumer(consumer))
     }
 
-    /// Waits for the next delivery. This is cancel-safe.
-    ///
-    /// # Errors
-    /// The broker cancelled the consumer, or the connection failed.
-    pub async fn next_delivery(&mut self) -> Result<Delivery, EndpointError> {
-        let next = self.run_until(|this| {
-            this.check().ok()?;
-            let delivery = this.try_next_delivery();
-            (delivery.is_some() || this.was_cancelled()).then_some(delivery)
-        });
-        next.await?.ok_or(EndpointError::ConsumerCancelled)
-    }
-
     /// Returns the next delivery if it has already arrived.
-    pub fn try_next_delivery(&mut self) -> Option<Delivery> {
+    fn try_next_delivery(&mut self) -> Option<Delivery> {
         self.inbox().take_delivery()
     }
 
     /// Records a settlement. It is sent when the endpoint next runs.
-    pub fn settle(&mut self, settle: Settle) {
+    fn settle(&mut self, settle: Settle) {
         self.has_acknowledged |= matches!(settle, Settle::Ack(_) | Settle::AckThrough(_));
         match &mut self.transport {
             Transport::Local(local) => local.settle(settle),
@@ -439,17 +418,21 @@ impl Endpoint {
     }
 
     /// Prepares the endpoint for [`Self::publish`], with or without publisher confirms.
-    pub fn start_publishing(&mut self, confirms: bool) -> BlockedProbe {
+    fn start_publishing(&mut self, confirms: bool) {
         if let (Transport::Remote(remote), true) = (&mut self.transport, confirms) {
             remote.select_confirms();
         }
         self.inbox().confirms = confirms.then(Confirms::default);
+    }
+
+    /// Returns a function that says whether the broker blocks this endpoint's publishes.
+    pub fn blocked_probe(&mut self) -> BlockedProbe {
         let blocked = Arc::clone(&self.inbox().blocked);
         Box::new(move || blocked.load(Ordering::Relaxed))
     }
 
     /// Publishes messages in order. Some may remain [unsent](Self::has_unsent).
-    pub fn publish(&mut self, messages: impl IntoIterator<Item = Outgoing>) {
+    fn publish(&mut self, messages: impl IntoIterator<Item = Outgoing>) {
         match &mut self.transport {
             Transport::Local(local) => local.publish(messages),
             Transport::Remote(remote) => messages
@@ -460,8 +443,7 @@ impl Endpoint {
     }
 
     /// Returns whether published messages are waiting for an alarm or back-pressure to end. The caller must not add more meanwhile.
-    #[must_use]
-    pub fn has_unsent(&self) -> bool {
+    fn has_unsent(&self) -> bool {
         match &self.transport {
             Transport::Local(local) => local.has_unsent(),
             Transport::Remote(remote) => remote.has_unsent(),
@@ -474,23 +456,6 @@ impl Endpoint {
             .as_mut()
             .map(Confirms::take)
             .unwrap_or_default()
-    }
-
-    /// Waits for the outcomes of the oldest unconfirmed publishes, and returns them in publish order. With `until_sent`, it also returns
-    /// once no message is unsent. This is cancel-safe.
-    ///
-    /// # Errors
-    /// The connection failed.
-    pub async fn next_outcomes(
-        &mut self,
-        until_sent: bool,
-    ) -> Result<Vec<PublishOutcome>, EndpointError> {
-        let next = self.run_until(|this| {
-            let outcomes = this.take_outcomes();
-            let sent = until_sent && !this.has_unsent() && this.check().is_ok();
-            (sent || !outcomes.is_empty()).then_some(outcomes)
-        });
-        next.await
     }
 
     /// Closes the connection. When this returns, the broker has received all earlier settlements and publishes.

@@ -1,8 +1,11 @@
-//! Moves messages from one endpoint to another, for federation links and migrations.
+//! Moves messages from one endpoint to another, for shovels, federation links and migrations.
 //!
 //! A message that the destination refuses is requeued at the source, and no more are taken for a pause that doubles while the refusals
 //! continue. If the source counts that towards a limit (`delivery_limit`), the relay publishes it again from a copy instead. Of all
 //! other messages in flight it keeps only the tags.
+//!
+//! A destination that closes its channel over one message may have stored the others in flight without confirming them. The next attempt
+//! therefore sends these messages one at a time. Otherwise every attempt would store them again.
 
 mod delivery_limit;
 
@@ -11,9 +14,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use leveret_amqp::oversized::{OMITTED_HEADERS, fits_frame};
 use leveret_client::ChannelAnswer;
+use leveret_core::Publication;
 
-pub use delivery_limit::RedeliveryBackoff;
+pub(super) use delivery_limit::RedeliveryBackoff;
 
 use super::inbox::Confirms;
 use super::{BlockedProbe, Delivery, Endpoint, EndpointError, Outgoing, PublishOutcome, Settle};
@@ -43,6 +48,28 @@ pub enum RelayEvent {
     Answer(ChannelAnswer),
     /// This many more messages have reached the destination.
     Forwarded(u64),
+    /// The destination has not taken some messages, and the relay is done with them.
+    Declined(Declined),
+}
+
+/// The numbers of messages that the destination has not taken.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Declined {
+    /// Refused messages that the source will deliver again.
+    pub requeued: u64,
+    /// Returned messages that stay in the source ([`Relay::keeps_returned`]).
+    pub returned: u64,
+}
+
+/// What a relay does with a delivery.
+#[derive(Debug)]
+pub enum Disposition {
+    /// It publishes this message, and acknowledges the delivery according to its [`AckMode`].
+    Publish(Outgoing),
+    /// It acknowledges the delivery.
+    Drop,
+    /// It leaves the message in the source. The delivery stays unsettled until the relay pauses or ends, so that it keeps its position.
+    Keep,
 }
 
 /// A message that the destination has not stored yet.
@@ -66,6 +93,16 @@ pub struct Relay {
     pub from: Endpoint,
     /// The destination.
     pub to: Endpoint,
+    /// Whether the source's consumer removes no messages. Its acknowledgements only free prefetch, and it cannot requeue.
+    pub only_reads: bool,
+    /// Whether a message that the destination returns stays in the source. Otherwise the relay fails.
+    pub keeps_returned: bool,
+    /// The number of messages that are still to be sent one at a time.
+    pub(super) unbatched: u64,
+    /// The number of unsettled deliveries that stay in the source.
+    kept: u64,
+    /// The messages that [`Self::next`] has not reported yet.
+    declined: Declined,
     ack_mode: AckMode,
     is_blocked: BlockedProbe,
     /// The messages that were published and do not count as forwarded yet, in order.
@@ -83,12 +120,17 @@ impl Relay {
     /// Creates a relay. The caller starts the consumer.
     #[must_use]
     pub fn new(from: Endpoint, mut to: Endpoint, ack_mode: AckMode) -> Self {
-        let is_blocked = to.start_publishing(ack_mode == AckMode::OnConfirm);
+        to.start_publishing(ack_mode == AckMode::OnConfirm);
         Self {
+            is_blocked: to.blocked_probe(),
             from,
             to,
+            only_reads: false,
+            keeps_returned: false,
+            unbatched: 0,
+            kept: 0,
+            declined: Declined::default(),
             ack_mode,
-            is_blocked,
             in_flight: VecDeque::new(),
             refused: VecDeque::new(),
             is_retrying: false,
@@ -105,7 +147,35 @@ impl Relay {
 
     /// Returns the number of messages that the source has delivered and the destination has not stored yet.
     pub fn pending(&mut self) -> u64 {
-        self.in_flight() + (self.refused.len() + self.from.inbox().buffered()) as u64
+        self.unfinished() + self.from.inbox().buffered() as u64
+    }
+
+    /// Returns the number of messages that were passed to [`Self::forward`] and are still on their way.
+    #[must_use]
+    pub fn unfinished(&self) -> u64 {
+        self.in_flight() + self.refused.len() as u64
+    }
+
+    /// Returns the number of unsettled deliveries that stay in the source.
+    #[must_use]
+    pub fn kept(&self) -> u64 {
+        self.kept
+    }
+
+    /// Returns whether the relay sends one message at a time.
+    #[must_use]
+    pub fn is_unbatched(&self) -> bool {
+        self.unbatched > 0
+    }
+
+    /// Returns how many messages the attempt after this failure must send one at a time.
+    pub(super) fn unbatched_after(&mut self, error: &EndpointError) -> u64 {
+        let suspected = if error.has_code(406) {
+            self.pending()
+        } else {
+            0
+        };
+        self.unbatched.max(suspected)
     }
 
     /// Returns whether refused messages are waiting to be published again.
@@ -148,6 +218,9 @@ impl Relay {
             if forwarded > 0 {
                 return Ok(RelayEvent::Forwarded(forwarded));
             }
+            if self.declined != Declined::default() {
+                return Ok(RelayEvent::Declined(std::mem::take(&mut self.declined)));
+            }
             self.from.check().and(self.to.check())?;
             if let Some(answer) = self.from.inbox().answers.pop_front() {
                 return answer.map(RelayEvent::Answer);
@@ -156,13 +229,18 @@ impl Relay {
                 .refusal
                 .map(|(until, _)| until)
                 .filter(|until| *until > Instant::now());
-            if pause.is_none() && !self.to.has_unsent() {
+            let batch_max = if self.is_unbatched() {
+                usize::from(self.in_flight.is_empty())
+            } else {
+                BATCH
+            };
+            if pause.is_none() && !self.to.has_unsent() && batch_max > 0 {
                 if self.has_refused() {
-                    self.retry_refused();
+                    self.retry_refused(batch_max);
                     continue;
                 }
                 let batch: Vec<_> = std::iter::from_fn(|| self.from.try_next_delivery())
-                    .take(limit.min(BATCH))
+                    .take(limit.min(batch_max))
                     .collect();
                 if !batch.is_empty() {
                     self.must_yield = true;
@@ -180,32 +258,62 @@ impl Relay {
         }
     }
 
-    /// Publishes what `convert` returns for each delivery. A delivery for which it returns nothing is acknowledged.
+    /// Handles each delivery as `decide` says, and returns the number of messages that it has published.
     pub fn forward(
         &mut self,
         deliveries: Vec<Delivery>,
-        mut convert: impl FnMut(Delivery) -> Option<Outgoing>,
-    ) {
+        mut decide: impl FnMut(Delivery) -> Disposition,
+    ) -> usize {
         let mut messages = Vec::with_capacity(deliveries.len());
         for delivery in deliveries {
             let tag = delivery.tag;
-            let needs_copy = self.ack_mode == AckMode::OnConfirm && delivery.counts_requeues();
-            let message = convert(delivery);
-            if message.is_none() || self.ack_mode == AckMode::NoAck {
-                self.from.settle(Settle::Ack(tag));
+            let needs_copy = self.ack_mode == AckMode::OnConfirm
+                && (self.only_reads || delivery.counts_requeues());
+            match decide(delivery) {
+                Disposition::Drop => self.from.settle(Settle::Ack(tag)),
+                Disposition::Keep => self.keep(tag),
+                Disposition::Publish(message) => {
+                    if self.ack_mode == AckMode::NoAck {
+                        self.from.settle(Settle::Ack(tag));
+                    }
+                    let copy = needs_copy.then(|| Box::new(copy_of(&message)));
+                    self.in_flight.push_back(Unconfirmed { tag, copy });
+                    messages.push(message);
+                }
             }
-            self.in_flight
-                .extend(message.as_ref().map(|message| Unconfirmed {
-                    tag,
-                    copy: needs_copy.then(|| Box::new(copy_of(message))),
-                }));
-            messages.extend(message);
         }
+        let count = messages.len();
         self.to.publish(messages);
+        count
     }
 
-    fn retry_refused(&mut self) {
-        let count = self.refused.len().min(BATCH);
+    fn keep(&mut self, tag: u64) {
+        if self.only_reads {
+            self.from.settle(Settle::Ack(tag));
+        } else {
+            self.kept += 1;
+        }
+    }
+
+    /// Returns a function that says whether a message can be forwarded with all of its headers.
+    pub fn header_check(&self) -> impl Fn(&Publication) -> bool + use<> {
+        // The allowance for the headers that a shovel adds.
+        const ADDED_BYTES: u32 = 1024;
+        let may_be_incomplete = self.from.frame_max().is_some();
+        let room = self
+            .to
+            .frame_max()
+            .map(|max| max.saturating_sub(ADDED_BYTES));
+        move |message| {
+            let properties = &message.properties;
+            let is_incomplete =
+                may_be_incomplete && properties.header(OMITTED_HEADERS.as_bytes()).is_some();
+            !is_incomplete && room.is_none_or(|room| fits_frame(&properties.0, room))
+        }
+    }
+
+    fn retry_refused(&mut self, max: usize) {
+        let count = self.refused.len().min(max);
         let copies = self
             .refused
             .range(..count)
@@ -222,47 +330,65 @@ impl Relay {
             _ => vec![PublishOutcome::Confirmed; self.in_flight.len()],
         };
         let (mut forwarded, mut last_confirmed, mut result) = (0, None, Ok(()));
-        for (outcome, message) in outcomes
-            .into_iter()
-            .zip(std::iter::from_fn(|| self.in_flight.pop_front()))
-        {
+        for outcome in outcomes {
+            let Some(message) = self.in_flight.pop_front() else {
+                break;
+            };
             let tag = message.tag;
-            if outcome == PublishOutcome::Confirmed {
-                forwarded += 1;
-                if self.is_retrying {
-                    self.from.settle(Settle::Ack(tag));
-                } else {
-                    last_confirmed = Some(tag);
+            match outcome {
+                PublishOutcome::Confirmed => {
+                    forwarded += 1;
+                    self.refusal.take_if(|(until, _)| *until <= Instant::now());
+                    match self.ack_mode {
+                        AckMode::NoAck => {}
+                        // An ack with `multiple` would also cover the refused and the kept messages.
+                        _ if self.is_retrying || self.kept > 0 => {
+                            self.from.settle(Settle::Ack(tag))
+                        }
+                        _ => last_confirmed = Some(tag),
+                    }
                 }
-                self.refusal.take_if(|(until, _)| *until <= Instant::now());
-                continue;
-            }
-            if outcome == PublishOutcome::Refused && message.copy.is_some() {
-                let at = self.refused.partition_point(|earlier| earlier.tag < tag);
-                self.refused.insert(at, message);
-                self.is_retrying = true;
-            } else {
-                self.from.settle(Settle::Requeue(tag));
-            }
-            if outcome == PublishOutcome::Returned {
-                result = Err(EndpointError::Other(
-                    "the destination queue no longer exists",
-                ));
-            } else if self
-                .refusal
-                .is_none_or(|(until, _)| until <= Instant::now())
-            {
-                let pause = self.refusal.map_or(REFUSED_PAUSE_MIN, |(_, pause)| {
-                    (pause * 2).min(REFUSED_PAUSE_MAX)
-                });
-                self.refusal = Some((Instant::now() + pause, pause));
+                PublishOutcome::Returned if self.keeps_returned => {
+                    self.keep(tag);
+                    self.declined.returned += 1;
+                }
+                PublishOutcome::Returned => {
+                    self.kept += 1;
+                    result = Err(EndpointError::Other(
+                        "the destination queue no longer exists",
+                    ));
+                }
+                PublishOutcome::Refused => self.handle_refusal(message),
             }
         }
-        if let Some(tag) = last_confirmed.filter(|_| self.ack_mode != AckMode::NoAck) {
+        if let Some(tag) = last_confirmed {
             self.from.settle(Settle::AckThrough(tag));
         }
         self.is_retrying &= self.has_refused() || !self.in_flight.is_empty();
+        self.unbatched = self.unbatched.saturating_sub(forwarded);
         result.map(|()| forwarded)
+    }
+
+    fn handle_refusal(&mut self, message: Unconfirmed) {
+        if message.copy.is_some() {
+            let at = self
+                .refused
+                .partition_point(|earlier| earlier.tag < message.tag);
+            self.refused.insert(at, message);
+            self.is_retrying = true;
+        } else {
+            self.from.settle(Settle::Requeue(message.tag));
+            self.declined.requeued += 1;
+        }
+        if self
+            .refusal
+            .is_none_or(|(until, _)| until <= Instant::now())
+        {
+            let pause = self.refusal.map_or(REFUSED_PAUSE_MIN, |(_, pause)| {
+                (pause * 2).min(REFUSED_PAUSE_MAX)
+            });
+            self.refusal = Some((Instant::now() + pause, pause));
+        }
     }
 
     /// Cancels the consumer. Deliveries that have arrived stay available.
@@ -293,7 +419,10 @@ impl Relay {
         self.from.inbox().answers.clear();
         self.refused.clear();
         while self.from.try_next_delivery().is_some() {}
-        self.from.settle(Settle::RequeueAll);
+        if !self.only_reads {
+            self.from.settle(Settle::RequeueAll);
+        }
+        self.kept = 0;
         Ok(forwarded)
     }
 

@@ -12,7 +12,7 @@ use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_client::{BindingRequest, ChannelRequest, ExchangeDeclaration, QueueDeclaration};
 use leveret_endpoint::{
-    BrokerUri, DeclaredQueue, Endpoint, EndpointError, Relay, RelayEvent, declaration,
+    BrokerUri, DeclaredQueue, Disposition, Endpoint, EndpointError, Relay, RelayEvent, declaration,
     passive_declaration,
 };
 use leveret_topology::HopLimit;
@@ -323,9 +323,11 @@ impl ExchangeLink {
                 event = relay.next(usize::MAX) => {
                     match event? {
                         RelayEvent::Deliveries(batch) => {
-                            relay.forward(batch, |one| self.rewriter.for_exchange(one, &self.limit, &self.propagation.upstream));
+                            let convert = |one| self.rewriter.for_exchange(one, &self.limit, &self.propagation.upstream);
+                            relay.forward(batch, |one| convert(one).map_or(Disposition::Drop, Disposition::Publish));
                         }
                         RelayEvent::Forwarded(count) => worker.status.progress().forwarded += count,
+                        RelayEvent::Declined(_) => {}
                         RelayEvent::Answer(answer) => {
                             unanswered -= 1;
                             let Some(queue) = DeclaredQueue::from_answer(answer) else { continue };

@@ -11,7 +11,7 @@ use leveret_amqp::value::table;
 use leveret_client::{ChannelRequest, QueueDeclaration};
 use leveret_core::DirectClient;
 use leveret_endpoint::{
-    BrokerUri, DeclaredQueue, Endpoint, EndpointError, Relay, RelayEvent, declaration,
+    BrokerUri, DeclaredQueue, Disposition, Endpoint, EndpointError, Relay, RelayEvent, declaration,
     passive_declaration,
 };
 
@@ -143,7 +143,10 @@ impl QueueLink {
             }
             tokio::select! {
                 event = relay.next(usize::MAX) => match event? {
-                    RelayEvent::Deliveries(batch) => relay.forward(batch, |one| Some(self.rewriter.for_queue(one))),
+                    RelayEvent::Deliveries(batch) => {
+                        relay.forward(batch, |one| Disposition::Publish(self.rewriter.for_queue(one)));
+                    }
+                    RelayEvent::Declined(_) => {}
                     RelayEvent::Forwarded(count) => {
                         let mut progress = worker.status.progress();
                         (progress.forwarded, progress.warning, check_interval) = (progress.forwarded + count, None, CHECK_INTERVAL_MIN);

@@ -1,15 +1,16 @@
-//! Runs one link: connects, restarts after a failure or a change of its settings, and cleans up when it is removed.
+//! Runs one link: opens it, restarts it after a change of its settings, and cleans up when it is removed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use rand::seq::SliceRandom;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 use leveret_base::{Clock, WallClock};
 use leveret_core::{Broker, BrokerEvent};
-use leveret_endpoint::{BrokerUri, Endpoint, EndpointError, RedeliveryBackoff, Relay};
+use leveret_endpoint::{BrokerUri, Endpoint, EndpointError, Link, Relay, run_link};
 
 use super::exchange_link::{self, ExchangeLink};
 use super::link::{LinkDefinition, LinkKind};
@@ -19,8 +20,6 @@ use super::status::{LinkState, LinkStatus};
 pub(crate) const DEFAULT_PREFETCH: u16 = 1000;
 /// The interval at which a link asks the upstream for its backlog.
 pub(crate) const LAG_INTERVAL: Duration = Duration::from_secs(1);
-/// The time that a link which stops waits for the messages in flight.
-const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(200);
 /// A removed link waits this long before it deletes its upstream queue, because a policy may be deleted only to be set again.
 const REMOVAL_DELAY: Duration = Duration::from_secs(5);
@@ -45,6 +44,67 @@ enum OpenLink {
     Queue(Box<QueueLink>),
 }
 
+/// The attempts of a link under one order.
+struct Attempts<'a> {
+    worker: &'a LinkWorker,
+    /// The indexes of the upstream's URIs that have not been tried in this round.
+    untried: Vec<usize>,
+    open: Option<OpenLink>,
+}
+
+impl Link for Attempts<'_> {
+    const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+    async fn connect(&mut self) -> Result<Relay, EndpointError> {
+        let uris = &self.worker.definition.upstream.uris;
+        if self.untried.is_empty() {
+            self.untried.extend(0..uris.len());
+            self.untried.shuffle(&mut rand::rng());
+        }
+        let index = self
+            .untried
+            .pop()
+            .ok_or(EndpointError::Other("no address"))?;
+        self.worker.status.progress().uri = index;
+        let (relay, open) = self.worker.open(&uris[index]).await?;
+        self.open = Some(open);
+        Ok(relay)
+    }
+
+    async fn transfer(
+        &mut self,
+        relay: &mut Relay,
+        stop: &CancellationToken,
+    ) -> Result<(), EndpointError> {
+        let ended = match self.open.take() {
+            Some(OpenLink::Exchange(mut link)) => {
+                stop.run_until_cancelled(link.run(self.worker, relay)).await
+            }
+            Some(OpenLink::Queue(mut link)) => {
+                stop.run_until_cancelled(link.run(self.worker, relay)).await
+            }
+            None => None,
+        };
+        ended.map_or(Ok(()), |Err(error)| Err(error))
+    }
+
+    /// The upstream's other nodes are tried at once, and so is any node after a connection that worked.
+    fn reconnect_delay(&self, lasted: Duration) -> Option<Duration> {
+        let must_wait = self.untried.is_empty() && lasted < LAG_INTERVAL;
+        let delay = self
+            .worker
+            .definition
+            .upstream
+            .reconnect_delay
+            .max(RECONNECT_DELAY_MIN);
+        Some(if must_wait { delay } else { Duration::ZERO })
+    }
+
+    fn report_failure(&mut self, error: &EndpointError, _: Option<Duration>) {
+        self.worker.set_state(LinkState::Error(error.to_string()));
+    }
+}
+
 impl LinkWorker {
     pub async fn run(mut self, mut orders: watch::Receiver<Order>) {
         loop {
@@ -63,53 +123,18 @@ impl LinkWorker {
     }
 
     async fn run_until_order(&self, orders: &mut watch::Receiver<Order>) {
-        let mut stop = std::pin::pin!(async {
-            tokio::select! {
-                Ok(()) = orders.changed() => {}
-                () = self.node.supervisor.stopping() => {}
-            }
-        });
-        let upstream = &self.definition.upstream;
-        let delay = upstream.reconnect_delay.max(RECONNECT_DELAY_MIN);
-        let mut untried = Vec::new();
-        let mut backoff = RedeliveryBackoff::default();
-        loop {
-            if untried.is_empty() {
-                untried.extend(upstream.uris.iter().enumerate());
-                untried.shuffle(&mut rand::rng());
-            }
-            let Some((index, uri)) = untried.pop() else {
-                return;
-            };
-            self.status.progress().uri = index;
-            let opened = tokio::select! {
-                opened = self.open(uri) => opened,
-                () = &mut stop => return,
-            };
-            let mut lasted = Duration::ZERO;
-            let error = match opened {
-                Err(error) => error,
-                Ok((mut relay, mut link)) => {
-                    let started = Instant::now();
-                    let error = tokio::select! {
-                        error = self.forward(&mut relay, &mut link) => error,
-                        // A link that cannot finish in time leaves its messages at the upstream.
-                        () = &mut stop => return drop(timeout(STOP_TIMEOUT, relay.finish()).await),
-                    };
-                    lasted = started.elapsed();
-                    relay.from.abandon(&mut backoff).await;
-                    error
-                }
-            };
-            self.set_state(LinkState::Error(error.to_string()));
-            // The upstream's other nodes are tried at once, and so is any node after a connection that worked.
-            let must_wait = untried.is_empty() && lasted < LAG_INTERVAL;
-            let pause = backoff.take_pause(if must_wait { delay } else { Duration::ZERO });
-            tokio::select! {
-                () = sleep(pause) => {}
-                () = &mut stop => return,
-            }
+        let stop = CancellationToken::new();
+        let mut attempts = Attempts {
+            worker: self,
+            untried: Vec::new(),
+            open: None,
+        };
+        let mut run = std::pin::pin!(run_link(&self.node, &mut attempts, &stop));
+        tokio::select! {
+            _ = &mut run => return,
+            Ok(()) = orders.changed() => stop.cancel(),
         }
+        run.await;
     }
 
     pub async fn connect(&self, uri: &BrokerUri) -> Result<Endpoint, EndpointError> {
@@ -145,14 +170,6 @@ impl LinkWorker {
             .await?;
         self.set_state(LinkState::Running);
         Ok((Relay::new(from, to, definition.upstream.ack_mode), link))
-    }
-
-    async fn forward(&self, relay: &mut Relay, link: &mut OpenLink) -> EndpointError {
-        let Err(error) = match link {
-            OpenLink::Exchange(link) => link.run(self, relay).await,
-            OpenLink::Queue(link) => link.run(self, relay).await,
-        };
-        error
     }
 
     /// Records the upstream's count of ready messages.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use leveret_amqp::value::{long_string, table};
@@ -18,8 +18,8 @@ use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_client::{BindingRequest, ChannelRequest, ExchangeDeclaration};
 use leveret_core::{Broker, DirectClient, QueueDemand, SEQUENCE_HEADER_ARGUMENT};
 use leveret_endpoint::{
-    AckMode, BrokerUri, DeclaredQueue, Delivery, Endpoint, EndpointError, RedeliveryBackoff, Relay,
-    RelayEvent, passive_declaration,
+    AckMode, BrokerUri, DeclaredQueue, Delivery, Disposition, Endpoint, EndpointError, Link, Relay,
+    RelayEvent, passive_declaration, run_link,
 };
 
 use super::room::{LengthLimits, Room};
@@ -82,9 +82,6 @@ pub(crate) struct BridgeProgress {
     pub next_message_bytes: Option<u64>,
     /// Whether the bridge has stopped without leaving a connection open, so that it holds no messages.
     pub is_closed: bool,
-    /// The number of messages to move one at a time, because the destination has closed its channel over one of them. The messages
-    /// that are sent with that one may be stored without a confirm, and would be duplicated at every attempt.
-    pub unbatched: u64,
     pub offset_difference: Option<i64>,
     pub next_offset: Option<i64>,
     pub stored_offset: Option<i64>,
@@ -161,75 +158,68 @@ pub(crate) fn start(
     }
 }
 
-impl Bridge {
-    async fn run(self) {
-        let mut relay = None;
-        tokio::select! {
-            () = self.run_with_retries(&mut relay) => {}
-            () = async { self.stop.cancelled().await; sleep(STOP_TIMEOUT).await } => {}
-            () = self.node.supervisor.stopping() => {}
-        }
-        // If this fails, the messages stay at the side that they were leaving.
-        let is_closed = match relay {
-            Some(relay) => matches!(timeout(STOP_TIMEOUT, self.finish(relay)).await, Ok(Ok(()))),
-            None => true,
-        };
-        self.update(|progress| progress.is_closed = is_closed);
+impl Link for &Bridge {
+    const STOP_TIMEOUT: Duration = STOP_TIMEOUT;
+
+    async fn connect(&mut self) -> Result<Relay, EndpointError> {
+        self.open().await
     }
 
-    /// Moves messages until the job stops the bridge.
-    async fn run_with_retries(&self, relay: &mut Option<Relay>) {
-        let mut backoff = RedeliveryBackoff::default();
-        while let Some(connected) = self.stop.run_until_cancelled(self.connect()).await {
-            let result = match connected {
-                Ok(connected) => self.transfer(relay.insert(connected)).await,
-                Err(error) => Err(error),
-            };
-            let Err(error) = result else { return };
-            let state = match error.to_string() {
-                text if text.contains("exclusive use") => {
-                    "waiting for its exclusive consumer to leave".to_owned()
-                }
-                text => format!("failed: {text}"),
-            };
-            if self.progress.lock().state != state {
-                tracing::warn!(
-                    vhost = self.plan.queue.0,
-                    queue = self.plan.queue.1,
-                    "a queue's migration is {}",
-                    state.replacen("failed", "retrying after an error", 1)
-                );
-            }
-            self.update(|progress| (progress.state, progress.counts) = (state, None));
-            if let Some(mut failed) = relay.take() {
-                if error.has_code(406) {
-                    let pending = failed.pending();
-                    self.update(|progress| progress.unbatched = progress.unbatched.max(pending));
-                }
-                failed.from.abandon(&mut backoff).await;
-            }
-            let pause = backoff.take_pause(RETRY_DELAY);
-            self.stop.run_until_cancelled(sleep(pause)).await;
-        }
+    async fn transfer(
+        &mut self,
+        relay: &mut Relay,
+        _: &CancellationToken,
+    ) -> Result<(), EndpointError> {
+        self.move_until_stopped(relay).await
     }
 
-    fn update(&self, change: impl FnOnce(&mut BridgeProgress)) {
-        change(&mut self.progress.lock());
-    }
-
-    async fn finish(&self, mut relay: Relay) -> Result<(), EndpointError> {
+    async fn finish(&mut self, mut relay: Relay) -> Result<(), EndpointError> {
         let moved = relay.pause().await?;
         self.update(|progress| progress.moved += moved);
         if matches!(self.plan.direction, Direction::Back(_)) {
+            let exchange = self.return_exchange.clone();
             relay
                 .to
                 .call(ChannelRequest::DeleteExchange {
-                    exchange: self.return_exchange.clone(),
+                    exchange,
                     if_unused: false,
                 })
                 .await?;
         }
         relay.finish().await.map(drop)
+    }
+
+    fn reconnect_delay(&self, _: Duration) -> Option<Duration> {
+        Some(RETRY_DELAY)
+    }
+
+    fn report_failure(&mut self, error: &EndpointError, _: Option<Duration>) {
+        let state = match error.to_string() {
+            text if text.contains("exclusive use") => {
+                "waiting for its exclusive consumer to leave".to_owned()
+            }
+            text => format!("failed: {text}"),
+        };
+        if self.progress.lock().state != state {
+            tracing::warn!(
+                vhost = self.plan.queue.0,
+                queue = self.plan.queue.1,
+                "a queue's migration is {}",
+                state.replacen("failed", "retrying after an error", 1)
+            );
+        }
+        self.update(|progress| (progress.state, progress.counts) = (state, None));
+    }
+}
+
+impl Bridge {
+    async fn run(self) {
+        let is_closed = run_link(&self.node, &mut &self, &self.stop).await;
+        self.update(|progress| progress.is_closed = is_closed);
+    }
+
+    fn update(&self, change: impl FnOnce(&mut BridgeProgress)) {
+        change(&mut self.progress.lock());
     }
 
     fn source_queue(&self) -> &str {
@@ -239,7 +229,7 @@ impl Bridge {
         }
     }
 
-    async fn connect(&self) -> Result<Relay, EndpointError> {
+    async fn open(&self) -> Result<Relay, EndpointError> {
         let (vhost, queue) = &self.plan.queue;
         let (local, remote) = (BrokerUri::local(vhost), |uri: &BrokerUri| BrokerUri {
             vhost: vhost.clone(),
@@ -326,7 +316,7 @@ impl Bridge {
     }
 
     /// Moves messages until the job stops the bridge, and then those that it has fetched.
-    async fn transfer(&self, relay: &mut Relay) -> Result<(), EndpointError> {
+    async fn move_until_stopped(&self, relay: &mut Relay) -> Result<(), EndpointError> {
         let (mut next_count, mut others) = (Instant::now(), 0);
         let mut intake = Intake {
             largest: self.progress.lock().next_message_bytes,
@@ -392,7 +382,7 @@ impl Bridge {
             let prefetch = match prefetch.min(self.plan.prefetch) {
                 _ if is_stopping => 0,
                 prefetch if is_stream => prefetch,
-                prefetch if self.progress.lock().unbatched > 0 => prefetch.min(1),
+                prefetch if relay.is_unbatched() => prefetch.min(1),
                 prefetch => prefetch.min(room.prefetch(intake.largest)),
             };
             // A stream's consumer is kept, because a new one would start at an offset of its own.
@@ -498,7 +488,7 @@ impl Bridge {
                 }
                 has_moved |= fits;
                 relay.forward(std::mem::take(&mut batch), |delivery| {
-                    Some(self.convert(delivery, demand))
+                    Disposition::Publish(self.convert(delivery, demand))
                 });
             }
             let must_wait = is_limited && relay.in_flight() > 0;
@@ -514,10 +504,9 @@ impl Bridge {
                     RelayEvent::Deliveries(deliveries) => batch = deliveries,
                     RelayEvent::Forwarded(count) => self.update(|progress| {
                         (progress.moved, progress.last_active) = (progress.moved + count, Some(Instant::now()));
-                        progress.unbatched = progress.unbatched.saturating_sub(count);
                         progress.next_offset = progress.next_offset.map(|next| next.saturating_add_unsigned(count));
                     }),
-                    RelayEvent::Answer(_) => {}
+                    RelayEvent::Answer(_) | RelayEvent::Declined(_) => {}
                 },
                 () = sleep_until(if must_wait { until.max(Instant::now() + STOP_TIMEOUT) } else { until }) => return Ok(()),
             }

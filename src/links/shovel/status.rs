@@ -79,11 +79,11 @@ impl ShovelProgress {
         }
     }
 
-    /// Takes back the count of one message, which will be delivered again.
-    pub(super) fn undo_examined(&mut self) {
-        self.examined = self.examined.saturating_sub(1);
+    /// Takes back the count of messages that will be delivered again.
+    pub(super) fn undo_examined(&mut self, count: u64) {
+        self.examined = self.examined.saturating_sub(count);
         if let Some(remaining) = &mut self.remaining {
-            *remaining += 1;
+            *remaining += count;
         }
     }
 }

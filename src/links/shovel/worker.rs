@@ -1,4 +1,4 @@
-//! Runs one shovel: connects, transfers messages, and restarts after a failure until it is stopped or finished.
+//! Runs one shovel: declares its queues, reports its state, and deletes it when it has finished.
 //!
 //! The message transfer itself is in `transfer`.
 
@@ -8,22 +8,20 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::COMPONENT;
-use super::definition::{AckMode, DeleteAfter, ShovelDefinition, ShovelDestination, ShovelSource};
+use super::definition::{DeleteAfter, ShovelDefinition, ShovelDestination, ShovelSource};
 use super::forward::Forwarding;
 use super::results::{FinishedShovel, ShovelResults};
 use super::status::{DeclaredQueues, ShovelProgress, ShovelState, ShovelStatus};
-use super::transfer::{HeldMessages, InFlight, ShovelTransfer, TransferEnd};
+use super::transfer::{ShovelTransfer, TransferEnd};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::{BrokerError, Clock, WallClock};
 use leveret_client::{BindingRequest, ChannelRequest, QueueDeclaration};
 use leveret_core::{Broker, BrokerEvent, DirectClient};
 use leveret_endpoint::BrokerUri;
 use leveret_endpoint::EndpointError;
-use leveret_endpoint::{BlockedProbe, Endpoint, RedeliveryBackoff, declaration};
+use leveret_endpoint::{BlockedProbe, Endpoint, Link, Relay, declaration, run_link};
 use leveret_topology::{SettingsCommand, TopologyCommand};
 
-/// The time that a stopped shovel waits for messages in flight.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const DELETE_RETRY_DELAY: Duration = Duration::from_secs(1);
 const AMQP10_UNSUPPORTED: &str = "AMQP 1.0 is not supported";
 const FULL: &str = "the shovel reached its limit of skipped messages and requeued them; remove them from the queue to reach the \
@@ -42,20 +40,85 @@ pub(super) struct ShovelWorker {
     pub results: Arc<ShovelResults>,
 }
 
-impl ShovelWorker {
-    pub(super) async fn run(self, stop: CancellationToken) {
-        let stopped = async {
-            stop.cancelled().await;
-            tokio::time::sleep(STOP_TIMEOUT).await;
-        };
-        tokio::select! {
-            () = self.run_with_restarts(&stop) => {}
-            () = stopped => {}
-            () = self.node.supervisor.stopping() => {}
-        }
+/// The attempts of one shovel.
+struct Attempts<'a> {
+    worker: &'a ShovelWorker,
+    definition: &'a ShovelDefinition,
+    transfer: Option<ShovelTransfer<'a>>,
+    /// The reason why the current attempt has ended, unless it failed.
+    end: Option<TransferEnd>,
+    /// The number of messages that were forwarded before the last failure.
+    forwarded_earlier: u64,
+    last_error: String,
+}
+
+impl Link for Attempts<'_> {
+    const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+    async fn connect(&mut self) -> Result<Relay, EndpointError> {
+        self.worker.set_state(ShovelState::Starting, None);
+        let (relay, transfer) = self
+            .worker
+            .open(self.definition, self.forwarded_earlier)
+            .await?;
+        self.transfer = Some(transfer);
+        Ok(relay)
     }
 
-    async fn run_with_restarts(&self, stop: &CancellationToken) {
+    async fn transfer(
+        &mut self,
+        relay: &mut Relay,
+        stop: &CancellationToken,
+    ) -> Result<(), EndpointError> {
+        if let Some(mut transfer) = self.transfer.take() {
+            self.end = Some(transfer.run(relay, &self.worker.status, stop).await?);
+        }
+        Ok(())
+    }
+
+    async fn finish(&mut self, relay: Relay) -> Result<(), EndpointError> {
+        let unfinished = relay.unfinished();
+        let forwarded = relay.finish().await?;
+        let mut progress = self.worker.status.current_progress();
+        progress.forwarded += forwarded;
+        progress.pending = 0;
+        progress.undo_examined(unfinished - forwarded);
+        self.worker.status.progress(progress);
+        Ok(())
+    }
+
+    fn reconnect_delay(&self, _: Duration) -> Option<Duration> {
+        self.definition.reconnect_delay
+    }
+
+    fn report_failure(&mut self, error: &EndpointError, pause: Option<Duration>) {
+        let ShovelWorker {
+            vhost,
+            name,
+            status,
+            ..
+        } = self.worker;
+        self.end = None;
+        self.forwarded_earlier += status.current_progress().forwarded;
+        status.progress(ShovelProgress::default());
+        let reason = error.to_string();
+        let next = match pause {
+            Some(pause) => format!("retrying in {} s", pause.as_secs()),
+            None => "it will not restart automatically".to_owned(),
+        };
+        // A repeated failure is a warning only once, unless it lengthens the pause.
+        if reason == self.last_error && pause == self.definition.reconnect_delay {
+            tracing::debug!(vhost, name, reason, "shovel failed again");
+        } else {
+            tracing::warn!(vhost, name, error = reason, "shovel failed; {next}");
+        }
+        self.last_error.clone_from(&reason);
+        self.worker.set_terminated(reason);
+    }
+}
+
+impl ShovelWorker {
+    pub(super) async fn run(self, stop: CancellationToken) {
         let (vhost, name) = (&self.vhost, &self.name);
         let definition = match ShovelDefinition::parse(name, &self.value) {
             Ok(definition) => definition,
@@ -67,58 +130,39 @@ impl ShovelWorker {
         {
             return self.set_terminated(AMQP10_UNSUPPORTED.to_owned());
         }
-        let (mut last_reason, mut forwarded_earlier) = (String::new(), 0);
-        let mut backoff = RedeliveryBackoff::default();
-        while !stop.is_cancelled() {
-            self.set_state(ShovelState::Starting, None);
-            let result = self
-                .attempt(&definition, forwarded_earlier, &mut backoff, stop)
-                .await;
-            let delay = definition
-                .reconnect_delay
-                .map(|delay| backoff.take_pause(delay));
-            match result {
-                Ok(TransferEnd::Completed) => {
-                    // Record the result first, because a client that sees the shovel disappear will request it.
-                    self.record_result(true, forwarded_earlier);
-                    // A parameter that stays would run the shovel again after a restart.
-                    while let Err(error) = self.delete_parameter().await {
-                        tracing::warn!(vhost, name, %error, "failed to delete a finished shovel; retrying");
-                        tokio::time::sleep(DELETE_RETRY_DELAY).await;
-                    }
-                    return;
-                }
-                Ok(TransferEnd::Stopped) => return self.record_result(false, forwarded_earlier),
-                Ok(TransferEnd::HeldLimitReached) => {
-                    tracing::warn!(vhost, name, "shovel stopped: {FULL}");
-                    return self.set_terminated(FULL.to_owned());
-                }
-                Err(error) => {
-                    forwarded_earlier += self.status.current_progress().forwarded;
-                    self.status.progress(ShovelProgress::default());
-                    let reason = error.to_string();
-                    let next = match delay {
-                        Some(delay) => format!("retrying in {} s", delay.as_secs()),
-                        None => "it will not restart automatically".to_owned(),
-                    };
-                    // Log a repeated failure as a warning only once, unless it lengthens the pause.
-                    match reason == last_reason && delay == definition.reconnect_delay {
-                        true => tracing::debug!(vhost, name, reason, "shovel failed again"),
-                        false => {
-                            tracing::warn!(vhost, name, error = reason, "shovel failed; {next}");
-                        }
-                    }
-                    last_reason.clone_from(&reason);
-                    self.set_terminated(reason);
+        let mut attempts = Attempts {
+            worker: &self,
+            definition: &definition,
+            transfer: None,
+            end: None,
+            forwarded_earlier: 0,
+            last_error: String::new(),
+        };
+        let is_closed = run_link(&self.node, &mut attempts, &stop).await;
+        match attempts.end.filter(|_| is_closed) {
+            Some(TransferEnd::Completed) => {
+                // Record the result first, because a client that sees the shovel disappear will request it.
+                self.record_result(true, attempts.forwarded_earlier);
+                tokio::select! {
+                    () = self.delete_finished() => {}
+                    () = async { stop.cancelled().await; tokio::time::sleep(Attempts::STOP_TIMEOUT).await } => {}
+                    () = self.node.supervisor.stopping() => {}
                 }
             }
-            let Some(delay) = delay else {
-                return;
-            };
-            tokio::select! {
-                () = tokio::time::sleep(delay) => {}
-                () = stop.cancelled() => {}
+            Some(TransferEnd::Stopped) => self.record_result(false, attempts.forwarded_earlier),
+            Some(TransferEnd::HeldLimitReached) => {
+                tracing::warn!(vhost, name, "shovel stopped: {FULL}");
+                self.set_terminated(FULL.to_owned());
             }
+            None => {}
+        }
+    }
+
+    /// Deletes the shovel's parameter, which would run it again after a restart.
+    async fn delete_finished(&self) {
+        while let Err(error) = self.delete_parameter().await {
+            tracing::warn!(vhost = self.vhost, name = self.name, %error, "failed to delete a finished shovel; retrying");
+            tokio::time::sleep(DELETE_RETRY_DELAY).await;
         }
     }
 
@@ -181,14 +225,12 @@ impl ShovelWorker {
             .map(drop)
     }
 
-    /// Makes one attempt: connects, declares the queues and transfers messages. `forwarded_earlier` counts those of the earlier attempts.
-    async fn attempt(
+    /// Connects, declares the queues and starts the consumer. `forwarded_earlier` counts the messages of the earlier attempts.
+    async fn open<'a>(
         &self,
-        definition: &ShovelDefinition,
+        definition: &'a ShovelDefinition,
         forwarded_earlier: u64,
-        backoff: &mut RedeliveryBackoff,
-        stop: &CancellationToken,
-    ) -> Result<TransferEnd, EndpointError> {
+    ) -> Result<(Relay, ShovelTransfer<'a>), EndpointError> {
         let connection_name = format!("Shovel {}", self.name);
         let pick_random = |uris: &[BrokerUri]| {
             let at = rand::random_range(0..uris.len().max(1));
@@ -230,15 +272,17 @@ impl ShovelWorker {
             },
             ..ShovelProgress::default()
         };
-        let confirms = definition.ack_mode == AckMode::OnConfirm;
-        let is_blocked = to.start_publishing(confirms);
-        let consume = from.consume(
-            &queue,
-            "",
-            definition.prefetch,
-            &definition.consumer_arguments,
+        let mut relay = Relay::new(from, to, definition.ack_mode);
+        relay.only_reads = definition.read_only;
+        relay.keeps_returned = definition.destination == ShovelDestination::OriginalQueue;
+        let entry = self.shovelled_entry(definition, &source_uri, &destination_uri);
+        let mut transfer = ShovelTransfer::new(
+            definition,
+            Forwarding::new(definition, entry),
+            queue.clone(),
+            progress,
         );
-        to.serve_during(consume).await?;
+        transfer.consume(&mut relay).await?;
         self.status.progress(progress);
         let state = ShovelState::Running {
             source: source_uri.redacted.clone(),
@@ -246,7 +290,7 @@ impl ShovelWorker {
             definition: Box::new(definition.clone()),
             declared,
         };
-        self.set_state(state, Some(is_blocked));
+        self.set_state(state, Some(relay.to.blocked_probe()));
         let (vhost, name) = (&self.vhost, &self.name);
         tracing::info!(
             vhost,
@@ -264,27 +308,7 @@ impl ShovelWorker {
                 "shovel declared its source queue, which did not exist; check src-queue for a typo"
             );
         }
-        let shovelled_entry = self.shovelled_entry(definition, &source_uri, &destination_uri);
-        let transfer = ShovelTransfer {
-            definition,
-            forwarding: Forwarding::new(definition, shovelled_entry),
-            from: &mut from,
-            to: &mut to,
-            queue,
-            progress,
-            held: HeldMessages::default(),
-            in_flight: InFlight::default(),
-        };
-        let end = match transfer.transfer(&self.status, stop).await {
-            Err(error) if !definition.read_only => {
-                from.abandon(backoff).await;
-                return Err(error);
-            }
-            end => end?,
-        };
-        // The close follows the acks, so once it completes the broker has received them.
-        tokio::try_join!(from.close(), to.close())?;
-        Ok(end)
+        Ok((relay, transfer))
     }
 
     /// Builds the `x-shovelled` entry that records this hop.

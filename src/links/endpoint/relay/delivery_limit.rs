@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::{Delivery, Endpoint, Settle};
+use crate::{Delivery, Relay, Settle};
 
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -13,7 +13,7 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// The pause triples from one second on, so the default limit of 20 deliveries lasts for years.
 #[derive(Debug, Default)]
-pub struct RedeliveryBackoff {
+pub(crate) struct RedeliveryBackoff {
     /// The consecutive attempts that received a counted redelivery and acknowledged nothing.
     wasted_attempts: u32,
     pause: Duration,
@@ -47,17 +47,21 @@ impl Delivery {
     }
 }
 
-impl Endpoint {
+impl Relay {
     /// Requeues the unsettled deliveries after the destination has failed, and closes the connection. Unlike a dropped connection, this
     /// does not count as a failed delivery.
-    pub async fn abandon(mut self, backoff: &mut RedeliveryBackoff) {
-        if self.inbox().has_counted_redelivery || self.has_acknowledged {
-            backoff.record(!self.has_acknowledged);
+    pub(crate) async fn abandon(self, backoff: &mut RedeliveryBackoff) {
+        if self.only_reads {
+            return;
+        }
+        let mut from = self.from;
+        if from.inbox().has_counted_redelivery || from.has_acknowledged {
+            backoff.record(!from.has_acknowledged);
         }
         let requeue = async {
-            self.cancel().await?;
-            self.settle(Settle::RequeueAll);
-            self.close().await
+            from.cancel().await?;
+            from.settle(Settle::RequeueAll);
+            from.close().await
         };
         // If the source has failed too, it requeues the messages when it notices that the connection has ended.
         drop(tokio::time::timeout(ABANDON_TIMEOUT, requeue).await);
