@@ -55,6 +55,7 @@ mod rewind;
 mod safe_commands;
 mod scheduling;
 mod sets;
+mod shovel_limits;
 mod shovel_nodes;
 mod simulation;
 mod sns;

@@ -131,7 +131,7 @@ pub use leveret_queue::set::{
     StreamQuery, StreamStart, StreamView, TrackingAction, stream_publisher_source,
 };
 pub use leveret_topology::Principal;
-pub use links::{SEQUENCE_HEADER_ARGUMENT, read_sequence, take_sequence};
+pub use links::{LINK_PRODUCT, SEQUENCE_HEADER_ARGUMENT, read_sequence, take_sequence};
 pub use login::{
     Authenticator, ClaimedIdentity, InternalAuthenticator, LoginError, LoginRequest, LoginTransport,
 };

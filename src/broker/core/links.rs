@@ -13,6 +13,10 @@ use super::node::Broker;
 /// cannot forge the header, and so that a broker which ignores the argument never appears to send it.
 pub const SEQUENCE_HEADER_ARGUMENT: &str = "x-sequence-header";
 
+/// The client property `product` of a link's connections. A link retries every nack, so it gets none for a message that is too large for
+/// one of an exchange's queues. That queue counts as not bound.
+pub const LINK_PRODUCT: &str = "Leveret";
+
 /// Adds the header that identifies a message in every one of its deliveries. Its value is the source (16 bytes) and the number (8 bytes).
 pub(super) fn with_sequence(
     properties: RawProperties,

@@ -53,6 +53,9 @@ impl Connection {
             return Err(refused(PLUGIN_DISABLED.to_owned()));
         }
         let name = info.name.clone();
+        let product = info.properties.inner().get("product");
+        self.context.publisher.is_link =
+            product.and_then(leveret_amqp::value::as_text) == Some(crate::LINK_PRODUCT);
         self.context.tally.protocol = super::protocol_counters::ProtocolLabel::of(info.protocol);
         self.register(&user, vhost, info).map_err(refused)?;
         let Endpoints { peer, local } = self.endpoints;

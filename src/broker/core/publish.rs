@@ -89,7 +89,7 @@ impl Connection {
     }
 
     /// Appends a routed message. If no queue takes it, returns it to the publisher or drops it, and confirms it at once. A
-    /// message that is too large for one of its queues is nacked, like one that a full queue refuses.
+    /// message that is too large for one of its queues is nacked, like one that a full queue refuses, unless a link sent it.
     pub(super) fn send(
         &mut self,
         channel: ChannelId,
@@ -97,12 +97,13 @@ impl Connection {
         route: &Route,
         mut ticket: Option<ConfirmTicket>,
     ) {
-        if let Some(ticket) = ticket.take_if(|_| !route.limits.is_complete()) {
+        let is_refused = !route.limits.is_complete() && !self.context.publisher.is_link;
+        if let Some(ticket) = ticket.take_if(|_| is_refused) {
             self.report_outcome(channel, ticket, false);
         }
         let message = MessageRef::from(publish);
         let plan = self.context.plan(&message, route);
-        if !self.context.append(channel, &message, &plan, ticket) && route.limits.is_complete() {
+        if !self.context.append(channel, &message, &plan, ticket) && !is_refused {
             self.handle_unroutable(channel, publish);
         }
         if let Some(ticket) = ticket.filter(|_| plan.targets.is_empty()) {

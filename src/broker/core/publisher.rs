@@ -30,6 +30,8 @@ pub(super) struct PublisherState {
     pub rotation: u64,
     /// Whether the client has published. If so, a full outbox applies back-pressure to it.
     pub active: bool,
+    /// Whether the client is a shovel, a federation link or a migration ([`crate::LINK_PRODUCT`]).
+    pub is_link: bool,
     /// The number of publishes since the client was last notified of applied ones.
     pub sent: u64,
 }

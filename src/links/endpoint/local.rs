@@ -90,7 +90,7 @@ async fn log_in(
 fn connection_info(name: &str) -> ConnectionInfo {
     let properties = table([
         ("connection_name", long_string(name)),
-        ("product", long_string("Leveret")),
+        ("product", long_string(leveret_core::LINK_PRODUCT)),
     ]);
     ConnectionInfo {
         protocol: "AMQP 0-9-1",

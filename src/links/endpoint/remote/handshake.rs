@@ -56,7 +56,7 @@ pub(super) async fn open(
     let capabilities = table(CAPABILITIES.map(|name| (name, AMQPValue::Boolean(true))));
     let client_properties = table([
         ("connection_name", long_string(name)),
-        ("product", long_string("Leveret")),
+        ("product", long_string(leveret_core::LINK_PRODUCT)),
         ("version", long_string(env!("CARGO_PKG_VERSION"))),
         ("capabilities", AMQPValue::FieldTable(capabilities)),
     ]);

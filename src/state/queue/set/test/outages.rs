@@ -210,3 +210,36 @@ fn at_least_once_queue_expires_only_after_its_dead_letters() {
     set.tick(1_500);
     assert!(set.machine.has_nothing_of(Q));
 }
+
+#[test]
+fn queue_without_deduplication_checks_the_sequence_of_a_publish_with_a_key() {
+    for (level, stored) in [(ClusterLevel::SIXTH, 2), (ClusterLevel::SEVENTH, 1)] {
+        let mut set = at_level(level, plain());
+        let identity = PublishIdentity {
+            key: Some(DeduplicationKey {
+                name: 1,
+                number: 0,
+                first: None,
+            }),
+            sequence: Some(leveret_base::SourceSequence {
+                source: 2,
+                number: 3,
+            }),
+        };
+        for index in [100, 101] {
+            let run = Enqueue {
+                queue: Q,
+                first: Position::new(index, 0),
+                count: 1,
+                size: 1,
+                ttl: None,
+                priority: None,
+                delay: None,
+                group: 0,
+                fair: false,
+            };
+            set.run(Command::publish(run, identity));
+        }
+        assert_eq!(set.machine.queue_stats(Q).unwrap().ready, stored);
+    }
+}
