@@ -1,22 +1,31 @@
-//! Tracks the publishes of a connection that wait for a confirm.
+//! Tracks the publishes that wait for their outcome, for a connection, an HTTP request or the dead-letter worker.
 //!
 //! There is one deque per set, in sequence order. When the pipe has been applied up to a number, all publishes up to it are confirmed.
 //! Consecutive publishes of one channel in one batch share an item, so a streaming publisher costs one item per batch. Rejected publishes
 //! are looked up by sequence number, so many rejections do not slow each other down.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
 use leveret_base::{ChannelId, HashMap, SetId};
-use leveret_cluster::{Pushed, ReroutedPublish};
+use leveret_cluster::{Cluster, Event, Pushed, ReroutedPublish};
 
-/// The ack or nack of consecutive publishes.
+/// What became of a publish. For one that went to several broker sets, the greatest value counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PublishResult {
+    Stored,
+    Refused,
+    /// The reply was lost, or the broker set lost its quorum. The message may have been stored.
+    Unknown,
+}
+
+/// The result of consecutive publishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ConfirmOutcome {
     pub channel: ChannelId,
     /// Their numbers on the channel.
     pub numbers: RangeInclusive<u64>,
-    pub accepted: bool,
+    pub result: PublishResult,
     /// Whether they belong to a transaction instead of a channel in confirm mode.
     pub tx: bool,
 }
@@ -38,41 +47,67 @@ struct PendingRun {
 struct PendingInSet {
     set: SetId,
     items: VecDeque<PendingRun>,
-    /// The sequence numbers of rejected publishes whose batch has not been reported as applied yet.
-    refused: BTreeSet<u64>,
+    /// The publishes that were not stored, by sequence number, until their batch is reported as applied.
+    failed: BTreeMap<u64, PublishResult>,
 }
 
 /// The unconfirmed publishes of one connection.
 #[derive(Debug, Default)]
 pub(super) struct PendingConfirms {
     sets: Vec<PendingInSet>,
-    /// For each publish to several sets: the number of outstanding results, and whether all so far were accepted.
+    /// For each publish to several sets: the number of outstanding results, and the result so far.
     shared: SharedResults,
 }
 
-type SharedResults = HashMap<(ChannelId, u64), (usize, bool)>;
+type SharedResults = HashMap<(ChannelId, u64), (usize, PublishResult)>;
 
-/// Counts one result of a publish to several sets. If it was the last, returns whether all were accepted.
+/// Counts one result of a publish to several sets. If it was the last, returns the result of the whole publish.
 fn add_shared_result(
     shared: &mut SharedResults,
     publish: (ChannelId, u64),
-    accepted: bool,
-) -> Option<bool> {
-    let (remaining, all_accepted) = shared.get_mut(&publish)?;
+    result: PublishResult,
+) -> Option<PublishResult> {
+    let (remaining, worst) = shared.get_mut(&publish)?;
     *remaining -= 1;
-    *all_accepted &= accepted;
+    *worst = result.max(*worst);
     if *remaining > 0 {
         return None;
     }
-    shared
-        .remove(&publish)
-        .map(|(_, all_accepted)| all_accepted)
+    shared.remove(&publish).map(|(_, worst)| worst)
 }
 
 impl PendingConfirms {
+    /// Handles an event from the publisher's mailbox, and reports the outcomes that it decides. A publish follows its queue to another
+    /// broker set. If its outcome is then unknown, it is withdrawn, because the publisher will send it again.
+    #[inline]
+    pub fn handle(&mut self, cluster: &Cluster, event: &Event, report: impl FnMut(ConfirmOutcome)) {
+        match *event {
+            Event::Applied(set, seq) => self.applied(set, seq, report),
+            Event::Refused(set, seq) => self.refused(set, seq),
+            Event::OutcomeUnknown(set, seq) => self.fail_up_to(set, seq),
+            Event::Rerouted(set, ref publishes) => {
+                let unknown = self.reroute(set, publishes, report);
+                if let Some(handle) = cluster.set(set) {
+                    handle.outbox().abandon(unknown);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Withdraws the unconfirmed publishes, unless their broker sets have already taken them.
+    pub fn withdraw(&self, cluster: &Cluster) {
+        for (set, seqs) in self.unconfirmed() {
+            if let Some(handle) = cluster.set(set) {
+                handle.outbox().abandon(seqs);
+            }
+        }
+    }
+
     /// Records that a publish needs results from `sets` sets.
     pub fn expect_sets(&mut self, channel: ChannelId, number: u64, sets: usize) {
-        self.shared.insert((channel, number), (sets, true));
+        self.shared
+            .insert((channel, number), (sets, PublishResult::Stored));
     }
 
     /// Records a publish that waits for `pushed` to be applied in `set`.
@@ -92,7 +127,7 @@ impl PendingConfirms {
                 self.sets.push(PendingInSet {
                     set,
                     items: VecDeque::new(),
-                    refused: BTreeSet::new(),
+                    failed: BTreeMap::new(),
                 });
                 self.sets.len() - 1
             }
@@ -126,9 +161,9 @@ impl PendingConfirms {
     }
 
     /// Marks the publish at `seq` as rejected. [`Self::applied`] reports its outcome.
-    pub fn refused(&mut self, set: SetId, seq: u64) {
+    fn refused(&mut self, set: SetId, seq: u64) {
         if let Some(waiting) = self.pending_in(set) {
-            waiting.refused.insert(seq);
+            waiting.failed.insert(seq, PublishResult::Refused);
         }
     }
 
@@ -136,19 +171,20 @@ impl PendingConfirms {
         self.sets.iter_mut().find(|known| known.set == set)
     }
 
-    /// Marks all publishes to `set` up to `seq` as rejected, because their results will never arrive.
-    pub fn fail_up_to(&mut self, set: SetId, seq: u64) {
-        let Some(PendingInSet { items, refused, .. }) = self.pending_in(set) else {
+    /// Notes that the results of all publishes to `set` up to `seq` will never arrive.
+    fn fail_up_to(&mut self, set: SetId, seq: u64) {
+        let Some(PendingInSet { items, failed, .. }) = self.pending_in(set) else {
             return;
         };
-        let failed = items.iter().take_while(|item| item.last_seq <= seq);
-        refused.extend(failed.flat_map(|item| item.first_seq..=item.last_seq));
+        let lost = items.iter().take_while(|item| item.last_seq <= seq);
+        let lost = lost.flat_map(|item| item.first_seq..=item.last_seq);
+        failed.extend(lost.map(|seq| (seq, PublishResult::Unknown)));
     }
 
     /// Reports, in order, the outcomes that are decided now that the pipe to `set` is applied up to `seq`.
-    pub fn applied(&mut self, set: SetId, seq: u64, mut on_outcome: impl FnMut(ConfirmOutcome)) {
+    fn applied(&mut self, set: SetId, seq: u64, mut on_outcome: impl FnMut(ConfirmOutcome)) {
         let waiting = self.sets.iter_mut().find(|known| known.set == set);
-        let Some(PendingInSet { items, refused, .. }) = waiting else {
+        let Some(PendingInSet { items, failed, .. }) = waiting else {
             return;
         };
         while items.front().is_some_and(|item| item.last_seq <= seq) {
@@ -156,44 +192,44 @@ impl PendingConfirms {
             let Some(channel) = item.channel else {
                 continue;
             };
-            if refused.is_empty() && !item.shared {
+            if failed.is_empty() && !item.shared {
                 on_outcome(ConfirmOutcome {
                     channel,
                     numbers: item.first_number
                         ..=item.first_number + (item.last_seq - item.first_seq),
-                    accepted: true,
+                    result: PublishResult::Stored,
                     tx: item.tx,
                 });
                 continue;
             }
             for (offset, at) in (item.first_seq..=item.last_seq).enumerate() {
                 let number = item.first_number + offset as u64;
-                let mut accepted = !refused.remove(&at);
+                let mut result = failed.remove(&at).unwrap_or(PublishResult::Stored);
                 if item.shared {
-                    let Some(all_accepted) =
-                        add_shared_result(&mut self.shared, (channel, number), accepted)
+                    let Some(of_all) =
+                        add_shared_result(&mut self.shared, (channel, number), result)
                     else {
                         continue;
                     };
-                    accepted = all_accepted;
+                    result = of_all;
                 }
                 on_outcome(ConfirmOutcome {
                     channel,
                     numbers: number..=number,
-                    accepted,
+                    result,
                     tx: item.tx,
                 });
             }
         }
         // Drop the rejections of publishes that need no confirm.
-        while refused.first().is_some_and(|at| *at <= seq) {
-            refused.pop_first();
+        while failed.first_key_value().is_some_and(|(at, _)| *at <= seq) {
+            failed.pop_first();
         }
     }
 
-    /// Makes publishes to `set` wait for their new positions. Reports those whose outcome is unknown as not accepted, and returns their
+    /// Makes publishes to `set` wait for their new positions. Reports those whose outcome is unknown, and returns their
     /// sequence numbers. A transaction cannot follow its publishes, so they count as unknown.
-    pub fn reroute(
+    fn reroute(
         &mut self,
         set: SetId,
         publishes: &[ReroutedPublish],
@@ -230,7 +266,7 @@ impl PendingConfirms {
                         on_outcome(ConfirmOutcome {
                             channel,
                             numbers: number..=number,
-                            accepted: false,
+                            result: PublishResult::Unknown,
                             tx: item.tx,
                         });
                     }
@@ -332,7 +368,10 @@ mod test {
     fn settle(confirms: &mut PendingConfirms, set: SetId, seq: u64) -> Vec<(u64, bool)> {
         let mut out = Vec::new();
         confirms.applied(set, seq, |v| {
-            out.extend(v.numbers.map(|number| (number, v.accepted)))
+            out.extend(
+                v.numbers
+                    .map(|number| (number, v.result == PublishResult::Stored)),
+            )
         });
         out
     }
@@ -369,10 +408,13 @@ mod test {
             SET,
             &rerouted.map(|(seq, to)| ReroutedPublish { seq, to }),
             |outcome| {
-                unknown.push((outcome.numbers, outcome.accepted));
+                unknown.push((outcome.numbers, outcome.result));
             },
         );
-        assert_eq!((failed, unknown), (vec![1], vec![(1..=1, false)]));
+        assert_eq!(
+            (failed, unknown),
+            (vec![1], vec![(1..=1, PublishResult::Unknown)])
+        );
         assert_eq!(settle(&mut confirms, OTHER, 8), [(2, true)]);
         assert_eq!(settle(&mut confirms, OTHER, 9), [(5, true)]);
         assert_eq!(settle(&mut confirms, SET, 4), [(3, true), (4, true)]);
@@ -390,7 +432,7 @@ mod test {
             settle(&mut confirms, SET, 3),
             [(1, true), (2, false), (3, true)]
         );
-        assert!(confirms.sets[0].refused.is_empty());
+        assert!(confirms.sets[0].failed.is_empty());
     }
 
     #[test]
@@ -402,6 +444,18 @@ mod test {
         confirms.refused(OTHER, 9);
         assert_eq!(settle(&mut confirms, OTHER, 9), []);
         assert_eq!(settle(&mut confirms, SET, 1), [(1, false)]);
+    }
+
+    #[test]
+    fn a_lost_reply_is_not_a_refusal() {
+        let (mut confirms, mut results) = (PendingConfirms::default(), Vec::new());
+        for number in 1..=2 {
+            confirms.add(SET, pushed(number, number), ONE, number, false, false);
+        }
+        confirms.fail_up_to(SET, 1);
+        confirms.refused(SET, 2);
+        confirms.applied(SET, 2, |outcome| results.push(outcome.result));
+        assert_eq!(results, [PublishResult::Unknown, PublishResult::Refused]);
     }
 
     #[test]

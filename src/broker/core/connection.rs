@@ -206,14 +206,12 @@ impl Connection {
                     true => self.enqueue_delivery(set, delivery, body),
                     false => self.work.push_back(Work::Deliver(set, delivery, body)),
                 },
-                Event::OutcomeUnknown(set, seq) => {
-                    self.context.publisher.confirms.fail_up_to(set, seq)
-                }
-                Event::Rerouted(set, publishes) => self.on_rerouted(set, &publishes),
+                Event::Applied(..)
+                | Event::Refused(..)
+                | Event::OutcomeUnknown(..)
+                | Event::Rerouted(..) => self.on_publish_event(&event),
                 Event::Lost(set) => self.handle_set_lost(set),
                 Event::SkippedEntries(set, skipped) => self.skipped(set, &skipped),
-                Event::Refused(set, seq) => self.context.on_refused(set, seq),
-                Event::Applied(set, seq) => self.on_pipe_applied(set, seq),
                 Event::Cancelled(consumer) => self.cancel_after_held(consumer),
                 Event::TimedOut(timed_out) => self.timed_out(timed_out),
                 Event::SettledByReceipt(consumer, no) => self.on_settled_by_receipt(consumer, no),

@@ -13,13 +13,14 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use leveret_base::limits::RETAINED_IN_FLIGHT_MAX;
-use leveret_base::{HashMap, QueueId, SetId};
-use leveret_cluster::{Event, Mailbox, ReroutedPublish, SetEffect};
+use leveret_base::{ChannelId, HashMap, QueueId, SetId};
+use leveret_cluster::{Event, Mailbox, SetEffect};
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 use leveret_queue::set::{Command, DeadLetter};
 use leveret_runtime::BoxedTask;
 use leveret_topology::{QueueRecord, TopologyCommand};
 
+use super::confirms::{PendingConfirms, PublishResult};
 use super::dead_letter_proof::UnprovenLetters;
 use super::dead_letter_routing::{LetterRouter, OutgoingLetter, Prepared};
 use super::dead_letter_rules::{retains, warn_of_missing_target};
@@ -57,7 +58,10 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
         node,
         mailbox: Arc::default(),
         in_flight: HashMap::default(),
-        waiting: BTreeMap::new(),
+        confirms: PendingConfirms::default(),
+        sent: HashMap::default(),
+        last_number: 0,
+        sent_per_set: BTreeMap::new(),
         retained: DeadLetterTracker::default(),
         ready: VecDeque::new(),
         held: BTreeMap::new(),
@@ -73,13 +77,11 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
 }
 
 /// One publish of a dead letter.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct SentPublish {
-    seq: u64,
     key: DeadLetterKey,
+    set: SetId,
     to: Vec<QueueId>,
-    refused: bool,
-    outcome_unknown: bool,
 }
 
 /// A dead letter whose publishes are in flight.
@@ -96,8 +98,12 @@ struct Worker {
     node: Arc<Broker>,
     mailbox: Arc<Mailbox>,
     in_flight: HashMap<DeadLetterKey, InFlightLetter>,
-    /// Per target set, in the order of the pipe.
-    waiting: BTreeMap<SetId, VecDeque<SentPublish>>,
+    confirms: PendingConfirms,
+    /// The publishes in flight, by their numbers in `confirms`.
+    sent: HashMap<u64, SentPublish>,
+    last_number: u64,
+    /// How many of them were sent to each set.
+    sent_per_set: BTreeMap<SetId, usize>,
     retained: DeadLetterTracker,
     /// To be sent now.
     ready: VecDeque<(SetId, DeadLetter)>,
@@ -311,7 +317,7 @@ impl Worker {
     /// Returns whether publishes to the set must wait. That is only so while this worker has one in flight there, whose completion will
     /// wake it.
     fn is_full(&self, to: SetId) -> bool {
-        let waiting = self.waiting.get(&to).map_or(0, VecDeque::len);
+        let waiting = self.sent_per_set.get(&to).copied().unwrap_or(0);
         let has_room = |to| {
             let handle = self.node.cluster.set(to);
             handle.is_none_or(|handle| handle.outbox().has_room())
@@ -381,89 +387,60 @@ impl Worker {
     }
 
     fn handle_events(&mut self) {
-        let mut events = std::mem::take(&mut self.events);
+        let (mut events, mut outcomes) = (std::mem::take(&mut self.events), Vec::new());
         self.mailbox.take(&mut events);
         for event in events.drain(..) {
-            match event {
-                Event::Refused(set, seq) => {
-                    let sent = self.waiting.get_mut(&set);
-                    let at = sent.and_then(|sent| {
-                        let at = sent.binary_search_by_key(&seq, |sent| sent.seq).ok()?;
-                        sent.get_mut(at)
-                    });
-                    if let Some(sent) = at {
-                        sent.refused = true;
-                    }
-                }
-                Event::OutcomeUnknown(set, seq) => {
-                    let sent = self.waiting.get_mut(&set).into_iter().flatten();
-                    for sent in sent.take_while(|sent| sent.seq <= seq) {
-                        sent.outcome_unknown = true;
-                    }
-                }
-                Event::Rerouted(set, publishes) => self.rerouted(set, &publishes),
-                Event::Applied(set, seq) => self.applied(set, seq),
-                Event::Deliver(..)
-                | Event::Lost(_)
-                | Event::SkippedEntries(..)
-                | Event::Cancelled(_)
-                | Event::TimedOut(_)
-                | Event::SettledByReceipt(..)
-                | Event::Recalled(_)
-                | Event::Available(_)
-                | Event::Duplicate(..) => {}
+            self.confirms
+                .handle(&self.node.cluster, &event, |outcome| outcomes.push(outcome));
+            if let Event::Rerouted(set, _) = event {
+                // The dead letters that waited for room in the set have other targets now.
+                self.release_held(set);
             }
         }
         self.events = events;
-    }
-
-    /// Follows publishes whose queues have failed over. Those whose outcome is unknown are withdrawn and repeated.
-    fn rerouted(&mut self, set: SetId, publishes: &[ReroutedPublish]) {
-        for mut sent in self.waiting.remove(&set).unwrap_or_default() {
-            let positions = match publishes.binary_search_by_key(&sent.seq, |publish| publish.seq) {
-                Ok(at) => publishes[at]
-                    .to
-                    .iter()
-                    .map(|(to, pushed)| (*to, pushed.seq))
-                    .collect(),
-                Err(_) => vec![(set, sent.seq)],
-            };
-            if positions.is_empty() {
-                if let Some(handle) = self.node.cluster.set(set) {
-                    handle.outbox().abandon([sent.seq]);
-                }
-                sent.outcome_unknown = true;
-                self.finish_publish(sent);
-                continue;
-            }
-            if let Some(flight) = self.in_flight.get_mut(&sent.key) {
-                flight.remaining += positions.len() - 1;
-            }
-            for (to, seq) in positions {
-                let waiting = self.waiting.entry(to).or_default();
-                waiting.insert(
-                    waiting.partition_point(|other| other.seq < seq),
-                    SentPublish {
-                        seq,
-                        ..sent.clone()
-                    },
-                );
+        for outcome in outcomes {
+            for number in outcome.numbers {
+                self.finish_publish(number, outcome.result);
             }
         }
-        // The dead letters that waited for room in the set have other targets now.
-        self.ready
-            .extend(self.held.remove(&set).unwrap_or_default());
+        let with_room: Vec<SetId> = self
+            .held
+            .keys()
+            .copied()
+            .filter(|set| !self.is_full(*set))
+            .collect();
+        for set in with_room {
+            self.release_held(set);
+        }
     }
 
-    fn finish_publish(&mut self, mut sent: SentPublish) {
-        sent.refused = sent.refused && !self.delayed.on_refused(&self.node, sent.key.1, &sent.to);
+    fn release_held(&mut self, set: SetId) {
+        if let Some(held) = self.held.remove(&set) {
+            // The held dead letters are older than the ready ones of the same queues.
+            let newer = std::mem::replace(&mut self.ready, held);
+            self.ready.extend(newer);
+        }
+    }
+
+    fn finish_publish(&mut self, number: u64, mut result: PublishResult) {
+        let Some(sent) = self.sent.remove(&number) else {
+            return;
+        };
+        self.sent_per_set
+            .entry(sent.set)
+            .and_modify(|count| *count -= 1);
+        if result == PublishResult::Refused
+            && self.delayed.on_refused(&self.node, sent.key.1, &sent.to)
+        {
+            result = PublishResult::Stored;
+        }
         let Some(flight) = self.in_flight.get_mut(&sent.key) else {
             return;
         };
         flight.remaining -= 1;
-        flight.refused |= sent.refused;
-        flight.outcome_unknown |= sent.outcome_unknown;
-        if flight.retains && !sent.refused && !sent.outcome_unknown {
+        flight.refused |= result == PublishResult::Refused;
+        flight.outcome_unknown |= result == PublishResult::Unknown;
+        if flight.retains && result == PublishResult::Stored {
             for queue in sent.to {
                 self.retained.mark_accepted(sent.key, queue);
             }
@@ -472,22 +449,6 @@ impl Worker {
             && let Some(flight) = self.in_flight.remove(&sent.key)
         {
             self.finish_letter(sent.key, &flight);
-        }
-    }
-
-    fn applied(&mut self, set: SetId, seq: u64) {
-        while let Some(waiting) = self.waiting.get_mut(&set)
-            && waiting.front().is_some_and(|sent| sent.seq <= seq)
-            && let Some(sent) = waiting.pop_front()
-        {
-            self.finish_publish(sent);
-        }
-        if !self.is_full(set)
-            && let Some(held) = self.held.remove(&set)
-        {
-            // The held dead letters are older than the ready ones of the same queues.
-            let newer = std::mem::replace(&mut self.ready, held);
-            self.ready.extend(newer);
         }
     }
 
@@ -506,12 +467,10 @@ impl Worker {
             body: std::slice::from_ref(&letter.message.body),
         };
         let options = letter.after_delay.unwrap_or(PublishOptions {
-            ttl: None,
             priority: letter.properties.priority(),
-            delay: None,
-            identity: Default::default(),
             group: letter.group.0,
             fair: letter.group.1,
+            ..PublishOptions::default()
         });
         letter
             .trace
@@ -535,16 +494,12 @@ impl Worker {
                 }
                 let pushed = handle.publish(&self.mailbox, &to, options, &parts);
                 count += 1;
-                self.waiting
-                    .entry(*set)
-                    .or_default()
-                    .push_back(SentPublish {
-                        seq: pushed.seq,
-                        key,
-                        to,
-                        refused: false,
-                        outcome_unknown: false,
-                    });
+                self.last_number += 1;
+                let (number, set) = (self.last_number, *set);
+                self.confirms
+                    .add(set, pushed, ChannelId(0), number, false, false);
+                self.sent.insert(number, SentPublish { key, set, to });
+                *self.sent_per_set.entry(set).or_default() += 1;
             }
             handle.kick();
         }

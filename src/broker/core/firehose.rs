@@ -21,7 +21,7 @@ use leveret_topology::route::RouteInput;
 use super::context::{ClientContext, Endpoints};
 use super::death::{routing_keys, text};
 use super::publisher::MessageRef;
-use super::routes::{Route, extract_partitioned, group_by_set, select_partitions};
+use super::routes::Route;
 
 const EXCHANGE: &str = "amq.rabbitmq.trace";
 
@@ -161,7 +161,7 @@ impl ClientContext {
         properties: &RawProperties,
         body: &[&[u8]],
     ) {
-        let (mut targets, mut spread) = (Vec::new(), Vec::new());
+        let mut targets = Vec::new();
         let topology = &self.caller.node.cluster.topology;
         topology.read(|topology| {
             let input = RouteInput {
@@ -175,12 +175,7 @@ impl ClientContext {
             if topology.route(&input, &mut targets).is_err() {
                 targets.clear();
             }
-            spread = extract_partitioned(topology, &mut targets);
         });
-        self.publisher.rotation = self
-            .publisher
-            .rotation
-            .wrapping_add(u64::from(!spread.is_empty()));
         let parts = MessageParts {
             flags: MessageFlags::default(),
             exchange: exchange.as_bytes(),
@@ -189,17 +184,7 @@ impl ClientContext {
             properties: &properties.0,
             body,
         };
-        for (set, queues) in
-            select_partitions(&group_by_set(&targets), &spread, self.publisher.rotation)
-                .into_owned()
-        {
-            let node = Arc::clone(&self.caller.node);
-            if let Some(handle) = node.cluster.set(set) {
-                let options = PublishOptions::default();
-                handle.publish(&self.mailbox, &queues, options, &parts);
-                self.mark_for_flush(set);
-            }
-        }
+        self.publish_own(targets, PublishOptions::default(), &parts);
     }
 }
 

@@ -6,11 +6,8 @@
 //!
 //! A message that is published while a binding is being created may arrive twice. Each node reads one history at a time.
 
-use std::sync::Arc;
-
 use leveret_amqp::{AMQPValue, FieldTable, LongString};
 use leveret_base::BrokerError;
-use leveret_cluster::Mailbox;
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{
@@ -18,9 +15,9 @@ use leveret_topology::{
     TopologyReply, history_queue,
 };
 
+use super::context::ClientContext;
 use super::direct::{DirectClient, FetchedMessage};
 use super::queues::Caller;
-use super::routes::group_by_set;
 
 impl Caller {
     /// Creates the queue that a newly declared exchange needs, if any.
@@ -143,27 +140,23 @@ impl Caller {
         let guard = self.node.history_lock.lock().await;
         let messages = direct.peek(&history, length).await?;
         drop(guard);
-        let mailbox: Arc<Mailbox> = Arc::default();
+        let mut context = ClientContext::new(self.clone(), None);
         for message in messages {
-            let targets = self.targets(destination, &message);
-            for (set, queues) in group_by_set(&targets) {
-                let handle = self.set(set)?;
-                let parts = MessageParts {
-                    flags: MessageFlags::default(),
-                    exchange: &message.exchange,
-                    routing_key: &message.routing_key,
-                    bcc_keys: &[],
-                    properties: &message.properties.0,
-                    body: std::slice::from_ref(&message.body),
-                };
-                let options = PublishOptions {
-                    priority: message.properties.priority(),
-                    ..PublishOptions::default()
-                };
-                handle.publish(&mailbox, &queues, options, &parts);
-                handle.kick();
-            }
+            let parts = MessageParts {
+                flags: MessageFlags::default(),
+                exchange: &message.exchange,
+                routing_key: &message.routing_key,
+                bcc_keys: &[],
+                properties: &message.properties.0,
+                body: std::slice::from_ref(&message.body),
+            };
+            let options = PublishOptions {
+                priority: message.properties.priority(),
+                ..PublishOptions::default()
+            };
+            context.publish_own(self.targets(destination, &message), options, &parts);
         }
+        context.flush_commands();
         Ok(())
     }
 

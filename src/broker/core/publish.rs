@@ -1,10 +1,10 @@
 //! A connection's publishes: returns, confirms, and the wait for a moving queue. [`super::publisher`] appends the messages.
 
-use leveret_base::{BrokerError, ChannelId, SetId};
+use leveret_base::{BrokerError, ChannelId};
 use leveret_client::{FailedOperation, Frontend, OutgoingMessage, PublishRequest, PublishRun};
-use leveret_cluster::ReroutedPublish;
+use leveret_cluster::Event;
 
-use super::confirms::ConfirmOutcome;
+use super::confirms::{ConfirmOutcome, PublishResult};
 use super::connection::Connection;
 use super::meters::MessageCounter;
 use super::publisher::{ConfirmTicket, MessageRef};
@@ -99,7 +99,7 @@ impl Connection {
     ) {
         let is_refused = !route.limits.is_complete() && !self.context.publisher.is_link;
         if let Some(ticket) = ticket.take_if(|_| is_refused) {
-            self.report_outcome(channel, ticket, false);
+            self.report_outcome(channel, ticket, PublishResult::Refused);
         }
         let message = MessageRef::from(publish);
         let plan = self.context.plan(&message, route);
@@ -107,16 +107,16 @@ impl Connection {
             self.handle_unroutable(channel, publish);
         }
         if let Some(ticket) = ticket.filter(|_| plan.targets.is_empty()) {
-            self.report_outcome(channel, ticket, true);
+            self.report_outcome(channel, ticket, PublishResult::Stored);
         }
     }
 
     /// Reports the outcome of a publish that waits for no broker set.
-    fn report_outcome(&mut self, channel: ChannelId, ticket: ConfirmTicket, accepted: bool) {
+    fn report_outcome(&mut self, channel: ChannelId, ticket: ConfirmTicket, result: PublishResult) {
         let outcome = ConfirmOutcome {
             channel,
             numbers: ticket.number..=ticket.number,
-            accepted,
+            result,
             tx: ticket.tx,
         };
         let mut report = outcome_reporter(&mut self.frontend, &mut self.transactions);
@@ -137,17 +137,10 @@ impl Connection {
         }
     }
 
-    /// Sends the confirms that are due now that the pipe to `set` has been applied up to `seq`.
-    pub(super) fn on_pipe_applied(&mut self, set: SetId, seq: u64) {
+    /// Sends the confirms and answers the commits that an event decides.
+    pub(super) fn on_publish_event(&mut self, event: &Event) {
         let report = outcome_reporter(&mut self.frontend, &mut self.transactions);
-        self.context.on_applied(set, seq, report);
-        self.answer_commits();
-    }
-
-    /// Follows publishes whose queues have failed over. A commit that one of them belongs to fails.
-    pub(super) fn on_rerouted(&mut self, set: SetId, publishes: &[ReroutedPublish]) {
-        let report = outcome_reporter(&mut self.frontend, &mut self.transactions);
-        self.context.on_rerouted(set, publishes, report);
+        self.context.on_publish_event(event, report);
         self.answer_commits();
     }
 }
@@ -160,7 +153,7 @@ fn outcome_reporter(
 ) -> impl FnMut(&mut Tally, ConfirmOutcome) {
     move |tally, outcome| {
         let (channel, numbers) = (outcome.channel, outcome.numbers);
-        match (outcome.tx, outcome.accepted) {
+        match (outcome.tx, outcome.result == PublishResult::Stored) {
             (true, accepted) => transactions.record_outcome(channel, numbers, accepted),
             (false, true) => {
                 let count = numbers.end() - numbers.start() + 1;

@@ -11,14 +11,17 @@ use tokio::time::Instant;
 use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, ChannelId, Clock as _, Millis, QueueId, SetId, WallClock};
 use leveret_client::{LinkOptions, PublishRequest};
-use leveret_cluster::ReroutedPublish;
+use leveret_cluster::Event;
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
+use leveret_topology::route::QueueTarget;
 
 use super::confirms::{ConfirmOutcome, PendingConfirms};
 use super::context::ClientContext;
 use super::publish_options::{check_delay, link_identity, partition_selector, publish_options};
 use super::replies::{ADDRESS_PREFIX, ReplyMessage};
-use super::routes::{Route, RouteCache, RouteRequest, select_partitions};
+use super::routes::{
+    Route, RouteCache, RouteRequest, extract_partitioned, group_by_set, select_partitions,
+};
 use super::tally::Tally;
 
 /// The publishing state of one client.
@@ -201,7 +204,7 @@ impl ClientContext {
     }
 
     /// Appends a message to the outboxes of its broker sets, and returns whether it was routed. If the plan has targets, the outcome for
-    /// `ticket` comes from [`Self::on_applied`].
+    /// `ticket` comes from [`Self::on_publish_event`].
     #[inline]
     pub(super) fn append<Part: AsRef<[u8]>>(
         &mut self,
@@ -300,43 +303,50 @@ impl ClientContext {
         replied
     }
 
-    /// Notes that a queue refused the publish at `seq`. Its outcome follows from [`Self::on_applied`].
-    pub(super) fn on_refused(&mut self, set: SetId, seq: u64) {
-        self.publisher.confirms.refused(set, seq);
-        self.record_refused(set, seq);
-    }
-
-    /// Follows publishes to the partitions that their queues have failed over to. Those whose outcome is unknown are reported as not
-    /// accepted, and withdrawn, because the client will publish them again.
-    pub(super) fn on_rerouted(
-        &mut self,
-        set: SetId,
-        publishes: &[ReroutedPublish],
-        mut report: impl FnMut(&mut Tally, ConfirmOutcome),
-    ) {
-        let tally = &mut self.tally;
-        let failed = self
-            .publisher
-            .confirms
-            .reroute(set, publishes, |outcome| report(tally, outcome));
-        if let Some(handle) = self.caller.node.cluster.set(set) {
-            handle.outbox().abandon(failed);
-        }
-    }
-
-    /// Reports the outcomes that are known now that the pipe to `set` has been applied up to `seq`.
+    /// Handles an event about the client's publishes, and reports the outcomes that it decides.
     #[inline]
-    pub(super) fn on_applied(
+    pub(super) fn on_publish_event(
         &mut self,
-        set: SetId,
-        seq: u64,
+        event: &Event,
         mut report: impl FnMut(&mut Tally, ConfirmOutcome),
     ) {
-        self.forget_applied_publishes(set, seq);
-        self.publisher.sent = 0;
-        let tally = &mut self.tally;
+        match *event {
+            Event::Refused(set, seq) => self.record_refused(set, seq),
+            Event::Applied(set, seq) => {
+                self.forget_applied_publishes(set, seq);
+                self.publisher.sent = 0;
+            }
+            _ => {}
+        }
+        let (cluster, tally) = (&self.caller.node.cluster, &mut self.tally);
         self.publisher
             .confirms
-            .applied(set, seq, |outcome| report(tally, outcome));
+            .handle(cluster, event, |outcome| report(tally, outcome));
+    }
+
+    /// Publishes one of the broker's own messages to these queues, without a confirm. The caller flushes the commands.
+    pub(super) fn publish_own(
+        &mut self,
+        mut targets: Vec<QueueTarget>,
+        options: PublishOptions,
+        parts: &MessageParts<'_, impl AsRef<[u8]>>,
+    ) {
+        let spread = self
+            .caller
+            .node
+            .topology()
+            .read(|topology| extract_partitioned(topology, &mut targets));
+        self.publisher.rotation = self
+            .publisher
+            .rotation
+            .wrapping_add(u64::from(!spread.is_empty()));
+        for (set, queues) in
+            &*select_partitions(&group_by_set(&targets), &spread, self.publisher.rotation)
+        {
+            if let Some(handle) = self.caller.node.cluster.set(*set) {
+                handle.publish(&self.mailbox, queues, options, parts);
+                self.mark_for_flush(*set);
+            }
+        }
     }
 }

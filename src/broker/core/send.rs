@@ -14,6 +14,7 @@ use leveret_cluster::Event;
 use leveret_queue::set::OriginalPublish;
 
 use super::admission::{MessageOrigin, admit, alarm_error};
+use super::confirms::PublishResult;
 use super::context::ClientContext;
 use super::direct::{DirectClient, PublishFailure};
 use super::node::Broker;
@@ -21,6 +22,8 @@ use super::publisher::{ConfirmTicket, MessageRef};
 
 /// The one channel of a request. Its publishes are numbered by their index.
 const CHANNEL: ChannelId = ChannelId(0);
+
+const OUTCOME_UNKNOWN: &str = "The message may or may not have been published, because its broker set lost its quorum or its reply.";
 
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The confirm timeout for clients whose requests may take a minute. It allows time for a leader election.
@@ -98,37 +101,27 @@ impl PendingPublishes {
         on_duplicate: &mut (impl FnMut(usize, OriginalPublish) + Send),
     ) {
         let (context, mut events) = (&mut self.context, Vec::new());
-        let mut failure = PublishFailure::Nack;
         while !context.publisher.confirms.is_empty() {
             context.mailbox.ready().await;
             context.mailbox.take(&mut events);
             for event in events.drain(..) {
-                let confirms = &mut context.publisher.confirms;
-                match event {
-                    Event::Refused(set, seq) => context.on_refused(set, seq),
-                    Event::OutcomeUnknown(set, seq) => {
-                        let text = format!(
-                            "The message may or may not have been published, because the reply of broker set {set} was lost."
-                        );
-                        failure = PublishFailure::Timeout(text);
-                        confirms.fail_up_to(set, seq);
-                    }
-                    Event::Duplicate(set, seq, original) => {
-                        if let Some(number) = confirms.number_at(set, seq) {
-                            on_duplicate(number as usize, original);
-                        }
-                    }
-                    Event::Rerouted(set, publishes) => context.on_rerouted(set, &publishes, |_, outcome| {
-                        let text = format!("The message may or may not have been published, because broker set {set} lost its quorum.");
-                        self.results[*outcome.numbers.start() as usize] = Err(PublishFailure::Timeout(text));
-                    }),
-                    Event::Applied(set, seq) => context.on_applied(set, seq, |_, outcome| {
-                        for number in outcome.numbers.filter(|_| !outcome.accepted) {
-                            self.results[number as usize] = Err(failure.clone());
-                        }
-                    }),
-                    _ => {}
+                if let Event::Duplicate(set, seq, original) = event
+                    && let Some(number) = context.publisher.confirms.number_at(set, seq)
+                {
+                    on_duplicate(number as usize, original);
                 }
+                context.on_publish_event(&event, |_, outcome| {
+                    let failure = match outcome.result {
+                        PublishResult::Stored => return,
+                        PublishResult::Refused => PublishFailure::Nack,
+                        PublishResult::Unknown => {
+                            PublishFailure::Timeout(OUTCOME_UNKNOWN.to_owned())
+                        }
+                    };
+                    for number in outcome.numbers {
+                        self.results[number as usize] = Err(failure.clone());
+                    }
+                });
             }
         }
     }
@@ -211,11 +204,10 @@ impl PendingPublishes {
 
 impl Drop for PendingPublishes {
     fn drop(&mut self) {
-        for (set, seqs) in self.context.publisher.confirms.unconfirmed() {
-            if let Some(handle) = self.context.caller.node.cluster.set(set) {
-                handle.outbox().abandon(seqs);
-            }
-        }
+        self.context
+            .publisher
+            .confirms
+            .withdraw(&self.context.caller.node.cluster);
     }
 }
 
