@@ -9,8 +9,6 @@
 //! Copies wait in the outboxes of the connection that made them, whose socket is not read while an outbox is full. Deliveries are bounded
 //! by the connection's windows.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
 use leveret_amqp::{AMQPValue, FieldArray, FieldTable, Properties, RawProperties};

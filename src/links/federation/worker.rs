@@ -80,7 +80,7 @@ impl Link for Attempts<'_> {
             Some(OpenLink::Exchange(mut link)) => {
                 stop.run_until_cancelled(link.run(self.worker, relay)).await
             }
-            Some(OpenLink::Queue(mut link)) => {
+            Some(OpenLink::Queue(link)) => {
                 stop.run_until_cancelled(link.run(self.worker, relay)).await
             }
             None => None,
