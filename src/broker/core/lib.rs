@@ -17,7 +17,7 @@
 //! - Observation: `stats`, `meters` and `tally` count; `message_trace` and `firehose` trace; `clients` lists connections;
 //!   `events` feeds the event exchange.
 //!
-//! This crate does not depend on openraft, the log, JSON or any protocol's framing.
+//! This crate does not depend on openraft, the log or any protocol's framing.
 
 mod admission;
 pub mod alarm;
@@ -73,6 +73,7 @@ mod open;
 mod parts;
 mod paused;
 mod peek;
+mod peers;
 mod pick;
 mod polls;
 mod protocol_counters;

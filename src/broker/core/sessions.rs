@@ -10,30 +10,6 @@ use super::node::Broker;
 use super::queues::Caller;
 
 impl Broker {
-    /// Waits until every reachable node has applied this node's version of the topology, or has failed to answer in time. Concurrent
-    /// callers share one request.
-    pub async fn await_topology_on_peers(&self) {
-        let (cluster, wanted) = (&self.cluster, self.topology().version());
-        let mut reached = self.version_on_peers.lock().await;
-        let unreachable = cluster.unreachable_nodes();
-        let peers: Vec<_> = cluster
-            .other_nodes()
-            .into_iter()
-            .map(|(node, ..)| node)
-            .filter(|node| !unreachable.contains_key(node))
-            .collect();
-        if *reached < wanted && !peers.is_empty() {
-            let version = self.topology().version();
-            cluster
-                .request_stats(
-                    format!(r#"{{"what":"topology version","version":{version}}}"#).into(),
-                    Some(&peers),
-                )
-                .await;
-            *reached = version;
-        }
-    }
-
     /// Applies a topology command without checking permissions. The messages of the queues that it removes are deleted in the background,
     /// so that an unavailable broker set does not delay the caller.
     ///

@@ -70,7 +70,7 @@ impl Broker {
     }
 
     /// Returns the answer to another node's query, or `None` if the request is not one. The answer is empty if this node cannot help.
-    pub async fn answer_stream_query(&self, request: &[u8]) -> Option<Bytes> {
+    pub(super) async fn answer_stream_query(&self, request: &[u8]) -> Option<Bytes> {
         let reader = &mut Reader::new(request.strip_prefix(&[QUERY_TAG])?);
         let (set, waits) = (
             SetId(reader.varint().ok()?.try_into().ok()?),

@@ -13,6 +13,7 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::history::SampleRanges;
+use super::node_query::NodeQuery;
 use super::peers::{self, ClientFilter, ClientKey};
 use super::samples::{MESSAGES, SampledObject, messages};
 use super::{Api, ApiResponse, Context, HandlerResult, connections, json as values, list};
@@ -267,11 +268,10 @@ async fn cluster_consumers(
     filter: &ClientFilter,
     queue: Option<QueueId>,
 ) -> Vec<Value> {
-    let request = json!({
-        "what": "consumers",
-        "filter": filter.to_json(),
-        "queue": queue.map(|queue| queue.0),
-    });
+    let request = NodeQuery::Consumers {
+        filter: filter.clone(),
+        queue: queue.map(|queue| queue.0),
+    };
     let mut rows = Vec::new();
     for (_, _, response) in peers::query_all(context, &request).await {
         if let Value::Array(more) = response {
@@ -318,11 +318,10 @@ pub async fn consumers_of(context: &Context, record: &QueueRecord) -> Vec<Value>
 /// Returns the queue's consumers that the user may see, by consumer ID.
 pub async fn consumers_by_id(context: &Context, record: &QueueRecord) -> Map<String, Value> {
     let filter = peers::visibility_filter(context, Some(record.vhost.to_string()));
-    let request = json!({
-        "what": "holders",
-        "filter": filter.to_json(),
-        "queue": record.id.0,
-    });
+    let request = NodeQuery::Holders {
+        filter: filter.clone(),
+        queue: Some(record.id.0),
+    };
     let mut consumers_by_id = Map::new();
     for (_, _, response) in peers::query_all(context, &request).await {
         if let Value::Object(more) = response {

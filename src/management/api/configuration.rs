@@ -2,8 +2,9 @@
 //!
 //! The process removes secrets before it passes the configuration to this module.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::node_query::NodeQuery;
 use super::{Api, Context, HandlerResult, peers};
 
 /// Returns this node's configuration.
@@ -13,7 +14,7 @@ pub fn local_configuration(api: &Api) -> Value {
 
 pub async fn get_configuration(context: &Context) -> HandlerResult {
     let node = peers::requested_node(context)?;
-    let request = json!({"what": "configuration"});
+    let request = NodeQuery::Configuration;
     let Value::Array(rows) = peers::query_node(context, node, &request).await? else {
         return context.list_response(Vec::new());
     };

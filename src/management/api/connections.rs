@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use super::auth::UserOrigin;
 use super::error::ApiError;
 use super::history::SampleRanges;
-use super::peers::{self, ClientFilter, ClientKey};
+use super::node_query::NodeQuery;
+use super::peers::{self, ClientFilter, ClientKey, ClientKind};
 use super::samples::{BYTES, SampledObject, bytes};
 use super::{Api, ApiResponse, Context, HandlerResult, channels, json as values};
 use leveret_base::{NodeId, SessionId};
@@ -24,11 +25,11 @@ const DEFAULT_BLOCK_REASON: &str = "held back by an operator";
 
 /// Lists the connections that the user may see.
 pub async fn all(context: &Context) -> HandlerResult {
-    peers::list_clients(context, "connections").await
+    peers::list_clients(context, ClientKind::Connections).await
 }
 
 pub async fn channels(context: &Context) -> HandlerResult {
-    peers::list_clients(context, "channels").await
+    peers::list_clients(context, ClientKind::Channels).await
 }
 
 pub async fn consumers(context: &Context) -> HandlerResult {
@@ -38,21 +39,21 @@ pub async fn consumers(context: &Context) -> HandlerResult {
 /// Closes all connections of a user.
 pub async fn close_for_user(context: &Context, user: &str) -> HandlerResult {
     let filter = user_filter(context, user, context.caller.is_administrator())?;
-    for key in peers::client_keys(context, "connections", &filter).await {
+    for key in peers::client_keys(context, ClientKind::Connections, &filter).await {
         close_on_its_node(context, &key).await;
     }
     Ok(ApiResponse::NoContent)
 }
 
 pub async fn one(context: &Context, name: &str) -> HandlerResult {
-    show_one(context, "connections", name).await
+    show_one(context, ClientKind::Connections, name).await
 }
 
 pub async fn channel(context: &Context, name: &str) -> HandlerResult {
-    show_one(context, "channels", name).await
+    show_one(context, ClientKind::Channels, name).await
 }
 
-async fn show_one(context: &Context, what: &str, name: &str) -> HandlerResult {
+async fn show_one(context: &Context, what: ClientKind, name: &str) -> HandlerResult {
     let key = peers::find_client(context, what, name).await?;
     let mut rows = peers::client_rows(context, what, &[key], true).await;
     context.object_response(rows.pop().ok_or_else(ApiError::not_found)?)
@@ -63,7 +64,7 @@ pub async fn close(context: &Context, name: &str) -> HandlerResult {
         name: Some(name.to_owned()),
         ..ClientFilter::default()
     };
-    let keys = peers::client_keys(context, "connections", &filter).await;
+    let keys = peers::client_keys(context, ClientKind::Connections, &filter).await;
     let key = keys.first().ok_or_else(ApiError::not_found)?;
     check_may_close(context, key)?;
     close_on_its_node(context, key).await;
@@ -71,15 +72,15 @@ pub async fn close(context: &Context, name: &str) -> HandlerResult {
 }
 
 pub async fn channels_of(context: &Context, name: &str) -> HandlerResult {
-    let connection = peers::find_client(context, "connections", name).await?;
+    let connection = peers::find_client(context, ClientKind::Connections, name).await?;
     let filter = ClientFilter {
         vhost: Some(connection.vhost.clone()),
         user: Some(connection.user.clone()),
         ..ClientFilter::default()
     };
-    let mut keys = peers::client_keys(context, "channels", &filter).await;
+    let mut keys = peers::client_keys(context, ClientKind::Channels, &filter).await;
     keys.retain(|key| key.session == connection.session);
-    context.list_response(peers::client_rows(context, "channels", &keys, false).await)
+    context.list_response(peers::client_rows(context, ClientKind::Channels, &keys, false).await)
 }
 
 /// Returns this node's connections that match the filter.
@@ -156,7 +157,10 @@ async fn close_on_its_node(context: &Context, key: &ClientKey) {
         close_local(&context.api, key.session, reason);
         return;
     }
-    let request = json!({"what": "close", "session": key.session.0, "reason": reason});
+    let request = NodeQuery::Close {
+        session: key.session.0,
+        reason: reason.to_owned(),
+    };
     peers::query_others(context, &request, Some(&[key.node])).await;
 }
 
@@ -193,7 +197,7 @@ pub async fn bulk_action(context: &Context) -> HandlerResult {
         named.ok_or_else(|| ApiError::bad_request("connection names must be strings"))?;
     let mut keys = peers::client_keys(
         context,
-        "connections",
+        ClientKind::Connections,
         &peers::visibility_filter(context, None),
     )
     .await;
@@ -209,7 +213,11 @@ pub async fn bulk_action(context: &Context) -> HandlerResult {
     let (action, reason) = (&action, &reason);
     let requests = by_node.into_iter().map(|(node, keys)| async move {
         let sessions: Vec<u64> = keys.iter().map(|key| key.session.0).collect();
-        let request = json!({"what": "act on connections", "action": action, "sessions": sessions, "reason": reason});
+        let request = NodeQuery::ActOnConnections {
+            action: action.clone(),
+            sessions,
+            reason: reason.clone(),
+        };
         let done = peers::query_node(context, node, &request).await;
         (keys, done)
     });
@@ -225,12 +233,15 @@ pub async fn bulk_action(context: &Context) -> HandlerResult {
 }
 
 /// Applies a bulk action to connections on this node. Returns for each whether it existed.
-pub fn apply_local_action(api: &Api, request: &Value) -> Value {
-    let reason = request["reason"].as_str();
-    let sessions = request["sessions"].as_array().into_iter().flatten();
-    let act = |session: &Value| {
-        let client = api.node.clients.get(SessionId(session.as_u64()?))?;
-        match request["action"].as_str()? {
+pub fn apply_local_action(
+    api: &Api,
+    action: &str,
+    sessions: &[u64],
+    reason: Option<&str>,
+) -> Value {
+    let act = |session: &u64| {
+        let client = api.node.clients.get(SessionId(*session))?;
+        match action {
             "close" => client.close(reason.unwrap_or(DEFAULT_CLOSE_REASON)),
             "block" => client.hold(Some(reason.unwrap_or(DEFAULT_BLOCK_REASON).to_owned())),
             "unblock" => client.hold(None),
@@ -238,13 +249,16 @@ pub fn apply_local_action(api: &Api, request: &Value) -> Value {
         }
         Some(())
     };
-    sessions.map(|session| act(session).is_some()).collect()
+    sessions
+        .iter()
+        .map(|session| act(session).is_some())
+        .collect()
 }
 
 pub async fn list_for_user(context: &Context, user: &str) -> HandlerResult {
     let filter = user_filter(context, user, context.caller.is_monitor())?;
     let names = super::queues::node_names(&context.api);
-    let keys = peers::client_keys(context, "connections", &filter).await;
+    let keys = peers::client_keys(context, ClientKind::Connections, &filter).await;
     let rows = keys.into_iter().map(|key| {
         let node = names.iter().find(|(id, _)| *id == key.node);
         json!({

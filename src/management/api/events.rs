@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::error::ApiError;
+use super::node_query::NodeQuery;
 use super::{Api, ApiResponse, Context, HandlerResult};
 use crate::recent::{RecentBuffer, RecentCursor, RecentItems};
 use leveret_base::{Clock, Millis, NodeId, SetId, WallClock};
@@ -271,8 +272,8 @@ pub async fn record_events(api: &Arc<Api>) {
 
 /// Initialises the history with the longest one that a peer has.
 async fn copy_from_peers(api: &Api) {
-    let request = json!({"what": "events"}).to_string();
-    let responses = api.node.cluster.request_stats(request.into(), None).await;
+    let request = NodeQuery::Events.encode();
+    let responses = api.node.cluster.request_stats(request, None).await;
     let histories = responses.into_iter().filter_map(|response| {
         let value: Value = serde_json::from_slice(&response.answer?).ok()?;
         let events = value.as_array()?.iter().filter_map(ClusterEvent::from_json);

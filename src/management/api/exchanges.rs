@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::history::{self, SampleRanges};
+use super::node_query::NodeQuery;
 use super::samples::{EXCHANGE, SampledObject};
 use super::{Api, ApiResponse, Context, HandlerResult, json as values, list, peers, put_response};
 use leveret_topology::Exchange;
@@ -75,12 +76,13 @@ async fn render_rows(context: &Context, exchanges: &[Exchange]) -> Vec<Value> {
     if context.request.is_set("disable_stats") {
         return rows;
     }
-    let wanted = exchanges.iter().map(|one| json!([&*one.vhost, &*one.name]));
-    let request = json!({
-        "what": "exchanges",
-        "rows": wanted.collect::<Vec<_>>(),
-        "ranges": context.ranges.to_json(),
-    });
+    let wanted = exchanges
+        .iter()
+        .map(|one| (one.vhost.to_string(), one.name.to_string()));
+    let request = NodeQuery::Exchanges {
+        rows: wanted.collect(),
+        ranges: context.ranges,
+    };
     for (_, _, response) in peers::query_all(context, &request).await {
         for (at, row) in rows.iter_mut().enumerate() {
             let Some(stats) = response.get(at).filter(|stats| stats.is_object()) else {
@@ -96,21 +98,20 @@ async fn render_rows(context: &Context, exchanges: &[Exchange]) -> Vec<Value> {
 }
 
 /// Returns this node's message statistics for these exchanges.
-pub fn local_stats(api: &Api, rows: &[Value], ranges: SampleRanges) -> Value {
-    let row = |row: &Value| -> Option<Value> {
-        let (vhost, name) = (row.get(0)?.as_str()?, row.get(1)?.as_str()?);
+pub fn local_stats(api: &Api, rows: &[(String, String)], ranges: SampleRanges) -> Value {
+    let row = |(vhost, name): &(String, String)| {
         let meters = &api.node.meters;
         let values = meters.exchange_values(vhost, name.as_bytes());
         let values = values.unwrap_or_default();
-        let object =
-            SampledObject::Exchange(Arc::from(vhost), Bytes::copy_from_slice(name.as_bytes()));
+        let object = SampledObject::Exchange(
+            Arc::from(vhost.as_str()),
+            Bytes::copy_from_slice(name.as_bytes()),
+        );
         let (names, range) = ((&EXCHANGE[..], 0), ranges.msg_rates);
         let table = api.samples.table(&object, names, &values[..2], range);
-        Some(Value::Object(table))
+        Value::Object(table)
     };
-    rows.iter()
-        .map(|one| row(one).unwrap_or(Value::Null))
-        .collect()
+    rows.iter().map(row).collect()
 }
 
 pub async fn list_all(context: &Context) -> HandlerResult {

@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
+use super::node_query::NodeQuery;
 use super::{Api, ApiResponse, Context, HandlerResult, peers};
 use leveret_base::date_and_time;
 use leveret_federation::{LinkKind, LinkState, LinkView, defined_links};
 
 /// Lists the links, or with `/state/down` those that are neither starting nor running.
 pub async fn list_all(context: &Context) -> HandlerResult {
-    let responses = peers::query_all(context, &json!({"what": "federation links"})).await;
+    let responses = peers::query_all(context, &NodeQuery::FederationLinks).await;
     let rows = responses
         .iter()
         .flat_map(|(.., rows)| rows.as_array().into_iter().flatten());
@@ -43,7 +44,10 @@ pub async fn list_all(context: &Context) -> HandlerResult {
 pub async fn restart(context: &Context, vhost: &str, id: &str) -> HandlerResult {
     let responses = peers::query_all(
         context,
-        &json!({"what": "restart federation link", "vhost": vhost, "id": id}),
+        &NodeQuery::RestartFederationLink {
+            vhost: vhost.to_owned(),
+            id: id.to_owned(),
+        },
     )
     .await;
     responses
@@ -60,12 +64,6 @@ pub fn local_rows(api: &Api) -> Value {
         .iter()
         .map(|view| row(api, view))
         .collect()
-}
-
-/// Restarts a link if it runs on this node.
-pub fn restart_local(api: &Api, request: &Value) -> Value {
-    let text = |key: &str| request[key].as_str().unwrap_or_default();
-    json!(api.federation.restart(text("vhost"), text("id")))
 }
 
 fn row(api: &Api, view: &LinkView) -> Value {

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
+use super::node_query::NodeQuery;
 use super::{Api, ApiResponse, Context, HandlerResult, certificates, list, peers};
 use leveret_base::{NodeId, SetId};
 use leveret_core::alarm::Alarm;
@@ -64,7 +64,7 @@ pub async fn port(context: &Context, port: &str) -> HandlerResult {
 pub async fn node_alive(context: &Context, name: &str) -> HandlerResult {
     let node = peers::node_named(context, name)?;
     // Every release responds to this request, which changes nothing.
-    match peers::query_node(context, node, &json!({"what": "attempts", "reset": false})).await {
+    match peers::query_node(context, node, &NodeQuery::Attempts { reset: false }).await {
         Ok(_) => ok(json!({})),
         Err(_) => context.object_response(
             json!({"status": "failed", "reason": format!("node '{name}' is not responding")}),
@@ -109,7 +109,7 @@ pub async fn reached_target(context: &Context) -> HandlerResult {
     let target = context.api.options.target_size.max(1);
     let mut online = 1;
     if target > 1 {
-        online += peers::query_others(context, &json!({"what": "sets"}), None)
+        online += peers::query_others(context, &NodeQuery::Sets, None)
             .await
             .len();
     }
@@ -161,7 +161,7 @@ pub fn local_alarm_rows(api: &Api) -> Vec<Value> {
 /// Polls the other nodes for their alarms while the controller does not report them, until the node stops.
 pub async fn watch_alarms(api: &Api) {
     let node = &api.node;
-    let request = Bytes::from(json!({"what": "alarms"}).to_string());
+    let request = NodeQuery::Alarms.encode();
     loop {
         tokio::select! {
             () = tokio::time::sleep(ALARM_POLL_INTERVAL) => {}
@@ -188,7 +188,7 @@ pub async fn watch_alarms(api: &Api) {
 
 pub async fn alarms(context: &Context) -> HandlerResult {
     let mut active = local_alarm_rows(&context.api);
-    let request = json!({"what": "alarms"});
+    let request = NodeQuery::Alarms;
     for (_, _, response) in peers::query_others(context, &request, None).await {
         active.extend(response.as_array().cloned().unwrap_or_default());
     }
@@ -284,7 +284,7 @@ pub async fn quorum_critical(context: &Context) -> HandlerResult {
     if nodes < 2 {
         return ok(json!({"reason": "single node cluster"}));
     }
-    let responses = peers::query_others(context, &json!({"what": "sets"}), None).await;
+    let responses = peers::query_others(context, &NodeQuery::Sets, None).await;
     let runs = |node: NodeId, set: SetId| {
         let response = responses.iter().find(|(of, ..)| *of == node);
         let sets = response.and_then(|(_, _, sets)| sets.as_array());

@@ -117,7 +117,8 @@ pub struct SampleRange {
 }
 
 /// The windows that a request specifies, for each kind of statistic.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(from = "Value", into = "Value")]
 pub struct SampleRanges {
     /// Queue lengths.
     pub lengths: Option<SampleRange>,
@@ -175,22 +176,25 @@ impl SampleRanges {
             node_stats: SampleRange::from_request(request, "node_stats")?,
         })
     }
+}
 
-    /// Encodes the windows for a request to another node.
-    pub fn to_json(self) -> Value {
+/// The encoding in a request to another node.
+impl From<SampleRanges> for Value {
+    fn from(ranges: SampleRanges) -> Self {
         [
-            self.lengths,
-            self.msg_rates,
-            self.data_rates,
-            self.node_stats,
+            ranges.lengths,
+            ranges.msg_rates,
+            ranges.data_rates,
+            ranges.node_stats,
         ]
         .map(SampleRange::to_json)
         .to_vec()
         .into()
     }
+}
 
-    /// Decodes the output of [`Self::to_json`].
-    pub fn from_json(value: &Value) -> Self {
+impl From<Value> for SampleRanges {
+    fn from(value: Value) -> Self {
         let [lengths, msg_rates, data_rates, node_stats] =
             [0, 1, 2, 3].map(|at| value.get(at).and_then(SampleRange::from_json));
         Self {
@@ -359,9 +363,9 @@ mod test {
             node_stats: Some(SampleRange { age: 3, incr: 1 }),
             ..SampleRanges::default()
         };
-        assert_eq!(SampleRanges::from_json(&ranges.to_json()), ranges);
+        assert_eq!(SampleRanges::from(Value::from(ranges)), ranges);
         assert_eq!(
-            SampleRanges::from_json(&json!("nonsense")),
+            SampleRanges::from(json!("nonsense")),
             SampleRanges::default()
         );
     }

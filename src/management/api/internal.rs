@@ -1,28 +1,23 @@
-//! Management API operations that the SQS and CMQ front ends use: queue statistics, receive attempts, topology changes and shovels.
+//! Management API operations that the SQS and CMQ front ends use: queue statistics and shovels.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 
 use super::auth::ApiUser;
 use super::error::ApiError;
 use super::history::SampleRanges;
+use super::node_query::NodeQuery;
 use super::queue_stats::{self, QueueLocation};
 use super::request::ApiRequest;
 use super::{Api, Context, peek, peers, policies};
 use leveret_api_types::shovels::EndedShovel;
-use leveret_base::{Millis, QueueId};
+use leveret_base::Millis;
 use leveret_http::{ClusterServices, ShovelRefused, ShovelResult, TimeLimits};
 use leveret_queue::set::QueueStats;
 use leveret_shovel::COMPONENT;
 use leveret_topology::{QueueRecord, SettingsCommand, TopologyCommand};
-
-/// The longest wait for another node's topology version. It is shorter than that node's wait for the response.
-const TOPOLOGY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Returns the operations of `api` that other front ends use.
 pub fn cluster_services(api: &Arc<Api>) -> Box<dyn ClusterServices> {
@@ -42,14 +37,6 @@ impl ClusterServices for ApiServices {
 
     fn oldest_ready_time<'a>(&'a self, queue: &'a QueueRecord) -> BoxFuture<'a, Option<Millis>> {
         Box::pin(oldest_ready_time(&self.0, queue))
-    }
-
-    fn broadcast_attempt(&self, queue: QueueId, attempt: &str, received: Vec<u8>) {
-        broadcast_attempt(&self.0, queue, attempt, received);
-    }
-
-    fn await_topology_on_peers(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.0.node.await_topology_on_peers())
     }
 
     fn start_shovel<'a>(
@@ -115,50 +102,6 @@ async fn oldest_ready_time(api: &Arc<Api>, queue: &QueueRecord) -> Option<Millis
     peek::oldest(&context(api, ApiUser::operator()), queue).await
 }
 
-fn broadcast_attempt(api: &Arc<Api>, queue: QueueId, attempt: &str, received: Vec<u8>) {
-    if api.node.cluster.other_nodes().is_empty() {
-        return;
-    }
-    let request = json!({"what": "attempt", "queue": queue.0, "name": attempt, "given": STANDARD.encode(received)});
-    let node = Arc::clone(&api.node);
-    api.node.supervisor.spawn("attempt", async move {
-        let broadcast = node.cluster.request_stats(request.to_string().into(), None);
-        tokio::select! {
-            _ = broadcast => {}
-            () = node.supervisor.stopping() => {}
-        }
-    });
-}
-
-/// Handles another node's [`leveret_core::Broker::await_topology_on_peers`]. Returns whether this node has reached the version.
-pub(super) async fn await_topology_version(api: &Api, request: &Value) -> Value {
-    let (topology, wanted) = (
-        &api.node.cluster.topology,
-        request["version"].as_u64().unwrap_or_default(),
-    );
-    let mut changes = topology.changes();
-    let reached = async { while topology.version() < wanted && changes.changed().await.is_ok() {} };
-    json!(
-        tokio::time::timeout(TOPOLOGY_TIMEOUT, reached)
-            .await
-            .is_ok()
-    )
-}
-
-/// Handles another node's [`broadcast_attempt`].
-pub(super) fn record_attempt(api: &Api, request: &Value) -> Value {
-    let text = |key: &str| request[key].as_str();
-    let received = text("given").and_then(|received| STANDARD.decode(received).ok());
-    if let (Some(queue), Some(name), Some(received)) =
-        (request["queue"].as_u64(), text("name"), received)
-    {
-        api.node
-            .attempts
-            .insert_from_peer(QueueId(queue), name, &received);
-    }
-    Value::Null
-}
-
 async fn start_shovel(
     api: &Arc<Api>,
     vhost: &str,
@@ -177,7 +120,10 @@ async fn start_shovel(
     }
     if before.is_some() && before == defined() {
         // Restart only an unchanged definition. A new or changed shovel starts by itself, and may already have consumed messages.
-        let request = json!({"what": "restart shovel", "vhost": vhost, "name": name});
+        let request = NodeQuery::RestartShovel {
+            vhost: vhost.to_owned(),
+            name: name.to_owned(),
+        };
         peers::query_all(&context, &request).await;
     }
     Ok(())
@@ -187,7 +133,7 @@ async fn shovel_status(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Value>
     let context = context(api, ApiUser::operator());
     let topology = &context.node().cluster.topology;
     topology.read(|topology| topology.parameter(COMPONENT, vhost, name).map(drop))?;
-    let responses = peers::query_all(&context, &json!({"what": "shovels"})).await;
+    let responses = peers::query_all(&context, &NodeQuery::Shovels).await;
     let mut rows = responses
         .into_iter()
         .flat_map(|(.., rows)| match rows {
@@ -200,11 +146,8 @@ async fn shovel_status(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Value>
 }
 
 async fn shovel_result(api: &Arc<Api>, vhost: &str, name: &str) -> Option<ShovelResult> {
-    let responses = peers::query_all(
-        &context(api, ApiUser::operator()),
-        &json!({"what": "ended shovels"}),
-    )
-    .await;
+    let responses =
+        peers::query_all(&context(api, ApiUser::operator()), &NodeQuery::EndedShovels).await;
     let rows = responses
         .into_iter()
         .filter_map(|(.., rows)| serde_json::from_value::<Vec<EndedShovel>>(rows).ok());

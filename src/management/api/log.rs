@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::error::ApiError;
+use super::node_query::{LogQuery, NodeQuery};
 use super::{Api, ApiResponse, Context, HandlerResult, peers};
 use crate::host::{ProcessCommand, ProcessError};
 use crate::recent::RecentCursor;
@@ -69,15 +70,14 @@ fn severity(level: &str) -> usize {
 }
 
 /// Returns this node's matching log lines. If there are none, waits up to `wait_ms` for one.
-pub async fn local_lines(api: &Api, query: &Value) -> Value {
-    let min_severity = severity(query["level"].as_str().unwrap_or(LEVELS[0]));
-    let wanted = query["text"].as_str().unwrap_or_default();
-    let count = query["count"].as_u64().unwrap_or(DEFAULT_COUNT);
-    let count = usize::try_from(count).unwrap_or(usize::MAX);
-    let wait = query["wait_ms"].as_u64().unwrap_or_default();
-    let deadline = Instant::now() + Duration::from_millis(wait).min(POLL_WAIT_MAX);
-    let mut mark = query["after"]
-        .as_str()
+pub async fn local_lines(api: &Api, query: &LogQuery) -> Value {
+    let min_severity = severity(&query.level);
+    let wanted = query.text.as_deref().unwrap_or_default();
+    let count = usize::try_from(query.count).unwrap_or(usize::MAX);
+    let deadline = Instant::now() + Duration::from_millis(query.wait_ms).min(POLL_WAIT_MAX);
+    let mut mark = query
+        .after
+        .as_ref()
         .and_then(|mark| mark.parse::<RecentCursor>().ok());
     let is_match = |line: &TailLine| {
         let parsed = parse_line(&line.text);
@@ -135,13 +135,12 @@ pub async fn get_log(context: &Context) -> HandlerResult {
         let remaining = deadline
             .saturating_duration_since(Instant::now())
             .min(POLL_WAIT_MAX);
-        let query = json!({
-            "what": "log",
-            "level": level,
-            "text": request.parameter("text"),
-            "count": count,
-            "after": after,
-            "wait_ms": u64::try_from(remaining.as_millis()).unwrap_or_default(),
+        let query = NodeQuery::Log(LogQuery {
+            level: level.to_owned(),
+            text: request.parameter("text").map(str::to_owned),
+            count,
+            after: after.clone(),
+            wait_ms: u64::try_from(remaining.as_millis()).unwrap_or_default(),
         });
         let mut response = tokio::select! {
             response = peers::query_node(context, node, &query) => response?,
@@ -160,8 +159,7 @@ pub async fn get_log(context: &Context) -> HandlerResult {
 }
 
 /// Sets this node's log level. On failure, `refused` in the result gives the reason.
-pub async fn set_local_level(api: &Api, query: &Value) -> Value {
-    let level = query["level"].as_str().unwrap_or_default().to_owned();
+pub async fn set_local_level(api: &Api, level: String) -> Value {
     match api.host.execute(ProcessCommand::LogLevel(level)).await {
         Ok(()) => json!({"refused": null}),
         Err(ProcessError::Refused(expected)) => {
@@ -180,7 +178,9 @@ pub async fn set_level(context: &Context) -> HandlerResult {
         Some(name) => peers::node_named(context, &name)?,
         None => context.node().cluster.node(),
     };
-    let query = json!({"what": "log level", "level": body.text("level")?});
+    let query = NodeQuery::LogLevel {
+        level: body.text("level")?,
+    };
     match peers::query_node(context, node, &query).await?["refused"].as_str() {
         None => Ok(ApiResponse::NoContent),
         Some(reason) => Err(ApiError::bad_request(reason)),

@@ -7,6 +7,7 @@ use axum::http::{Method, Request, Response, StatusCode};
 use serde_json::{Value, json};
 
 use super::error::ApiError;
+use super::node_query::NodeQuery;
 use super::response::error_response;
 use super::{Api, ApiResponse, Context, HandlerResult, auth, peers, request};
 use leveret_api_types::login_test::LoginTest;
@@ -115,7 +116,7 @@ pub async fn test(context: &Context) -> HandlerResult {
 
 /// `DELETE /api/leveret/auth-cache` clears the cache of every node. It fails if a node did not answer.
 pub async fn clear_cache(context: &Context) -> HandlerResult {
-    peers::query_all(context, &json!({"what": "clear auth cache"})).await;
+    peers::query_all(context, &NodeQuery::ClearAuthCache).await;
     let missing: Vec<String> = context.unreachable_nodes.lock().iter().cloned().collect();
     if missing.is_empty() {
         return Ok(ApiResponse::NoContent);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::auth::ApiUser;
 use super::error::ApiError;
 use super::internal::context;
-use super::peers::{self, ClientFilter};
+use super::peers::{self, ClientFilter, ClientKind};
 use super::queue_stats::{self, QueueLocation};
 use super::request::JsonBody;
 use super::{Api, ApiResponse, Context, HandlerResult, import, no_effect, policies};
@@ -92,7 +92,9 @@ impl MigrationHost for Host {
     fn clients(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async {
             let context = context(&self.0, ApiUser::operator());
-            let keys = peers::client_keys(&context, "connections", &ClientFilter::default()).await;
+            let keys =
+                peers::client_keys(&context, ClientKind::Connections, &ClientFilter::default())
+                    .await;
             let clients = keys
                 .into_iter()
                 .filter(|key| key.user != display_user_name(OPERATOR));

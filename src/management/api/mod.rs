@@ -40,6 +40,7 @@ mod message_actions;
 mod messages;
 mod migration;
 mod no_effect;
+mod node_query;
 mod nodes;
 mod operator;
 mod overview;

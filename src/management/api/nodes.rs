@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 
 use super::error::ApiError;
 use super::history::SampleRanges;
+use super::node_query::NodeQuery;
 use super::{Api, Context, HandlerResult, overview, peers};
 use leveret_base::NodeId;
 use leveret_core::alarm;
@@ -105,11 +106,10 @@ async fn row_by_name(context: &Context, name: &str, memory: bool) -> Result<Valu
 /// Renders these nodes. A node that does not respond is shown as not running.
 async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<Value> {
     let local_id = context.node().cluster.node();
-    let request = json!({
-        "what": "node",
-        "memory": memory,
-        "ranges": context.ranges.to_json(),
-    });
+    let request = NodeQuery::Node {
+        memory,
+        ranges: context.ranges,
+    };
     let others: Vec<NodeId> = records
         .iter()
         .map(|record| record.id)

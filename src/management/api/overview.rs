@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::auth::ApiUser;
 use super::error::ApiError;
 use super::history::{self, SampleRanges};
+use super::node_query::NodeQuery;
 use super::{Api, ApiResponse, Context, HandlerResult, Listener, peers};
 use leveret_amqp::{AMQPValue, LongString};
 use leveret_base::ClusterLevel;
@@ -91,13 +92,13 @@ pub async fn backup(context: &Context) -> HandlerResult {
 
 /// Clears the statistics samples on all nodes.
 pub async fn reset(context: &Context) -> HandlerResult {
-    peers::query_all(context, &json!({"what": "reset"})).await;
+    peers::query_all(context, &NodeQuery::Reset).await;
     Ok(ApiResponse::NoContent)
 }
 
 pub async fn reset_node(context: &Context, name: &str) -> HandlerResult {
     let node = peers::node_named(context, name)?;
-    peers::query_node(context, node, &json!({"what": "reset"})).await?;
+    peers::query_node(context, node, &NodeQuery::Reset).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -124,7 +125,7 @@ pub async fn rename(context: &Context) -> HandlerResult {
 /// Returns a node's authentication attempts, by protocol.
 pub async fn attempts(context: &Context, node: &str) -> HandlerResult {
     let node = peers::node_named(context, node)?;
-    let request = json!({"what": "attempts", "reset": false});
+    let request = NodeQuery::Attempts { reset: false };
     match peers::query_node(context, node, &request).await? {
         Value::Array(rows) => context.list_response(rows),
         _ => context.list_response(Vec::new()),
@@ -133,7 +134,7 @@ pub async fn attempts(context: &Context, node: &str) -> HandlerResult {
 
 pub async fn reset_attempts(context: &Context, node: &str) -> HandlerResult {
     let node = peers::node_named(context, node)?;
-    let request = json!({"what": "attempts", "reset": true});
+    let request = NodeQuery::Attempts { reset: true };
     peers::query_node(context, node, &request).await?;
     Ok(ApiResponse::NoContent)
 }
@@ -396,7 +397,9 @@ pub async fn overview(context: &Context) -> HandlerResult {
         let exchanges = topology.exchanges().count();
         (topology.queue_count(), exchanges)
     });
-    let request = json!({"what": "overview", "ranges": context.ranges.to_json()});
+    let request = NodeQuery::Overview {
+        ranges: context.ranges,
+    };
     let (mut sums, mut listeners, mut contexts) = (json!({}), Vec::new(), Vec::new());
     for (_, _, overview) in peers::query_all(context, &request).await {
         history::add(&mut sums, &overview["sums"]);

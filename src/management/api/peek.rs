@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::messages::{PayloadFormat, row};
+use super::node_query::NodeQuery;
 use super::{Api, ApiResponse, Context, HandlerResult, channels, peers, shovels, time_parser};
 use leveret_amqp::RawProperties;
 use leveret_api_types::messages::{MessagePage, RewindCopy, RewindResult};
@@ -170,12 +171,16 @@ async fn read_part(
 ) -> Result<Value, ApiError> {
     check_available(context, record, set)?;
     let cluster = &context.node().cluster;
-    let request = json!({"what": "messages", "set": set.0, "queue": record.id.0, "asked": query});
+    let request = NodeQuery::Messages {
+        set: set.0,
+        queue: record.id.0,
+        asked: query.clone(),
+    };
     let is_local = cluster
         .set(set)
         .is_some_and(|handle| handle.is_on_this_node());
     let response = match is_local {
-        true => read_local_part(&context.api, &request).await,
+        true => read_local_part(&context.api, set, record.id, query).await,
         false => {
             let unreachable = cluster.unreachable_nodes();
             let members = cluster.topology.read(|topology| {
@@ -207,25 +212,21 @@ async fn read_part(
 }
 
 /// Reads a page from a local partition, for this node or a peer. Returns null on failure.
-pub async fn read_local_part(api: &Api, request: &Value) -> Value {
-    let numbers = [&request["set"], &request["queue"]].map(Value::as_u64);
-    let [Some(set), Some(queue)] = numbers else {
-        return Value::Null;
-    };
-    let query: PeekParameters =
-        serde_json::from_value(request["asked"].clone()).unwrap_or_default();
+pub async fn read_local_part(
+    api: &Api,
+    set: SetId,
+    queue: QueueId,
+    query: &PeekParameters,
+) -> Value {
     let cluster = &api.node.cluster;
     let record = cluster
         .topology
-        .read(|topology| topology.queue_by_id(QueueId(queue)).cloned());
+        .read(|topology| topology.queue_by_id(queue).cloned());
     let in_order = record.is_some_and(|record| cluster.config_of(&record).max_priority.is_none());
-    let (Ok(selection), Ok(format)) = (parse_query(&query, in_order), parse_format(&query)) else {
+    let (Ok(selection), Ok(format)) = (parse_query(query, in_order), parse_format(query)) else {
         return Value::Null;
     };
-    let Ok(set) = u32::try_from(set).map(SetId) else {
-        return Value::Null;
-    };
-    match peek_local(&api.node, set, QueueId(queue), &selection).await {
+    match peek_local(&api.node, set, queue, &selection).await {
         Ok(page) => json!({
             "items": page.messages.iter().map(|found| item(found, &selection, format)).collect::<Vec<_>>(),
             "passed": page.next_offset,

@@ -1,38 +1,39 @@
 //! Cluster-wide statistics: requests to other nodes, and this node's responses to theirs.
 //!
-//! Any node can respond for the entire cluster. A request is a JSON object whose `what` field selects the operation. [`handle_request`]
-//! dispatches it, directly on this node and through `Cluster::request_stats` on the others. Paginated lists take two steps: the
+//! Any node can respond for the entire cluster. [`handle_request`] answers a [`NodeQuery`],
+//! directly on this node and through `Cluster::request_stats` on the others. Paginated lists take two steps: the
 //! keys of all rows, then the rows of the page.
 //!
 //! Each step times out after two seconds, and requests at most [`ROWS_PER_REQUEST`] rows at a time. A node that does not respond is listed
 //! in the `x-leveret-silent-nodes` response header, and shown as down in `/nodes`.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::auth::{ApiUser, UserOrigin};
 use super::error::ApiError;
-use super::history::SampleRanges;
+use super::node_query::{ClientQuery, NodeQuery};
 use super::{
     Api, ApiResponse, Context, HandlerResult, channels, configuration, connections, exchanges,
     list, logins, nodes, overview,
 };
 use super::{
-    doctor, events, federation, health, internal, log, peek, queue_stats, sets, shovels, topics,
-    trace, vhosts,
+    doctor, events, federation, health, log, peek, queue_stats, sets, shovels, topics, trace,
+    vhosts,
 };
-use leveret_base::{NodeId, SessionId};
+use leveret_base::{NodeId, QueueId, SessionId, SetId};
 use leveret_http::http_runtime::spawn_on_http_runtime;
 
 /// The maximum number of rows in one request to a node.
 const ROWS_PER_REQUEST: usize = 2_000;
 
 /// Selects connections, channels or consumers.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ClientFilter {
     /// Only those in this virtual host.
     pub vhost: Option<String>,
@@ -44,18 +45,45 @@ pub struct ClientFilter {
     pub name: Option<String>,
 }
 
-impl ClientFilter {
-    pub(super) fn to_json(&self) -> Value {
-        json!({"vhost": self.vhost, "user": self.user, "origin": self.origin, "name": self.name})
+/// The two lists of clients.
+#[derive(Clone, Copy, Debug)]
+pub enum ClientKind {
+    Connections,
+    Channels,
+}
+
+impl ClientKind {
+    fn query(self, query: ClientQuery) -> NodeQuery {
+        match self {
+            Self::Connections => NodeQuery::Connections(query),
+            Self::Channels => NodeQuery::Channels(query),
+        }
     }
 
-    fn from_json(value: &Value) -> Self {
-        let text = |key: &str| value[key].as_str().map(str::to_owned);
-        Self {
-            vhost: text("vhost"),
-            user: text("user"),
-            origin: UserOrigin::deserialize(&value["origin"]).ok(),
-            name: text("name"),
+    fn local_keys(self, api: &Api, filter: &ClientFilter) -> Vec<ClientKey> {
+        match self {
+            Self::Connections => connections::keys(api, filter),
+            Self::Channels => channels::keys(api, filter),
+        }
+    }
+
+    async fn answer(self, api: &Arc<Api>, query: &ClientQuery) -> Value {
+        let Some(rows) = &query.rows else {
+            return self
+                .local_keys(api, &query.filter)
+                .iter()
+                .map(ClientKey::to_json)
+                .collect();
+        };
+        let rows: Vec<_> = rows
+            .iter()
+            .map(|(session, number)| (SessionId(*session), *number))
+            .collect();
+        match self {
+            Self::Connections => connections::rows(api, &rows, query.ranges).into(),
+            Self::Channels => channels::rows(api, &rows, query.ranges, query.detailed)
+                .await
+                .into(),
         }
     }
 }
@@ -120,15 +148,16 @@ pub fn serve(api: &Arc<Api>) {
     cluster.stats_service.handler(move |request: Bytes| {
         let api: Weak<Api> = Weak::clone(&api);
         let response = spawn_on_http_runtime(async move {
-            if let Some(api) = api.upgrade()
-                && let Some(view) = api.node.answer_stream_query(&request).await
-            {
-                return view;
+            let Some(api) = api.upgrade() else {
+                return Value::Null.to_string().into();
+            };
+            if let Some(response) = api.node.answer_peer(&request).await {
+                return response;
             }
-            let request = serde_json::from_slice(&request).unwrap_or(Value::Null);
-            let response = match api.upgrade() {
-                Some(api) => handle_request(&api, &request).await,
-                None => Value::Null,
+            // The response to the request of a later release is null.
+            let response = match serde_json::from_slice(&request) {
+                Ok(request) => handle_request(&api, &request).await,
+                Err(_) => Value::Null,
             };
             response.to_string().into()
         });
@@ -136,88 +165,74 @@ pub fn serve(api: &Arc<Api>) {
     });
 }
 
-/// Handles a request for this node's data. Returns null for an unknown request.
-async fn handle_request(api: &Arc<Api>, request: &Value) -> Value {
-    let filter = ClientFilter::from_json(&request["filter"]);
-    let ranges = SampleRanges::from_json(&request["ranges"]);
-    let rows = request["rows"].as_array();
-    match (request["what"].as_str().unwrap_or_default(), rows) {
-        ("connections", None) => key_list(&connections::keys(api, &filter)),
-        ("channels", None) => key_list(&channels::keys(api, &filter)),
-        ("connections", Some(rows)) => connections::rows(api, &parse_row_ids(rows), ranges).into(),
-        ("channels", Some(rows)) => {
-            let detailed = request["detailed"] == true;
-            let rows = channels::rows(api, &parse_row_ids(rows), ranges, detailed).await;
-            rows.into()
+/// Handles a request for this node's data.
+async fn handle_request(api: &Arc<Api>, request: &NodeQuery) -> Value {
+    match request {
+        NodeQuery::Connections(query) => ClientKind::Connections.answer(api, query).await,
+        NodeQuery::Channels(query) => ClientKind::Channels.answer(api, query).await,
+        NodeQuery::Consumers { filter, queue } => {
+            let found = channels::consumers(api, filter, *queue).await;
+            found.into_iter().map(|(_, row)| row).collect()
         }
-        (kind @ ("consumers" | "holders"), _) => {
-            let found = channels::consumers(api, &filter, request["queue"].as_u64()).await;
-            let found = found.into_iter();
-            match kind {
-                "holders" => Value::Object(found.map(|(id, row)| (id.to_string(), row)).collect()),
-                _ => found.map(|(_, row)| row).collect(),
-            }
+        NodeQuery::Holders { filter, queue } => {
+            let found = channels::consumers(api, filter, *queue).await.into_iter();
+            Value::Object(found.map(|(id, row)| (id.to_string(), row)).collect())
         }
-        ("publishers", _) => queue_stats::local_publishers(api, request),
-        ("messages", _) => peek::read_local_part(api, request).await,
-        ("trace", _) => trace::search_local(api, request).await,
-        ("close", _) => {
-            let session = request["session"].as_u64().map(SessionId);
-            let reason = request["reason"].as_str().unwrap_or_default();
-            json!(session.is_some_and(|session| connections::close_local(api, session, reason)))
+        NodeQuery::Publishers { queue } => {
+            queue_stats::local_publishers(api, QueueId(*queue)).into()
         }
-        ("act on connections", _) => connections::apply_local_action(api, request),
-        ("node", _) => nodes::local_row(api, request["memory"] == true, ranges),
-        ("overview", _) => overview::local_overview(api, ranges),
-        ("vhosts", _) => vhosts::local_stats(api, request["vhost"].as_str(), ranges),
-        ("exchanges", Some(rows)) => exchanges::local_stats(api, rows, ranges),
-        ("queues", Some(rows)) => queue_stats::local_stats(api, rows, ranges),
-        ("subscriptions", Some(rows)) => topics::local_stats(api, rows),
-        ("clear auth cache", _) => logins::clear_local_cache(api),
-        ("protocol details", _) => super::streams::local_details(api, &filter, request).await,
-        ("reset", _) => overview::reset_local(api),
-        ("attempts", _) => overview::local_attempts(api, request["reset"] == true),
-        ("alarms", _) => health::local_alarm_rows(api).into(),
-        ("sets", _) => health::running_sets(api).into(),
-        ("replicas", _) => sets::local_replicas(api),
-        ("configuration", _) => configuration::local_configuration(api),
-        ("events", _) => events::local_events(api),
-        ("log", _) => log::local_lines(api, request).await,
-        ("log level", _) => log::set_local_level(api, request).await,
-        ("doctor", _) => doctor::local_report(api, request).await,
-        ("shovels", _) => shovels::local_rows(api),
-        ("federation links", _) => federation::local_rows(api),
-        ("restart federation link", _) => federation::restart_local(api, request),
-        ("ended shovels", _) => shovels::local_ended(api),
-        ("restart shovel", _) => shovels::restart_local(api, request),
-        ("topology version", _) => internal::await_topology_version(api, request).await,
-        ("attempt", _) => internal::record_attempt(api, request),
-        _ => Value::Null,
+        NodeQuery::Messages { set, queue, asked } => {
+            peek::read_local_part(api, SetId(*set), QueueId(*queue), asked).await
+        }
+        NodeQuery::Trace { vhost, asked } => trace::search_local(api, vhost, asked).await,
+        NodeQuery::Close { session, reason } => {
+            connections::close_local(api, SessionId(*session), reason).into()
+        }
+        NodeQuery::ActOnConnections {
+            action,
+            sessions,
+            reason,
+        } => connections::apply_local_action(api, action, sessions, reason.as_deref()),
+        NodeQuery::Node { memory, ranges } => nodes::local_row(api, *memory, *ranges),
+        NodeQuery::Overview { ranges } => overview::local_overview(api, *ranges),
+        NodeQuery::Vhosts { vhost, ranges } => vhosts::local_stats(api, vhost.as_deref(), *ranges),
+        NodeQuery::Exchanges { rows, ranges } => exchanges::local_stats(api, rows, *ranges),
+        NodeQuery::Queues { rows, ranges } => queue_stats::local_stats(api, rows, *ranges),
+        NodeQuery::Subscriptions { rows } => topics::local_stats(api, rows),
+        NodeQuery::ClearAuthCache => logins::clear_local_cache(api),
+        NodeQuery::ProtocolDetails { protocol, filter } => {
+            super::streams::local_details(api, filter, protocol).await
+        }
+        NodeQuery::Reset => overview::reset_local(api),
+        NodeQuery::Attempts { reset } => overview::local_attempts(api, *reset),
+        NodeQuery::Alarms => health::local_alarm_rows(api).into(),
+        NodeQuery::Sets => health::running_sets(api).into(),
+        NodeQuery::Replicas => sets::local_replicas(api),
+        NodeQuery::Configuration => configuration::local_configuration(api),
+        NodeQuery::Events => events::local_events(api),
+        NodeQuery::Log(query) => log::local_lines(api, query).await,
+        NodeQuery::LogLevel { level } => {
+            log::set_local_level(api, level.clone().unwrap_or_default()).await
+        }
+        NodeQuery::Doctor { patience } => {
+            doctor::local_report(api, Duration::from_secs(*patience)).await
+        }
+        NodeQuery::Shovels => shovels::local_rows(api),
+        NodeQuery::EndedShovels => shovels::local_ended(api),
+        NodeQuery::RestartShovel { vhost, name } => api.shovels.restart(vhost, name).into(),
+        NodeQuery::FederationLinks => federation::local_rows(api),
+        NodeQuery::RestartFederationLink { vhost, id } => api.federation.restart(vhost, id).into(),
     }
-}
-
-fn key_list(key_list: &[ClientKey]) -> Value {
-    key_list.iter().map(ClientKey::to_json).collect()
-}
-
-fn parse_row_ids(rows: &[Value]) -> Vec<(SessionId, u16)> {
-    let row = |row: &Value| {
-        let session = SessionId(row.get(0)?.as_u64()?);
-        Some((session, u16::try_from(row.get(1)?.as_u64()?).ok()?))
-    };
-    rows.iter().filter_map(row).collect()
 }
 
 /// Sends a request to all other nodes, or to those in `only`. Returns the responses, and records the nodes that sent none.
 pub async fn query_others(
     context: &Context,
-    request: &Value,
+    request: &NodeQuery,
     only: Option<&[NodeId]>,
 ) -> Vec<(NodeId, String, Value)> {
     let cluster = &context.node().cluster;
-    let results = cluster
-        .request_stats(request.to_string().into(), only)
-        .await;
+    let results = cluster.request_stats(request.encode(), only).await;
     let mut responses = Vec::new();
     for peer in results {
         let response = peer
@@ -234,7 +249,7 @@ pub async fn query_others(
 }
 
 /// Returns the responses of all nodes, starting with this one.
-pub async fn query_all(context: &Context, request: &Value) -> Vec<(NodeId, String, Value)> {
+pub async fn query_all(context: &Context, request: &NodeQuery) -> Vec<(NodeId, String, Value)> {
     let local = handle_request(&context.api, request).await;
     let node = context.node().cluster.node();
     let mut responses = vec![(node, context.api.names.node.clone(), local)];
@@ -273,7 +288,7 @@ pub fn node_named(context: &Context, name: &str) -> Result<NodeId, ApiError> {
 pub async fn query_node(
     context: &Context,
     node: NodeId,
-    request: &Value,
+    request: &NodeQuery,
 ) -> Result<Value, ApiError> {
     let response = match node == context.node().cluster.node() {
         true => Some(handle_request(&context.api, request).await),
@@ -303,15 +318,19 @@ pub fn visibility_filter(context: &Context, vhost: Option<String>) -> ClientFilt
 }
 
 /// Returns the keys of the matching connections or channels in the cluster.
-pub async fn client_keys(context: &Context, kind: &str, filter: &ClientFilter) -> Vec<ClientKey> {
-    let local = match kind {
-        "connections" => connections::keys(&context.api, filter),
-        _ => channels::keys(&context.api, filter),
-    };
+pub async fn client_keys(
+    context: &Context,
+    kind: ClientKind,
+    filter: &ClientFilter,
+) -> Vec<ClientKey> {
+    let local = kind.local_keys(&context.api, filter);
     if filter.name.is_some() && !local.is_empty() {
         return local;
     }
-    let request = json!({"what": kind, "filter": filter.to_json()});
+    let request = kind.query(ClientQuery {
+        filter: filter.clone(),
+        ..ClientQuery::default()
+    });
     let mut keys = local;
     for (node, _, response) in query_others(context, &request, None).await {
         let rows = response.as_array().into_iter().flatten();
@@ -323,12 +342,11 @@ pub async fn client_keys(context: &Context, kind: &str, filter: &ClientFilter) -
 /// Fetches the rows for these keys, in the same order. Connections and channels that have since closed are omitted.
 pub async fn client_rows(
     context: &Context,
-    kind: &str,
+    kind: ClientKind,
     keys: &[ClientKey],
     detailed: bool,
 ) -> Vec<Value> {
     let ranges = context.ranges;
-    let local_id = context.node().cluster.node();
     let mut rows: Vec<Option<Value>> = vec![None; keys.len()];
     let mut by_node: Vec<(NodeId, Vec<usize>)> = Vec::new();
     for (at, key) in keys.iter().enumerate() {
@@ -343,27 +361,15 @@ pub async fn client_rows(
     let requests = by_node.into_iter().map(|(node, indexes)| async move {
         let wanted = indexes
             .iter()
-            .map(|at| (keys[*at].session, keys[*at].number));
-        let wanted: Vec<(SessionId, u16)> = wanted.collect();
-        if node == local_id {
-            let rows = match kind {
-                "connections" => connections::rows(&context.api, &wanted, ranges),
-                _ => channels::rows(&context.api, &wanted, ranges, detailed).await,
-            };
-            return (indexes, rows);
-        }
-        let wanted = wanted
-            .iter()
-            .map(|(session, number)| json!([session.0, number]));
-        let request = json!({
-            "what": kind,
-            "rows": wanted.collect::<Vec<_>>(),
-            "detailed": detailed,
-            "ranges": ranges.to_json(),
+            .map(|at| (keys[*at].session.0, keys[*at].number));
+        let request = kind.query(ClientQuery {
+            rows: Some(wanted.collect()),
+            detailed,
+            ranges,
+            ..ClientQuery::default()
         });
-        let mut responses = query_others(context, &request, Some(&[node])).await;
-        let rows = match responses.pop() {
-            Some((_, _, Value::Array(rows))) => rows,
+        let rows = match query_node(context, node, &request).await {
+            Ok(Value::Array(rows)) => rows,
             _ => Vec::new(),
         };
         (indexes, rows)
@@ -377,7 +383,7 @@ pub async fn client_rows(
 }
 
 /// Handles a request to list connections or channels.
-pub async fn list_clients(context: &Context, kind: &str) -> HandlerResult {
+pub async fn list_clients(context: &Context, kind: ClientKind) -> HandlerResult {
     let filter = visibility_filter(context, context.vhost_filter());
     let keys = client_keys(context, kind, &filter).await;
     let name: fn(&ClientKey) -> (&str, &str) = |key| (&key.vhost, &key.name);
@@ -392,7 +398,11 @@ pub async fn list_clients(context: &Context, kind: &str) -> HandlerResult {
 ///
 /// # Errors
 /// 404 if it does not exist, or 401 if it belongs to another user.
-pub async fn find_client(context: &Context, kind: &str, name: &str) -> Result<ClientKey, ApiError> {
+pub async fn find_client(
+    context: &Context,
+    kind: ClientKind,
+    name: &str,
+) -> Result<ClientKey, ApiError> {
     let filter = ClientFilter {
         name: Some(name.to_owned()),
         ..ClientFilter::default()

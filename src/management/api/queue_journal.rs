@@ -166,7 +166,7 @@ mod test {
     }
 
     fn samples(history: &SampleHistory, age: u64, incr: u64) -> Value {
-        let range = SampleRanges::from_json(&json!([[age, incr]])).lengths;
+        let range = SampleRanges::from(json!([[age, incr]])).lengths;
         details(0.0, Some((history, 0)), range, (0, 0))["samples"].take()
     }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 
 use super::history::{self, SampleRanges};
+use super::node_query::NodeQuery;
 use super::samples::{LENGTHS, QUEUE, SampledObject, queue_values};
 use super::{Api, Context, peers};
 use leveret_base::{Clock, ConsumerId, NodeId, QueueId, SetId, WallClock};
@@ -223,10 +224,11 @@ async fn fetch_remote(
         rows.extend(indexes.into_iter().map(|at| (at, set)));
     }
     let requests = by_node.into_iter().map(|(node, rows)| async move {
-        let wanted = rows
-            .iter()
-            .map(|(at, set)| json!([queues[*at].id.0, set.0]));
-        let request = json!({"what": "queues", "rows": wanted.collect::<Vec<_>>(), "ranges": context.ranges.to_json()});
+        let wanted = rows.iter().map(|(at, set)| (queues[*at].id.0, set.0));
+        let request = NodeQuery::Queues {
+            rows: wanted.collect(),
+            ranges: context.ranges,
+        };
         let responses = peers::query_others(context, &request, Some(&[node])).await;
         (
             rows,
@@ -255,10 +257,9 @@ async fn fetch_remote(
 }
 
 /// Builds this node's response to [`fetch_remote`].
-pub fn local_stats(api: &Api, rows: &[Value], ranges: SampleRanges) -> Value {
-    let row = |row: &Value| -> Option<Value> {
-        let queue = QueueId(row.get(0)?.as_u64()?);
-        let set = SetId(u32::try_from(row.get(1)?.as_u64()?).ok()?);
+pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Value {
+    let row = |&(queue, set): &(u64, u32)| -> Option<Value> {
+        let (queue, set) = (QueueId(queue), SetId(set));
         let (stats, flow, capacity) = read_local(api, set, &[queue])?.pop()?;
         let partitioned = api.node.cluster.topology.read(|all| all.has_parts(queue));
         let object = if partitioned {
@@ -366,7 +367,7 @@ fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
 
 /// Counts the open connections on all nodes that have published to a queue.
 pub async fn publishers(context: &Context, queue: QueueId) -> u64 {
-    let request = json!({"what": "publishers", "queue": queue.0});
+    let request = NodeQuery::Publishers { queue: queue.0 };
     let responses = peers::query_all(context, &request).await;
     responses
         .iter()
@@ -375,14 +376,11 @@ pub async fn publishers(context: &Context, queue: QueueId) -> u64 {
 }
 
 /// Builds this node's response to [`publishers`].
-pub fn local_publishers(api: &Api, request: &Value) -> Value {
-    let queue = request["queue"].as_u64().map(QueueId);
+pub fn local_publishers(api: &Api, queue: QueueId) -> usize {
     let clients = api.node.clients.all().into_iter();
-    json!(queue.map(|queue| {
-        clients
-            .filter(|client| client.published.contains(queue))
-            .count()
-    }))
+    clients
+        .filter(|client| client.published.contains(queue))
+        .count()
 }
 
 /// Returns each queue's sort value if `key` is a counter or a rate, so that the list can be sorted without rendering it.

@@ -162,7 +162,7 @@ mod test {
             state.finish_tick(tick * 5_000);
         }
         watch(&mut state, &queue);
-        let range = SampleRanges::from_json(&json!([[60, 5]])).lengths;
+        let range = SampleRanges::from(json!([[60, 5]])).lengths;
         let details = details(
             0.0,
             Some((&state.watched[&queue].history, 10)),

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, from_value, json};
 
+use super::node_query::NodeQuery;
 use super::{Api, Context, HandlerResult, balance, peers};
 use leveret_api_types::sets::{MemberStatus, ReplicaStatus, ReplicationProgress, SetStatus};
 use leveret_base::{NodeId, SetId};
@@ -49,7 +50,7 @@ pub fn local_replicas(api: &Api) -> Value {
 }
 
 pub async fn set_status(context: &Context) -> HandlerResult {
-    let responses = peers::query_all(context, &json!({"what": "replicas"})).await;
+    let responses = peers::query_all(context, &NodeQuery::Replicas).await;
     let cluster = &context.node().cluster;
     let voters = cluster.topology_group().members().voters;
     let topology = PlannedSet {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
+use super::node_query::NodeQuery;
 use super::request::{JsonBody, quote};
 use super::{Api, ApiResponse, Context, HandlerResult, peers, policies};
 use leveret_api_types::shovels::{EndedShovel, RunningShovel, ShovelRow, ShovelRowState};
@@ -42,7 +43,10 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult
 
 pub async fn restart_anywhere(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     defined(context, vhost, name)?;
-    let request = json!({"what": "restart shovel", "vhost": vhost, "name": name});
+    let request = NodeQuery::RestartShovel {
+        vhost: vhost.to_owned(),
+        name: name.to_owned(),
+    };
     let responses = peers::query_all(context, &request).await;
     match responses.iter().any(|(.., restarted)| restarted == true) {
         true => Ok(ApiResponse::NoContent),
@@ -124,7 +128,7 @@ pub async fn start_copy(
 
 /// Whether a shovel has terminated, and so will not restart by itself soon.
 async fn is_terminated(context: &Context, vhost: &str, name: &str) -> bool {
-    let responses = peers::query_all(context, &json!({"what": "shovels"})).await;
+    let responses = peers::query_all(context, &NodeQuery::Shovels).await;
     let mut rows = responses
         .iter()
         .flat_map(|(.., rows)| rows.as_array().into_iter().flatten());
@@ -139,7 +143,7 @@ fn defined(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
 
 pub async fn list_all(context: &Context) -> HandlerResult {
     let wanted = context.vhost_filter();
-    let responses = peers::query_all(context, &json!({"what": "shovels"})).await;
+    let responses = peers::query_all(context, &NodeQuery::Shovels).await;
     let rows = responses.into_iter().flat_map(|(.., rows)| match rows {
         Value::Array(rows) => rows,
         _ => Vec::new(),
@@ -181,7 +185,7 @@ fn starting_rows(api: &Api, running: &[Value]) -> Vec<Value> {
 
 /// `GET leveret/shovels/VHOST`: the results of shovels that have ended, newest first.
 pub async fn ended(context: &Context, vhost: &str) -> HandlerResult {
-    let responses = peers::query_all(context, &json!({"what": "ended shovels"})).await;
+    let responses = peers::query_all(context, &NodeQuery::EndedShovels).await;
     let rows = responses.into_iter().flat_map(|(.., rows)| match rows {
         Value::Array(rows) => rows,
         _ => Vec::new(),
@@ -212,12 +216,6 @@ pub fn local_ended(api: &Api) -> Value {
 pub fn local_rows(api: &Api) -> Value {
     let views = api.shovels.all();
     views.iter().map(|view| row(api, view)).collect()
-}
-
-/// Restarts a shovel if it runs on this node.
-pub fn restart_local(api: &Api, request: &Value) -> Value {
-    let text = |key: &str| request[key].as_str().unwrap_or_default();
-    json!(api.shovels.restart(text("vhost"), text("name")))
 }
 
 fn row(api: &Api, view: &ShovelView) -> Value {

@@ -6,7 +6,8 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::history::SampleRanges;
-use super::peers::{self, ClientFilter};
+use super::node_query::NodeQuery;
+use super::peers::{self, ClientFilter, ClientKind};
 use super::{Api, ApiResponse, Context, HandlerResult, channels, connections, json as values};
 use leveret_client::ChannelRequest;
 use leveret_core::{StreamQuery, TrackingAction, TrackingResult};
@@ -16,9 +17,8 @@ use leveret_topology::{Destination, QueueKind, QueueRecord};
 const STREAM_PROTOCOL: &str = "stream";
 
 /// Returns the rows of this node's connections of one protocol, each with its protocol's own objects under `details`.
-pub async fn local_details(api: &Api, filter: &ClientFilter, request: &Value) -> Value {
+pub async fn local_details(api: &Api, filter: &ClientFilter, protocol: &str) -> Value {
     let mut clients = connections::clients(api, filter);
-    let protocol = request["protocol"].as_str().unwrap_or_default();
     clients.retain(|client| {
         client.protocol.ends_with(protocol)
             && filter
@@ -73,7 +73,10 @@ async fn details(context: &Context, protocol: &str, name: Option<&str>) -> Vec<V
     };
     let responses = peers::query_all(
         context,
-        &json!({"what": "protocol details", "protocol": protocol, "filter": filter.to_json()}),
+        &NodeQuery::ProtocolDetails {
+            protocol: protocol.to_owned(),
+            filter: filter.clone(),
+        },
     )
     .await;
     responses
@@ -84,7 +87,7 @@ async fn details(context: &Context, protocol: &str, name: Option<&str>) -> Vec<V
 
 /// `GET connections/NAME/sessions`
 pub async fn sessions_of(context: &Context, name: &str) -> HandlerResult {
-    peers::find_client(context, "connections", name).await?;
+    peers::find_client(context, ClientKind::Connections, name).await?;
     let found = details(context, "AMQP 1-0", Some(name))
         .await
         .pop()

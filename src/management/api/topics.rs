@@ -6,6 +6,7 @@
 use serde_json::{Value, json};
 
 use super::error::ApiError;
+use super::node_query::NodeQuery;
 use super::queue_stats::{self, QueueLocation, QueueSummary};
 use super::{Api, ApiResponse, Context, HandlerResult, list, peers};
 use leveret_base::Millis;
@@ -167,8 +168,10 @@ async fn merged_stats(context: &Context, all: &[ListedSubscription]) -> Vec<Deli
         return merged;
     }
     let rows = all.iter();
-    let rows = rows.map(|one| json!([one.vhost, one.key, one.record.created.0]));
-    let request = json!({"what": "subscriptions", "rows": rows.collect::<Value>()});
+    let rows = rows.map(|one| (one.vhost.clone(), one.key.clone(), one.record.created.0));
+    let request = NodeQuery::Subscriptions {
+        rows: rows.collect(),
+    };
     for (_, _, response) in peers::query_all(context, &request).await {
         // A node of an older release responds with null.
         let rows: Vec<Option<DeliveryStats>> = serde_json::from_value(response).unwrap_or_default();
@@ -180,13 +183,11 @@ async fn merged_stats(context: &Context, all: &[ListedSubscription]) -> Vec<Deli
 }
 
 /// Builds this node's response to [`merged_stats`].
-pub fn local_stats(api: &Api, rows: &[Value]) -> Value {
-    let stats = |row: &Value| {
-        let created = Millis(row[2].as_u64()?);
-        api.push_stats
-            .get(row[0].as_str()?, row[1].as_str()?, created)
+pub fn local_stats(api: &Api, rows: &[(String, String, u64)]) -> Value {
+    let stats = |(vhost, key, created): &(String, String, u64)| {
+        json!(api.push_stats.get(vhost, key, Millis(*created)))
     };
-    rows.iter().map(|row| json!(stats(row))).collect()
+    rows.iter().map(stats).collect()
 }
 
 fn subscription_row(

@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 use super::error::ApiError;
 use super::json as values;
 use super::messages::properties_json;
+use super::node_query::NodeQuery;
 use super::{Api, ApiResponse, Context, HandlerResult, peers, time_parser, timeline};
 use leveret_api_types::messages::TracePage;
 use leveret_base::{Clock, Millis, WallClock};
@@ -201,7 +202,10 @@ async fn gather(
         let remaining = count - events.len();
         query.insert("since".to_owned(), since.to_string());
         query.insert("count".to_owned(), remaining.to_string());
-        let request = json!({"what": "trace", "vhost": vhost, "asked": query});
+        let request = NodeQuery::Trace {
+            vhost: vhost.to_owned(),
+            asked: query.clone(),
+        };
         let (mut page, mut horizon) = (Vec::new(), None::<u64>);
         for (_, name, mut response) in peers::query_all(context, &request).await {
             if let Some(next) = response["next"].as_u64() {
@@ -236,11 +240,8 @@ async fn gather(
 }
 
 /// Searches this node's trace.
-pub async fn search_local(api: &Api, request: &Value) -> Value {
-    let query: TraceParameters =
-        serde_json::from_value(request["asked"].clone()).unwrap_or_default();
-    let vhost = request["vhost"].as_str().unwrap_or_default();
-    let Ok(criteria) = parse_query(vhost, &query) else {
+pub async fn search_local(api: &Api, vhost: &str, query: &TraceParameters) -> Value {
+    let Ok(criteria) = parse_query(vhost, query) else {
         return Value::Null;
     };
     let trace = std::sync::Arc::clone(&api.node.trace);

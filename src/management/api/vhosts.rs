@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::history::{self, SampleRanges};
+use super::node_query::NodeQuery;
 use super::samples::{self, BYTES, LENGTHS, MESSAGES, SampledObject};
 use super::{Api, ApiResponse, Context, HandlerResult, list, peers, put_response, queue_settings};
 use leveret_topology::{
@@ -113,7 +114,10 @@ async fn cluster_stats(context: &Context, vhost: Option<&str>) -> Value {
     if context.request.is_set("disable_stats") {
         return sum;
     }
-    let request = json!({"what": "vhosts", "vhost": vhost, "ranges": context.ranges.to_json()});
+    let request = NodeQuery::Vhosts {
+        vhost: vhost.map(str::to_owned),
+        ranges: context.ranges,
+    };
     for (_, _, response) in peers::query_all(context, &request).await {
         history::add(&mut sum, &response);
     }

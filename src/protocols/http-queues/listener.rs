@@ -48,7 +48,7 @@ impl QueueApi {
             let version = api.node.topology().version();
             let result = api.node.run_request(limit, disconnected, handler).await;
             if result.is_ok() && api.node.topology().version() != version {
-                api.services.await_topology_on_peers().await;
+                api.node.await_topology_on_peers().await;
             }
             result
         });

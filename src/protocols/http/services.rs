@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 
-use leveret_base::{Millis, QueueId};
+use leveret_base::Millis;
 use leveret_queue::set::QueueStats;
 use leveret_topology::QueueRecord;
 
@@ -22,12 +22,6 @@ pub trait ClusterServices: Send + Sync {
 
     /// Returns the publish time of a queue's oldest ready message. `None` if there is none, or if a partition is unreachable.
     fn oldest_ready_time<'a>(&'a self, queue: &'a QueueRecord) -> BoxFuture<'a, Option<Millis>>;
-
-    /// Sends the result of a receive attempt to the other nodes in the background, so that a client can retry it on any of them.
-    fn broadcast_attempt(&self, queue: QueueId, attempt: &str, received: Vec<u8>);
-
-    /// Waits until the other nodes have applied this node's version of the topology. A node that does not respond is not waited for long.
-    fn await_topology_on_peers(&self) -> BoxFuture<'_, ()>;
 
     /// Defines and starts a shovel. A finished shovel with the same name is restarted.
     fn start_shovel<'a>(

@@ -32,6 +32,7 @@ pub use self::findings::{FindingKind, Severity};
 pub use self::trends::Trends;
 use super::error::ApiError;
 use super::{Api, ApiResponse, Context, HandlerResult};
+use crate::api::node_query::NodeQuery;
 use leveret_api_types::doctor::DoctorReport;
 use leveret_base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
 use leveret_cluster::peer::control::{PeerRequest, PeerResponse};
@@ -153,9 +154,11 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     let others: Vec<NodeId> = others
         .filter(|node| !unreachable.contains_key(node))
         .collect();
-    let request = json!({"what": "doctor", "patience": threshold.as_secs()});
-    let peer_requests = cluster.request_stats(request.to_string().into(), Some(&others));
-    let (local, responses) = tokio::join!(local_report(api, &request), peer_requests);
+    let request = NodeQuery::Doctor {
+        patience: threshold.as_secs(),
+    };
+    let peer_requests = cluster.request_stats(request.encode(), Some(&others));
+    let (local, responses) = tokio::join!(local_report(api, threshold), peer_requests);
     let mut reports = BTreeMap::from([(cluster.node(), local)]);
     reports.extend(responses.into_iter().filter_map(|response| {
         let value = serde_json::from_slice(&response.answer?).ok()?;
@@ -245,9 +248,7 @@ fn parse_member_facts(report: &Value) -> Option<MemberFacts> {
 }
 
 /// Builds this node's report: its release, feature level, leaders, voters and findings.
-pub async fn local_report(api: &Api, request: &Value) -> Value {
-    let threshold = request["patience"].as_u64();
-    let threshold = threshold.map_or(DEFAULT_STALL_THRESHOLD, Duration::from_secs);
+pub async fn local_report(api: &Api, threshold: Duration) -> Value {
     let cluster = &api.node.cluster;
     let supported_level = match cluster.handle_request(PeerRequest::Level).await {
         PeerResponse::Level(supported_level) => supported_level,

@@ -94,11 +94,8 @@ impl SqsCall {
         let direct = self.direct(&queue.vhost);
         let received = match attempt.as_deref() {
             Some(attempt) => {
-                let broadcast = |batch| {
-                    self.queues
-                        .services
-                        .broadcast_attempt(queue.id, attempt, batch)
-                };
+                let broadcast =
+                    |batch| self.queues.node.broadcast_attempt(queue.id, attempt, batch);
                 direct
                     .receive_with_attempt_id(attempt, &queue, &options, broadcast)
                     .await?
