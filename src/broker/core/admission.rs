@@ -46,7 +46,7 @@ pub(super) struct BackPressure {
 }
 
 /// A waiting publisher's share of [`STALLED_BYTES_MAX`].
-struct StalledBytes<'a>(&'a AtomicUsize, usize);
+pub(super) struct StalledBytes<'a>(&'a AtomicUsize, usize);
 
 impl Drop for StalledBytes<'_> {
     fn drop(&mut self) {

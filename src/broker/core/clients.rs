@@ -23,6 +23,7 @@ use leveret_topology::{Principal, Topology};
 
 use super::connection::Connection;
 use super::consumer::HolderKind;
+use super::context::Endpoints;
 use super::inbox::InboxSender;
 use super::meters::ChannelMeter;
 use super::node::Broker;
@@ -183,6 +184,14 @@ impl Client {
         self.meters.lock().clone()
     }
 
+    pub(super) fn add_meter(&self, meter: Arc<ChannelMeter>) {
+        self.meters.lock().push(meter);
+    }
+
+    pub(super) fn remove_meter(&self, channel: ChannelId) {
+        self.meters.lock().retain(|meter| meter.number != channel.0);
+    }
+
     fn revocation_reason(&self, topology: &Topology) -> Option<String> {
         let vhost = topology.vhost_settings(&self.vhost);
         if vhost.is_none_or(|vhost| vhost.created_version != self.created_versions.1) {
@@ -231,6 +240,58 @@ impl AcceptedConnection {
 }
 
 impl Broker {
+    /// Adds an open connection to the registry.
+    ///
+    /// # Errors
+    /// RabbitMQ's error text for code 530 if the connection is not allowed.
+    pub(super) fn register_client(
+        &self,
+        (user, vhost, session): (&Principal, &str, SessionId),
+        endpoints: Endpoints,
+        info: ConnectionInfo,
+        (published, command): (Arc<crate::PublishedQueues>, InboxSender<ConnectionCommand>),
+    ) -> Result<Arc<Client>, String> {
+        self.topology().read(|topology| {
+            let Some(settings) = topology.vhost_settings(vhost) else {
+                return Err(format!("vhost {vhost} not found"));
+            };
+            let user_version = topology.user(user.name()).map(|user| user.created_version);
+            let client = Arc::new(Client {
+                session,
+                peer: endpoints.peer,
+                local: endpoints.local,
+                tls: info.tls,
+                mechanism: info.mechanism,
+                user: Arc::from(user.to_string()),
+                internal: user.is_operator(),
+                has_internal_user: user.is_internal(),
+                protocol: info.protocol,
+                vhost: Arc::from(vhost),
+                properties: table_to_bytes(&info.properties).unwrap_or_default()[..].into(),
+                connected_at: WallClock.now(),
+                channel_max: info.channel_max,
+                frame_max: info.frame_max,
+                heartbeat_s: info.heartbeat_s,
+                channels: AtomicU32::new(0),
+                bytes_in: AtomicU64::new(0),
+                bytes_out: AtomicU64::new(0),
+                reads: AtomicU64::new(0),
+                writes: AtomicU64::new(0),
+                blocked: AtomicBool::new(false),
+                published,
+                held: Mutex::default(),
+                meters: Mutex::default(),
+                is_publisher: AtomicBool::new(false),
+                publishers: AtomicU64::new(0),
+                created_versions: (user_version, settings.created_version),
+                command,
+            });
+            // This runs under the topology's lock, so a later deletion of the user or vhost finds the connection in the table.
+            self.clients.add(&client, user, topology)?;
+            Ok(client)
+        })
+    }
+
     /// Counts a new connection. A front end calls this before any handshake.
     pub fn accept_connection(self: &Arc<Self>) -> AcceptedConnection {
         self.stats.connections.inc();
@@ -408,46 +469,14 @@ impl Connection {
         vhost: &str,
         info: ConnectionInfo,
     ) -> Result<(), String> {
-        let topology = Arc::clone(&self.node.cluster.topology);
-        let client = topology.read(|topology| {
-            let Some(settings) = topology.vhost_settings(vhost) else {
-                return Err(format!("vhost {vhost} not found"));
-            };
-            let user_version = topology.user(user.name()).map(|user| user.created_version);
-            let client = Arc::new(Client {
-                session: self.context.caller.session,
-                peer: self.endpoints.peer,
-                local: self.endpoints.local,
-                tls: info.tls,
-                mechanism: info.mechanism,
-                user: Arc::from(user.to_string()),
-                internal: user.is_operator(),
-                has_internal_user: user.is_internal(),
-                protocol: info.protocol,
-                vhost: Arc::from(vhost),
-                properties: table_to_bytes(&info.properties).unwrap_or_default()[..].into(),
-                connected_at: WallClock.now(),
-                channel_max: info.channel_max,
-                frame_max: info.frame_max,
-                heartbeat_s: info.heartbeat_s,
-                channels: AtomicU32::new(0),
-                bytes_in: AtomicU64::new(0),
-                bytes_out: AtomicU64::new(0),
-                reads: AtomicU64::new(0),
-                writes: AtomicU64::new(0),
-                blocked: AtomicBool::new(false),
-                published: Arc::clone(&self.context.publisher.routes.published),
-                held: Mutex::default(),
-                meters: Mutex::default(),
-                is_publisher: AtomicBool::new(false),
-                publishers: AtomicU64::new(0),
-                created_versions: (user_version, settings.created_version),
-                command: self.rare.commands.sender(),
-            });
-            // This runs under the topology's lock, so a later deletion of the user or vhost finds the connection in the table.
-            self.node.clients.add(&client, user, topology)?;
-            Ok(client)
-        })?;
+        let (session, endpoints) = (self.context.caller.session, self.endpoints);
+        let shared = (
+            Arc::clone(&self.context.publisher.routes.published),
+            self.rare.commands.sender(),
+        );
+        let client = self
+            .node
+            .register_client((user, vhost, session), endpoints, info, shared)?;
         self.client = Some(client);
         self.context.tally.set_vhost(self.node.meters.vhost(vhost));
         Ok(())
@@ -463,7 +492,7 @@ impl Connection {
         };
         client.channels.fetch_add(1, Ordering::Relaxed);
         let meter = self.context.tally.open(channel);
-        client.meters.lock().push(meter);
+        client.add_meter(meter);
         self.emit_channel("channel.created", channel);
         let refused = |text: String| Err(BrokerError::new(ErrorCode::NotAllowed, text));
         let topology = &self.node.cluster.topology;
@@ -498,8 +527,7 @@ impl Connection {
         self.emit_channel("channel.closed", channel);
         if let Some(client) = &self.client {
             client.channels.fetch_sub(1, Ordering::Relaxed);
-            let mut meters = client.meters.lock();
-            meters.retain(|meter| meter.number != channel.0);
+            client.remove_meter(channel);
         }
     }
 

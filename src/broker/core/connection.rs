@@ -25,6 +25,7 @@ use super::node::Broker;
 use super::paused::PausedRequest;
 use super::queues::Caller;
 use super::replies::DirectReply;
+use super::traced_deliveries::DeliveryTraces;
 use super::transactions::Transactions;
 use super::wake::RareEvents;
 
@@ -121,6 +122,7 @@ pub(super) struct Connection<F: ?Sized = dyn Frontend> {
     pub checked_backlog: usize,
     events: Vec<Event>,
     pub consumers: Consumers,
+    pub delivery_traces: DeliveryTraces,
     pub exclusive: HashSet<QueueId>,
     pub reply_bytes: Arc<AtomicUsize>,
     pub tasks: JoinSet<()>,
@@ -160,6 +162,7 @@ impl<F> Connection<F> {
                 parts_version: node.cluster.topology.parts_version(),
                 ..Consumers::default()
             },
+            delivery_traces: DeliveryTraces::default(),
             exclusive: HashSet::default(),
             reply_bytes: Arc::default(),
             authorization: AuthorizationState::default(),

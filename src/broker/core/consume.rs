@@ -209,12 +209,13 @@ impl Connection {
         self.consumers.all.insert(consumer, Box::new(entry));
         self.count_consumers(1);
         self.node.start_reply_relay();
+        let inbox = self.rare.posted.sender();
         let token = self.node.replies.open(
             self.node.cluster.node(),
             &self.context.caller.vhost,
             channel,
             consumer,
-            self.rare.posted.sender(),
+            move |reply| inbox.send(Posted::Reply(reply)),
             Arc::clone(&self.reply_bytes),
         );
         self.consumers.reply_tokens.insert(consumer, token.clone());

@@ -71,7 +71,7 @@ impl Connection {
         body: Option<&Bytes>,
     ) -> Option<Delivery> {
         let (consumer, redelivered) = (delivery.consumer, delivery.redelivered);
-        let mut traced_deliveries = std::mem::take(&mut self.context.trace_events.delivered);
+        let mut traced_deliveries = std::mem::take(&mut self.delivery_traces.unrecorded);
         let rest = self.deliver_each(set, delivery, body, &mut traced_deliveries);
         if !traced_deliveries.is_empty()
             && let Some(entry) = self.consumers.all.get(&consumer)
@@ -79,7 +79,7 @@ impl Connection {
             let to = (entry.channel, entry.queue, Some(consumer));
             self.record_deliveries(to, redelivered, &mut traced_deliveries);
         }
-        self.context.trace_events.delivered = traced_deliveries;
+        self.delivery_traces.unrecorded = traced_deliveries;
         rest
     }
 

@@ -15,10 +15,11 @@ use tokio::time::Instant;
 use leveret_amqp::value::{long_string, type_name};
 use leveret_amqp::{AMQPValue, FieldTable, PERSISTENT, Properties};
 use leveret_base::{BrokerError, Clock, WallClock};
-use leveret_topology::{EVENT_EXCHANGE, Principal, TopologyCommand, format_erlang_term};
+use leveret_topology::{
+    DeclareExchange, EVENT_EXCHANGE, Principal, TopologyCommand, format_erlang_term,
+};
 
 use super::context::ClientContext;
-use super::direct::DirectClient;
 use super::log_limit::LogLimit;
 use super::node::Broker;
 use super::queues::Caller;
@@ -28,8 +29,8 @@ const PENDING_MAX: usize = 10_000;
 /// An event that is being built.
 #[derive(Debug)]
 pub struct BrokerEvent {
-    key: &'static str,
-    headers: FieldTable,
+    pub(super) key: &'static str,
+    pub(super) headers: FieldTable,
 }
 
 impl BrokerEvent {
@@ -105,6 +106,15 @@ pub(super) struct PendingEvents {
     drops_logged: LogLimit,
 }
 
+impl PendingEvents {
+    /// Starts collecting events for the exchange in `vhost`.
+    pub fn open(&self, vhost: String) -> mpsc::Receiver<BrokerEvent> {
+        let (sender, events) = mpsc::channel(PENDING_MAX);
+        self.open.get_or_init(|| (vhost, sender));
+        events
+    }
+}
+
 impl Broker {
     /// Returns the vhost in which the event exchange is, or would be.
     #[must_use]
@@ -155,26 +165,29 @@ impl Broker {
         else {
             return Ok(());
         };
-        let (client, name) = (
-            DirectClient::operator(self, vhost),
-            EVENT_EXCHANGE.to_owned(),
-        );
-        if enabled {
-            return client
-                .import_exchange(
-                    name,
-                    "topic".to_owned(),
-                    [true, false, true],
-                    FieldTable::default(),
-                )
-                .await;
-        }
-        let delete = TopologyCommand::DeleteExchange {
-            vhost: vhost.to_owned(),
-            name,
-            if_unused: false,
+        let caller = Caller::new(self, Principal::operator(), vhost);
+        let (vhost, name) = (vhost.to_owned(), EVENT_EXCHANGE.to_owned());
+        let command = if enabled {
+            TopologyCommand::DeclareExchange(DeclareExchange {
+                vhost,
+                name,
+                kind: "topic".to_owned(),
+                durable: true,
+                auto_delete: false,
+                internal: true,
+                arguments: FieldTable::default(),
+                user: String::new(),
+                node: self.cluster.pipe.node,
+                incarnation: self.cluster.pipe.incarnation,
+            })
+        } else {
+            TopologyCommand::DeleteExchange {
+                vhost,
+                name,
+                if_unused: false,
+            }
         };
-        client.change_topology(delete).await.map(drop)
+        caller.change_topology(command).await.map(drop)
     }
 }
 
@@ -198,9 +211,8 @@ impl Caller {
 
 /// Starts collecting events for the exchange in `vhost`, and returns the task that publishes them. It runs until it is dropped.
 pub fn publish_events(node: Arc<Broker>, vhost: String) -> leveret_runtime::BoxedTask {
-    let (sender, mut events) = mpsc::channel::<BrokerEvent>(PENDING_MAX);
     let mut context = ClientContext::new(Caller::new(&node, Principal::operator(), &vhost), None);
-    node.events.open.get_or_init(|| (vhost, sender));
+    let mut events = node.events.open(vhost);
     Box::pin(async move {
         let publish = async {
             while let Some(BrokerEvent { key, headers }) = events.recv().await {

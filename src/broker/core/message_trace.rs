@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use leveret_amqp::{AMQPValue, RawProperties};
-use leveret_base::{ChannelId, Clock, ConsumerId, HashMap, QueueId, SetId, SystemClock};
+use leveret_base::{ChannelId, Clock, QueueId, SetId, SystemClock};
 use leveret_queue::batch::MessageFlags;
 use leveret_queue::set::{DeathReason, Rewind, Rewound};
 use leveret_topology::{QueueRecord, TraceMode, display_user_name};
@@ -27,7 +27,6 @@ use super::direct::DirectClient;
 use super::node::Broker;
 use super::publisher::MessageRef;
 use super::routes::Route;
-use super::traced_deliveries::{TracedConsumer, TracedDelivery};
 use super::traced_publishes::{
     PublishOrigin, TraceIdWriter, TracedPublishes, add_trace_id, properties_to_record,
 };
@@ -46,9 +45,6 @@ pub(super) struct ConnectionTrace {
     pub id_writer: TraceIdWriter,
     /// The client, exchange and queues of the last publish.
     origin: PublishOrigin,
-    pub holders: HashMap<ConsumerId, TracedConsumer>,
-    /// A reusable buffer for deliveries that are yet to be recorded. It is empty between runs.
-    pub delivered: Vec<TracedDelivery>,
     /// Traced publishes that are not applied yet, by their sequence numbers in the pipe to each broker set.
     sent: Vec<(SetId, VecDeque<MessageSequence>)>,
     /// The latest run of similar publishes.

@@ -14,8 +14,6 @@ use parking_lot::RwLock;
 
 use leveret_base::{ChannelId, ConsumerId, HashMap, NodeId};
 
-use super::connection::Posted;
-use super::inbox::InboxSender;
 use super::node::random_name;
 
 const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -70,17 +68,17 @@ pub(super) struct DirectReply {
     pub body: Bytes,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 struct Requester {
     vhost: Arc<str>,
     channel: ChannelId,
     consumer: ConsumerId,
-    post: InboxSender<Posted>,
+    post: Arc<dyn Fn(DirectReply) + Send + Sync>,
     pending_bytes: Arc<AtomicUsize>,
 }
 
 /// The direct reply-to requesters on this node, by token.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct ReplyRegistry(RwLock<HashMap<Vec<u8>, Requester>>);
 
 impl ReplyRegistry {
@@ -91,7 +89,7 @@ impl ReplyRegistry {
         vhost: &Arc<str>,
         channel: ChannelId,
         consumer: ConsumerId,
-        post: InboxSender<Posted>,
+        post: impl Fn(DirectReply) + Send + Sync + 'static,
         pending_bytes: Arc<AtomicUsize>,
     ) -> String {
         let token = format!("{}.{}", token_prefix(node), random_name());
@@ -100,7 +98,7 @@ impl ReplyRegistry {
             vhost,
             channel,
             consumer,
-            post,
+            post: Arc::new(post),
             pending_bytes,
         };
         self.0.write().insert(token.clone().into_bytes(), requester);
@@ -152,7 +150,7 @@ impl ReplyRegistry {
             body: Bytes::from(reply.body.concat()),
         };
         // If the requester is closing right now, the reply is dropped as if it had already closed.
-        requester.post.send(Posted::Reply(reply));
+        (requester.post)(reply);
         ReplyRouting::Handled
     }
 }

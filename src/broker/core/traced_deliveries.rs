@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use leveret_amqp::RawProperties;
-use leveret_base::{ChannelId, Clock, ConsumerId, Millis, QueueId, SystemClock};
+use leveret_base::{ChannelId, Clock, ConsumerId, HashMap, Millis, QueueId, SystemClock};
 use leveret_queue::set::Outcome;
 use leveret_topology::QueueRecord;
 use leveret_trace::{Field, Kind, MessageSequence, Span, SpanKind, fields};
@@ -104,6 +104,14 @@ pub(super) struct TracedConsumer {
     reads: bool,
 }
 
+/// A connection's state for the traces of its deliveries.
+#[derive(Debug, Default)]
+pub(super) struct DeliveryTraces {
+    consumers: HashMap<ConsumerId, TracedConsumer>,
+    /// A reusable buffer for deliveries that are yet to be recorded. It is empty between runs.
+    pub unrecorded: Vec<TracedDelivery>,
+}
+
 impl Connection {
     fn traced_consumer(
         &mut self,
@@ -193,7 +201,7 @@ impl Connection {
         deliveries: &mut Vec<TracedDelivery>,
     ) {
         let known =
-            to.2.and_then(|consumer| self.context.trace_events.holders.remove(&consumer));
+            to.2.and_then(|consumer| self.delivery_traces.consumers.remove(&consumer));
         let Some(mut holder) = known.or_else(|| self.traced_consumer(to)) else {
             return deliveries.clear();
         };
@@ -223,7 +231,7 @@ impl Connection {
             }
         }
         if let Some(consumer) = to.2 {
-            self.context.trace_events.holders.insert(consumer, holder);
+            self.delivery_traces.consumers.insert(consumer, holder);
         }
     }
 
@@ -247,9 +255,8 @@ impl Connection {
 
     fn record_extended(&mut self, consumer: ConsumerId, range: (u64, u64), by: Millis) {
         let Some(holder) = self
-            .context
-            .trace_events
-            .holders
+            .delivery_traces
+            .consumers
             .get(&consumer)
             .filter(|holder| !holder.reads)
         else {
@@ -276,11 +283,11 @@ impl Connection {
         if config.is_none_or(|config| !config.keep_leases) {
             self.record_leases_ended(consumer, (0, u64::MAX), Kind::Released);
         }
-        self.context.trace_events.holders.remove(&consumer);
+        self.delivery_traces.consumers.remove(&consumer);
     }
 
     fn record_leases_ended(&mut self, consumer: ConsumerId, range: (u64, u64), kind: Kind) {
-        if self.context.trace_events.holders.is_empty() {
+        if self.delivery_traces.consumers.is_empty() {
             return;
         }
         let Some(TracedConsumer {
@@ -288,7 +295,7 @@ impl Connection {
             held,
             reads,
             ..
-        }) = self.context.trace_events.holders.get_mut(&consumer)
+        }) = self.delivery_traces.consumers.get_mut(&consumer)
         else {
             return;
         };
