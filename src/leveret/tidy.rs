@@ -15,6 +15,18 @@ const LAYERS: &[&[&str]] = &[
     &["leveret"],
 ];
 
+/// The directories of the core, lowest first. Each may use only those before it.
+const CORE_LAYERS: [&str; 8] = [
+    "observe",
+    "rules",
+    "node",
+    "publish",
+    "definitions",
+    "dead_letter",
+    "direct",
+    "connection",
+];
+
 /// Calls that may appear only in the listed files.
 const RESTRICTED_CALLS: &[(&str, &[&str])] = &[
     (
@@ -149,6 +161,26 @@ fn state_machines_name_a_feature_level_only_in_their_legacy_modules_and_encoding
                     .replace("ClusterLevel::FIRST", "");
                 assert!(!line.contains("ClusterLevel::"), "{name}: {line}");
             }
+        }
+    }
+}
+
+#[test]
+fn directories_of_the_core_use_only_lower_ones() {
+    for (name, text) in sources() {
+        let Some((directory, _)) = name
+            .strip_prefix("broker/core/")
+            .and_then(|path| path.split_once('/'))
+        else {
+            continue;
+        };
+        let layer = CORE_LAYERS.iter().position(|layer| *layer == directory);
+        for higher in &CORE_LAYERS[layer.expect("a listed directory") + 1..] {
+            let path = format!("crate::{higher}::");
+            assert!(
+                !code(&text).any(|line| line.contains(&path)),
+                "{name} uses {higher}"
+            );
         }
     }
 }

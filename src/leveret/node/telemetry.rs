@@ -140,13 +140,18 @@ const CATEGORIES: [(&str, &str); 6] = [
     ("federation", "leveret_federation"),
     (
         "connection",
-        "leveret_amqp_server leveret_core::open leveret_core::login leveret_core::clients leveret_net::tls",
+        "leveret_amqp_server leveret_core::connection::open leveret_core::node::access::login \
+         leveret_core::node::access::clients leveret_net::tls",
     ),
-    ("channel", "leveret_session leveret_core::consumer"),
+    (
+        "channel",
+        "leveret_session leveret_core::connection::consume::consumer",
+    ),
     (
         "queue",
-        "leveret_core::queues leveret_core::dead_letter leveret_core::deliver leveret_core::get \
-         leveret_core::receive leveret_core::pick leveret_cluster::run::moves",
+        "leveret_core::definitions::queues leveret_core::dead_letter leveret_core::connection::consume::deliver \
+         leveret_core::connection::consume::get leveret_core::direct::get leveret_core::direct::receive leveret_core::direct::pick \
+         leveret_cluster::run::moves",
     ),
     ("ra", "openraft"),
     ("prometheus", "leveret_http leveret_management leveret_sqs"),
@@ -165,11 +170,17 @@ const DOMAINS: [(&str, &str); 9] = [
     ("runtime", "rt"),
 ];
 
-/// Converts a log target, which is a module path, to the `domain` field of a JSON log line.
+/// Converts a log target, which is a module path, to the `domain` field of a JSON log line. It leaves out the core's directories.
 fn domain(target: &str) -> String {
     let Some(path) = target.strip_prefix("leveret_") else {
         return target.replace("::", ".");
     };
+    if let Some((_, module)) = path
+        .strip_prefix("core::")
+        .and_then(|path| path.rsplit_once("::"))
+    {
+        return format!("leveret.broker.{module}");
+    }
     let renamed =
         |(krate, domain): &(&str, &str)| Some([domain, path.strip_prefix(krate)?].concat());
     let path = DOMAINS
@@ -401,6 +412,22 @@ mod tests {
     }
 
     #[test]
+    fn categories_name_modules_of_the_core_that_exist() {
+        let targets = CATEGORIES
+            .iter()
+            .flat_map(|(_, targets)| targets.split_whitespace());
+        for module in targets.filter_map(|target| target.strip_prefix("leveret_core::")) {
+            let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+                .join("src/broker/core")
+                .join(module.replace("::", "/"));
+            assert!(
+                path.is_dir() || path.with_extension("rs").is_file(),
+                "{module}"
+            );
+        }
+    }
+
+    #[test]
     fn json_domains_keep_the_prefixes_of_earlier_releases() {
         for (target, expected) in [
             (
@@ -408,6 +435,7 @@ mod tests {
                 "leveret.broker.connection",
             ),
             ("leveret_core::dead_letter", "leveret.broker.dead_letter"),
+            ("leveret_core::node::access::login", "leveret.broker.login"),
             ("leveret_cluster::run::moves", "leveret.cluster.run.moves"),
             ("leveret_sqs::access", "leveret.http.queues.access"),
             ("leveret_pubsub::push::drain", "leveret.push.drain"),

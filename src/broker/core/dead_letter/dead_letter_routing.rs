@@ -1,0 +1,242 @@
+//! Reads a dead letter from the log, adds its history, and finds its target queues.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use leveret_amqp::RawProperties;
+use leveret_base::{BrokerError, Clock, QueueId, SetId, WallClock};
+use leveret_cluster::{Mailbox, ReadError};
+use leveret_queue::batch;
+use leveret_queue::batch::{Message, PublishOptions};
+use leveret_queue::set::{DeadLetter, DeathReason};
+use leveret_topology::route::{QueueTarget, RouteInput};
+use leveret_topology::{GroupUsage, QueueRecord, TraceMode};
+
+use crate::dead_letter::dead_letter_rules::{may_cycle, receive_history, target_of};
+use crate::dead_letter::delayed_routing::DelayedRouter;
+use crate::node::Broker;
+use crate::node::replies::{ADDRESS_PREFIX, ReplyMessage};
+use crate::publish::publish_options::message_group;
+use crate::publish::routes::{group_by_set, switching_version};
+use crate::publish::trace::message_trace;
+use crate::rules::death::{DeadLetterProperties, Death, routing_keys};
+use crate::rules::headers::with_annotations;
+
+/// A dead letter that has been read and routed.
+pub(crate) struct OutgoingLetter {
+    pub message: Message,
+    pub properties: RawProperties,
+    pub exchange: Bytes,
+    pub routing_key: Bytes,
+    /// Whether this or an earlier dead-lettering replaced its routing key.
+    pub rekeyed: bool,
+    pub sets: Vec<(SetId, Vec<QueueId>)>,
+    /// The key of its message group, if a target queue needs it, and whether it requests fair queuing.
+    pub group: (u32, bool),
+    /// Whether a target queue is being switched to another set.
+    pub switching: bool,
+    /// Set for a message that leaves a delayed exchange. It is published with these options, once for each element of `sets`.
+    pub after_delay: Option<PublishOptions>,
+    /// For the trace, if it is traced.
+    pub trace: Option<message_trace::TracedDeath>,
+}
+
+/// The result of reading and routing a dead letter.
+pub(crate) enum Prepared {
+    /// Nothing is left to publish.
+    Discard,
+    /// There is no queue for it.
+    Unroutable,
+    /// It has no destination in this node's copy of the topology, which may be out of date.
+    Unproven,
+    /// It cannot be read now.
+    Unreadable,
+    /// It cannot be routed now.
+    Postponed,
+    OutgoingLetter(Box<OutgoingLetter>),
+}
+
+/// Prepares dead letters for the worker in [`crate::dead_letter`].
+pub(crate) struct LetterRouter<'a> {
+    pub node: &'a Arc<Broker>,
+    /// The worker's mailbox, for dead letters that go to a direct reply-to address.
+    pub mailbox: &'a Arc<Mailbox>,
+    /// Whether this node's copy of the topology is newer than the dead letter, and so proves that it has no destination.
+    pub may_drop: bool,
+    pub delayed: &'a DelayedRouter,
+}
+
+impl LetterRouter<'_> {
+    /// Reads a dead letter and routes it.
+    pub async fn prepare(&self, set: SetId, record: &QueueRecord, letter: &DeadLetter) -> Prepared {
+        let cluster = &self.node.cluster;
+        let target = target_of(record, letter.reason);
+        let (Some(target), Some(handle)) = (target, cluster.set(set)) else {
+            return if self.may_drop {
+                Prepared::Discard
+            } else {
+                Prepared::Unproven
+            };
+        };
+        let position = letter.position;
+        let payload = match handle.load(position).await {
+            Ok(payload) => payload,
+            // No copy of the message exists any more.
+            Err(ReadError::Gone) => return Prepared::Discard,
+            Err(error) if error.may_pass() => return self.unreadable(set, record, &error),
+            Err(error) => return self.damaged(set, record, &error),
+        };
+        let mut message = match batch::message(&payload, position.slot()) {
+            Ok(message) => message,
+            Err(error) => return self.damaged(set, record, &error),
+        };
+        if record.is_delayed_queue() {
+            return self
+                .delayed
+                .prepare(self.node, letter, self.may_drop, record, message);
+        }
+        message.properties = with_annotations(
+            message.properties,
+            handle.annotations(letter.queue, position, 1).get(&position),
+        );
+        let now = WallClock.now();
+        let death = Death {
+            queue: &record.name,
+            reason: letter.reason,
+            now,
+            receives: receive_history(record, letter.reason, &payload),
+        };
+        let mut death_headers = DeadLetterProperties::record_death(&message, &death);
+        let headers = RawProperties(message.properties.clone()).headers();
+        let keys = match &target.routing_key {
+            Some(key) => {
+                message.flags.rekeyed = true;
+                message.bcc_keys.clear();
+                vec![Bytes::copy_from_slice(key.as_bytes())]
+            }
+            None => {
+                let mut keys = routing_keys(&message, headers.as_ref());
+                keys.extend(message.bcc_keys.iter().cloned());
+                keys
+            }
+        };
+        let exchange = target.exchange.to_string();
+        let routed = self.route(record, &exchange, &keys, &death_headers, letter.reason);
+        let (found, sets, traces, groups) = routed.unwrap_or_default();
+        let routing_key = keys.into_iter().next().unwrap_or_default();
+        let exchange = Bytes::from(exchange);
+        if exchange.is_empty() && routing_key.starts_with(ADDRESS_PREFIX) {
+            let reply = ReplyMessage {
+                address: &routing_key,
+                routing_key: &routing_key,
+                properties: &death_headers.properties.0,
+                body: &[&message.body],
+            };
+            let (vhost, mailbox) = (&record.vhost, self.mailbox);
+            let (_, set) = self.node.send_reply(mailbox, vhost, &reply);
+            if let Some(handle) = set.and_then(|set| self.node.cluster.set(set)) {
+                handle.kick();
+            }
+            return Prepared::Discard;
+        }
+        if sets.is_empty() && !self.may_drop {
+            return Prepared::Unproven;
+        }
+        let trace = message_trace::TracedDeath::new(
+            self.node,
+            record,
+            (&mut message.flags, &mut death_headers.properties),
+            traces,
+            letter.reason,
+            (&target.exchange, &routing_key),
+            &sets,
+        );
+        if sets.is_empty() {
+            trace.iter().for_each(|trace| trace.record(self.node));
+            // A dead letter that would only cycle is dropped.
+            return if found {
+                Prepared::Discard
+            } else {
+                Prepared::Unroutable
+            };
+        }
+        let targets = sets.iter().flat_map(|(_, queues)| queues.iter().copied());
+        let switching = cluster
+            .topology
+            .read(|topology| switching_version(topology, targets));
+        Prepared::OutgoingLetter(Box::new(OutgoingLetter {
+            switching: switching.is_some(),
+            after_delay: None,
+            rekeyed: message.flags.rekeyed,
+            group: message_group(&death_headers.properties, groups),
+            message,
+            properties: death_headers.properties,
+            exchange,
+            routing_key,
+            sets,
+            trace,
+        }))
+    }
+
+    /// Handles a dead letter without an intact copy. An operator gets rid of it by deleting its queue.
+    fn damaged(&self, set: SetId, record: &QueueRecord, error: &dyn std::fmt::Display) -> Prepared {
+        if self
+            .node
+            .topology()
+            .read(|topology| topology.deleted_queue(record.id).is_none())
+        {
+            return self.unreadable(set, record, error);
+        }
+        tracing::error!(%set, queue = record.name, %error, "a damaged dead letter of a deleted queue was dropped");
+        Prepared::Discard
+    }
+
+    fn unreadable(
+        &self,
+        set: SetId,
+        record: &QueueRecord,
+        error: &dyn std::fmt::Display,
+    ) -> Prepared {
+        tracing::error!(%set, queue = record.name, %error, "failed to read a dead letter; it will be retried");
+        self.node.stats.unreadable.inc();
+        Prepared::Unreadable
+    }
+
+    /// Routes a dead letter. Returns whether any queue matched, the targets that do not form a cycle, the trace mode, and how the targets
+    /// use the message group.
+    fn route(
+        &self,
+        record: &QueueRecord,
+        exchange: &str,
+        keys: &[Bytes],
+        death_headers: &DeadLetterProperties,
+        reason: DeathReason,
+    ) -> Result<(bool, Vec<(SetId, Vec<QueueId>)>, TraceMode, GroupUsage), BrokerError> {
+        let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+        let mut targets: Vec<QueueTarget> = Vec::new();
+        let (found, traces, groups) = self.node.cluster.topology.read(|topology| {
+            let input = RouteInput {
+                vhost: &record.vhost,
+                exchange: exchange.as_bytes(),
+                keys: &keys,
+                properties: &death_headers.properties,
+                random: rand::random(),
+            };
+            topology.route(&input, &mut targets)?;
+            let found = !targets.is_empty();
+            targets.retain(|target| {
+                let name = topology
+                    .queue_by_id(target.queue)
+                    .map(|record| &*record.name);
+                name.is_some_and(|name| {
+                    may_cycle(record, reason) || !death_headers.would_cycle(name, reason)
+                })
+            });
+            let traces = topology.trace_mode(&record.vhost, exchange, &targets);
+            let groups = topology.group_usage(&targets);
+            Ok::<_, BrokerError>((found, traces, groups))
+        })?;
+        Ok((found, group_by_set(&targets), traces, groups))
+    }
+}

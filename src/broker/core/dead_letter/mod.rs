@@ -1,0 +1,524 @@
+//! Runs the effects of the sets that this node leads. Dead letters are routed and published through this node's own pipes. The source queue
+//! removes one only after the target has applied it, so delivery is at least once.
+//!
+//! One task does the work. Each queue has a bounded number of dead letters in flight, and the rest wait in its state machine. A full target
+//! set delays only the dead letters bound for it. A dead letter that cannot be read is retried. `retained` decides which ones are sent
+//! next.
+
+pub(crate) mod dead_letter_proof;
+pub(crate) mod dead_letter_routing;
+pub(crate) mod dead_letter_rules;
+pub(crate) mod dead_letter_tracker;
+pub(crate) mod delayed_routing;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use leveret_base::limits::RETAINED_IN_FLIGHT_MAX;
+use leveret_base::{ChannelId, HashMap, QueueId, SetId};
+use leveret_cluster::{Event, Mailbox, SetEffect};
+use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
+use leveret_queue::set::{Command, DeadLetter};
+use leveret_runtime::BoxedTask;
+use leveret_topology::{QueueRecord, TopologyCommand};
+
+use crate::dead_letter::dead_letter_proof::UnprovenLetters;
+use crate::dead_letter::dead_letter_routing::{LetterRouter, OutgoingLetter, Prepared};
+use crate::dead_letter::dead_letter_rules::{retains, warn_of_missing_target};
+use crate::dead_letter::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
+use crate::dead_letter::delayed_routing::DelayedRouter;
+use crate::definitions::delayed_queues::maintain_delayed_queues;
+use crate::node::Broker;
+use crate::node::parts::drop_parts;
+use crate::observe::log_limit::LogLimit;
+use crate::publish::confirms::{PendingConfirms, PublishResult};
+
+/// The maximum number of dead letters of one queue in flight.
+const IN_FLIGHT_PER_QUEUE_MAX: usize = 512;
+
+/// The maximum number of dead-letter publishes in flight to one set. Further ones wait.
+const IN_FLIGHT_PER_SET_MAX: usize = 1024;
+
+/// A retained dead letter that was unroutable or rejected is retried after this delay.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+
+/// An unreadable dead letter is retried after this delay, because the replicas with an intact copy may be down for a while.
+const READ_RETRY_AFTER: Duration = Duration::from_secs(15);
+
+/// Runs until the node stops.
+///
+/// The future is boxed, so that this crate compiles it at its own optimisation level.
+#[must_use]
+pub fn run(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) -> BoxedTask {
+    Box::pin(async move {
+        tokio::select! {
+            () = handle_effects(Arc::clone(&node), effects) => {}
+            () = maintain_delayed_queues(node) => {}
+        }
+    })
+}
+
+async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
+    let worker = Worker {
+        node,
+        mailbox: Arc::default(),
+        in_flight: HashMap::default(),
+        confirms: PendingConfirms::default(),
+        sent: HashMap::default(),
+        last_number: 0,
+        sent_per_set: BTreeMap::new(),
+        retained: DeadLetterTracker::default(),
+        ready: VecDeque::new(),
+        held: BTreeMap::new(),
+        paused: VecDeque::new(),
+        unproven: UnprovenLetters::default(),
+        version: 0,
+        parts_version: 0,
+        events: Vec::new(),
+        missing_logged: LogLimit::default(),
+        delayed: DelayedRouter::default(),
+    };
+    worker.run(effects).await;
+}
+
+/// One publish of a dead letter.
+#[derive(Debug)]
+struct SentPublish {
+    key: DeadLetterKey,
+    set: SetId,
+    to: Vec<QueueId>,
+}
+
+/// A dead letter whose publishes are in flight.
+#[derive(Debug)]
+struct InFlightLetter {
+    letter: DeadLetter,
+    retains: bool,
+    remaining: usize,
+    refused: bool,
+    outcome_unknown: bool,
+}
+
+struct Worker {
+    node: Arc<Broker>,
+    mailbox: Arc<Mailbox>,
+    in_flight: HashMap<DeadLetterKey, InFlightLetter>,
+    confirms: PendingConfirms,
+    /// The publishes in flight, by their numbers in `confirms`.
+    sent: HashMap<u64, SentPublish>,
+    last_number: u64,
+    /// How many of them were sent to each set.
+    sent_per_set: BTreeMap<SetId, usize>,
+    retained: DeadLetterTracker,
+    /// To be sent now.
+    ready: VecDeque<(SetId, DeadLetter)>,
+    /// Dead letters that wait for room in this target set.
+    held: BTreeMap<SetId, VecDeque<(SetId, DeadLetter)>>,
+    /// To be sent when their target queue has been switched to another set.
+    paused: VecDeque<(SetId, DeadLetter)>,
+    unproven: UnprovenLetters,
+    /// The topology's version when the last dead letter was routed.
+    version: u64,
+    /// The placement version with which dead letters are being routed.
+    parts_version: u64,
+    events: Vec<Event>,
+    missing_logged: LogLimit,
+    delayed: DelayedRouter,
+}
+
+impl Worker {
+    async fn run(mut self, mut effects: mpsc::Receiver<SetEffect>) {
+        loop {
+            while let Some((set, letter)) = self.next_ready() {
+                self.send(set, letter).await;
+            }
+            let cluster = &self.node.cluster;
+            let applied = |set| cluster.set(set).map_or(0, |set| set.outbox().applied_seq());
+            self.retained.sweep(applied);
+            let due = self.retained.next_retry();
+            tokio::select! {
+                effect = effects.recv() => match effect {
+                    Some(SetEffect::DeadLetter(set, letter)) => self.add_letter(set, &letter),
+                    Some(SetEffect::QueueGone(set, queue)) => self.queue_gone(set, queue).await,
+                    None => return,
+                },
+                () = self.mailbox.ready() => self.handle_events(),
+                () = until(due) => self.retry_due(),
+                () = self.unproven.synchronised(&self.node), if !self.unproven.is_empty() => self.unproven.release(&mut self.ready),
+                () = self.node.cluster.topology.changed_since(self.version), if !self.paused.is_empty() => {}
+            }
+            if effects.is_empty() && self.node.cluster.effects.take_missed() {
+                self.recover_missed_effects();
+            }
+        }
+    }
+
+    /// The next letter to send. After a change of the topology, those that waited for one come first.
+    fn next_ready(&mut self) -> Option<(SetId, DeadLetter)> {
+        let version = self.node.cluster.topology.version();
+        if std::mem::replace(&mut self.version, version) != version {
+            self.unproven.release(&mut self.ready);
+        }
+        let version = self.node.cluster.topology.parts_version();
+        if std::mem::replace(&mut self.parts_version, version) != version {
+            self.paused.append(&mut self.ready);
+            std::mem::swap(&mut self.paused, &mut self.ready);
+            self.unproven.reset();
+        }
+        self.ready.pop_front()
+    }
+
+    /// Reads the pending dead letters from the state machines, after some effects did not fit in the channel.
+    fn recover_missed_effects(&mut self) {
+        let node = Arc::clone(&self.node);
+        for (set, handle) in node.cluster.sets() {
+            let pending = handle.with(|replica| match replica.is_leader() {
+                true => replica.machine().pending_dead_letters(),
+                false => Vec::new(),
+            });
+            for letter in pending.unwrap_or_default() {
+                self.add_letter(set, &letter);
+            }
+        }
+    }
+
+    fn add_letter(&mut self, set: SetId, letter: &DeadLetter) {
+        self.retained.notify_pending((set, letter.queue, letter.id));
+        self.begin_next(set, letter.queue);
+    }
+
+    /// Takes a queue's next dead letters from its state machine, if there is room.
+    fn begin_next(&mut self, set: SetId, queue: QueueId) {
+        // Check against the in-flight limit first, to avoid reading the record when there is no room.
+        if self
+            .retained
+            .next_fetch(set, queue, IN_FLIGHT_PER_QUEUE_MAX)
+            .is_none()
+        {
+            return;
+        }
+        let max = match self.node.record_of(queue) {
+            Some(record) if retains(&record) && !record.is_delayed_queue() => {
+                RETAINED_IN_FLIGHT_MAX
+            }
+            _ => IN_FLIGHT_PER_QUEUE_MAX,
+        };
+        let Some((last, room)) = self.retained.next_fetch(set, queue, max) else {
+            return;
+        };
+        // If leadership has moved, the new leader handles the rest. This node gets them again if it is re-elected.
+        let next = self.node.cluster.set(set).and_then(|handle| {
+            handle.with(|replica| match replica.is_leader() {
+                true => replica.machine().dead_letters_after(queue, last, room),
+                false => Vec::new(),
+            })
+        });
+        let next = next.unwrap_or_default();
+        let ids: Vec<u64> = next.iter().map(|letter| letter.id).collect();
+        self.retained.start(set, queue, &ids, room);
+        self.ready
+            .extend(next.into_iter().map(|letter| (set, letter)));
+    }
+
+    async fn queue_gone(&mut self, set: SetId, queue: QueueId) {
+        // An interrupted move may have left a partition behind. Its expiry says nothing about the queue.
+        let record = self.node.record_of(queue);
+        if record.is_some_and(|record| !record.has_part_in(set)) {
+            return;
+        }
+        self.node.stats.queues_deleted.inc();
+        drop_parts(&self.node.cluster, queue);
+        let delete = TopologyCommand::DeleteQueue { id: queue };
+        if let Err(error) = self
+            .node
+            .submit_with_events(&delete, &leveret_topology::Principal::operator())
+            .await
+        {
+            tracing::warn!(%queue, %error, "failed to remove a deleted queue from the topology");
+        }
+    }
+
+    /// Publishes a dead letter to the target queues that have not accepted it yet.
+    async fn send(&mut self, set: SetId, letter: DeadLetter) {
+        let key = (set, letter.queue, letter.id);
+        let may_drop = self.unproven.is_topology_newer(&self.node, set, &letter);
+        let (record, retains) = self.node.topology().read(|topology| {
+            match topology.governing_queue(letter.queue) {
+                Some(record) => (Some(record.clone()), retains(record)),
+                // Nobody could purge the dead letters of a deleted queue, so they do not wait for a missing or full target.
+                None => {
+                    let deleted = topology.deleted_queue(letter.queue);
+                    (
+                        deleted.filter(|record| record.has_part_in(set)).cloned(),
+                        false,
+                    )
+                }
+            }
+        });
+        let prepared = match &record {
+            Some(record) => {
+                let router = LetterRouter {
+                    node: &self.node,
+                    mailbox: &self.mailbox,
+                    may_drop,
+                    delayed: &self.delayed,
+                };
+                router.prepare(set, record, &letter).await
+            }
+            None if may_drop => Prepared::Discard,
+            None => Prepared::Unproven,
+        };
+        let mut flight = InFlightLetter {
+            letter,
+            retains,
+            remaining: 0,
+            refused: false,
+            outcome_unknown: false,
+        };
+        match prepared {
+            Prepared::Discard => {}
+            Prepared::Unproven => return self.unproven.hold(set, letter),
+            Prepared::Unroutable => {
+                flight.refused = true;
+                if let Some(record) = record.filter(|_| flight.retains) {
+                    warn_of_missing_target(&self.missing_logged, &record);
+                }
+            }
+            Prepared::Postponed => return self.set_aside(key),
+            Prepared::Unreadable => {
+                return self
+                    .retained
+                    .retry_at(key, Instant::now() + READ_RETRY_AFTER);
+            }
+            Prepared::OutgoingLetter(ready) => {
+                let topology = Arc::clone(&self.node.cluster.topology);
+                let _publishing = topology.publishing();
+                if ready.switching || topology.parts_version() != self.parts_version {
+                    return self.paused.push_back((set, letter));
+                }
+                self.node.cluster.reroute_publishes();
+                let full = ready.sets.iter().map(|(to, _)| *to);
+                if let Some(to) = full.into_iter().find(|to| self.is_full(*to)) {
+                    self.held.entry(to).or_default().push_back((set, letter));
+                    return;
+                }
+                if ready
+                    .sets
+                    .iter()
+                    .any(|(to, _)| self.node.cluster.set(*to).is_none())
+                {
+                    return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
+                }
+                flight.remaining = self.publish(key, &ready, flight.retains);
+            }
+        }
+        if flight.remaining == 0 {
+            self.finish_letter(key, &flight);
+        } else {
+            self.in_flight.insert(key, flight);
+        }
+    }
+
+    /// Returns whether publishes to the set must wait. That is only so while this worker has one in flight there, whose completion will
+    /// wake it.
+    fn is_full(&self, to: SetId) -> bool {
+        let waiting = self.sent_per_set.get(&to).copied().unwrap_or(0);
+        let has_room = |to| {
+            let handle = self.node.cluster.set(to);
+            handle.is_none_or(|handle| handle.outbox().has_room())
+        };
+        waiting >= IN_FLIGHT_PER_SET_MAX || (waiting > 0 && !has_room(to))
+    }
+
+    fn is_at_least_once(&self, set: SetId, queue: QueueId) -> bool {
+        let found = self.node.cluster.set(set).and_then(|handle| {
+            handle.with(|replica| Some(replica.machine().queue_config(queue)?.at_least_once))?
+        });
+        found == Some(true)
+    }
+
+    /// Retries or completes a dead letter once all its publishes have a result.
+    fn finish_letter(&mut self, key: DeadLetterKey, flight: &InFlightLetter) {
+        let (set, queue, id) = key;
+        let is_delayed = |record: QueueRecord| record.is_delayed_queue();
+        if flight.refused && self.node.record_of(queue).is_some_and(is_delayed) {
+            return self.set_aside(key);
+        }
+        // The state machine may have a newer policy than this node's copy of the topology.
+        let retains = || flight.retains || self.is_at_least_once(set, queue);
+        if (flight.refused || flight.outcome_unknown) && retains() {
+            return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
+        }
+        if flight.outcome_unknown {
+            return self.ready.push_back((set, flight.letter));
+        }
+        let command = self.node.cluster.set(set).map_or(0, |handle| {
+            let command = handle.push(&Command::DeadLettered { queue, id });
+            handle.kick();
+            command.seq
+        });
+        self.retained.finish(key, command);
+        self.begin_next(set, queue);
+    }
+
+    /// Retries a delayed message later. The exchange's other messages go ahead, because they may be for other queues.
+    fn set_aside(&mut self, key: DeadLetterKey) {
+        self.retained.set_aside(key, Instant::now() + RETRY_AFTER);
+        self.begin_next(key.0, key.1);
+    }
+
+    /// Retries the dead letters that are due and still exist. If another node leads their set now, they are checked again later.
+    fn retry_due(&mut self) {
+        for key in self.retained.take_due(Instant::now()) {
+            let (set, queue, id) = key;
+            let found = self.node.cluster.set(set).and_then(|handle| {
+                handle.with(|replica| {
+                    let next = replica.machine().dead_letters_after(queue, id - 1, 1);
+                    let letter = next.first().copied().filter(|letter| letter.id == id);
+                    (letter, replica.is_leader())
+                })
+            });
+            match found {
+                Some((Some(letter), true)) => self.ready.push_back((set, letter)),
+                Some((Some(_), false)) => {
+                    self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
+                }
+                Some((None, _)) | None => {
+                    self.retained.finish(key, 0);
+                    self.begin_next(set, queue);
+                }
+            }
+        }
+    }
+
+    fn handle_events(&mut self) {
+        let (mut events, mut outcomes) = (std::mem::take(&mut self.events), Vec::new());
+        self.mailbox.take(&mut events);
+        for event in events.drain(..) {
+            self.confirms
+                .handle(&self.node.cluster, &event, |outcome| outcomes.push(outcome));
+            if let Event::Rerouted(set, _) = event {
+                // The dead letters that waited for room in the set have other targets now.
+                self.release_held(set);
+            }
+        }
+        self.events = events;
+        for outcome in outcomes {
+            for number in outcome.numbers {
+                self.finish_publish(number, outcome.result);
+            }
+        }
+        let with_room: Vec<SetId> = self
+            .held
+            .keys()
+            .copied()
+            .filter(|set| !self.is_full(*set))
+            .collect();
+        for set in with_room {
+            self.release_held(set);
+        }
+    }
+
+    fn release_held(&mut self, set: SetId) {
+        if let Some(held) = self.held.remove(&set) {
+            // The held dead letters are older than the ready ones of the same queues.
+            let newer = std::mem::replace(&mut self.ready, held);
+            self.ready.extend(newer);
+        }
+    }
+
+    fn finish_publish(&mut self, number: u64, mut result: PublishResult) {
+        let Some(sent) = self.sent.remove(&number) else {
+            return;
+        };
+        self.sent_per_set
+            .entry(sent.set)
+            .and_modify(|count| *count -= 1);
+        if result == PublishResult::Refused
+            && self.delayed.on_refused(&self.node, sent.key.1, &sent.to)
+        {
+            result = PublishResult::Stored;
+        }
+        let Some(flight) = self.in_flight.get_mut(&sent.key) else {
+            return;
+        };
+        flight.remaining -= 1;
+        flight.refused |= result == PublishResult::Refused;
+        flight.outcome_unknown |= result == PublishResult::Unknown;
+        if flight.retains && result == PublishResult::Stored {
+            for queue in sent.to {
+                self.retained.mark_accepted(sent.key, queue);
+            }
+        }
+        if flight.remaining == 0
+            && let Some(flight) = self.in_flight.remove(&sent.key)
+        {
+            self.finish_letter(sent.key, &flight);
+        }
+    }
+
+    /// Publishes once per set, or once per queue if each queue's result matters. Returns the number of publishes.
+    fn publish(&mut self, key: DeadLetterKey, letter: &OutgoingLetter, retains: bool) -> usize {
+        let parts = MessageParts {
+            flags: MessageFlags {
+                dead_lettered: letter.after_delay.is_none(),
+                rekeyed: letter.rekeyed,
+                traced: letter.message.flags.traced,
+            },
+            exchange: &letter.exchange,
+            routing_key: &letter.routing_key,
+            bcc_keys: &letter.message.bcc_keys,
+            properties: &letter.properties.0,
+            body: std::slice::from_ref(&letter.message.body),
+        };
+        let options = letter.after_delay.unwrap_or(PublishOptions {
+            priority: letter.properties.priority(),
+            group: letter.group.0,
+            fair: letter.group.1,
+            ..PublishOptions::default()
+        });
+        letter
+            .trace
+            .iter()
+            .for_each(|trace| trace.record(&self.node));
+        let mut count = 0;
+        for (set, queues) in &letter.sets {
+            let Some(handle) = self.node.cluster.set(*set) else {
+                continue;
+            };
+            let each: Vec<&[QueueId]> = if retains && letter.after_delay.is_none() {
+                queues.chunks(1).collect()
+            } else {
+                vec![queues]
+            };
+            for to in each {
+                let mut to = to.to_vec();
+                to.retain(|queue| !self.retained.was_accepted_by(key, *queue));
+                if to.is_empty() {
+                    continue;
+                }
+                let pushed = handle.publish(&self.mailbox, &to, options, &parts);
+                count += 1;
+                self.last_number += 1;
+                let (number, set) = (self.last_number, *set);
+                self.confirms
+                    .add(set, pushed, ChannelId(0), number, false, false);
+                self.sent.insert(number, SentPublish { key, set, to });
+                *self.sent_per_set.entry(set).or_default() += 1;
+            }
+            handle.kick();
+        }
+        count
+    }
+}
+
+async fn until(at: Option<Instant>) {
+    match at {
+        Some(at) => tokio::time::sleep_until(at).await,
+        None => std::future::pending().await,
+    }
+}

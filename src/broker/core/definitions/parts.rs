@@ -1,0 +1,127 @@
+//! Sends an operation on a whole queue to each of its partitions.
+
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId};
+use leveret_queue::set::{Command, Reply};
+use leveret_topology::QueueRecord;
+
+use crate::node::caller::Caller;
+use crate::node::parts::drop_parts;
+
+impl Caller {
+    /// Sends a command to every partition that is not skipped, and returns the replies in partition order.
+    pub(crate) async fn request_all_parts(
+        &self,
+        record: &QueueRecord,
+        command: &Command,
+    ) -> Result<Vec<Reply>, BrokerError> {
+        let mut pending = Vec::new();
+        for set in self.node.usable_sets(record) {
+            pending.push(self.set(set)?.send_request(command));
+        }
+        let mut replies = Vec::with_capacity(pending.len());
+        for answer in pending {
+            replies.extend(
+                self.node
+                    .unless_skipped(record.id, answer.set(), answer.reply())
+                    .await
+                    .transpose()?,
+            );
+        }
+        Ok(replies)
+    }
+
+    /// Like [`Self::request_all_parts`], for a command that must not leave out a partition.
+    pub(crate) async fn request_every_part(
+        &self,
+        record: &QueueRecord,
+        command: &Command,
+    ) -> Result<Vec<Reply>, BrokerError> {
+        let replies = match self.node.usable_sets(record).len() == record.parts.len() {
+            true => self.request_all_parts(record, command).await?,
+            false => Vec::new(),
+        };
+        if replies.len() == record.parts.len() {
+            return Ok(replies);
+        }
+        let (title, cause) = (record.title(), self.node.stall_cause());
+        let text = format!(
+            "a partition of {title} is unavailable: {cause}. Retry when the cluster has recovered."
+        );
+        Err(BrokerError::new(ErrorCode::ResourceError, text))
+    }
+
+    /// Deletes a queue's partitions. With `if_unused` or `if_empty`, it first checks them all and deletes none if one fails. That check is
+    /// not atomic. A partition that is skipped is deleted when its broker set returns.
+    pub(super) async fn delete_parts(
+        &self,
+        record: &QueueRecord,
+        if_unused: bool,
+        if_empty: bool,
+    ) -> Result<Reply, BrokerError> {
+        let several = record.parts.len() > 1;
+        if if_empty && self.node.level() >= ClusterLevel::SEVENTH {
+            // A broker set that is still at a lower feature level would ignore delayed messages.
+            for set in record.sets() {
+                self.node.send_feature_level(self.set(set)?);
+            }
+            let holding = self.holding_queue_of(record);
+            for queue in holding.iter().chain(several.then_some(record)) {
+                if self.has_waiting_messages(queue).await? {
+                    return Ok(Reply::NotEmpty);
+                }
+            }
+        }
+        if several && (if_unused || if_empty) {
+            let inspect = Command::Inspect {
+                queue: record.id,
+                touch: false,
+            };
+            for reply in self.request_every_part(record, &inspect).await? {
+                match reply {
+                    Reply::Counts { ready, .. } if if_empty && ready > 0 => {
+                        return Ok(Reply::NotEmpty);
+                    }
+                    Reply::Counts { consumers, .. } if if_unused && consumers > 0 => {
+                        return Ok(Reply::InUse);
+                    }
+                    _ => {}
+                }
+            }
+        }
+        let delete = Command::Delete {
+            queue: record.id,
+            if_unused: if_unused && !several,
+            if_empty: if_empty && !several,
+        };
+        let mut total = 0;
+        for reply in self.request_all_parts(record, &delete).await? {
+            match reply {
+                Reply::Count(messages) => total += messages,
+                other => return Ok(other),
+            }
+        }
+        Ok(Reply::Count(total))
+    }
+
+    /// Returns the queue in which a migration holds this queue's new messages.
+    pub(super) fn holding_queue_of(&self, record: &QueueRecord) -> Option<QueueRecord> {
+        self.node.topology().read(|topology| {
+            topology
+                .queue(&record.vhost, &record.holding_queue())
+                .cloned()
+        })
+    }
+
+    /// Returns whether the queue has undelivered or delayed messages, or dead letters.
+    async fn has_waiting_messages(&self, record: &QueueRecord) -> Result<bool, BrokerError> {
+        let inspect = Command::InspectPart { queue: record.id };
+        let replies = self.request_every_part(record, &inspect).await?;
+        let has_waiting = |reply: &Reply| matches!(reply, Reply::Part(part) if part.undelivered + part.delayed + part.dead_letters > 0);
+        Ok(replies.iter().any(has_waiting))
+    }
+
+    /// See [`drop_parts`].
+    pub(crate) fn drop_parts(&self, queue: QueueId) {
+        drop_parts(&self.node.cluster, queue);
+    }
+}

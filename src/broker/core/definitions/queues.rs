@@ -1,0 +1,438 @@
+//! Queue methods: declare, delete and purge.
+//!
+//! Declaring or deleting takes two steps, because the topology records which queues exist and the broker sets hold their messages. A crash
+//! between the steps is repaired later.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ::leveret_trace as trace;
+
+use leveret_amqp::FieldTable;
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId};
+use leveret_client::{self as client, ChannelAnswer};
+use leveret_queue::set::{Command, Reply};
+use leveret_topology::{
+    DeclareQueue, Permission, QueueKind, QueueRecord, Resource, Topology, TopologyCommand,
+    TopologyReply, check_owner,
+};
+
+use crate::node::caller::Caller;
+use crate::node::random_name;
+use crate::node::rejected::PendingDeadLetters;
+use crate::node::replies::ReplyRegistry;
+use crate::rules::answers::{channel_error, no_queue, saturating_count};
+use crate::rules::stream::check_not_stream;
+
+const REPLY_TO: &str = "amq.rabbitmq.reply-to";
+
+impl Caller {
+    /// Returns the queue if the user has this permission on it and it is not exclusive to another connection. Refuses the holding
+    /// queue of a delayed exchange.
+    pub(crate) fn find_queue(
+        &self,
+        queue: &str,
+        permission: Permission,
+    ) -> Result<Arc<QueueRecord>, BrokerError> {
+        let record = self.find_any_queue(queue, permission)?;
+        record.check_not_delayed_queue()?;
+        Ok(record)
+    }
+
+    /// Like [`Self::find_queue`], for the operations that a holding queue allows too.
+    pub(crate) fn find_any_queue(
+        &self,
+        queue: &str,
+        permission: Permission,
+    ) -> Result<Arc<QueueRecord>, BrokerError> {
+        self.node
+            .cluster
+            .topology
+            .read(|topology| self.find_queue_in(topology, queue, permission))
+    }
+
+    /// Like [`Self::find_any_queue`], but waits for the decision of a remote backend.
+    async fn await_queue(
+        &self,
+        queue: &str,
+        permission: Permission,
+    ) -> Result<Arc<QueueRecord>, BrokerError> {
+        self.authorized(|topology| self.find_queue_in(topology, queue, permission))
+            .await
+    }
+
+    fn find_queue_in(
+        &self,
+        topology: &Topology,
+        queue: &str,
+        permission: Permission,
+    ) -> Result<Arc<QueueRecord>, BrokerError> {
+        topology.check_permission(&self.user, &self.vhost, Resource::Queue(queue), permission)?;
+        let record = topology
+            .shared_queue(&self.vhost, queue)
+            .ok_or_else(|| no_queue(queue, &self.vhost))?;
+        check_owner(record, self.session)?;
+        Ok(Arc::clone(record))
+    }
+
+    /// Handles `queue.declare`. Also returns the queue's ID if it is exclusive to this connection.
+    pub(crate) async fn declare(
+        &self,
+        request: client::QueueDeclaration,
+    ) -> Result<(ChannelAnswer, Option<leveret_base::QueueId>), BrokerError> {
+        if request.queue.starts_with(REPLY_TO) {
+            return Ok((self.declare_reply_to(request.queue)?, None));
+        }
+        if request.passive {
+            let record = self
+                .authorized(|topology| {
+                    let (vhost, queue) = (&self.vhost, &request.queue);
+                    topology.check_any_permission(&self.user, vhost, Resource::Queue(queue))?;
+                    topology
+                        .check_queue_passive(vhost, queue, self.session)
+                        .cloned()
+                })
+                .await?;
+            return Ok((self.declare_ok(&record).await?, None));
+        }
+        let (record, created) = self.declare_record(request).await?;
+        let exclusive_queue = record.exclusive.map(|_| record.id);
+        if !created {
+            return Ok((self.declare_ok(&record).await?, exclusive_queue));
+        }
+        self.node.stats.queues_created.inc();
+        self.create_queue_parts(&record).await?;
+        Ok((
+            ChannelAnswer::QueueDeclared {
+                queue: record.name,
+                messages: 0,
+                consumers: 0,
+            },
+            exclusive_queue,
+        ))
+    }
+
+    pub(crate) async fn create_queue_parts(&self, record: &QueueRecord) -> Result<(), BrokerError> {
+        let (queue, config) = (record.id, self.node.queue_config(record));
+        if config.groups || config.fair {
+            // A broker set that is still at a lower feature level would create the queue without these features.
+            for set in record.sets() {
+                self.node.send_feature_level(self.set(set)?);
+            }
+        }
+        let config = Box::new(config);
+        let create_queue_parts = Command::Create {
+            queue,
+            config: config.clone(),
+        };
+        self.request_all_parts(record, &create_queue_parts).await?;
+        tracing::debug!(
+            vhost = &*record.vhost,
+            queue = record.name,
+            "queue declared"
+        );
+        // A policy change in the meantime could not be applied, because the queue did not exist in its broker sets yet.
+        self.configure_queue_parts(queue, Some(config)).await
+    }
+
+    /// Waits until the cluster supports message groups, if a new queue requests them. They cannot be enabled later, so the declaration
+    /// fails otherwise.
+    pub(crate) async fn require_message_groups(
+        &self,
+        queue: &str,
+        arguments: &FieldTable,
+        upgrade_timeout: Duration,
+    ) -> Result<(), BrokerError> {
+        let topology = &self.node.cluster.topology;
+        let exists = || topology.read(|topology| topology.queue(&self.vhost, queue).is_some());
+        let needs_groups = QueueRecord::requests_groups(arguments) && !exists();
+        match !needs_groups || self.node.await_message_groups(upgrade_timeout).await {
+            true => Ok(()),
+            false => {
+                let text = format!(
+                    "queue '{queue}' cannot have x-message-groups yet: every node must first be upgraded to a release that supports them; \
+                     try again then"
+                );
+                Err(channel_error(ErrorCode::PreconditionFailed, text))
+            }
+        }
+    }
+
+    pub(crate) async fn declare_record(
+        &self,
+        request: client::QueueDeclaration,
+    ) -> Result<(QueueRecord, bool), BrokerError> {
+        let server_named = request.queue.is_empty() || self.may_use_reserved_names;
+        let name = if request.queue.is_empty() {
+            format!("amq.gen-{}", random_name())
+        } else {
+            request.queue
+        };
+        self.authorized(|topology| {
+            let resource = Resource::Queue(&name);
+            topology.check_permission(&self.user, &self.vhost, resource, Permission::Configure)?;
+            let limit = self.node.options.objects.queues;
+            match limit.filter(|_| topology.queue(&self.vhost, &name).is_none()) {
+                Some(limit) if topology.has_reached_queue_limit(None, limit.into()) => {
+                    let text = format!(
+                        "cannot declare queue '{name}': queue limit in cluster ({limit}) is reached"
+                    );
+                    Err(channel_error(ErrorCode::PreconditionFailed, text))
+                }
+                _ => Ok(()),
+            }
+        })
+        .await?;
+        self.require_message_groups(&name, &request.arguments, Duration::ZERO)
+            .await?;
+        let cluster = &self.node.cluster;
+        let transient = request.exclusive || !request.durable;
+        let sets = if transient {
+            vec![cluster.local()]
+        } else {
+            let parts = QueueRecord::requested_parts(&request.arguments);
+            cluster.place_new(&self.vhost, &name, parts).await
+        };
+        let declare = DeclareQueue {
+            vhost: self.vhost.to_string(),
+            name,
+            relaxed: self.node.options.objects.relaxed_redeclaration,
+            server_named,
+            durable: request.durable,
+            exclusive: request.exclusive,
+            auto_delete: request.auto_delete,
+            arguments: request.arguments,
+            session: self.session,
+            node: cluster.pipe.node,
+            incarnation: cluster.pipe.incarnation,
+            sets,
+            user: String::new(),
+        };
+        self.node.stats.queues_declared.inc();
+        let existing = self.authorized(|topology| {
+            let existing = topology.authorize_queue_declaration(&self.user, &declare);
+            existing.map(Option::<&QueueRecord>::cloned)
+        });
+        if let Some(record) = existing.await? {
+            return Ok((record, false));
+        }
+        match self
+            .change_topology(TopologyCommand::DeclareQueue(declare))
+            .await?
+        {
+            TopologyReply::Queue { record, created } => Ok((*record, created)),
+            _ => Err(channel_error(ErrorCode::InternalError, String::new())),
+        }
+    }
+
+    /// Declaring the direct reply-to pseudo-queue only reports whether a requester is waiting.
+    fn declare_reply_to(&self, queue: String) -> Result<ChannelAnswer, BrokerError> {
+        // For a requester on another node, only the node's existence can be checked.
+        let on_other_node =
+            ReplyRegistry::node_of(queue.as_bytes()).is_some_and(|at| self.node.is_peer(at));
+        let open_here = || self.node.replies.is_open(&self.vhost, queue.as_bytes());
+        let alive = queue == REPLY_TO || on_other_node || open_here();
+        if alive {
+            Ok(ChannelAnswer::QueueDeclared {
+                queue,
+                messages: 0,
+                consumers: 1,
+            })
+        } else {
+            Err(no_queue(&queue, &self.vhost))
+        }
+    }
+
+    async fn declare_ok(&self, record: &QueueRecord) -> Result<ChannelAnswer, BrokerError> {
+        let inspect = Command::Inspect {
+            queue: record.id,
+            touch: true,
+        };
+        let replies = self.request_all_parts(record, &inspect).await?;
+        if !replies.is_empty() && replies.iter().all(|reply| *reply == Reply::NoQueue) {
+            // The queue may have moved or been deleted. Otherwise its declaration was interrupted, so complete the second step here.
+            self.node.cluster.sync_topology().await?;
+            match self.node.record_of(record.id) {
+                Some(current) if current.parts == record.parts => {
+                    self.create_queue_parts(record).await?;
+                }
+                Some(current) => return Box::pin(self.declare_ok(&current)).await,
+                None => {}
+            }
+        }
+        let (mut messages, mut consumers) = (0, 0);
+        for reply in replies {
+            if let Reply::Counts {
+                ready,
+                consumers: attached,
+                ..
+            } = reply
+            {
+                messages += ready;
+                // A consumer is attached to every partition.
+                consumers = attached.max(consumers);
+            }
+        }
+        if record.kind == QueueKind::Stream {
+            consumers = 0;
+        }
+        let messages = saturating_count(messages);
+        Ok(ChannelAnswer::QueueDeclared {
+            queue: record.name.clone(),
+            messages,
+            consumers,
+        })
+    }
+
+    /// Handles `queue.purge`.
+    pub async fn purge(&self, queue: &str) -> Result<ChannelAnswer, BrokerError> {
+        let record = self.await_queue(queue, Permission::Read).await?;
+        if record.is_delayed_queue() {
+            // A holding queue has no ready messages.
+            return self.send_purge_all(&record).await;
+        }
+        self.send_purge(&record, |queue| Command::Purge { queue })
+            .await
+    }
+
+    /// Removes a queue's messages in every state. Below feature level 6, it does the same as `queue.purge`.
+    pub async fn purge_all(&self, queue: &str) -> Result<ChannelAnswer, BrokerError> {
+        if self.node.level() < ClusterLevel::SIXTH {
+            return self.purge(queue).await;
+        }
+        let record = self.await_queue(queue, Permission::Read).await?;
+        self.send_purge_all(&record).await
+    }
+
+    async fn send_purge_all(&self, record: &QueueRecord) -> Result<ChannelAnswer, BrokerError> {
+        for set in record.sets() {
+            self.node.send_feature_level(self.set(set)?);
+        }
+        self.send_purge(record, |queue| Command::PurgeAll { queue })
+            .await
+    }
+
+    /// Sends a purge to every partition, also of the queue's holding queue, and records it in the message trace.
+    async fn send_purge(
+        &self,
+        record: &QueueRecord,
+        purge: fn(QueueId) -> Command,
+    ) -> Result<ChannelAnswer, BrokerError> {
+        check_not_stream(record, "queue.purge")?;
+        let mut replies = Vec::new();
+        for queue in self.holding_queue_of(record).iter().chain([record]) {
+            replies.extend(self.request_every_part(queue, &purge(queue.id)).await?);
+        }
+        let counts = replies.iter().filter_map(|reply| match reply {
+            Reply::Count(messages) => Some(*messages),
+            _ => None,
+        });
+        match counts.reduce(|total, part| total + part) {
+            Some(messages) => {
+                self.node.record_queue_event(
+                    trace::Kind::Purged,
+                    record,
+                    self.user.name(),
+                    messages,
+                );
+                Ok(ChannelAnswer::Count(saturating_count(messages)))
+            }
+            None => Err(no_queue(&record.name, &self.vhost)),
+        }
+    }
+
+    /// Handles `queue.delete`. Deleting a missing queue succeeds.
+    pub async fn delete_queue(
+        &self,
+        queue: &str,
+        if_unused: bool,
+        if_empty: bool,
+    ) -> Result<ChannelAnswer, BrokerError> {
+        if if_unused || if_empty {
+            // A broker set that the queue has left would report it as empty and unused.
+            self.node.cluster.sync_topology().await?;
+        }
+        let mut record = match self.await_queue(queue, Permission::Configure).await {
+            Ok(record) => record,
+            Err(error) if error.code == ErrorCode::NotFound => return Ok(ChannelAnswer::Count(0)),
+            Err(error) => return Err(error),
+        };
+        if record.is_delayed_queue() {
+            let messages = self.delete_delayed_queue(&record, if_empty).await?;
+            return Ok(ChannelAnswer::Count(saturating_count(messages)));
+        }
+        if record.kind == QueueKind::Quorum && (if_unused || if_empty) {
+            let flag = if if_unused { "if-unused" } else { "if-empty" };
+            let text = format!(
+                "cannot delete {}. queue.delete operations with {flag} flag set are not supported by quorum queues",
+                record.title()
+            );
+            return Err(channel_error(ErrorCode::NotImplemented, text));
+        }
+        // A stream is deleted regardless of its messages and consumers.
+        let has_conditions = record.kind != QueueKind::Stream;
+        let (if_unused, if_empty) = (if_unused && has_conditions, if_empty && has_conditions);
+        let dead_letters = PendingDeadLetters::of_queue(&self.node, &record);
+        if !dead_letters.is_empty() {
+            dead_letters.published(&self.node).await;
+            // The queue may have moved during the wait.
+            self.node.cluster.sync_topology().await?;
+            let Some(current) = self.node.record_of(record.id) else {
+                return Ok(ChannelAnswer::Count(0));
+            };
+            record = Arc::new(current);
+        }
+        let messages = match self.delete_parts(&record, if_unused, if_empty).await? {
+            Reply::Count(messages) => messages,
+            Reply::InUse => {
+                let text = format!("{} in use", record.title());
+                return Err(channel_error(ErrorCode::PreconditionFailed, text));
+            }
+            Reply::NotEmpty => {
+                let text = format!("{} not empty", record.title());
+                return Err(channel_error(ErrorCode::PreconditionFailed, text));
+            }
+            _ => 0,
+        };
+        self.node.stats.queues_deleted.inc();
+        tracing::debug!(
+            vhost = &*record.vhost,
+            queue = record.name,
+            messages,
+            "queue deleted"
+        );
+        self.change_topology(TopologyCommand::DeleteQueue { id: record.id })
+            .await?;
+        Ok(ChannelAnswer::Count(saturating_count(messages)))
+    }
+}
+
+impl Caller {
+    /// Removes auto-deleted queues from the topology.
+    pub(crate) async fn forget_queues(&self, queues: Vec<QueueId>) {
+        for id in queues {
+            self.node.stats.queues_deleted.inc();
+            self.drop_parts(id);
+            if let Err(error) = self
+                .change_topology(TopologyCommand::DeleteQueue { id })
+                .await
+            {
+                tracing::warn!(queue = %id, %error, "failed to remove a deleted queue from the topology");
+            }
+        }
+    }
+}
+
+impl Caller {
+    /// Checks that the queue retains consumed messages, which a rewind requires.
+    pub(crate) fn check_retains_messages(&self, record: &QueueRecord) -> Result<(), BrokerError> {
+        if self.node.cluster.config_of(record).retain.is_some() {
+            return Ok(());
+        }
+        let text = format!(
+            "{} does not retain consumed messages; set the x-rewind argument or the rewind policy key",
+            record.title()
+        );
+        Err(channel_error(ErrorCode::PreconditionFailed, text))
+    }
+}

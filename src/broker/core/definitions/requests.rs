@@ -1,0 +1,164 @@
+//! Exchange methods, and changes of the topology that remove queues.
+
+use futures_util::StreamExt;
+
+use leveret_base::{BrokerError, ErrorCode, QueueId};
+use leveret_client::{self as client, ChannelAnswer};
+use leveret_cluster::SetUnavailable;
+use leveret_queue::set::Command;
+use leveret_topology::{DeclareExchange, QueueRecord, Resource, TopologyCommand, TopologyReply};
+
+use crate::node::caller::Caller;
+use crate::rules::answers::channel_error;
+
+/// The maximum number of concurrent deletes when one change removes many queues.
+const CONCURRENT_DELETES_MAX: usize = 512;
+
+impl Caller {
+    pub(crate) async fn declare_exchange(
+        &self,
+        request: client::ExchangeDeclaration,
+    ) -> Result<ChannelAnswer, BrokerError> {
+        self.create_event_exchange_on_use(&request.exchange).await?;
+        if request.passive {
+            self.authorized(|t| {
+                let name = &request.exchange;
+                if !name.is_empty() {
+                    t.check_any_permission(&self.user, &self.vhost, Resource::Exchange(name))?;
+                }
+                t.check_exchange_passive(&self.vhost, name).map(drop)
+            })
+            .await?;
+            return Ok(ChannelAnswer::Done);
+        }
+        self.authorized(|t| {
+            let (name, limit) = (&request.exchange, self.node.options.objects.exchanges);
+            t.check_declare_exchange(&self.user, &self.vhost, &request.kind, name)?;
+            if request.kind == "x-delayed-message" {
+                let queue_limit = self.node.options.objects.queues.map(u64::from);
+                t.check_room_for_delayed_exchange(&self.vhost, name, queue_limit)?;
+            }
+            match limit.filter(|limit| t.exchange_count() >= u64::from(*limit)) {
+                Some(limit) if t.check_exchange_passive(&self.vhost, name).is_err() => {
+                    let text = format!(
+                        "cannot declare exchange '{name}' in vhost '{}': exchange limit of {limit} is reached",
+                        self.vhost
+                    );
+                    Err(BrokerError::new(ErrorCode::PreconditionFailed, text))
+                }
+                _ => Ok(()),
+            }
+        }).await?;
+        let pipe = self.node.cluster.pipe;
+        let name = request.exchange.clone();
+        let declare = DeclareExchange {
+            vhost: self.vhost.to_string(),
+            name: request.exchange,
+            kind: request.kind,
+            durable: request.durable,
+            auto_delete: request.auto_delete,
+            internal: request.internal,
+            arguments: request.arguments,
+            user: String::new(),
+            node: pipe.node,
+            incarnation: pipe.incarnation,
+        };
+        if self
+            .authorized(|t| t.authorize_exchange_declaration(&self.user, &declare))
+            .await?
+        {
+            return Ok(ChannelAnswer::Done);
+        }
+        self.change_topology(TopologyCommand::DeclareExchange(declare))
+            .await?;
+        self.create_exchange_queue(&name).await?;
+        Ok(ChannelAnswer::Done)
+    }
+
+    pub(crate) async fn delete_exchange(
+        &self,
+        name: String,
+        if_unused: bool,
+    ) -> Result<ChannelAnswer, BrokerError> {
+        self.authorized(|t| t.check_delete_exchange(&self.user, &self.vhost, &name))
+            .await?;
+        let vhost = self.vhost.to_string();
+        self.change_topology(TopologyCommand::DeleteExchange {
+            vhost,
+            name,
+            if_unused,
+        })
+        .await?;
+        Ok(ChannelAnswer::Done)
+    }
+
+    /// Applies a topology command, and deletes the messages of any queues that it removed.
+    pub(crate) async fn change_topology(
+        &self,
+        command: TopologyCommand,
+    ) -> Result<TopologyReply, BrokerError> {
+        let cluster = &self.node.cluster;
+        if command.required_level() > cluster.topology.read(|topology| topology.level()) {
+            let text = "this operation is unavailable until every node has been upgraded to a release that supports it";
+            return Err(channel_error(
+                ErrorCode::PreconditionFailed,
+                text.to_owned(),
+            ));
+        }
+        let reply = self.node.submit_with_events(&command, &self.user).await?;
+        if !matches!(reply, TopologyReply::Failed(_)) {
+            crate::node::deadline::record_topology_change();
+        }
+        match reply {
+            TopologyReply::Failed(error) => Err(error),
+            TopologyReply::Removed(removed) => {
+                self.delete_history_queues(&removed).await?;
+                self.drop_all_contents(&removed.queues).await?;
+                Ok(TopologyReply::Removed(removed))
+            }
+            reply => Ok(reply),
+        }
+    }
+
+    /// Deletes every partition of queues that were removed from the topology. The deletes run concurrently, so that they share a few log
+    /// entries instead of each waiting for the disk.
+    pub(super) async fn drop_all_contents(
+        &self,
+        deleted: &[QueueRecord],
+    ) -> Result<(), SetUnavailable> {
+        let mut parts = Vec::new();
+        for record in deleted {
+            let local = record.parts.is_empty().then(|| record.set());
+            let sets = record.sets().chain(local);
+            parts.extend(sets.map(|set| (set, record.id)));
+        }
+        let deletes = futures_util::stream::iter(parts);
+        let mut deletes = deletes
+            .map(|(set, queue)| self.drop_contents(set, queue))
+            .buffered(CONCURRENT_DELETES_MAX);
+        while let Some(done) = deletes.next().await {
+            done?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn drop_contents(
+        &self,
+        set: leveret_base::SetId,
+        queue: QueueId,
+    ) -> Result<(), SetUnavailable> {
+        if let Some(handle) = self.node.cluster.set(set) {
+            let delete = Command::Delete {
+                queue,
+                if_unused: false,
+                if_empty: false,
+            };
+            // If the set is unavailable, its leader deletes the contents later.
+            self.node
+                .unless_skipped(queue, set, handle.request(&delete))
+                .await
+                .transpose()?;
+        }
+        Ok(())
+    }
+}

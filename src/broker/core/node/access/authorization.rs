@@ -1,0 +1,61 @@
+//! Runs a permission check, and waits for the decisions that a remote backend has yet to make.
+
+use leveret_base::BrokerError;
+use leveret_topology::{Permission, Principal, Resource, Topology};
+
+use crate::node::Broker;
+use crate::node::caller::Caller;
+
+impl Broker {
+    /// Runs a permission check under the topology's lock. If the user's backend is remote, first waits for the decisions that it needs.
+    ///
+    /// # Errors
+    /// The error of `check`.
+    pub async fn authorized<T, E>(
+        &self,
+        user: &Principal,
+        check: impl Fn(&Topology) -> Result<T, E>,
+    ) -> Result<T, E> {
+        user.with_decisions(
+            || std::future::ready(self.cluster.topology.read(&check)),
+            Result::is_err,
+        )
+        .await
+    }
+
+    /// Waits until the user's backend has decided about a vhost. Call it before [`crate::ClientHandle::open`].
+    pub async fn await_vhost_decision(&self, user: &Principal, vhost: &str) {
+        self.await_decisions(user, vhost, &[]).await;
+    }
+
+    pub(crate) async fn await_decisions(&self, user: &Principal, vhost: &str, queues: &[String]) {
+        let check = |topology: &Topology| {
+            let readable = |queue: &&String| {
+                topology
+                    .check_permission(user, vhost, Resource::Queue(queue), Permission::Read)
+                    .is_ok()
+            };
+            (
+                topology.vhost_access(user, vhost),
+                queues.iter().filter(readable).count(),
+            )
+        };
+        if user.remote().is_some() {
+            user.with_decisions(
+                || std::future::ready(self.cluster.topology.read(check)),
+                |_| true,
+            )
+            .await;
+        }
+    }
+}
+
+impl Caller {
+    /// See [`Broker::authorized`].
+    pub(crate) async fn authorized<T>(
+        &self,
+        check: impl Fn(&Topology) -> Result<T, BrokerError>,
+    ) -> Result<T, BrokerError> {
+        self.node.authorized(&self.user, check).await
+    }
+}

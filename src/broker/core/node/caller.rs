@@ -1,0 +1,37 @@
+//! The user, vhost and session on whose behalf an operation runs.
+
+use std::sync::Arc;
+
+use leveret_base::{BrokerError, SessionId, SetId};
+use leveret_cluster::SetHandle;
+use leveret_topology::Principal;
+
+use crate::node::Broker;
+
+/// The user, vhost and session on whose behalf a request runs.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    pub node: Arc<Broker>,
+    pub session: SessionId,
+    pub user: Principal,
+    pub vhost: Arc<str>,
+    /// Whether the queues that it declares have names that the broker has generated.
+    pub may_use_reserved_names: bool,
+}
+
+impl Caller {
+    /// Creates a caller with a session of its own.
+    pub(crate) fn new(node: &Arc<Broker>, user: Principal, vhost: &str) -> Self {
+        Self {
+            node: Arc::clone(node),
+            session: node.cluster.registry.new_session_id(),
+            user,
+            vhost: Arc::from(vhost),
+            may_use_reserved_names: false,
+        }
+    }
+
+    pub(crate) fn set(&self, set: SetId) -> Result<&SetHandle, BrokerError> {
+        self.node.cluster.set(set).ok_or_else(BrokerError::shutdown)
+    }
+}

@@ -1,0 +1,52 @@
+//! Exchanges alarms and resource use with the controller, and tells the alarms which broker sets each node belongs to.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use leveret_cluster::Cluster;
+
+use crate::node::limits::alarm::{Alarm, Alarms, SetMembers};
+
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs until the node stops.
+pub async fn follow_cluster(cluster: Arc<Cluster>, alarms: Arc<Alarms>) {
+    let (mut measured, mut version) = (alarms.subscribe_to_resources(), None);
+    loop {
+        cluster.set_resources(*measured.borrow_and_update());
+        if version.replace(cluster.topology.version()) != version {
+            alarms.set_members(set_members(&cluster));
+        }
+        if let Some(load) = cluster.load() {
+            let others = cluster
+                .other_nodes()
+                .into_iter()
+                .filter_map(|(node, name, _)| {
+                    let resources = load.node(node)?;
+                    let (memory, disk) = (resources.memory_alarm, resources.disk_alarm);
+                    Some((name, Alarm { memory, disk }))
+                });
+            alarms.set_remote(others.collect());
+        }
+        tokio::select! {
+            _ = measured.changed() => {}
+            _ = tokio::time::timeout(REFRESH_INTERVAL * 2, cluster.load_updated()) => {}
+        }
+    }
+}
+
+fn set_members(cluster: &Cluster) -> SetMembers {
+    cluster.topology.read(|topology| {
+        let name = |node| {
+            (node != cluster.node()).then(|| {
+                topology
+                    .node(node)
+                    .map(|record| record.name.clone())
+                    .unwrap_or_default()
+            })
+        };
+        let sets = topology.sets();
+        sets.map(|set| (set.id, set.members.iter().copied().map(name).collect()))
+            .collect()
+    })
+}

@@ -1,0 +1,7 @@
+//! The limits on memory, disk space and file descriptors.
+
+pub mod alarm;
+pub(crate) mod alarm_scope;
+pub(crate) mod back_pressure;
+pub(crate) mod descriptors;
+pub(crate) mod resources;

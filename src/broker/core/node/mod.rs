@@ -1,0 +1,342 @@
+//! The state that all connections of a node share.
+
+pub(crate) mod access;
+pub(crate) mod attempts;
+pub(crate) mod caller;
+pub mod deadline;
+pub(crate) mod events;
+pub(crate) mod inbox;
+pub(crate) mod lease_pool;
+pub(crate) mod limits;
+pub(crate) mod links;
+pub(crate) mod parts;
+pub(crate) mod peers;
+pub(crate) mod polls;
+pub(crate) mod queue_move_trace;
+pub(crate) mod receipt;
+pub(crate) mod rejected;
+pub(crate) mod replies;
+pub(crate) mod reply_relay;
+pub(crate) mod stream_access;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, SessionId, SetId};
+use leveret_client::MessageInterceptors;
+use leveret_cluster::{Cluster, DecryptedAccessKey, SetHandle, SharedTopology};
+use leveret_net::tls::{NameFrom, TlsClientOptions};
+use leveret_queue::set::{Command, QueueConfig};
+use leveret_runtime::Supervisor;
+use leveret_topology::{QueueDefaults, QueueRecord};
+use leveret_trace::Trace;
+
+use crate::node::access::clients::Clients;
+use crate::node::access::login::{Authenticator, InternalAuthenticator};
+use crate::node::access::login_failures::LoginFailures;
+use crate::node::attempts::ReceiveAttempts;
+use crate::node::events::PendingEvents;
+use crate::node::lease_pool::LeasePools;
+use crate::node::limits::alarm::{Alarm, Alarms};
+use crate::node::limits::back_pressure::BackPressure;
+use crate::node::limits::descriptors::DescriptorBudget;
+use crate::node::polls::LongPolls;
+use crate::node::replies::ReplyRegistry;
+use crate::node::reply_relay::ReplyRelay;
+use crate::observe::log_limit::LogLimit;
+use crate::observe::meters::Meters;
+use crate::observe::stats::Stats;
+
+/// Longer than a newly formed cluster needs to agree on its feature level.
+const INITIAL_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Limits on the number of channels, queues and exchanges. `None` means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ObjectLimits {
+    /// The maximum number of channels on this node.
+    pub channels: Option<u32>,
+    /// The maximum number of queues in the cluster.
+    pub queues: Option<u32>,
+    /// The maximum number of exchanges in the cluster.
+    pub exchanges: Option<u32>,
+    /// Whether an existing quorum queue may be redeclared as a classic queue with the same limits.
+    pub relaxed_redeclaration: bool,
+}
+
+/// Settings that are fixed while the node runs.
+#[derive(Clone, Debug)]
+pub struct NodeOptions {
+    /// Name of the node.
+    pub name: String,
+    /// The cluster name to use unless one is set at runtime.
+    pub cluster_name: Option<String>,
+    /// Limits on the number of channels, queues and exchanges.
+    pub objects: ObjectLimits,
+    /// The configured defaults for queues.
+    pub queue_defaults: QueueDefaults,
+    /// The default TLS options of connections to other brokers.
+    pub link_tls: TlsClientOptions,
+}
+
+/// The rules for clients, which can be reloaded while the node runs.
+#[derive(Clone, Debug)]
+pub struct AccessConfig {
+    /// The largest message body, in bytes.
+    pub max_message_size: u64,
+    /// The headers that the broker adds to messages.
+    pub interceptors: MessageInterceptors,
+    /// The SASL mechanisms that clients may use.
+    pub mechanisms: Vec<String>,
+    /// Users that may only log in over loopback.
+    pub loopback_users: Vec<String>,
+    /// The maximum number of connections to this node. `None` means no limit.
+    pub connections_max: Option<u32>,
+    /// The user name and password used for ANONYMOUS logins.
+    pub anonymous: Option<(String, String)>,
+    /// The certificate field that provides the user name for EXTERNAL logins.
+    pub name_from: NameFrom,
+}
+
+/// The broker on one node: the state shared by its connections, HTTP handlers and background workers.
+pub struct Broker {
+    /// The broker sets and the topology.
+    pub cluster: Arc<Cluster>,
+    /// Fixed settings.
+    pub options: NodeOptions,
+    /// Reloadable connection settings.
+    pub access: ArcSwap<AccessConfig>,
+    /// Counters.
+    pub stats: Arc<Stats>,
+    /// Counters for exchanges and vhosts.
+    pub meters: Meters,
+    /// Open connections.
+    pub clients: Clients,
+    /// The authentication backends, in the order in which they are asked.
+    pub(crate) authenticators: ArcSwap<Vec<Box<dyn Authenticator>>>,
+    /// Recent failed logins, for each [`crate::LoginTransport`].
+    pub(crate) login_failures: [LoginFailures; 2],
+    /// Direct reply-to consumers of this node.
+    pub replies: ReplyRegistry,
+    /// Replies from other nodes.
+    pub(crate) relay: ReplyRelay,
+    /// The long polls that are waiting on this node.
+    pub(crate) polls: LongPolls,
+    /// The messages that are reserved for this node's consumers and gets.
+    pub(crate) pools: LeasePools,
+    /// The results of recent receives, kept for clients that retry them.
+    pub attempts: ReceiveAttempts,
+    /// The alarms in effect on any node. They block publishers.
+    pub alarm: watch::Receiver<Alarm>,
+    /// The alarms of each node.
+    pub alarms: Arc<Alarms>,
+    /// The message trace.
+    pub trace: Arc<Trace>,
+    /// Spawns and tracks the node's tasks.
+    pub supervisor: Supervisor,
+    /// The file descriptors that client connections may use.
+    pub(crate) descriptors: DescriptorBudget,
+    /// The topology version that the other nodes were last asked to reach. It is locked while they are asked.
+    pub(crate) version_on_peers: tokio::sync::Mutex<u64>,
+    /// Publishers without a connection that wait for outbox space.
+    pub(crate) back_pressure: BackPressure,
+    /// Limits the log lines about requests that time out.
+    pub(crate) timeouts_logged: LogLimit,
+    /// Limits the log lines about messages that are too large for a bound queue.
+    pub(crate) oversized_logged: LogLimit,
+    /// Serialises reads of exchange histories, because a reader briefly leases every message in one.
+    pub(crate) history_lock: tokio::sync::Mutex<()>,
+    /// The events that wait for the event exchange.
+    pub(crate) events: PendingEvents,
+    /// Whether new client connections are refused.
+    suspended: watch::Sender<bool>,
+}
+
+impl Broker {
+    /// Returns the cluster's feature level.
+    #[must_use]
+    pub fn level(&self) -> ClusterLevel {
+        self.cluster.topology.read(|topology| topology.level())
+    }
+
+    /// Waits up to `upgrade_timeout` for the feature level that supports message groups, and returns whether it was reached. A newly formed
+    /// cluster is given at least [`INITIAL_LEVEL_TIMEOUT`].
+    pub async fn await_message_groups(&self, upgrade_timeout: Duration) -> bool {
+        self.await_level(ClusterLevel::FIFTH, upgrade_timeout).await
+    }
+
+    /// Like [`Self::await_message_groups`], for any feature level.
+    pub async fn await_level(&self, level: ClusterLevel, upgrade_timeout: Duration) -> bool {
+        let limit = match self.cluster.is_new() {
+            true => INITIAL_LEVEL_TIMEOUT.max(upgrade_timeout),
+            false => upgrade_timeout,
+        };
+        let mut changes = self.cluster.topology.changes();
+        let enabled = async {
+            while self.level() < level {
+                if changes.changed().await.is_err() {
+                    return false;
+                }
+            }
+            true
+        };
+        timeout(limit, enabled).await.unwrap_or(false)
+    }
+
+    /// Sends the cluster's feature level to a broker set that is still at a lower one.
+    pub(crate) fn send_feature_level(&self, set: &SetHandle) {
+        let level = self.level();
+        set.push(&Command::EnableLevel { level });
+    }
+
+    /// Creates the broker on top of the node's started broker sets.
+    #[must_use]
+    pub fn new(
+        cluster: Arc<Cluster>,
+        options: NodeOptions,
+        access: AccessConfig,
+        stats: Arc<Stats>,
+        alarms: Arc<Alarms>,
+        trace: Arc<Trace>,
+        supervisor: Supervisor,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            cluster,
+            options,
+            access: ArcSwap::from_pointee(access),
+            stats,
+            meters: Meters::default(),
+            clients: Clients::default(),
+            authenticators: ArcSwap::from_pointee(vec![Box::new(InternalAuthenticator)]),
+            login_failures: Default::default(),
+            replies: ReplyRegistry::default(),
+            relay: ReplyRelay::default(),
+            pools: LeasePools::default(),
+            polls: LongPolls::default(),
+            attempts: ReceiveAttempts::default(),
+            alarm: alarms.subscribe(),
+            alarms,
+            trace,
+            supervisor,
+            descriptors: DescriptorBudget::default(),
+            version_on_peers: tokio::sync::Mutex::default(),
+            back_pressure: BackPressure::default(),
+            timeouts_logged: LogLimit::default(),
+            oversized_logged: LogLimit::default(),
+            history_lock: tokio::sync::Mutex::new(()),
+            events: PendingEvents::default(),
+            suspended: watch::Sender::new(false),
+        })
+    }
+
+    /// Stops or resumes accepting client connections. Existing connections stay open.
+    pub fn suspend(&self, suspended: bool) {
+        self.suspended.send_replace(suspended);
+    }
+
+    /// Returns whether new client connections are refused.
+    #[must_use]
+    pub fn is_suspended(&self) -> bool {
+        *self.suspended.borrow()
+    }
+
+    /// Waits until the node is suspended (`true`) or accepting clients (`false`).
+    pub async fn suspended(&self, suspended: bool) {
+        let mut watch = self.suspended.subscribe();
+        // The sender lives as long as the node.
+        drop(watch.wait_for(|now| *now == suspended).await);
+    }
+
+    /// Returns this node's replica of the topology.
+    #[must_use]
+    #[inline]
+    pub fn topology(&self) -> &SharedTopology {
+        &self.cluster.topology
+    }
+
+    /// Returns the settings in effect for a queue, from its arguments, its policies and the configuration.
+    #[must_use]
+    pub fn queue_config(&self, queue: &QueueRecord) -> QueueConfig {
+        self.cluster.config_of(queue)
+    }
+
+    /// Returns whether this node leads the topology's Raft group. Work that only one node should do runs there.
+    #[must_use]
+    pub fn leads_topology(&self) -> bool {
+        self.cluster.topology_group().is_leader()
+    }
+
+    /// Completes when this node's copy of the topology has every change that was committed before the call.
+    ///
+    /// # Errors
+    /// 506 if the topology has no quorum, or this node cannot reach its leader.
+    pub async fn sync_topology(&self) -> Result<(), BrokerError> {
+        if self.cluster.try_sync_topology().await {
+            return Ok(());
+        }
+        let text = "this node cannot confirm that its definitions are up to date. Try again.";
+        Err(BrokerError::new(ErrorCode::ResourceError, text))
+    }
+
+    /// Returns the broker sets that this node leads.
+    #[must_use]
+    pub fn led_sets(&self) -> Vec<SetId> {
+        self.cluster.led_sets()
+    }
+
+    /// Returns a session ID that is unique in the cluster.
+    #[must_use]
+    pub fn new_session_id(&self) -> SessionId {
+        self.cluster.registry.new_session_id()
+    }
+
+    /// Encrypts a secret with the cluster's key, bound to `id`, so that it can be stored in the topology.
+    #[must_use]
+    pub fn seal_secret(&self, id: &str, secret: &str) -> Option<Vec<u8>> {
+        self.cluster.seal_secret(id, secret)
+    }
+
+    /// Decrypts the output of [`Self::seal_secret`] for `id`. Returns `None` if this node does not have the key.
+    #[must_use]
+    pub fn open_secret(&self, id: &str, sealed: &[u8]) -> Option<String> {
+        self.cluster.open_secret(id, sealed)
+    }
+
+    /// Looks up an access key and decrypts its secret.
+    #[must_use]
+    pub fn access_key(&self, id: &str) -> Option<DecryptedAccessKey> {
+        self.cluster.access_key(id)
+    }
+
+    /// Returns a message authentication code that every node of the cluster can verify.
+    #[must_use]
+    pub fn seal(&self, bytes: &[u8]) -> [u8; 16] {
+        self.cluster.seal(bytes)
+    }
+
+    /// Returns the cluster name: the one set at runtime, otherwise the configured one, otherwise the first node's name.
+    #[must_use]
+    pub fn cluster_name(&self) -> String {
+        let configured = || self.options.cluster_name.clone();
+        self.cluster.topology.read(|topology| {
+            let first = || Some(topology.nodes().next()?.name.clone());
+            let name = topology.cluster_name().or_else(configured).or_else(first);
+            name.unwrap_or_else(|| self.options.name.clone())
+        })
+    }
+
+    /// Replaces the reloadable connection settings.
+    pub fn set_access(&self, access: AccessConfig) {
+        self.access.store(Arc::new(access));
+    }
+}
+
+/// Returns 16 random bytes in unpadded base64url (22 characters), like the suffix of RabbitMQ's generated names.
+pub(crate) fn random_name() -> String {
+    URL_SAFE_NO_PAD.encode(rand::random::<[u8; 16]>())
+}

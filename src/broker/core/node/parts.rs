@@ -1,0 +1,91 @@
+//! The partitions of a queue, and how to wait for one whose broker set may be unavailable.
+
+use std::time::Duration;
+
+use leveret_base::{QueueId, SetId};
+use leveret_cluster::{Cluster, PendingReply};
+use leveret_queue::set::{Command, Reply};
+use leveret_topology::QueueRecord;
+
+use crate::node::Broker;
+
+/// The time to wait for the topology to show what happened to a missing partition.
+pub(crate) const TOPOLOGY_UPDATE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Deletes the contents of every partition of a queue that has several, without waiting for the result.
+pub(crate) fn drop_parts(cluster: &Cluster, queue: QueueId) {
+    let sets: Vec<SetId> = cluster.topology.read(|topology| {
+        let record = topology.queue_by_id(queue);
+        record.map_or_else(Vec::new, |record| record.sets().collect())
+    });
+    if sets.len() < 2 {
+        return;
+    }
+    for set in sets {
+        if let Some(handle) = cluster.set(set) {
+            handle.push(&Command::Delete {
+                queue,
+                if_unused: false,
+                if_empty: false,
+            });
+            handle.kick();
+        }
+    }
+}
+
+impl Broker {
+    /// Returns the broker sets of a queue's partitions, without those that clients skip because they are unavailable.
+    #[must_use]
+    pub fn usable_sets(&self, record: &QueueRecord) -> Vec<SetId> {
+        let mut sets: Vec<SetId> = record.sets().collect();
+        if sets.len() > 1 {
+            self.topology()
+                .read(|topology| sets.retain(|set| !topology.skips_part(record.id, *set)));
+        }
+        sets
+    }
+
+    /// Returns a queue's record in this node's copy of the topology.
+    pub(crate) fn record_of(&self, queue: QueueId) -> Option<QueueRecord> {
+        self.topology()
+            .read(|topology| topology.queue_by_id(queue).cloned())
+    }
+
+    /// Restarts the `x-expires` timer of every partition of a queue that a client reads. The client may need only one of them, but the
+    /// whole queue is deleted when any of them expires.
+    pub(crate) fn touch_parts(&self, record: &QueueRecord) {
+        if record.parts.len() == 1 || self.queue_config(record).expires.is_none() {
+            return;
+        }
+        let (queue, touch) = (record.id, true);
+        for set in self.usable_sets(record) {
+            if let Some(handle) = self.cluster.set(set) {
+                handle.push(&Command::Inspect { queue, touch });
+                handle.kick();
+            }
+        }
+    }
+
+    /// Waits for `reply` from the partition of `queue` in `set`. Returns `None` if clients go on without that partition first.
+    pub(crate) async fn unless_skipped<T>(
+        &self,
+        queue: QueueId,
+        set: SetId,
+        reply: impl Future<Output = T>,
+    ) -> Option<T> {
+        tokio::select! {
+            biased;
+            reply = reply => Some(reply),
+            () = self.topology().until(|topology| topology.skips_part(queue, set)) => None,
+        }
+    }
+
+    /// Waits for the reply to a command that releases something. Returns `None` if the set is unavailable; the command then takes effect
+    /// when the set returns.
+    pub(crate) async fn unless_unavailable(&self, pending: PendingReply) -> Option<Reply> {
+        // No queue has the ID 0, and the partitions of a queue that does not exist are skipped in every unavailable set.
+        self.unless_skipped(QueueId(0), pending.set(), pending.reply())
+            .await?
+            .ok()
+    }
+}

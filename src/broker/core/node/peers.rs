@@ -1,0 +1,126 @@
+//! The core's requests to other nodes, and this node's responses to theirs.
+//!
+//! They share one RPC with the management API's requests. Nodes of different releases exchange them, so their JSON must not change.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use leveret_base::QueueId;
+
+use crate::node::Broker;
+
+/// The longest wait for another node's topology version. It is shorter than that node's wait for the response.
+const TOPOLOGY_TIMEOUT: Duration = Duration::from_millis(1500);
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "what")]
+enum CoreQuery {
+    /// Waits for a version of the topology. The response says whether the node has reached it.
+    #[serde(rename = "topology version")]
+    TopologyVersion { version: u64 },
+    /// Stores the result of a receive, in base64, for a client that retries it on another node.
+    #[serde(rename = "attempt")]
+    Attempt {
+        queue: u64,
+        name: String,
+        given: String,
+    },
+}
+
+impl CoreQuery {
+    fn encode(&self) -> Bytes {
+        serde_json::to_vec(self).unwrap_or_default().into()
+    }
+}
+
+impl Broker {
+    /// Returns the response to another node's request, or `None` if the request is not for the core.
+    pub async fn answer_peer(&self, request: &[u8]) -> Option<Bytes> {
+        if let Some(view) = self.answer_stream_query(request).await {
+            return Some(view);
+        }
+        match serde_json::from_slice(request).ok()? {
+            CoreQuery::TopologyVersion { version } => {
+                let (topology, mut changes) = (self.topology(), self.topology().changes());
+                let reached = async {
+                    while topology.version() < version && changes.changed().await.is_ok() {}
+                };
+                let has_reached = tokio::time::timeout(TOPOLOGY_TIMEOUT, reached)
+                    .await
+                    .is_ok();
+                Some(has_reached.to_string().into())
+            }
+            CoreQuery::Attempt { queue, name, given } => {
+                self.attempts.insert_from_peer(
+                    QueueId(queue),
+                    &name,
+                    &STANDARD.decode(given).ok()?,
+                );
+                Some(Bytes::from_static(b"null"))
+            }
+        }
+    }
+
+    /// Waits until every reachable node has applied this node's version of the topology, or has failed to answer in time. Concurrent
+    /// callers share one request.
+    pub async fn await_topology_on_peers(&self) {
+        let (cluster, wanted) = (&self.cluster, self.topology().version());
+        let mut reached = self.version_on_peers.lock().await;
+        let unreachable = cluster.unreachable_nodes();
+        let peers: Vec<_> = cluster
+            .other_nodes()
+            .into_iter()
+            .map(|(node, ..)| node)
+            .filter(|node| !unreachable.contains_key(node))
+            .collect();
+        if *reached < wanted && !peers.is_empty() {
+            let version = self.topology().version();
+            cluster
+                .request_stats(
+                    CoreQuery::TopologyVersion { version }.encode(),
+                    Some(&peers),
+                )
+                .await;
+            *reached = version;
+        }
+    }
+
+    /// Sends the encoded result of a receive to the other nodes, in the background.
+    pub fn broadcast_attempt(self: &Arc<Self>, queue: QueueId, attempt: &str, received: Vec<u8>) {
+        if self.cluster.other_nodes().is_empty() {
+            return;
+        }
+        let request = CoreQuery::Attempt {
+            queue: queue.0,
+            name: attempt.to_owned(),
+            given: STANDARD.encode(received),
+        };
+        let node = Arc::clone(self);
+        self.supervisor.spawn_cancellable("attempt", async move {
+            node.cluster.request_stats(request.encode(), None).await;
+        });
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn requests_have_the_released_encoding() {
+        for text in [
+            r#"{"what":"topology version","version":7}"#,
+            r#"{"what":"attempt","queue":1,"name":"a","given":"AA=="}"#,
+        ] {
+            assert_eq!(
+                serde_json::from_str::<CoreQuery>(text).unwrap().encode(),
+                text
+            );
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Reads streams from this node's replica, or else from a member of their broker set, and changes their tracking state.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{sleep, timeout};
+
+use leveret_base::coding::{Reader, Writer};
+use leveret_base::{BrokerError, NodeId, SetId};
+use leveret_queue::set::{Command, Reply, StreamQuery, StreamView, TrackingAction};
+use leveret_topology::QueueRecord;
+
+use crate::node::Broker;
+
+/// The first byte of another node's query. The other requests on that connection are JSON.
+const QUERY_TAG: u8 = 1;
+
+/// The longest wait for new messages. A reader then asks again, and so notices a resumed stream or a better replica.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The result of [`Broker::track_stream`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TrackingResult {
+    /// The action took effect.
+    Done,
+    /// The offset or the publishing ID.
+    Found(u64),
+    /// Nothing is stored under the name, it is not the member's turn, or a limit is reached.
+    Refused,
+    /// The stream has been deleted.
+    NoStream,
+}
+
+impl Broker {
+    /// Returns the leader of a queue, if it is known, and the nodes that have its replicas.
+    #[must_use]
+    pub fn replica_nodes(&self, queue: &QueueRecord) -> (Option<NodeId>, Vec<NodeId>) {
+        let Some(set) = self
+            .topology()
+            .read(|topology| topology.set(queue.set()).cloned())
+        else {
+            return (Some(queue.node), vec![queue.node]);
+        };
+        let group = self.cluster.set(set.id).and_then(|handle| handle.group());
+        (
+            group.map_or(Some(set.leader), |group| group.metrics().leader),
+            set.members,
+        )
+    }
+
+    /// Answers from this node's replica. With `waits`, a read without messages is repeated once when some arrive. Returns `None`
+    /// if this node has no replica, or cannot read its index.
+    async fn view_own_replica(
+        &self,
+        set: SetId,
+        query: &StreamQuery,
+        waits: bool,
+    ) -> Option<Option<StreamView>> {
+        let handle = self.cluster.set(set)?;
+        let (view, appended) = handle.with(|replica| {
+            let view = replica.machine().view_stream(query).ok()?;
+            let must_wait = waits && view.as_ref().is_some_and(|view| view.runs.is_empty());
+            Some((view, must_wait.then(|| replica.watch_stream(query.queue))))
+        })??;
+        let Some(mut appended) = appended else {
+            return Some(view);
+        };
+        drop(timeout(WAIT_MAX, appended.changed()).await);
+        handle.with(|replica| replica.machine().view_stream(query).ok())?
+    }
+
+    /// Returns the answer to another node's query, or `None` if the request is not one. The answer is empty if this node cannot help.
+    pub(super) async fn answer_stream_query(&self, request: &[u8]) -> Option<Bytes> {
+        let reader = &mut Reader::new(request.strip_prefix(&[QUERY_TAG])?);
+        let (set, waits) = (
+            SetId(reader.varint().ok()?.try_into().ok()?),
+            reader.flag().ok()?,
+        );
+        let view = self
+            .view_own_replica(set, &StreamQuery::decode(reader)?, waits)
+            .await
+            .flatten();
+        Some(view.map(|view| view.encode().into()).unwrap_or_default())
+    }
+
+    /// Makes one attempt to answer a query. If this node has no replica, `attempt` selects the member that is asked.
+    pub(crate) async fn try_view_stream(
+        &self,
+        set: SetId,
+        query: &StreamQuery,
+        waits: bool,
+        attempt: usize,
+    ) -> Option<StreamView> {
+        if let Some(view) = self.view_own_replica(set, query, waits).await {
+            return view;
+        }
+        let (mut members, unreachable) = (
+            self.topology()
+                .read(|topology| Some(topology.set(set)?.members.clone()))?,
+            self.cluster.unreachable_nodes(),
+        );
+        members.retain(|node| *node != self.cluster.node() && !unreachable.contains_key(node));
+        let member = *members.get(attempt.checked_rem(members.len())?)?;
+        let mut request = vec![QUERY_TAG];
+        request.put_varint(set.0.into());
+        request.put_flag(waits);
+        query.encode(&mut request);
+        StreamView::decode(
+            &self
+                .cluster
+                .request_stats(request.into(), Some(&[member]))
+                .await
+                .pop()?
+                .answer?,
+        )
+    }
+
+    /// Answers a query from a replica, which may lag slightly. Returns `None` if a few attempts have found none that knows the stream.
+    pub async fn view_stream(&self, set: SetId, query: &StreamQuery) -> Option<StreamView> {
+        const ATTEMPTS: usize = 6;
+        for attempt in 0..ATTEMPTS {
+            if let Some(view) = self.try_view_stream(set, query, false, attempt).await {
+                return Some(view);
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        None
+    }
+
+    /// Sends a tracking action to a stream's broker set at once, behind this node's earlier commands. The future returns its result.
+    pub fn track_stream(
+        &self,
+        stream: &QueueRecord,
+        name: &str,
+        action: TrackingAction,
+    ) -> impl Future<Output = Result<TrackingResult, BrokerError>> + use<> {
+        let command = Command::TrackStream {
+            queue: stream.id,
+            change: Box::new((name.to_owned(), action)),
+        };
+        let reply = self
+            .cluster
+            .set(stream.set())
+            .map(|handle| handle.send_request(&command));
+        async move {
+            let Some(reply) = reply else {
+                return Ok(TrackingResult::NoStream);
+            };
+            Ok(
+                match reply.reply().await.map_err(|_| BrokerError::shutdown())? {
+                    Reply::Done => TrackingResult::Done,
+                    Reply::Count(number) => TrackingResult::Found(number),
+                    Reply::NoQueue => TrackingResult::NoStream,
+                    _ => TrackingResult::Refused,
+                },
+            )
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! The state that every client has, with or without a connection.
+
+use std::sync::Arc;
+
+use leveret_cluster::Mailbox;
+
+use crate::node::access::clients::Endpoints;
+use crate::node::caller::Caller;
+use crate::observe::tally::Tally;
+use crate::publish::flush::UnflushedSets;
+use crate::publish::publisher::PublisherState;
+use crate::publish::trace::firehose::FirehoseState;
+use crate::publish::trace::message_trace::ConnectionTrace;
+
+/// A client's identity, its commands in flight, its statistics and its trace events. A connection has one for as long as it is open, and an
+/// HTTP request for as long as it waits for its confirms.
+pub(crate) struct ClientContext {
+    pub caller: Caller,
+    /// `None` for a client without a connection.
+    pub endpoints: Option<Endpoints>,
+    /// The name that the client gave its connection.
+    pub name: String,
+    /// Receives the results of the client's commands.
+    pub mailbox: Arc<Mailbox>,
+    pub publisher: PublisherState,
+    pub pushed: UnflushedSets,
+    pub firehose: FirehoseState,
+    pub trace_events: ConnectionTrace,
+    pub tally: Tally,
+}
+
+impl ClientContext {
+    pub fn new(caller: Caller, endpoints: Option<Endpoints>) -> Self {
+        Self {
+            caller,
+            endpoints,
+            name: String::new(),
+            mailbox: Arc::default(),
+            publisher: PublisherState::default(),
+            pushed: UnflushedSets::default(),
+            firehose: FirehoseState::default(),
+            trace_events: ConnectionTrace::default(),
+            tally: Tally::default(),
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! The errors, counts and commands that connections and HTTP requests build in the same way.
+
+use std::ops::RangeInclusive;
+
+use leveret_base::{BrokerError, ConsumerId, ErrorCode};
+use leveret_client::SettleOutcome;
+use leveret_queue::set::{Command, Outcome};
+
+/// Returns the command that ends a range of a consumer's leases. Every settlement without a receipt is built here.
+pub(crate) fn settle_command(
+    consumer: ConsumerId,
+    leases: RangeInclusive<u64>,
+    outcome: SettleOutcome,
+) -> Command {
+    let (first, last) = leases.into_inner();
+    let outcome = match outcome {
+        SettleOutcome::Ack => Outcome::Ack,
+        SettleOutcome::Requeue => Outcome::Requeue { failed: false },
+        SettleOutcome::RequeueFailed => Outcome::Requeue { failed: true },
+        SettleOutcome::Reject => Outcome::Reject,
+    };
+    Command::Settle {
+        consumer,
+        first,
+        last,
+        outcome,
+    }
+}
+
+pub(crate) fn channel_error(code: ErrorCode, text: String) -> BrokerError {
+    BrokerError::new(code, text)
+}
+
+pub(crate) fn no_queue(queue: &str, vhost: &str) -> BrokerError {
+    channel_error(
+        ErrorCode::NotFound,
+        format!("no queue '{queue}' in vhost '{vhost}'"),
+    )
+}
+
+pub(crate) fn saturating_count(value: u64) -> u32 {
+    u32::try_from(value).unwrap_or(u32::MAX)
+}
+
+/// Returns the error for consumer arguments that the cluster's feature level does not support yet.
+pub(crate) fn consumer_features_unavailable() -> BrokerError {
+    let text = "x-rewind-to and x-lease-mode are unavailable until every node has been upgraded to a release that supports them";
+    channel_error(ErrorCode::PreconditionFailed, text.to_owned())
+}
