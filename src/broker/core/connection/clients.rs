@@ -130,11 +130,9 @@ impl Connection {
     /// Blocks or unblocks publishing according to the alarms and any operator's hold.
     pub(super) fn update_blocked(&mut self) {
         let held = self.client.as_ref().and_then(|client| client.held());
-        let mut alarm = *self.node.alarm.borrow();
-        alarm.disk |= self.waits_for_disk;
-        let alarm = alarm.reason();
-        self.blocked = held.is_some() || alarm.is_some();
-        self.frontend.set_blocked(held.as_deref().or(alarm));
+        let alarm = *self.node.alarm.borrow();
+        self.frontend
+            .set_blocked(self.gate.update_blocked(held.as_deref(), alarm));
     }
 
     fn details(&self) -> ConnectionDetails {

@@ -218,11 +218,7 @@ impl Connection {
         } else {
             Duration::ZERO
         };
-        let finished = async { while self.tasks.join_next().await.is_some() {} };
-        if tokio::time::timeout(limit, finished).await.is_err() {
-            self.abandoned.cancel();
-            while self.tasks.join_next().await.is_some() {}
-        }
+        self.tasks.finish(limit).await;
     }
 
     /// Cleans up after the socket has closed: ends the requests in progress, then releases everything.

@@ -191,10 +191,10 @@ impl<F: Frontend + 'static> ClientHandle<F> {
             node,
             context,
             frontend,
-            paused,
+            gate,
             ..
         } = &mut self.connection;
-        if paused.is_none() {
+        if !gate.is_paused() {
             context.continue_run(node, channel, names, &mut |append| offer(frontend, append));
         }
     }
@@ -244,7 +244,7 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     /// Returns whether a request waits for its queue to move or for a permission. Further requests would only be queued behind it.
     #[inline]
     pub fn is_paused(&self) -> bool {
-        self.connection.paused.is_some()
+        self.connection.gate.is_paused()
     }
 
     /// Returns whether the front end must stop reading, because it [is paused](Self::is_paused) or has filled an outbox. If so,
@@ -256,7 +256,7 @@ impl<F: Frontend + 'static> ClientHandle<F> {
 
     /// Returns whether the front end may publish: there is no back-pressure, and no alarm or operator blocks it.
     pub fn can_publish(&mut self) -> bool {
-        !self.is_backpressured() && !self.connection.blocked
+        !self.is_backpressured() && !self.connection.gate.is_blocked()
     }
 
     /// Returns the number of publishes since the connection last received confirms.
@@ -268,7 +268,7 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     /// Returns whether deliveries or answers wait only for [`Frontend::has_room`].
     #[inline]
     pub fn has_pending_output(&self) -> bool {
-        !self.connection.work.is_empty() && self.connection.loading.is_none()
+        !self.connection.work.is_empty() && !self.connection.loader.is_waiting()
     }
 
     /// Passes pending confirms, answers and deliveries to the front end, as far as it has room.
@@ -324,13 +324,13 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         let Connection {
             tasks,
             work,
-            loading_ahead,
+            loader,
             ..
         } = &mut self.connection;
-        while tasks.try_join_next().is_some() {}
+        tasks.reap();
         if work.is_empty() {
             work.shrink_to_fit();
-            *loading_ahead = None;
+            loader.stop_reading_ahead();
         }
     }
 

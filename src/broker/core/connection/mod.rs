@@ -9,11 +9,13 @@ pub(crate) mod clients;
 pub(crate) mod close;
 pub(crate) mod consume;
 pub(crate) mod events;
+mod gate;
 pub(crate) mod handle;
 pub(crate) mod open;
 pub(crate) mod paused;
 pub(crate) mod publish;
 pub(crate) mod requests;
+mod tasks;
 pub(crate) mod transactions;
 pub(crate) mod wake;
 
@@ -22,20 +24,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 
 use leveret_base::{ChannelId, ConsumerId, HashSet, QueueId, SetId};
 use leveret_client::{ChannelAnswer, Frontend};
-use leveret_cluster::{Event, Outbox};
-use leveret_queue::set::{Delivery, Reply};
+use leveret_cluster::Event;
+use leveret_queue::set::Delivery;
 use leveret_topology::Principal;
 
 use crate::connection::authorization::AuthorizationState;
 use crate::connection::consume::consumer::Consumers;
-use crate::connection::consume::loading::Loading;
+use crate::connection::consume::entry_loader::EntryLoader;
 use crate::connection::consume::traced_deliveries::DeliveryTraces;
-use crate::connection::paused::PausedRequest;
+use crate::connection::gate::Gate;
+use crate::connection::tasks::RequestTasks;
 use crate::connection::transactions::Transactions;
 use crate::connection::wake::RareEvents;
 use crate::node::Broker;
@@ -114,44 +115,28 @@ pub(crate) enum Work {
 
 /// One client connection. Its methods are implemented for `dyn Frontend`, so they are compiled once for all protocols.
 pub(crate) struct Connection<F: ?Sized = dyn Frontend> {
-    pub node: Arc<Broker>,
-    pub context: ClientContext,
-    pub endpoints: Endpoints,
+    node: Arc<Broker>,
+    context: ClientContext,
+    endpoints: Endpoints,
     /// Its entry in the node's connection registry, once it is open.
-    pub client: Option<Arc<Client>>,
-    pub rare: RareEvents,
-    /// Whether an alarm or an operator blocks its publishes.
-    pub blocked: bool,
-    /// Whether the paused request waits for a queue whose disks are full.
-    pub waits_for_disk: bool,
-    /// The outbox that was full when the front end last asked.
-    pub full_outbox: Option<Arc<Outbox<Reply>>>,
-    /// The request that is waiting for a queue to be switched to another broker set.
-    pub paused: Option<Box<PausedRequest>>,
-    /// Whether the current request has been paused for this node's topology to catch up.
-    pub has_awaited_topology: bool,
-    pub transactions: Transactions,
-    pub authorization: AuthorizationState,
-    pub work: VecDeque<Work>,
+    client: Option<Arc<Client>>,
+    rare: RareEvents,
+    gate: Gate,
+    transactions: Transactions,
+    authorization: AuthorizationState,
+    work: VecDeque<Work>,
     /// The length of `work` when it was last examined for deliveries to drop.
-    pub checked_backlog: usize,
+    checked_backlog: usize,
     events: Vec<Event>,
-    pub consumers: Consumers,
-    pub delivery_traces: DeliveryTraces,
-    pub exclusive: HashSet<QueueId>,
-    pub reply_bytes: Arc<AtomicUsize>,
-    pub tasks: JoinSet<()>,
-    /// Cancelled when the client has left and its unfinished requests are abandoned.
-    pub abandoned: CancellationToken,
-    /// The disk read in progress for a delivery's entry.
-    pub loading: Option<Loading>,
-    /// The read for a later delivery, which runs while earlier ones are sent.
-    pub loading_ahead: Option<Loading>,
-    /// The entry that was read, kept until its run has been delivered.
-    pub loaded: Option<(SetId, u64, Bytes)>,
+    consumers: Consumers,
+    delivery_traces: DeliveryTraces,
+    exclusive: HashSet<QueueId>,
+    reply_bytes: Arc<AtomicUsize>,
+    tasks: RequestTasks,
+    loader: EntryLoader,
     /// Whether its resources have all been released.
-    pub cleaned_up: bool,
-    pub frontend: F,
+    cleaned_up: bool,
+    frontend: F,
 }
 
 impl<F> Connection<F> {
@@ -164,11 +149,7 @@ impl<F> Connection<F> {
             context,
             endpoints,
             client: None,
-            blocked: false,
-            waits_for_disk: false,
-            full_outbox: None,
-            paused: None,
-            has_awaited_topology: false,
+            gate: Gate::default(),
             transactions: Transactions::default(),
             work: VecDeque::new(),
             checked_backlog: 0,
@@ -181,11 +162,8 @@ impl<F> Connection<F> {
             exclusive: HashSet::default(),
             reply_bytes: Arc::default(),
             authorization: AuthorizationState::default(),
-            tasks: JoinSet::new(),
-            abandoned: CancellationToken::new(),
-            loading: None,
-            loading_ahead: None,
-            loaded: None,
+            tasks: RequestTasks::default(),
+            loader: EntryLoader::default(),
             cleaned_up: false,
             frontend,
         }
@@ -244,12 +222,12 @@ impl Connection {
     /// Returns whether the front end must stop reading. If so, [`Self::ready`] completes when the cause has gone.
     fn is_backpressured(&mut self) -> bool {
         let context = &self.context;
-        self.full_outbox = if context.publisher.active {
-            self.node.cluster.full_outbox(&context.mailbox)
-        } else {
-            None
-        };
-        self.full_outbox.is_some() || self.paused.is_some()
+        let full = context
+            .publisher
+            .active
+            .then(|| self.node.cluster.full_outbox(&context.mailbox));
+        self.gate.set_full_outbox(full.flatten());
+        self.gate.is_backpressured()
     }
 
     fn release_reply_bytes(&self, size: usize) {

@@ -12,24 +12,11 @@ use leveret_client::{ChannelAnswer, ChannelRequest, PublishRequest, Settlement};
 use leveret_runtime::BoxedTask;
 
 use crate::connection::Connection;
+use crate::connection::gate::{PausedRequest, ResumeWhen};
 use crate::node::Broker;
 
 /// If the topology has not caught up after this time, for example because it has no quorum, this node answers from its own copy.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A request that waits for the end of a switch.
-pub(crate) struct PausedRequest {
-    channel: ChannelId,
-    publishes: Vec<PublishRequest>,
-    /// The settlements of a tx.commit; `None` outside a transaction.
-    settlements: Option<Vec<Settlement>>,
-    /// A version of the topology in which the switch was in progress.
-    pub version: u64,
-    /// The wait for missing decisions or for the topology, until it ends.
-    pub fetch: Option<BoxedTask>,
-    /// Requests that the front end made before it noticed the pause.
-    later: Vec<(ChannelId, ChannelRequest)>,
-}
 
 impl Connection {
     /// Keeps a request until the topology is no longer at `version`.
@@ -40,15 +27,15 @@ impl Connection {
         settlements: Option<Vec<Settlement>>,
         version: u64,
     ) {
-        self.paused = Some(Box::new(PausedRequest {
+        let request = PausedRequest {
             channel,
             publishes,
             settlements,
-            version,
-            fetch: None,
             later: Vec::new(),
-        }));
-        if self.waits_for_disk {
+        };
+        self.gate
+            .pause(request, ResumeWhen::TopologyChanges(version));
+        if self.gate.waits_for_disk() {
             self.update_blocked();
             self.frontend.block_publisher();
         }
@@ -66,14 +53,13 @@ impl Connection {
             .map(|request| (channel, request))
             .into_iter()
             .collect();
-        self.paused = Some(Box::new(PausedRequest {
+        let request = PausedRequest {
             channel,
             publishes,
             settlements: None,
-            version: u64::MAX,
-            fetch: Some(fetch),
             later,
-        }));
+        };
+        self.gate.pause(request, ResumeWhen::Fetched(fetch));
     }
 
     /// Answers a request with its error. If the cause may be a missing decision or an outdated topology, waits and runs it again instead.
@@ -94,12 +80,11 @@ impl Connection {
     /// Returns the wait for the topology, if the missing resource may just have been declared on another node. A request waits only once.
     fn catch_up_for(&mut self, error: &BrokerError) -> Option<BoxedTask> {
         if error.code != ErrorCode::NotFound
-            || self.has_awaited_topology
             || self.node.cluster.topology_group().is_up_to_date()
+            || !self.gate.take_topology_wait()
         {
             return None;
         }
-        self.has_awaited_topology = true;
         let node = Arc::clone(&self.node);
         Some(Box::pin(async move {
             _ = tokio::time::timeout(CATCH_UP_TIMEOUT, node.cluster.topology_barrier()).await;
@@ -109,17 +94,15 @@ impl Connection {
     /// Routes the paused request and all later ones again, because other broker sets may be full now.
     pub(super) fn on_alarm_changed(&mut self) {
         self.context.publisher.routes.clear();
-        if let Some(paused) = &mut self.paused {
-            paused.version = u64::MAX;
-        }
+        self.gate.retry_routing();
         self.update_blocked();
     }
 
     /// Starts a request, or queues it behind the paused one. `node` is passed so that its lock can be held while `self` is borrowed.
     #[inline]
     pub(crate) fn request(&mut self, node: &Broker, channel: ChannelId, request: ChannelRequest) {
-        if let Some(paused) = &mut self.paused {
-            return paused.later.push((channel, request));
+        if let Some(later) = self.gate.later() {
+            return later.push((channel, request));
         }
         let publishes = matches!(
             request,
@@ -133,12 +116,14 @@ impl Connection {
 
     /// Retries the paused request if the topology has changed, and then starts those that were queued behind it.
     pub(super) fn resume(&mut self) {
+        if !self.gate.is_paused() {
+            return;
+        }
         let node = &self.node;
-        let may_resume = |paused: &mut Box<PausedRequest>| {
-            (paused.fetch.is_none() && paused.version != node.cluster.topology.version())
-                || node.supervisor.is_stopping()
-        };
-        let Some(paused) = self.paused.take_if(may_resume) else {
+        let Some(paused) = self
+            .gate
+            .take_resumable(node.topology().version(), node.supervisor.is_stopping())
+        else {
             return;
         };
         let node = Arc::clone(node);
@@ -150,9 +135,9 @@ impl Connection {
         drop(publishing);
         for (channel, request) in paused.later {
             self.request(&node, channel, request);
-            self.has_awaited_topology &= self.paused.is_some();
+            self.gate.end_retry();
         }
-        if self.paused.is_none() && std::mem::take(&mut self.waits_for_disk) {
+        if self.gate.end_wait_for_disk() {
             self.update_blocked();
         }
     }

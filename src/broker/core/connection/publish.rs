@@ -84,7 +84,9 @@ impl Connection {
             .switching
             .or(route.full)
             .filter(|_| !self.node.supervisor.is_stopping())?;
-        self.waits_for_disk |= route.full.is_some();
+        if route.full.is_some() {
+            self.gate.wait_for_disk();
+        }
         Some(version)
     }
 

@@ -25,14 +25,12 @@ impl Connection {
         &mut self,
         work: impl Future<Output = Option<Posted>> + Send + 'static,
     ) {
-        while self.tasks.try_join_next().is_some() {}
         let post = self.rare.posted.sender();
-        self.tasks
-            .spawn(leveret_runtime::inline::task(Box::pin(async move {
-                if let Some(posted) = work.await {
-                    post.send(posted);
-                }
-            })));
+        self.tasks.spawn(async move {
+            if let Some(posted) = work.await {
+                post.send(posted);
+            }
+        });
     }
 
     /// Like [`Self::spawn_task`], for work that is dropped if the client disconnects. Dropping it withdraws its commands.
@@ -40,8 +38,8 @@ impl Connection {
         &mut self,
         work: impl Future<Output = Option<Posted>> + Send + 'static,
     ) {
-        let abandoned = self.abandoned.clone();
-        self.spawn_task(async move { abandoned.run_until_cancelled(work).await.flatten() });
+        let work = self.tasks.abandonable(work);
+        self.spawn_task(async move { work.await.flatten() });
     }
 
     /// Like [`Self::spawn_abandonable_task`], for work that produces a channel's answer.

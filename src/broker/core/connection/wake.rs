@@ -8,11 +8,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use leveret_cluster::{Mailbox, ReadError};
+use leveret_cluster::Mailbox;
 use leveret_runtime::{BoxedTask, LazyTimer};
 
 use crate::connection::{Connection, Posted, Work};
@@ -88,7 +87,7 @@ impl Connection {
         if let Some(at) = self.deadlines().into_iter().flatten().min() {
             self.rare.arm(at);
         }
-        if self.loading.is_some() || self.full_outbox.is_some() || self.paused.is_some() {
+        if self.loader.is_waiting() || self.gate.is_backpressured() {
             // Boxed, because few connections ever wait here.
             return Box::pin(self.ready_or_resumed()).await;
         }
@@ -134,14 +133,10 @@ impl Connection {
 
     /// Also waits for the body that is being read, for room in an outbox, and for the queue of a paused request.
     async fn ready_or_resumed(&mut self) {
-        let (node, full) = (Arc::clone(&self.node), self.full_outbox.clone());
-        let paused = self
-            .paused
-            .as_ref()
-            .filter(|paused| paused.fetch.is_none())
-            .map(|paused| paused.version);
+        let (node, full) = (Arc::clone(&self.node), self.gate.full_outbox());
+        let paused = self.gate.awaited_version();
         let event = poll_fn(|context| match self.poll_loading(context) {
-            Poll::Pending if self.poll_decisions(context) => Poll::Ready(()),
+            Poll::Pending if self.gate.poll_fetch(context) => Poll::Ready(()),
             Poll::Pending => self.poll_mailbox(context),
             ready => ready,
         });
@@ -152,25 +147,8 @@ impl Connection {
         }
     }
 
-    /// Returns whether the decisions that a paused request waits for have just arrived.
-    fn poll_decisions(&mut self, context: &mut Context<'_>) -> bool {
-        let fetch = self.paused.as_mut().map(|paused| &mut paused.fetch);
-        fetch.is_some_and(|fetch| {
-            fetch
-                .take_if(|fetch| fetch.as_mut().poll(context).is_ready())
-                .is_some()
-        })
-    }
-
     fn poll_loading(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let Some(loading) = &mut self.loading else {
-            return Poll::Pending;
-        };
-        let read: Result<Bytes, ReadError> =
-            std::task::ready!(Pin::new(&mut loading.read).poll(context))
-                .unwrap_or(Err(ReadError::Stopping));
-        let (set, index) = (loading.set, loading.index);
-        self.loading = None;
+        let ((set, index), read) = std::task::ready!(self.loader.poll_read(context));
         self.loading_done(set, index, read);
         Poll::Ready(())
     }

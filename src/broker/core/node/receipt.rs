@@ -7,7 +7,7 @@
 //! A delivery carries its receipt in `x-receipt-handle` if the consumer or the queue requests it. An AMQP client uses a receipt by
 //! publishing it to [`RECEIPTS_EXCHANGE`]. An ack means success, and a nack means that the lease had already ended.
 //!
-//! A channel may still settle the last [`SETTLED_TAGS_MAX`] delivery tags per consumer that were settled by receipt. That has no effect.
+//! A channel may still settle the latest delivery tags that were settled by receipt. That has no effect.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

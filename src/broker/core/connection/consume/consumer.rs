@@ -8,7 +8,6 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use leveret_amqp::FieldTable;
-use leveret_base::limits::WINDOW_MESSAGES;
 use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, HashMap, QueueId, SetId};
 use leveret_client::{ChannelAnswer, FailedOperation};
 use leveret_cluster::{PendingReply, SkippedEntries};
@@ -19,12 +18,11 @@ use crate::SettleOutcome;
 use crate::connection::consume::claim::{PoolAccess, PoolWaiter};
 use crate::connection::consume::lease_ahead::LeaseAhead;
 use crate::connection::consume::no_ack::Announcements;
+use crate::connection::consume::receipt_tags::ReceiptTags;
+use crate::connection::consume::send_window::SendWindow;
 use crate::connection::{Connection, Posted, Work};
 use crate::observe::stats::QueueType;
 use crate::rules::answers::settle_command;
-
-/// The number of bytes sent to a no-ack consumer after which they are reported to its broker set.
-const SENT_BYTES_MAX: usize = 1024 * 1024;
 
 /// Messages sent to a no-ack consumer are reported to its broker set within this time, however few they are. Until then, the broker set
 /// keeps them.
@@ -67,22 +65,14 @@ pub(crate) struct LocalConsumer {
     pub stream: bool,
     /// It reads the queue's retained messages without consuming them.
     pub reads_retained: bool,
-    /// Whether its deliveries carry receipts.
-    pub receipts: bool,
+    /// Set if its deliveries carry receipts.
+    pub receipts: Option<Box<ReceiptTags>>,
     /// The header in which its deliveries carry their position, and the ID of its partition as a source.
     pub sequence: Option<(Arc<str>, u128)>,
-    /// With receipts, the delivery tag of each unsettled message, by delivery number.
-    pub tags: BTreeMap<u64, u64>,
-    /// The delivery tags of messages that were settled by receipt, oldest first.
-    pub settled_by_receipt: VecDeque<u64>,
     /// Its stream filter.
     pub filter: Option<Arc<StreamFilter>>,
-    /// Whether its credit is a window that is renewed as messages are sent, instead of a prefetch.
-    pub window: bool,
-    /// Messages sent since the window was last renewed.
-    pub sent: u32,
-    /// Bytes sent since the window was last renewed.
-    pub sent_bytes: usize,
+    /// Set if its credit is a window instead of a prefetch.
+    pub window: Option<SendWindow>,
     /// The prefetch from `basic.qos`. 0 means unlimited.
     pub prefetch: u32,
     /// Arguments of basic.consume.
@@ -134,14 +124,10 @@ impl LocalConsumer {
             has_delivery_counts: false,
             stream: false,
             reads_retained: false,
-            receipts: false,
+            receipts: None,
             sequence: None,
-            tags: BTreeMap::new(),
-            settled_by_receipt: VecDeque::new(),
             filter: None,
-            window: false,
-            sent: 0,
-            sent_bytes: 0,
+            window: None,
             prefetch: 0,
             arguments: FieldTable::default(),
             unsettled: 0,
@@ -169,7 +155,12 @@ impl LocalConsumer {
 
     /// Returns whether its set keeps delivered messages until they are reported as sent. An in-memory set does not.
     pub(super) fn keeps_unsent(&self) -> bool {
-        self.window && self.no_ack && !self.reads_retained && !self.set.is_local()
+        self.window.is_some() && self.no_ack && !self.reads_retained && !self.set.is_local()
+    }
+
+    /// Returns whether its broker set still keeps messages that have been sent.
+    fn has_unreported(&self) -> bool {
+        self.keeps_unsent() && self.window.is_some_and(|window| window.is_used())
     }
 
     /// Counts `settled` more settlements, and returns whether they must be sent at once. That is so if the set counts half of the prefetch
@@ -244,19 +235,14 @@ impl Connection {
         if entry.cursor.is_some() || entry.link.is_some() {
             return;
         }
-        if !entry.window {
+        let Some(window) = &mut entry.window else {
             if entry.unsettled == u64::from(count) {
                 entry.ahead.start_processing();
             }
             return;
-        }
-        entry.sent += count;
-        entry.sent_bytes += bytes;
-        // The set keeps no-ack messages until they are reported as sent, so a byte limit also triggers the report.
-        let large = entry.no_ack && entry.sent_bytes >= SENT_BYTES_MAX;
-        if large || entry.sent >= WINDOW_MESSAGES / 4 {
-            entry.sent_bytes = 0;
-            let add = std::mem::take(&mut entry.sent);
+        };
+        if window.record(count, bytes, entry.no_ack) {
+            let add = window.renew();
             let set = entry.set;
             self.context.push(set, &Command::Grant { consumer, add });
         } else if self.consumers.report_sent_at.is_none() && entry.keeps_unsent() {
@@ -274,7 +260,7 @@ impl Connection {
             .consumers
             .all
             .iter()
-            .filter(|(_, entry)| entry.keeps_unsent() && entry.sent > 0 && selected(entry));
+            .filter(|(_, entry)| entry.has_unreported() && selected(entry));
         let mut ending: Vec<_> = ending.map(|(id, entry)| (*id, entry.set)).collect();
         ending.sort_unstable();
         let ends = ending.iter().filter_map(|(consumer, set)| {
@@ -294,9 +280,11 @@ impl Connection {
     ) {
         let mut grants = Vec::new();
         for (consumer, entry) in &mut self.consumers.all {
-            if entry.keeps_unsent() && entry.sent > 0 && selected(*consumer, entry) {
-                entry.sent_bytes = 0;
-                grants.push((entry.set, *consumer, std::mem::take(&mut entry.sent)));
+            if entry.has_unreported()
+                && selected(*consumer, entry)
+                && let Some(window) = &mut entry.window
+            {
+                grants.push((entry.set, *consumer, window.renew()));
             }
         }
         for (set, consumer, add) in grants {

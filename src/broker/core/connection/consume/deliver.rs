@@ -112,7 +112,7 @@ impl Connection {
         let kind = entry.queue_type();
         let (main, filter) = (entry.main, entry.filter.clone());
         let queue = entry.queue;
-        let (reads, receipts) = (entry.reads_retained, entry.receipts);
+        let (reads, receipts) = (entry.reads_retained, entry.receipts.is_some());
         let sequence = entry.sequence.clone();
         let stream_end = entry.cursor.as_ref().map(|cursor| cursor.end);
         // Without leases, the connection applies the prefetch itself.

@@ -252,7 +252,7 @@ impl Connection {
         let holder = self.add_consumer(channel, record, set, HolderKind::Holder);
         let receipts = record.has_receipts() && self.level() >= ClusterLevel::THIRD;
         if let Some(entry) = self.consumers.all.get_mut(&holder) {
-            entry.receipts = receipts;
+            entry.receipts = receipts.then(Box::default);
         }
         self.consumers.holders.insert(key, holder);
         holder

@@ -1,16 +1,16 @@
-//! Loads the log entries that a connection's deliveries refer to. A connection waits for at most two reads: one for its next
-//! delivery, and one for a later delivery.
+//! Finds the log entries that a connection's deliveries refer to, and handles those that cannot be read.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
 
 use leveret_base::{Position, SetId};
 use leveret_cluster::{ReadError, SetHandle};
 use leveret_queue::set::Delivery;
 
+use crate::connection::consume::entry_loader::EntryRead;
 use crate::connection::{Connection, Posted, Work};
+use crate::node::Broker;
 
 /// The time after which messages that could not be read are requeued.
 const UNREADABLE_LEASE: Duration = Duration::from_secs(60);
@@ -18,44 +18,24 @@ const UNREADABLE_LEASE: Duration = Duration::from_secs(60);
 /// The number of queued deliveries among which the next entry to read is looked for.
 const LOOKAHEAD_MAX: usize = 256;
 
-/// A disk read of an entry that is in progress.
-#[derive(Debug)]
-pub(crate) struct Loading {
-    pub set: SetId,
-    pub index: u64,
-    pub read: tokio::task::JoinHandle<Result<Bytes, ReadError>>,
-}
-
 impl Connection {
     /// Returns the entry's payload if it is in memory. Otherwise starts loading it from disk.
     pub(super) fn cached_payload(&mut self, set: SetId, position: Position) -> Option<Bytes> {
         let index = position.index();
-        if let Some((entry_set, entry_index, cached_payload)) = &self.loaded {
-            if (*entry_set, *entry_index) == (set, index) {
-                return Some(cached_payload.clone());
-            }
-            self.loaded = None;
-        }
-        let handle = self.node.cluster.set(set)?;
-        let is_needed = |ahead: &mut Loading| (ahead.set, ahead.index) == (set, index);
-        let mut ahead = self.loading_ahead.take_if(is_needed);
-        if let Some(cached_payload) = handle.cached(index) {
-            if ahead.is_some() {
-                self.loading_ahead = self.load_ahead(set, index);
-            }
-            return Some(cached_payload);
-        }
-        // A read that has failed is repeated, because the reason may no longer apply.
-        if let Some(finished) = ahead.take_if(|ahead| ahead.read.is_finished())
-            && let Some(Ok(Ok(payload))) = finished.read.now_or_never()
-        {
-            self.loading_done(set, index, Ok(payload.clone()));
+        if let Some(payload) = self.loader.loaded((set, index)) {
             return Some(payload);
         }
-        if self.loading.is_none() {
-            self.loading = ahead.or_else(|| Some(self.start_loading(set, handle, position)));
+        let handle = self.node.cluster.set(set)?;
+        if let Some(payload) = handle.cached(index) {
+            if self.loader.cancel_ahead((set, index)) {
+                self.loader.read_ahead(self.load_ahead(set, index));
+            }
+            return Some(payload);
         }
-        None
+        let start = || start_loading(&self.node, set, handle, position);
+        let payload = self.loader.take_or_await((set, index), start)?;
+        self.loading_done(set, index, Ok(payload.clone()));
+        Some(payload)
     }
 
     /// Handles the result of loading the entry that the head of the work queue is waiting for.
@@ -67,13 +47,9 @@ impl Connection {
     ) {
         match (read, self.work.front()) {
             (Ok(payload), _) => {
-                self.loaded = Some((set, index, payload));
-                if self
-                    .loading_ahead
-                    .as_ref()
-                    .is_none_or(|ahead| ahead.read.is_finished())
-                {
-                    self.loading_ahead = self.load_ahead(set, index);
+                self.loader.keep((set, index), payload);
+                if !self.loader.is_reading_ahead() {
+                    self.loader.read_ahead(self.load_ahead(set, index));
                 }
             }
             (Err(error), Some(Work::Deliver(entry_set, delivery, _)))
@@ -119,18 +95,8 @@ impl Connection {
         });
     }
 
-    fn start_loading(&self, set: SetId, handle: &SetHandle, position: Position) -> Loading {
-        let handle = handle.clone();
-        let load = async move { handle.load(position).await };
-        Loading {
-            set,
-            index: position.index(),
-            read: self.node.supervisor.spawn("read bodies", load),
-        }
-    }
-
     /// Starts to read the first queued entry after `index` that is not in memory.
-    fn load_ahead(&self, set: SetId, index: u64) -> Option<Loading> {
+    fn load_ahead(&self, set: SetId, index: u64) -> Option<EntryRead> {
         let handle = self
             .node
             .cluster
@@ -147,6 +113,15 @@ impl Connection {
         let next = positions.find(|position| {
             position.index() > index && handle.cached(position.index()).is_none()
         })?;
-        Some(self.start_loading(set, handle, next))
+        Some(start_loading(&self.node, set, handle, next))
+    }
+}
+
+fn start_loading(node: &Broker, set: SetId, handle: &SetHandle, position: Position) -> EntryRead {
+    let handle = handle.clone();
+    let load = async move { handle.load(position).await };
+    EntryRead {
+        entry: (set, position.index()),
+        task: node.supervisor.spawn("read bodies", load),
     }
 }

@@ -5,12 +5,15 @@ pub(crate) mod claim;
 pub(crate) mod consumer;
 pub(crate) mod credit;
 pub(crate) mod deliver;
+pub(crate) mod entry_loader;
 pub(crate) mod get;
 pub(crate) mod lease_ahead;
 pub(crate) mod loading;
 pub(crate) mod no_ack;
 pub(crate) mod parts;
 pub(crate) mod receipt;
+mod receipt_tags;
+mod send_window;
 pub(crate) mod settle;
 pub(crate) mod stream_cursor;
 pub(crate) mod traced_deliveries;
@@ -121,11 +124,12 @@ impl Connection {
         if let Some(entry) = self.consumers.all.get_mut(&consumer) {
             entry.sequence =
                 header.map(|header| (header.into(), self.node.source_id(record.id, record.set())));
-            (entry.reads_retained, entry.receipts) = (reads, receipts && !reads);
+            (entry.reads_retained, entry.receipts) =
+                (reads, (receipts && !reads).then(Box::default));
             entry.groups = record.has_groups();
             entry.no_ack = request.no_ack;
             entry.announcements.is_settled_on_send = is_settled_on_send;
-            entry.window = window;
+            entry.window = window.then(Default::default);
             entry.cursor = has_cursor.then(|| Box::new(StreamCursor::new(consumer)));
             entry.link = leases_by_credit.then(LinkProgress::default);
             entry.prefetch = u32::from(request.prefetch);

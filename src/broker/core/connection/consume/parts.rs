@@ -53,8 +53,8 @@ impl Connection {
             .map(|part| part.set)
             .filter(|set| !attached(set) && usable.contains(set));
         let missing: Vec<SetId> = missing.collect();
-        let (channel, no_ack, window) = (entry.channel, entry.no_ack, entry.window);
-        let (reads, receipts) = (entry.reads_retained, entry.receipts);
+        let (channel, no_ack, window) = (entry.channel, entry.no_ack, entry.window.is_some());
+        let (reads, receipts) = (entry.reads_retained, entry.receipts.is_some());
         let is_settled_on_send = entry.announcements.is_settled_on_send;
         let link = entry
             .link
@@ -68,11 +68,11 @@ impl Connection {
                 entry.main = consumer;
                 entry.no_ack = no_ack;
                 entry.announcements.is_settled_on_send = is_settled_on_send;
-                (entry.window, entry.link) = (window, link);
+                (entry.window, entry.link) = (window.then(Default::default), link);
                 entry.sequence = sequence_header
                     .clone()
                     .map(|header| (header, self.node.source_id(record.id, set)));
-                (entry.reads_retained, entry.receipts) = (reads, receipts);
+                (entry.reads_retained, entry.receipts) = (reads, receipts.then(Box::default));
             }
             if let Some(entry) = self.consumers.all.get_mut(&consumer) {
                 entry.parts.push((set, part));

@@ -10,8 +10,6 @@ use crate::connection::Connection;
 use crate::node::receipt::{HEADER, Receipt, parse_outcome, receipt_command};
 use crate::rules::answers::channel_error;
 
-const SETTLED_TAGS_MAX: usize = 10_000;
-
 impl Connection {
     pub(crate) fn level(&self) -> ClusterLevel {
         self.node.level()
@@ -84,7 +82,10 @@ impl Connection {
             return None;
         };
         let holder = self.consumers.all.get(&lease.consumer);
-        let (set, lease) = (holder.filter(|holder| holder.receipts)?.set, *lease);
+        let (set, lease) = (
+            holder.filter(|holder| holder.receipts.is_some())?.set,
+            *lease,
+        );
         let receipt = Receipt::new(set, queue, lease);
         let with_receipt = receipt.add_to(&self.node.cluster, properties.0.clone());
         *properties = RawProperties(with_receipt);
@@ -94,8 +95,9 @@ impl Connection {
     /// Remembers the delivery tag of the message that was just sent with a receipt.
     pub(in crate::connection) fn remember_receipt_tag(&mut self, channel: ChannelId, lease: Lease) {
         let tag = self.frontend.last_tag(channel);
-        if let Some(entry) = self.consumers.all.get_mut(&lease.consumer) {
-            entry.tags.insert(lease.no, tag);
+        let entry = self.consumers.all.get_mut(&lease.consumer);
+        if let Some(tags) = entry.and_then(|entry| entry.receipts.as_mut()) {
+            tags.insert(lease.no, tag);
         }
     }
 
@@ -105,9 +107,10 @@ impl Connection {
         let Some(entry) = self.consumers.all.get_mut(&consumer) else {
             return;
         };
-        entry.settled_by_receipt.extend(entry.tags.remove(&no));
-        if entry.settled_by_receipt.len() > SETTLED_TAGS_MAX
-            && let Some(tag) = entry.settled_by_receipt.pop_front()
+        if let Some(tag) = entry
+            .receipts
+            .as_mut()
+            .and_then(|tags| tags.settle_by_receipt(no))
         {
             let channel = entry.channel;
             if self.frontend.forget_delivery(channel, tag) {

@@ -42,8 +42,8 @@ impl Connection {
             };
             let count = last - first + 1;
             entry.unsettled = entry.unsettled.saturating_sub(count);
-            while let Some((&no, _)) = entry.tags.range(first..=last).next() {
-                entry.tags.remove(&no);
+            if let Some(tags) = &mut entry.receipts {
+                tags.remove(first..=last);
             }
             let set = entry.set;
             if matches!(outcome, SettleOutcome::Reject) {
