@@ -202,23 +202,6 @@ impl Topology {
         {
             record.arguments = Arc::clone(&last.arguments);
         }
-        if let Some(before) = self.queues.get(&record.id).map(|old| old.parts.clone()) {
-            self.decrement_loads(&before);
-        }
-        for part in &record.parts {
-            *self.loads.entry(part.set).or_default() += 1;
-        }
-        if record.is_moving() {
-            self.draining.insert(record.id);
-        } else {
-            self.draining.remove(&record.id);
-        }
-        let active: Vec<SetId> = record.active_sets().collect();
-        if active.len() > 1 {
-            self.spread.insert(record.id, active);
-        } else {
-            self.spread.remove(&record.id);
-        }
         let target = QueueTarget {
             queue: record.id,
             set: record.set(),
@@ -226,44 +209,15 @@ impl Topology {
         if let Some(vhost) = self.vhosts.get_mut(&*record.vhost) {
             vhost.names.insert(record.name.as_bytes().into(), target);
         }
-        self.queue_sets.insert(record.id, target.set);
-        if record.has_deduplication() {
-            self.deduplicating.insert(record.id);
-        }
-        if record.has_groups() {
-            self.grouped.insert(record.id);
-        }
-        if record.requests_fair_queuing() {
-            self.fair.insert(record.id);
-        }
-        if record.is_traced() {
-            self.traced.insert(record.id);
-        }
-        self.queues.insert(record.id, Arc::new(record));
-    }
-
-    fn decrement_loads(&mut self, parts: &[Part]) {
-        for part in parts {
-            if let Some(load) = self.loads.get_mut(&part.set) {
-                *load = load.saturating_sub(1);
-            }
-        }
+        self.queues.insert(record);
     }
 
     pub(super) fn remove_queue(&mut self, id: QueueId, removed: &mut Removed) {
         self.keep_for_dead_letters(id);
-        let Some(record) = self.queues.remove(&id).map(Arc::unwrap_or_clone) else {
+        let Some(record) = self.queues.remove(id).map(Arc::unwrap_or_clone) else {
             return;
         };
-        self.queue_sets.remove(&id);
-        self.spread.remove(&id);
-        self.deduplicating.remove(&id);
-        self.grouped.remove(&id);
-        self.fair.remove(&id);
-        self.traced.remove(&id);
-        self.draining.remove(&id);
         self.scheduling.pinned.remove(&id);
-        self.decrement_loads(&record.parts);
         if let Some(vhost) = self.vhosts.get_mut(&*record.vhost) {
             vhost.names.remove(record.name.as_bytes());
             vhost.unbind_destination(&Target::Queue(id), &mut removed.exchanges);

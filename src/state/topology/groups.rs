@@ -5,9 +5,9 @@ use super::record::QueueRecord;
 use super::table::{integer, lookup};
 use super::{QueueTarget, Topology};
 use crate::legacy::TopologyRule;
+use crate::queue_table::QueueFeature;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::FAIR_PRIORITY_MAX;
-use leveret_base::{HashSet, QueueId};
 
 /// How the target queues of a publish use its message group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,13 +46,11 @@ impl Topology {
     /// Returns how these queues use a message's group.
     #[must_use]
     pub fn group_usage(&self, targets: &[QueueTarget]) -> GroupUsage {
-        let any_in = |queues: &HashSet<QueueId>| {
-            !queues.is_empty() && targets.iter().any(|to| queues.contains(&to.queue))
-        };
         let fair_on_request = self.follows(TopologyRule::FairQueuing);
         GroupUsage {
-            ordered: self.follows(TopologyRule::MessageGroups) && any_in(&self.grouped),
-            fair: fair_on_request && any_in(&self.fair),
+            ordered: self.follows(TopologyRule::MessageGroups)
+                && self.queues.any_has(QueueFeature::MessageGroups, targets),
+            fair: fair_on_request && self.queues.any_has(QueueFeature::FairQueuing, targets),
             fair_on_request,
         }
     }

@@ -44,6 +44,7 @@ mod principal;
 mod queue_settings;
 #[cfg(test)]
 mod queue_settings_test;
+mod queue_table;
 mod record;
 mod restore;
 mod retirement;
@@ -108,7 +109,7 @@ pub use traces::TraceMode;
 use crate::route::{BindingIndex, QueueTarget, Target};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::{
-    BrokerError, ClusterLevel, ErrorCode, HashMap, HashSet, NodeId, QueueId, SessionId, SetId,
+    BrokerError, ClusterLevel, ErrorCode, HashMap, NodeId, QueueId, SessionId, SetId,
 };
 use record::{exchange_title, queue_title};
 
@@ -135,24 +136,8 @@ pub struct Topology {
     vhosts: BTreeMap<String, Vhost>,
     /// Vhosts by account number.
     accounts: BTreeMap<u64, String>,
-    queues: BTreeMap<QueueId, Arc<QueueRecord>>,
+    queues: queue_table::QueueTable,
     deleted: deleted::DeletedQueues,
-    /// The broker set that accepts each queue's messages. Lookup only.
-    queue_sets: HashMap<QueueId, SetId>,
-    /// The queues with several active partitions. Lookup only.
-    spread: HashMap<QueueId, Vec<SetId>>,
-    /// Queues with deduplication. Lookup only.
-    deduplicating: HashSet<QueueId>,
-    /// Queues with message groups. Lookup only.
-    grouped: HashSet<QueueId>,
-    /// Queues with fair queuing. Lookup only.
-    fair: HashSet<QueueId>,
-    /// Queues whose messages are traced. Lookup only.
-    traced: HashSet<QueueId>,
-    /// Number of queue partitions in each broker set. Lookup only.
-    loads: HashMap<SetId, u64>,
-    /// Queues with a draining or incoming partition.
-    draining: std::collections::BTreeSet<QueueId>,
     /// Increases whenever a queue's partitions change.
     parts_version: u64,
     /// Runtime parameters by component, vhost and name.
@@ -222,16 +207,8 @@ impl Topology {
             keys: BTreeMap::new(),
             vhosts: BTreeMap::new(),
             accounts: BTreeMap::new(),
-            queues: BTreeMap::new(),
+            queues: queue_table::QueueTable::default(),
             deleted: deleted::DeletedQueues::default(),
-            queue_sets: HashMap::default(),
-            spread: HashMap::default(),
-            deduplicating: HashSet::default(),
-            grouped: HashSet::default(),
-            fair: HashSet::default(),
-            traced: HashSet::default(),
-            loads: HashMap::default(),
-            draining: std::collections::BTreeSet::new(),
             parts_version: 0,
             parameters: BTreeMap::new(),
             globals: BTreeMap::new(),
@@ -268,13 +245,13 @@ impl Topology {
     /// Number of queues with a partition in a broker set.
     #[must_use]
     pub fn queues_in(&self, set: SetId) -> u64 {
-        self.loads.get(&set).copied().unwrap_or(0)
+        self.queues.partitions_in(set)
     }
 
     /// Whether publishers to a queue must wait, because it is being switched to another broker set.
     #[must_use]
     pub fn is_switching(&self, queue: QueueId) -> bool {
-        self.draining.contains(&queue)
+        self.queues.is_moving(queue)
             && self
                 .queue_by_id(queue)
                 .is_some_and(|record| record.incoming().is_some())
@@ -282,35 +259,33 @@ impl Topology {
 
     /// Queues with a draining or incoming partition.
     pub fn draining(&self) -> impl Iterator<Item = &QueueRecord> {
-        self.draining.iter().filter_map(|id| self.queue_by_id(*id))
+        self.queues.moving().filter_map(|id| self.queue_by_id(id))
     }
 
     /// The broker sets that accept a queue's messages, if there are several.
     #[must_use]
     pub fn spread(&self, queue: QueueId) -> Option<&[SetId]> {
-        self.spread.get(&queue).map(Vec::as_slice)
+        self.queues.spread(queue)
     }
 
     /// Whether any of these queues deduplicates publishes.
     #[must_use]
     pub fn any_deduplicates(&self, targets: &[QueueTarget]) -> bool {
-        !self.deduplicating.is_empty()
-            && targets
-                .iter()
-                .any(|to| self.deduplicating.contains(&to.queue))
+        self.queues
+            .any_has(queue_table::QueueFeature::Deduplication, targets)
     }
 
     /// Whether a queue has more than one partition, because it is spread or moving.
     #[must_use]
     pub fn has_parts(&self, queue: QueueId) -> bool {
-        self.spread.contains_key(&queue) || self.draining.contains(&queue)
+        self.spread(queue).is_some() || self.queues.is_moving(queue)
     }
 
     /// The queues that have more than one partition.
     pub fn partitioned(&self) -> impl Iterator<Item = &QueueRecord> {
-        let spread = self.spread.keys().filter(|id| !self.draining.contains(id));
-        let ids = spread.chain(&self.draining);
-        ids.filter_map(|id| self.queue_by_id(*id))
+        self.queues
+            .partitioned()
+            .filter_map(|id| self.queue_by_id(id))
     }
 
     /// Whether the vhost exists.
@@ -457,8 +432,7 @@ impl Topology {
     }
 
     pub fn queue_target(&self, queue: QueueId) -> Option<QueueTarget> {
-        let set = *self.queue_sets.get(&queue)?;
-        Some(QueueTarget { queue, set })
+        self.queues.target(queue)
     }
 
     fn bump_version(&mut self) {

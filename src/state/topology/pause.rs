@@ -2,8 +2,6 @@
 //!
 //! The state is stored in the queue's record, and reaches its partitions as part of their configuration.
 
-use std::sync::Arc;
-
 use bytes::BufMut;
 
 use super::Topology;
@@ -46,10 +44,11 @@ impl QueueRecord {
 
 impl Topology {
     pub(super) fn pause_queue(&mut self, request: PauseQueue) -> TopologyReply {
-        let Some(record) = self.queues.get_mut(&request.queue).map(Arc::make_mut) else {
+        let pause =
+            |record: &mut QueueRecord| record.pause = record.pause.after_request(request.paused);
+        let Some(record) = self.queues.change(request.queue, pause) else {
             return TopologyReply::Done;
         };
-        record.pause = record.pause.after_request(request.paused);
         let record = Box::new(record.clone());
         self.settings_changes.push(request.queue);
         self.bump_version();
@@ -71,9 +70,10 @@ impl Topology {
 
     pub(super) fn get_pauses(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
         for _ in 0..reader.varint()? {
-            let record = self.queues.get_mut(&QueueId(reader.varint()?));
-            let record = record.ok_or(CodecError::Inconsistent)?;
-            Arc::make_mut(record).pause = PauseState(reader.varint()?);
+            let queue = QueueId(reader.varint()?);
+            let pause = PauseState(reader.varint()?);
+            let record = self.queues.change(queue, |record| record.pause = pause);
+            record.ok_or(CodecError::Inconsistent)?;
         }
         Ok(())
     }

@@ -8,7 +8,6 @@
 //! and delay are enforced by the code that sends and receives for clients.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
 use bytes::BufMut;
 
@@ -293,13 +292,10 @@ impl Topology {
         id: QueueId,
         queue_settings: QueueSettings,
     ) -> Option<QueueRecord> {
-        let queue = Arc::make_mut(self.queues.get_mut(&id)?);
-        queue.settings = queue_settings;
-        queue.set_effective(queue.effective.clone());
-        match queue.has_deduplication() {
-            true => self.deduplicating.insert(id),
-            false => self.deduplicating.remove(&id),
-        };
+        let queue = self.queues.change(id, |queue| {
+            queue.settings = queue_settings;
+            queue.set_effective(queue.effective.clone());
+        })?;
         Some(queue.clone())
     }
 

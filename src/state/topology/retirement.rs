@@ -154,7 +154,6 @@ impl Topology {
             }
             RetirementStep::Remove => {
                 self.sets.remove(&set);
-                self.loads.remove(&set);
                 self.retirements.retiring.remove(&set);
                 self.retirements.highest_removed = set.max(self.retirements.highest_removed);
             }

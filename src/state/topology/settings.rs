@@ -4,8 +4,6 @@
 //! [`super::settings_codec`] encodes them. A failed command changes nothing. A policy change reaches every queue and exchange of its vhost
 //! in the same step. Authorisation and JSON are handled by the callers.
 
-use std::sync::Arc;
-
 use super::Topology;
 use super::access::TopicPermissions;
 use super::command::TopologyReply;
@@ -303,26 +301,12 @@ impl Topology {
             );
             exchange.set_effective(found);
         }
-        for queue in self.queues.values_mut().map(Arc::make_mut) {
-            if queue.vhost == vhost.name {
-                let subject = PolicySubject::Queue(queue.kind);
-                let before = queue.effective.as_deref();
-                let found = matcher.effective(&vhost.policies, subject, &queue.name, before);
-                queue.set_effective(found);
-                match queue.has_deduplication() {
-                    true => self.deduplicating.insert(queue.id),
-                    false => self.deduplicating.remove(&queue.id),
-                };
-                match queue.requests_fair_queuing() {
-                    true => self.fair.insert(queue.id),
-                    false => self.fair.remove(&queue.id),
-                };
-                match queue.is_traced() {
-                    true => self.traced.insert(queue.id),
-                    false => self.traced.remove(&queue.id),
-                };
-            }
-        }
+        self.queues.change_in_vhost(&vhost.name, |queue| {
+            let subject = PolicySubject::Queue(queue.kind);
+            let before = queue.effective.as_deref();
+            let found = matcher.effective(&vhost.policies, subject, &queue.name, before);
+            queue.set_effective(found);
+        });
     }
 
     /// The global parameter that names the cluster.

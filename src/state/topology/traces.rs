@@ -6,6 +6,7 @@ use super::record::QueueRecord;
 use super::table::lookup;
 use super::{QueueTarget, Topology};
 use crate::legacy::TopologyRule;
+use crate::queue_table::QueueFeature;
 use leveret_amqp::{AMQPValue, FieldTable};
 
 /// Specifies which publishes are traced.
@@ -41,10 +42,7 @@ impl Topology {
         if !self.follows(TopologyRule::Tracing) {
             return TraceMode::Never;
         }
-        let queue = !self.traced.is_empty()
-            && targets
-                .iter()
-                .any(|target| self.traced.contains(&target.queue));
+        let queue = self.queues.any_has(QueueFeature::Tracing, targets);
         let exchange = || self.exchange(vhost, exchange);
         match queue || exchange().is_some_and(|exchange| exchange.traced) {
             true => TraceMode::Always,
