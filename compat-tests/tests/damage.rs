@@ -7,6 +7,7 @@
 //! For more flips: `COMPAT_DAMAGE_FLIPS=1000 cargo test --release -p compat-tests --test suites damage::`.
 
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
@@ -510,20 +511,35 @@ fn a_damaged_dead_letter_is_retried_until_its_queue_is_deleted() {
     if skip_on_external_broker("damaging the data directory") {
         return;
     }
-    let mut broker = Broker::start_with(SMALL_SEGMENTS);
-    run(fill(&broker, MANY, 500));
-    broker.stop();
-    let (dir, first) = (broker.data_dir().join("data"), body(0));
-    for path in files(&dir).iter().map(|path| dir.join(path)) {
-        let mut bytes = std::fs::read(&path).unwrap();
-        if let Some(at) = bytes.windows(first.len()).position(|part| part == first) {
-            bytes[at] ^= 1;
-            std::fs::write(path, bytes).unwrap();
+    let broker = Broker::start();
+    run(async {
+        fill(&broker, FEW, 1).await;
+        // These messages displace the first ones from the log's cache.
+        let connection = connect(broker.url()).await;
+        let channel = channel_with_queue(&connection, "padding", FieldTable::default()).await;
+        let padding = vec![0; 1 << 20];
+        for _ in 0..100 {
+            assert!(
+                publish_confirmed(&channel, "padding", &padding)
+                    .await
+                    .unwrap()
+            );
         }
-    }
-    broker.restart();
+    });
+    let (dir, first) = (broker.data_dir().join("data/sets/1"), body(0));
+    let mut segments = files(&dir)
+        .into_iter()
+        .filter(|path| path.extension().is_some_and(|one| one == "seg"));
+    let oldest = dir.join(segments.next().unwrap());
+    let bytes = std::fs::read(&oldest).unwrap();
+    let at = bytes
+        .windows(first.len())
+        .position(|part| part == first)
+        .unwrap();
+    let file = std::fs::File::options().write(true).open(oldest).unwrap();
+    file.write_all_at(b"x", at as u64).unwrap();
     let site = Site::of(&broker);
-    let definition = json!({"max-length": MANY - 1, "dead-letter-exchange": "amq.fanout"});
+    let definition = json!({"max-length": FEW - 1, "dead-letter-exchange": "amq.fanout"});
     site.write(
         "PUT",
         "policies/%2f/limit",
