@@ -18,7 +18,7 @@ impl DirectClient {
     /// Waits until the outbox of `set` has space for a request that holds `bytes` in memory.
     ///
     /// Any number of publishers may wait for a set that is only busy. Those that wait for a stalled set share
-    /// [`STALLED_BYTES_MAX`], so that a node without a quorum does not grow with what its clients send.
+    /// `STALLED_BYTES_MAX`, so that a node without a quorum does not grow with what its clients send.
     pub(super) async fn wait_for_space(
         &self,
         origin: MessageOrigin,

@@ -12,7 +12,7 @@ use crate::node::attempts::{ReceivedBatch, encode};
 
 impl DirectClient {
     /// Like [`Self::receive`], but a retry with the same `attempt` ID returns the same messages if their leases are still valid.
-    /// `broadcast` is called with the bytes that other nodes must pass to [`ReceiveAttempts::insert_from_peer`].
+    /// `broadcast` is called with the bytes that other nodes must pass to [`crate::ReceiveAttempts::insert_from_peer`].
     ///
     /// # Errors
     /// Returns the error to send to the client.

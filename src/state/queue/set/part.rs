@@ -2,7 +2,7 @@
 //!
 //! The part of a queue in the old broker set is *sealed*: it refuses publishes and delivers its backlog. The part in the new set is
 //! *held*: it stores publishes and delivers nothing until it is released. The deduplication window and the numbers of the last
-//! [forwarded messages](super::forwarded) are copied in between.
+//! [forwarded messages](super::deduplication) are copied in between.
 //!
 //! Invariant: a change whose epoch is lower than the last one applied does nothing, so a former coordinator cannot undo the work
 //! of its successor. The coordinator is in `leveret_cluster`.

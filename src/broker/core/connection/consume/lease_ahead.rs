@@ -3,7 +3,7 @@
 //! Prefetch credit returns only when a settlement is committed, so a consumer with a prefetch of 1 would wait for a disk write after every
 //! message. While no other consumer takes messages, the broker set therefore leases some beyond the prefetch ([`Command::ReadAhead`]), and
 //! they wait here until the client has settled enough. Their number is what the client processes, at its recent rate, in the time of four
-//! commits, clamped to between [`WORK_MIN`] and [`WORK_MAX`]. Settlements are sent together when half of that number has accumulated.
+//! commits, clamped to between [`WORK_MIN`] and `WORK_MAX`. Settlements are sent together when half of that number has accumulated.
 //!
 //! Messages that the client has not reached after [`RECALL_AFTER`] are recalled ([`Command::Recall`]), as if they had never been leased.
 //! All are recalled before the client requeues a message, so that it is delivered next. Deliveries that arrive until the recall is applied

@@ -15,7 +15,7 @@ impl Connection {
         self.node.level()
     }
 
-    /// Handles a publish to [`RECEIPTS_EXCHANGE`].
+    /// Handles a publish to the exchange for receipts.
     pub(in crate::connection) fn publish_receipt(
         &mut self,
         channel: ChannelId,
