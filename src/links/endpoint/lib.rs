@@ -30,7 +30,7 @@ use leveret_client::{
 use leveret_core::{Broker, Publication};
 
 pub use error::EndpointError;
-pub use relay::{AckMode, Declined, Disposition, Relay, RelayEvent};
+pub use relay::{AckMode, Disposition, Relay, RelayEvent, Settled};
 pub use uri::{BrokerUri, InvalidUri, UriTls};
 pub use worker::{Link, run_link};
 

@@ -46,15 +46,16 @@ pub enum RelayEvent {
     Deliveries(Vec<Delivery>),
     /// The source's answer to [`Endpoint::send`].
     Answer(ChannelAnswer),
-    /// This many more messages have reached the destination.
-    Forwarded(u64),
-    /// The destination has not taken some messages, and the relay is done with them.
-    Declined(Declined),
+    /// The relay is done with some messages.
+    Settled(Settled),
 }
 
-/// The numbers of messages that the destination has not taken.
+/// The numbers of messages that a relay has finished with. They come in one event, so that their sum is never behind
+/// [`Relay::unfinished`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Declined {
+pub struct Settled {
+    /// Messages that have reached the destination.
+    pub forwarded: u64,
     /// Refused messages that the source will deliver again.
     pub requeued: u64,
     /// Returned messages that stay in the source ([`Relay::keeps_returned`]).
@@ -101,8 +102,6 @@ pub struct Relay {
     pub(super) unbatched: u64,
     /// The number of unsettled deliveries that stay in the source.
     kept: u64,
-    /// The messages that [`Self::next`] has not reported yet.
-    declined: Declined,
     ack_mode: AckMode,
     is_blocked: BlockedProbe,
     /// The messages that were published and do not count as forwarded yet, in order.
@@ -129,7 +128,6 @@ impl Relay {
             keeps_returned: false,
             unbatched: 0,
             kept: 0,
-            declined: Declined::default(),
             ack_mode,
             in_flight: VecDeque::new(),
             refused: VecDeque::new(),
@@ -213,13 +211,10 @@ impl Relay {
         }
         loop {
             self.to.step();
-            let forwarded = self.settle()?;
+            let settled = self.settle()?;
             self.from.step();
-            if forwarded > 0 {
-                return Ok(RelayEvent::Forwarded(forwarded));
-            }
-            if self.declined != Declined::default() {
-                return Ok(RelayEvent::Declined(std::mem::take(&mut self.declined)));
+            if settled != Settled::default() {
+                return Ok(RelayEvent::Settled(settled));
             }
             self.from.check().and(self.to.check())?;
             if let Some(answer) = self.from.inbox().answers.pop_front() {
@@ -322,14 +317,14 @@ impl Relay {
         self.in_flight.extend(self.refused.drain(..count));
     }
 
-    /// Settles the messages whose outcome is known, and returns how many of them were forwarded.
-    fn settle(&mut self) -> Result<u64, EndpointError> {
+    /// Settles the messages whose outcome is known, and counts them.
+    fn settle(&mut self) -> Result<Settled, EndpointError> {
         let outcomes = match self.ack_mode {
             AckMode::OnConfirm => self.to.take_outcomes(),
             _ if self.to.has_unsent() || self.to.check().is_err() => Vec::new(),
             _ => vec![PublishOutcome::Confirmed; self.in_flight.len()],
         };
-        let (mut forwarded, mut last_confirmed, mut result) = (0, None, Ok(()));
+        let (mut settled, mut last_confirmed, mut result) = (Settled::default(), None, Ok(()));
         for outcome in outcomes {
             let Some(message) = self.in_flight.pop_front() else {
                 break;
@@ -337,7 +332,7 @@ impl Relay {
             let tag = message.tag;
             match outcome {
                 PublishOutcome::Confirmed => {
-                    forwarded += 1;
+                    settled.forwarded += 1;
                     self.refusal.take_if(|(until, _)| *until <= Instant::now());
                     match self.ack_mode {
                         AckMode::NoAck => {}
@@ -350,7 +345,7 @@ impl Relay {
                 }
                 PublishOutcome::Returned if self.keeps_returned => {
                     self.keep(tag);
-                    self.declined.returned += 1;
+                    settled.returned += 1;
                 }
                 PublishOutcome::Returned => {
                     self.kept += 1;
@@ -358,15 +353,18 @@ impl Relay {
                         "the destination queue no longer exists",
                     ));
                 }
-                PublishOutcome::Refused => self.handle_refusal(message),
+                PublishOutcome::Refused => {
+                    settled.requeued += u64::from(message.copy.is_none());
+                    self.handle_refusal(message);
+                }
             }
         }
         if let Some(tag) = last_confirmed {
             self.from.settle(Settle::AckThrough(tag));
         }
         self.is_retrying &= self.has_refused() || !self.in_flight.is_empty();
-        self.unbatched = self.unbatched.saturating_sub(forwarded);
-        result.map(|()| forwarded)
+        self.unbatched = self.unbatched.saturating_sub(settled.forwarded);
+        result.map(|()| settled)
     }
 
     fn handle_refusal(&mut self, message: Unconfirmed) {
@@ -378,7 +376,6 @@ impl Relay {
             self.is_retrying = true;
         } else {
             self.from.settle(Settle::Requeue(message.tag));
-            self.declined.requeued += 1;
         }
         if self
             .refusal
@@ -413,7 +410,7 @@ impl Relay {
                 has_outcome.unwrap_or(!to.has_unsent()).then_some(())
             });
             self.from.serve_during(outcomes).await?;
-            forwarded += self.settle()?;
+            forwarded += self.settle()?.forwarded;
             self.to.check()?;
         }
         self.from.inbox().answers.clear();

@@ -326,8 +326,7 @@ impl ExchangeLink {
                             let convert = |one| self.rewriter.for_exchange(one, &self.limit, &self.propagation.upstream);
                             relay.forward(batch, |one| convert(one).map_or(Disposition::Drop, Disposition::Publish));
                         }
-                        RelayEvent::Forwarded(count) => worker.status.progress().forwarded += count,
-                        RelayEvent::Declined(_) => {}
+                        RelayEvent::Settled(settled) => worker.status.progress().forwarded += settled.forwarded,
                         RelayEvent::Answer(answer) => {
                             unanswered -= 1;
                             let Some(queue) = DeclaredQueue::from_answer(answer) else { continue };

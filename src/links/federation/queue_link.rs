@@ -11,8 +11,8 @@ use leveret_amqp::value::table;
 use leveret_client::{ChannelRequest, QueueDeclaration};
 use leveret_core::DirectClient;
 use leveret_endpoint::{
-    BrokerUri, DeclaredQueue, Disposition, Endpoint, EndpointError, Relay, RelayEvent, declaration,
-    passive_declaration,
+    BrokerUri, DeclaredQueue, Disposition, Endpoint, EndpointError, Relay, RelayEvent, Settled,
+    declaration, passive_declaration,
 };
 
 use super::headers::Rewriter;
@@ -146,8 +146,8 @@ impl QueueLink {
                     RelayEvent::Deliveries(batch) => {
                         relay.forward(batch, |one| Disposition::Publish(self.rewriter.for_queue(one)));
                     }
-                    RelayEvent::Declined(_) => {}
-                    RelayEvent::Forwarded(count) => {
+                    RelayEvent::Settled(Settled { forwarded: 0, .. }) => {}
+                    RelayEvent::Settled(Settled { forwarded: count, .. }) => {
                         let mut progress = worker.status.progress();
                         (progress.forwarded, progress.warning, check_interval) = (progress.forwarded + count, None, CHECK_INTERVAL_MIN);
                     }

@@ -19,7 +19,7 @@ use leveret_client::{BindingRequest, ChannelRequest, ExchangeDeclaration};
 use leveret_core::{Broker, DirectClient, QueueDemand, SEQUENCE_HEADER_ARGUMENT};
 use leveret_endpoint::{
     AckMode, BrokerUri, DeclaredQueue, Delivery, Disposition, Endpoint, EndpointError, Link, Relay,
-    RelayEvent, passive_declaration, run_link,
+    RelayEvent, Settled, passive_declaration, run_link,
 };
 
 use super::room::{LengthLimits, Room};
@@ -502,11 +502,11 @@ impl Bridge {
                 () = self.stop.cancelled(), if !is_stopping => (until, is_stopping) = (Instant::now(), true),
                 event = relay.next(limit) => match event? {
                     RelayEvent::Deliveries(deliveries) => batch = deliveries,
-                    RelayEvent::Forwarded(count) => self.update(|progress| {
+                    RelayEvent::Answer(_) | RelayEvent::Settled(Settled { forwarded: 0, .. }) => {}
+                    RelayEvent::Settled(Settled { forwarded: count, .. }) => self.update(|progress| {
                         (progress.moved, progress.last_active) = (progress.moved + count, Some(Instant::now()));
                         progress.next_offset = progress.next_offset.map(|next| next.saturating_add_unsigned(count));
                     }),
-                    RelayEvent::Answer(_) | RelayEvent::Declined(_) => {}
                 },
                 () = sleep_until(if must_wait { until.max(Instant::now() + STOP_TIMEOUT) } else { until }) => return Ok(()),
             }

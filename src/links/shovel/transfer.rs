@@ -151,10 +151,10 @@ impl<'a> ShovelTransfer<'a> {
                             pause = Instant::now() + Duration::from_secs(1) * count / rate;
                         }
                     }
-                    RelayEvent::Forwarded(count) => self.progress.forwarded += count,
-                    RelayEvent::Declined(declined) => {
-                        self.progress.undo_examined(declined.requeued);
-                        self.without_origin += declined.returned;
+                    RelayEvent::Settled(settled) => {
+                        self.progress.forwarded += settled.forwarded;
+                        self.progress.undo_examined(settled.requeued);
+                        self.without_origin += settled.returned;
                     }
                     RelayEvent::Answer(_) => {}
                 },

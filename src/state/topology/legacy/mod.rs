@@ -121,8 +121,8 @@ pub(crate) fn argument_level(key: &str) -> ClusterLevel {
     }
 }
 
-/// Returns the feature level that introduced a policy key. Keys from later levels must be allowed on all queue types, because releases that do not
-/// know a key ignore it when matching.
+/// Returns the feature level that introduced a policy key. Keys from later levels must be allowed on all queue types, because releases that
+/// do not know a key ignore it when matching.
 pub(crate) fn policy_key_level(key: &str) -> ClusterLevel {
     match key {
         "retention" | "rewind" | "deduplication" => ClusterLevel::SECOND,
