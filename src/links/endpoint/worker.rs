@@ -10,6 +10,9 @@ use leveret_core::Broker;
 use super::relay::RedeliveryBackoff;
 use super::{EndpointError, Relay};
 
+/// The time that a link of a stopping node waits for the messages in flight.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The parts in which the kinds of links differ.
 pub trait Link: Send {
     /// After a stop, the time that [`Self::transfer`] and [`Self::finish`] may each take.
@@ -75,7 +78,8 @@ pub async fn run_link<L: Link>(node: &Broker, link: &mut L, stop: &CancellationT
                             Err(_) if stop.is_cancelled() || node.supervisor.is_stopping() => return false,
                             Err(error) => (error, lasted),
                         },
-                        () = async { stopped().await; sleep(L::STOP_TIMEOUT).await } => return false,
+                        () = async { stop.cancelled().await; sleep(L::STOP_TIMEOUT).await } => return false,
+                        () = async { node.supervisor.stopping().await; sleep(SHUTDOWN_TIMEOUT).await } => return false,
                     }
                 }
             }

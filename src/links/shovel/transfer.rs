@@ -118,7 +118,7 @@ impl<'a> ShovelTransfer<'a> {
         let may_run_out = self.definition.delete_after != DeleteAfter::Never
             && (self.definition.filter.is_some() || self.definition.read_only);
         let end = loop {
-            self.progress.pending = relay.in_flight();
+            self.progress.pending = relay.unfinished();
             status.progress(self.progress);
             let is_idle = relay.unfinished() == 0;
             let is_done = is_exhausted
@@ -180,6 +180,10 @@ impl<'a> ShovelTransfer<'a> {
 
     /// Returns whether the source has no more messages. Call it only while none are in flight.
     async fn source_is_exhausted(&self, relay: &mut Relay) -> Result<bool, EndpointError> {
+        // A request lifts the limit on buffered deliveries.
+        if relay.pending() > 0 {
+ return Ok(false);
+ }
         let queue = relay
             .to
             .serve_during(relay.from.inspect_queue(&self.queue))

@@ -90,8 +90,8 @@ impl Connection {
         Some(version)
     }
 
-    /// Appends a routed message. If no queue takes it, returns it to the publisher or drops it, and confirms it at once. A
-    /// message that is too large for one of its queues is nacked, like one that a full queue refuses, unless a link sent it.
+    /// Appends a routed message. If no queue takes it, returns it to the publisher or drops it, and confirms it at once. A message that is
+    /// too large for one of its queues is nacked, like one that a full queue refuses, unless a link sent it and another queue takes it.
     pub(crate) fn send(
         &mut self,
         channel: ChannelId,
@@ -99,12 +99,13 @@ impl Connection {
         route: &Route,
         mut ticket: Option<ConfirmTicket>,
     ) {
-        let is_refused = !route.limits.is_complete() && !self.context.publisher.is_link;
+        let message = MessageRef::from(publish);
+        let plan = self.context.plan(&message, route);
+        let is_settled_by_others = self.context.publisher.is_link && !plan.targets.is_empty();
+        let is_refused = !route.limits.is_complete() && !is_settled_by_others;
         if let Some(ticket) = ticket.take_if(|_| is_refused) {
             self.report_outcome(channel, ticket, PublishResult::Refused);
         }
-        let message = MessageRef::from(publish);
-        let plan = self.context.plan(&message, route);
         if !self.context.append(channel, &message, &plan, ticket) && !is_refused {
             self.handle_unroutable(channel, publish);
         }

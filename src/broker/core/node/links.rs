@@ -7,7 +7,7 @@ use leveret_topology::QueueRecord;
 use crate::node::Broker;
 
 /// The client property `product` of a link's connections. A link retries every nack, so it gets none for a message that is too large for
-/// one of an exchange's queues. That queue counts as not bound.
+/// only some of an exchange's queues.
 pub const LINK_PRODUCT: &str = "Leveret";
 
 impl Broker {
