@@ -177,13 +177,10 @@ impl Topology {
         };
         let authorizer = user.authorizer();
         if authorizer.allows_resource(self, user.name(), vhost, resource, permission) {
-            let owner = match resource {
-                Resource::Queue(name) => self.owner_permission(vhost, name, permission),
-                Resource::Exchange(_) => None,
-            };
-            return owner.map_or(Ok(()), |(owner, permission)| {
-                self.check_permission(user, vhost, owner, permission)
-            });
+            return match resource {
+ Resource::Queue(name) => self.check_owner_permission(user, vhost, name, permission),
+ Resource::Exchange(_) => Ok(()),
+ };
         }
         let title = match resource {
             Resource::Exchange(name) => exchange_title(vhost, name),

@@ -9,7 +9,8 @@
 use crate::delayed::DELAYED_PREFIX;
 use crate::migration::HOLDING_PREFIX;
 use crate::record::{HISTORY_PREFIX, QueueRecord};
-use crate::{Permission, Resource, Topology};
+use crate::{Permission, Principal, Resource, Topology};
+use leveret_base::{BrokerError, ErrorCode};
 
 impl QueueRecord {
     /// The name prefix of the queues that hold the backlog of a topic's subscription.
@@ -33,17 +34,26 @@ impl QueueRecord {
 }
 
 impl Topology {
-    /// Returns the further permission that `permission` on an internal queue needs: one on the resource whose messages the queue stores.
+    /// Checks the further permission that `permission` on an internal queue needs: one on the resource whose messages the queue stores.
     /// The broker chose the queue's name, so a permission pattern may match it by accident.
-    pub(crate) fn owner_permission<'a>(
-        &'a self,
-        vhost: &str,
-        queue: &'a str,
-        permission: Permission,
-    ) -> Option<(Resource<'a>, Permission)> {
+    pub(crate) fn check_owner_permission(&self, user: &Principal, vhost: &str, queue: &str, permission: Permission) -> Result<(), BrokerError> {
         if !QueueRecord::is_internal_name(queue) {
-            return None;
+            return Ok(());
         }
+        if let Some((owner, permission)) = self.owner_permission(vhost, queue, permission) {
+            return self.check_permission(user, vhost, owner, permission);
+        }
+        let is_administrator = user.is_operator() || user.tags().iter().any(|tag| tag == "administrator");
+        match self.queue(vhost, queue).filter(|_| !is_administrator) {
+            Some(record) => Err(BrokerError::new(
+                ErrorCode::AccessRefused,
+                format!("{} holds the messages of a deleted queue, so only an administrator may use it", record.title()),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn owner_permission<'a>(&'a self, vhost: &str, queue: &'a str, permission: Permission) -> Option<(Resource<'a>, Permission)> {
         if let Some(key) = queue.strip_prefix(QueueRecord::SUBSCRIPTION_PREFIX) {
             let (topic, _) = key.split_once('/').or_else(|| key.rsplit_once('~'))?;
             return Some((Resource::Exchange(topic), Permission::Read));
@@ -62,6 +72,7 @@ impl Topology {
 
 #[cfg(test)]
 mod test {
+    use super::*;
     use leveret_amqp::{AMQPValue, FieldTable};
     use leveret_base::ClusterLevel;
 
@@ -161,7 +172,7 @@ mod test {
             let holding = topology.queue_by_id(id).unwrap().holding_queue();
             declare(&mut topology, queue(&holding, FieldTable::default())).unwrap();
             for name in [
-                holding,
+                holding.clone(),
                 format!("amq.delayed.{owner}"),
                 format!("amq.recent-history.{owner}"),
                 format!("subscription:{owner}/mail"),
@@ -172,6 +183,10 @@ mod test {
                     topology.check_permission(&client, "/", resource, crate::Permission::Read);
                 assert_eq!(checked.is_ok(), is_allowed, "{name}");
             }
+            run(&mut topology, TopologyCommand::DeleteQueue { id }).unwrap();
+            let administrator = Principal::internal("guest", vec!["administrator".into()]);
+            let may_read = |user| topology.check_permission(user, "/", Resource::Queue(&holding), Permission::Read).is_ok();
+            assert_eq!([&client, &administrator].map(may_read), [false, true]);
         }
     }
 
