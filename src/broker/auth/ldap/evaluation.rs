@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 
 use futures_util::future::BoxFuture;
 use ldap3::Scope;
+use unicode_normalization::UnicodeNormalization;
+use unicode_normalization::char::is_combining_mark;
 
 use super::pool::LdapSession;
 use super::query::{LdapQuery, LdapText, QueryVariables, equality_filter};
@@ -139,12 +141,12 @@ impl QueryEvaluation<'_> {
                 let mut values = self.values(text, is_negated).await?;
                 if ignores_spelling {
                     self.check_login_spelling().await?;
-                    values.extend(values.clone().iter().map(|value| normalized(value)));
+                    values.extend(values.clone().iter().flat_map(|value| [normalized(value), folded(value)]));
                     patterns.extend(
                         patterns
                             .clone()
                             .iter()
-                            .map(|pattern| format!("(?i){pattern}")),
+                            .flat_map(|pattern| [format!("(?i){pattern}"), format!("(?i){}", without_accents(pattern))]),
                     );
                 }
                 Ok(any_matches(&values, &patterns)?)
@@ -170,7 +172,7 @@ impl QueryEvaluation<'_> {
         Ok(names.iter().any(|name| {
             others
                 .iter()
-                .any(|other| normalized(name) == normalized(other))
+                .any(|other| folded(name) == folded(other))
         }))
     }
 
@@ -212,10 +214,11 @@ impl QueryEvaluation<'_> {
             .session
             .search(dn, Scope::Base, ANY_ENTRY, self.login_attribute);
         let entry = found.await?.pop().ok_or_else(|| unreadable(dn))?;
-        let spellings = entry.attrs.values().flatten().map(String::as_str);
-        let mut spellings = spellings.chain(entry.dn.split([',', '=', '+']));
+        let dn = unescaped(&entry.dn).to_lowercase();
+        let values: Vec<_> = entry.attrs.values().flatten().map(|value| value.to_lowercase()).collect();
+        let is_in_entry = |name: String| [',', '+'].iter().any(|end| dn.contains(&format!("={name}{end}"))) || values.contains(&name);
         let names = [name, variables.get("ad_user").unwrap_or(name)].map(str::to_lowercase);
-        if !spellings.any(|spelling| names.contains(&spelling.to_lowercase())) {
+        if !names.into_iter().any(is_in_entry) {
             return Err(Undecided::Unknown(
                 "the user's entry spells the login name differently".to_owned(),
             ));
@@ -422,6 +425,31 @@ fn normalized(dn: &str) -> String {
     out
 }
 
+fn without_accents(text: &str) -> String {
+    text.nfkd().filter(|character| !is_combining_mark(*character)).collect()
+}
+
+/// Returns the form in which two names are equal if a server may take them for the same.
+fn folded(name: &str) -> String {
+    normalized(&without_accents(name).to_uppercase())
+}
+
+/// Resolves the escapes of a DN (RFC 4514, 2.4).
+fn unescaped(dn: &str) -> String {
+    let (mut out, mut rest) = (Vec::new(), dn.as_bytes());
+    while let Some((&byte, after)) = rest.split_first() {
+        let hex = after.get(..2).and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok());
+        let (byte, length) = match (byte, hex, after.first()) {
+            (b'\\', Some(escaped), _) => (escaped, 3),
+            (b'\\', None, Some(&escaped)) => (escaped, 2),
+            _ => (byte, 1),
+        };
+        out.push(byte);
+        rest = &rest[length..];
+    }
+    String::from_utf8_lossy(&out).into_owned()
+}
+
 fn any_matches(values: &[String], patterns: &[String]) -> BackendResult<bool> {
     for pattern in patterns {
         let failed = |error: fancy_regex::Error| {
@@ -440,6 +468,16 @@ fn any_matches(values: &[String], patterns: &[String]) -> BackendResult<bool> {
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn names_that_a_server_may_equate_are_folded_alike() {
+        assert_eq!(["İbrahim", "IBRAHIM", "Straße"].map(folded), ["ibrahim", "ibrahim", "strasse"]);
+    }
+
+    #[test]
+    fn both_kinds_of_escapes_are_resolved() {
+        assert_eq!(unescaped(r"cn=M\C3\BCller\2C Hans\, jr.,dc=shop"), "cn=Müller, Hans, jr.,dc=shop");
+    }
 
     #[test]
     fn dns_are_compared_without_case_and_optional_spaces() {
