@@ -52,8 +52,8 @@ pub(crate) enum Prepared {
     Unproven,
     /// It cannot be read now.
     Unreadable,
-    /// It cannot be routed now.
-    Postponed,
+    /// It cannot be routed now, and is retried after this time.
+    Postponed(std::time::Duration),
     OutgoingLetter(Box<OutgoingLetter>),
 }
 

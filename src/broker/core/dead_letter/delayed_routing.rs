@@ -31,6 +31,9 @@ pub(crate) struct DelayedRouter {
     refused_logged: LogLimit,
 }
 
+/// Each attempt to route a message above the limit of steps uses all of them.
+const COSTLY_RETRY_AFTER: std::time::Duration = std::time::Duration::from_secs(300);
+
 /// The queues that a due message goes to.
 #[derive(Default)]
 struct DueRoute {
@@ -39,8 +42,10 @@ struct DueRoute {
     options: PublishOptions,
     traces: TraceMode,
     switching: bool,
-    /// Whether a migration makes the publishers of a target queue wait, or the current bindings take too many steps to match.
+    /// Whether a migration makes the publishers of a target queue wait.
     blocked: bool,
+    /// The error text, if the current bindings take too many steps to match.
+    too_costly: Option<String>,
     /// The error text, if the message exceeds the size limit of a bound queue.
     too_large: Option<String>,
 }
@@ -63,8 +68,14 @@ impl DelayedRouter {
         if route.publishes.is_empty() && !may_drop {
             return Prepared::Unproven;
         }
+        if let Some(why) = route.too_costly {
+            if let Some(messages) = self.refused_logged.count(Instant::now()) {
+                tracing::warn!(vhost = &*record.vhost, messages, why, "a delayed message cannot be routed; the exchange keeps it and retries");
+            }
+            return Prepared::Postponed(COSTLY_RETRY_AFTER);
+        }
         if route.blocked {
-            return Prepared::Postponed;
+            return Prepared::Postponed(super::RETRY_AFTER);
         }
         let mut properties = RawProperties(message.properties.clone());
         let trace = TracedDeath::new(
@@ -170,7 +181,7 @@ fn find_route(
     let mut targets = Vec::new();
     if let Err(error) = topology.route(&input, &mut targets) {
         return DueRoute {
-            blocked: error.code != ErrorCode::NotFound,
+            too_costly: (error.code != ErrorCode::NotFound).then_some(error.text),
             ..DueRoute::default()
         };
     }

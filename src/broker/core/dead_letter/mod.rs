@@ -288,7 +288,7 @@ impl Worker {
                     warn_of_missing_target(&self.missing_logged, &record);
                 }
             }
-            Prepared::Postponed => return self.set_aside(key),
+            Prepared::Postponed(delay) => return self.set_aside(key, delay),
             Prepared::Unreadable => {
                 return self
                     .retained
@@ -346,7 +346,7 @@ impl Worker {
         let (set, queue, id) = key;
         let is_delayed = |record: QueueRecord| record.is_delayed_queue();
         if flight.refused && self.node.record_of(queue).is_some_and(is_delayed) {
-            return self.set_aside(key);
+            return self.set_aside(key, RETRY_AFTER);
         }
         // The state machine may have a newer policy than this node's copy of the topology.
         let retains = || flight.retains || self.is_at_least_once(set, queue);
@@ -366,8 +366,8 @@ impl Worker {
     }
 
     /// Retries a delayed message later. The exchange's other messages go ahead, because they may be for other queues.
-    fn set_aside(&mut self, key: DeadLetterKey) {
-        self.retained.set_aside(key, Instant::now() + RETRY_AFTER);
+    fn set_aside(&mut self, key: DeadLetterKey, delay: Duration) {
+        self.retained.set_aside(key, Instant::now() + delay);
         self.begin_next(key.0, key.1);
     }
 

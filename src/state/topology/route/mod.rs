@@ -218,7 +218,7 @@ impl Topology {
     /// Clears `out`, and fills it with the queues that `input` routes to, sorted by ID and without duplicates.
     ///
     /// # Errors
-    /// 404 if the exchange does not exist, and 406 if matching the keys against topic bindings takes too many steps.
+    /// 404 if the exchange does not exist, and 406 if matching the keys against the bindings takes too many steps.
     pub fn route(
         &self,
         input: &RouteInput<'_>,
@@ -230,7 +230,7 @@ impl Topology {
     /// Like [`Self::route`], for a message whose delay has not ended. A delayed exchange routes it to its holding queue only.
     ///
     /// # Errors
-    /// 404 if the exchange does not exist, and 406 if matching the keys against topic bindings takes too many steps.
+    /// 404 if the exchange does not exist, and 406 if matching the keys against the bindings takes too many steps.
     pub fn route_delayed(
         &self,
         input: &RouteInput<'_>,
@@ -274,6 +274,7 @@ impl Topology {
         let (mut next, mut steps) = (0, STEPS_MAX);
         loop {
             walk.found = false;
+            steps = steps.checked_sub(input.keys.len()).ok_or_else(|| too_many_steps(&state.exchange))?;
             let holding = self.open_delayed_queue(&state.exchange);
             result.reaches_delayed |= holding.is_some();
             match &state.index {

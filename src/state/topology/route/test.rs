@@ -78,6 +78,19 @@ fn message_that_takes_too_many_steps_is_refused() {
     }
 }
 
+#[test]
+fn keys_that_match_nothing_count_as_steps() {
+    let topology = crate::test::open();
+    let input = RouteInput {
+        vhost: "/",
+        exchange: b"amq.direct",
+        keys: &vec![&b"key"[..]; STEPS_MAX + 1],
+        properties: &RawProperties::default(),
+        random: 0,
+    };
+    assert!(topology.route(&input, &mut Vec::new()).is_err());
+}
+
 fn naive(pattern: &[&str], key: &[&str]) -> bool {
     match pattern.split_first() {
         None => key.is_empty(),

@@ -8,7 +8,7 @@
 use super::{Target, Targets};
 use leveret_base::{HashMap, QueueId};
 
-/// The most nodes that the routing of one message visits, for all of its keys and exchanges. That takes about 20 ms.
+/// The most steps in the routing of one message. A step is a visit of a node, or of an exchange by one key.
 pub(super) const STEPS_MAX: usize = 1_000_000;
 
 /// A topic exchange's bindings.
@@ -140,6 +140,9 @@ impl Trie {
         let mut next_states = Vec::with_capacity(16);
         self.enter(0, &mut states);
         for word in words(key) {
+            if states.is_empty() {
+ break;
+ }
             for at in states.drain(..) {
                 let node = &self.nodes[at as usize];
                 if node.loops {
