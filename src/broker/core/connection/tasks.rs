@@ -11,6 +11,8 @@ pub(super) struct RequestTasks {
     running: JoinSet<()>,
     /// Cancelled when the client has left and its unfinished requests are abandoned.
     abandoned: CancellationToken,
+    /// Cancelled as soon as the client has left.
+    finishing: CancellationToken,
 }
 
 impl RequestTasks {
@@ -33,8 +35,14 @@ impl RequestTasks {
         self.abandoned.clone().run_until_cancelled_owned(work)
     }
 
+    /// Completes when [`Self::finish`] is called, so that work can skip a wait that only its client would notice.
+    pub fn finishing(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.finishing.clone().cancelled_owned()
+    }
+
     /// Waits for all tasks. After `limit`, it drops the work that is abandonable.
     pub async fn finish(&mut self, limit: Duration) {
+        self.finishing.cancel();
         let finished = async { while self.running.join_next().await.is_some() {} };
         if tokio::time::timeout(limit, finished).await.is_err() {
             self.abandoned.cancel();
@@ -46,6 +54,15 @@ impl RequestTasks {
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[tokio::test]
+    async fn work_learns_that_the_client_has_left_before_it_is_abandoned() {
+        let (mut tasks, (sender, mut receiver)) = (RequestTasks::default(), tokio::sync::oneshot::channel());
+        let work = tasks.abandonable(tasks.finishing());
+        tasks.spawn(async move { sender.send(work.await).unwrap() });
+        tasks.finish(Duration::from_secs(120)).await;
+        assert_eq!(receiver.try_recv(), Ok(Some(())));
+    }
 
     #[tokio::test]
     async fn only_abandonable_work_is_dropped_after_the_limit() {

@@ -341,12 +341,13 @@ impl Caller {
         }
     }
 
-    /// Handles `queue.delete`. Deleting a missing queue succeeds.
+    /// Handles `queue.delete`. Deleting a missing queue succeeds. `has_left` ends the wait for its dead letters.
     pub async fn delete_queue(
         &self,
         queue: &str,
         if_unused: bool,
         if_empty: bool,
+        has_left: impl Future<Output = ()>,
     ) -> Result<ChannelAnswer, BrokerError> {
         if if_unused || if_empty {
             // A broker set that the queue has left would report it as empty and unused.
@@ -374,7 +375,10 @@ impl Caller {
         let (if_unused, if_empty) = (if_unused && has_conditions, if_empty && has_conditions);
         let dead_letters = PendingDeadLetters::of_queue(&self.node, &record);
         if !dead_letters.is_empty() {
-            dead_letters.published(&self.node).await;
+            tokio::select! {
+                () = dead_letters.published(&self.node) => {}
+                () = has_left => {}
+            }
             // The queue may have moved during the wait.
             self.node.cluster.sync_topology().await?;
             let Some(current) = self.node.record_of(record.id) else {
