@@ -65,10 +65,14 @@ async fn a_message_that_is_too_large_for_every_bound_queue_stays_in_the_source()
     let site = Site::of(&broker);
     site.declare("orders", "limited");
     limit_size(&site, "limited");
-    let definition = json!({"dest-uri": "amqp://", "dest-exchange": "orders", "dest-exchange-key": "order.new"});
+    let definition =
+        json!({"dest-uri": "amqp://", "dest-exchange": "orders", "dest-exchange-key": "order.new"});
     let sent = ["x".repeat(100_000), "last".to_owned()];
     shovel(&site, &sent, definition).await;
-    assert_eq!(bodies(&site.open("limited").await.receive(1).await), ["last"]);
+    assert_eq!(
+        bodies(&site.open("limited").await.receive(1).await),
+        ["last"]
+    );
     site.write("DELETE", "parameters/shovel/%2f/move", &json!({}));
     assert!(bodies(&site.open("source").await.receive(1).await) == sent[..1]);
 }

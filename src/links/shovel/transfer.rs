@@ -182,8 +182,8 @@ impl<'a> ShovelTransfer<'a> {
     async fn source_is_exhausted(&self, relay: &mut Relay) -> Result<bool, EndpointError> {
         // A request lifts the limit on buffered deliveries.
         if relay.pending() > 0 {
- return Ok(false);
- }
+            return Ok(false);
+        }
         let queue = relay
             .to
             .serve_during(relay.from.inspect_queue(&self.queue))

@@ -178,9 +178,9 @@ impl Topology {
         let authorizer = user.authorizer();
         if authorizer.allows_resource(self, user.name(), vhost, resource, permission) {
             return match resource {
- Resource::Queue(name) => self.check_owner_permission(user, vhost, name, permission),
- Resource::Exchange(_) => Ok(()),
- };
+                Resource::Queue(name) => self.check_owner_permission(user, vhost, name, permission),
+                Resource::Exchange(_) => Ok(()),
+            };
         }
         let title = match resource {
             Resource::Exchange(name) => exchange_title(vhost, name),

@@ -141,13 +141,18 @@ impl QueryEvaluation<'_> {
                 let mut values = self.values(text, is_negated).await?;
                 if ignores_spelling {
                     self.check_login_spelling().await?;
-                    values.extend(values.clone().iter().flat_map(|value| [normalized(value), folded(value)]));
-                    patterns.extend(
-                        patterns
+                    values.extend(
+                        values
                             .clone()
                             .iter()
-                            .flat_map(|pattern| [format!("(?i){pattern}"), format!("(?i){}", without_accents(pattern))]),
+                            .flat_map(|value| [normalized(value), folded(value)]),
                     );
+                    patterns.extend(patterns.clone().iter().flat_map(|pattern| {
+                        [
+                            format!("(?i){pattern}"),
+                            format!("(?i){}", without_accents(pattern)),
+                        ]
+                    }));
                 }
                 Ok(any_matches(&values, &patterns)?)
             }
@@ -169,11 +174,9 @@ impl QueryEvaluation<'_> {
             }
             LdapText::Pattern(_) => self.values(other, true).await?,
         };
-        Ok(names.iter().any(|name| {
-            others
-                .iter()
-                .any(|other| folded(name) == folded(other))
-        }))
+        Ok(names
+            .iter()
+            .any(|name| others.iter().any(|other| folded(name) == folded(other))))
     }
 
     async fn has_result(
@@ -215,8 +218,18 @@ impl QueryEvaluation<'_> {
             .search(dn, Scope::Base, ANY_ENTRY, self.login_attribute);
         let entry = found.await?.pop().ok_or_else(|| unreadable(dn))?;
         let dn = unescaped(&entry.dn).to_lowercase();
-        let values: Vec<_> = entry.attrs.values().flatten().map(|value| value.to_lowercase()).collect();
-        let is_in_entry = |name: String| [',', '+'].iter().any(|end| dn.contains(&format!("={name}{end}"))) || values.contains(&name);
+        let values: Vec<_> = entry
+            .attrs
+            .values()
+            .flatten()
+            .map(|value| value.to_lowercase())
+            .collect();
+        let is_in_entry = |name: String| {
+            [',', '+']
+                .iter()
+                .any(|end| dn.contains(&format!("={name}{end}")))
+                || values.contains(&name)
+        };
         let names = [name, variables.get("ad_user").unwrap_or(name)].map(str::to_lowercase);
         if !names.into_iter().any(is_in_entry) {
             return Err(Undecided::Unknown(
@@ -426,7 +439,9 @@ fn normalized(dn: &str) -> String {
 }
 
 fn without_accents(text: &str) -> String {
-    text.nfkd().filter(|character| !is_combining_mark(*character)).collect()
+    text.nfkd()
+        .filter(|character| !is_combining_mark(*character))
+        .collect()
 }
 
 /// Returns the form in which two names are equal if a server may take them for the same.
@@ -438,7 +453,9 @@ fn folded(name: &str) -> String {
 fn unescaped(dn: &str) -> String {
     let (mut out, mut rest) = (Vec::new(), dn.as_bytes());
     while let Some((&byte, after)) = rest.split_first() {
-        let hex = after.get(..2).and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok());
+        let hex = after
+            .get(..2)
+            .and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok());
         let (byte, length) = match (byte, hex, after.first()) {
             (b'\\', Some(escaped), _) => (escaped, 3),
             (b'\\', None, Some(&escaped)) => (escaped, 2),
@@ -471,12 +488,18 @@ mod test {
 
     #[test]
     fn names_that_a_server_may_equate_are_folded_alike() {
-        assert_eq!(["İbrahim", "IBRAHIM", "Straße"].map(folded), ["ibrahim", "ibrahim", "strasse"]);
+        assert_eq!(
+            ["İbrahim", "IBRAHIM", "Straße"].map(folded),
+            ["ibrahim", "ibrahim", "strasse"]
+        );
     }
 
     #[test]
     fn both_kinds_of_escapes_are_resolved() {
-        assert_eq!(unescaped(r"cn=M\C3\BCller\2C Hans\, jr.,dc=shop"), "cn=Müller, Hans, jr.,dc=shop");
+        assert_eq!(
+            unescaped(r"cn=M\C3\BCller\2C Hans\, jr.,dc=shop"),
+            "cn=Müller, Hans, jr.,dc=shop"
+        );
     }
 
     #[test]

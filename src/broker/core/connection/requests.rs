@@ -122,7 +122,11 @@ impl Connection {
                     self.audit_event("delete", Resource::Queue(&queue)),
                 );
                 let has_left = self.tasks.finishing();
-                let delete = async move { caller.delete_queue(&queue, if_unused, if_empty, has_left).await };
+                let delete = async move {
+                    caller
+                        .delete_queue(&queue, if_unused, if_empty, has_left)
+                        .await
+                };
                 self.answer_later(channel, run_audited(event, delete));
             }
             ChannelRequest::DeclareExchange(request) => {

@@ -57,7 +57,8 @@ mod test {
 
     #[tokio::test]
     async fn work_learns_that_the_client_has_left_before_it_is_abandoned() {
-        let (mut tasks, (sender, mut receiver)) = (RequestTasks::default(), tokio::sync::oneshot::channel());
+        let (mut tasks, (sender, mut receiver)) =
+            (RequestTasks::default(), tokio::sync::oneshot::channel());
         let work = tasks.abandonable(tasks.finishing());
         tasks.spawn(async move { sender.send(work.await).unwrap() });
         tasks.finish(Duration::from_secs(120)).await;

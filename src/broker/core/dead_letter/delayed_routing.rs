@@ -70,7 +70,12 @@ impl DelayedRouter {
         }
         if let Some(why) = route.too_costly {
             if let Some(messages) = self.refused_logged.count(Instant::now()) {
-                tracing::warn!(vhost = &*record.vhost, messages, why, "a delayed message cannot be routed; the exchange keeps it and retries");
+                tracing::warn!(
+                    vhost = &*record.vhost,
+                    messages,
+                    why,
+                    "a delayed message cannot be routed; the exchange keeps it and retries"
+                );
             }
             return Prepared::Postponed(COSTLY_RETRY_AFTER);
         }
@@ -210,6 +215,7 @@ fn find_route(
     let mut publishes = group_by_set(&together);
     publishes.extend(alone.iter().map(|to| (to.set, vec![to.queue])));
     DueRoute {
+        too_costly: None,
         publishes,
         options,
         traces: topology.trace_mode(vhost, exchange, &targets),

@@ -129,7 +129,10 @@ impl DirectClient {
         if_unused: bool,
         if_empty: bool,
     ) -> Result<(), BrokerError> {
-        let deleted = self.0.delete_queue(queue, if_unused, if_empty, std::future::pending()).await;
+        let deleted = self
+            .0
+            .delete_queue(queue, if_unused, if_empty, std::future::pending())
+            .await;
         deleted.map(drop)
     }
 

@@ -36,24 +36,39 @@ impl QueueRecord {
 impl Topology {
     /// Checks the further permission that `permission` on an internal queue needs: one on the resource whose messages the queue stores.
     /// The broker chose the queue's name, so a permission pattern may match it by accident.
-    pub(crate) fn check_owner_permission(&self, user: &Principal, vhost: &str, queue: &str, permission: Permission) -> Result<(), BrokerError> {
+    pub(crate) fn check_owner_permission(
+        &self,
+        user: &Principal,
+        vhost: &str,
+        queue: &str,
+        permission: Permission,
+    ) -> Result<(), BrokerError> {
         if !QueueRecord::is_internal_name(queue) {
             return Ok(());
         }
         if let Some((owner, permission)) = self.owner_permission(vhost, queue, permission) {
             return self.check_permission(user, vhost, owner, permission);
         }
-        let is_administrator = user.is_operator() || user.tags().iter().any(|tag| tag == "administrator");
+        let is_administrator =
+            user.is_operator() || user.tags().iter().any(|tag| tag == "administrator");
         match self.queue(vhost, queue).filter(|_| !is_administrator) {
             Some(record) => Err(BrokerError::new(
                 ErrorCode::AccessRefused,
-                format!("{} holds the messages of a deleted queue, so only an administrator may use it", record.title()),
+                format!(
+                    "{} holds the messages of a deleted queue, so only an administrator may use it",
+                    record.title()
+                ),
             )),
             None => Ok(()),
         }
     }
 
-    fn owner_permission<'a>(&'a self, vhost: &str, queue: &'a str, permission: Permission) -> Option<(Resource<'a>, Permission)> {
+    fn owner_permission<'a>(
+        &'a self,
+        vhost: &str,
+        queue: &'a str,
+        permission: Permission,
+    ) -> Option<(Resource<'a>, Permission)> {
         if let Some(key) = queue.strip_prefix(QueueRecord::SUBSCRIPTION_PREFIX) {
             let (topic, _) = key.split_once('/').or_else(|| key.rsplit_once('~'))?;
             return Some((Resource::Exchange(topic), Permission::Read));
@@ -185,7 +200,11 @@ mod test {
             }
             run(&mut topology, TopologyCommand::DeleteQueue { id }).unwrap();
             let administrator = Principal::internal("guest", vec!["administrator".into()]);
-            let may_read = |user| topology.check_permission(user, "/", Resource::Queue(&holding), Permission::Read).is_ok();
+            let may_read = |user| {
+                topology
+                    .check_permission(user, "/", Resource::Queue(&holding), Permission::Read)
+                    .is_ok()
+            };
             assert_eq!([&client, &administrator].map(may_read), [false, true]);
         }
     }

@@ -274,7 +274,9 @@ impl Topology {
         let (mut next, mut steps) = (0, STEPS_MAX);
         loop {
             walk.found = false;
-            steps = steps.checked_sub(input.keys.len()).ok_or_else(|| too_many_steps(&state.exchange))?;
+            steps = steps
+                .checked_sub(input.keys.len())
+                .ok_or_else(|| too_many_steps(&state.exchange))?;
             let holding = self.open_delayed_queue(&state.exchange);
             result.reaches_delayed |= holding.is_some();
             match &state.index {

@@ -141,8 +141,8 @@ impl Trie {
         self.enter(0, &mut states);
         for word in words(key) {
             if states.is_empty() {
- break;
- }
+                break;
+            }
             for at in states.drain(..) {
                 let node = &self.nodes[at as usize];
                 if node.loops {
