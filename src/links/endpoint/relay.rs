@@ -62,7 +62,7 @@ pub struct Settled {
     pub returned: u64,
 }
 
-/// What a relay does with a delivery.
+/// The action that a relay takes for a delivery.
 #[derive(Debug)]
 pub enum Disposition {
     /// It publishes this message, and acknowledges the delivery according to its [`AckMode`].

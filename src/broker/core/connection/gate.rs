@@ -11,7 +11,7 @@ use leveret_runtime::BoxedTask;
 
 use crate::node::limits::alarm::Alarm;
 
-/// What a paused request waits for.
+/// The condition under which a paused request resumes.
 pub(super) enum ResumeWhen {
     /// The topology is no longer at this version, in which a queue was being switched or had no disk space.
     TopologyChanges(u64),

@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use leveret_base::{ChannelId, HashMap, SetId};
 use leveret_cluster::{Cluster, Event, Pushed, ReroutedPublish};
 
-/// What became of a publish. For one that went to several broker sets, the greatest value counts.
+/// The result of a publish. For one that went to several broker sets, the greatest value counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PublishResult {
     Stored,

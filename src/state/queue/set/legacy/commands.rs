@@ -1,4 +1,4 @@
-//! What a command does at a feature level that does not have it yet, or that lacks some of its options.
+//! The effect of a command at a feature level that does not have it yet, or that lacks some of its options.
 
 use std::ops::ControlFlow;
 
