@@ -193,6 +193,8 @@ pub fn choose(rng: &mut StdRng, first_level: bool) -> Vec<Queue> {
     queues.push(Queue {
         name: "jobs".to_owned(),
         pooled: true,
+        // Below feature level 6, a move does not keep the order.
+        spread: first_level,
         ..Queue::default()
     });
     queues.push(Queue {
