@@ -7,6 +7,8 @@
 //! A policy is limited to 5 keys, 150 combinations, and numbers up to 1e9 with five decimals. Errors use SNS's wording, and the caller
 //! prefixes them with "Invalid parameter: ".
 
+mod matching;
+
 use serde_json::{Map, Number, Value};
 
 use leveret_amqp::attributes::Attributes;
@@ -322,91 +324,29 @@ impl Condition {
     }
 }
 
-/// A key and its value. In a body, the key may contain dots.
-type JsonField<'a> = (&'a str, &'a Value);
-
-fn fields_of(value: &Value) -> impl Iterator<Item = JsonField<'_>> {
-    let fields = value.as_object().into_iter().flatten();
-    fields.map(|(key, value)| (key.as_str(), value))
-}
-
-/// Collects a value, or the elements of a list and of the lists in it.
-fn flatten<'a>(value: &'a Value, out: &mut Vec<&'a Value>) {
-    match value {
-        Value::Array(items) => items.iter().for_each(|item| flatten(item, out)),
-        value => out.push(value),
-    }
-}
-
-/// Returns the objects under a key, and its other values.
-fn values_at<'a>(fields: &[JsonField<'a>], key: &str) -> (Vec<&'a Value>, Vec<&'a Value>) {
-    let mut values = Vec::new();
-    for (_, value) in fields.iter().filter(|(name, _)| *name == key) {
-        flatten(value, &mut values);
-    }
-    values.into_iter().partition(|value| value.is_object())
-}
-
-impl Rule {
-    fn matches(&self, fields: &[JsonField<'_>]) -> bool {
-        match self {
-            Self::Field(key, conditions) => {
-                let (_, leaves) = values_at(fields, key);
-                conditions.iter().any(|condition| match condition {
-                    Condition::Exists(false) => leaves.is_empty(),
-                    condition => leaves.iter().any(|value| condition.matches(value)),
-                })
-            }
-            Self::Nested(key, rules) => {
-                let dotted = fields.iter().filter_map(|(name, value)| {
-                    Some((name.strip_prefix(key.as_str())?.strip_prefix('.')?, *value))
-                });
-                let dotted: Vec<JsonField<'_>> = dotted.collect();
-                let (objects, _) = values_at(fields, key);
-                // Dotted keys describe one object, so they do not extend each element of a list.
-                match objects[..] {
-                    // An `exists: false` condition also matches if the enclosing object is missing.
-                    [] => matches_all(rules, &dotted),
-                    [object] => {
-                        matches_all(rules, &fields_of(object).chain(dotted).collect::<Vec<_>>())
-                    }
-                    _ => {
-                        objects.iter().any(|object| matches_object(rules, object))
-                            || !dotted.is_empty() && matches_all(rules, &dotted)
-                    }
-                }
-            }
-            Self::AnyOf(branches) => branches.iter().any(|rules| matches_all(rules, fields)),
-        }
-    }
-}
-
-fn matches_all(rules: &[Rule], fields: &[JsonField<'_>]) -> bool {
-    rules.iter().all(|rule| rule.matches(fields))
-}
-
-fn matches_object(rules: &[Rule], object: &Value) -> bool {
-    matches_all(rules, &fields_of(object).collect::<Vec<_>>())
-}
-
-/// Converts attributes to a JSON object, leaving out binary ones.
-fn attributes_to_json(attributes: &Attributes) -> Map<Text, Value> {
+/// Converts attributes to the text of a JSON object, leaving out binary ones.
+fn attributes_to_json(attributes: &Attributes) -> Text {
     let value = |kind: &str, text: &str| match kind {
         _ if kind.split('.').next() == Some("Number") => {
             let number = text.parse().ok().and_then(Number::from_f64);
-            number.map_or(Value::Null, Value::Number)
+            number.map_or(Value::Null, Value::Number).to_string()
         }
-        "String.Array" if !has_too_many_values(text.as_bytes()) => {
-            serde_json::from_str(text).unwrap_or_else(|_| Value::from(text))
+        // The second check counts the level of the enclosing object.
+        "String.Array" if matching::is_valid(text) && matching::is_valid(&format!("[{text}]")) => {
+            text.to_owned()
         }
-        _ => Value::from(text),
+        _ => Value::from(text).to_string(),
     };
     let texts = attributes.iter().filter(|(_, attribute)| !attribute.binary);
-    let texts = texts.map(|(name, attribute)| {
+    let fields = texts.map(|(name, attribute)| {
         let text = String::from_utf8_lossy(&attribute.value);
-        (name.clone(), value(&attribute.kind, &text))
+        format!(
+            "{}:{}",
+            Value::from(name.as_str()),
+            value(&attribute.kind, &text)
+        )
     });
-    texts.collect()
+    format!("{{{}}}", fields.collect::<Vec<_>>().join(","))
 }
 
 /// A filter policy is invalid. The message is the one that SNS gives.
@@ -448,27 +388,22 @@ impl FilterPolicy {
         Ok(Self { rules, body_scope })
     }
 
-    /// Returns whether [`Self::accepts`] may be called with this body.
+    /// Returns whether the policy applies to the body, and not to the attributes.
     #[must_use]
-    pub fn can_examine(&self, body: &[u8]) -> bool {
-        !(self.body_scope && has_too_many_values(body))
+    pub fn examines_body(&self) -> bool {
+        self.body_scope
     }
 
     /// Returns whether a message matches the policy. `attributes` is called only if the policy applies to them.
     pub fn accepts(&self, attributes: impl FnOnce() -> Attributes, body: &[u8]) -> bool {
         if self.body_scope {
-            let body: Value = serde_json::from_slice(body).unwrap_or_default();
-            let mut values = Vec::new();
-            flatten(&body, &mut values);
-            return values
-                .iter()
-                .any(|value| value.is_object() && matches_object(&self.rules, value));
+            return str::from_utf8(body).is_ok_and(|body| matching::matches(&self.rules, body));
         }
         let attributes = attributes();
         // In SNS, a message without attributes does not even match `exists: false`.
         self.rules.is_empty()
             || !attributes.is_empty()
-                && matches_object(&self.rules, &Value::Object(attributes_to_json(&attributes)))
+                && matching::matches(&self.rules, &attributes_to_json(&attributes))
     }
 }
 

@@ -159,10 +159,10 @@ impl PushTarget for SubscriptionWorker {
     async fn deliver(&self, items: &[PushItem]) -> Vec<DeliveryResult> {
         let changed_plan = self.changed_plan();
         let attempt = self.attempt(changed_plan.as_ref());
-        let accepted: Vec<Option<bool>> = items
-            .iter()
-            .map(|item| attempt.plan.accepts(&item.message))
-            .collect();
+        let mut accepted = Vec::with_capacity(items.len());
+        for item in items {
+            accepted.push(attempt.plan.accepts(&item.message).await);
+        }
         let selected = items
             .iter()
             .zip(&accepted)
@@ -174,9 +174,7 @@ impl PushTarget for SubscriptionWorker {
                 .next()
                 .unwrap_or(DeliveryResult::Failed("no answer".to_owned())),
             Some(false) => DeliveryResult::Filtered,
-            None => DeliveryResult::Failed(
-                "the body has too many JSON values for the filter policy".to_owned(),
-            ),
+            None => DeliveryResult::Failed("the filter was interrupted".to_owned()),
         };
         let results: Vec<DeliveryResult> = accepted.into_iter().map(result).collect();
         let now = WallClock.now();

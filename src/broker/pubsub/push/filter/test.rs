@@ -200,13 +200,35 @@ fn stored_policy_with_an_empty_list_still_filters() {
 }
 
 #[test]
-fn long_exclusion_list_is_refused_and_huge_body_is_not_examined() {
+fn long_exclusion_list_is_refused() {
     let policy = |count| json!({"a": [{"anything-but": vec![1; count]}]}).to_string();
     assert!(FilterPolicy::check(&policy(499), true).is_ok());
     assert!(FilterPolicy::check(&policy(500), true).is_err());
-    let body = format!("[{}0]", "{},".repeat(100_000));
-    for body_scope in [false, true] {
-        let read = FilterPolicy::read(&policy(1), body_scope).unwrap();
-        assert_eq!(read.can_examine(body.as_bytes()), !body_scope);
+}
+
+#[test]
+fn body_or_list_with_a_million_values_is_filtered() {
+    let policy = json!({"a": [7]}).to_string();
+    let [by_attributes, by_body] =
+        [false, true].map(|scope| FilterPolicy::read(&policy, scope).unwrap());
+    for (last, expected) in [(7, true), (8, false)] {
+        let list = format!("[{}{last}]", "{},".repeat(1_000_000));
+        let body = format!(r#"{{"b": {list}, "a": {list}}}"#);
+        assert_eq!(by_body.accepts(Attributes::new, body.as_bytes()), expected);
+        let sent = || attributes(&[("a", "String.Array", &list)]);
+        assert_eq!(by_attributes.accepts(sent, b""), expected);
+    }
+}
+
+#[test]
+fn body_that_is_nested_too_deeply_or_ends_early_matches_nothing() {
+    let policy = FilterPolicy::read(r#"{"a": [7]}"#, true).unwrap();
+    let nested = |depth| format!(r#"{{"a": {}7{}}}"#, "[".repeat(depth), "]".repeat(depth));
+    for (body, expected) in [
+        (nested(100), true),
+        (nested(100_000), false),
+        (r#"[{"a": 7}, "#.to_owned(), false),
+    ] {
+        assert_eq!(policy.accepts(Attributes::new, body.as_bytes()), expected);
     }
 }
