@@ -230,7 +230,7 @@ fn subscription_row(
 pub fn add_to_queue_row(context: &Context, row: &mut Value, queue: &QueueRecord) {
     let topology = &context.node().cluster.topology;
     topology.read(|topology| {
-        let owner = leveret_pubsub::topics::queue_owner(topology, &queue.vhost, &queue.name);
+        let owner = topology.subscription_of_queue(&queue.vhost, &queue.name);
         if let Some((topic, name)) = owner {
             row["subscription"] = json!({"topic": topic, "name": name});
         }

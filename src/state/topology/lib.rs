@@ -91,6 +91,7 @@ pub use mqtt::{
 pub use password::{Hashing, hash_password};
 pub use pattern::{Pattern, PatternError};
 pub use pause::PauseQueue;
+pub use policy::internal::{SUBSCRIPTIONS, subscription_queue_name};
 pub use policy::{ApplyTo, EffectivePolicy, Policy, PolicyError, PolicyScope, validate_policy};
 pub use policy_keys::{format_erlang_term, max_age_s};
 pub use principal::{Authorizer, Principal, RemoteDecisions, TopicKey};

@@ -5,7 +5,7 @@
 //!
 //! [`super::record`] combines policy keys with declared arguments. `internal` names the queues to which no policy applies.
 
-mod internal;
+pub(crate) mod internal;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -176,6 +176,12 @@ impl Principal {
         self.name() == OPERATOR
     }
 
+    /// Returns whether this is the operator, or a user with the tag `administrator`.
+    #[must_use]
+    pub fn is_administrator(&self) -> bool {
+        self.is_operator() || self.tags().iter().any(|tag| tag == "administrator")
+    }
+
     /// Returns whether the user may publish messages whose `user_id` names another user.
     #[must_use]
     pub fn may_impersonate(&self) -> bool {

@@ -55,12 +55,9 @@ impl Caller {
     ) -> Result<(), BrokerError> {
         let is_requested =
             exchange == EVENT_EXCHANGE && self.node.event_vhost() == Some(&*self.vhost);
-        match is_requested
-            && (self.user.is_operator()
-                || self.user.tags().iter().any(|tag| tag == "administrator"))
-        {
-            true => self.node.set_event_exchange(true).await,
-            false => Ok(()),
+        if is_requested && self.user.is_administrator() {
+            self.node.set_event_exchange(true).await?;
         }
+        Ok(())
     }
 }

@@ -32,10 +32,10 @@ use tokio::sync::{Mutex, MutexGuard};
 use leveret_base::BrokerError;
 use leveret_core::{Broker, Principal};
 
+pub use leveret_topology::subscription_queue_name;
 pub use record::{
     DeliveryFormat, FIFO_SUFFIX, RecordError, RetryStrategy, SUBSCRIPTIONS, Subscription,
-    SubscriptionProtocol, TOPICS, Topic, TopicRouting, is_subscription_queue, queue_owner,
-    subscription_queue_name,
+    SubscriptionProtocol, TOPICS, Topic, TopicRouting, is_subscription_queue,
 };
 pub use service::{TopicMessage, TopicService};
 pub use wiring::reconcile;

@@ -7,19 +7,15 @@ use std::collections::BTreeMap;
 
 use super::table::{TableReader, TableWriter};
 use leveret_amqp::AMQPValue;
-use leveret_base::{Digest, Millis};
-use leveret_topology::{QueueRecord, Topology};
+use leveret_base::Millis;
+use leveret_topology::{QueueRecord, subscription_queue_name};
 
 /// The parameter component for topics. Each parameter is named after its topic.
 pub const TOPICS: &str = "topic";
 /// The parameter component for subscriptions. Each parameter is named `TOPIC/SUBSCRIPTION`.
-pub const SUBSCRIPTIONS: &str = "topic-subscription";
-/// The name prefix of subscription queues.
-const SUBSCRIPTION_QUEUE_PREFIX: &str = QueueRecord::SUBSCRIPTION_PREFIX;
+pub const SUBSCRIPTIONS: &str = leveret_topology::SUBSCRIPTIONS;
 /// The name suffix that marks a FIFO topic, as for FIFO queues.
 pub const FIFO_SUFFIX: &str = ".fifo";
-/// The maximum length of a queue name in AMQP, in bytes.
-const QUEUE_NAME_MAX: usize = 255;
 
 /// Defines the stored name of each variant of an enum.
 macro_rules! words {
@@ -192,37 +188,6 @@ pub struct Subscription {
 #[must_use]
 pub fn is_subscription_queue(queue: &str) -> bool {
     QueueRecord::is_subscription_name(queue)
-}
-
-/// Returns the queue name for the subscription with this parameter name.
-#[must_use]
-pub fn subscription_queue_name(key: &str) -> String {
-    let name = format!("{SUBSCRIPTION_QUEUE_PREFIX}{key}");
-    if name.len() <= QUEUE_NAME_MAX {
-        return name;
-    }
-    let mut digest = Digest::default();
-    digest.bytes(name.as_bytes());
-    let mut end = QUEUE_NAME_MAX - 17;
-    while !name.is_char_boundary(end) {
-        end -= 1;
-    }
-    format!("{}~{:016x}", &name[..end], digest.value())
-}
-
-/// Returns the topic and name of the subscription whose backlog this queue holds.
-#[must_use]
-pub fn queue_owner<'a>(
-    topology: &'a Topology,
-    vhost: &'a str,
-    queue: &'a str,
-) -> Option<(&'a str, &'a str)> {
-    let key = queue.strip_prefix(SUBSCRIPTION_QUEUE_PREFIX)?;
-    // A shortened name ends with `~` and a digest.
-    let prefix = key.rsplit_once('~').map_or(key, |(prefix, _)| prefix);
-    let mut candidates = topology.parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
-    let (key, _) = candidates.find(|(key, _)| subscription_queue_name(key) == queue)?;
-    key.split_once('/')
 }
 
 impl Subscription {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use super::record::{
     SUBSCRIPTIONS, Subscription, TOPICS, Topic, TopicRouting, is_subscription_queue,
-    subscription_queue_name,
 };
+use super::subscription_queue_name;
 use super::table::long_string;
 use leveret_amqp::value::as_text;
 use leveret_amqp::{AMQPValue, FieldTable};

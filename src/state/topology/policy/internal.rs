@@ -10,7 +10,28 @@ use crate::delayed::DELAYED_PREFIX;
 use crate::migration::HOLDING_PREFIX;
 use crate::record::{HISTORY_PREFIX, QueueRecord};
 use crate::{Permission, Principal, Resource, Topology};
-use leveret_base::{BrokerError, ErrorCode};
+use leveret_base::{BrokerError, Digest, ErrorCode};
+
+/// The parameter component for the subscriptions of topics. Each parameter is named `TOPIC/SUBSCRIPTION`.
+pub const SUBSCRIPTIONS: &str = "topic-subscription";
+/// The maximum length of a queue name in AMQP, in bytes.
+const QUEUE_NAME_MAX: usize = 255;
+
+/// Returns the queue name for the subscription with this parameter name.
+#[must_use]
+pub fn subscription_queue_name(key: &str) -> String {
+    let name = format!("{}{key}", QueueRecord::SUBSCRIPTION_PREFIX);
+    if name.len() <= QUEUE_NAME_MAX {
+        return name;
+    }
+    let mut digest = Digest::default();
+    digest.bytes(name.as_bytes());
+    let mut end = QUEUE_NAME_MAX - 17;
+    while !name.is_char_boundary(end) {
+        end -= 1;
+    }
+    format!("{}~{:016x}", &name[..end], digest.value())
+}
 
 impl QueueRecord {
     /// The name prefix of the queues that hold the backlog of a topic's subscription.
@@ -34,6 +55,21 @@ impl QueueRecord {
 }
 
 impl Topology {
+    /// Returns the topic and name of the subscription whose backlog this queue holds.
+    #[must_use]
+    pub fn subscription_of_queue<'a>(
+        &'a self,
+        vhost: &'a str,
+        queue: &'a str,
+    ) -> Option<(&'a str, &'a str)> {
+        let key = queue.strip_prefix(QueueRecord::SUBSCRIPTION_PREFIX)?;
+        // A shortened name ends with `~` and a digest.
+        let prefix = key.rsplit_once('~').map_or(key, |(prefix, _)| prefix);
+        let mut candidates = self.parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
+        let (key, _) = candidates.find(|(key, _)| subscription_queue_name(key) == queue)?;
+        key.split_once('/')
+    }
+
     /// Checks the further permission that `permission` on an internal queue needs: one on the resource whose messages the queue stores.
     /// The broker chose the queue's name, so a permission pattern may match it by accident.
     pub(crate) fn check_owner_permission(
@@ -49,13 +85,14 @@ impl Topology {
         if let Some((owner, permission)) = self.owner_permission(vhost, queue, permission) {
             return self.check_permission(user, vhost, owner, permission);
         }
-        let is_administrator =
-            user.is_operator() || user.tags().iter().any(|tag| tag == "administrator");
-        match self.queue(vhost, queue).filter(|_| !is_administrator) {
+        match self
+            .queue(vhost, queue)
+            .filter(|_| !user.is_administrator())
+        {
             Some(record) => Err(BrokerError::new(
                 ErrorCode::AccessRefused,
                 format!(
-                    "{} holds the messages of a deleted queue, so only an administrator may use it",
+                    "{} holds the messages of a deleted queue or subscription, so only an administrator may use it",
                     record.title()
                 ),
             )),
@@ -65,12 +102,14 @@ impl Topology {
 
     fn owner_permission<'a>(
         &'a self,
-        vhost: &str,
+        vhost: &'a str,
         queue: &'a str,
         permission: Permission,
     ) -> Option<(Resource<'a>, Permission)> {
         if let Some(key) = queue.strip_prefix(QueueRecord::SUBSCRIPTION_PREFIX) {
-            let (topic, _) = key.split_once('/').or_else(|| key.rsplit_once('~'))?;
+            // A shortened name may lack the end of the topic's name.
+            let owner = || self.subscription_of_queue(vhost, queue);
+            let (topic, _) = key.split_once('/').or_else(owner)?;
             return Some((Resource::Exchange(topic), Permission::Read));
         }
         let prefixes = [HISTORY_PREFIX, DELAYED_PREFIX];
@@ -191,7 +230,6 @@ mod test {
                 format!("amq.delayed.{owner}"),
                 format!("amq.recent-history.{owner}"),
                 format!("subscription:{owner}/mail"),
-                format!("subscription:{owner}~0123456789abcdef"),
             ] {
                 let resource = crate::Resource::Queue(&name);
                 let checked =
@@ -206,6 +244,36 @@ mod test {
                     .is_ok()
             };
             assert_eq!([&client, &administrator].map(may_read), [false, true]);
+        }
+    }
+
+    #[test]
+    fn a_shortened_subscription_queue_needs_a_permission_on_the_whole_topic_name() {
+        let mut topology = open();
+        enable(&mut topology, ClusterLevel::SEVENTH);
+        let permissions = TopologyCommand::SetPermissions {
+            user: "guest".into(),
+            vhost: "/".into(),
+            configure: String::new(),
+            write: String::new(),
+            read: "^(?!.*secret$)".into(),
+        };
+        run(&mut topology, permissions).unwrap();
+        let client = Principal::internal("guest", Vec::new());
+        for (end, is_allowed) in [("secret", false), ("public", true)] {
+            let key = format!("{}{end}/mail", "t".repeat(240));
+            let name = subscription_queue_name(&key);
+            declare(&mut topology, queue(&name, FieldTable::default())).unwrap();
+            let subscribe = SettingsCommand::PutParameter {
+                component: SUBSCRIPTIONS.to_owned(),
+                vhost: "/".into(),
+                name: key,
+                value: AMQPValue::Void,
+            };
+            run(&mut topology, TopologyCommand::Settings(subscribe)).unwrap();
+            let checked =
+                topology.check_permission(&client, "/", Resource::Queue(&name), Permission::Read);
+            assert_eq!(checked.is_ok(), is_allowed, "{end}");
         }
     }
 
