@@ -72,6 +72,44 @@ async fn crashes_and_policy_edits_neither_lose_nor_duplicate_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_link_forwards_rewound_messages_again() {
+    if skip_on_external_broker("starting two brokers") {
+        return;
+    }
+    let ((_upstream, up), (_downstream, down)) = (start("up"), start("down"));
+    up.declare("orders", "local");
+    down.declare("orders", "copy");
+    down.federate("orders", &json!({"uri": up.uri()}));
+    wait_for_binding(&up);
+    let policy = json!({"pattern": "^federation", "apply-to": "queues", "definition": {"rewind": 3_600_000}});
+    up.write("PUT", "policies/%2f/retain", &policy);
+    let name = up.list("queues").into_iter().find_map(|queue| {
+        let name = queue["name"].as_str()?;
+        name.starts_with("federation")
+            .then(|| name.replace(' ', "%20").replace('>', "%3E"))
+    });
+    let rewind = format!("leveret/queues/%2f/{}/rewind", name.unwrap());
+    let request = json!({"to": 0}).to_string();
+    eventually(LINK_TIMEOUT, || {
+        (up.request("POST", &rewind, &request).0 == 200).then_some(())
+    });
+
+    let publisher = up.open("local").await;
+    publisher
+        .publish("orders", "order.new", &numbered("order", 1))
+        .await;
+    let copy = down.open("copy").await;
+    copy.wait_for_ready(1).await;
+    // A rewind leaves out the message until the link has acknowledged it.
+    eventually(LINK_TIMEOUT, || {
+        let answer: serde_json::Value =
+            serde_json::from_str(&up.request("POST", &rewind, &request).1).ok()?;
+        (answer["messages"] == 1).then_some(())
+    });
+    copy.wait_for_ready(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_password_is_named_in_the_status_and_never_shown() {
     if skip_on_external_broker("starting two brokers") {
         return;

@@ -28,7 +28,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, SessionId, SetId};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId, SessionId, SetId};
 use leveret_client::MessageInterceptors;
 use leveret_cluster::{Cluster, DecryptedAccessKey, SetHandle, SharedTopology};
 use leveret_net::tls::{NameFrom, TlsClientOptions};
@@ -263,6 +263,18 @@ impl Broker {
     #[must_use]
     pub fn queue_config(&self, queue: &QueueRecord) -> QueueConfig {
         self.cluster.config_of(queue)
+    }
+
+    /// Returns whether a queue retains its consumed messages for a rewind.
+    pub(crate) fn can_rewind(&self, queue: QueueId) -> bool {
+        self.topology().read(|topology| {
+            let config = |record: &QueueRecord| {
+                record.config(&self.options.queue_defaults, topology.level())
+            };
+            topology
+                .queue_by_id(queue)
+                .is_some_and(|record| config(record).retain.is_some())
+        })
     }
 
     /// Returns whether this node leads the topology's Raft group. Work that only one node should do runs there.

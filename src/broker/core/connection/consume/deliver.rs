@@ -113,7 +113,11 @@ impl Connection {
         let (main, filter) = (entry.main, entry.filter.clone());
         let queue = entry.queue;
         let (reads, receipts) = (entry.reads_retained, entry.receipts.is_some());
-        let sequence = entry.sequence.clone();
+        // A rewind delivers a position again on purpose.
+        let sequence = entry
+            .sequence
+            .clone()
+            .filter(|_| !self.node.can_rewind(queue));
         let stream_end = entry.cursor.as_ref().map(|cursor| cursor.end);
         // Without leases, the connection applies the prefetch itself.
         let has_prefetch = stream_end.is_some() && entry.prefetch > 0;

@@ -119,8 +119,6 @@ impl Connection {
             .inner()
             .get(SEQUENCE_HEADER_ARGUMENT)
             .and_then(as_text);
-        // A rewind delivers a position again on purpose.
-        let header = header.filter(|_| self.node.queue_config(&record).retain.is_none());
         if let Some(entry) = self.consumers.all.get_mut(&consumer) {
             entry.sequence =
                 header.map(|header| (header.into(), self.node.source_id(record.id, record.set())));
