@@ -5,7 +5,7 @@
 //!
 //! Invariant: the vhost of every record exists, and so does every broker set that a record waits for.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::command::CodecError;
 use super::record::QueueRecord;
@@ -14,26 +14,29 @@ use super::table::{get_table, put_table};
 use super::{QueueSettings, Topology};
 use crate::legacy::TopologyRule;
 use leveret_base::coding::{Reader, Writer};
-use leveret_base::{QueueId, SetId};
+use leveret_base::{Millis, QueueId, SetId};
+
+/// The end of a partition that was deleted before its record, so that all its dead letters count.
+const DELETED_FIRST: Millis = Millis(u64::MAX);
 
 /// The kept records. Their `parts` are those in the broker sets that have not reported yet.
 #[derive(Debug, Default)]
 pub(super) struct DeletedQueues {
     records: BTreeMap<QueueId, QueueRecord>,
-    /// The same partitions by broker set. Lookup only.
-    by_set: BTreeSet<(SetId, QueueId)>,
+    /// The same partitions by broker set, each with the time after which its dead letters no longer count.
+    by_set: BTreeMap<(SetId, QueueId), Millis>,
 }
 
 impl DeletedQueues {
-    fn insert(&mut self, record: QueueRecord) {
-        self.by_set
-            .extend(record.sets().map(|set| (set, record.id)));
+    fn insert(&mut self, record: QueueRecord, ends: Vec<Millis>) {
+        let parts = record.sets().map(|set| (set, record.id));
+        self.by_set.extend(parts.zip(ends));
         self.records.insert(record.id, record);
     }
 
     pub fn in_set(&self, set: SetId) -> impl Iterator<Item = QueueId> + '_ {
         let range = (set, QueueId(0))..=(set, QueueId(u64::MAX));
-        self.by_set.range(range).map(|(_, queue)| *queue)
+        self.by_set.range(range).map(|((_, queue), _)| *queue)
     }
 
     /// Records that `set` has nothing left of these queues.
@@ -53,7 +56,7 @@ impl DeletedQueues {
     pub fn remove_where(&mut self, is_selected: impl Fn(&QueueRecord) -> bool) {
         self.records.retain(|_, record| !is_selected(record));
         self.by_set
-            .retain(|(_, queue)| self.records.contains_key(queue));
+            .retain(|(_, queue), _| self.records.contains_key(queue));
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {
@@ -61,6 +64,9 @@ impl DeletedQueues {
         for record in self.records.values() {
             put_queue(out, record);
             put_table(out, &record.settings.values);
+            for set in record.sets() {
+                out.put_varint(self.by_set[&(set, record.id)].0);
+            }
         }
     }
 
@@ -69,7 +75,9 @@ impl DeletedQueues {
         for _ in 0..reader.varint()? {
             let mut record = get_queue(reader, topology)?;
             record.settings.values = get_table(reader)?;
-            deleted.insert(record);
+            let ends = record.sets().map(|_| reader.varint().map(Millis));
+            let ends = ends.collect::<Result<_, _>>()?;
+            deleted.insert(record, ends);
         }
         Ok(deleted)
     }
@@ -82,6 +90,19 @@ impl Topology {
         self.deleted.records.get(&queue)
     }
 
+    /// Like [`Self::deleted_queue`], for a message that was dead-lettered in `set` at `died_at`. Returns `None` if the queue had already
+    /// been deleted then. An unavailable broker set learns of a deletion only when it returns, after the queue's messages have expired.
+    #[must_use]
+    pub fn deleted_source(
+        &self,
+        queue: QueueId,
+        set: SetId,
+        died_at: Millis,
+    ) -> Option<&QueueRecord> {
+        let end = self.deleted.by_set.get(&(set, queue))?;
+        self.deleted_queue(queue).filter(|_| died_at <= *end)
+    }
+
     /// Returns the deleted queues of which `set` may still have dead letters.
     pub fn deleted_queues_in(&self, set: SetId) -> impl Iterator<Item = QueueId> + '_ {
         self.deleted.in_set(set)
@@ -89,25 +110,28 @@ impl Topology {
 
     /// Keeps the record of a queue that is about to be removed, if the queue has a dead-letter target. The dead letters of a delayed
     /// exchange's queue are its waiting messages, which the deletion is meant to remove.
-    ///
-    /// A partition in an unavailable broker set is left out. It is deleted only later, and its messages may expire until then.
     pub(super) fn keep_for_dead_letters(&mut self, id: QueueId) {
         let (Some(queue), Some(governing)) = (self.queue_by_id(id), self.governing_queue(id))
         else {
             return;
         };
-        let mut parts = queue.parts.clone();
-        parts.retain(|part| !self.is_unavailable(part.set));
         if !self.follows(TopologyRule::DeadLettersOutliveTheirQueue)
-            || parts.is_empty()
             || governing.dead_letter.is_none()
             || governing.is_delayed_queue()
         {
             return;
         }
-        self.deleted.insert(QueueRecord {
+        let end = |set| {
+            if self.is_unavailable(set) {
+                self.mqtt.now
+            } else {
+                DELETED_FIRST
+            }
+        };
+        let ends = queue.sets().map(end).collect();
+        let record = QueueRecord {
             id,
-            parts,
+            parts: queue.parts.clone(),
             node: queue.node,
             incarnation: queue.incarnation,
             effective: None,
@@ -116,7 +140,8 @@ impl Topology {
                 ..QueueSettings::default()
             },
             ..governing.clone()
-        });
+        };
+        self.deleted.insert(record, ends);
     }
 }
 
@@ -178,13 +203,22 @@ mod test {
     }
 
     #[test]
-    fn no_record_stays_for_an_unavailable_broker_set() {
-        let mut topology = at_level(ClusterLevel::SEVENTH);
-        let id = declare(&mut topology, with_target("jobs")).unwrap();
-        let set = topology.queue_by_id(id).unwrap().set();
-        topology.scheduling.unavailable.insert(set);
-        run(&mut topology, TopologyCommand::DeleteQueue { id }).unwrap();
-        assert_eq!(topology.deleted_queue(id), None);
+    fn unavailable_broker_set_keeps_only_the_dead_letters_from_before_the_deletion() {
+        for is_unavailable in [false, true] {
+            let mut topology = at_level(ClusterLevel::SEVENTH);
+            let id = declare(&mut topology, with_target("jobs")).unwrap();
+            let set = topology.queue_by_id(id).unwrap().set();
+            topology
+                .scheduling
+                .unavailable
+                .extend(is_unavailable.then_some(set));
+            run(&mut topology, TopologyCommand::DeleteQueue { id }).unwrap();
+            let deleted_at = topology.mqtt.now;
+            topology.restore(&topology.snapshot()).unwrap();
+            let counts = |at| topology.deleted_source(id, set, at).is_some();
+            assert!(counts(deleted_at));
+            assert_eq!(counts(Millis(deleted_at.0 + 1)), !is_unavailable);
+        }
     }
 
     #[test]

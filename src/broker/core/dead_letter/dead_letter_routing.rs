@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use leveret_amqp::RawProperties;
-use leveret_base::{BrokerError, Clock, QueueId, SetId, WallClock};
+use leveret_base::{BrokerError, Clock, ErrorCode, QueueId, SetId, WallClock};
 use leveret_cluster::{Mailbox, ReadError};
 use leveret_queue::batch;
 use leveret_queue::batch::{Message, PublishOptions};
@@ -17,11 +18,15 @@ use crate::dead_letter::dead_letter_rules::{may_cycle, receive_history, target_o
 use crate::dead_letter::delayed_routing::DelayedRouter;
 use crate::node::Broker;
 use crate::node::replies::{ADDRESS_PREFIX, ReplyMessage};
+use crate::observe::log_limit::LogLimit;
 use crate::publish::publish_options::message_group;
 use crate::publish::routes::{group_by_set, switching_version};
 use crate::publish::trace::message_trace;
 use crate::rules::death::{DeadLetterProperties, Death, routing_keys};
 use crate::rules::headers::with_annotations;
+
+/// Each attempt to route a message above the limit of steps uses all of them.
+pub(super) const COSTLY_RETRY_AFTER: std::time::Duration = std::time::Duration::from_secs(300);
 
 /// A dead letter that has been read and routed.
 pub(crate) struct OutgoingLetter {
@@ -65,6 +70,7 @@ pub(crate) struct LetterRouter<'a> {
     /// Whether this node's copy of the topology is newer than the dead letter, and so proves that it has no destination.
     pub may_drop: bool,
     pub delayed: &'a DelayedRouter,
+    pub costly_logged: &'a LogLimit,
 }
 
 impl LetterRouter<'_> {
@@ -123,7 +129,11 @@ impl LetterRouter<'_> {
         };
         let exchange = target.exchange.to_string();
         let routed = self.route(record, &exchange, &keys, &death_headers, letter.reason);
-        let (found, sets, traces, groups) = routed.unwrap_or_default();
+        let (found, sets, traces, groups) = match routed {
+            Ok(routed) => routed,
+            Err(error) if error.code == ErrorCode::NotFound => Default::default(),
+            Err(error) => return self.too_costly(record, &error),
+        };
         let routing_key = keys.into_iter().next().unwrap_or_default();
         let exchange = Bytes::from(exchange);
         if exchange.is_empty() && routing_key.starts_with(ADDRESS_PREFIX) {
@@ -179,13 +189,44 @@ impl LetterRouter<'_> {
         }))
     }
 
+    fn is_deleted(&self, record: &QueueRecord) -> bool {
+        let topology = self.node.topology();
+        topology.read(|topology| topology.deleted_queue(record.id).is_some())
+    }
+
+    /// Handles a dead letter whose keys take too many steps to match. It waits for simpler bindings, or for the deletion of its queue.
+    fn too_costly(&self, record: &QueueRecord, error: &BrokerError) -> Prepared {
+        let (vhost, queue, why) = (&*record.vhost, &record.name, &error.text);
+        if !self.is_deleted(record) {
+            if let Some(messages) = self.costly_logged.count(Instant::now()) {
+                tracing::warn!(
+                    vhost,
+                    queue,
+                    messages,
+                    why,
+                    "a dead letter cannot be routed; its queue keeps it and retries"
+                );
+            }
+            return Prepared::Postponed(COSTLY_RETRY_AFTER);
+        }
+        if !self.may_drop {
+            return Prepared::Unproven;
+        }
+        if let Some(messages) = self.costly_logged.count(Instant::now()) {
+            tracing::error!(
+                vhost,
+                queue,
+                messages,
+                why,
+                "a dead letter of a deleted queue cannot be routed, and was dropped"
+            );
+        }
+        Prepared::Discard
+    }
+
     /// Handles a dead letter without an intact copy. An operator gets rid of it by deleting its queue.
     fn damaged(&self, set: SetId, record: &QueueRecord, error: &dyn std::fmt::Display) -> Prepared {
-        if self
-            .node
-            .topology()
-            .read(|topology| topology.deleted_queue(record.id).is_none())
-        {
+        if !self.is_deleted(record) {
             return self.unreadable(set, record, error);
         }
         tracing::error!(%set, queue = record.name, %error, "a damaged dead letter of a deleted queue was dropped");

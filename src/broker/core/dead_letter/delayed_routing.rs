@@ -12,7 +12,7 @@ use leveret_queue::set::{DeadLetter, Overflow};
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{QueueRecord, Topology, TraceMode};
 
-use crate::dead_letter::dead_letter_routing::{OutgoingLetter, Prepared};
+use crate::dead_letter::dead_letter_routing::{COSTLY_RETRY_AFTER, OutgoingLetter, Prepared};
 use crate::node::Broker;
 use crate::observe::log_limit::LogLimit;
 use crate::observe::protocol_counters::ProtocolLabel;
@@ -30,9 +30,6 @@ pub(crate) struct DelayedRouter {
     dropped_logged: LogLimit,
     refused_logged: LogLimit,
 }
-
-/// Each attempt to route a message above the limit of steps uses all of them.
-const COSTLY_RETRY_AFTER: std::time::Duration = std::time::Duration::from_secs(300);
 
 /// The queues that a due message goes to.
 #[derive(Default)]

@@ -80,6 +80,7 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
         parts_version: 0,
         events: Vec::new(),
         missing_logged: LogLimit::default(),
+        costly_logged: LogLimit::default(),
         delayed: DelayedRouter::default(),
     };
     worker.run(effects).await;
@@ -127,6 +128,7 @@ struct Worker {
     parts_version: u64,
     events: Vec<Event>,
     missing_logged: LogLimit,
+    costly_logged: LogLimit,
     delayed: DelayedRouter,
 }
 
@@ -251,11 +253,8 @@ impl Worker {
                 Some(record) => (Some(record.clone()), retains(record)),
                 // Nobody could purge the dead letters of a deleted queue, so they do not wait for a missing or full target.
                 None => {
-                    let deleted = topology.deleted_queue(letter.queue);
-                    (
-                        deleted.filter(|record| record.has_part_in(set)).cloned(),
-                        false,
-                    )
+                    let deleted = topology.deleted_source(letter.queue, set, letter.died_at);
+                    (deleted.cloned(), false)
                 }
             }
         });
@@ -266,6 +265,7 @@ impl Worker {
                     mailbox: &self.mailbox,
                     may_drop,
                     delayed: &self.delayed,
+                    costly_logged: &self.costly_logged,
                 };
                 router.prepare(set, record, &letter).await
             }
@@ -365,7 +365,7 @@ impl Worker {
         self.begin_next(set, queue);
     }
 
-    /// Retries a delayed message later. The exchange's other messages go ahead, because they may be for other queues.
+    /// Retries a dead letter later. Its queue's other ones go ahead, because they may be for other queues.
     fn set_aside(&mut self, key: DeadLetterKey, delay: Duration) {
         self.retained.set_aside(key, Instant::now() + delay);
         self.begin_next(key.0, key.1);

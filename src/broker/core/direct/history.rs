@@ -15,6 +15,7 @@ use leveret_topology::{Bind, Destination, ExchangeKind, TopologyCommand};
 use crate::direct::{DirectClient, FetchedMessage};
 use crate::node::caller::Caller;
 use crate::publish::context::ClientContext;
+use crate::publish::routes::route_copy;
 
 impl Caller {
     /// Binds or unbinds. A new binding to an exchange with a history first receives that history.
@@ -104,10 +105,7 @@ impl Caller {
                         properties: &message.properties,
                         random: rand::random(),
                     };
-                    // An exchange that was deleted in the meantime receives nothing.
-                    if topology.route(&input, &mut targets).is_err() {
-                        targets.clear();
-                    }
+                    targets = route_copy(topology, &input);
                 }
             });
         targets

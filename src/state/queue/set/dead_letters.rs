@@ -10,7 +10,7 @@ use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::stored::{In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
-use leveret_base::{Position, QueueId, limits};
+use leveret_base::{Millis, Position, QueueId, limits};
 
 /// The pending dead letters of one queue. Each holds a reference to its log entry in the [`LiveMap`].
 #[derive(Debug)]
@@ -19,13 +19,17 @@ pub(super) struct DeadLetters {
     pending: BTreeMap<u64, (Position, DeathReason, u32)>,
     bytes: u64,
     next_id: u64,
+    /// When they were dead-lettered: the first ID for each time. Snapshots have this from feature level 7 on.
+    times: BTreeMap<u64, Millis>,
 }
 
-fields!(DeadLetters {
-    pending,
-    bytes,
-    next_id
-});
+fields!(
+    DeadLetters {
+        pending,
+        bytes,
+        next_id
+    } + { times }
+);
 
 impl Default for DeadLetters {
     fn default() -> Self {
@@ -33,6 +37,7 @@ impl Default for DeadLetters {
             pending: BTreeMap::new(),
             bytes: 0,
             next_id: 1,
+            times: BTreeMap::new(),
         }
     }
 }
@@ -57,12 +62,20 @@ impl DeadLetters {
     }
 
     /// Adds a message that is still live, and returns its ID.
-    pub fn push(&mut self, position: Position, reason: DeathReason, size: u32) -> u64 {
+    pub fn push(&mut self, position: Position, reason: DeathReason, size: u32, now: Millis) -> u64 {
         let id = self.next_id;
+        if self.died_at(id) != now {
+            self.times.insert(id, now);
+        }
         self.next_id += 1;
         self.pending.insert(id, (position, reason, size));
         self.bytes += u64::from(size);
         id
+    }
+
+    fn died_at(&self, id: u64) -> Millis {
+        let time = self.times.range(..=id).next_back();
+        time.map_or(Millis(0), |(_, time)| *time)
     }
 
     /// Drops all dead letters.
@@ -71,12 +84,29 @@ impl DeadLetters {
             live.remove(position, 1);
         }
         self.bytes = 0;
+        self.times.clear();
     }
 
     fn remove(&mut self, id: u64, live: &mut LiveMap) {
         if let Some((position, _, size)) = self.pending.remove(&id) {
             self.bytes -= u64::from(size);
             live.remove(position, 1);
+            self.forget_time(id);
+        }
+    }
+
+    /// Forgets the time of a removed dead letter, unless a pending one has the same.
+    fn forget_time(&mut self, id: u64) {
+        let Some((&first, _)) = self.times.range(..=id).next_back() else {
+            return;
+        };
+        let end = self
+            .times
+            .range(id + 1..)
+            .next()
+            .map_or(u64::MAX, |(end, _)| *end);
+        if self.pending.range(first..end).next().is_none() {
+            self.times.remove(&first);
         }
     }
 
@@ -87,6 +117,7 @@ impl DeadLetters {
             id,
             position,
             reason,
+            died_at: self.died_at(id),
         })
     }
 }
@@ -135,6 +166,38 @@ impl SetMachine {
         existing.or_else(|| self.orphaned.get(&queue))
     }
 
+    /// Writes the times of all dead letters.
+    pub(super) fn put_death_times(&self, out: &mut Out) {
+        let of_queues = self
+            .queues
+            .values()
+            .map(|queue| (queue.id, &queue.dead_letters));
+        let all = of_queues.chain(self.orphaned.iter().map(|(id, letters)| (*id, letters)));
+        let timed = all.filter(|(_, letters)| !letters.times.is_empty());
+        let timed = timed.map(|(id, letters)| (id, letters.times.clone()));
+        timed.collect::<Vec<_>>().put(out);
+    }
+
+    pub(super) fn get_death_times(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        for (id, times) in Vec::<(QueueId, BTreeMap<u64, Millis>)>::get(from)? {
+            let existing = self
+                .queues
+                .get_mut(&id)
+                .map(|queue| &mut queue.dead_letters);
+            existing
+                .or(self.orphaned.get_mut(&id))
+                .ok_or(Truncated)?
+                .times = times;
+        }
+        Ok(())
+    }
+
+    pub(super) fn forget_death_times(&mut self) {
+        for queue in self.queues.values_mut() {
+            queue.dead_letters.times.clear();
+        }
+    }
+
     /// Removes a dead letter that has been published.
     pub(super) fn remove_dead_letter(&mut self, queue: QueueId, id: u64) {
         let live = &mut self.context.live;
@@ -156,5 +219,31 @@ impl SetMachine {
         if !letters.is_empty() {
             self.orphaned.insert(queue, letters);
         }
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn dead_letters_keep_their_times_in_whichever_order_they_are_removed() {
+        let (mut letters, mut live) = (DeadLetters::default(), LiveMap::default());
+        let mut expected = BTreeMap::new();
+        for (index, time) in (1..).zip([5, 5, 6, 7, 7, 9]) {
+            let position = Position::new(index, 0);
+            live.add(position, 1);
+            let id = letters.push(position, DeathReason::Expired, 1, Millis(time));
+            expected.insert(id, Millis(time));
+        }
+        for id in [3, 1, 6, 5, 2, 4] {
+            letters.remove(id, &mut live);
+            expected.remove(&id);
+            let found = letters
+                .after(QueueId(1), 0)
+                .map(|one| (one.id, one.died_at));
+            assert_eq!(found.collect::<BTreeMap<_, _>>(), expected);
+        }
+        assert!(letters.times.is_empty());
     }
 }

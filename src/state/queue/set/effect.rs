@@ -99,6 +99,8 @@ pub struct DeadLetter {
     pub position: Position,
     /// The reason for dead-lettering.
     pub reason: DeathReason,
+    /// When the message was dead-lettered. It may be 0 if that was below feature level 7.
+    pub died_at: Millis,
 }
 
 /// x-death's `reason`.

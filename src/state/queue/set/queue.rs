@@ -384,12 +384,15 @@ impl Queue {
         }
         for slot in 0..piece.run.count {
             let position = piece.run.first.plus(slot);
-            let id = self.dead_letters.push(position, reason, piece.run.size);
+            let id = self
+                .dead_letters
+                .push(position, reason, piece.run.size, context.now);
             effects.push(Effect::DeadLetter(DeadLetter {
                 queue: self.id,
                 id,
                 position,
                 reason,
+                died_at: context.now,
             }));
         }
     }

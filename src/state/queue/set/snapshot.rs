@@ -439,6 +439,7 @@ impl SetMachine {
         announced.collect::<Vec<_>>().put(out);
         self.deleted.put(out);
         self.orphaned.put(out);
+        self.put_death_times(out);
     }
 
     fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -448,7 +449,7 @@ impl SetMachine {
         }
         self.deleted = Stored::get(from)?;
         self.orphaned = Stored::get(from)?;
-        Ok(())
+        self.get_death_times(from)
     }
 
     fn get_sixth(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {

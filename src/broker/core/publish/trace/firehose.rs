@@ -20,6 +20,7 @@ use crate::node::access::clients::Endpoints;
 use crate::publish::context::ClientContext;
 use crate::publish::publisher::MessageRef;
 use crate::publish::routes::Route;
+use crate::publish::routes::route_copy;
 use crate::rules::death::{routing_keys, text};
 
 const EXCHANGE: &str = "amq.rabbitmq.trace";
@@ -160,9 +161,8 @@ impl ClientContext {
         properties: &RawProperties,
         body: &[&[u8]],
     ) {
-        let mut targets = Vec::new();
         let topology = &self.caller.node.cluster.topology;
-        topology.read(|topology| {
+        let targets = topology.read(|topology| {
             let input = RouteInput {
                 vhost: &self.caller.vhost,
                 exchange: exchange.as_bytes(),
@@ -170,10 +170,7 @@ impl ClientContext {
                 properties,
                 random: rand::random(),
             };
-            // If the exchange does not exist, the message is dropped.
-            if topology.route(&input, &mut targets).is_err() {
-                targets.clear();
-            }
+            route_copy(topology, &input)
         });
         let parts = MessageParts {
             flags: MessageFlags::default(),

@@ -96,6 +96,10 @@ impl SetMachine {
                 consumer.in_flight = InFlightRuns::from_positions(consumer.in_flight.positions());
             }
         }
+        if self.level() < ClusterLevel::SEVENTH && level >= ClusterLevel::SEVENTH {
+            // Replicas restored from an earlier snapshot do not know these times.
+            self.forget_death_times();
+        }
         self.rules = Rules(self.level().max(level));
     }
 }
