@@ -16,7 +16,7 @@ const LAYERS: &[&[&str]] = &[
 ];
 
 /// The directories of the core, lowest first. Each may use only those before it.
-const CORE_LAYERS: [&str; 8] = [
+const CORE_LAYERS: [&str; 10] = [
     "observe",
     "rules",
     "node",
@@ -24,6 +24,8 @@ const CORE_LAYERS: [&str; 8] = [
     "definitions",
     "dead_letter",
     "direct",
+    "work",
+    "consume",
     "connection",
 ];
 

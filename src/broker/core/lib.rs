@@ -6,6 +6,8 @@
 //! | Module | Contents |
 //! | --- | --- |
 //! | `connection` | [`ClientHandle`], which serves a protocol with connections and calls back its [`Frontend`] |
+//! | `consume` | A connection's consumers and gets |
+//! | `work` | A connection's queue of deliveries and results, and its tasks |
 //! | `direct` | [`DirectClient`], which serves a protocol with independent requests, such as HTTP |
 //! | `dead_letter` | The worker that publishes dead letters and delayed messages |
 //! | `definitions` | Declares, changes and deletes queues and exchanges |
@@ -16,6 +18,7 @@
 //! This crate does not depend on openraft, the log or any protocol's framing.
 
 mod connection;
+mod consume;
 mod dead_letter;
 mod definitions;
 mod direct;
@@ -23,6 +26,7 @@ mod node;
 mod observe;
 mod publish;
 mod rules;
+mod work;
 
 pub use connection::authorization::CREDENTIAL_EXPIRED;
 pub use connection::handle::ClientHandle;
@@ -69,9 +73,9 @@ pub use observe::stats::{ListenerKind, QueueType, Stats};
 pub use observe::stream_errors::StreamErrorCounters;
 pub use publish::admission::MessageOrigin;
 pub use publish::events::publish_events;
+pub use publish::message::Publication;
 pub use publish::publish_options::fifo;
 pub use publish::publish_run::AppendToRun;
-pub use publish::publisher::Publication;
 pub use rules::death::death_reason;
 pub use rules::filter::{FilterableMessage, MessageFilter};
 pub use rules::headers::{SEQUENCE_HEADER_ARGUMENT, read_sequence, take_sequence};

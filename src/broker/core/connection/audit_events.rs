@@ -12,7 +12,7 @@ use leveret_runtime::audit;
 use leveret_runtime::audit::Name;
 use leveret_topology::{Principal, Resource};
 
-use crate::connection::Connection;
+use crate::node::caller::Caller;
 
 /// An audit event for an operation that is about to run.
 pub(crate) struct ClientAuditEvent {
@@ -21,34 +21,39 @@ pub(crate) struct ClientAuditEvent {
     action: String,
 }
 
-impl Connection {
-    /// Prepares the audit event for applying `verb` to a resource. Returns `None` unless the resource is durable and not auto-delete.
-    pub(super) fn audit_event(
-        &self,
+impl ClientAuditEvent {
+    /// Prepares the event for applying `verb` to a resource. Returns `None` unless the resource is durable and not auto-delete.
+    pub fn new(
+        caller: &Caller,
+        peer: SocketAddr,
         verb: &str,
         resource: Resource<'_>,
-    ) -> Option<ClientAuditEvent> {
-        let topology = &self.node.cluster.topology;
-        let (kind, name, permanent) = topology.read(|topology| match resource {
+    ) -> Option<Self> {
+        let (kind, name, permanent) = caller.node.topology().read(|topology| match resource {
             Resource::Queue(name) => {
-                let queue = topology.queue(&self.context.caller.vhost, name);
-                let permanent = queue.is_some_and(|queue| queue.durable && !queue.auto_delete);
-                ("queue", name, permanent)
+                let queue = topology.queue(&caller.vhost, name);
+                (
+                    "queue",
+                    name,
+                    queue.is_some_and(|queue| queue.durable && !queue.auto_delete),
+                )
             }
             Resource::Exchange(name) => {
-                let exchange = topology.exchange(&self.context.caller.vhost, name);
-                let permanent =
-                    exchange.is_some_and(|exchange| exchange.durable && !exchange.auto_delete);
-                ("exchange", name, permanent)
+                let exchange = topology.exchange(&caller.vhost, name);
+                (
+                    "exchange",
+                    name,
+                    exchange.is_some_and(|exchange| exchange.durable && !exchange.auto_delete),
+                )
             }
         });
-        permanent.then(|| ClientAuditEvent {
-            user: self.context.caller.user.clone(),
-            peer: self.endpoints.peer,
+        permanent.then(|| Self {
+            user: caller.user.clone(),
+            peer,
             action: format!(
                 "{verb} {kind} {} in vhost {}",
                 Name(name),
-                Name(&self.context.caller.vhost)
+                Name(&caller.vhost)
             ),
         })
     }

@@ -1,42 +1,57 @@
-//! The parts of a connection that follow its user's permissions over time: decisions from a remote backend, and the expiry of a token.
+//! Follows a user's permissions over time: decisions from a remote backend, and the expiry of a token.
 //!
 //! A publish, consume or get that lacks a decision is paused like one whose queue is moving, so the connection's requests stay in order.
 //! Other requests wait in their own tasks. Cached routes are dropped when a decision that they rest on ends.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::Instant;
 
-use leveret_base::{BrokerError, Clock, ErrorCode, WallClock};
+use leveret_base::{BrokerError, Clock, ConsumerId, ErrorCode, QueueId, WallClock};
 use leveret_runtime::BoxedTask;
 use leveret_topology::{Permission, Principal, Resource};
 
-use crate::connection::Connection;
-use crate::connection::consume::consumer::HolderKind;
+use crate::node::caller::Caller;
 
 /// The wall clock is read again after this time, in case it has been set.
 const EXPIRY_CHECK_MAX: Duration = Duration::from_secs(60);
 
+/// The reason that [`leveret_client::Frontend::shut_down`] gets when the user's token expires.
+pub const CREDENTIAL_EXPIRED: &str = "credential expired";
+
 /// A connection's state for permissions that end.
 #[derive(Default)]
-pub(crate) struct AuthorizationState {
+pub(super) struct AuthorizationState {
     /// The user's misses when the connection last fetched decisions.
     misses_seen: u64,
     /// The next time at which the token's expiry is checked.
-    pub token_check_at: Option<Instant>,
+    token_check_at: Option<Instant>,
 }
 
-impl Connection {
+impl AuthorizationState {
+    pub fn new(user: &Principal) -> Self {
+        Self {
+            misses_seen: 0,
+            token_check_at: user.has_token().then(Instant::now),
+        }
+    }
+
+    #[inline]
+    pub fn deadline(&self) -> Option<Instant> {
+        self.token_check_at
+    }
+
     /// Returns the wait for the user's backend, if a request may have failed only because a decision was missing.
     #[cold]
-    pub(super) fn fetch_for(&mut self, error: &BrokerError) -> Option<BoxedTask> {
-        let user = &self.context.caller.user;
+    pub fn fetch_for(&mut self, user: &Principal, error: &BrokerError) -> Option<BoxedTask> {
         let misses = user
             .remote()
             .filter(|_| error.code == ErrorCode::AccessRefused)?
             .misses();
-        let user = (std::mem::replace(&mut self.authorization.misses_seen, misses) != misses)
-            .then(|| user.clone())?;
+        let user =
+            (std::mem::replace(&mut self.misses_seen, misses) != misses).then(|| user.clone())?;
         Some(Box::pin(async move {
             if let Some(remote) = user.remote() {
                 remote.fetch().await;
@@ -44,92 +59,73 @@ impl Connection {
         }))
     }
 
-    pub(super) fn set_user(&mut self, user: Principal) {
-        self.context.caller.user = user;
-        self.context.publisher.routes.clear();
-        self.authorization = AuthorizationState::default();
-        self.authorization.token_check_at = self.context.caller.user.has_token().then(Instant::now);
-    }
-
-    /// Closes the connection if its token has expired.
-    pub(super) fn check_token(&mut self) {
-        let user = &self.context.caller.user;
+    /// Checks the user's token if that is due, and returns whether it has expired.
+    pub fn has_expired(&mut self, user: &Principal, now: Instant) -> bool {
+        if self.token_check_at.is_none_or(|at| at > now) {
+            return false;
+        }
         let left = user
             .expires_at()
             .map(|at| Duration::from_millis(at.since(WallClock.now()).0));
-        self.authorization.token_check_at = left
+        self.token_check_at = left
             .filter(|left| !left.is_zero())
-            .map(|left| Instant::now() + left.min(EXPIRY_CHECK_MAX));
-        if left.is_some_and(|left| left.is_zero()) {
-            tracing::warn!(peer = %self.endpoints.peer, "closing a connection, because the token of user '{user}' has expired");
-            self.frontend.shut_down(CREDENTIAL_EXPIRED);
-        }
-    }
-
-    fn consumed_queues(&self) -> Vec<(leveret_base::ConsumerId, String)> {
-        self.node.cluster.topology.read(|topology| {
-            let open = self
-                .consumers
-                .all
-                .iter()
-                .filter(|(_, consumer)| consumer.kind == HolderKind::Open);
-            open.filter_map(|(id, consumer)| {
-                Some((*id, topology.queue_by_id(consumer.queue)?.name.clone()))
-            })
-            .collect()
-        })
-    }
-
-    /// Checks a new secret, and waits for the decisions that [`Self::reauthorize`] needs.
-    pub(crate) fn renew_login(
-        &self,
-        secret: bytes::Bytes,
-    ) -> BoxedTask<Result<Principal, BrokerError>> {
-        let (caller, peer) = (self.caller(), self.endpoints.peer);
-        let queues: Vec<_> = self
-            .consumed_queues()
-            .into_iter()
-            .map(|(_, queue)| queue)
-            .collect();
-        Box::pin(async move {
-            let user = caller
-                .node
-                .renew_login(caller.user.clone(), &secret, peer)
-                .await?;
-            caller
-                .node
-                .await_decisions(&user, &caller.vhost, &queues)
-                .await;
-            Ok(user)
-        })
-    }
-
-    /// Continues as `user`. Fails if the user has lost access to the vhost, and cancels the consumers of queues that the user may no longer
-    /// read.
-    pub(super) fn reauthorize(&mut self, user: Principal) -> Result<(), BrokerError> {
-        let (vhost, mut revoked) = (&self.context.caller.vhost, self.consumed_queues());
-        let has_access = self.node.cluster.topology.read(|topology| {
-            revoked.retain(|(_, queue)| {
-                topology
-                    .check_permission(&user, vhost, Resource::Queue(queue), Permission::Read)
-                    .is_err()
-            });
-            topology.vhost_access(&user, vhost)
-        });
-        if !has_access {
-            return Err(BrokerError::new(
-                ErrorCode::NotAllowed,
-                format!("access to vhost '{vhost}' refused for user '{user}'"),
-            ));
-        }
-        self.set_user(user);
-        for (consumer, queue) in revoked {
-            self.frontend.revoke_consumer(consumer, &queue);
-            self.stop_consumer(consumer);
-        }
-        Ok(())
+            .map(|left| now + left.min(EXPIRY_CHECK_MAX));
+        left.is_some_and(|left| left.is_zero())
     }
 }
 
-/// The reason that [`leveret_client::Frontend::shut_down`] gets when the user's token expires.
-pub const CREDENTIAL_EXPIRED: &str = "credential expired";
+/// The open consumers of a connection, each with its queue's name.
+pub(super) struct ConsumedQueues(Vec<(ConsumerId, String)>);
+
+impl ConsumedQueues {
+    pub fn new(caller: &Caller, consumers: impl Iterator<Item = (ConsumerId, QueueId)>) -> Self {
+        Self(caller.node.topology().read(|topology| {
+            let named = |(id, queue)| Some((id, topology.queue_by_id(queue)?.name.clone()));
+            consumers.filter_map(named).collect()
+        }))
+    }
+
+    /// Checks a new secret, and waits for the decisions that [`Self::revoked_for`] needs.
+    pub async fn renew_login(
+        self,
+        caller: Caller,
+        secret: Bytes,
+        peer: SocketAddr,
+    ) -> Result<Principal, BrokerError> {
+        let queues: Vec<String> = self.0.into_iter().map(|(_, queue)| queue).collect();
+        let user = caller
+            .node
+            .renew_login(caller.user.clone(), &secret, peer)
+            .await?;
+        caller
+            .node
+            .await_decisions(&user, &caller.vhost, &queues)
+            .await;
+        Ok(user)
+    }
+
+    /// Returns the consumers of the queues that `user` may not read.
+    ///
+    /// # Errors
+    /// 530 if the user has no access to the vhost.
+    pub fn revoked_for(
+        mut self,
+        caller: &Caller,
+        user: &Principal,
+    ) -> Result<Vec<(ConsumerId, String)>, BrokerError> {
+        let vhost = &caller.vhost;
+        let has_access = caller.node.topology().read(|topology| {
+            self.0.retain(|(_, queue)| {
+                topology
+                    .check_permission(user, vhost, Resource::Queue(queue), Permission::Read)
+                    .is_err()
+            });
+            topology.vhost_access(user, vhost)
+        });
+        if !has_access {
+            let text = format!("access to vhost '{vhost}' refused for user '{user}'");
+            return Err(BrokerError::new(ErrorCode::NotAllowed, text));
+        }
+        Ok(self.0)
+    }
+}

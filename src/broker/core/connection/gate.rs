@@ -31,6 +31,17 @@ pub(super) struct PausedRequest {
     pub later: Vec<(ChannelId, ChannelRequest)>,
 }
 
+impl PausedRequest {
+    pub fn new(channel: ChannelId, publishes: Vec<PublishRequest>) -> Self {
+        Self {
+            channel,
+            publishes,
+            settlements: None,
+            later: Vec::new(),
+        }
+    }
+}
+
 /// Holds back a connection's requests.
 #[derive(Default)]
 pub(super) struct Gate {
@@ -83,7 +94,7 @@ impl Gate {
         reason
     }
 
-    /// Notes that the request which is about to be paused has no disk space.
+    /// Notes that the paused request has no disk space.
     pub fn wait_for_disk(&mut self) {
         self.waits_for_disk = true;
     }
@@ -167,12 +178,7 @@ mod test {
     use super::*;
 
     fn paused(when: ResumeWhen) -> Gate {
-        let request = PausedRequest {
-            channel: ChannelId(1),
-            publishes: Vec::new(),
-            settlements: None,
-            later: Vec::new(),
-        };
+        let request = PausedRequest::new(ChannelId(1), Vec::new());
         let mut gate = Gate::default();
         gate.pause(request, when);
         gate

@@ -10,8 +10,9 @@ use crate::connection::Connection;
 use crate::node::Broker;
 use crate::node::access::clients::{AcceptedConnection, ConnectionInfo, Endpoints};
 use crate::publish::admission::{MessageOrigin, admit};
+use crate::publish::message::Publication;
 use crate::publish::publish_run::AppendToRun;
-use crate::publish::publisher::Publication;
+use crate::work::ClientIo;
 
 /// One connection's access to the broker. The front end's task owns it, so the API adds no task, channel or copy to a message's path.
 ///
@@ -49,7 +50,7 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     /// Returns the front end's protocol state.
     #[inline]
     pub fn frontend(&mut self) -> &mut F {
-        &mut self.connection.frontend
+        &mut self.connection.io.frontend
     }
 
     /// Returns the broker.
@@ -59,22 +60,22 @@ impl<F: Frontend + 'static> ClientHandle<F> {
 
     /// Returns the connection's addresses.
     pub fn endpoints(&self) -> Endpoints {
-        self.connection.endpoints
+        self.connection.registration.endpoints()
     }
 
     /// Returns the user. Its name is empty until [`Self::open`].
     pub fn user(&self) -> &Principal {
-        &self.connection.context.caller.user
+        &self.connection.io.context.caller.user
     }
 
     /// Returns the ID that identifies the connection in the cluster.
     pub fn session_id(&self) -> leveret_base::SessionId {
-        self.connection.context.caller.session
+        self.connection.io.context.caller.session
     }
 
     /// Returns the vhost. It is empty until [`Self::open`].
     pub fn vhost(&self) -> &str {
-        &self.connection.context.caller.vhost
+        &self.connection.io.context.caller.vhost
     }
 
     /// Opens a vhost for a user who has logged in, and lists the connection in the management API.
@@ -187,14 +188,13 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         names: (&[u8], &[u8]),
         mut offer: impl FnMut(&mut F, &mut AppendToRun<'_>),
     ) {
-        let Connection {
+        let ClientIo {
             node,
             context,
             frontend,
-            gate,
             ..
-        } = &mut self.connection;
-        if !gate.is_paused() {
+        } = &mut self.connection.io;
+        if !self.connection.gate.is_paused() {
             context.continue_run(node, channel, names, &mut |append| offer(frontend, append));
         }
     }
@@ -208,7 +208,7 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         link: Option<Box<LinkOptions>>,
     ) -> Result<(), BrokerError> {
         let size = message.body.len();
-        let caller = &self.connection.context.caller;
+        let caller = &self.connection.io.context.caller;
         let (admitted, properties) = admit(caller, origin, &message.properties, size)?;
         let publish = PublishRequest {
             properties: properties.into_owned(),
@@ -232,13 +232,17 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     /// Allows `count` more deliveries to a consumer that subscribed with [`leveret_client::ConsumeRequest::credit`]. They are sent by the
     /// next [`Self::drain`] or [`Self::flush`].
     pub fn grant_credit(&mut self, consumer: ConsumerId, count: u32) {
-        self.core().grant_credit(consumer, count);
+        let Connection { receivers, io, .. } = self.core();
+        receivers.consumers.grant_credit(io, consumer, count);
     }
 
     /// Makes a stream consumer continue at another position. Deliveries that have not reached the front end are dropped. A member
     /// of a `group` reads only while it is its turn.
     pub fn seek(&mut self, consumer: ConsumerId, start: crate::StreamStart, group: Option<String>) {
-        self.core().seek(consumer, start, group);
+        let Connection { receivers, io, .. } = self.core();
+        receivers
+            .consumers
+            .seek(&mut io.work, consumer, start, group);
     }
 
     /// Returns whether a request waits for its queue to move or for a permission. Further requests would only be queued behind it.
@@ -262,13 +266,13 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     /// Returns the number of publishes since the connection last received confirms.
     #[inline]
     pub fn recent_publishes(&self) -> u64 {
-        self.connection.context.publisher.sent
+        self.connection.io.context.publisher.recent()
     }
 
     /// Returns whether deliveries or answers wait only for [`Frontend::has_room`].
     #[inline]
     pub fn has_pending_output(&self) -> bool {
-        !self.connection.work.is_empty() && !self.connection.loader.is_waiting()
+        self.connection.io.work.has_output()
     }
 
     /// Passes pending confirms, answers and deliveries to the front end, as far as it has room.
@@ -293,14 +297,14 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     /// begins.
     #[inline]
     pub fn is_stopping(&self) -> bool {
-        self.connection.rare.is_stopping()
+        self.connection.signals.is_stopping()
     }
 
     /// Counts one read from the client's socket. Also applies a changed alarm, so that a publish in these bytes cannot overtake it.
     #[inline]
     pub fn record_read(&mut self, bytes: usize) {
         self.core().apply_alarms();
-        let tally = &mut self.connection.context.tally;
+        let tally = &mut self.connection.io.context.tally;
         tally.bytes_in += bytes as u64;
         tally.reads += 1;
     }
@@ -308,7 +312,7 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     /// Counts one write to the client's socket.
     #[inline]
     pub fn count_write(&mut self, bytes: usize) {
-        let tally = &mut self.connection.context.tally;
+        let tally = &mut self.connection.io.context.tally;
         tally.bytes_out += bytes as u64;
         tally.writes += 1;
     }
@@ -316,22 +320,16 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     /// Adds the connection's activity since the last call to the node's metrics.
     #[inline]
     pub fn report_statistics(&mut self) {
-        self.core().flush_stats();
+        let Connection {
+            registration, io, ..
+        } = self.core();
+        registration.flush_stats(io);
     }
 
     /// Frees memory that an idle connection does not need.
     pub fn shrink_buffers(&mut self) {
-        let Connection {
-            tasks,
-            work,
-            loader,
-            ..
-        } = &mut self.connection;
-        tasks.reap();
-        if work.is_empty() {
-            work.shrink_to_fit();
-            loader.stop_reading_ahead();
-        }
+        self.connection.io.tasks.reap();
+        self.connection.io.work.shrink();
     }
 
     /// Cancels all consumers, requeues their messages and deletes exclusive queues. [`Frontend::released`] reports the end, so that a

@@ -1,236 +1,322 @@
 //! The core's state for one connection. Front ends reach it through [`crate::ClientHandle`].
 //!
-//! Credit bounds the mailbox, and each channel has at most one request in flight.
+//! [`Connection`] only passes requests and events to its parts, which know nothing of each other:
+//!
+//! | Part | Job |
+//! | --- | --- |
+//! | [`ChannelPublisher`] | Publishes, confirms and transactions |
+//! | [`Receivers`] | Consumers and gets |
+//! | [`Gate`] | Holds back requests that have to wait |
+//! | [`Registration`] | Limits, statistics and events |
+//! | [`AuthorizationState`], [`NodeSignals`] | Permissions that end; commands, alarms and deadlines |
 
-pub(crate) mod answers;
-pub(crate) mod audit_events;
+mod audit_events;
 pub(crate) mod authorization;
-pub(crate) mod clients;
-pub(crate) mod close;
-pub(crate) mod consume;
-pub(crate) mod events;
+mod definitions;
 mod gate;
 pub(crate) mod handle;
-pub(crate) mod open;
-pub(crate) mod paused;
-pub(crate) mod publish;
-pub(crate) mod requests;
-mod tasks;
-pub(crate) mod transactions;
-pub(crate) mod wake;
+mod lifecycle;
+mod publisher;
+mod registration;
+mod requests;
+mod signals;
 
-use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, Waker};
 
-use bytes::Bytes;
+use tokio::time::Instant;
 
-use leveret_base::{ChannelId, ConsumerId, HashSet, QueueId, SetId};
-use leveret_client::{ChannelAnswer, Frontend};
+use leveret_base::{HashSet, QueueId};
+use leveret_client::{ChannelState, Frontend};
 use leveret_cluster::Event;
-use leveret_queue::set::Delivery;
 use leveret_topology::Principal;
 
-use crate::connection::authorization::AuthorizationState;
-use crate::connection::consume::consumer::Consumers;
-use crate::connection::consume::entry_loader::EntryLoader;
-use crate::connection::consume::traced_deliveries::DeliveryTraces;
-use crate::connection::gate::Gate;
-use crate::connection::tasks::RequestTasks;
-use crate::connection::transactions::Transactions;
-use crate::connection::wake::RareEvents;
+use crate::consume::Receivers;
 use crate::node::Broker;
-use crate::node::access::clients::{Client, Endpoints};
+use crate::node::access::clients::{ChannelView, ConnectionCommand, ConnectionDetails, Endpoints};
 use crate::node::caller::Caller;
-use crate::node::replies::DirectReply;
 use crate::publish::context::ClientContext;
-
-/// A message to a connection from its own tasks, or from the sender of a direct reply.
-#[derive(Debug)]
-pub(crate) enum Posted {
-    /// The result of a request.
-    Answer(ChannelId, ChannelAnswer),
-    /// The result of a `basic.get` on this queue.
-    Got(ChannelId, QueueId, ChannelAnswer),
-    /// The result of a `basic.consume`.
-    Consuming {
-        channel: ChannelId,
-        consumer: ConsumerId,
-        answer: ChannelAnswer,
-    },
-    /// The consumer is detached.
-    Unsubscribed {
-        channel: ChannelId,
-        consumer: ConsumerId,
-    },
-    /// A queue was declared, exclusively for this connection if `exclusive`.
-    Declared {
-        channel: ChannelId,
-        answer: ChannelAnswer,
-        exclusive: Option<QueueId>,
-    },
-    /// The broker sets have applied the commands of a commit, or their reply was lost.
-    Committed {
-        channel: ChannelId,
-        first_number: u64,
-        is_applied: bool,
-    },
-    /// The channel's resources have been released.
-    ChannelClosed(ChannelId),
-    /// The connection's resources have been released.
-    AllClosed,
-    /// The broker sets have applied a consumer's link credit, and have this many ready messages.
-    CreditSet(ConsumerId, leveret_client::CreditReport, u64),
-    /// The result of a read by a stream cursor of this generation.
-    StreamRead(ConsumerId, u32, Option<Box<leveret_queue::set::StreamView>>),
-    /// A no-ack consumer's deliveries up to this number may be sent.
-    Announced(ConsumerId, u64),
-    /// The queue of a no-ack consumer was deleted.
-    QueueDeleted(ConsumerId),
-    /// A no-ack consumer's broker set has cancelled it, and nothing more may be sent to it.
-    Cancelled(ConsumerId),
-    /// A lease whose messages could not be read is due to be given back.
-    Unreadable(SetId, Delivery),
-    /// A direct reply.
-    Reply(DirectReply),
-}
-
-/// An item in the connection's ordered queue of deliveries and results.
-#[derive(Debug)]
-pub(crate) enum Work {
-    Deliver(SetId, Delivery, Option<Bytes>),
-    /// Send this consumer's buffered or pooled messages, as far as its prefetch allows.
-    Next(ConsumerId),
-    /// Announce this no-ack consumer's held deliveries to its broker set.
-    Announce(ConsumerId),
-    /// Read the next messages of this consumer's stream.
-    ReadStream(ConsumerId),
-    /// Repeat a `basic.get` that waited for a lease pool.
-    Get {
-        channel: ChannelId,
-        queue: String,
-    },
-    Posted(Posted),
-}
+use crate::work::{ClientIo, Posted, RequestTasks, Work, WorkQueue};
+use authorization::{AuthorizationState, CREDENTIAL_EXPIRED};
+use gate::Gate;
+use publisher::ChannelPublisher;
+use registration::Registration;
+use signals::NodeSignals;
 
 /// One client connection. Its methods are implemented for `dyn Frontend`, so they are compiled once for all protocols.
 pub(crate) struct Connection<F: ?Sized = dyn Frontend> {
-    node: Arc<Broker>,
-    context: ClientContext,
-    endpoints: Endpoints,
-    /// Its entry in the node's connection registry, once it is open.
-    client: Option<Arc<Client>>,
-    rare: RareEvents,
+    publisher: ChannelPublisher,
+    receivers: Receivers,
     gate: Gate,
-    transactions: Transactions,
+    registration: Registration,
     authorization: AuthorizationState,
-    work: VecDeque<Work>,
-    /// The length of `work` when it was last examined for deliveries to drop.
-    checked_backlog: usize,
+    signals: NodeSignals,
+    /// A reusable buffer for the mailbox's events.
     events: Vec<Event>,
-    consumers: Consumers,
-    delivery_traces: DeliveryTraces,
+    /// The exclusive queues that it has declared.
     exclusive: HashSet<QueueId>,
-    reply_bytes: Arc<AtomicUsize>,
-    tasks: RequestTasks,
-    loader: EntryLoader,
     /// Whether its resources have all been released.
     cleaned_up: bool,
-    frontend: F,
+    io: ClientIo<F>,
 }
 
 impl<F> Connection<F> {
     pub fn new(node: &Arc<Broker>, endpoints: Endpoints, frontend: F) -> Self {
-        let caller = Caller::new(node, Principal::default(), "");
-        let context = ClientContext::new(caller, Some(endpoints));
+        let context =
+            ClientContext::new(Caller::new(node, Principal::default(), ""), Some(endpoints));
+        let waker = Waker::from(Arc::clone(&context.mailbox));
+        let stopping = Box::pin(node.supervisor.stopped());
         Self {
-            node: Arc::clone(node),
-            rare: RareEvents::new(node, &context.mailbox),
-            context,
-            endpoints,
-            client: None,
+            publisher: ChannelPublisher::default(),
+            receivers: Receivers::new(node),
             gate: Gate::default(),
-            transactions: Transactions::default(),
-            work: VecDeque::new(),
-            checked_backlog: 0,
-            events: Vec::new(),
-            consumers: Consumers {
-                parts_version: node.cluster.topology.parts_version(),
-                ..Consumers::default()
-            },
-            delivery_traces: DeliveryTraces::default(),
-            exclusive: HashSet::default(),
-            reply_bytes: Arc::default(),
+            registration: Registration::new(endpoints),
             authorization: AuthorizationState::default(),
-            tasks: RequestTasks::default(),
-            loader: EntryLoader::default(),
+            signals: NodeSignals::new(node.alarm.clone(), stopping, waker.clone()),
+            events: Vec::new(),
+            exclusive: HashSet::default(),
             cleaned_up: false,
-            frontend,
+            io: ClientIo {
+                node: Arc::clone(node),
+                context,
+                work: WorkQueue::default(),
+                tasks: RequestTasks::new(waker),
+                frontend,
+            },
         }
     }
 }
 
 impl Connection {
     /// Passes pending confirms, answers and deliveries to the front end, and retries a paused request.
-    pub(crate) fn drain(&mut self) {
+    fn drain(&mut self) {
         self.take_events();
-        let parts = self.node.cluster.topology.parts_version();
-        if parts != self.consumers.parts_version {
-            self.consumers.parts_version = parts;
-            self.attach_consumers_to_new_parts();
-        }
+        self.receivers.consumers.follow_placement(&mut self.io);
         self.process_work_queue();
         self.resume();
     }
 
     /// Sends the connection's commands to their broker sets.
-    pub(crate) fn flush(&mut self) {
-        self.context.flush_commands();
+    fn flush(&mut self) {
+        self.io.context.flush_commands();
         // The local set applies commands at once, so it may have produced results already.
         self.take_events();
         self.process_work_queue();
-        self.context.flush_commands();
+        self.io.context.flush_commands();
     }
 
     /// Handles the events from replicas. Confirms are cheap and handled at once, and deliveries are added to the work queue.
     fn take_events(&mut self) {
-        let mut events = std::mem::take(&mut self.events);
-        self.context.mailbox.take(&mut events);
-        for event in events.drain(..) {
+        let (receivers, io) = (&mut self.receivers, &mut self.io);
+        io.context.mailbox.take(&mut self.events);
+        for event in self.events.drain(..) {
             match event {
-                Event::Deliver(set, delivery, body) => match self.consumers.leases_ahead {
-                    true => self.enqueue_delivery(set, delivery, body),
-                    false => self.work.push_back(Work::Deliver(set, delivery, body)),
-                },
+                Event::Deliver(set, delivery, body) => {
+                    receivers
+                        .consumers
+                        .on_delivery(&mut io.work, set, delivery, body)
+                }
                 Event::Applied(..)
                 | Event::Refused(..)
                 | Event::OutcomeUnknown(..)
-                | Event::Rerouted(..) => self.on_publish_event(&event),
-                Event::Lost(set) => self.handle_set_lost(set),
-                Event::SkippedEntries(set, skipped) => self.skipped(set, &skipped),
-                Event::Cancelled(consumer) => self.cancel_after_held(consumer),
-                Event::TimedOut(timed_out) => self.timed_out(timed_out),
-                Event::SettledByReceipt(consumer, no) => self.on_settled_by_receipt(consumer, no),
-                Event::Recalled(consumer) => self.recalled(consumer),
-                Event::Available(queue) => self.on_pool_available(queue),
+                | Event::Rerouted(..) => self.publisher.on_event(io, &event),
+                Event::Lost(set) => receivers.on_set_lost(io, set),
+                Event::SkippedEntries(set, skipped) => receivers.on_skipped(io, set, &skipped),
+                Event::Cancelled(consumer) => receivers.on_cancelled(io, consumer),
+                Event::TimedOut(timed_out) => receivers.on_timed_out(io, timed_out),
+                Event::SettledByReceipt(consumer, no) => {
+                    receivers.on_settled_by_receipt(io, consumer, no)
+                }
+                Event::Recalled(consumer) => receivers.consumers.on_recalled(consumer),
+                Event::Available(queue) => receivers.on_pool_available(io, queue),
                 Event::Duplicate(..) => {}
             }
         }
-        self.events = events;
+    }
+
+    /// Processes the work queue until it is empty or has to wait: for room in the output buffer, for a body from disk, or for a broker set
+    /// to confirm the leases of a node that was unreachable for so long that they may have been revoked.
+    fn process_work_queue(&mut self) {
+        while self.io.frontend.has_room() {
+            let (consumers, io) = (&mut self.receivers.consumers, &mut self.io);
+            match io.work.pop() {
+                None => return,
+                Some(Work::Posted(posted)) => self.on_posted(posted),
+                Some(Work::Announce(consumer)) => consumers.announce(io, consumer),
+                Some(Work::ReadStream(consumer)) => consumers.read_stream(io, consumer),
+                Some(Work::Next(consumer)) => {
+                    if let Some(end) = consumers.release_buffered(&mut io.work, consumer) {
+                        self.take_events();
+                        self.receivers.consumers.claim(&mut self.io, consumer, end);
+                    }
+                }
+                Some(Work::Get { channel, queue }) => self.get(channel, queue, false),
+                Some(Work::Deliver(set, delivery, body)) => {
+                    let rest = if io.node.cluster.leases_valid(set) {
+                        consumers.deliver(io, set, delivery, body.as_ref())
+                    } else {
+                        Some(delivery)
+                    };
+                    if let Some(rest) = rest {
+                        return io.work.push_front(Work::Deliver(set, rest, body));
+                    }
+                }
+            }
+        }
+        self.receivers.consumers.drop_excess_backlog(&mut self.io);
+    }
+
+    fn on_posted(&mut self, posted: Posted) {
+        let io = &mut self.io;
+        match posted {
+            Posted::Answer(channel, answer) => io.frontend.answer_channel(channel, answer),
+            Posted::Got(channel, queue, answer) => {
+                self.receivers.gets.answer(io, channel, queue, answer)
+            }
+            Posted::Declared {
+                channel,
+                answer,
+                exclusive,
+            } => {
+                self.exclusive.extend(exclusive);
+                io.frontend.answer_channel(channel, answer);
+            }
+            Posted::Committed {
+                channel,
+                first_number,
+                is_applied,
+            } => self
+                .publisher
+                .on_commit_applied(io, channel, first_number, is_applied),
+            Posted::ChannelClosed(channel) => self.on_channel_closed(channel),
+            Posted::AllClosed => io.frontend.released(),
+            Posted::Consumer(consumer, result) => {
+                self.receivers.consumers.on_result(io, consumer, result)
+            }
+            Posted::Reply(reply) => self.receivers.replies.deliver(io, &reply),
+        }
     }
 
     /// Returns whether the front end must stop reading. If so, [`Self::ready`] completes when the cause has gone.
     fn is_backpressured(&mut self) -> bool {
-        let context = &self.context;
+        let context = &self.io.context;
         let full = context
-            .publisher
-            .active
-            .then(|| self.node.cluster.full_outbox(&context.mailbox));
+            .has_published
+            .then(|| self.io.node.cluster.full_outbox(&context.mailbox));
         self.gate.set_full_outbox(full.flatten());
         self.gate.is_backpressured()
     }
 
-    fn release_reply_bytes(&self, size: usize) {
-        self.reply_bytes.fetch_sub(size, Ordering::Relaxed);
+    /// Waits for the next event. This is cancel-safe: nothing is awaited after an event has been taken.
+    async fn ready(&mut self) {
+        let deadlines = [
+            self.receivers.consumers.deadline(),
+            self.io.context.routes.valid_until,
+            self.authorization.deadline(),
+        ];
+        if let Some(at) = deadlines.into_iter().flatten().min() {
+            self.signals.arm(at);
+        }
+        if self.io.work.is_loading() || self.gate.is_backpressured() {
+            // Boxed, because few connections ever wait here.
+            return Box::pin(self.ready_or_resumed()).await;
+        }
+        poll_fn(|context| self.poll_mailbox(context)).await;
+    }
+
+    /// Also waits for the body that is being read, for room in an outbox, and for the queue of a paused request.
+    async fn ready_or_resumed(&mut self) {
+        let (node, full) = (Arc::clone(&self.io.node), self.gate.full_outbox());
+        let paused = self.gate.awaited_version();
+        let event = poll_fn(|context| match self.io.work.poll_loading(&node, context) {
+            Poll::Ready(Some(failed)) => {
+                self.receivers
+                    .consumers
+                    .on_failed_read(&mut self.io, &failed);
+                Poll::Ready(())
+            }
+            Poll::Pending if !self.gate.poll_fetch(context) => self.poll_mailbox(context),
+            _ => Poll::Ready(()),
+        });
+        tokio::select! {
+            () = event => {}
+            () = async { if let Some(outbox) = &full { outbox.wait_for_room().await } }, if full.is_some() => {}
+            () = node.cluster.topology.changed_since(paused.unwrap_or(0)), if paused.is_some() => {}
+        }
+    }
+
+    fn poll_mailbox(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if std::task::ready!(self.io.context.mailbox.poll_ready(context)) {
+            self.handle_signals();
+        }
+        Poll::Ready(())
+    }
+
+    fn handle_signals(&mut self) {
+        for posted in self.io.tasks.take_results() {
+            // A result follows the events that the replicas produced before it.
+            self.take_events();
+            self.io.work.push(Work::Posted(posted));
+        }
+        for command in self.signals.take_commands() {
+            match command {
+                ConnectionCommand::Close(text) => self.io.frontend.shut_down(&text),
+                ConnectionCommand::Hold => self.update_blocked(),
+                // The requester may have timed out.
+                ConnectionCommand::Describe(sender) => drop(sender.send(self.details())),
+            }
+        }
+        let is_due = self.signals.poll();
+        self.apply_alarms();
+        if is_due {
+            self.handle_deadlines(Instant::now());
+        }
+    }
+
+    fn handle_deadlines(&mut self, now: Instant) {
+        let io = &mut self.io;
+        self.receivers.consumers.on_deadline(io, now);
+        if io.context.routes.valid_until.is_some_and(|at| at <= now) {
+            io.context.routes.clear();
+        }
+        let user = &io.context.caller.user;
+        if self.authorization.has_expired(user, now) {
+            let peer = self.registration.endpoints().peer;
+            tracing::warn!(%peer, "closing a connection, because the token of user '{user}' has expired");
+            io.frontend.shut_down(CREDENTIAL_EXPIRED);
+        }
+    }
+
+    /// If the alarms have changed, blocks or unblocks the connection. It routes its paused request and all later ones again, because other
+    /// broker sets may be full now.
+    #[inline]
+    fn apply_alarms(&mut self) {
+        if self.signals.take_alarm_change() {
+            self.io.context.routes.clear();
+            self.gate.retry_routing();
+            self.update_blocked();
+        }
+    }
+
+    /// Blocks or unblocks publishing according to the alarms and any operator's hold.
+    fn update_blocked(&mut self) {
+        let held = self.registration.client().and_then(|client| client.held());
+        let alarm = *self.io.node.alarm.borrow();
+        self.io
+            .frontend
+            .set_blocked(self.gate.update_blocked(held.as_deref(), alarm));
+    }
+
+    fn details(&self) -> ConnectionDetails {
+        let frontend = &self.io.frontend;
+        let view = |state: ChannelState| ChannelView {
+            consumers: self.receivers.consumers.describe(frontend, &state),
+            state,
+        };
+        ConnectionDetails {
+            channels: frontend.channel_states().into_iter().map(view).collect(),
+            protocol: frontend.describe(),
+        }
     }
 }

@@ -1,203 +1,249 @@
-//! Turns the session's requests into commands. A request that needs no reply is handled immediately. Any other runs in a task, which posts
-//! its result back to the connection.
+//! Passes a connection's requests to its parts, in order.
 //!
-//! Checks run in RabbitMQ's order: permission, existence, ownership, then other rules.
+//! A request is paused while its queue is switched to another broker set, while its set's disks are full, or while it waits for a decision
+//! of the user's authentication backend or for this node's copy of the topology. The front end reads nothing further until then.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use leveret_base::{BrokerError, ChannelId};
-use leveret_client::{self as client, BindingRequest, ChannelAnswer, ChannelRequest};
-use leveret_queue::set::Command;
-use leveret_topology::Resource;
+use leveret_base::{BrokerError, ChannelId, ErrorCode};
+use leveret_client::{ChannelAnswer, ChannelRequest, FailedOperation, PublishRequest, Settlement};
+use leveret_runtime::BoxedTask;
 
-use crate::connection::audit_events::run_audited;
-use crate::connection::{Connection, Posted};
-use crate::node::caller::Caller;
+use crate::connection::Connection;
+use crate::connection::definitions::DefinitionRequest;
+use crate::connection::gate::{PausedRequest, ResumeWhen};
+use crate::connection::publisher::PublishWait;
+use crate::node::Broker;
+use crate::rules::answers::answer_or_failure;
 
-/// Converts a result into a channel answer.
-pub(super) fn answer_or_failure(result: Result<ChannelAnswer, BrokerError>) -> ChannelAnswer {
-    result.unwrap_or_else(ChannelAnswer::Failed)
-}
+/// If the topology has not caught up after this time, for example because it has no quorum, this node answers from its own copy.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Connection {
-    /// Runs the part of a request that has to wait, and posts its result to the connection.
-    pub(super) fn spawn_task(
-        &mut self,
-        work: impl Future<Output = Option<Posted>> + Send + 'static,
-    ) {
-        let post = self.rare.posted.sender();
-        self.tasks.spawn(async move {
-            if let Some(posted) = work.await {
-                post.send(posted);
-            }
-        });
+    /// Starts a request, or queues it behind the paused one. `node` is passed so that its lock can be held while `self` is borrowed.
+    #[inline]
+    pub(super) fn request(&mut self, node: &Broker, channel: ChannelId, request: ChannelRequest) {
+        if let Some(later) = self.gate.later() {
+            return later.push((channel, request));
+        }
+        let publishes = matches!(
+            request,
+            ChannelRequest::Publish(_)
+                | ChannelRequest::Publishes(_)
+                | ChannelRequest::Commit { .. }
+        );
+        let _publishing = publishes.then(|| node.cluster.topology.publishing());
+        self.dispatch(channel, request);
     }
 
-    /// Like [`Self::spawn_task`], for work that is dropped if the client disconnects. Dropping it withdraws its commands.
-    pub(super) fn spawn_abandonable_task(
-        &mut self,
-        work: impl Future<Output = Option<Posted>> + Send + 'static,
-    ) {
-        let work = self.tasks.abandonable(work);
-        self.spawn_task(async move { work.await.flatten() });
-    }
-
-    /// Like [`Self::spawn_abandonable_task`], for work that produces a channel's answer.
-    fn answer_later(
-        &mut self,
-        channel: ChannelId,
-        work: impl Future<Output = Result<ChannelAnswer, BrokerError>> + Send + 'static,
-    ) {
-        self.spawn_abandonable_task(async move {
-            Some(Posted::Answer(channel, answer_or_failure(work.await)))
-        });
-    }
-
-    /// Returns the connection's identity, for work that runs outside its task.
-    pub(crate) fn caller(&self) -> Caller {
-        self.context.caller.clone()
-    }
-
-    /// Dispatches a request.
-    pub(super) fn handle_channel(&mut self, channel: ChannelId, request: ChannelRequest) {
+    fn dispatch(&mut self, channel: ChannelId, request: ChannelRequest) {
+        let (receivers, io) = (&mut self.receivers, &mut self.io);
+        let peer = self.registration.endpoints().peer;
+        let definition = |io| DefinitionRequest { io, channel, peer };
         match request {
             ChannelRequest::Publish(publish) => self.publish_each(channel, [publish]),
-            ChannelRequest::Publishes(run) => self.publish_run(channel, &run),
-            ChannelRequest::CheckPublish(publish) => self.check_publish(channel, &publish),
-            ChannelRequest::Settle(settlements) => self.settle(settlements),
-            ChannelRequest::Annotate(lease, headers) => self.annotate(lease, &headers),
-            ChannelRequest::Open => {
-                self.node.stats.channels_opened.inc();
-                self.node.stats.channels.inc();
-                let answer = match self.register_channel(channel) {
-                    Ok(()) => ChannelAnswer::Done,
-                    Err(error) => ChannelAnswer::Failed(error),
-                };
-                self.frontend.answer_channel(channel, answer);
+            ChannelRequest::Publishes(run) => {
+                if !io.context.append_run(channel, &run) {
+                    self.publish_each(channel, run.requests());
+                }
             }
-            ChannelRequest::Close => self.close_channel(channel),
-            ChannelRequest::Pass => self.frontend.answer_channel(channel, ChannelAnswer::Done),
-            ChannelRequest::SetCredit {
-                consumer,
-                credit,
-                report,
-            } => self.set_credit(consumer, credit, report),
-            ChannelRequest::AwaitPeers => {
-                let node = Arc::clone(&self.node);
-                self.answer_later(channel, async move {
-                    node.await_topology_on_peers().await;
-                    Ok(ChannelAnswer::Done)
-                });
+            ChannelRequest::CheckPublish(publish) => {
+                if let Err(error) = self.publisher.check(io, channel, &publish) {
+                    self.fail_or_retry(channel, error, ChannelRequest::CheckPublish(publish));
+                }
             }
             ChannelRequest::Commit {
                 publishes,
                 settlements,
-            } => {
-                self.commit(channel, publishes, settlements);
+            } => self.commit(channel, publishes, settlements),
+            ChannelRequest::Settle(settlements) => receivers.settle(io, &settlements),
+            ChannelRequest::Annotate(lease, headers) => receivers.annotate(io, lease, &headers),
+            ChannelRequest::SetCredit {
+                consumer,
+                credit,
+                report,
+            } => receivers.consumers.set_credit(io, consumer, credit, report),
+            ChannelRequest::LimitChannel { prefetch } => {
+                receivers.consumers.limit_channel(io, channel, prefetch);
+                io.frontend.answer_channel(channel, ChannelAnswer::Done);
             }
-            ChannelRequest::LimitChannel { prefetch } => self.limit_channel(channel, prefetch),
-            ChannelRequest::Consume(request) => self.consume(channel, &request),
-            ChannelRequest::ConsumeReplies { tag } => self.consume_replies(channel, tag),
-            ChannelRequest::Cancel { consumer } => self.cancel(channel, consumer),
-            ChannelRequest::Get { queue, no_ack } => self.get(channel, &queue, no_ack),
-            ChannelRequest::DeclareQueue(request) => self.declare_queue(channel, request, false),
+            ChannelRequest::Consume(request) => {
+                if let Err(error) = receivers.consumers.subscribe(io, channel, &request) {
+                    self.fail_or_retry(channel, error, ChannelRequest::Consume(request));
+                }
+            }
+            ChannelRequest::ConsumeReplies { tag } => {
+                receivers.replies.subscribe(io, channel, &tag)
+            }
+            ChannelRequest::Cancel { consumer } => receivers.cancel(io, channel, consumer),
+            ChannelRequest::Get { queue, no_ack } => self.get(channel, queue, no_ack),
+            ChannelRequest::Open => {
+                let opened = self.registration.open_channel(io, channel);
+                let answer = answer_or_failure(opened.map(|()| ChannelAnswer::Done));
+                io.frontend.answer_channel(channel, answer);
+            }
+            ChannelRequest::Close => self.close_channel(channel),
+            ChannelRequest::Pass => io.frontend.answer_channel(channel, ChannelAnswer::Done),
+            ChannelRequest::AwaitPeers => definition(io).run(|caller| async move {
+                caller.node.await_topology_on_peers().await;
+                Ok(ChannelAnswer::Done)
+            }),
+            ChannelRequest::DeclareQueue(request) => definition(io).declare_queue(request, false),
             ChannelRequest::DeclareGeneratedQueue(request) => {
-                self.declare_queue(channel, request, true)
+                definition(io).declare_queue(request, true)
             }
-            ChannelRequest::PurgeQueue { queue } => {
-                let (caller, event) = (
-                    self.caller(),
-                    self.audit_event("purge", Resource::Queue(&queue)),
-                );
-                let purge = async move { caller.purge(&queue).await };
-                self.answer_later(channel, run_audited(event, purge));
-            }
+            ChannelRequest::PurgeQueue { queue } => definition(io).purge_queue(queue),
             ChannelRequest::DeleteQueue {
                 queue,
                 if_unused,
                 if_empty,
-            } => {
-                let (caller, event) = (
-                    self.caller(),
-                    self.audit_event("delete", Resource::Queue(&queue)),
-                );
-                let has_left = self.tasks.finishing();
-                let delete = async move {
-                    caller
-                        .delete_queue(&queue, if_unused, if_empty, has_left)
-                        .await
-                };
-                self.answer_later(channel, run_audited(event, delete));
-            }
+            } => definition(io).delete_queue(queue, if_unused, if_empty),
             ChannelRequest::DeclareExchange(request) => {
-                let caller = self.caller();
-                self.answer_later(
-                    channel,
-                    async move { caller.declare_exchange(request).await },
-                );
+                definition(io).run(|caller| async move { caller.declare_exchange(request).await })
             }
             ChannelRequest::DeleteExchange {
                 exchange,
                 if_unused,
-            } => {
-                let event = self.audit_event("delete", Resource::Exchange(&exchange));
-                let caller = self.caller();
-                let delete = async move { caller.delete_exchange(exchange, if_unused).await };
-                self.answer_later(channel, run_audited(event, delete));
-            }
-            ChannelRequest::BindQueue(request) => self.bind(channel, request, true, true),
-            ChannelRequest::UnbindQueue(request) => self.bind(channel, request, true, false),
-            ChannelRequest::BindExchange(request) => self.bind(channel, request, false, true),
-            ChannelRequest::UnbindExchange(request) => self.bind(channel, request, false, false),
+            } => definition(io).delete_exchange(exchange, if_unused),
+            ChannelRequest::BindQueue(request) => definition(io).bind(request, true, true),
+            ChannelRequest::UnbindQueue(request) => definition(io).bind(request, true, false),
+            ChannelRequest::BindExchange(request) => definition(io).bind(request, false, true),
+            ChannelRequest::UnbindExchange(request) => definition(io).bind(request, false, false),
         }
     }
 
-    fn bind(&mut self, channel: ChannelId, request: BindingRequest, queue: bool, bind: bool) {
-        let caller = self.caller();
-        self.answer_later(
-            channel,
-            async move { caller.bind(request, queue, bind).await },
-        );
-    }
-
-    /// Sets a channel-wide prefetch limit. It applies per broker set, so a channel that consumes from two may hold twice as many messages.
-    fn limit_channel(&mut self, channel: ChannelId, prefetch: u16) {
-        let limit = Command::LimitChannel {
-            session: self.context.caller.session,
-            channel: channel.0,
-            limit: u32::from(prefetch),
-        };
-        self.recall_all(Some(channel));
-        self.consumers.has_channel_limit = true;
-        let sets: Vec<_> = self.node.cluster.sets().map(|(set, _)| set).collect();
-        for set in sets {
-            self.context.push(set, &limit);
+    pub(super) fn get(&mut self, channel: ChannelId, queue: String, no_ack: bool) {
+        if let Err(error) = self
+            .receivers
+            .gets
+            .start(&mut self.io, channel, &queue, no_ack)
+        {
+            self.fail_or_retry(channel, error, ChannelRequest::Get { queue, no_ack });
         }
-        self.frontend.answer_channel(channel, ChannelAnswer::Done);
     }
-}
 
-impl Connection {
-    pub(crate) fn declare_queue(
+    /// Publishes messages outside a transaction, stopping at the first one that has to wait or fails the channel.
+    fn publish_each(
         &mut self,
         channel: ChannelId,
-        request: client::QueueDeclaration,
-        is_generated: bool,
+        publishes: impl IntoIterator<Item = PublishRequest>,
     ) {
-        let caller = Caller {
-            may_use_reserved_names: is_generated,
-            ..self.caller()
-        };
-        self.spawn_task(async move {
-            let (answer, exclusive) = match caller.declare(request).await {
-                Ok((answer, exclusive)) => (answer, exclusive),
-                Err(error) => (ChannelAnswer::Failed(error), None),
+        let mut publishes = publishes.into_iter();
+        while let Some(publish) = publishes.next() {
+            let Some(result) = self
+                .publisher
+                .publish(&mut self.io, channel, &publish)
+                .transpose()
+            else {
+                continue;
             };
-            Some(Posted::Declared {
-                channel,
-                answer,
-                exclusive,
-            })
-        });
+            let rest = std::iter::once(publish).chain(publishes);
+            let paused = PausedRequest::new(channel, rest.collect());
+            return match result {
+                Ok(wait) => self.pause(paused, wait),
+                Err(error) => match self
+                    .authorization
+                    .fetch_for(&self.io.context.caller.user, &error)
+                {
+                    Some(fetch) => self.gate.pause(paused, ResumeWhen::Fetched(fetch)),
+                    None => self
+                        .io
+                        .frontend
+                        .fail_channel(channel, error, FailedOperation::Publish),
+                },
+            };
+        }
+    }
+
+    fn commit(
+        &mut self,
+        channel: ChannelId,
+        publishes: Vec<PublishRequest>,
+        settlements: Vec<Settlement>,
+    ) {
+        match self
+            .publisher
+            .begin_commit(&mut self.io, channel, &publishes)
+        {
+            Ok(commit) => {
+                self.receivers.settle(&mut self.io, &settlements);
+                commit.await_sets(&mut self.io);
+            }
+            Err(wait) => {
+                let mut paused = PausedRequest::new(channel, publishes);
+                paused.settlements = Some(settlements);
+                self.pause(paused, wait);
+            }
+        }
+    }
+
+    fn pause(&mut self, request: PausedRequest, wait: PublishWait) {
+        self.gate
+            .pause(request, ResumeWhen::TopologyChanges(wait.version));
+        if wait.is_for_disk {
+            self.gate.wait_for_disk();
+        }
+        if self.gate.waits_for_disk() {
+            self.update_blocked();
+            self.io.frontend.block_publisher();
+        }
+    }
+
+    /// Answers a request with its error. If the cause may be a missing decision or an outdated topology, waits and runs it again instead.
+    fn fail_or_retry(&mut self, channel: ChannelId, error: BrokerError, request: ChannelRequest) {
+        let decision = self
+            .authorization
+            .fetch_for(&self.io.context.caller.user, &error);
+        let Some(fetch) = decision.or_else(|| self.catch_up_for(&error)) else {
+            return self
+                .io
+                .frontend
+                .answer_channel(channel, ChannelAnswer::Failed(error));
+        };
+        let mut paused = PausedRequest::new(channel, Vec::new());
+        paused.later.push((channel, request));
+        self.gate.pause(paused, ResumeWhen::Fetched(fetch));
+    }
+
+    /// Returns the wait for the topology, if the missing resource may just have been declared on another node. A request waits only once.
+    fn catch_up_for(&mut self, error: &BrokerError) -> Option<BoxedTask> {
+        if error.code != ErrorCode::NotFound
+            || self.io.node.cluster.topology_group().is_up_to_date()
+            || !self.gate.take_topology_wait()
+        {
+            return None;
+        }
+        let node = Arc::clone(&self.io.node);
+        Some(Box::pin(async move {
+            _ = tokio::time::timeout(CATCH_UP_TIMEOUT, node.cluster.topology_barrier()).await;
+        }))
+    }
+
+    /// Retries the paused request if the topology has changed, and then starts those that were queued behind it.
+    pub(super) fn resume(&mut self) {
+        if !self.gate.is_paused() {
+            return;
+        }
+        let node = Arc::clone(&self.io.node);
+        let Some(paused) = self
+            .gate
+            .take_resumable(node.topology().version(), node.supervisor.is_stopping())
+        else {
+            return;
+        };
+        let publishing = node.cluster.topology.publishing();
+        match paused.settlements {
+            Some(settlements) => self.commit(paused.channel, paused.publishes, settlements),
+            None => self.publish_each(paused.channel, paused.publishes),
+        }
+        drop(publishing);
+        for (channel, request) in paused.later {
+            self.request(&node, channel, request);
+            self.gate.end_retry();
+        }
+        if self.gate.end_wait_for_disk() {
+            self.update_blocked();
+        }
     }
 }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, Clock, ErrorCode, QueueId, SetId, WallClock};
-use leveret_cluster::{Mailbox, ReadError};
+use leveret_cluster::ReadError;
 use leveret_queue::batch;
 use leveret_queue::batch::{Message, PublishOptions};
 use leveret_queue::set::{DeadLetter, DeathReason};
@@ -19,6 +19,7 @@ use crate::dead_letter::delayed_routing::DelayedRouter;
 use crate::node::Broker;
 use crate::node::replies::{ADDRESS_PREFIX, ReplyMessage};
 use crate::observe::log_limit::LogLimit;
+use crate::publish::context::ClientContext;
 use crate::publish::publish_options::message_group;
 use crate::publish::routes::{group_by_set, switching_version};
 use crate::publish::trace::message_trace;
@@ -65,8 +66,6 @@ pub(crate) enum Prepared {
 /// Prepares dead letters for the worker in [`crate::dead_letter`].
 pub(crate) struct LetterRouter<'a> {
     pub node: &'a Arc<Broker>,
-    /// The worker's mailbox, for dead letters that go to a direct reply-to address.
-    pub mailbox: &'a Arc<Mailbox>,
     /// Whether this node's copy of the topology is newer than the dead letter, and so proves that it has no destination.
     pub may_drop: bool,
     pub delayed: &'a DelayedRouter,
@@ -74,8 +73,14 @@ pub(crate) struct LetterRouter<'a> {
 }
 
 impl LetterRouter<'_> {
-    /// Reads a dead letter and routes it.
-    pub async fn prepare(&self, set: SetId, record: &QueueRecord, letter: &DeadLetter) -> Prepared {
+    /// Reads a dead letter and routes it. One for a direct reply-to address is sent through `context` at once.
+    pub async fn prepare(
+        &self,
+        context: &mut ClientContext,
+        set: SetId,
+        record: &QueueRecord,
+        letter: &DeadLetter,
+    ) -> Prepared {
         let cluster = &self.node.cluster;
         let target = target_of(record, letter.reason);
         let (Some(target), Some(handle)) = (target, cluster.set(set)) else {
@@ -143,11 +148,8 @@ impl LetterRouter<'_> {
                 properties: &death_headers.properties.0,
                 body: &[&message.body],
             };
-            let (vhost, mailbox) = (&record.vhost, self.mailbox);
-            let (_, set) = self.node.send_reply(mailbox, vhost, &reply);
-            if let Some(handle) = set.and_then(|set| self.node.cluster.set(set)) {
-                handle.kick();
-            }
+            context.send_reply(&record.vhost, &reply);
+            context.flush_commands();
             return Prepared::Discard;
         }
         if sets.is_empty() && !self.may_drop {

@@ -16,11 +16,10 @@ use crate::dead_letter::dead_letter_routing::{COSTLY_RETRY_AFTER, OutgoingLetter
 use crate::node::Broker;
 use crate::observe::log_limit::LogLimit;
 use crate::observe::protocol_counters::ProtocolLabel;
+use crate::publish::own_messages::choose_partitions;
 use crate::publish::publish_options::{options_after_delay, partition_selector};
 use crate::publish::queue_limits::QueueLimits;
-use crate::publish::routes::{
-    avoid_full_sets, extract_partitioned, group_by_set, select_partitions, switching_version,
-};
+use crate::publish::routes::{group_by_set, switching_version};
 use crate::publish::trace::message_trace::TracedDeath;
 use crate::rules::death::routing_keys;
 
@@ -202,12 +201,8 @@ fn find_route(
         topology.any_deduplicates(&targets),
         topology.group_usage(&targets),
     );
-    let mut partitioned = extract_partitioned(topology, &mut targets);
-    avoid_full_sets(node, &targets, &mut partitioned);
     let selector = partition_selector(&options.identity).unwrap_or(letter.id);
-    for (set, queues) in select_partitions(&[], &partitioned, selector).iter() {
-        targets.extend(queues.iter().map(|&queue| QueueTarget { queue, set: *set }));
-    }
+    choose_partitions(node, topology, &mut targets, selector);
     let (alone, together): (Vec<_>, Vec<_>) = targets.iter().copied().partition(may_refuse);
     let mut publishes = group_by_set(&together);
     publishes.extend(alone.iter().map(|to| (to.set, vec![to.queue])));

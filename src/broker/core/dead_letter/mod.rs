@@ -20,11 +20,11 @@ use tokio::time::Instant;
 
 use leveret_base::limits::RETAINED_IN_FLIGHT_MAX;
 use leveret_base::{ChannelId, HashMap, QueueId, SetId};
-use leveret_cluster::{Event, Mailbox, SetEffect};
+use leveret_cluster::{Event, SetEffect};
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 use leveret_queue::set::{Command, DeadLetter};
 use leveret_runtime::BoxedTask;
-use leveret_topology::{QueueRecord, TopologyCommand};
+use leveret_topology::{Principal, QueueRecord, TopologyCommand};
 
 use crate::dead_letter::dead_letter_proof::UnprovenLetters;
 use crate::dead_letter::dead_letter_routing::{LetterRouter, OutgoingLetter, Prepared};
@@ -33,9 +33,12 @@ use crate::dead_letter::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
 use crate::dead_letter::delayed_routing::DelayedRouter;
 use crate::definitions::delayed_queues::maintain_delayed_queues;
 use crate::node::Broker;
+use crate::node::caller::Caller;
 use crate::node::parts::drop_parts;
 use crate::observe::log_limit::LogLimit;
-use crate::publish::confirms::{PendingConfirms, PublishResult};
+use crate::publish::confirms::PublishResult;
+use crate::publish::context::ClientContext;
+use crate::publish::publisher::ConfirmTicket;
 
 /// The maximum number of dead letters of one queue in flight.
 const IN_FLIGHT_PER_QUEUE_MAX: usize = 512;
@@ -64,10 +67,9 @@ pub fn run(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) -> BoxedTask {
 
 async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
     let worker = Worker {
+        context: ClientContext::new(Caller::new(&node, Principal::operator(), ""), None),
         node,
-        mailbox: Arc::default(),
         in_flight: HashMap::default(),
-        confirms: PendingConfirms::default(),
         sent: HashMap::default(),
         last_number: 0,
         sent_per_set: BTreeMap::new(),
@@ -106,10 +108,9 @@ struct InFlightLetter {
 
 struct Worker {
     node: Arc<Broker>,
-    mailbox: Arc<Mailbox>,
+    context: ClientContext,
     in_flight: HashMap<DeadLetterKey, InFlightLetter>,
-    confirms: PendingConfirms,
-    /// The publishes in flight, by their numbers in `confirms`.
+    /// The publishes in flight, by the numbers of their tickets.
     sent: HashMap<u64, SentPublish>,
     last_number: u64,
     /// How many of them were sent to each set.
@@ -148,7 +149,7 @@ impl Worker {
                     Some(SetEffect::QueueGone(set, queue)) => self.queue_gone(set, queue).await,
                     None => return,
                 },
-                () = self.mailbox.ready() => self.handle_events(),
+                () = self.context.mailbox.ready() => self.handle_events(),
                 () = until(due) => self.retry_due(),
                 () = self.unproven.synchronised(&self.node), if !self.unproven.is_empty() => self.unproven.release(&mut self.ready),
                 () = self.node.cluster.topology.changed_since(self.version), if !self.paused.is_empty() => {}
@@ -237,7 +238,7 @@ impl Worker {
         let delete = TopologyCommand::DeleteQueue { id: queue };
         if let Err(error) = self
             .node
-            .submit_with_events(&delete, &leveret_topology::Principal::operator())
+            .submit_with_events(&delete, &Principal::operator())
             .await
         {
             tracing::warn!(%queue, %error, "failed to remove a deleted queue from the topology");
@@ -262,12 +263,13 @@ impl Worker {
             Some(record) => {
                 let router = LetterRouter {
                     node: &self.node,
-                    mailbox: &self.mailbox,
                     may_drop,
                     delayed: &self.delayed,
                     costly_logged: &self.costly_logged,
                 };
-                router.prepare(set, record, &letter).await
+                router
+                    .prepare(&mut self.context, set, record, &letter)
+                    .await
             }
             None if may_drop => Prepared::Discard,
             None => Prepared::Unproven,
@@ -397,9 +399,10 @@ impl Worker {
 
     fn handle_events(&mut self) {
         let (mut events, mut outcomes) = (std::mem::take(&mut self.events), Vec::new());
-        self.mailbox.take(&mut events);
+        self.context.mailbox.take(&mut events);
         for event in events.drain(..) {
-            self.confirms
+            self.context
+                .publisher
                 .handle(&self.node.cluster, &event, |outcome| outcomes.push(outcome));
             if let Event::Rerouted(set, _) = event {
                 // The dead letters that waited for room in the set have other targets now.
@@ -487,9 +490,6 @@ impl Worker {
             .for_each(|trace| trace.record(&self.node));
         let mut count = 0;
         for (set, queues) in &letter.sets {
-            let Some(handle) = self.node.cluster.set(*set) else {
-                continue;
-            };
             let each: Vec<&[QueueId]> = if retains && letter.after_delay.is_none() {
                 queues.chunks(1).collect()
             } else {
@@ -501,17 +501,22 @@ impl Worker {
                 if to.is_empty() {
                     continue;
                 }
-                let pushed = handle.publish(&self.mailbox, &to, options, &parts);
-                count += 1;
                 self.last_number += 1;
                 let (number, set) = (self.last_number, *set);
-                self.confirms
-                    .add(set, pushed, ChannelId(0), number, false, false);
+                let ticket = Some(ConfirmTicket::new(ChannelId(0), number));
+                if self
+                    .context
+                    .store(set, &to, options, &parts, ticket)
+                    .is_none()
+                {
+                    continue;
+                }
+                count += 1;
                 self.sent.insert(number, SentPublish { key, set, to });
                 *self.sent_per_set.entry(set).or_default() += 1;
             }
-            handle.kick();
         }
+        self.context.flush_commands();
         count
     }
 }

@@ -15,7 +15,7 @@ use leveret_topology::{Bind, Destination, ExchangeKind, TopologyCommand};
 use crate::direct::{DirectClient, FetchedMessage};
 use crate::node::caller::Caller;
 use crate::publish::context::ClientContext;
-use crate::publish::routes::route_copy;
+use crate::publish::own_messages::route_copy;
 
 impl Caller {
     /// Binds or unbinds. A new binding to an exchange with a history first receives that history.

@@ -20,7 +20,7 @@ use crate::direct::send::CONFIRM_TIMEOUT;
 use crate::direct::{DirectClient, PublishFailure};
 use crate::node::deadline::record_progress;
 use crate::publish::admission::MessageOrigin;
-use crate::publish::publisher::Publication;
+use crate::publish::message::Publication;
 use crate::rules::answers::{channel_error, settle_command};
 use crate::rules::stream::check_not_stream;
 

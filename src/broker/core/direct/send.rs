@@ -18,7 +18,8 @@ use crate::node::Broker;
 use crate::publish::admission::{MessageOrigin, admit, alarm_error};
 use crate::publish::confirms::PublishResult;
 use crate::publish::context::ClientContext;
-use crate::publish::publisher::{ConfirmTicket, MessageRef, Publication};
+use crate::publish::message::{MessageRef, Publication};
+use crate::publish::publisher::ConfirmTicket;
 
 /// The one channel of a request. Its publishes are numbered by their index.
 const CHANNEL: ChannelId = ChannelId(0);
@@ -76,7 +77,7 @@ impl PendingPublishes {
                 "The message was not confirmed in time: {}. It may or may not have been published.",
                 self.context.caller.node.stall_cause()
             );
-            for number in self.context.publisher.confirms.unconfirmed_numbers() {
+            for number in self.context.publisher.confirms().unconfirmed_numbers() {
                 self.results[number as usize] = Err(PublishFailure::Timeout(text.clone()));
             }
         }
@@ -89,12 +90,12 @@ impl PendingPublishes {
         on_duplicate: &mut (impl FnMut(usize, OriginalPublish) + Send),
     ) {
         let (context, mut events) = (&mut self.context, Vec::new());
-        while !context.publisher.confirms.is_empty() {
+        while !context.publisher.confirms().is_empty() {
             context.mailbox.ready().await;
             context.mailbox.take(&mut events);
             for event in events.drain(..) {
                 if let Event::Duplicate(set, seq, original) = event
-                    && let Some(number) = context.publisher.confirms.number_at(set, seq)
+                    && let Some(number) = context.publisher.confirms().number_at(set, seq)
                 {
                     on_duplicate(number as usize, original);
                 }
@@ -176,14 +177,11 @@ impl PendingPublishes {
         for (set, _) in &*plan.targets {
             // Once part of a batch is in an outbox, the rest is appended even if the outbox is full.
             let has_room = context.caller.set(*set)?.outbox().has_room();
-            if !has_room && !context.publisher.confirms.waits_for(*set) {
+            if !has_room && !context.publisher.confirms().waits_for(*set) {
                 return Ok(Appended::Blocked(BlockReason::Full(*set)));
             }
         }
-        let ticket = ConfirmTicket {
-            number: self.results.len() as u64,
-            tx: false,
-        };
+        let ticket = ConfirmTicket::new(CHANNEL, self.results.len() as u64);
         context.tally.received(CHANNEL, size, false);
         let routed = context.append(CHANNEL, &message, &plan, Some(ticket));
         Ok(Appended::Done { routed })
@@ -194,7 +192,7 @@ impl Drop for PendingPublishes {
     fn drop(&mut self) {
         self.context
             .publisher
-            .confirms
+            .confirms()
             .withdraw(&self.context.caller.node.cluster);
     }
 }
@@ -264,8 +262,7 @@ impl DirectClient {
         let node = &self.0.node;
         let mut context = ClientContext::new(self.0.clone(), None);
         context.tally.set_vhost(node.meters.vhost(&self.0.vhost));
-        // Each request starts at a random partition.
-        context.publisher.rotation = rand::random();
+        context.publisher.start_at_random_partition();
         let mut pending = PendingPublishes {
             context,
             deadline: Instant::now() + wait,
@@ -293,7 +290,7 @@ impl DirectClient {
             };
             match waited {
                 Ok(()) => {}
-                Err(error) if pending.context.publisher.confirms.is_empty() => return Err(error),
+                Err(error) if pending.context.publisher.confirms().is_empty() => return Err(error),
                 // All later messages are refused too, so that none overtakes this one.
                 Err(error) => pending
                     .results

@@ -7,6 +7,7 @@ use leveret_cluster::SetHandle;
 use leveret_topology::Principal;
 
 use crate::node::Broker;
+use crate::node::events::BrokerEvent;
 
 /// The user, vhost and session on whose behalf a request runs.
 #[derive(Clone)]
@@ -29,6 +30,17 @@ impl Caller {
             vhost: Arc::from(vhost),
             may_use_reserved_names: false,
         }
+    }
+
+    /// Returns what an event has where RabbitMQ names the Erlang process of a channel, or with 0 of the connection.
+    pub(crate) fn process_id(&self, channel: u16) -> String {
+        format!("<{}.{}.{channel}>", self.node.options.name, self.session.0)
+    }
+
+    /// Emits an event of this user in this vhost.
+    pub(crate) fn emit(&self, event: impl FnOnce() -> BrokerEvent) {
+        self.node
+            .emit(|| event().text("vhost", &self.vhost).by(&self.user));
     }
 
     pub(crate) fn set(&self, set: SetId) -> Result<&SetHandle, BrokerError> {

@@ -17,7 +17,6 @@ use leveret_base::limits::WINDOW_MESSAGES;
 use leveret_base::{ConsumerId, NodeId, QueueId, SetId};
 use leveret_cluster::{Event, Mailbox};
 use leveret_queue::batch;
-use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 use leveret_queue::set::{Command, ConsumerConfig, Credit, Delivery, QueueConfig, StreamStart};
 use leveret_runtime::{BoxedTask, Supervisor};
 
@@ -25,7 +24,7 @@ use crate::node::Broker;
 use crate::node::replies::{ReplyMessage, ReplyRouting};
 
 /// The relay queue's ID. No queue in the topology has it.
-const RELAY_QUEUE: QueueId = QueueId(u64::MAX);
+pub(crate) const RELAY_QUEUE: QueueId = QueueId(u64::MAX);
 
 const QUEUE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
@@ -77,42 +76,6 @@ impl Broker {
             config,
         });
         handle.kick();
-    }
-
-    /// Sends a message to the requester that its address identifies. Returns whether the key is a reply address, and the broker set that
-    /// the message was appended to, if any.
-    pub(crate) fn send_reply(
-        &self,
-        mailbox: &Arc<Mailbox>,
-        vhost: &str,
-        reply: &ReplyMessage<'_>,
-    ) -> (bool, Option<SetId>) {
-        let node = match self.replies.send(vhost, reply) {
-            ReplyRouting::NotAnAddress => return (false, None),
-            ReplyRouting::Handled => return (true, None),
-            ReplyRouting::Remote(node) => node,
-        };
-        if !self.is_peer(node) {
-            return (true, None);
-        }
-        let set = SetId::local(node);
-        let Some(handle) = self.cluster.set(set) else {
-            return (true, None);
-        };
-        let vhost = Bytes::copy_from_slice(vhost.as_bytes());
-        let parts = MessageParts {
-            flags: MessageFlags::default(),
-            exchange: &vhost,
-            routing_key: reply.routing_key,
-            bcc_keys: match reply.address == reply.routing_key {
-                true => &[],
-                false => std::slice::from_ref(reply.address),
-            },
-            properties: reply.properties,
-            body: reply.body,
-        };
-        handle.publish(mailbox, &[RELAY_QUEUE], PublishOptions::default(), &parts);
-        (true, Some(set))
     }
 
     /// Returns whether `node` is another member of the cluster.

@@ -8,7 +8,8 @@ use crate::node::access::clients::Endpoints;
 use crate::node::caller::Caller;
 use crate::observe::tally::Tally;
 use crate::publish::flush::UnflushedSets;
-use crate::publish::publisher::PublisherState;
+use crate::publish::publisher::Publisher;
+use crate::publish::routes::RouteCache;
 use crate::publish::trace::firehose::FirehoseState;
 use crate::publish::trace::message_trace::ConnectionTrace;
 
@@ -22,7 +23,10 @@ pub(crate) struct ClientContext {
     pub name: String,
     /// Receives the results of the client's commands.
     pub mailbox: Arc<Mailbox>,
-    pub publisher: PublisherState,
+    pub publisher: Publisher,
+    pub routes: RouteCache,
+    /// Whether the client has published. If so, a full outbox applies back-pressure to it.
+    pub has_published: bool,
     pub pushed: UnflushedSets,
     pub firehose: FirehoseState,
     pub trace_events: ConnectionTrace,
@@ -31,12 +35,15 @@ pub(crate) struct ClientContext {
 
 impl ClientContext {
     pub fn new(caller: Caller, endpoints: Option<Endpoints>) -> Self {
+        let mailbox = Arc::default();
         Self {
             caller,
             endpoints,
             name: String::new(),
-            mailbox: Arc::default(),
-            publisher: PublisherState::default(),
+            publisher: Publisher::new(Arc::clone(&mailbox)),
+            mailbox,
+            routes: RouteCache::default(),
+            has_published: false,
             pushed: UnflushedSets::default(),
             firehose: FirehoseState::default(),
             trace_events: ConnectionTrace::default(),

@@ -5,6 +5,8 @@ pub(crate) mod confirms;
 pub(crate) mod context;
 pub(crate) mod events;
 pub(crate) mod flush;
+pub(crate) mod message;
+pub(crate) mod own_messages;
 pub(crate) mod publish_options;
 pub(crate) mod publish_run;
 pub(crate) mod publisher;

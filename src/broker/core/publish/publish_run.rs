@@ -1,5 +1,5 @@
 //! The fast path for consecutive messages that have the same route and only need to be stored in one broker set. They are routed once, and
-//! appended under one lock. Every other message takes the path in [`crate::publish::publisher`], with the same result.
+//! appended under one lock. Every other message takes the path in [`crate::publish::message`], with the same result.
 
 use leveret_amqp::{PlainContent, is_plain};
 use leveret_base::ChannelId;
@@ -11,7 +11,8 @@ use crate::node::Broker;
 use crate::node::receipt::RECEIPTS_EXCHANGE;
 use crate::node::replies::ADDRESS_PREFIX;
 use crate::publish::context::ClientContext;
-use crate::publish::publisher::MessageRef;
+use crate::publish::message::MessageRef;
+use crate::publish::publisher::ConfirmTicket;
 use crate::publish::routes::Route;
 
 /// Publishes one message of a run, with the number of its confirm if it wants one. Returns `false`, and does nothing, if the message must
@@ -46,12 +47,7 @@ impl ClientContext {
     ) {
         let (_publishing, access) = (node.cluster.topology.publishing(), node.access.load());
         let is_allowed = self.allows_runs(names) && !access.interceptors.rewrites_publishes();
-        let Some(route) = self
-            .publisher
-            .routes
-            .last_route(node, names)
-            .filter(|_| is_allowed)
-        else {
+        let Some(route) = self.routes.last_route(node, names).filter(|_| is_allowed) else {
             return;
         };
         self.append_all(channel, names, &route, |append| {
@@ -101,19 +97,14 @@ impl ClientContext {
                 body: &[content.body],
             };
             let pushed = outbox.publish(queues, options, &parts);
-            if let Some(number) = confirm {
-                let (shared, tx) = (false, false);
-                self.publisher
-                    .confirms
-                    .add(set, pushed, channel, number, shared, tx);
-            }
-            self.publisher.sent += 1;
+            let ticket = confirm.map(|number| ConfirmTicket::new(channel, number));
+            self.publisher.track(set, pushed, ticket);
             self.tally
                 .received(channel, content.body.len(), confirm.is_some());
             self.tally.record_routed(&route.meter, route.queues);
         });
         drop(outbox);
-        self.publisher.active = true;
+        self.has_published = true;
         self.mark_for_flush(set);
         true
     }

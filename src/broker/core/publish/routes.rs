@@ -3,19 +3,18 @@
 //! A hit costs two comparisons of short byte strings. A miss takes the topology's read lock.
 
 use std::borrow::Cow;
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
 use leveret_amqp::RawProperties;
-use leveret_base::{BrokerError, ErrorCode, HashMap, QueueId, SetId};
+use leveret_base::{BrokerError, HashMap, QueueId, SetId};
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{
     GroupUsage, Permission, Principal, RECEIVED_FROM, Resource, Topology, TraceMode,
 };
 
 use crate::node::Broker;
-use crate::observe::log_limit::LogLimit;
 use crate::observe::meters::ExchangeMeter;
 use crate::observe::published_queues::PublishedQueues;
 use crate::publish::queue_limits::QueueLimits;
@@ -454,24 +453,4 @@ impl RouteCache {
         };
         Ok((route, result.reaches_delayed))
     }
-}
-
-/// Routes an unconfirmed copy of a message, or an event. If its exchange does not exist, it has no targets.
-pub(crate) fn route_copy(topology: &Topology, input: &RouteInput<'_>) -> Vec<QueueTarget> {
-    static LOGGED: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
-    let mut targets = Vec::new();
-    let Err(error) = topology.route(input, &mut targets) else {
-        return targets;
-    };
-    if error.code != ErrorCode::NotFound
-        && let Some(messages) = LOGGED.count(tokio::time::Instant::now())
-    {
-        tracing::warn!(
-            vhost = input.vhost,
-            messages,
-            why = error.text,
-            "an event or a copy of a message cannot be routed, and was dropped"
-        );
-    }
-    Vec::new()
 }

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use leveret_base::{BrokerError, ConsumerId, ErrorCode};
-use leveret_client::SettleOutcome;
+use leveret_client::{ChannelAnswer, SettleOutcome};
 use leveret_queue::set::{Command, Outcome};
 
 /// Returns the command that ends a range of a consumer's leases. Every settlement without a receipt is built here.
@@ -46,4 +46,14 @@ pub(crate) fn saturating_count(value: u64) -> u32 {
 pub(crate) fn consumer_features_unavailable() -> BrokerError {
     let text = "x-rewind-to and x-lease-mode are unavailable until every node has been upgraded to a release that supports them";
     channel_error(ErrorCode::PreconditionFailed, text.to_owned())
+}
+
+/// Converts a result into a channel answer.
+pub(crate) fn answer_or_failure(result: Result<ChannelAnswer, BrokerError>) -> ChannelAnswer {
+    result.unwrap_or_else(ChannelAnswer::Failed)
+}
+
+/// Returns whether a settlement returns its messages to their queue.
+pub(crate) fn requeues(outcome: SettleOutcome) -> bool {
+    !matches!(outcome, SettleOutcome::Ack | SettleOutcome::Reject)
 }

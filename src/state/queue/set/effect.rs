@@ -62,6 +62,12 @@ pub struct Delivery {
 }
 
 impl Delivery {
+    /// Returns the delivery number of the last message.
+    #[must_use]
+    pub fn last_no(&self) -> u64 {
+        self.first_no + u64::from(self.count) - 1
+    }
+
     /// Returns the messages from delivery number `no` on, or `None` if there are none.
     #[must_use]
     pub fn from_no(&self, no: u64) -> Option<Self> {

@@ -18,9 +18,9 @@ use leveret_topology::route::RouteInput;
 
 use crate::node::access::clients::Endpoints;
 use crate::publish::context::ClientContext;
-use crate::publish::publisher::MessageRef;
+use crate::publish::message::MessageRef;
+use crate::publish::own_messages::route_copy;
 use crate::publish::routes::Route;
-use crate::publish::routes::route_copy;
 use crate::rules::death::{routing_keys, text};
 
 const EXCHANGE: &str = "amq.rabbitmq.trace";

@@ -22,7 +22,7 @@ use leveret_trace::{EventBuffer, Field, Kind, MessageSequence, Span, SpanKind, U
 use crate::node::Broker;
 use crate::node::events::message_trace::client_fields;
 use crate::publish::context::ClientContext;
-use crate::publish::publisher::MessageRef;
+use crate::publish::message::MessageRef;
 use crate::publish::routes::Route;
 use crate::publish::trace::traced_publishes::{
     PublishOrigin, TraceIdWriter, TracedPublishes, add_trace_id, properties_to_record,

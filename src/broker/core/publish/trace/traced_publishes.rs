@@ -13,7 +13,7 @@ use leveret_base::coding::Writer as _;
 use leveret_base::{ChannelId, Millis};
 use leveret_trace::{EventRun, Field, MessageSequence, Uid, fields};
 
-use crate::publish::publisher::MessageRef;
+use crate::publish::message::MessageRef;
 
 /// Properties up to this size are recorded in full. Larger ones are recorded without their headers.
 const PROPERTIES_BYTES_MAX: usize = 4096;

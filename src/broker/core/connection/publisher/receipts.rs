@@ -1,0 +1,38 @@
+//! Handles a publish to the exchange for [receipts](crate::node::receipt), which settles the lease that the receipt names.
+
+use leveret_amqp::AMQPValue;
+use leveret_amqp::value::as_int;
+use leveret_base::{BrokerError, ErrorCode};
+use leveret_client::PublishRequest;
+
+use crate::node::receipt::{HEADER, parse_outcome, receipt_command};
+use crate::publish::publisher::ConfirmTicket;
+use crate::rules::answers::channel_error;
+use crate::work::ClientIo;
+
+pub(super) fn publish(
+    io: &mut ClientIo,
+    publish: &PublishRequest,
+    ticket: Option<ConfirmTicket>,
+) -> Result<(), BrokerError> {
+    let receipt = match publish.properties.header(HEADER.as_bytes()) {
+        Some(AMQPValue::LongString(text)) => text.as_bytes().to_vec(),
+        _ => publish.body.parts.concat(),
+    };
+    let visibility = publish.properties.header(b"x-visibility-timeout");
+    let action = String::from_utf8_lossy(&publish.routing_key);
+    let outcome = parse_outcome(&action, visibility.as_ref().and_then(as_int));
+    let outcome = outcome.map_err(|text| channel_error(ErrorCode::PreconditionFailed, text))?;
+    let found = receipt_command(&io.node, &io.context.caller.user, &receipt, None, outcome)?;
+    let found = found.and_then(|(set, command)| Some((set, io.node.cluster.set(set)?, command)));
+    if let Some((set, handle, command)) = found {
+        io.context.has_published = true;
+        io.context
+            .publisher
+            .append_command((set, handle), &command, ticket);
+        io.context.mark_for_flush(set);
+    } else if let Some(ticket) = ticket {
+        io.frontend.nack_publish(ticket.channel, ticket.number);
+    }
+    Ok(())
+}

@@ -1,0 +1,174 @@
+//! At-most-once delivery to consumers without acknowledgements.
+//!
+//! A delivery from a replicated queue is held until its broker set has applied [`Command::AnnounceSend`] for it. The message then cannot
+//! return to the queue after a crash of this node. Deliveries are announced only while the client's socket takes more, so a crash loses
+//! little more than the socket holds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use leveret_base::ConsumerId;
+use leveret_client::CreditReport;
+use leveret_queue::set::{Command, Delivery, Reply};
+
+use crate::consume::leases::HeldLeases;
+use crate::work::{ClientIo, ConsumerResult, Posted};
+
+/// The size of one announcement. It also takes the rest of the last run.
+const ANNOUNCED_BYTES_MAX: u64 = 2 * 1024 * 1024;
+
+/// A message counts with this many bytes besides its body.
+const MESSAGE_OVERHEAD_BYTES: u64 = 256;
+
+/// The pause before a failed announcement or read is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The longest time that a cancellation waits to learn whether the queue was deleted.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A no-ack consumer's progress in announcing its deliveries.
+#[derive(Debug, Default)]
+pub(super) struct Announcements {
+    /// The highest delivery number that may be sent.
+    until: u64,
+    /// Whether a [`ConsumerResult::Announced`] will release its held deliveries.
+    is_waiting: bool,
+    /// The answer to its client's link credit, which must follow those deliveries.
+    report: Option<(CreditReport, u64)>,
+    /// The epoch of the node's pipe when the consumer subscribed. It advances if the broker set gives up the node.
+    epoch: u64,
+}
+
+impl Announcements {
+    pub fn new(epoch: u64) -> Self {
+        Self {
+            epoch,
+            ..Self::default()
+        }
+    }
+
+    pub fn covers(&self, delivery: &Delivery) -> bool {
+        delivery.last_no() <= self.until
+    }
+
+    /// Notes that a delivery is held. Returns whether an announcement must be made, because none is under way.
+    pub fn begin_wait(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_waiting, true)
+    }
+
+    /// Releases the held deliveries after a pause, without announcing more.
+    pub fn retry_later(&mut self, io: &mut ClientIo, consumer: ConsumerId) {
+        self.is_waiting = true;
+        io.tasks.wait_for(retry(consumer));
+    }
+
+    /// Announces the first of the held deliveries.
+    pub fn announce<'a>(
+        &self,
+        io: &mut ClientIo,
+        leases: &HeldLeases,
+        held: impl Iterator<Item = &'a Delivery>,
+    ) {
+        let (consumer, until) = (leases.id(), self.next_end(held));
+        let Some(reply) = io.send_request(leases.set(), &Command::AnnounceSend { consumer, until })
+        else {
+            return;
+        };
+        io.tasks.wait_for(async move {
+            match reply.reply().await {
+                Ok(Reply::Done) => {
+                    Some(Posted::Consumer(consumer, ConsumerResult::Announced(until)))
+                }
+                _ => retry(consumer).await,
+            }
+        });
+    }
+
+    fn next_end<'a>(&self, held: impl Iterator<Item = &'a Delivery>) -> u64 {
+        let (mut until, mut bytes) = (self.until, 0);
+        for run in held {
+            until = run.last_no();
+            bytes += u64::from(run.count) * (u64::from(run.size) + MESSAGE_OVERHEAD_BYTES);
+            if bytes >= ANNOUNCED_BYTES_MAX {
+                break;
+            }
+        }
+        until
+    }
+
+    /// Ends the wait, and returns the report that was postponed during it.
+    pub fn end_wait(&mut self, until: u64) -> Option<(CreditReport, u64)> {
+        self.until = self.until.max(until);
+        self.is_waiting = false;
+        self.report.take()
+    }
+
+    /// Postpones the answer to link credit while deliveries that could use it are held. Returns whether it did.
+    pub fn postpone_report(&mut self, report: CreditReport, ready: u64) -> bool {
+        // The answer to a drain also answers an echo.
+        if self.is_waiting && !matches!(self.report, Some((CreditReport::Drain, _))) {
+            self.report = Some((report, ready));
+        }
+        self.is_waiting
+    }
+
+    /// Finds out why the broker set has cancelled the consumer. Returns `false` if this node does not know that set.
+    pub fn inspect_cancellation(&self, io: &mut ClientIo, leases: &HeldLeases) -> bool {
+        let Some(handle) = io.node.cluster.set(leases.set()) else {
+            return false;
+        };
+        let reply = handle.send_request(&Command::InspectPart {
+            queue: leases.queue(),
+        });
+        let (node, outbox) = (Arc::clone(&io.node), Arc::clone(handle.outbox()));
+        let (consumer, epoch) = (leases.id(), self.epoch);
+        io.tasks.wait_for(async move {
+            let result = match timeout(INSPECTION_TIMEOUT, node.unless_unavailable(reply)).await {
+                // If the set has given up this node, other consumers may have had the messages before the queue was deleted.
+                Ok(Some(Reply::NoQueue)) if outbox.epoch() == epoch => ConsumerResult::QueueDeleted,
+                _ => ConsumerResult::Cancelled,
+            };
+            Some(Posted::Consumer(consumer, result))
+        });
+        true
+    }
+}
+
+async fn retry(consumer: ConsumerId) -> Option<Posted> {
+    tokio::time::sleep(RETRY_DELAY).await;
+    Some(Posted::Consumer(consumer, ConsumerResult::Announced(0)))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use crate::work::test::delivery;
+
+    #[test]
+    fn announcement_ends_with_the_run_that_fills_it() {
+        let size = 1024 * 1024;
+        let held = [1, 2, 3].map(|no| Delivery {
+            size,
+            ..delivery(1, no, 1)
+        });
+        let mut announcements = Announcements::default();
+        assert!(announcements.begin_wait() && !announcements.begin_wait());
+        announcements.end_wait(announcements.next_end(held.iter()));
+        assert_eq!(
+            held.map(|run| announcements.covers(&run)),
+            [true, true, false]
+        );
+    }
+
+    #[test]
+    fn postponed_drain_is_not_replaced_by_an_echo() {
+        let mut announcements = Announcements::default();
+        assert!(!announcements.postpone_report(CreditReport::Echo, 1));
+        announcements.begin_wait();
+        assert!(announcements.postpone_report(CreditReport::Drain, 2));
+        assert!(announcements.postpone_report(CreditReport::Echo, 3));
+        assert_eq!(announcements.end_wait(0), Some((CreditReport::Drain, 2)));
+    }
+}

@@ -1,0 +1,53 @@
+//! The flow control of a consumer with link credit and no prefetch. Each partition leases as many messages as the consumer has credit.
+
+/// The most messages that one partition leases ahead of the socket, however high the credit is.
+const LEASES_MAX: u64 = 8192;
+
+/// The delivery numbers of one partition's consumer.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::consume) struct LinkProgress {
+    /// The last one that was sent or requeued.
+    passed: u64,
+    /// The last one that the broker set may lease.
+    until: u64,
+    /// Whether the consumer has credit beyond `until`.
+    is_capped: bool,
+}
+
+impl LinkProgress {
+    /// Returns whether the broker set has not been given any credit yet.
+    pub fn is_new(&self) -> bool {
+        self.until == 0
+    }
+
+    pub fn is_used_up(&self) -> bool {
+        self.passed >= self.until
+    }
+
+    /// Returns the last delivery number that the broker set may lease for this credit. A drain is not renewed by [`Self::pass`].
+    pub fn allow(&mut self, credit: u32, is_drain: bool) -> u64 {
+        self.until = self.passed + u64::from(credit).min(LEASES_MAX);
+        self.is_capped = u64::from(credit) > LEASES_MAX && !is_drain;
+        self.until
+    }
+
+    /// Notes that the messages up to `no` were sent or requeued. Returns whether the broker set must be allowed more.
+    pub fn pass(&mut self, no: u64) -> bool {
+        self.passed = no;
+        self.is_capped && self.until.saturating_sub(no) < LEASES_MAX / 2
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn large_credit_is_leased_in_portions() {
+        let mut link = LinkProgress::default();
+        assert_eq!(link.allow(u32::MAX, false), LEASES_MAX);
+        assert!(!link.pass(LEASES_MAX / 2) && link.pass(LEASES_MAX / 2 + 1));
+        assert_eq!(link.allow(10, false), LEASES_MAX / 2 + 11);
+        assert!(!link.pass(LEASES_MAX / 2 + 11) && link.is_used_up());
+    }
+}

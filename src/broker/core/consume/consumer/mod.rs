@@ -1,0 +1,549 @@
+//! The connection's side of one consumer in one partition: its unsettled messages, and the flow control that limits them.
+//!
+//! Invariant: deliveries reach the client in the order of their numbers. While one is held, the later ones are held behind it.
+
+mod announcements;
+mod lease_ahead;
+mod link_progress;
+mod prefetch;
+mod send;
+mod send_window;
+mod settings;
+mod stream_cursor;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use leveret_base::{ClusterLevel, ConsumerId};
+use leveret_client::{CreditReport, Settlement};
+use leveret_cluster::ReadError;
+use leveret_queue::set::{Command, Delivery, StreamStart, StreamView};
+
+use crate::consume::leases::HeldLeases;
+use crate::observe::stats::QueueType;
+use crate::rules::answers::requeues;
+use crate::work::{ClientIo, ConsumerResult, Posted, Work, WorkQueue};
+use announcements::Announcements;
+use link_progress::LinkProgress;
+use prefetch::PrefetchFlow;
+use send_window::SendWindow;
+use settings::FlowKind;
+use stream_cursor::StreamCursor;
+
+pub(super) use settings::ConsumerSettings;
+
+/// The time after which messages that could not be read are requeued.
+const UNREADABLE_LEASE: Duration = Duration::from_secs(60);
+
+/// A run that has not been sent, with its log entry if its set is remote.
+pub(super) type HeldDelivery = (Delivery, Option<Bytes>);
+
+/// The stages of a consumer's life.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ConsumerStage {
+    /// Its `basic.consume` is pending. Deliveries wait for consume-ok.
+    Opening,
+    Open,
+    /// It is detached. Its unsettled messages may still be settled.
+    Cancelled,
+}
+
+/// The state of a [`FlowKind`].
+#[derive(Debug)]
+enum Flow {
+    Prefetch(Box<PrefetchFlow>),
+    Window(SendWindow),
+    Link(LinkProgress),
+    Cursor(Box<StreamCursor>),
+}
+
+/// One consumer in one partition of its queue.
+#[derive(Debug)]
+pub(super) struct LocalConsumer {
+    leases: HeldLeases,
+    settings: Arc<ConsumerSettings>,
+    /// The consumer whose tag its deliveries carry: the one in the partition that the client subscribed to first.
+    main: ConsumerId,
+    stage: ConsumerStage,
+    /// Whether its client is cancelling it.
+    is_cancelling: bool,
+    /// For a further partition, the sequence number of the command that attached it.
+    attach_seq: u64,
+    flow: Flow,
+    /// The number of messages that were sent and not settled.
+    unsettled: u64,
+    /// Deliveries that wait for consume-ok, for link credit or for their announcement.
+    held: Vec<HeldDelivery>,
+    announcements: Announcements,
+}
+
+impl LocalConsumer {
+    /// Creates the consumer in a queue's first partition, or with `main` in a further one.
+    pub fn new(
+        io: &ClientIo,
+        leases: HeldLeases,
+        settings: Arc<ConsumerSettings>,
+        main: Option<ConsumerId>,
+    ) -> Self {
+        let config = &settings.config;
+        let flow = match settings.flow {
+            FlowKind::Prefetch(limit) => {
+                // Leases that outlive their connection are excluded, because unsent messages would stay leased.
+                let is_eligible = main.is_none()
+                    && !(config.keep_leases || config.read_only || settings.has_credit)
+                    && leases.queue_type() != QueueType::Stream
+                    && !leases.set().is_local();
+                Flow::Prefetch(Box::new(PrefetchFlow::new(limit, is_eligible)))
+            }
+            FlowKind::Window => Flow::Window(SendWindow::default()),
+            FlowKind::Link => Flow::Link(LinkProgress::default()),
+            FlowKind::Cursor => Flow::Cursor(Box::new(StreamCursor::new(leases.id()))),
+        };
+        let handle = io.node.cluster.set(leases.set());
+        Self {
+            main: main.unwrap_or(leases.id()),
+            stage: main.map_or(ConsumerStage::Opening, |_| ConsumerStage::Open),
+            announcements: Announcements::new(handle.map_or(0, |set| set.outbox().epoch())),
+            leases,
+            settings,
+            is_cancelling: false,
+            attach_seq: 0,
+            flow,
+            unsettled: 0,
+            held: Vec::new(),
+        }
+    }
+
+    pub fn leases(&self) -> &HeldLeases {
+        &self.leases
+    }
+
+    pub fn settings(&self) -> &Arc<ConsumerSettings> {
+        &self.settings
+    }
+
+    pub fn main(&self) -> ConsumerId {
+        self.main
+    }
+
+    pub fn stage(&self) -> ConsumerStage {
+        self.stage
+    }
+
+    pub fn is_cancelling(&self) -> bool {
+        self.is_cancelling
+    }
+
+    pub fn has_cursor(&self) -> bool {
+        matches!(self.flow, Flow::Cursor(_))
+    }
+
+    /// Returns whether it is detached, and has no unsettled messages.
+    pub fn is_finished(&self) -> bool {
+        self.stage == ConsumerStage::Cancelled && self.unsettled == 0
+    }
+
+    /// Returns whether the broker set has applied its subscription, if the pipe is applied up to this number.
+    pub fn is_attached_at(&self, applied: u64) -> bool {
+        self.stage == ConsumerStage::Open && self.attach_seq <= applied
+    }
+
+    pub fn subscribe_command(&self) -> Command {
+        Command::Subscribe {
+            consumer: self.leases.id(),
+            queue: self.leases.queue(),
+            config: self.settings.config,
+        }
+    }
+
+    /// Subscribes without waiting for a reply, and forgets the deliveries of an earlier subscription.
+    pub fn attach(&mut self, io: &mut ClientIo) {
+        self.held.clear();
+        let seq = io
+            .context
+            .push(self.leases.set(), &self.subscribe_command());
+        if self.stage == ConsumerStage::Open {
+            self.attach_seq = seq;
+        }
+    }
+
+    /// Starts the deliveries after consume-ok.
+    pub fn open(&mut self, work: &mut WorkQueue) {
+        self.stage = ConsumerStage::Open;
+        self.resume(work);
+    }
+
+    /// Moves its held deliveries to the front of the work queue, and lets its cursor go on.
+    pub fn resume(&mut self, work: &mut WorkQueue) {
+        if let Flow::Cursor(cursor) = &mut self.flow {
+            cursor.schedule(work);
+        }
+        for (delivery, body) in self.held.drain(..).rev() {
+            work.push_front(Work::Deliver(self.leases.set(), delivery, body));
+        }
+    }
+
+    /// Notes that its client has sent `basic.cancel`, and recalls the messages that were leased ahead.
+    pub fn begin_cancel(&mut self, io: &mut ClientIo) {
+        self.recall(io);
+        self.is_cancelling = true;
+    }
+
+    /// Like [`Self::begin_cancel`], when its channel closes. Also returns the unsent deliveries if its leases outlive it, because nothing
+    /// else would end those.
+    pub fn begin_close(&mut self, io: &mut ClientIo) {
+        self.begin_cancel(io);
+        if self.unsettled > 0 {
+            self.leases.close_pool(&io.node);
+        }
+        if self.settings.config.keep_leases {
+            let queued = io
+                .work
+                .deliveries()
+                .filter(|run| run.consumer == self.leases.id());
+            let unsent = queued.chain(self.held.iter().map(|(run, _)| run));
+            for delivery in unsent.copied().collect::<Vec<_>>() {
+                self.requeue(io, &delivery);
+            }
+        }
+    }
+
+    /// Ends its subscription after the broker set has been told, and returns the messages that it was not sent.
+    pub fn detach(&mut self, io: &mut ClientIo) {
+        self.report_sent(io);
+        // The broker set itself takes back what a no-ack consumer was not sent.
+        if self.settings.config.until_sent && io.node.level() >= ClusterLevel::SEVENTH {
+            let consumer = self.leases.id();
+            io.context
+                .push(self.leases.set(), &Command::Detach { consumer });
+        }
+        self.requeue_held(io);
+        self.held.clear();
+        self.stage = ConsumerStage::Cancelled;
+    }
+
+    /// Requeues the held deliveries, and returns the number of their messages. A no-ack consumer has no leases to give back, and its broker
+    /// set counts its messages as sent in their order.
+    pub fn requeue_held(&mut self, io: &mut ClientIo) -> u64 {
+        if self.settings.config.no_ack {
+            return 0;
+        }
+        let held = std::mem::take(&mut self.held);
+        if let (Flow::Link(link), Some((last, _))) = (&mut self.flow, held.last()) {
+            link.pass(last.last_no());
+        }
+        for (delivery, _) in &held {
+            self.requeue(io, delivery);
+        }
+        held.iter().map(|(run, _)| u64::from(run.count)).sum()
+    }
+
+    fn requeue(&self, io: &mut ClientIo, delivery: &Delivery) {
+        if !self.has_cursor() {
+            io.requeue(self.leases.set(), delivery);
+        }
+    }
+
+    pub fn unregister(self, io: &mut ClientIo) {
+        self.leases.unregister(io, self.settings.config.keep_leases);
+    }
+
+    /// Returns the first delivery number that this connection has not received.
+    pub fn first_unseen(&self, work: &WorkQueue) -> u64 {
+        let held = self.held.iter().map(|(run, _)| run.last_no()).max();
+        let buffered = self.prefetch().map(|flow| flow.ahead.last_no());
+        self.leases
+            .first_unseen(work)
+            .max(held.max(buffered).unwrap_or(0) + 1)
+    }
+
+    /// Sends a settlement to the broker set. Unless `is_urgent`, it may wait for others while the consumer has enough to do.
+    #[inline]
+    pub fn settle(&mut self, io: &mut ClientIo, settlement: &Settlement, is_urgent: bool) {
+        let count = settlement.last - settlement.first + 1;
+        self.unsettled = self.unsettled.saturating_sub(count);
+        let (set, command) = (self.leases.set(), self.leases.settle(io, settlement));
+        if self.has_cursor() {
+            // This only frees the prefetch.
+            if self.settings.prefetch > 0 && !self.held.is_empty() {
+                self.resume(&mut io.work);
+            }
+            return;
+        }
+        if requeues(settlement.outcome) {
+            // A requeued message must be delivered next, before any that were leased ahead.
+            self.recall(io);
+            self.leases.close_pool(&io.node);
+            io.context.push(set, &command);
+            return;
+        }
+        // The next message of a group may be waiting, and a local set has no disk write to save.
+        let mut is_urgent = is_urgent
+            || self.settings.has_groups
+            || set.is_local()
+            || self.main != self.leases.id();
+        if let Flow::Prefetch(flow) = &mut self.flow {
+            is_urgent = flow.is_urgent(io, &self.leases, (count, self.unsettled), is_urgent);
+        }
+        if is_urgent {
+            io.context.push(set, &command);
+        } else {
+            io.context.push_deferred(set, &command);
+        }
+        if let (Flow::Prefetch(flow), ConsumerStage::Open) = (&mut self.flow, self.stage) {
+            flow.on_settled(io, &self.leases, count);
+        }
+    }
+
+    pub fn on_settled_by_receipt(&mut self, io: &mut ClientIo, no: u64) {
+        if self.leases.on_settled_by_receipt(io, no) {
+            self.unsettled = self.unsettled.saturating_sub(1);
+        }
+    }
+
+    /// Counts sent messages. A window is renewed each time a quarter of it has been used.
+    pub fn record_sent(&mut self, io: &mut ClientIo, count: u32, bytes: usize) {
+        let no_ack = self.settings.config.no_ack;
+        if !no_ack {
+            self.unsettled += u64::from(count);
+        }
+        if let Flow::Prefetch(flow) = &mut self.flow
+            && self.unsettled == u64::from(count)
+        {
+            flow.ahead.start_processing();
+        } else if let Flow::Window(window) = &mut self.flow
+            && window.record(count, bytes, no_ack)
+        {
+            self.renew_window(io);
+        }
+    }
+
+    fn renew_window(&mut self, io: &mut ClientIo) {
+        if let Flow::Window(window) = &mut self.flow {
+            let (consumer, add) = (self.leases.id(), window.renew());
+            io.context
+                .push(self.leases.set(), &Command::Grant { consumer, add });
+        }
+    }
+
+    /// Returns whether its broker set still keeps no-ack messages that have been sent.
+    pub fn has_unreported(&self) -> bool {
+        self.settings.config.until_sent
+            && matches!(self.flow, Flow::Window(window) if window.is_used())
+    }
+
+    /// Reports how many no-ack messages were actually sent. Only those count as consumed.
+    pub fn report_sent(&mut self, io: &mut ClientIo) {
+        if self.has_unreported() {
+            self.renew_window(io);
+        }
+    }
+
+    /// Handles a delivery whose log entry could not be read.
+    pub fn on_unreadable(&mut self, io: &mut ClientIo, delivery: Delivery, error: &ReadError) {
+        let set = self.leases.set();
+        if let (Flow::Cursor(cursor), Some(offset)) = (&mut self.flow, delivery.offset) {
+            tracing::debug!(%set, offset, %error, "messages of a stream cannot be read now");
+            cursor.reread(offset);
+            return self.restart_cursor(&mut io.work);
+        }
+        tracing::error!(%set, position = ?delivery.first, %error, "messages cannot be read");
+        io.node.stats.unreadable.inc_by(u64::from(delivery.count));
+        if delivery.offset.is_some() {
+            io.requeue(set, &delivery);
+        } else if error.may_pass() && self.settings.config.no_ack {
+            self.held.insert(0, (delivery, None));
+            self.announcements.retry_later(io, delivery.consumer);
+        } else {
+            self.skip_unreadable(io, delivery);
+        }
+    }
+
+    /// Continues after messages that cannot be read. Their lease may have no deadline, so it is given back after a while. They are then
+    /// redelivered here, or on a node with an intact copy.
+    fn skip_unreadable(&mut self, io: &mut ClientIo, delivery: Delivery) {
+        if self.settings.config.no_ack {
+            return self.record_sent(io, delivery.count, 0);
+        }
+        let result = ConsumerResult::Unreadable(self.leases.set(), delivery);
+        io.tasks.wait_for(async move {
+            tokio::time::sleep(UNREADABLE_LEASE).await;
+            Some(Posted::Consumer(delivery.consumer, result))
+        });
+    }
+}
+
+/// At-most-once delivery.
+impl LocalConsumer {
+    fn must_announce(&self, io: &ClientIo) -> bool {
+        let config = &self.settings.config;
+        let is_settled_on_send =
+            self.settings.is_settled_on_send && !config.read_only && !self.leases.set().is_local();
+        (config.until_sent || is_settled_on_send)
+            && self.leases.queue_type() != QueueType::Stream
+            && self.stage != ConsumerStage::Cancelled
+            && io.node.level() >= ClusterLevel::SEVENTH
+    }
+
+    pub fn announce(&self, io: &mut ClientIo) {
+        let held = self.held.iter().map(|(run, _)| run);
+        self.announcements.announce(io, &self.leases, held);
+    }
+
+    /// Moves the held deliveries to the front of the work queue. Those after `until` are then held again.
+    pub fn on_announced(&mut self, work: &mut WorkQueue, until: u64) {
+        if let Some((report, ready)) = self.announcements.end_wait(until) {
+            let report = Posted::Consumer(self.main, ConsumerResult::CreditSet(report, ready));
+            work.push_front(Work::Posted(report));
+        }
+        self.resume(work);
+    }
+
+    /// See [`Announcements::postpone_report`].
+    pub fn postpone_report(&mut self, report: CreditReport, ready: u64) -> bool {
+        self.announcements.postpone_report(report, ready)
+    }
+
+    /// Returns whether a cancellation by its broker set must wait. If its queue was deleted, the held deliveries cannot return and are sent
+    /// first.
+    pub fn postpones_cancellation(&self, io: &mut ClientIo) -> bool {
+        self.must_announce(io) && self.announcements.inspect_cancellation(io, &self.leases)
+    }
+}
+
+/// Link credit, and a stream's cursor.
+impl LocalConsumer {
+    pub fn link(&mut self) -> Option<&mut LinkProgress> {
+        match &mut self.flow {
+            Flow::Link(link) => Some(link),
+            _ => None,
+        }
+    }
+
+    /// Lets a cursor send this report when it has used its new credit.
+    pub fn expect_report(&mut self, report: Option<CreditReport>) {
+        if let Flow::Cursor(cursor) = &mut self.flow {
+            cursor.expect_report(report);
+        }
+    }
+
+    pub fn seek(&mut self, work: &mut WorkQueue, start: StreamStart, group: Option<String>) {
+        if let Flow::Cursor(cursor) = &mut self.flow {
+            cursor.seek(start, group);
+            self.restart_cursor(work);
+        }
+    }
+
+    /// Drops the deliveries that a cursor queued before it moved.
+    fn restart_cursor(&mut self, work: &mut WorkQueue) {
+        self.held.clear();
+        work.remove_deliveries(|consumer| consumer == self.leases.id());
+        self.resume(work);
+    }
+
+    /// Handles [`Work::ReadStream`]: every delivery before it has been sent, or is held for credit. Returns the report that is due.
+    pub fn read_stream(
+        &mut self,
+        io: &mut ClientIo,
+        credit: Option<u32>,
+    ) -> Option<(CreditReport, u64)> {
+        let Flow::Cursor(cursor) = &mut self.flow else {
+            return None;
+        };
+        let is_stalled = credit == Some(0) || !self.held.is_empty();
+        if !is_stalled && self.stage == ConsumerStage::Open {
+            cursor.read(io, self.leases.set(), self.leases.queue());
+        }
+        cursor.take_report(self.held.first().map(|(run, _)| run), is_stalled)
+    }
+
+    pub fn on_stream_read(
+        &mut self,
+        work: &mut WorkQueue,
+        generation: u32,
+        view: Option<Box<StreamView>>,
+    ) {
+        if let (Flow::Cursor(cursor), ConsumerStage::Open) = (&mut self.flow, self.stage)
+            && cursor.on_read(work, self.leases.set(), generation, view)
+        {
+            self.resume(work);
+        }
+    }
+}
+
+/// Messages that were leased ahead or pooled.
+impl LocalConsumer {
+    fn prefetch(&self) -> Option<&PrefetchFlow> {
+        match &self.flow {
+            Flow::Prefetch(flow) => Some(flow),
+            _ => None,
+        }
+    }
+
+    pub fn leases_ahead(&self) -> bool {
+        self.prefetch().is_some_and(|flow| flow.ahead.is_active())
+    }
+
+    /// Returns the time at which its buffered messages must be recalled.
+    pub fn recall_at(&self, now: Instant) -> Option<Instant> {
+        self.prefetch()?.ahead.recall_at(now)
+    }
+
+    /// Returns a delivery from the broker set, unless it was leased ahead and is buffered.
+    pub fn intercept(&mut self, delivery: HeldDelivery) -> Option<HeldDelivery> {
+        match &mut self.flow {
+            Flow::Prefetch(flow) => flow.ahead.intercept(delivery),
+            _ => Some(delivery),
+        }
+    }
+
+    /// Moves as many buffered messages as the prefetch allows to the front of the work queue. Returns the end of its queue's lease pool.
+    pub fn release_buffered(&mut self, work: &mut WorkQueue) -> Option<u64> {
+        let Flow::Prefetch(flow) = &mut self.flow else {
+            return None;
+        };
+        if self.stage == ConsumerStage::Open
+            && let Some((delivery, body)) = flow.ahead.release(flow.room(self.unsettled))
+        {
+            work.push_front(Work::Next(delivery.consumer));
+            work.push_front(Work::Deliver(self.leases.set(), delivery, body));
+        }
+        flow.pool_end()
+    }
+
+    /// Fills its prefetch from its queue's pool, if `may_claim`. Returns whether it has begun to wait for the pool.
+    pub fn claim(&mut self, io: &mut ClientIo, end: u64, may_claim: bool) -> bool {
+        let Flow::Prefetch(flow) = &mut self.flow else {
+            return false;
+        };
+        let may_claim = may_claim && self.stage == ConsumerStage::Open && !self.is_cancelling;
+        let room = if may_claim {
+            flow.room(self.unsettled)
+        } else {
+            0
+        };
+        flow.claim(io, &self.leases, room, end)
+    }
+
+    pub fn on_pool_available(&mut self) {
+        if let Flow::Prefetch(flow) = &mut self.flow {
+            flow.on_pool_available();
+        }
+    }
+
+    pub fn recall(&mut self, io: &mut ClientIo) {
+        if let Flow::Prefetch(flow) = &mut self.flow {
+            flow.ahead.recall(io, &mut self.leases);
+        }
+    }
+
+    /// Completes a recall whose command is among those up to `applied`.
+    pub fn end_recall(&mut self, applied: u64) {
+        if let Flow::Prefetch(flow) = &mut self.flow {
+            flow.ahead.end_recall(applied);
+        }
+    }
+}

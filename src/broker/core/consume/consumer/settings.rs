@@ -1,0 +1,176 @@
+//! What a client has asked for with `basic.consume`. It is decided once, and shared by the consumer's partitions.
+
+use leveret_amqp::FieldTable;
+use leveret_amqp::value::as_text;
+use leveret_base::limits::WINDOW_MESSAGES;
+use leveret_base::{BrokerError, ChannelId, ClusterLevel};
+use leveret_client::ConsumeRequest;
+use leveret_queue::set::{ConsumerConfig, Credit};
+use leveret_topology::{ConsumerArguments, QueueKind, QueueRecord, StreamFilter, UNLIMITED_LEASE};
+
+use crate::node::caller::Caller;
+use crate::rules::answers::consumer_features_unavailable;
+use crate::rules::headers::SEQUENCE_HEADER_ARGUMENT;
+use crate::rules::stream::check_consume;
+
+/// What limits the messages that a consumer receives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::consume) enum FlowKind {
+    /// Each partition leases this many unsettled messages.
+    Prefetch(u32),
+    /// Each partition leases a window, which is renewed as messages are sent.
+    Window,
+    /// Each partition leases as many messages as the client has link credit.
+    Link,
+    /// The connection reads a stream itself, without leases.
+    Cursor,
+}
+
+impl FlowKind {
+    fn of(
+        request: &ConsumeRequest,
+        kind: QueueKind,
+        partitions: usize,
+        level: ClusterLevel,
+    ) -> Self {
+        let is_sixth = level >= ClusterLevel::SIXTH;
+        if is_sixth && kind == QueueKind::Stream {
+            Self::Cursor
+        } else if request.no_ack {
+            Self::Window
+        } else if request.prefetch > 0 {
+            // The partitions share the prefetch, and each gets at least one.
+            let partitions = u32::try_from(partitions.max(1)).unwrap_or(u32::MAX);
+            Self::Prefetch(u32::from(request.prefetch).div_ceil(partitions))
+        } else if is_sixth && request.credit.is_some() {
+            Self::Link
+        } else {
+            Self::Window
+        }
+    }
+
+    fn initial_credit(self) -> Credit {
+        match self {
+            Self::Prefetch(prefetch) => Credit::Prefetch(prefetch),
+            Self::Window => Credit::Window(WINDOW_MESSAGES),
+            Self::Link | Self::Cursor => Credit::Window(0),
+        }
+    }
+}
+
+/// The fixed settings of a consumer.
+#[derive(Debug)]
+pub(in crate::consume) struct ConsumerSettings {
+    /// The configuration with which it is attached to each partition.
+    pub config: ConsumerConfig,
+    pub flow: FlowKind,
+    /// The prefetch from `basic.qos`. 0 means unlimited.
+    pub prefetch: u16,
+    /// Whether its client grants link credit, with or without a prefetch.
+    pub has_credit: bool,
+    /// Whether the front end acknowledges the deliveries itself, after sending them.
+    pub is_settled_on_send: bool,
+    pub has_receipts: bool,
+    /// Whether its queue has message groups.
+    pub has_groups: bool,
+    /// The header in which its deliveries carry their position.
+    pub sequence_header: Option<String>,
+    pub filter: Option<StreamFilter>,
+    pub arguments: FieldTable,
+}
+
+impl ConsumerSettings {
+    /// # Errors
+    /// The queue or the cluster's feature level does not support the request's arguments.
+    pub fn new(
+        caller: &Caller,
+        channel: ChannelId,
+        request: &ConsumeRequest,
+        record: &QueueRecord,
+    ) -> Result<Self, BrokerError> {
+        let mut arguments = ConsumerArguments::parse(record, &request.arguments)?;
+        arguments.apply_defaults(record, &caller.node.options.queue_defaults);
+        check_consume(record, request)?;
+        let (level, reads) = (caller.node.level(), arguments.reads_retained(record));
+        if (reads || arguments.keep_leases) && level < ClusterLevel::THIRD {
+            return Err(consumer_features_unavailable());
+        }
+        if reads {
+            caller.check_retains_messages(record)?;
+        }
+        let flow = FlowKind::of(request, record.kind, record.active_sets().count(), level);
+        let is_settled_on_send = request.sends_settled && flow == FlowKind::Link;
+        let config = ConsumerConfig {
+            session: caller.session,
+            channel: channel.0,
+            no_ack: request.no_ack,
+            // An in-memory set sends its entries with the deliveries, so it need not keep them until they are sent.
+            until_sent: request.no_ack && !reads && !record.set().is_local(),
+            read_only: reads,
+            keep_leases: arguments.keep_leases && !request.no_ack,
+            exclusive: request.exclusive && record.kind == QueueKind::Classic,
+            priority: arguments.priority,
+            credit: flow.initial_credit(),
+            // If such a lease ended while its delivery waits for the client, the message would be sent twice.
+            visibility: is_settled_on_send
+                .then_some(UNLIMITED_LEASE)
+                .or(arguments.visibility),
+            start: arguments.start,
+            timeout_action: arguments.timeout_action,
+        };
+        let sequence_header = request.arguments.inner().get(SEQUENCE_HEADER_ARGUMENT);
+        Ok(Self {
+            config,
+            flow,
+            prefetch: request.prefetch,
+            has_credit: request.credit.is_some(),
+            is_settled_on_send,
+            has_receipts: arguments.receipts
+                && !request.no_ack
+                && !reads
+                && level >= ClusterLevel::THIRD,
+            has_groups: record.has_groups(),
+            sequence_header: sequence_header.and_then(as_text).map(str::to_owned),
+            filter: arguments.filter,
+            arguments: request.arguments.clone(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn request_queue_type_and_feature_level_select_the_flow_control() {
+        use QueueKind::{Quorum, Stream};
+        let (old, new) = (ClusterLevel::FIFTH, ClusterLevel::SIXTH);
+        for ((no_ack, prefetch, credit), kind, level, expected) in [
+            ((false, 10, None), Quorum, new, FlowKind::Prefetch(4)),
+            ((false, 1, Some(5)), Quorum, new, FlowKind::Prefetch(1)),
+            ((false, 0, None), Quorum, new, FlowKind::Window),
+            ((true, 10, Some(5)), Quorum, new, FlowKind::Window),
+            ((false, 0, Some(5)), Quorum, new, FlowKind::Link),
+            ((false, 0, Some(5)), Quorum, old, FlowKind::Window),
+            ((false, 9, None), Stream, new, FlowKind::Cursor),
+            ((false, 9, None), Stream, old, FlowKind::Prefetch(3)),
+        ] {
+            let request = ConsumeRequest {
+                queue: String::new(),
+                tag: String::new(),
+                no_ack,
+                sends_settled: false,
+                exclusive: false,
+                arguments: FieldTable::default(),
+                prefetch,
+                channel_limited: false,
+                credit,
+            };
+            assert_eq!(
+                FlowKind::of(&request, kind, 3, level),
+                expected,
+                "{request:?}"
+            );
+        }
+    }
+}

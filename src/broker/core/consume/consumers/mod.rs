@@ -1,0 +1,345 @@
+//! The table of a connection's consumers. It passes each delivery, settlement and result to the consumer that it concerns.
+//!
+//! [`lifecycle`] attaches and detaches consumers, and [`credit`] shares a client's link credit among the partitions.
+
+mod credit;
+mod lifecycle;
+mod recovery;
+mod subscriber;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use leveret_base::{ChannelId, ConsumerId, QueueId, SetId};
+use leveret_client::{ChannelAnswer, ChannelState, Frontend, Settlement};
+use leveret_queue::set::{Command, Delivery, StreamStart};
+
+use crate::consume::consumer::{ConsumerStage, LocalConsumer};
+use crate::consume::leases::HeldLeases;
+use crate::node::access::clients::ConsumerView;
+use crate::node::lease_pool::RECALL_AFTER;
+use crate::work::{ClientIo, ConsumerResult, FailedRead, Posted, Work, WorkQueue};
+use subscriber::Subscriber;
+
+/// Messages sent to a no-ack consumer are reported to its broker set within this time, however few they are. Until then, the broker set
+/// keeps them.
+const REPORT_SENT_WITHIN: Duration = Duration::from_secs(1);
+
+/// The consumers of a connection.
+#[derive(Default)]
+pub(crate) struct Consumers {
+    /// Each partition's consumers, including cancelled ones with unsettled messages. They are boxed, because a tree node has room for 11.
+    all: BTreeMap<ConsumerId, Box<LocalConsumer>>,
+    /// The consumers that are not cancelled, by their main IDs.
+    subscribers: BTreeMap<ConsumerId, Box<Subscriber>>,
+    /// The placement version at which the consumers were last attached to their queues' partitions.
+    parts_version: u64,
+    /// Whether any consumer is a no-ack consumer of an in-memory queue, whose front end may drop messages.
+    may_drop: bool,
+    /// Whether any channel has its own prefetch limit.
+    has_channel_limit: bool,
+    /// Whether any consumer has been leased messages ahead.
+    leases_ahead: bool,
+    /// The deadline for reporting messages that were sent to no-ack consumers.
+    report_sent_at: Option<Instant>,
+    /// The next time to check for buffered messages that must be recalled.
+    recall_at: Option<Instant>,
+    /// The consumers that wait for the lease pool of a queue.
+    pool_waiters: Vec<(QueueId, ConsumerId)>,
+}
+
+impl Consumers {
+    pub(super) fn new(parts_version: u64) -> Self {
+        Self {
+            parts_version,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn contains(&self, consumer: ConsumerId) -> bool {
+        self.all.contains_key(&consumer)
+    }
+
+    pub(super) fn leases(&self) -> impl Iterator<Item = &HeldLeases> {
+        self.all.values().map(|consumer| consumer.leases())
+    }
+
+    /// Returns `None` for a consumer that reads a stream by its cursor.
+    pub(super) fn leases_of(&self, consumer: ConsumerId) -> Option<&HeldLeases> {
+        let consumer = self.all.get(&consumer).filter(|one| !one.has_cursor())?;
+        Some(consumer.leases())
+    }
+
+    /// Returns the main part of each consumer that its client has been told of.
+    fn open(&self) -> impl Iterator<Item = &LocalConsumer> {
+        let mains = self
+            .subscribers
+            .keys()
+            .filter_map(|main| self.all.get(main));
+        mains
+            .map(|main| &**main)
+            .filter(|main| main.stage() == ConsumerStage::Open)
+    }
+
+    /// Returns the open consumers with their queues.
+    pub fn queues(&self) -> impl Iterator<Item = (ConsumerId, QueueId)> {
+        self.open()
+            .map(|main| (main.leases().id(), main.leases().queue()))
+    }
+
+    /// Describes a channel's consumers for the management API.
+    pub fn describe(&self, frontend: &dyn Frontend, channel: &ChannelState) -> Vec<ConsumerView> {
+        let view = |(id, tag): &(ConsumerId, String)| {
+            let consumer = self.all.get(id)?;
+            let (leases, settings) = (consumer.leases(), consumer.settings());
+            (consumer.stage() == ConsumerStage::Open && leases.channel().0 == channel.number).then(
+                || ConsumerView {
+                    is_active_member: frontend.is_active_member(*id),
+                    id: *id,
+                    tag: tag.clone(),
+                    queue: leases.queue(),
+                    no_ack: settings.config.no_ack,
+                    exclusive: settings.config.exclusive,
+                    prefetch: settings.prefetch.into(),
+                    arguments: settings.arguments.clone(),
+                    visibility: settings.config.visibility,
+                },
+            )
+        };
+        channel.consumers.iter().filter_map(view).collect()
+    }
+
+    /// Queues a delivery from a broker set. It is buffered instead if it was leased ahead, or if earlier ones are buffered.
+    #[inline]
+    pub fn on_delivery(
+        &mut self,
+        work: &mut WorkQueue,
+        set: SetId,
+        delivery: Delivery,
+        body: Option<Bytes>,
+    ) {
+        let consumer = self
+            .leases_ahead
+            .then(|| self.all.get_mut(&delivery.consumer));
+        let Some(consumer) = consumer.flatten() else {
+            return work.push(Work::Deliver(set, delivery, body));
+        };
+        if let Some((delivery, body)) = consumer.intercept((delivery, body)) {
+            work.push(Work::Deliver(set, delivery, body));
+        } else {
+            self.recall_at
+                .get_or_insert_with(|| Instant::now() + RECALL_AFTER);
+            work.push(Work::Next(delivery.consumer));
+        }
+    }
+
+    /// Sends a run to the client. Returns the remainder if it has to wait for room or for its log entry.
+    #[inline]
+    pub fn deliver(
+        &mut self,
+        io: &mut ClientIo,
+        set: SetId,
+        delivery: Delivery,
+        body: Option<&Bytes>,
+    ) -> Option<Delivery> {
+        let Some(consumer) = self.all.get_mut(&delivery.consumer) else {
+            io.requeue(set, &delivery);
+            return None;
+        };
+        let main = consumer.main();
+        let subscriber = consumer
+            .settings()
+            .has_credit
+            .then(|| self.subscribers.get_mut(&main));
+        let credit = subscriber.flatten().and_then(|one| one.credit.as_mut());
+        let sent = consumer.send(io, delivery, body, credit.as_deref().copied());
+        if let Some(credit) = credit {
+            *credit = credit.saturating_sub(sent.count);
+        }
+        expect_report(&mut self.report_sent_at, consumer);
+        if sent.needs_leases {
+            self.request_leases(io, main, None);
+        }
+        sent.rest
+    }
+
+    pub fn on_failed_read(&mut self, io: &mut ClientIo, read: &FailedRead) {
+        let Some(consumer) = self.all.get_mut(&read.delivery.consumer) else {
+            return io.requeue(read.set, &read.delivery);
+        };
+        consumer.on_unreadable(io, read.delivery, &read.error);
+        expect_report(&mut self.report_sent_at, consumer);
+    }
+
+    /// Drops the oldest waiting deliveries of each consumer that is beyond [`Frontend::backlog_limit`].
+    #[inline]
+    pub fn drop_excess_backlog(&mut self, io: &mut ClientIo) {
+        if !self.may_drop {
+            return;
+        }
+        for dropped in io
+            .work
+            .drop_excess(|consumer| io.frontend.backlog_limit(consumer))
+        {
+            io.node.stats.dead_lettered[0].inc_by(dropped.count.into());
+            if let Some(consumer) = self.all.get_mut(&dropped.consumer) {
+                consumer.record_sent(io, dropped.count, 0);
+            }
+        }
+    }
+
+    /// Returns whether the settlement was for one of these consumers.
+    #[inline]
+    pub(super) fn settle(&mut self, io: &mut ClientIo, settlement: &Settlement) -> bool {
+        let Some(consumer) = self.all.get_mut(&settlement.consumer) else {
+            return false;
+        };
+        consumer.settle(io, settlement, self.has_channel_limit);
+        self.leases_ahead |= consumer.leases_ahead();
+        if consumer.is_finished() {
+            self.forget(io, settlement.consumer);
+        }
+        true
+    }
+
+    pub(super) fn on_settled_by_receipt(
+        &mut self,
+        io: &mut ClientIo,
+        consumer: ConsumerId,
+        no: u64,
+    ) {
+        if let Some(consumer) = self.all.get_mut(&consumer) {
+            consumer.on_settled_by_receipt(io, no);
+        }
+    }
+
+    /// Sets a channel-wide prefetch limit. It applies per broker set, so a channel that consumes from two may hold twice as many messages.
+    pub fn limit_channel(&mut self, io: &mut ClientIo, channel: ChannelId, prefetch: u16) {
+        for consumer in self.all.values_mut() {
+            if consumer.leases().channel() == channel {
+                consumer.recall(io);
+            }
+        }
+        self.has_channel_limit = true;
+        let limit = Command::LimitChannel {
+            session: io.context.caller.session,
+            channel: channel.0,
+            limit: u32::from(prefetch),
+        };
+        for (set, _) in io.node.cluster.sets() {
+            io.context.push(set, &limit);
+        }
+    }
+
+    /// Begins [`Work::Next`]. If this returns the end of a lease pool, the connection takes its events and calls [`Self::claim`].
+    pub fn release_buffered(&mut self, work: &mut WorkQueue, consumer: ConsumerId) -> Option<u64> {
+        self.all.get_mut(&consumer)?.release_buffered(work)
+    }
+
+    /// Fills a consumer's prefetch with pooled messages before `end`, once it has no other deliveries.
+    pub fn claim(&mut self, io: &mut ClientIo, id: ConsumerId, end: u64) {
+        if io.work.deliveries().any(|delivery| delivery.consumer == id) {
+            return io.work.push(Work::Next(id));
+        }
+        if let Some(consumer) = self.all.get_mut(&id)
+            && consumer.claim(io, end, !self.has_channel_limit)
+        {
+            self.pool_waiters.push((consumer.leases().queue(), id));
+        }
+    }
+
+    pub(super) fn on_pool_available(&mut self, work: &mut WorkQueue, queue: QueueId) {
+        for (_, id) in self.pool_waiters.extract_if(.., |(of, _)| *of == queue) {
+            if let Some(consumer) = self.all.get_mut(&id) {
+                consumer.on_pool_available();
+                work.push(Work::Next(id));
+            }
+        }
+    }
+
+    pub fn on_recalled(&mut self, consumer: ConsumerId) {
+        if let Some(consumer) = self.all.get_mut(&consumer) {
+            consumer.end_recall(u64::MAX);
+        }
+    }
+
+    pub fn announce(&self, io: &mut ClientIo, consumer: ConsumerId) {
+        if let Some(consumer) = self.all.get(&consumer) {
+            consumer.announce(io);
+        }
+    }
+
+    pub fn seek(
+        &mut self,
+        work: &mut WorkQueue,
+        consumer: ConsumerId,
+        start: StreamStart,
+        group: Option<String>,
+    ) {
+        if let Some(consumer) = self.all.get_mut(&consumer) {
+            consumer.seek(work, start, group);
+        }
+    }
+
+    pub fn on_result(&mut self, io: &mut ClientIo, id: ConsumerId, result: ConsumerResult) {
+        match (result, self.all.get_mut(&id)) {
+            (ConsumerResult::Subscribed(channel, answer), _) => {
+                self.on_subscribed(io, channel, id, answer)
+            }
+            (ConsumerResult::Unsubscribed(channel), _) => {
+                io.frontend.answer_channel(channel, ChannelAnswer::Done);
+                self.detach(io, id);
+            }
+            (ConsumerResult::CreditSet(report, ready), _) => {
+                self.on_credit_set(io, id, report, ready)
+            }
+            (ConsumerResult::Cancelled, _) => self.on_cancelled(io, id),
+            (ConsumerResult::Unreadable(set, delivery), _) => io.requeue(set, &delivery),
+            (ConsumerResult::StreamRead(generation, view), Some(consumer)) => {
+                consumer.on_stream_read(&mut io.work, generation, view)
+            }
+            (ConsumerResult::Announced(until), Some(consumer)) => {
+                consumer.on_announced(&mut io.work, until)
+            }
+            (ConsumerResult::QueueDeleted, Some(consumer)) => {
+                // The held deliveries are sent before the cancellation.
+                let cancelled = Posted::Consumer(id, ConsumerResult::Cancelled);
+                io.work.push_front(Work::Posted(cancelled));
+                consumer.on_announced(&mut io.work, u64::MAX);
+            }
+            (_, None) => {}
+        }
+    }
+
+    /// Returns the time at which [`Self::on_deadline`] has something to do.
+    #[inline]
+    pub fn deadline(&self) -> Option<Instant> {
+        self.report_sent_at.into_iter().chain(self.recall_at).min()
+    }
+
+    /// Reports sent no-ack messages, and recalls the buffered messages that clients have not reached in time.
+    pub fn on_deadline(&mut self, io: &mut ClientIo, now: Instant) {
+        if self.report_sent_at.take_if(|at| *at <= now).is_some() {
+            self.all.values_mut().for_each(|one| one.report_sent(io));
+        }
+        if self.recall_at.is_some_and(|at| at <= now) {
+            for consumer in self.all.values_mut() {
+                if consumer.recall_at(now).is_some_and(|at| at <= now) {
+                    consumer.recall(io);
+                }
+            }
+            self.recall_at = self.all.values().filter_map(|one| one.recall_at(now)).min();
+        }
+    }
+}
+
+/// Makes sure that the no-ack messages which were sent to a consumer are reported soon.
+#[inline]
+fn expect_report(deadline: &mut Option<Instant>, consumer: &LocalConsumer) {
+    if consumer.has_unreported() {
+        deadline.get_or_insert_with(|| Instant::now() + REPORT_SENT_WITHIN);
+    }
+}

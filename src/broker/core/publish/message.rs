@@ -1,0 +1,306 @@
+//! The one path by which a client's message is routed, traced, counted and passed to the [`Publisher`](super::publisher::Publisher).
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use leveret_amqp::RawProperties;
+use leveret_base::{BrokerError, ChannelId, Clock as _, Millis, QueueId, SetId, WallClock};
+use leveret_client::{LinkOptions, PublishRequest};
+use leveret_cluster::Event;
+use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
+
+use crate::node::replies::{ADDRESS_PREFIX, ReplyMessage};
+use crate::observe::tally::Tally;
+use crate::publish::confirms::ConfirmOutcome;
+use crate::publish::context::ClientContext;
+use crate::publish::publish_options::{
+    check_delay, link_identity, partition_selector, publish_options,
+};
+use crate::publish::publisher::ConfirmTicket;
+use crate::publish::routes::{Route, RouteRequest, select_partitions};
+
+/// A message that has passed admission. The fields are those of [`PublishRequest`].
+pub(crate) struct MessageRef<'a, Part = Bytes> {
+    pub exchange: &'a Bytes,
+    pub routing_key: &'a Bytes,
+    pub extra_keys: &'a [Bytes],
+    pub bcc_count: usize,
+    pub mandatory: bool,
+    pub properties: &'a RawProperties,
+    pub body: &'a [Part],
+    pub size: usize,
+    pub ttl_ms: Option<u64>,
+    pub link: Option<&'a LinkOptions>,
+}
+
+impl<'a> From<&'a PublishRequest> for MessageRef<'a> {
+    #[inline]
+    fn from(publish: &'a PublishRequest) -> Self {
+        Self {
+            exchange: &publish.exchange,
+            routing_key: &publish.routing_key,
+            extra_keys: &publish.extra_keys,
+            bcc_count: publish.bcc_count,
+            mandatory: publish.mandatory,
+            properties: &publish.properties,
+            body: &publish.body.parts,
+            size: publish.body.size,
+            ttl_ms: publish.ttl_ms,
+            link: publish.link.as_deref(),
+        }
+    }
+}
+
+impl<Part> MessageRef<'_, Part> {
+    /// Returns the queue that the message goes to without routing.
+    #[inline]
+    fn direct_queue(&self) -> Option<&Bytes> {
+        self.link?.queue.as_ref()
+    }
+}
+
+impl<Part: AsRef<[u8]>> MessageRef<'_, Part> {
+    pub fn body_slices(&self) -> Vec<&[u8]> {
+        self.body.iter().map(AsRef::as_ref).collect()
+    }
+}
+
+/// The stored form of one message, and the partitions that it goes to.
+pub(crate) struct PublishPlan<'a> {
+    route: &'a Route,
+    options: PublishOptions,
+    properties: Cow<'a, RawProperties>,
+    /// Whether each target gets its queues' own delay. All queues of a target then have the same one.
+    uses_queue_delays: bool,
+    pub targets: Cow<'a, [(SetId, Vec<QueueId>)]>,
+}
+
+impl ClientContext {
+    /// Checks the permission to publish, and finds the message's queues. A queue for which the message is too large is left out. That is
+    /// an error only if the publisher addressed the queue itself, so that one subscriber's limit does not affect the others.
+    ///
+    /// A delayed exchange holds a delayed message even if no queue is bound yet, unless `mandatory` returns the message to its publisher.
+    #[inline]
+    pub(crate) fn route<Part>(
+        &mut self,
+        message: &MessageRef<'_, Part>,
+    ) -> Result<Arc<Route>, BrokerError> {
+        let node = &self.caller.node;
+        static DEFAULT_EXCHANGE: Bytes = Bytes::new();
+        let (exchange, routing_key, more_keys) = match message.direct_queue() {
+            Some(queue) => (&DEFAULT_EXCHANGE, queue, &[][..]),
+            None => (message.exchange, message.routing_key, message.extra_keys),
+        };
+        let request = RouteRequest {
+            vhost: &self.caller.vhost,
+            user: &self.caller.user,
+            exchange,
+            routing_key,
+            more_keys,
+            ignores_holds: message.direct_queue().is_some(),
+            properties: message.properties,
+            // A message that moves with its queue was accepted before, so the queue's size limit does not apply.
+            size: message.direct_queue().map_or(message.size, |_| 0),
+        };
+        let mut route = self.routes.find(node, &request)?;
+        let is_delayed = message.direct_queue().is_none()
+            && check_delay(message.properties, || WallClock.now())?;
+        if is_delayed
+            && !(message.mandatory && route.unroutable)
+            && let Some(delayed) = route.delayed.clone()
+        {
+            route = delayed;
+        }
+        if let Some(error) = route.limits.size_error(message.size) {
+            if message.exchange.is_empty() {
+                return Err(error);
+            }
+            self.log_oversized(message.exchange, &error.text);
+        }
+        Ok(route)
+    }
+
+    #[cold]
+    fn log_oversized(&self, exchange: &[u8], why: &str) {
+        if let Some(messages) = self.caller.node.oversized_logged.count(Instant::now()) {
+            let (vhost, exchange) = (&*self.caller.vhost, &*String::from_utf8_lossy(exchange));
+            tracing::warn!(
+                vhost,
+                exchange,
+                messages,
+                why,
+                "a message was not routed to a bound queue"
+            );
+        }
+    }
+
+    /// Derives a message's options and selects its partitions.
+    #[inline]
+    pub(crate) fn plan<'a, Part>(
+        &mut self,
+        message: &MessageRef<'a, Part>,
+        route: &'a Route,
+    ) -> PublishPlan<'a> {
+        let ttl = message.ttl_ms.map(Millis);
+        let (mut options, mut properties) =
+            publish_options(message.properties, ttl, route, || WallClock.now());
+        let is_direct = message.direct_queue().is_some();
+        if is_direct {
+            // The message was ready in its source queue, so any delay has passed.
+            (options.delay, properties) = (None, Cow::Borrowed(message.properties));
+        }
+        if let Some(link) = message.link {
+            options.identity = link_identity(options.identity.key, link.sequence, || {
+                self.caller.node.level()
+            });
+        }
+        let rotation = self.publisher.next_selector(!route.partitioned.is_empty());
+        // An identity always selects the same partition, which is the only one that knows it.
+        let rotation = partition_selector(&options.identity).unwrap_or(rotation);
+        let mut targets = select_partitions(&route.sets, &route.partitioned, rotation);
+        let uses_queue_delays =
+            options.delay.is_none() && !is_direct && route.limits.delays(message.properties);
+        if uses_queue_delays {
+            targets = Cow::Owned(route.limits.split_by_delay(&targets));
+        }
+        PublishPlan {
+            route,
+            options,
+            properties,
+            uses_queue_delays,
+            targets,
+        }
+    }
+
+    /// Appends a message to the outboxes of its broker sets, and returns whether it was routed. If the plan has targets, the outcome for
+    /// `ticket` comes from [`Self::on_publish_event`].
+    #[inline]
+    pub(crate) fn append<Part: AsRef<[u8]>>(
+        &mut self,
+        channel: ChannelId,
+        message: &MessageRef<'_, Part>,
+        plan: &PublishPlan<'_>,
+        ticket: Option<ConfirmTicket>,
+    ) -> bool {
+        let route = plan.route;
+        self.has_published = true;
+        self.tally.record_routed(&route.meter, route.queues);
+        // This follows the check of the write permission, which direct replies need too.
+        let replied = message.exchange.is_empty()
+            && message.link.is_none()
+            && self.reply_to_requester(message);
+        let routed = replied || !route.unroutable;
+        if self.firehose_enabled() {
+            self.firehose_publish(channel, message, route);
+        }
+        let uid = self.record_publish(channel, message, route, !routed);
+        if plan.targets.is_empty() {
+            return routed;
+        }
+        let mut id_writer = std::mem::take(&mut self.trace_events.id_writer);
+        let parts = MessageParts {
+            flags: MessageFlags {
+                traced: uid.is_some(),
+                ..MessageFlags::default()
+            },
+            exchange: message.exchange,
+            routing_key: message.routing_key,
+            bcc_keys: &message.extra_keys[message.extra_keys.len() - message.bcc_count..],
+            properties: match &uid {
+                Some(uid) => id_writer.with_trace_id(&plan.properties, uid),
+                None => &plan.properties.0,
+            },
+            body: message.body,
+        };
+        let ticket = ticket.map(|ticket| self.publisher.share(ticket, plan.targets.len()));
+        for (set, queues) in &*plan.targets {
+            let mut options = plan.options;
+            if plan.uses_queue_delays {
+                options.delay = queues
+                    .first()
+                    .and_then(|queue| route.limits.delay_of(*queue));
+            }
+            let seq = self.store(*set, queues, options, &parts, ticket);
+            if let Some((seq, uid)) = seq.zip(uid) {
+                self.track_traced_publish(*set, seq, uid);
+            }
+        }
+        self.trace_events.id_writer = id_writer;
+        routed
+    }
+
+    /// Sends the message to any direct reply-to addresses among its routing keys. Returns whether there was one, even if its requester is
+    /// gone.
+    fn reply_to_requester(&mut self, message: &MessageRef<'_, impl AsRef<[u8]>>) -> bool {
+        let first = std::iter::once(message.routing_key);
+        let mut addresses: Vec<&Bytes> = first
+            .chain(message.extra_keys)
+            .filter(|key| key.starts_with(ADDRESS_PREFIX))
+            .collect();
+        addresses.sort_unstable();
+        addresses.dedup();
+        let mut replied = false;
+        for address in addresses {
+            let reply = ReplyMessage {
+                address,
+                routing_key: message.routing_key,
+                properties: &message.properties.0,
+                body: &message.body_slices(),
+            };
+            replied |= self.send_reply(&Arc::clone(&self.caller.vhost), &reply);
+        }
+        replied
+    }
+
+    /// Handles an event about the client's publishes, and reports the outcomes that it decides.
+    #[inline]
+    pub(crate) fn on_publish_event(
+        &mut self,
+        event: &Event,
+        mut report: impl FnMut(&mut Tally, ConfirmOutcome),
+    ) {
+        match *event {
+            Event::Refused(set, seq) => self.record_refused(set, seq),
+            Event::Applied(set, seq) => self.forget_applied_publishes(set, seq),
+            _ => {}
+        }
+        let (cluster, tally) = (&self.caller.node.cluster, &mut self.tally);
+        self.publisher
+            .handle(cluster, event, |outcome| report(tally, outcome));
+    }
+
+    /// Appends a message for queues of one broker set, and returns its sequence number in the pipe. Returns `None` if this node does not
+    /// know the set.
+    #[inline]
+    pub(crate) fn store(
+        &mut self,
+        set: SetId,
+        queues: &[QueueId],
+        options: PublishOptions,
+        parts: &MessageParts<'_, impl AsRef<[u8]>>,
+        ticket: Option<ConfirmTicket>,
+    ) -> Option<u64> {
+        let handle = self.caller.node.cluster.set(set)?;
+        let seq = self
+            .publisher
+            .append((set, handle), queues, options, parts, ticket);
+        self.mark_for_flush(set);
+        Some(seq)
+    }
+}
+
+/// A message to publish.
+#[derive(Clone, Debug, Default)]
+pub struct Publication<Body = Bytes> {
+    /// The exchange.
+    pub exchange: Bytes,
+    /// The routing key.
+    pub routing_key: Bytes,
+    /// The message properties.
+    pub properties: RawProperties,
+    /// The message body.
+    pub body: Body,
+}

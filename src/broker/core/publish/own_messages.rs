@@ -1,0 +1,105 @@
+//! Routes and places the messages that the broker publishes itself: dead letters, delayed messages, events, copies and relayed replies.
+//!
+//! They need no permission, and use no route cache. Their partitions are chosen as for a client's message.
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+
+use leveret_base::{ErrorCode, SetId};
+use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
+use leveret_topology::Topology;
+use leveret_topology::route::{QueueTarget, RouteInput};
+
+use crate::node::Broker;
+use crate::node::replies::{ReplyMessage, ReplyRouting};
+use crate::node::reply_relay::RELAY_QUEUE;
+use crate::observe::log_limit::LogLimit;
+use crate::publish::context::ClientContext;
+use crate::publish::routes::{
+    avoid_full_sets, extract_partitioned, group_by_set, select_partitions,
+};
+
+/// Replaces each partitioned queue among `targets` with the partition that `selector` chooses. It avoids those whose disks are full.
+pub(crate) fn choose_partitions(
+    node: &Broker,
+    topology: &Topology,
+    targets: &mut Vec<QueueTarget>,
+    selector: u64,
+) {
+    let mut partitioned = extract_partitioned(topology, targets);
+    avoid_full_sets(node, targets, &mut partitioned);
+    for (set, queues) in select_partitions(&[], &partitioned, selector).iter() {
+        targets.extend(queues.iter().map(|&queue| QueueTarget { queue, set: *set }));
+    }
+}
+
+/// Routes an unconfirmed copy of a message, or an event. If its exchange does not exist, it has no targets.
+pub(crate) fn route_copy(topology: &Topology, input: &RouteInput<'_>) -> Vec<QueueTarget> {
+    static LOGGED: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
+    let mut targets = Vec::new();
+    let Err(error) = topology.route(input, &mut targets) else {
+        return targets;
+    };
+    if error.code != ErrorCode::NotFound
+        && let Some(messages) = LOGGED.count(tokio::time::Instant::now())
+    {
+        tracing::warn!(
+            vhost = input.vhost,
+            messages,
+            why = error.text,
+            "an event or a copy of a message cannot be routed, and was dropped"
+        );
+    }
+    Vec::new()
+}
+
+impl ClientContext {
+    /// Publishes a message to these queues, without a confirm. The caller flushes the commands.
+    pub(crate) fn publish_own(
+        &mut self,
+        mut targets: Vec<QueueTarget>,
+        options: PublishOptions,
+        parts: &MessageParts<'_, impl AsRef<[u8]>>,
+    ) {
+        let (node, selector) = (&self.caller.node, self.publisher.next_selector(true));
+        node.topology()
+            .read(|topology| choose_partitions(node, topology, &mut targets, selector));
+        for (set, queues) in group_by_set(&targets) {
+            self.store(set, &queues, options, parts, None);
+        }
+    }
+
+    /// Passes a reply to its requester, on this node or another. Returns whether its address is one for direct reply-to. The caller
+    /// flushes the commands.
+    pub(crate) fn send_reply(&mut self, vhost: &str, reply: &ReplyMessage<'_>) -> bool {
+        let broker = &self.caller.node;
+        let node = match broker.replies.send(vhost, reply) {
+            ReplyRouting::NotAnAddress => return false,
+            ReplyRouting::Remote(node) if broker.is_peer(node) => node,
+            ReplyRouting::Remote(_) | ReplyRouting::Handled => return true,
+        };
+        let vhost = Bytes::copy_from_slice(vhost.as_bytes());
+        let is_routing_key = reply.address == reply.routing_key;
+        let parts = MessageParts {
+            flags: MessageFlags::default(),
+            exchange: &vhost,
+            routing_key: reply.routing_key,
+            bcc_keys: if is_routing_key {
+                &[]
+            } else {
+                std::slice::from_ref(reply.address)
+            },
+            properties: reply.properties,
+            body: reply.body,
+        };
+        self.store(
+            SetId::local(node),
+            &[RELAY_QUEUE],
+            PublishOptions::default(),
+            &parts,
+            None,
+        );
+        true
+    }
+}

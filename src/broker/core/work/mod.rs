@@ -1,0 +1,128 @@
+//! What a connection has to do next, and the means by which its parts do it.
+//!
+//! | Type | Job |
+//! | --- | --- |
+//! | [`WorkQueue`] | Keeps deliveries and results in the order that the replicas produced them, and reads bodies from disk |
+//! | [`RequestTasks`] | Runs the parts of requests that have to wait |
+//! | [`ClientIo`] | Both of these, with the front end and the pipes to the broker sets |
+
+mod entry_loader;
+mod queue;
+mod tasks;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use leveret_base::{ChannelId, ConsumerId, QueueId, SetId};
+use leveret_client::{ChannelAnswer, CreditReport, Frontend, SettleOutcome};
+use leveret_cluster::PendingReply;
+use leveret_queue::set::{Command, Delivery, StreamView};
+
+use crate::node::Broker;
+use crate::node::caller::Caller;
+use crate::node::replies::DirectReply;
+use crate::publish::context::ClientContext;
+use crate::rules::answers::settle_command;
+
+#[cfg(test)]
+pub(crate) use queue::test;
+pub(crate) use queue::{FailedRead, WorkQueue};
+pub(crate) use tasks::RequestTasks;
+
+/// A message to a connection from its own tasks, or from the sender of a direct reply.
+#[derive(Debug)]
+pub(crate) enum Posted {
+    /// The result of a request.
+    Answer(ChannelId, ChannelAnswer),
+    /// The result of a `basic.get` on this queue.
+    Got(ChannelId, QueueId, ChannelAnswer),
+    /// A queue was declared, exclusively for this connection if `exclusive`.
+    Declared {
+        channel: ChannelId,
+        answer: ChannelAnswer,
+        exclusive: Option<QueueId>,
+    },
+    /// The broker sets have applied the commands of a commit, or their reply was lost.
+    Committed {
+        channel: ChannelId,
+        first_number: u64,
+        is_applied: bool,
+    },
+    /// The channel's resources have been released.
+    ChannelClosed(ChannelId),
+    /// The connection's resources have been released.
+    AllClosed,
+    /// A result for a consumer.
+    Consumer(ConsumerId, ConsumerResult),
+    /// A direct reply.
+    Reply(DirectReply),
+}
+
+/// The result of a consumer's wait.
+#[derive(Debug)]
+pub(crate) enum ConsumerResult {
+    /// The answer to its `basic.consume`.
+    Subscribed(ChannelId, ChannelAnswer),
+    /// Its `basic.cancel` has detached it.
+    Unsubscribed(ChannelId),
+    /// The broker sets have applied its link credit, and have this many ready messages.
+    CreditSet(CreditReport, u64),
+    /// The result of a read by its stream cursor of this generation.
+    StreamRead(u32, Option<Box<StreamView>>),
+    /// Its no-ack deliveries up to this number may be sent.
+    Announced(u64),
+    /// It is a no-ack consumer, and its queue was deleted.
+    QueueDeleted,
+    /// It is a no-ack consumer, its broker set has cancelled it, and nothing more may be sent to it.
+    Cancelled,
+    /// A lease whose messages could not be read is due to be given back.
+    Unreadable(SetId, Delivery),
+}
+
+/// An item in the connection's ordered queue of deliveries and results.
+#[derive(Debug)]
+pub(crate) enum Work {
+    /// Send a run of messages. A remote broker set has sent their log entry with it.
+    Deliver(SetId, Delivery, Option<Bytes>),
+    /// Send this consumer's buffered or pooled messages, as far as its prefetch allows.
+    Next(ConsumerId),
+    /// Announce this no-ack consumer's held deliveries to its broker set.
+    Announce(ConsumerId),
+    /// Read the next messages of this consumer's stream.
+    ReadStream(ConsumerId),
+    /// Repeat a `basic.get` that waited for a lease pool.
+    Get {
+        channel: ChannelId,
+        queue: String,
+    },
+    Posted(Posted),
+}
+
+/// Everything through which the parts of a connection act. They receive this, and not each other.
+pub(crate) struct ClientIo<F: ?Sized = dyn Frontend> {
+    pub node: Arc<Broker>,
+    pub context: ClientContext,
+    pub work: WorkQueue,
+    pub tasks: RequestTasks,
+    pub frontend: F,
+}
+
+impl ClientIo {
+    /// Returns the connection's identity, for work that runs outside its task.
+    pub fn caller(&self) -> Caller {
+        self.context.caller.clone()
+    }
+
+    /// Sends a command at once. Returns `None` if this node does not know the broker set.
+    pub fn send_request(&self, set: SetId, command: &Command) -> Option<PendingReply> {
+        Some(self.node.cluster.set(set)?.send_request(command))
+    }
+
+    /// Returns leased messages to their queue, without counting a failed delivery.
+    pub fn requeue(&mut self, set: SetId, delivery: &Delivery) {
+        let leases = delivery.first_no..=delivery.last_no();
+        let requeue = settle_command(delivery.consumer, leases, SettleOutcome::Requeue);
+        self.context.push(set, &requeue);
+    }
+}

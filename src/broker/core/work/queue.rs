@@ -1,0 +1,299 @@
+//! A connection's deliveries and results, in the order that the replicas produced them.
+//!
+//! A `cancel-ok` goes through the same queue as the deliveries, so it follows its consumer's last one. Credit bounds the deliveries, and
+//! each channel has at most one request in flight.
+
+use std::collections::VecDeque;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+
+use leveret_base::{ChannelId, ConsumerId, HashMap, Position, SetId};
+use leveret_client::ChannelAnswer;
+use leveret_cluster::{ReadError, SetHandle};
+use leveret_queue::set::Delivery;
+
+use crate::node::Broker;
+use crate::work::entry_loader::{EntryId, EntryLoader, EntryRead};
+use crate::work::{Posted, Work};
+
+/// The number of queued deliveries among which the next entry to read is looked for.
+const LOOKAHEAD_MAX: usize = 256;
+
+/// A consumer's backlog keeps at least this many bytes, so that a burst of small messages reaches a client that is only a little slower.
+const KEPT_BYTES_MIN: usize = 8 * 1024 * 1024;
+
+/// The number of new items after which the queue is examined again for deliveries to drop.
+const CHECK_EVERY: usize = 16;
+
+/// A delivery that has left the queue because its log entry could not be read.
+pub(crate) struct FailedRead {
+    pub set: SetId,
+    pub delivery: Delivery,
+    pub error: ReadError,
+}
+
+/// The newer deliveries to one consumer.
+#[derive(Default)]
+struct KeptDeliveries {
+    messages: u32,
+    bytes: usize,
+    last_entry: u64,
+}
+
+/// The ordered queue, and the disk reads for its deliveries.
+#[derive(Debug, Default)]
+pub(crate) struct WorkQueue {
+    items: VecDeque<Work>,
+    loader: EntryLoader,
+    /// The number of items when the queue was last examined for deliveries to drop.
+    checked_len: usize,
+}
+
+impl WorkQueue {
+    #[inline]
+    pub fn pop(&mut self) -> Option<Work> {
+        self.items.pop_front()
+    }
+
+    #[inline]
+    pub fn push(&mut self, work: Work) {
+        self.items.push_back(work);
+    }
+
+    #[inline]
+    pub fn push_front(&mut self, work: Work) {
+        self.items.push_front(work);
+    }
+
+    /// Inserts an item behind the first `position` ones.
+    pub fn insert(&mut self, position: usize, work: Work) {
+        self.items.insert(position, work);
+    }
+
+    /// Returns whether the first delivery waits for its log entry.
+    #[inline]
+    pub fn is_loading(&self) -> bool {
+        self.loader.is_waiting()
+    }
+
+    /// Returns whether items wait only for room in the output buffer.
+    #[inline]
+    pub fn has_output(&self) -> bool {
+        !self.items.is_empty() && !self.is_loading()
+    }
+
+    /// Frees the memory of an empty queue.
+    pub fn shrink(&mut self) {
+        if self.items.is_empty() {
+            self.items.shrink_to_fit();
+            self.loader.stop_reading_ahead();
+        }
+    }
+
+    pub fn deliveries(&self) -> impl Iterator<Item = &Delivery> {
+        self.items.iter().filter_map(|work| match work {
+            Work::Deliver(_, delivery, _) => Some(delivery),
+            _ => None,
+        })
+    }
+
+    /// Returns the highest delivery number that is queued for a consumer or get holder, or 0.
+    pub fn last_no(&self, holder: ConsumerId) -> u64 {
+        let numbers = self.items.iter().filter_map(|work| match work {
+            Work::Deliver(_, delivery, _) if delivery.consumer == holder => {
+                Some(delivery.last_no())
+            }
+            Work::Posted(Posted::Got(_, _, ChannelAnswer::GetOk { lease, .. })) => lease
+                .filter(|lease| lease.consumer == holder)
+                .map(|lease| lease.no),
+            _ => None,
+        });
+        numbers.max().unwrap_or(0)
+    }
+
+    /// Removes the deliveries of the selected consumers, and returns their lowest delivery number.
+    pub fn remove_deliveries(&mut self, is_selected: impl Fn(ConsumerId) -> bool) -> Option<u64> {
+        let selected = self.deliveries().filter(|one| is_selected(one.consumer));
+        let first = selected.map(|one| one.first_no).min();
+        self.items
+            .retain(|work| !matches!(work, Work::Deliver(_, one, _) if is_selected(one.consumer)));
+        first
+    }
+
+    pub fn remove_gets(&mut self, is_selected: impl Fn(ChannelId) -> bool) {
+        self.items
+            .retain(|work| !matches!(work, Work::Get { channel, .. } if is_selected(*channel)));
+    }
+
+    /// Drops the oldest deliveries of each consumer that has more than `limit_of` returns, and returns them.
+    ///
+    /// A delivery from an in-memory queue holds its log entry. Credit bounds only the number of these deliveries, and not their size.
+    #[cold]
+    pub fn drop_excess(&mut self, limit_of: impl Fn(ConsumerId) -> Option<u32>) -> Vec<Delivery> {
+        let mut dropped = Vec::new();
+        self.checked_len = self.checked_len.min(self.items.len());
+        if self.items.len() < self.checked_len + CHECK_EVERY {
+            return dropped;
+        }
+        let mut kept: HashMap<ConsumerId, KeptDeliveries> = HashMap::default();
+        for at in (0..self.items.len()).rev() {
+            let Work::Deliver(_, delivery, Some(entry)) = &self.items[at] else {
+                continue;
+            };
+            let Some(limit) = limit_of(delivery.consumer) else {
+                continue;
+            };
+            let (kept, index) = (
+                kept.entry(delivery.consumer).or_default(),
+                delivery.first.index(),
+            );
+            if kept.messages < limit || kept.bytes < KEPT_BYTES_MIN {
+                kept.messages += delivery.count;
+                if std::mem::replace(&mut kept.last_entry, index) != index {
+                    kept.bytes += entry.len();
+                }
+            } else {
+                dropped.push(*delivery);
+                self.items.remove(at);
+            }
+        }
+        self.checked_len = self.items.len();
+        dropped
+    }
+
+    /// Returns the payload of the entry with this position if it is in memory. Otherwise starts loading it from disk.
+    pub fn payload(&mut self, node: &Broker, set: SetId, position: Position) -> Option<Bytes> {
+        let entry = (set, position.index());
+        if let Some(payload) = self.loader.loaded(entry) {
+            return Some(payload);
+        }
+        let handle = node.cluster.set(set)?;
+        if let Some(payload) = handle.cached(position.index()) {
+            if self.loader.cancel_ahead(entry) {
+                self.loader.read_ahead(self.load_after(node, entry));
+            }
+            return Some(payload);
+        }
+        let start = || start_loading(node, set, handle, position);
+        let payload = self.loader.take_or_await(entry, start)?;
+        self.keep_loaded(node, entry, payload.clone());
+        Some(payload)
+    }
+
+    /// Polls the read that the first delivery waits for. Without one, it never completes.
+    pub fn poll_loading(
+        &mut self,
+        node: &Broker,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<FailedRead>> {
+        let (entry, read) = std::task::ready!(self.loader.poll_read(context));
+        Poll::Ready(match (read, self.items.front()) {
+            (Ok(payload), _) => {
+                self.keep_loaded(node, entry, payload);
+                None
+            }
+            (Err(error), Some(&Work::Deliver(set, delivery, _)))
+                if (set, delivery.first.index()) == entry =>
+            {
+                self.items.pop_front();
+                Some(FailedRead {
+                    set,
+                    delivery,
+                    error,
+                })
+            }
+            // The delivery that was waiting for the entry is gone.
+            (Err(_), _) => None,
+        })
+    }
+
+    fn keep_loaded(&mut self, node: &Broker, entry: EntryId, payload: Bytes) {
+        self.loader.keep(entry, payload);
+        if !self.loader.is_reading_ahead() {
+            self.loader.read_ahead(self.load_after(node, entry));
+        }
+    }
+
+    /// Starts to read the first queued entry after this one that is not in memory.
+    fn load_after(&self, node: &Broker, (set, index): EntryId) -> Option<EntryRead> {
+        let handle = node.cluster.set(set).filter(|set| set.is_on_this_node())?;
+        let mut positions = self
+            .items
+            .iter()
+            .take(LOOKAHEAD_MAX)
+            .filter_map(|work| match work {
+                Work::Deliver(of, delivery, None) if *of == set => Some(delivery.first),
+                _ => None,
+            });
+        let next = positions.find(|position| {
+            position.index() > index && handle.cached(position.index()).is_none()
+        })?;
+        Some(start_loading(node, set, handle, next))
+    }
+}
+
+fn start_loading(node: &Broker, set: SetId, handle: &SetHandle, position: Position) -> EntryRead {
+    let handle = handle.clone();
+    let load = async move { handle.load(position).await };
+    EntryRead {
+        entry: (set, position.index()),
+        task: node.supervisor.spawn("read bodies", load),
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod test {
+    use super::*;
+
+    /// Returns a run whose log entry has the index of its first delivery number.
+    pub fn delivery(consumer: u64, first_no: u64, count: u32) -> Delivery {
+        Delivery {
+            consumer: ConsumerId(consumer),
+            first_no,
+            first: Position::new(first_no, 0),
+            count,
+            size: 0,
+            redelivered: false,
+            acquired: 0,
+            failed: 0,
+            read_ahead: false,
+            offset: None,
+        }
+    }
+
+    #[test]
+    fn removing_a_consumers_deliveries_leaves_the_others_in_order() {
+        let mut queue = WorkQueue::default();
+        for run in [
+            delivery(1, 5, 2),
+            delivery(2, 1, 1),
+            delivery(1, 7, 3),
+            delivery(2, 2, 1),
+        ] {
+            queue.push(Work::Deliver(SetId(1), run, None));
+        }
+        assert_eq!(queue.last_no(ConsumerId(1)), 9);
+        assert_eq!(queue.remove_deliveries(|consumer| consumer.0 == 1), Some(5));
+        assert_eq!(queue.last_no(ConsumerId(1)), 0);
+        assert!(queue.deliveries().map(|one| one.first_no).eq([1, 2]));
+    }
+
+    #[test]
+    fn only_a_consumer_with_a_limit_loses_its_oldest_deliveries() {
+        let (mut queue, entry) = (
+            WorkQueue::default(),
+            Bytes::from(vec![0; KEPT_BYTES_MIN / 4]),
+        );
+        for (no, consumer) in (1..=10).flat_map(|no| [(no, 1), (no, 2)]) {
+            queue.push(Work::Deliver(
+                SetId(1),
+                delivery(consumer, no, 1),
+                Some(entry.clone()),
+            ));
+        }
+        let dropped = queue.drop_excess(|consumer| (consumer.0 == 1).then_some(2));
+        assert_eq!(dropped, [6, 5, 4, 3, 2, 1].map(|no| delivery(1, no, 1)));
+        assert_eq!(queue.deliveries().count(), 14);
+    }
+}
