@@ -150,7 +150,7 @@ impl QueryEvaluation<'_> {
                     patterns.extend(patterns.clone().iter().flat_map(|pattern| {
                         [
                             format!("(?i){pattern}"),
-                            format!("(?i){}", without_accents(pattern)),
+                            format!("(?i){}", folded_pattern(pattern)),
                         ]
                     }));
                 }
@@ -446,7 +446,27 @@ fn without_accents(text: &str) -> String {
 
 /// Returns the form in which two names are equal if a server may take them for the same.
 fn folded(name: &str) -> String {
-    normalized(&without_accents(name).to_uppercase())
+    let name = without_accents(&unescaped(name)).to_uppercase();
+    normalized(&name.split_whitespace().collect::<Vec<_>>().join(" "))
+}
+
+/// Removes accents and repeated spaces from a regular expression. A character class stays, because its ranges would change.
+fn folded_pattern(pattern: &str) -> String {
+    let (mut out, mut class_depth, mut is_escaped) = (String::new(), 0_u32, false);
+    for character in pattern.chars() {
+        match character {
+            '[' if !is_escaped => class_depth += 1,
+            ']' if !is_escaped => class_depth = class_depth.saturating_sub(1),
+            _ => {}
+        }
+        if class_depth > 0 {
+            out.push(character);
+        } else if character != ' ' || !out.ends_with(' ') {
+            out += &without_accents(character.encode_utf8(&mut [0; 4]));
+        }
+        is_escaped = !is_escaped && character == '\\';
+    }
+    out
 }
 
 /// Resolves the escapes of a DN (RFC 4514, 2.4).
@@ -492,6 +512,22 @@ mod test {
             ["İbrahim", "IBRAHIM", "Straße"].map(folded),
             ["ibrahim", "ibrahim", "strasse"]
         );
+    }
+
+    #[test]
+    fn escapes_and_inner_spaces_do_not_tell_names_apart() {
+        for (one, other) in [
+            (r"cn=Miller\, Hans,dc=shop", r"cn=Miller\2C Hans,dc=shop"),
+            (r"cn=j\C3\BCrgen,dc=shop", "cn=jürgen,dc=shop"),
+            ("Ann  Lee", " ann lee"),
+        ] {
+            assert_eq!(folded(one), folded(other));
+        }
+    }
+
+    #[test]
+    fn folding_a_pattern_leaves_its_character_classes() {
+        assert_eq!(folded_pattern(r"^İ\[é  [À-ÿ]ü"), r"^I\[e [À-ÿ]u");
     }
 
     #[test]
