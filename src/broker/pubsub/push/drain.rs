@@ -31,6 +31,8 @@ pub struct PushItem {
     pub receive_count: u32,
     /// Whether it has waited too long to be attempted again.
     pub overdue: bool,
+    /// Whether the subscription's filter lets it through.
+    pub is_wanted: bool,
     /// The message.
     pub message: PushMessage,
 }
@@ -111,8 +113,9 @@ async fn deliver_batch(
     schedule: &RetrySchedule,
     items: Vec<PushItem>,
 ) -> (usize, bool) {
-    let (overdue_items, current_items): (Vec<PushItem>, Vec<PushItem>) =
-        items.into_iter().partition(|item| item.overdue);
+    let (overdue_items, current_items): (Vec<PushItem>, Vec<PushItem>) = items
+        .into_iter()
+        .partition(|item| item.overdue && item.is_wanted);
     let mut settlements = Vec::with_capacity(overdue_items.len() + current_items.len());
     for item in &overdue_items {
         let expired =

@@ -388,10 +388,16 @@ impl FilterPolicy {
         Ok(Self { rules, body_scope })
     }
 
-    /// Returns whether the policy applies to the body, and not to the attributes.
+    /// Estimates the time of [`Self::accepts`] from the sizes of a message's properties and body. A unit takes about a nanosecond.
     #[must_use]
-    pub fn examines_body(&self) -> bool {
-        self.body_scope
+    pub fn cost(&self, property_bytes: usize, body_bytes: usize) -> usize {
+        const PARSING: usize = 16;
+        let bytes = if self.body_scope {
+            body_bytes
+        } else {
+            property_bytes
+        };
+        bytes.saturating_mul(PARSING + count_conditions(&self.rules))
     }
 
     /// Returns whether a message matches the policy. `attributes` is called only if the policy applies to them.

@@ -92,11 +92,16 @@ pub struct PushService {
     client: HttpClient,
     mailer: Option<Mailer>,
     stats: Arc<PushStats>,
+    /// Limits the threads that run costly filters.
+    filter_threads: Arc<tokio::sync::Semaphore>,
     /// Signs SNS notifications.
     pub signer: Signer,
     /// The push settings.
     pub options: PushOptions,
 }
+
+/// The most threads that run costly filters. Each subscription uses one at a time.
+const FILTER_THREADS: usize = 2;
 
 /// The vhost and parameter name of a subscription.
 type SubscriptionKey = (String, String);
@@ -136,6 +141,7 @@ impl PushService {
             client: push_client(options.guard.clone(), trust, &node.supervisor),
             mailer: Mailer::new(&options.mail),
             signer: Signer::new(Arc::clone(&node)),
+            filter_threads: Arc::new(tokio::sync::Semaphore::new(FILTER_THREADS)),
             node,
             stats,
             options,
@@ -233,7 +239,7 @@ impl PushService {
                 .record_failure(&error.to_string(), WallClock.now());
         }
         let worker = SubscriptionWorker {
-            plan: plan?,
+            plan: Arc::new(plan?),
             records: records.clone(),
             stats,
             shared: Arc::clone(self),
@@ -247,7 +253,7 @@ impl PushService {
                 schedule,
                 limits: pace,
                 ..
-            } = &worker.plan;
+            } = &*worker.plan;
             tokio::select! {
                 () = drain(&worker, schedule, *pace, &task_stop) => {}
                 () = supervisor.stopping() => {}

@@ -1,7 +1,5 @@
 //! The delivery plan of a subscription: its format, filter, retry schedule and limits, parsed from its record and its topic's.
 
-use std::sync::Arc;
-
 use serde_json::Value;
 
 use super::drain::DrainLimits;
@@ -10,9 +8,6 @@ use super::format::MessageFormatter;
 use super::message::PushMessage;
 use super::retry::{RetryPhases, RetryPolicyError, RetrySchedule};
 use crate::topics::{RetryStrategy, Subscription, SubscriptionProtocol, Topic};
-
-/// A filter examines a larger body on another thread, because that can take long enough to hold up other clients.
-const FILTERED_IN_PLACE_MAX: usize = 64 << 10;
 
 /// A parsed SNS delivery policy. A subscription's settings take precedence over its topic's.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -117,7 +112,7 @@ pub struct DeliveryPlan {
     pub form: MessageFormatter,
     pub schedule: RetrySchedule,
     pub limits: DrainLimits,
-    filter: Option<Arc<FilterPolicy>>,
+    filter: Option<FilterPolicy>,
 }
 
 impl DeliveryPlan {
@@ -164,7 +159,7 @@ impl DeliveryPlan {
                     rate: policy.rate,
                 },
             },
-            filter: filter.transpose()?.map(Arc::new),
+            filter: filter.transpose()?,
             form: MessageFormatter {
                 signature_version: if version.is_some_and(|version| version == "2") {
                     2
@@ -180,25 +175,20 @@ impl DeliveryPlan {
         })
     }
 
-    /// Returns whether the subscription's filter lets a message through, or `None` if the node is stopping.
-    pub async fn accepts(&self, message: &PushMessage) -> Option<bool> {
+    /// Returns the [cost](FilterPolicy::cost) of [`Self::accepts`].
+    pub fn filter_cost(&self, message: &PushMessage) -> usize {
+        let cost =
+            |filter: &FilterPolicy| filter.cost(message.properties.0.len(), message.body.len());
+        self.filter.as_ref().map_or(0, cost)
+    }
+
+    /// Returns whether the subscription's filter lets a message through.
+    pub fn accepts(&self, message: &PushMessage) -> bool {
         let filter_tags = &self.form.subscription.filter_tags;
         let tagged =
             filter_tags.is_empty() || message.tags().iter().any(|tag| filter_tags.contains(tag));
-        match &self.filter {
-            _ if message.token.is_some() => Some(true),
-            Some(filter)
-                if tagged
-                    && filter.examines_body()
-                    && message.body.len() > FILTERED_IN_PLACE_MAX =>
-            {
-                let (filter, body) = (Arc::clone(filter), message.body.clone());
-                let examined =
-                    tokio::task::spawn_blocking(move || filter.accepts(Default::default, &body));
-                examined.await.ok()
-            }
-            Some(filter) if tagged => Some(filter.accepts(|| message.attributes(), &message.body)),
-            _ => Some(tagged),
-        }
+        let matches =
+            |filter: &FilterPolicy| filter.accepts(|| message.attributes(), &message.body);
+        message.token.is_some() || (tagged && self.filter.as_ref().is_none_or(matches))
     }
 }

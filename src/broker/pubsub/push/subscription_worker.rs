@@ -24,6 +24,10 @@ use leveret_queue::set::Outcome;
 
 /// Longer than one attempt can take. Messages that a failed node had in flight are pushed again after this time.
 const LEASE: Millis = Millis(30_000);
+/// The interval at which leases are renewed while their messages are filtered.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+/// Filtering that costs more than this, or about 5 ms, would hold up other clients.
+const FILTER_COST_IN_PLACE_MAX: usize = 4_000_000;
 /// The duration of a long poll on an empty queue.
 const RECEIVE_WAIT: Duration = Duration::from_secs(600);
 /// The delay before retrying a queue that could not be read.
@@ -42,7 +46,7 @@ pub struct SubscriptionWorker {
     pub vhost: String,
     /// The records that the worker was started with, and their plan.
     pub records: RecordValues,
-    pub plan: DeliveryPlan,
+    pub plan: Arc<DeliveryPlan>,
     pub stats: Arc<Mutex<DeliveryStats>>,
     /// The time of the last warning about a failed attempt.
     pub last_warning: Mutex<Option<Instant>>,
@@ -73,6 +77,44 @@ impl SubscriptionWorker {
             shared: &self.shared,
             direct: self.direct(),
             plan: changed_plan.unwrap_or(&self.plan),
+        }
+    }
+
+    /// Marks the messages that the filter excludes. If that takes long, it runs on another thread, and their leases are renewed meanwhile.
+    /// The next receive waits for it, which bounds the memory.
+    async fn filter(&self, mut items: Vec<PushItem>) -> Vec<PushItem> {
+        let plan = self
+            .changed_plan()
+            .map_or_else(|| Arc::clone(&self.plan), Arc::new);
+        let costs = items.iter().map(|item| plan.filter_cost(&item.message));
+        let is_cheap = costs.fold(0, usize::saturating_add) <= FILTER_COST_IN_PLACE_MAX;
+        let renew = |item: &PushItem| (item.receipt.clone(), Outcome::Extend { visibility: LEASE });
+        let renewals: Vec<_> = items.iter().filter(|_| !is_cheap).map(renew).collect();
+        let filter = move || {
+            for item in &mut items {
+                item.is_wanted = plan.accepts(&item.message);
+            }
+            items
+        };
+        if is_cheap {
+            return filter();
+        }
+        let filtered = async {
+            let permit = Arc::clone(&self.shared.filter_threads)
+                .acquire_owned()
+                .await
+                .ok()?;
+            tokio::task::spawn_blocking(move || (filter(), permit).0)
+                .await
+                .ok()
+        };
+        let mut filtered = std::pin::pin!(filtered);
+        loop {
+            match tokio::time::timeout(RENEWAL_INTERVAL, &mut filtered).await {
+                // If the node is stopping, the leases end and another node receives the messages.
+                Ok(items) => return items.unwrap_or_default(),
+                Err(_) => self.settle(renewals.clone()).await,
+            }
         }
     }
 
@@ -150,33 +192,28 @@ impl PushTarget for SubscriptionWorker {
         let item = |received: ReceivedMessage| PushItem {
             receive_count: received.receive_count,
             overdue: received.published.0 + max_age < now,
+            is_wanted: true,
             message: PushMessage::from_received(&received),
             receipt: received.receipt,
         };
-        received.into_iter().map(item).collect()
+        self.filter(received.into_iter().map(item).collect()).await
     }
 
     async fn deliver(&self, items: &[PushItem]) -> Vec<DeliveryResult> {
         let changed_plan = self.changed_plan();
         let attempt = self.attempt(changed_plan.as_ref());
-        let mut accepted = Vec::with_capacity(items.len());
-        for item in items {
-            accepted.push(attempt.plan.accepts(&item.message).await);
-        }
-        let selected = items
-            .iter()
-            .zip(&accepted)
-            .filter(|(_, accepted)| **accepted == Some(true));
-        let selected: Vec<&PushMessage> = selected.map(|(item, _)| &item.message).collect();
-        let mut attempts = attempt.deliver(selected).await.into_iter();
-        let result = |accepted: Option<bool>| match accepted {
-            Some(true) => attempts
+        let wanted = items.iter().filter(|item| item.is_wanted);
+        let wanted = wanted.map(|item| &item.message).collect();
+        let mut attempts = attempt.deliver(wanted).await.into_iter();
+        let result = |item: &PushItem| {
+            if !item.is_wanted {
+                return DeliveryResult::Filtered;
+            }
+            attempts
                 .next()
-                .unwrap_or(DeliveryResult::Failed("no answer".to_owned())),
-            Some(false) => DeliveryResult::Filtered,
-            None => DeliveryResult::Failed("the filter was interrupted".to_owned()),
+                .unwrap_or(DeliveryResult::Failed("no answer".to_owned()))
         };
-        let results: Vec<DeliveryResult> = accepted.into_iter().map(result).collect();
+        let results: Vec<DeliveryResult> = items.iter().map(result).collect();
         let now = WallClock.now();
         for (item, result) in items.iter().zip(&results) {
             self.record_attempt(item, result, now);
