@@ -114,7 +114,7 @@ impl ChannelPublisher {
     ) {
         let message = MessageRef::from(publish);
         let plan = io.context.plan(&message, route);
-        let is_settled_by_others = self.is_link && !plan.targets.is_empty();
+        let is_settled_by_others = self.is_link && !route.unroutable;
         let is_refused = !route.limits.is_complete() && !is_settled_by_others;
         if let Some(ticket) = ticket.take_if(|_| is_refused) {
             self.report_outcome(io, ticket, PublishResult::Refused);
