@@ -23,7 +23,7 @@ const DELETED_FIRST: Millis = Millis(u64::MAX);
 #[derive(Debug, Default)]
 pub(super) struct DeletedQueues {
     records: BTreeMap<QueueId, QueueRecord>,
-    /// The same partitions by broker set, each with the time after which its dead letters no longer count.
+    /// The same partitions by broker set, each with the time after which an expiry no longer counts.
     by_set: BTreeMap<(SetId, QueueId), Millis>,
 }
 
@@ -90,17 +90,17 @@ impl Topology {
         self.deleted.records.get(&queue)
     }
 
-    /// Like [`Self::deleted_queue`], for a message that was dead-lettered in `set` at `died_at`. Returns `None` if the queue had already
-    /// been deleted then. An unavailable broker set learns of a deletion only when it returns, after the queue's messages have expired.
+    /// Like [`Self::deleted_queue`], for a dead letter in `set`. Returns `None` if its TTL ended only after the deletion. An unavailable
+    /// broker set learns of a deletion when it returns, and may expire such messages first.
     #[must_use]
     pub fn deleted_source(
         &self,
         queue: QueueId,
         set: SetId,
-        died_at: Millis,
+        expired_at: Millis,
     ) -> Option<&QueueRecord> {
         let end = self.deleted.by_set.get(&(set, queue))?;
-        self.deleted_queue(queue).filter(|_| died_at <= *end)
+        self.deleted_queue(queue).filter(|_| expired_at <= *end)
     }
 
     /// Returns the deleted queues of which `set` may still have dead letters.

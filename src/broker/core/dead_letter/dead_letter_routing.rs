@@ -3,31 +3,28 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::time::Instant;
 
 use leveret_amqp::RawProperties;
-use leveret_base::{BrokerError, Clock, ErrorCode, QueueId, SetId, WallClock};
+use leveret_base::{Clock, QueueId, SetId, WallClock};
 use leveret_cluster::ReadError;
 use leveret_queue::batch;
 use leveret_queue::batch::{Message, PublishOptions};
-use leveret_queue::set::{DeadLetter, DeathReason};
-use leveret_topology::route::{QueueTarget, RouteInput};
+use leveret_queue::set::DeadLetter;
+use leveret_topology::route::RouteInput;
 use leveret_topology::{GroupUsage, QueueRecord, TraceMode};
 
 use crate::dead_letter::dead_letter_rules::{may_cycle, receive_history, target_of};
 use crate::dead_letter::delayed_routing::DelayedRouter;
+use crate::dead_letter::letter_route::LetterRoute;
 use crate::node::Broker;
 use crate::node::replies::{ADDRESS_PREFIX, ReplyMessage};
-use crate::observe::log_limit::LogLimit;
 use crate::publish::context::ClientContext;
+use crate::publish::own_messages::choose_partitions;
 use crate::publish::publish_options::message_group;
 use crate::publish::routes::{group_by_set, switching_version};
 use crate::publish::trace::message_trace;
 use crate::rules::death::{DeadLetterProperties, Death, routing_keys};
 use crate::rules::headers::with_annotations;
-
-/// Each attempt to route a message above the limit of steps uses all of them.
-pub(super) const COSTLY_RETRY_AFTER: std::time::Duration = std::time::Duration::from_secs(300);
 
 /// A dead letter that has been read and routed.
 pub(crate) struct OutgoingLetter {
@@ -58,33 +55,33 @@ pub(crate) enum Prepared {
     Unproven,
     /// It cannot be read now.
     Unreadable,
-    /// It cannot be routed now, and is retried after this time.
-    Postponed(std::time::Duration),
+    /// A migration makes the publishers of a target queue wait.
+    Postponed,
+    /// Its [`LetterRoute`] needs another slice.
+    Unfinished,
     OutgoingLetter(Box<OutgoingLetter>),
 }
 
 /// Prepares dead letters for the worker in [`crate::dead_letter`].
 pub(crate) struct LetterRouter<'a> {
     pub node: &'a Arc<Broker>,
-    /// Whether this node's copy of the topology is newer than the dead letter, and so proves that it has no destination.
-    pub may_drop: bool,
+    pub route: &'a mut LetterRoute,
     pub delayed: &'a DelayedRouter,
-    pub costly_logged: &'a LogLimit,
 }
 
 impl LetterRouter<'_> {
     /// Reads a dead letter and routes it. One for a direct reply-to address is sent through `context` at once.
     pub async fn prepare(
-        &self,
+        &mut self,
         context: &mut ClientContext,
         set: SetId,
         record: &QueueRecord,
         letter: &DeadLetter,
     ) -> Prepared {
-        let cluster = &self.node.cluster;
+        let (cluster, may_drop) = (&self.node.cluster, self.route.may_drop());
         let target = target_of(record, letter.reason);
         let (Some(target), Some(handle)) = (target, cluster.set(set)) else {
-            return if self.may_drop {
+            return if may_drop {
                 Prepared::Discard
             } else {
                 Prepared::Unproven
@@ -105,7 +102,7 @@ impl LetterRouter<'_> {
         if record.is_delayed_queue() {
             return self
                 .delayed
-                .prepare(self.node, letter, self.may_drop, record, message);
+                .prepare(self.node, letter, self.route, record, message);
         }
         message.properties = with_annotations(
             message.properties,
@@ -133,11 +130,10 @@ impl LetterRouter<'_> {
             }
         };
         let exchange = target.exchange.to_string();
-        let routed = self.route(record, &exchange, &keys, &death_headers, letter.reason);
-        let (found, sets, traces, groups) = match routed {
-            Ok(routed) => routed,
-            Err(error) if error.code == ErrorCode::NotFound => Default::default(),
-            Err(error) => return self.too_costly(record, &error),
+        let Some((found, sets, traces, groups)) =
+            self.find_targets(record, &exchange, &keys, &death_headers, letter)
+        else {
+            return Prepared::Unfinished;
         };
         let routing_key = keys.into_iter().next().unwrap_or_default();
         let exchange = Bytes::from(exchange);
@@ -152,7 +148,7 @@ impl LetterRouter<'_> {
             context.flush_commands();
             return Prepared::Discard;
         }
-        if sets.is_empty() && !self.may_drop {
+        if sets.is_empty() && !may_drop {
             return Prepared::Unproven;
         }
         let trace = message_trace::TracedDeath::new(
@@ -191,44 +187,10 @@ impl LetterRouter<'_> {
         }))
     }
 
-    fn is_deleted(&self, record: &QueueRecord) -> bool {
-        let topology = self.node.topology();
-        topology.read(|topology| topology.deleted_queue(record.id).is_some())
-    }
-
-    /// Handles a dead letter whose keys take too many steps to match. It waits for simpler bindings, or for the deletion of its queue.
-    fn too_costly(&self, record: &QueueRecord, error: &BrokerError) -> Prepared {
-        let (vhost, queue, why) = (&*record.vhost, &record.name, &error.text);
-        if !self.is_deleted(record) {
-            if let Some(messages) = self.costly_logged.count(Instant::now()) {
-                tracing::warn!(
-                    vhost,
-                    queue,
-                    messages,
-                    why,
-                    "a dead letter cannot be routed; its queue keeps it and retries"
-                );
-            }
-            return Prepared::Postponed(COSTLY_RETRY_AFTER);
-        }
-        if !self.may_drop {
-            return Prepared::Unproven;
-        }
-        if let Some(messages) = self.costly_logged.count(Instant::now()) {
-            tracing::error!(
-                vhost,
-                queue,
-                messages,
-                why,
-                "a dead letter of a deleted queue cannot be routed, and was dropped"
-            );
-        }
-        Prepared::Discard
-    }
-
     /// Handles a dead letter without an intact copy. An operator gets rid of it by deleting its queue.
     fn damaged(&self, set: SetId, record: &QueueRecord, error: &dyn std::fmt::Display) -> Prepared {
-        if !self.is_deleted(record) {
+        let topology = self.node.topology();
+        if topology.read(|topology| topology.deleted_queue(record.id).is_none()) {
             return self.unreadable(set, record, error);
         }
         tracing::error!(%set, queue = record.name, %error, "a damaged dead letter of a deleted queue was dropped");
@@ -247,18 +209,18 @@ impl LetterRouter<'_> {
     }
 
     /// Routes a dead letter. Returns whether any queue matched, the targets that do not form a cycle, the trace mode, and how the targets
-    /// use the message group.
-    fn route(
-        &self,
+    /// use the message group. Returns `None` if that needs another slice.
+    fn find_targets(
+        &mut self,
         record: &QueueRecord,
         exchange: &str,
         keys: &[Bytes],
         death_headers: &DeadLetterProperties,
-        reason: DeathReason,
-    ) -> Result<(bool, Vec<(SetId, Vec<QueueId>)>, TraceMode, GroupUsage), BrokerError> {
+        letter: &DeadLetter,
+    ) -> Option<(bool, Vec<(SetId, Vec<QueueId>)>, TraceMode, GroupUsage)> {
+        let reason = letter.reason;
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-        let mut targets: Vec<QueueTarget> = Vec::new();
-        let (found, traces, groups) = self.node.cluster.topology.read(|topology| {
+        self.node.cluster.topology.read(|topology| {
             let input = RouteInput {
                 vhost: &record.vhost,
                 exchange: exchange.as_bytes(),
@@ -266,7 +228,7 @@ impl LetterRouter<'_> {
                 properties: &death_headers.properties,
                 random: rand::random(),
             };
-            topology.route(&input, &mut targets)?;
+            let mut targets = self.route.advance(topology, &input)?;
             let found = !targets.is_empty();
             targets.retain(|target| {
                 let name = topology
@@ -278,8 +240,8 @@ impl LetterRouter<'_> {
             });
             let traces = topology.trace_mode(&record.vhost, exchange, &targets);
             let groups = topology.group_usage(&targets);
-            Ok::<_, BrokerError>((found, traces, groups))
-        })?;
-        Ok((found, group_by_set(&targets), traces, groups))
+            choose_partitions(self.node, topology, &mut targets, letter.id);
+            Some((found, group_by_set(&targets), traces, groups))
+        })
     }
 }

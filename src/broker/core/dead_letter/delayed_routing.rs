@@ -6,13 +6,14 @@
 use tokio::time::Instant;
 
 use leveret_amqp::RawProperties;
-use leveret_base::{ErrorCode, QueueId, SetId};
+use leveret_base::{QueueId, SetId};
 use leveret_queue::batch::{Message, PublishOptions};
 use leveret_queue::set::{DeadLetter, Overflow};
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{QueueRecord, Topology, TraceMode};
 
-use crate::dead_letter::dead_letter_routing::{COSTLY_RETRY_AFTER, OutgoingLetter, Prepared};
+use crate::dead_letter::dead_letter_routing::{OutgoingLetter, Prepared};
+use crate::dead_letter::letter_route::LetterRoute;
 use crate::node::Broker;
 use crate::observe::log_limit::LogLimit;
 use crate::observe::protocol_counters::ProtocolLabel;
@@ -31,7 +32,6 @@ pub(crate) struct DelayedRouter {
 }
 
 /// The queues that a due message goes to.
-#[derive(Default)]
 struct DueRoute {
     /// The queues of each publish.
     publishes: Vec<(SetId, Vec<QueueId>)>,
@@ -40,43 +40,32 @@ struct DueRoute {
     switching: bool,
     /// Whether a migration makes the publishers of a target queue wait.
     blocked: bool,
-    /// The error text, if the current bindings take too many steps to match.
-    too_costly: Option<String>,
     /// The error text, if the message exceeds the size limit of a bound queue.
     too_large: Option<String>,
 }
 
 impl DelayedRouter {
-    /// Routes a message that has left the holding queue `record`, by the current bindings of its exchange. `may_drop` says
-    /// whether this node knows every binding that existed when the message became due.
+    /// Routes a message that has left the holding queue `record`, by the current bindings of its exchange.
     pub fn prepare(
         &self,
         node: &Broker,
         letter: &DeadLetter,
-        may_drop: bool,
+        progress: &mut LetterRoute,
         record: &QueueRecord,
         mut message: Message,
     ) -> Prepared {
         let exchange = record.delayed_exchange().unwrap_or_default();
-        let route = node
+        let found = node
             .topology()
-            .read(|topology| find_route(node, topology, record, letter, &message));
-        if route.publishes.is_empty() && !may_drop {
+            .read(|topology| find_route(node, topology, record, (letter, progress), &message));
+        let Some(route) = found else {
+            return Prepared::Unfinished;
+        };
+        if route.publishes.is_empty() && !progress.may_drop() {
             return Prepared::Unproven;
         }
-        if let Some(why) = route.too_costly {
-            if let Some(messages) = self.refused_logged.count(Instant::now()) {
-                tracing::warn!(
-                    vhost = &*record.vhost,
-                    messages,
-                    why,
-                    "a delayed message cannot be routed; the exchange keeps it and retries"
-                );
-            }
-            return Prepared::Postponed(COSTLY_RETRY_AFTER);
-        }
         if route.blocked {
-            return Prepared::Postponed(super::RETRY_AFTER);
+            return Prepared::Postponed;
         }
         let mut properties = RawProperties(message.properties.clone());
         let trace = TracedDeath::new(
@@ -163,9 +152,9 @@ fn find_route(
     node: &Broker,
     topology: &Topology,
     holding_queue: &QueueRecord,
-    letter: &DeadLetter,
+    (letter, progress): (&DeadLetter, &mut LetterRoute),
     message: &Message,
-) -> DueRoute {
+) -> Option<DueRoute> {
     let vhost = &*holding_queue.vhost;
     let exchange = holding_queue.delayed_exchange().unwrap_or_default();
     let properties = RawProperties(message.properties.clone());
@@ -179,13 +168,7 @@ fn find_route(
         properties: &properties,
         random: rand::random(),
     };
-    let mut targets = Vec::new();
-    if let Err(error) = topology.route(&input, &mut targets) {
-        return DueRoute {
-            too_costly: (error.code != ErrorCode::NotFound).then_some(error.text),
-            ..DueRoute::default()
-        };
-    }
+    let mut targets = progress.advance(topology, &input)?;
     let blocked = topology.has_publish_holds() && topology.apply_publish_holds(&mut targets);
     let size = message.body.len();
     let limits = QueueLimits::apply(topology, &mut targets, size);
@@ -206,13 +189,12 @@ fn find_route(
     let (alone, together): (Vec<_>, Vec<_>) = targets.iter().copied().partition(may_refuse);
     let mut publishes = group_by_set(&together);
     publishes.extend(alone.iter().map(|to| (to.set, vec![to.queue])));
-    DueRoute {
-        too_costly: None,
+    Some(DueRoute {
         publishes,
         options,
         traces: topology.trace_mode(vhost, exchange, &targets),
         switching: switching_version(topology, targets.iter().map(|to| to.queue)).is_some(),
         blocked,
         too_large: limits.size_error(size).map(|error| error.text),
-    }
+    })
 }

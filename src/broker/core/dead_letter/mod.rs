@@ -10,6 +10,7 @@ pub(crate) mod dead_letter_routing;
 pub(crate) mod dead_letter_rules;
 pub(crate) mod dead_letter_tracker;
 pub(crate) mod delayed_routing;
+mod letter_route;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -31,6 +32,7 @@ use crate::dead_letter::dead_letter_routing::{LetterRouter, OutgoingLetter, Prep
 use crate::dead_letter::dead_letter_rules::{retains, warn_of_missing_target};
 use crate::dead_letter::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
 use crate::dead_letter::delayed_routing::DelayedRouter;
+use crate::dead_letter::letter_route::LetterRoute;
 use crate::definitions::delayed_queues::maintain_delayed_queues;
 use crate::node::Broker;
 use crate::node::caller::Caller;
@@ -77,12 +79,12 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
         ready: VecDeque::new(),
         held: BTreeMap::new(),
         paused: VecDeque::new(),
+        unfinished: VecDeque::new(),
         unproven: UnprovenLetters::default(),
         version: 0,
         parts_version: 0,
         events: Vec::new(),
         missing_logged: LogLimit::default(),
-        costly_logged: LogLimit::default(),
         delayed: DelayedRouter::default(),
     };
     worker.run(effects).await;
@@ -122,6 +124,8 @@ struct Worker {
     held: BTreeMap<SetId, VecDeque<(SetId, DeadLetter)>>,
     /// To be sent when their target queue has been switched to another set.
     paused: VecDeque<(SetId, DeadLetter)>,
+    /// Those whose routing needs more slices. They take turns, and count as in flight.
+    unfinished: VecDeque<(SetId, DeadLetter, LetterRoute)>,
     unproven: UnprovenLetters,
     /// The topology's version when the last dead letter was routed.
     version: u64,
@@ -129,7 +133,6 @@ struct Worker {
     parts_version: u64,
     events: Vec<Event>,
     missing_logged: LogLimit,
-    costly_logged: LogLimit,
     delayed: DelayedRouter,
 }
 
@@ -137,8 +140,13 @@ impl Worker {
     async fn run(mut self, mut effects: mpsc::Receiver<SetEffect>) {
         loop {
             while let Some((set, letter)) = self.next_ready() {
-                self.send(set, letter).await;
+                let may_drop = self.unproven.is_topology_newer(&self.node, set, &letter);
+                self.send(set, letter, LetterRoute::new(may_drop)).await;
             }
+            if let Some((set, letter, route)) = self.unfinished.pop_front() {
+                self.send(set, letter, route).await;
+            }
+            let has_work = !(self.unfinished.is_empty() && self.ready.is_empty());
             let cluster = &self.node.cluster;
             let applied = |set| cluster.set(set).map_or(0, |set| set.outbox().applied_seq());
             self.retained.sweep(applied);
@@ -150,6 +158,7 @@ impl Worker {
                     None => return,
                 },
                 () = self.context.mailbox.ready() => self.handle_events(),
+                () = tokio::task::yield_now(), if has_work => {}
                 () = until(due) => self.retry_due(),
                 () = self.unproven.synchronised(&self.node), if !self.unproven.is_empty() => self.unproven.release(&mut self.ready),
                 () = self.node.cluster.topology.changed_since(self.version), if !self.paused.is_empty() => {}
@@ -246,32 +255,30 @@ impl Worker {
     }
 
     /// Publishes a dead letter to the target queues that have not accepted it yet.
-    async fn send(&mut self, set: SetId, letter: DeadLetter) {
+    async fn send(&mut self, set: SetId, letter: DeadLetter, mut route: LetterRoute) {
         let key = (set, letter.queue, letter.id);
-        let may_drop = self.unproven.is_topology_newer(&self.node, set, &letter);
         let (record, retains) = self.node.topology().read(|topology| {
             match topology.governing_queue(letter.queue) {
                 Some(record) => (Some(record.clone()), retains(record)),
                 // Nobody could purge the dead letters of a deleted queue, so they do not wait for a missing or full target.
                 None => {
-                    let deleted = topology.deleted_source(letter.queue, set, letter.died_at);
+                    let deleted = topology.deleted_source(letter.queue, set, letter.expired_at);
                     (deleted.cloned(), false)
                 }
             }
         });
         let prepared = match &record {
             Some(record) => {
-                let router = LetterRouter {
+                let mut router = LetterRouter {
                     node: &self.node,
-                    may_drop,
+                    route: &mut route,
                     delayed: &self.delayed,
-                    costly_logged: &self.costly_logged,
                 };
                 router
                     .prepare(&mut self.context, set, record, &letter)
                     .await
             }
-            None if may_drop => Prepared::Discard,
+            None if route.may_drop() => Prepared::Discard,
             None => Prepared::Unproven,
         };
         let mut flight = InFlightLetter {
@@ -290,7 +297,8 @@ impl Worker {
                     warn_of_missing_target(&self.missing_logged, &record);
                 }
             }
-            Prepared::Postponed(delay) => return self.set_aside(key, delay),
+            Prepared::Postponed => return self.set_aside(key),
+            Prepared::Unfinished => return self.unfinished.push_back((set, letter, route)),
             Prepared::Unreadable => {
                 return self
                     .retained
@@ -348,7 +356,7 @@ impl Worker {
         let (set, queue, id) = key;
         let is_delayed = |record: QueueRecord| record.is_delayed_queue();
         if flight.refused && self.node.record_of(queue).is_some_and(is_delayed) {
-            return self.set_aside(key, RETRY_AFTER);
+            return self.set_aside(key);
         }
         // The state machine may have a newer policy than this node's copy of the topology.
         let retains = || flight.retains || self.is_at_least_once(set, queue);
@@ -367,9 +375,9 @@ impl Worker {
         self.begin_next(set, queue);
     }
 
-    /// Retries a dead letter later. Its queue's other ones go ahead, because they may be for other queues.
-    fn set_aside(&mut self, key: DeadLetterKey, delay: Duration) {
-        self.retained.set_aside(key, Instant::now() + delay);
+    /// Retries a delayed message later. The exchange's other messages go ahead, because they may be for other queues.
+    fn set_aside(&mut self, key: DeadLetterKey) {
+        self.retained.set_aside(key, Instant::now() + RETRY_AFTER);
         self.begin_next(key.0, key.1);
     }
 

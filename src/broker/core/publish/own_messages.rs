@@ -2,19 +2,16 @@
 //!
 //! They need no permission, and use no route cache. Their partitions are chosen as for a client's message.
 
-use std::sync::LazyLock;
-
 use bytes::Bytes;
 
-use leveret_base::{ErrorCode, SetId};
+use leveret_base::SetId;
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 use leveret_topology::Topology;
-use leveret_topology::route::{QueueTarget, RouteInput};
+use leveret_topology::route::{QueueTarget, RouteInput, RouteProgress};
 
 use crate::node::Broker;
 use crate::node::replies::{ReplyMessage, ReplyRouting};
 use crate::node::reply_relay::RELAY_QUEUE;
-use crate::observe::log_limit::LogLimit;
 use crate::publish::context::ClientContext;
 use crate::publish::routes::{
     avoid_full_sets, extract_partitioned, group_by_set, select_partitions,
@@ -36,22 +33,9 @@ pub(crate) fn choose_partitions(
 
 /// Routes an unconfirmed copy of a message, or an event. If its exchange does not exist, it has no targets.
 pub(crate) fn route_copy(topology: &Topology, input: &RouteInput<'_>) -> Vec<QueueTarget> {
-    static LOGGED: LazyLock<LogLimit> = LazyLock::new(LogLimit::default);
-    let mut targets = Vec::new();
-    let Err(error) = topology.route(input, &mut targets) else {
-        return targets;
-    };
-    if error.code != ErrorCode::NotFound
-        && let Some(messages) = LOGGED.count(tokio::time::Instant::now())
-    {
-        tracing::warn!(
-            vhost = input.vhost,
-            messages,
-            why = error.text,
-            "an event or a copy of a message cannot be routed, and was dropped"
-        );
-    }
-    Vec::new()
+    // One key costs no more than the size of the bindings allows, so it is routed at once.
+    let routed = topology.route_in_slices(input, &mut RouteProgress::default(), usize::MAX);
+    routed.unwrap_or_default()
 }
 
 impl ClientContext {

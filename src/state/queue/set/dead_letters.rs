@@ -19,7 +19,7 @@ pub(super) struct DeadLetters {
     pending: BTreeMap<u64, (Position, DeathReason, u32)>,
     bytes: u64,
     next_id: u64,
-    /// When they were dead-lettered: the first ID for each time. Snapshots have this from feature level 7 on.
+    /// When they expired: the first ID for each time. Snapshots have this from feature level 7 on.
     times: BTreeMap<u64, Millis>,
 }
 
@@ -62,10 +62,16 @@ impl DeadLetters {
     }
 
     /// Adds a message that is still live, and returns its ID.
-    pub fn push(&mut self, position: Position, reason: DeathReason, size: u32, now: Millis) -> u64 {
+    pub fn push(
+        &mut self,
+        position: Position,
+        reason: DeathReason,
+        size: u32,
+        expired_at: Millis,
+    ) -> u64 {
         let id = self.next_id;
-        if self.died_at(id) != now {
-            self.times.insert(id, now);
+        if self.expired_at(id) != expired_at {
+            self.times.insert(id, expired_at);
         }
         self.next_id += 1;
         self.pending.insert(id, (position, reason, size));
@@ -73,7 +79,7 @@ impl DeadLetters {
         id
     }
 
-    fn died_at(&self, id: u64) -> Millis {
+    fn expired_at(&self, id: u64) -> Millis {
         let time = self.times.range(..=id).next_back();
         time.map_or(Millis(0), |(_, time)| *time)
     }
@@ -117,7 +123,7 @@ impl DeadLetters {
             id,
             position,
             reason,
-            died_at: self.died_at(id),
+            expired_at: self.expired_at(id),
         })
     }
 }
@@ -167,7 +173,7 @@ impl SetMachine {
     }
 
     /// Writes the times of all dead letters.
-    pub(super) fn put_death_times(&self, out: &mut Out) {
+    pub(super) fn put_expiry_times(&self, out: &mut Out) {
         let of_queues = self
             .queues
             .values()
@@ -178,7 +184,7 @@ impl SetMachine {
         timed.collect::<Vec<_>>().put(out);
     }
 
-    pub(super) fn get_death_times(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    pub(super) fn get_expiry_times(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
         for (id, times) in Vec::<(QueueId, BTreeMap<u64, Millis>)>::get(from)? {
             let existing = self
                 .queues
@@ -192,7 +198,7 @@ impl SetMachine {
         Ok(())
     }
 
-    pub(super) fn forget_death_times(&mut self) {
+    pub(super) fn forget_expiry_times(&mut self) {
         for queue in self.queues.values_mut() {
             queue.dead_letters.times.clear();
         }
@@ -241,7 +247,7 @@ mod test {
             expected.remove(&id);
             let found = letters
                 .after(QueueId(1), 0)
-                .map(|one| (one.id, one.died_at));
+                .map(|one| (one.id, one.expired_at));
             assert_eq!(found.collect::<BTreeMap<_, _>>(), expected);
         }
         assert!(letters.times.is_empty());

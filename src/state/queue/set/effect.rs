@@ -105,8 +105,8 @@ pub struct DeadLetter {
     pub position: Position,
     /// The reason for dead-lettering.
     pub reason: DeathReason,
-    /// When the message was dead-lettered. It may be 0 if that was below feature level 7.
-    pub died_at: Millis,
+    /// When the message's TTL ended. It is 0 for any other reason, and may be 0 if that was below feature level 7.
+    pub expired_at: Millis,
 }
 
 /// x-death's `reason`.

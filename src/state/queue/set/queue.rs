@@ -382,17 +382,21 @@ impl Queue {
             context.live.remove(piece.run.first, count);
             return;
         }
+        let expired_at = match reason {
+            DeathReason::Expired => piece.run.expires_at.min(context.now),
+            _ => Millis(0),
+        };
         for slot in 0..piece.run.count {
             let position = piece.run.first.plus(slot);
             let id = self
                 .dead_letters
-                .push(position, reason, piece.run.size, context.now);
+                .push(position, reason, piece.run.size, expired_at);
             effects.push(Effect::DeadLetter(DeadLetter {
                 queue: self.id,
                 id,
                 position,
                 reason,
-                died_at: context.now,
+                expired_at,
             }));
         }
     }

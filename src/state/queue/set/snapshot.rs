@@ -439,7 +439,7 @@ impl SetMachine {
         announced.collect::<Vec<_>>().put(out);
         self.deleted.put(out);
         self.orphaned.put(out);
-        self.put_death_times(out);
+        self.put_expiry_times(out);
     }
 
     fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -449,7 +449,7 @@ impl SetMachine {
         }
         self.deleted = Stored::get(from)?;
         self.orphaned = Stored::get(from)?;
-        self.get_death_times(from)
+        self.get_expiry_times(from)
     }
 
     fn get_sixth(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {

@@ -18,7 +18,8 @@ use self::spread::{WeightedTargets, hash};
 use self::topic::{STEPS_MAX, Trie};
 use crate::delayed::DELAYED_PREFIX;
 use crate::{
-    Exchange, ExchangeKind, HopLimit, Topology, Vhost, history_queue, no_exchange, precondition,
+    Exchange, ExchangeKind, ExchangeState, HopLimit, Topology, Vhost, history_queue, no_exchange,
+    precondition,
 };
 use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
 use leveret_base::{BrokerError, HashMap, QueueId, SetId};
@@ -175,13 +176,62 @@ impl BindingIndex {
     }
 }
 
+/// How far the routing of one message has come. It refers to exchanges by name, so the topology may change before it goes on.
+#[derive(Debug, Default)]
+pub struct RouteProgress {
+    /// The exchanges reached so far, in order, excluding the first.
+    exchanges: Vec<Arc<str>>,
+    /// The number of exchanges that are done, including the first.
+    done: usize,
+    /// The number of keys that are done at the current exchange.
+    keys_done: usize,
+    /// Whether the current exchange has found a destination.
+    found: bool,
+    /// The queues that earlier slices have found.
+    queues: Vec<QueueId>,
+}
+
+impl RouteProgress {
+    fn finish_exchange(&mut self) {
+        self.done += 1;
+        self.keys_done = 0;
+        self.found = false;
+    }
+}
+
+/// The steps that a traversal may still take. A step is a visit of a trie's node, or of an exchange by one key.
+struct StepBudget {
+    left: usize,
+    /// Whether the key or the exchange that uses up the budget is finished all the same, so that every slice makes progress.
+    may_overdraw: bool,
+}
+
+impl StepBudget {
+    /// Runs work that takes a limit, and returns the rest of it or `None`. Returns whether the work was done.
+    fn spend(&mut self, work: impl FnOnce(usize) -> Option<usize>) -> bool {
+        let limit = if self.may_overdraw {
+            usize::MAX
+        } else {
+            self.left
+        };
+        let rest = (self.left > 0).then(|| work(limit)).flatten();
+        self.left = rest.map_or(0, |rest| self.left.saturating_sub(limit - rest));
+        rest.is_some()
+    }
+}
+
+/// The reason why a traversal has no result.
+enum NoRoute<'a> {
+    NoExchange,
+    /// The budget ran out at this exchange.
+    OutOfSteps(&'a Exchange),
+}
+
 /// The state of one traversal of the exchange graph.
 struct Traversal<'a, 'o> {
     topology: &'a Topology,
     out: &'o mut Vec<QueueTarget>,
-    /// The exchanges reached so far, in order, excluding the first.
-    exchanges: Vec<&'a str>,
-    found: bool,
+    progress: &'o mut RouteProgress,
     /// The addresses of the lists that were added, if the message has several keys. Thousands of `CC` keys may select the same list.
     added: Option<BTreeSet<usize>>,
 }
@@ -191,7 +241,7 @@ impl<'a> Traversal<'a, '_> {
         if let Some(added) = &mut self.added
             && !added.insert(std::ptr::from_ref(targets).addr())
         {
-            self.found |= !targets.is_empty();
+            self.progress.found |= !targets.is_empty();
             return;
         }
         for (target, _) in &targets.0 {
@@ -200,16 +250,32 @@ impl<'a> Traversal<'a, '_> {
     }
 
     fn add_target(&mut self, target: &'a Target) {
-        self.found = true;
+        self.progress.found = true;
         match target {
             Target::Queue(id) => self.out.extend(self.topology.queue_target(*id)),
             Target::Exchange(name) => self.visit(name),
         }
     }
 
-    fn visit(&mut self, name: &'a str) {
-        if !self.exchanges.contains(&name) {
-            self.exchanges.push(name);
+    /// Returns the first exchange that is not done. The message's own exchange is not in the list, because that would allocate.
+    fn current_exchange(
+        &mut self,
+        vhost: &'a Vhost,
+        first: &'a ExchangeState,
+    ) -> Option<&'a ExchangeState> {
+        while let Some(index) = self.progress.done.checked_sub(1) {
+            let name = self.progress.exchanges.get(index)?;
+            match vhost.exchange_named(name) {
+                Some(state) if *name != first.exchange.name => return Some(state),
+                _ => self.progress.finish_exchange(),
+            }
+        }
+        Some(first)
+    }
+
+    fn visit(&mut self, name: &str) {
+        if !self.progress.exchanges.iter().any(|known| **known == *name) {
+            self.progress.exchanges.push(name.into());
         }
     }
 }
@@ -224,7 +290,7 @@ impl Topology {
         input: &RouteInput<'_>,
         out: &mut Vec<QueueTarget>,
     ) -> Result<RouteResult, BrokerError> {
-        self.traverse(input, false, out)
+        self.route_within_limit(input, false, out)
     }
 
     /// Like [`Self::route`], for a message whose delay has not ended. A delayed exchange routes it to its holding queue only.
@@ -236,7 +302,59 @@ impl Topology {
         input: &RouteInput<'_>,
         out: &mut Vec<QueueTarget>,
     ) -> Result<RouteResult, BrokerError> {
-        self.traverse(input, true, out)
+        self.route_within_limit(input, true, out)
+    }
+
+    fn route_within_limit(
+        &self,
+        input: &RouteInput<'_>,
+        is_delayed: bool,
+        out: &mut Vec<QueueTarget>,
+    ) -> Result<RouteResult, BrokerError> {
+        out.clear();
+        let budget = StepBudget {
+            left: STEPS_MAX,
+            may_overdraw: false,
+        };
+        let routed = self.traverse(
+            input,
+            is_delayed,
+            out,
+            &mut RouteProgress::default(),
+            budget,
+        );
+        routed.map_err(|reason| match reason {
+            NoRoute::NoExchange => {
+                no_exchange(input.vhost, &String::from_utf8_lossy(input.exchange))
+            }
+            NoRoute::OutOfSteps(exchange) => too_many_steps(exchange),
+        })
+    }
+
+    /// Routes a message that the broker has already accepted, and so must not refuse. Takes about `steps` steps, and returns `None` if the
+    /// caller must continue with the same `progress`. A missing exchange routes to no queue.
+    pub fn route_in_slices(
+        &self,
+        input: &RouteInput<'_>,
+        progress: &mut RouteProgress,
+        steps: usize,
+    ) -> Option<Vec<QueueTarget>> {
+        let earlier = progress.queues.drain(..);
+        let mut targets: Vec<_> = earlier
+            .filter_map(|queue| self.queue_target(queue))
+            .collect();
+        let budget = StepBudget {
+            left: steps,
+            may_overdraw: true,
+        };
+        match self.traverse(input, false, &mut targets, progress, budget) {
+            Ok(_) | Err(NoRoute::NoExchange) => Some(targets),
+            Err(NoRoute::OutOfSteps(_)) => {
+                sort_and_dedup(&mut targets);
+                progress.queues.extend(targets.iter().map(|to| to.queue));
+                None
+            }
+        }
     }
 
     fn traverse(
@@ -244,10 +362,10 @@ impl Topology {
         input: &RouteInput<'_>,
         is_delayed: bool,
         out: &mut Vec<QueueTarget>,
-    ) -> Result<RouteResult, BrokerError> {
-        out.clear();
-        let missing = || no_exchange(input.vhost, &String::from_utf8_lossy(input.exchange));
-        let vhost = self.vhost(input.vhost).ok_or_else(missing)?;
+        progress: &mut RouteProgress,
+        mut budget: StepBudget,
+    ) -> Result<RouteResult, NoRoute<'_>> {
+        let vhost = self.vhost(input.vhost).ok_or(NoRoute::NoExchange)?;
         let mut result = RouteResult {
             cacheable: true,
             histories: 0,
@@ -262,33 +380,30 @@ impl Topology {
         let name = std::str::from_utf8(input.exchange).ok();
         let first = name
             .and_then(|name| vhost.exchange_named(name))
-            .ok_or_else(missing)?;
+            .ok_or(NoRoute::NoExchange)?;
         let mut walk = Traversal {
             topology: self,
             out,
-            exchanges: Vec::new(),
-            found: false,
+            progress,
             added: (input.keys.len() > 1).then(BTreeSet::new),
         };
-        let mut state = first;
-        let (mut next, mut steps) = (0, STEPS_MAX);
-        loop {
-            walk.found = false;
-            steps = steps
-                .checked_sub(input.keys.len())
-                .ok_or_else(|| too_many_steps(&state.exchange))?;
+        while let Some(state) = walk.current_exchange(vhost, first) {
+            let is_topic = matches!(state.index, BindingIndex::Topic(_));
+            if !is_topic && !budget.spend(|limit| limit.checked_sub(input.keys.len())) {
+                return Err(NoRoute::OutOfSteps(&state.exchange));
+            }
             let holding = self.open_delayed_queue(&state.exchange);
             result.reaches_delayed |= holding.is_some();
             match &state.index {
                 _ if is_delayed && holding.is_some() => {
                     walk.out.extend(holding);
-                    walk.found = true;
+                    walk.progress.found = true;
                 }
                 BindingIndex::Direct(_) if state.exchange.name.is_empty() => {
                     let found = queues_named(vhost, input.keys);
                     let before = walk.out.len();
                     walk.out.extend(found);
-                    walk.found = walk.out.len() > before;
+                    walk.progress.found = walk.out.len() > before;
                 }
                 BindingIndex::Direct(keys) => {
                     for targets in input.keys.iter().filter_map(|key| keys.get(*key)) {
@@ -316,10 +431,12 @@ impl Topology {
                     }
                 }
                 BindingIndex::Topic(trie) => {
-                    for key in input.keys {
-                        let left =
-                            trie.matches(key, steps, &mut |targets| walk.add_targets(targets));
-                        steps = left.ok_or_else(|| too_many_steps(&state.exchange))?;
+                    for key in input.keys.iter().skip(walk.progress.keys_done) {
+                        let found = &mut |targets| walk.add_targets(targets);
+                        if !budget.spend(|limit| trie.matches(key, limit.checked_sub(1)?, found)) {
+                            return Err(NoRoute::OutOfSteps(&state.exchange));
+                        }
+                        walk.progress.keys_done += 1;
                     }
                 }
                 BindingIndex::Headers(bindings) => {
@@ -349,29 +466,18 @@ impl Topology {
                         .for_each(|target| walk.add_target(target));
                 }
             }
-            let alternate = state.exchange.alternate.as_deref().filter(|_| !walk.found);
+            let alternate = state
+                .exchange
+                .alternate
+                .as_deref()
+                .filter(|_| !walk.progress.found);
             if let Some(alternate) = alternate {
                 walk.visit(alternate);
             }
-            // The first exchange is not in the list (that would allocate), so it is skipped by name.
-            loop {
-                match walk.exchanges.get(next) {
-                    None => {
-                        sort_and_dedup(walk.out);
-                        return Ok(result);
-                    }
-                    Some(name) if *name == &*first.exchange.name => next += 1,
-                    Some(name) => match vhost.exchange_named(name) {
-                        None => next += 1,
-                        Some(found) => {
-                            state = found;
-                            next += 1;
-                            break;
-                        }
-                    },
-                }
-            }
+            walk.progress.finish_exchange();
         }
+        sort_and_dedup(walk.out);
+        Ok(result)
     }
 }
 

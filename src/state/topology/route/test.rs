@@ -79,6 +79,59 @@ fn message_that_takes_too_many_steps_is_refused() {
 }
 
 #[test]
+fn routing_in_slices_finds_the_same_queues_as_routing_at_once() {
+    use crate::TopologyCommand::{Bind, DeclareExchange};
+    use crate::test::{args, binding, declare, exchange, long, none, open, queue, run, to_queue};
+
+    let mut topology = open();
+    let alternate = || args(&[("alternate-exchange", long("rest"))]);
+    for (name, kind, arguments) in [
+        ("t", "topic", alternate()),
+        ("inner", "topic", none()),
+        ("rest", "fanout", none()),
+    ] {
+        run(
+            &mut topology,
+            DeclareExchange(exchange(name, kind, arguments)),
+        )
+        .unwrap();
+    }
+    for (source, name, key) in [
+        ("t", "a", "a.#"),
+        ("inner", "b", "*.b"),
+        ("rest", "other", ""),
+    ] {
+        declare(&mut topology, queue(name, none())).unwrap();
+        run(
+            &mut topology,
+            Bind(binding(source, to_queue(name), key, none())),
+        )
+        .unwrap();
+    }
+    let inner = crate::Destination::Exchange("inner".into());
+    run(&mut topology, Bind(binding("t", inner, "c.*", none()))).unwrap();
+    for (keys, count) in [
+        (["a.x", "x", "y"], 1),
+        (["x.b", "a", "c.x"], 2),
+        (["x", "y", "z"], 1),
+    ] {
+        let input = RouteInput {
+            vhost: "/",
+            exchange: b"t",
+            keys: &keys.map(str::as_bytes),
+            properties: &RawProperties::default(),
+            random: 0,
+        };
+        let (mut expected, mut progress) = (Vec::new(), RouteProgress::default());
+        topology.route(&input, &mut expected).unwrap();
+        assert_eq!(expected.len(), count, "{keys:?}");
+        assert_eq!(topology.route_in_slices(&input, &mut progress, 1), None);
+        let sliced = (0..10).find_map(|_| topology.route_in_slices(&input, &mut progress, 1));
+        assert_eq!(sliced, Some(expected), "{keys:?}");
+    }
+}
+
+#[test]
 fn keys_that_match_nothing_count_as_steps() {
     let topology = crate::test::open();
     let input = RouteInput {

@@ -8,7 +8,7 @@
 use super::{Target, Targets};
 use leveret_base::{HashMap, QueueId};
 
-/// The most steps in the routing of one message. A step is a visit of a node, or of an exchange by one key.
+/// The most steps in the routing of a client's publish.
 pub(super) const STEPS_MAX: usize = 1_000_000;
 
 /// A topic exchange's bindings.

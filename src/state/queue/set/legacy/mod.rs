@@ -98,7 +98,7 @@ impl SetMachine {
         }
         if self.level() < ClusterLevel::SEVENTH && level >= ClusterLevel::SEVENTH {
             // Replicas restored from an earlier snapshot do not know these times.
-            self.forget_death_times();
+            self.forget_expiry_times();
         }
         self.rules = Rules(self.level().max(level));
     }
