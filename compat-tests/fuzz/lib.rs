@@ -55,7 +55,7 @@ pub fn serve<S: ProtocolSession>(
         while let Some(request) = session.poll_request(&mut input) {
             match request {
                 SessionRequest::Login(_) | SessionRequest::Open(_) => session.logged_in(Ok(())),
-                SessionRequest::Authenticate(_) => session.authenticated(true),
+                SessionRequest::Authenticate(_) => session.authenticated(Some(&Default::default())),
                 SessionRequest::Renew(_) => session.renewed(Ok(())),
                 SessionRequest::Release => session.released(),
                 SessionRequest::Seek(..) => {}

@@ -36,7 +36,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use leveret_amqp::AMQPValue;
-use leveret_amqp_server::AmqpSettings;
 use leveret_cluster::{BalanceOptions, FailureTimeouts};
 use leveret_core::alarm::total_memory_bytes;
 use leveret_core::{AccessConfig, ObjectLimits};
@@ -45,6 +44,7 @@ use leveret_management::{ApiOptions, MetricsOptions};
 use leveret_net::socket::SocketOptions;
 use leveret_net::tls::{NameFrom, TlsOptions};
 use leveret_pubsub::push::{AddressGuard, MailOptions, SmsOptions};
+use leveret_session::AmqpSettings;
 use leveret_session::SessionConfig;
 use leveret_sqs::{Declarations, QueuesOptions};
 use leveret_topology::QueueDefaults;

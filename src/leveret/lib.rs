@@ -22,11 +22,11 @@ pub use leveret_shovel as shovel;
 
 /// Internal: the broker core and its listeners.
 pub mod broker {
-    #[cfg(feature = "sim")]
-    pub use leveret_amqp_server::pipe;
-    pub use leveret_amqp_server::{AmqpServer, AmqpSettings};
     pub use leveret_core::*;
     pub use leveret_net::tls;
+    #[cfg(feature = "sim")]
+    pub use leveret_session::pipe;
+    pub use leveret_session::{AmqpServer, AmqpSettings};
 }
 
 /// Internal: the management API and the HTTP front ends.

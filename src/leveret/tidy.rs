@@ -61,7 +61,6 @@ const MESSAGE_PATH: &[&str] = &[
     "broker/client/",
     "broker/core/",
     "protocols/amqp091/",
-    "protocols/amqp091-server/",
     "protocols/http/",
     "protocols/http-queues/",
     "management/",

@@ -7,12 +7,13 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use leveret_base::{ChannelId, ConsumerId, Millis};
+use leveret_base::{ChannelId, ConsumerId};
 use leveret_fuzz::assert_bounded;
 use leveret_session::{
     ChannelAnswer, ChannelRequest, ConnectionAnswer, Lease, OutgoingMessage, Request, Session,
     SessionConfig,
 };
+use leveret_transport::ProtocolSession;
 use libfuzzer_sys::fuzz_target;
 
 /// Methods a client sends, (class, method), so that the fuzzer need not guess their numbers.
@@ -68,13 +69,13 @@ fn open_session() -> Session {
     let mut tune = config.channel_max.to_be_bytes().to_vec();
     tune.put_u32(config.frame_max);
     tune.put_u16(0);
-    let mut session = Session::new(Arc::new(config), Millis(0));
+    let mut session = Session::new(Arc::new(config));
     let mut input = BytesMut::from(&b"AMQP\x00\x00\x09\x01"[..]);
     let start = b"\0\0\0\0\x05PLAIN\0\0\0\x0c\0guest\0guest\x05en_US";
     method(&mut input, 0, (10, 11), start);
-    session.handle_input(&mut input, Millis(0));
+    session.handle_input(&mut input);
     assert!(matches!(
-        session.poll_request(),
+        session.take_request(),
         Some(Request::Login { .. })
     ));
     session.answer(ConnectionAnswer::LoggedIn {
@@ -83,13 +84,13 @@ fn open_session() -> Session {
     });
     method(&mut input, 0, (10, 31), &tune);
     method(&mut input, 0, (10, 40), b"\x01/\0\0");
-    session.handle_input(&mut input, Millis(0));
-    assert!(matches!(session.poll_request(), Some(Request::Open { .. })));
+    session.handle_input(&mut input);
+    assert!(matches!(session.take_request(), Some(Request::Open { .. })));
     session.answer(ConnectionAnswer::Opened);
     for channel in 1..4 {
         method(&mut input, channel, (20, 10), &[0]);
     }
-    session.handle_input(&mut input, Millis(0));
+    session.handle_input(&mut input);
     session
 }
 
@@ -166,12 +167,12 @@ fn answer(session: &mut Session, id: ChannelId, request: ChannelRequest, consume
 
 fn serve(session: &mut Session, input: &mut BytesMut, consumers: &mut u64) {
     loop {
-        match session.poll_request() {
+        match session.take_request() {
             Some(Request::Channel(id, request)) => answer(session, id, request, consumers),
             Some(_) => session.answer(ConnectionAnswer::Done),
             None => {
                 let before = input.len();
-                session.handle_input(input, Millis(1));
+                session.handle_input(input);
                 if input.len() == before {
                     return;
                 }
@@ -192,14 +193,14 @@ fn check(data: &[u8]) {
             Some(id) => method(&mut input, channel, *id, payload),
             None => frame(&mut input, [1, 2, 3, 8][kind % 4], channel, payload),
         }
-        session.handle_input(&mut input, Millis(1));
+        session.handle_input(&mut input);
         if kind % 2 == 0 {
             serve(&mut session, &mut input, &mut consumers);
         }
     }
     serve(&mut session, &mut input, &mut consumers);
     session.flush_confirms();
-    std::hint::black_box(session.output().split());
+    std::hint::black_box(session.io().output.take(usize::MAX));
 }
 
 fuzz_target!(|data: &[u8]| assert_bounded(data, || check(data)));

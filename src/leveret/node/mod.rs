@@ -38,7 +38,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::Config;
-use leveret_amqp_server::AmqpServer;
 use leveret_cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, PeerTls};
 use leveret_cluster::{
     self as cluster, Cluster, ClusterOptions, FormationError, JoinRequest, KnownToPeers,
@@ -52,6 +51,7 @@ use leveret_net::socket::SocketOptions;
 use leveret_net::tls::TlsError;
 use leveret_pubsub::push::{self, TrustedRoots};
 use leveret_runtime::Supervisor;
+use leveret_session::AmqpServer;
 use leveret_shovel::{self as shovel, Shovels};
 use leveret_sqs::QueueApi;
 use leveret_trace::{self as trace};

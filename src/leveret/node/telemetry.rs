@@ -140,17 +140,14 @@ const CATEGORIES: [(&str, &str); 6] = [
     ("federation", "leveret_federation"),
     (
         "connection",
-        "leveret_amqp_server leveret_core::connection::open leveret_core::node::access::login \
-         leveret_core::node::access::clients leveret_net::tls",
+        "leveret_session::server leveret_transport::connection leveret_core::connection::registration \
+         leveret_core::node::access::login leveret_core::node::access::clients leveret_net::tls",
     ),
-    (
-        "channel",
-        "leveret_session leveret_core::connection::consume::consumer",
-    ),
+    ("channel", "leveret_session leveret_core::consume::leases"),
     (
         "queue",
-        "leveret_core::definitions::queues leveret_core::dead_letter leveret_core::connection::consume::deliver \
-         leveret_core::connection::consume::get leveret_core::direct::get leveret_core::direct::receive leveret_core::direct::pick \
+        "leveret_core::definitions::queues leveret_core::dead_letter leveret_core::consume::consumer \
+         leveret_core::consume::gets leveret_core::direct::get leveret_core::direct::receive leveret_core::direct::pick \
          leveret_cluster::run::moves",
     ),
     ("ra", "openraft"),
@@ -159,7 +156,7 @@ const CATEGORIES: [(&str, &str); 6] = [
 
 /// The `domain` of each crate in JSON logs, where it is not `leveret.CRATE`. Log pipelines match on these prefixes.
 const DOMAINS: [(&str, &str); 9] = [
-    ("amqp_server", "broker"),
+    ("session::server", "broker"),
     ("core", "broker"),
     ("net", "broker"),
     ("management", "http"),
@@ -431,7 +428,7 @@ mod tests {
     fn json_domains_keep_the_prefixes_of_earlier_releases() {
         for (target, expected) in [
             (
-                "leveret_amqp_server::connection",
+                "leveret_session::server::connection",
                 "leveret.broker.connection",
             ),
             ("leveret_core::dead_letter", "leveret.broker.dead_letter"),

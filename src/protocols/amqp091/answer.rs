@@ -179,7 +179,7 @@ impl Channel {
         let tag = self.unacked.deliver(lease);
         let id = self.id;
         encode::get_ok(
-            &mut core.output,
+            &mut core.io.output.bytes,
             id,
             tag,
             redelivered,

@@ -400,7 +400,7 @@ impl Channel {
         if let Mode::Confirm(confirms) = &mut self.mode
             && confirms.is_dirty()
         {
-            let (id, output) = (self.id, &mut core.output);
+            let (id, output) = (self.id, &mut core.io.output.bytes);
             confirms.flush(|confirmation| match confirmation {
                 Confirmation::Ack { number, multiple } => {
                     encode::ack(output, id, number, multiple);

@@ -5,9 +5,9 @@ use amq_protocol::protocol::connection::{AMQPMethod as Class, Close, CloseOk};
 use super::Request;
 use super::connection::{PendingConnectionRequest, Session, SessionState};
 use super::core::{Failure, IntoClass, error, to_short_string};
-use super::timers::TimerEvent;
-use leveret_amqp::{ProtocolError, ReplyCode, encode};
+use leveret_amqp::{ProtocolError, ReplyCode};
 use leveret_base::{ChannelId, Millis};
+use leveret_transport::{CloseCode, SocketEnd};
 
 const ZERO: ChannelId = ChannelId(0);
 
@@ -24,14 +24,15 @@ impl Session {
         if matches!(self.state, SessionState::DelayingClose) {
             self.mark_closed(None);
         }
-        self.timers.shorten_write_timeout(SHORT_CLOSE_WAIT);
+        self.core.io.timers.limit_writes(SHORT_CLOSE_WAIT);
     }
 
     /// Calls [`Self::shutdown`] because the broker is stopping. The client gets only a short time to respond.
     // RabbitMQ: rabbit_reader.erl, handle_other 'EXIT' of the parent does not wait at all.
     pub fn stop(&mut self) {
-        self.stopping = true;
-        self.shutdown("broker forced connection closure with reason 'shutdown'");
+        if !std::mem::replace(&mut self.stopping, true) {
+            self.shutdown("broker forced connection closure with reason 'shutdown'");
+        }
     }
 
     /// Closes the connection because of a client error. Only the first error is reported. Commands that other channels have already
@@ -53,8 +54,7 @@ impl Session {
             | SessionState::Tuning => {
                 self.close_reason = Some(failure.0.to_string());
                 self.state = SessionState::DelayingClose;
-                self.timers
-                    .close(Some(self.core.now.plus(SHORT_CLOSE_WAIT)));
+                self.wait_before_close(SHORT_CLOSE_WAIT);
             }
             SessionState::Tuned | SessionState::Opening | SessionState::Running => {
                 self.close_reason = Some(failure.0.to_string());
@@ -79,7 +79,7 @@ impl Session {
     /// Starts closing the connection. Earlier publishes and acks must take effect, so busy channels first get up to [`CLOSE_WAIT_MAX`] to
     /// run their backlogs.
     pub(super) fn begin_finish(&mut self, failure: Option<Failure>) {
-        self.timers.close(Some(self.core.now.plus(CLOSE_WAIT_MAX)));
+        self.wait_before_close(CLOSE_WAIT_MAX);
         self.state = SessionState::Finishing(failure);
         self.finish_channels();
     }
@@ -99,7 +99,7 @@ impl Session {
         self.flush_confirms();
         self.channels.clear();
         self.core.backlog_bytes = 0;
-        self.timers.close(None);
+        self.core.io.timers.stop();
         self.state = SessionState::Closing(failure);
         self.send_request(PendingConnectionRequest::Close, Request::CloseConnection);
     }
@@ -110,7 +110,8 @@ impl Session {
             SessionState::Closing(None) => {
                 self.core.send(ZERO, &Class::CloseOk(CloseOk {}).class());
                 self.mark_closed(None);
-                self.linger = Some(self.close_wait());
+                // The client may still be writing.
+                self.core.io.socket_end = SocketEnd::Linger(self.close_wait());
             }
             SessionState::Closing(Some((error, ids))) => {
                 self.send_close(&error, ids);
@@ -131,19 +132,6 @@ impl Session {
             Millis(0) => CLOSE_WAIT_MAX,
             heartbeat => heartbeat.min(CLOSE_WAIT_MAX),
         }
-    }
-
-    /// Returns how long to keep reading and discarding input after close-ok, until the client closes the socket. Closing first would reset
-    /// the connection while the client is still writing.
-    #[must_use]
-    pub fn linger(&self) -> Option<Millis> {
-        self.linger
-    }
-
-    /// Whether the client is considered dead, so that the socket can be closed without flushing the output.
-    #[must_use]
-    pub fn is_abandoned(&self) -> bool {
-        self.abandoned
     }
 
     /// Refuses a login. Clients with `authentication_failure_close` get a 403 close; for the others, the socket is just closed.
@@ -174,84 +162,33 @@ impl Session {
         self.core.send(ZERO, &close.class());
     }
 
+    /// Ends the heartbeats, and calls [`Self::end_close_wait`] after this time.
+    fn wait_before_close(&mut self, wait: Millis) {
+        self.core.io.timers.stop();
+        self.core.io.timers.set_own(wait);
+    }
+
     fn await_close_ok(&mut self, wait: Millis) {
         self.state = SessionState::AwaitingCloseOk;
-        self.timers.close(Some(self.core.now.plus(wait)));
+        self.wait_before_close(wait);
     }
 
     /// Enters the final state. Keeps an earlier close reason if there is one.
     pub(super) fn mark_closed(&mut self, reason: Option<String>) {
         self.state = SessionState::Closed;
-        self.timers.close(None);
+        self.core.io.close("", CloseCode::Normal);
         if self.close_reason.is_none() {
             self.close_reason = reason;
         }
     }
 
-    fn abandon(&mut self, reason: String) {
-        self.abandoned = true;
-        self.mark_closed(Some(reason));
-    }
-
-    fn stop_waiting_for_channels(&mut self) {
+    /// Handles the end of the wait for busy channels, for close-ok, or before a delayed close.
+    pub(super) fn end_close_wait(&mut self) {
         if let SessionState::Finishing(failure) = &mut self.state {
             let failure = failure.take();
             self.begin_close(failure);
-        }
-    }
-
-    /// Records that bytes were written to the socket.
-    pub fn note_sent(&mut self, now: Millis) {
-        self.core.now = now;
-        self.timers.sent(now);
-    }
-
-    /// Records whether output remains unsent. Call it after each write attempt.
-    pub fn note_unsent(&mut self, has_unsent: bool, clock: impl FnOnce() -> Millis) {
-        self.timers.unsent(has_unsent, clock);
-    }
-
-    /// Updates the session's time. Call it before any broker-initiated action, because delivery timestamps and the close-ok timeout use it.
-    pub fn note_time(&mut self, now: Millis) {
-        self.core.now = now;
-    }
-
-    /// Records that bytes were read from the socket.
-    pub fn note_received(&mut self, now: Millis) {
-        self.core.now = now;
-        self.timers.received();
-    }
-
-    /// Returns when [`Self::handle_timeout`] must next be called.
-    #[must_use]
-    pub fn poll_timeout(&self) -> Option<Millis> {
-        self.timers.next()
-    }
-
-    /// Handles all expired timers. Does nothing if none has expired.
-    pub fn handle_timeout(&mut self, now: Millis) {
-        self.core.now = now;
-        while let Some(due) = self.timers.poll_expired(now, self.wants_input()) {
-            match due {
-                TimerEvent::SendHeartbeat => encode::heartbeat(&mut self.core.output),
-                TimerEvent::HandshakeTimeout => {
-                    self.mark_closed(Some("handshake timeout".to_owned()))
-                }
-                TimerEvent::Close if matches!(self.state, SessionState::Finishing(_)) => {
-                    self.stop_waiting_for_channels()
-                }
-                TimerEvent::Close => self.mark_closed(None),
-                TimerEvent::ClientDead => {
-                    let seconds = self.heartbeat.0 / 1000;
-                    self.abandon(format!(
-                        "missed heartbeats from client, timeout: {seconds}s"
-                    ));
-                }
-                TimerEvent::WriteTimeout => {
-                    self.abandon("client does not read what it is sent".to_owned());
-                    return;
-                }
-            }
+        } else {
+            self.mark_closed(None);
         }
     }
 }

@@ -11,7 +11,6 @@ use super::channel::{Channel, ChannelPhase, Mode};
 use super::channels::Channels;
 use super::content::{AssembledCommand, ChannelFrame, Content, IncomingPublish};
 use super::core::{Core, Failure, IntoClass, class_and_method_ids, error, to_short_string};
-use super::timers::Timers;
 use super::{Body, ChannelRequest, PublishRun, Request, SessionConfig};
 use leveret_amqp::{AMQPClass, FieldTable, Frame, FrameDecoder, Method, ReplyCode};
 use leveret_base::{ChannelId, Millis};
@@ -74,7 +73,6 @@ pub struct Session {
     pub(super) decoder: FrameDecoder,
     pub(super) state: SessionState,
     pub(super) pending: VecDeque<PendingConnectionRequest>,
-    pub(super) timers: Timers,
     pub(super) client: ClientInfo,
     /// The SASL mechanism that the client chose.
     pub(super) mechanism: String,
@@ -86,8 +84,6 @@ pub struct Session {
     /// The broker is shutting down.
     pub(super) stopping: bool,
     pub(super) close_reason: Option<String>,
-    pub(super) abandoned: bool,
-    pub(super) linger: Option<Millis>,
     /// Channels with confirms to flush.
     pub(super) dirty: Vec<ChannelId>,
     alarm: Option<String>,
@@ -98,11 +94,10 @@ pub struct Session {
 impl Session {
     /// Creates the session of a newly accepted connection, which waits for the protocol header.
     #[must_use]
-    pub fn new(config: Arc<SessionConfig>, now: Millis) -> Self {
+    pub fn new(config: Arc<SessionConfig>) -> Self {
         Self {
-            timers: Timers::new(now.plus(config.handshake_timeout)),
             decoder: FrameDecoder::new(config.frame_max_initial),
-            core: Core::new(config, now),
+            core: Core::new(config),
             channels: Channels::default(),
             state: SessionState::Header,
             pending: VecDeque::new(),
@@ -113,8 +108,6 @@ impl Session {
             framing_lost: false,
             stopping: false,
             close_reason: None,
-            abandoned: false,
-            linger: None,
             dirty: Vec::new(),
             alarm: None,
             blocked: false,
@@ -123,8 +116,7 @@ impl Session {
 
     /// Consumes complete frames from the front of `input` while [`Self::wants_input`] is true. The caller must pass the remainder again,
     /// with any new bytes appended, when the session next wants input.
-    pub fn handle_input(&mut self, input: &mut BytesMut, now: Millis) {
-        self.core.now = now;
+    pub fn handle_input(&mut self, input: &mut BytesMut) {
         while self.wants_input() && !input.is_empty() {
             if self.framing_lost || matches!(self.state, SessionState::DelayingClose) {
                 input.clear();
@@ -215,6 +207,7 @@ impl Session {
     #[must_use]
     pub fn wants_input(&self) -> bool {
         match self.state {
+            _ if self.is_closed() => false,
             SessionState::Header
             | SessionState::Starting
             | SessionState::Tuning
@@ -239,7 +232,7 @@ impl Session {
         if self.alarm.is_some() || !std::mem::take(&mut self.blocked) {
             return;
         }
-        self.timers.received();
+        self.core.io.timers.received();
         if self.client.blocked_notify && matches!(self.state, SessionState::Running) {
             let unblocked = Class::Unblocked(Unblocked {});
             self.core.send(ZERO, &unblocked.class());
@@ -248,7 +241,7 @@ impl Session {
 
     /// Returns the next request for the broker. After every call that passes input or an answer, poll until `None` and then offer the
     /// remaining input again.
-    pub fn poll_request(&mut self) -> Option<Request> {
+    pub fn take_request(&mut self) -> Option<Request> {
         self.core.poll()
     }
 
@@ -324,7 +317,7 @@ impl Session {
         let Some(channel) = self.channels.get(id) else {
             return match part {
                 ChannelFrame::Method(method) => self.handle_unopened_channel(id, &method),
-                _ if self.channels.was_just_closed(id, self.core.now) => Ok(()),
+                _ if self.channels.was_just_closed(id, self.core.now()) => Ok(()),
                 _ => self.unexpected(EXPECTED_METHOD_FRAME),
             };
         };
@@ -358,7 +351,7 @@ impl Session {
         };
         if channel.phase != ChannelPhase::Open {
             if channel.discard(&mut self.core, &handle_command) {
-                self.channels.close_acknowledged(id, self.core.now);
+                self.channels.close_acknowledged(id, self.core.now());
             }
             return Ok(());
         }
@@ -370,7 +363,7 @@ impl Session {
     fn handle_unopened_channel(&mut self, id: ChannelId, method: &Method) -> Result<(), Failure> {
         let open = matches!(method, Method::Other(class)
             if matches!(**class, AMQPClass::Channel(ChannelClass::Open(_))));
-        if !open && self.channels.was_just_closed(id, self.core.now) {
+        if !open && self.channels.was_just_closed(id, self.core.now()) {
             if matches!(method, Method::Other(class)
                 if matches!(**class, AMQPClass::Channel(ChannelClass::Close(_))))
             {
@@ -417,38 +410,10 @@ impl Session {
         }
     }
 
-    /// Frees the request queue's memory if it is empty.
-    pub fn shrink_buffers(&mut self) {
-        self.core.shrink_buffers();
-    }
-
-    /// Returns the bytes to send. The connection task consumes them from the front.
-    #[inline]
-    pub fn output(&mut self) -> &mut BytesMut {
-        let Ok(_) = self.write_large_bodies(|_| Ok::<_, std::convert::Infallible>(0));
-        &mut self.core.output
-    }
-
-    /// If the output includes large bodies, offers all of it to `write` before they are copied. Both return the number of bytes written.
-    /// The rest is then in [`Self::output`].
-    ///
-    /// # Errors
-    /// `write` failed. The output is then unchanged.
-    #[inline]
-    pub fn write_large_bodies<E>(
-        &mut self,
-        write: impl FnOnce(&[std::io::IoSlice<'_>]) -> Result<usize, E>,
-    ) -> Result<usize, E> {
-        match self.core.large_bodies.bytes() {
-            0 => Ok(0),
-            _ => self.core.large_bodies.write(&mut self.core.output, write),
-        }
-    }
-
     /// Whether the socket should be closed once the output is flushed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        matches!(self.state, SessionState::Closed)
+        self.core.io.closed.is_some()
     }
 
     /// Returns the reason that the connection failed, for the log, or `None` if the client closed it.

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use amq_protocol::protocol::{basic, channel, confirm, connection, exchange, queue, tx};
 use bytes::{Bytes, BytesMut};
 
-use super::large_bodies::LargeBodies;
 use super::{ChannelRequest, Request, SessionConfig, Settlement};
 use leveret_amqp::oversized::{fits_frame, omit_largest_headers};
 use leveret_amqp::{AMQPClass, Method, ProtocolError, ReplyCode, ShortString, encode};
 use leveret_base::{ChannelId, Millis};
+use leveret_transport::{SessionIo, SocketEnd};
 
 /// Maximum number of unpolled requests before the session stops taking input.
 const REQUESTS_MAX: usize = 1024;
@@ -18,16 +18,16 @@ const REQUESTS_MAX: usize = 1024;
 /// Overhead in bytes charged to a request on top of its body.
 const REQUEST_BYTES: usize = 256;
 
+/// How long output may wait without the socket accepting any of it.
+const WRITE_TIMEOUT: Millis = Millis(30_000);
+
 /// An error with the class and method IDs of the failed method, or (0, 0) if no method caused it.
 pub(super) type Failure = (ProtocolError, (u16, u16));
 
 #[derive(Debug)]
 pub(super) struct Core {
     pub config: Arc<SessionConfig>,
-    pub output: BytesMut,
-    pub large_bodies: LargeBodies,
-    /// The latest time seen.
-    pub now: Millis,
+    pub io: SessionIo,
     /// The negotiated maximum frame size in bytes; 0 = no limit.
     pub frame_max: u32,
     pub user: String,
@@ -43,12 +43,17 @@ pub(super) struct Core {
 }
 
 impl Core {
-    pub fn new(config: Arc<SessionConfig>, now: Millis) -> Self {
+    pub fn new(config: Arc<SessionConfig>) -> Self {
+        let mut io = SessionIo {
+            // Frames that wait in a channel's backlog are dropped if the client leaves.
+            is_settled: true,
+            socket_end: SocketEnd::Close,
+            ..SessionIo::default()
+        };
+        io.timers.limit_writes(WRITE_TIMEOUT);
         Self {
             config,
-            output: BytesMut::new(),
-            large_bodies: LargeBodies::default(),
-            now,
+            io,
             frame_max: 0,
             user: String::new(),
             impersonator: false,
@@ -60,8 +65,13 @@ impl Core {
         }
     }
 
+    #[inline]
+    pub fn now(&self) -> Millis {
+        self.io.timers.now()
+    }
+
     pub fn send(&mut self, channel: ChannelId, method: &AMQPClass) {
-        encode::method(&mut self.output, channel, method);
+        encode::method(&mut self.io.output.bytes, channel, method);
     }
 
     /// Sends the properties and body of a delivered message.
@@ -77,7 +87,10 @@ impl Core {
         source: Option<&Bytes>,
     ) {
         let visible = leveret_amqp::native::without_section(properties);
-        let mut properties = self.config.stamps.on_delivery(&visible, self.now);
+        let mut properties = self
+            .config
+            .stamps
+            .on_delivery(&visible, self.io.timers.now());
         if !fits_frame(&properties, self.frame_max)
             && !fits_frame(&properties, self.config.frame_max)
         {
@@ -85,9 +98,19 @@ impl Core {
                 .to_vec()
                 .into();
         }
-        let framing = (channel, self.frame_max);
-        self.large_bodies
-            .put_content(&mut self.output, framing, &properties, body, source);
+        let (output, mut remaining) = (&mut self.io.output, body.len());
+        let put_part = |bytes: &mut BytesMut, part: &[u8]| {
+            output.large_bodies.put(bytes, part, source, remaining);
+            remaining -= part.len();
+        };
+        encode::content_with(
+            &mut output.bytes,
+            channel,
+            self.frame_max,
+            &properties,
+            body,
+            put_part,
+        );
     }
 
     #[inline]
@@ -100,6 +123,11 @@ impl Core {
     #[inline]
     pub fn push_channel_request(&mut self, channel: ChannelId, request: ChannelRequest) {
         self.push_request(Request::Channel(channel, request));
+    }
+
+    #[inline]
+    pub fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
     }
 
     #[inline]

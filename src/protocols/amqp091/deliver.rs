@@ -64,7 +64,7 @@ impl Session {
         };
         let tag = open.unacked.deliver((!found.no_ack).then_some(lease));
         encode::deliver(
-            &mut self.core.output,
+            &mut self.core.io.output.bytes,
             channel,
             &found.tag,
             tag,
@@ -105,7 +105,7 @@ impl Session {
         if self.channels.get_open(channel).is_none() {
             return;
         }
-        let (output, frame_max) = (&mut self.core.output, self.core.frame_max);
+        let (output, frame_max) = (&mut self.core.io.output.bytes, self.core.frame_max);
         encode::basic_return(
             output,
             channel,

@@ -19,7 +19,7 @@ const PUBLISH_METHOD: (u16, u16) = (60, 40);
 
 impl Frontend for Session {
     fn has_room(&mut self) -> bool {
-        self.core.output.len() + self.core.large_bodies.bytes() < DELIVER_HIGH
+        self.core.io.output.unsent_bytes() < DELIVER_HIGH
     }
 
     fn answer_channel(&mut self, channel: ChannelId, answer: ChannelAnswer) {

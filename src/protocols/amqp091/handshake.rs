@@ -1,5 +1,7 @@
 //! The handshake from the protocol header to connection.open-ok, and the `connection` methods of an open connection.
 
+use std::time::Duration;
+
 use amq_protocol::protocol::connection::{
     AMQPMethod as Class, CloseOk, OpenOk, Start, StartOk, Tune, TuneOk, UpdateSecretOk,
 };
@@ -32,7 +34,7 @@ impl Session {
             return false;
         };
         if header != HEADER && header != HEADER_OLD {
-            self.core.output.extend_from_slice(HEADER);
+            self.core.io.output.bytes.extend_from_slice(HEADER);
             input.clear();
             self.mark_closed(Some("unsupported protocol header".to_owned()));
             return false;
@@ -131,8 +133,6 @@ impl Session {
             return Err(connection_failure(ReplyCode::SyntaxError, text, 11));
         };
         self.state = SessionState::LoggingIn;
-        // The authentication backends have timeouts of their own. A fallback must get its turn after a backend that hangs.
-        self.timers.handshake_done();
         self.mechanism.clone_from(&mechanism);
         let login = Request::Login {
             mechanism,
@@ -160,7 +160,12 @@ impl Session {
         self.channel_max = tune_ok.channel_max;
         self.decoder.set_frame_max(tune_ok.frame_max);
         self.heartbeat = Millis(u64::from(tune_ok.heartbeat) * 1000);
-        self.timers.begin_heartbeats(self.heartbeat, self.core.now);
+        // RabbitMQ gives up a client after two to three intervals.
+        let interval = (tune_ok.heartbeat > 0).then(|| Duration::from_millis(self.heartbeat.0));
+        self.core
+            .io
+            .timers
+            .set_heartbeats(interval.map(|one| one / 2), interval.map(|one| one * 5 / 2));
         self.state = SessionState::Tuned;
         Ok(())
     }
@@ -188,8 +193,6 @@ impl Session {
                 self.core.user = user;
                 self.core.impersonator = impersonator;
                 self.state = SessionState::Tuning;
-                self.timers
-                    .restart_handshake(self.core.now.plus(self.core.config.handshake_timeout));
                 let tune = Class::Tune(Tune {
                     channel_max: self.core.config.channel_max,
                     frame_max: self.core.config.frame_max,
@@ -204,7 +207,6 @@ impl Session {
             ) => self.refuse_login(),
             (PendingConnectionRequest::Open, _, ConnectionAnswer::Opened) => {
                 self.state = SessionState::Running;
-                self.timers.handshake_done();
                 self.core.send(ZERO, &Class::OpenOk(OpenOk {}).class());
             }
             (PendingConnectionRequest::UpdateSecret, _, ConnectionAnswer::Done) => {

@@ -1,8 +1,7 @@
-//! The sans-I/O AMQP state machine of one client connection: bytes and answers in, bytes and requests out.
+//! The AMQP 0-9-1 front end. [`Session`] is the sans-I/O state machine of one connection: bytes and answers in, bytes and requests out.
 //!
-//! The connection task passes input to [`Session::handle_input`], polls [`Request`]s until there are none, and offers the remaining input
-//! again whenever [`Session::wants_input`]. The broker answers each channel's requests in order, and may deliver, confirm, return and
-//! cancel at any time. It then calls [`Session::flush_confirms`] and writes the output to the socket.
+//! It takes input while [`Session::wants_input`], and produces [`Request`]s. The broker answers each channel's requests in order, and may
+//! deliver, confirm, return and cancel at any time. [`AmqpServer`] runs each session in the connection loop of `leveret-transport`.
 //!
 //! Invariants:
 //! - A channel's commands run in order, with at most one awaiting an answer.
@@ -30,11 +29,10 @@ mod deliver;
 mod describe;
 mod frontend;
 mod handshake;
-mod large_bodies;
 mod publish;
 mod request;
+mod server;
 mod settle;
-mod timers;
 mod topology;
 mod tx;
 mod unacked;
@@ -43,6 +41,9 @@ pub use config::SessionConfig;
 pub use connection::Session;
 pub use leveret_client::*;
 pub use request::{ConnectionAnswer, Request};
+#[cfg(feature = "sim")]
+pub use server::pipe;
+pub use server::{AmqpServer, AmqpSettings};
 
 #[cfg(test)]
 mod test;

@@ -61,7 +61,7 @@ pub(super) fn check(
     }
     let config = &core.config;
     request.properties =
-        (config.stamps).on_publish(request.properties, &config.node_name, core.now);
+        (config.stamps).on_publish(request.properties, &config.node_name, core.now());
     Ok(request)
 }
 

@@ -299,8 +299,9 @@ impl StompSession {
                 .header("version", version);
         });
         let interval = |ms: u64| (ms > 0).then(|| Duration::from_millis(ms));
-        (self.io.heartbeat, self.io.silence_limit) =
-            (interval(sends / 2), interval(expects * 5 / 2));
+        self.io
+            .timers
+            .set_heartbeats(interval(sends / 2), interval(expects * 5 / 2));
     }
 
     /// Runs a step, and returns its request if it has one.

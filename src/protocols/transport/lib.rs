@@ -1,23 +1,27 @@
 //! The path from a socket to a protocol's session.
 //!
-//! [`accept`] runs a listener for any protocol, with the PROXY protocol and TLS. AMQP 1.0, MQTT, STOMP and the stream protocol also share
-//! WebSocket and one connection loop, [`run_session`], which connects a [`ProtocolSession`] to the client API of `leveret-core`.
-//! AMQP 0-9-1 has its own loop.
+//! [`accept`] runs a listener, with the PROXY protocol and TLS. [`run_session`] is the one connection loop. It connects a
+//! [`ProtocolSession`] to the client API of `leveret-core`, and provides the login, heartbeats, back-pressure and WebSocket.
 
 mod budget;
 mod connection;
+mod large_bodies;
 mod listener;
 mod output;
 mod session;
+mod timers;
 mod upgrade;
 mod websocket;
 
 pub use budget::WorkBudget;
 pub use connection::run_session;
+pub use large_bodies::LargeBodies;
 pub use listener::{ConnectionHandler, IncomingConnection, ListenerOptions, accept};
 pub use output::SessionOutput;
 pub use session::{
     LoginFailure, ProtocolSession, SessionIo, SessionLogin, SessionPublish, SessionRequest,
+    SocketEnd,
 };
+pub use timers::{SessionTimers, TimerEvent};
 pub use upgrade::{AcceptedUpgrade, WebSocketOptions, websocket_handler};
 pub use websocket::{CloseCode, WebSocketDecoder};

@@ -33,6 +33,8 @@ pub struct IncomingConnection {
     pub wire: Wire,
     /// The addresses.
     pub endpoints: Endpoints,
+    /// The user of a simulated client, whose SASL credentials are not checked.
+    pub trusted_user: Option<leveret_core::Principal>,
     /// The first bytes, if they have been read to choose the protocol.
     pub received: BytesMut,
 }
@@ -233,6 +235,7 @@ async fn open_transport(
                 accepted,
                 wire,
                 endpoints: ends,
+                trusted_user: None,
             })
         }
         Err(error) => {

@@ -2,6 +2,7 @@
 
 use bytes::BytesMut;
 
+use crate::LargeBodies;
 use crate::websocket::{BINARY, TEXT, put_frame_header};
 
 /// Deliveries wait while this much output is unsent.
@@ -10,9 +11,10 @@ const ROOM_BYTES: usize = 256 * 1024;
 /// The bytes that wait to be sent to a client.
 #[derive(Debug, Default)]
 pub struct SessionOutput {
-    pub(crate) bytes: BytesMut,
-    /// The size of the last write. A buffer that was freed is allocated with this size again, so that it need not grow in steps.
-    pub(crate) expected_bytes: usize,
+    /// The output, apart from the large bodies. A protocol that can use WebSocket must append through [`Self::send`].
+    pub bytes: BytesMut,
+    /// The bodies that are sent without a copy.
+    pub large_bodies: LargeBodies,
     /// Set for WebSocket: whether a packet that is valid UTF-8 is sent as text.
     pub(crate) prefers_text: Option<bool>,
 }
@@ -22,10 +24,6 @@ impl SessionOutput {
     #[inline]
     pub fn send(&mut self, write: impl FnOnce(&mut BytesMut)) {
         let start = self.bytes.len();
-        if self.bytes.capacity() == 0 {
-            self.bytes
-                .reserve(self.expected_bytes.min(2 * ROOM_BYTES).next_power_of_two());
-        }
         write(&mut self.bytes);
         if let Some(prefers_text) = self.prefers_text {
             self.wrap(start, prefers_text);
@@ -45,11 +43,26 @@ impl SessionOutput {
     #[must_use]
     #[inline]
     pub fn has_room(&self) -> bool {
-        self.bytes.len() < ROOM_BYTES
+        self.unsent_bytes() < ROOM_BYTES
+    }
+
+    /// Returns the size of the output.
+    #[must_use]
+    #[inline]
+    pub fn unsent_bytes(&self) -> usize {
+        self.bytes.len() + self.large_bodies.bytes()
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.bytes.clear();
+        self.large_bodies = LargeBodies::default();
     }
 
     /// Takes up to `count` unsent bytes, for a caller that has no socket.
     pub fn take(&mut self, count: usize) -> Vec<u8> {
+        let Ok(_) = self
+            .large_bodies
+            .write(&mut self.bytes, |_| Ok::<_, std::convert::Infallible>(0));
         self.bytes.split_to(count.min(self.bytes.len())).to_vec()
     }
 }

@@ -1,14 +1,13 @@
 //! The interface between a protocol's state machine and the connection loop.
 
-use std::time::Duration;
-
 use bytes::BytesMut;
 
-use leveret_base::{BrokerError, ChannelId, ClusterLevel};
+use leveret_base::{BrokerError, ChannelId, ClusterLevel, Millis};
 use leveret_client::{ChannelRequest, Credentials, Frontend, SourceSequence};
-use leveret_core::{AppendToRun, ConnectionInfo, LoginError, Publication};
+use leveret_core::{AppendToRun, ConnectionInfo, LoginError, Principal, Publication};
 
-use crate::{CloseCode, SessionOutput, WorkBudget};
+use crate::connection::log_session_close;
+use crate::{CloseCode, SessionOutput, SessionTimers, TimerEvent, WorkBudget};
 
 /// A client's credentials, and the vhost that it wants.
 #[derive(Debug)]
@@ -78,6 +77,20 @@ pub enum SessionRequest<T> {
     Task(T),
 }
 
+/// The ways to close a socket. Closing one with unread input resets it, and the client may then lose the last packet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SocketEnd {
+    /// Tells the client that nothing more will be sent, and discards input briefly until the client closes its side.
+    #[default]
+    ShutDown,
+    /// Discards input for up to this time, until the client closes its side.
+    Linger(Millis),
+    /// Closes it at once.
+    Close,
+    /// Resets it, without sending the remaining output.
+    Reset,
+}
+
 /// The state that a session shares with the loop.
 #[derive(Debug, Default)]
 pub struct SessionIo {
@@ -89,10 +102,10 @@ pub struct SessionIo {
     pub needs_input: bool,
     /// Whether the session has nothing left to do for the input that it has used.
     pub is_settled: bool,
-    /// The longest silence that the client is allowed.
-    pub silence_limit: Option<Duration>,
-    /// The longest silence that the client allows.
-    pub heartbeat: Option<Duration>,
+    /// The timers, and the time of the current event.
+    pub timers: SessionTimers,
+    /// How the socket is closed.
+    pub socket_end: SocketEnd,
     /// Set when the session has ended: the reason for the log, which is empty after a normal close, and the code for WebSocket.
     pub closed: Option<(String, CloseCode)>,
 }
@@ -101,6 +114,13 @@ impl SessionIo {
     /// Ends the connection once the output is sent. The first reason stands.
     pub fn close(&mut self, reason: impl Into<String>, code: CloseCode) {
         self.closed.get_or_insert_with(|| (reason.into(), code));
+        self.timers.stop();
+    }
+
+    /// Ends the connection of a client that is considered dead, without sending the output.
+    pub fn abandon(&mut self, reason: impl Into<String>) {
+        self.close(reason, CloseCode::Normal);
+        self.socket_end = SocketEnd::Reset;
     }
 }
 
@@ -135,8 +155,13 @@ pub trait ProtocolSession: Frontend + Sized + 'static {
     /// Receives the result of the login.
     fn logged_in(&mut self, result: Result<(), LoginFailure>);
 
+    /// Receives a failure of the login, with RabbitMQ's text for it.
+    fn login_failed(&mut self, failure: LoginFailure, _text: String) {
+        self.logged_in(Err(failure));
+    }
+
     /// Receives the result of [`SessionRequest::Authenticate`].
-    fn authenticated(&mut self, _is_accepted: bool) {}
+    fn authenticated(&mut self, _user: Option<&Principal>) {}
 
     /// Receives the result of [`SessionRequest::Renew`].
     fn renewed(&mut self, _result: Result<(), BrokerError>) {}
@@ -155,8 +180,34 @@ pub trait ProtocolSession: Frontend + Sized + 'static {
     /// Sends a heartbeat.
     fn send_heartbeat(&mut self) {}
 
-    /// Ends the session, because the client has exceeded [`SessionIo::silence_limit`].
+    /// Ends the session, because the client has been silent for longer than [`SessionTimers::set_heartbeats`] allows.
     fn timed_out(&mut self);
+
+    /// Handles [`TimerEvent::Own`].
+    fn own_timer_expired(&mut self) {}
+
+    /// Handles the timers that have expired.
+    fn handle_timers(&mut self) {
+        while let Some(event) = self.io().timers.take_expired() {
+            match event {
+                TimerEvent::Own => self.own_timer_expired(),
+                TimerEvent::Login => self
+                    .io()
+                    .close("the client did not log in in time", CloseCode::Normal),
+                TimerEvent::Write => self.io().abandon("client does not read what it is sent"),
+                TimerEvent::Silence => self.timed_out(),
+                TimerEvent::Heartbeat => self.send_heartbeat(),
+            }
+        }
+    }
+
+    /// Frees the memory that an idle session does not need.
+    fn shrink_buffers(&mut self) {}
+
+    /// Logs the end of the connection, which `endpoints` describes.
+    fn log_close(&mut self, endpoints: String) {
+        log_session_close(self, endpoints);
+    }
 
     /// Ends the session, because the node is stopping.
     fn stop(&mut self) {

@@ -309,12 +309,12 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         tally.reads += 1;
     }
 
-    /// Counts one write to the client's socket.
+    /// Counts writes to the client's socket, of `bytes` in total.
     #[inline]
-    pub fn count_write(&mut self, bytes: usize) {
+    pub fn count_writes(&mut self, writes: u64, bytes: usize) {
         let tally = &mut self.connection.io.context.tally;
         tally.bytes_out += bytes as u64;
-        tally.writes += 1;
+        tally.writes += writes;
     }
 
     /// Adds the connection's activity since the last call to the node's metrics.

@@ -49,7 +49,7 @@ fn serve(peer: &mut Peer, log: &mut Vec<String>) {
     let mut polled = Vec::new().into_iter();
     loop {
         if polled.len() == 0
-            && let Some(request) = peer.session.poll_request()
+            && let Some(request) = peer.session.take_request()
         {
             polled = expand_request(request).into_iter();
         }
@@ -144,7 +144,7 @@ fn publish_run_matches_bytewise_decoding_for_any_flipped_bit() {
         .concat();
     let mut peer = peer_with_channels();
     peer.bytes(&good);
-    let request = peer.session.poll_request();
+    let request = peer.session.take_request();
     assert!(
         matches!(request, Some(Request::Channel(_, ChannelRequest::Publishes(run))) if run.plain.count == 3)
     );
@@ -165,7 +165,7 @@ fn publish_run_matches_bytewise_decoding_for_any_flipped_bit() {
     for [high, low] in [[2, 0], [1, 0], [0, 0x10]] {
         let mut peer = peer_with_channels();
         peer.bytes(&publish_with(1, "q", &[high, low, 1, b'7'], "body").repeat(2));
-        let request = peer.session.poll_request().unwrap();
+        let request = peer.session.take_request().unwrap();
         assert_eq!(expand_request(request).len(), 1, "{high} {low}");
     }
 }
@@ -218,7 +218,7 @@ proptest! {
         serve(&mut peer, &mut log);
         prop_assert_eq!(peer.session.core.backlog_bytes, 0);
         prop_assert_eq!(peer.session.channel_count(), 0);
-        peer.session.handle_timeout(Millis(60_000));
+        peer.advance_to(60_000);
         prop_assert!(peer.session.is_closed());
     }
 }

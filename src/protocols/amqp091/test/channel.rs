@@ -271,7 +271,7 @@ fn small_methods_are_answered_by_the_session() {
             read: true,
         })),
     );
-    let bytes = peer.session.output().split();
+    let bytes = peer.session.io().output.take(usize::MAX);
     assert_eq!(&bytes[7..], [0, 30, 0, 11, 0, 1, 0xce], "ticket 1");
 }
 

@@ -11,7 +11,10 @@ fn close_ok_is_sent_after_broker_cleanup() {
     assert!(peer.session.is_closed());
     assert_eq!(peer.session.close_reason(), None);
     // The client may keep sending for one heartbeat interval.
-    assert_eq!(peer.session.linger(), Some(Millis(10_000)));
+    assert_eq!(
+        peer.session.io().socket_end,
+        SocketEnd::Linger(Millis(10_000))
+    );
 }
 
 #[test]
@@ -41,7 +44,7 @@ fn client_close_times_out_and_suppresses_later_errors() {
     peer.send(1, consume("q", "c", false));
     peer.send(0, close());
     peer.expect(&["1 Consume"], &[]);
-    peer.session.handle_timeout(Millis(30_000));
+    peer.advance_to(30_000);
     peer.expect(&["CloseConnection"], &[]);
     peer.session.answer(ConnectionAnswer::Done);
     peer.expect(&[], &["0 CloseOk"]);
@@ -80,7 +83,7 @@ fn hard_error_waits_for_earlier_commands_on_other_channels() {
     peer.send(1, consume("q", "c", false));
     peer.send(0, open());
     peer.expect(&["1 Consume"], &[]);
-    peer.session.handle_timeout(Millis(30_000));
+    peer.advance_to(30_000);
     peer.expect(&["CloseConnection"], &[]);
     peer.session.answer(ConnectionAnswer::Done);
     peer.expect(&[], &["0 Close { reply_code: 504"]);
@@ -112,8 +115,8 @@ fn close_ok_is_awaited_for_a_heartbeat_and_no_longer() {
     let mut peer = Peer::running();
     peer.session.shutdown("x");
     peer.session.answer(ConnectionAnswer::Done);
-    assert_eq!(peer.session.poll_timeout(), Some(Millis(10_000)));
-    peer.session.handle_timeout(Millis(10_000));
+    assert_eq!(peer.session.io().timers.next(), Some(Millis(10_000)));
+    peer.advance_to(10_000);
     assert!(peer.session.is_closed());
 }
 
@@ -122,8 +125,8 @@ fn stopping_broker_waits_only_briefly_for_close_ok() {
     let mut peer = Peer::running();
     peer.session.stop();
     peer.session.answer(ConnectionAnswer::Done);
-    assert_eq!(peer.session.poll_timeout(), Some(Millis(3_000)));
-    peer.session.handle_timeout(Millis(3_000));
+    assert_eq!(peer.session.io().timers.next(), Some(Millis(3_000)));
+    peer.advance_to(3_000);
     assert!(peer.session.is_closed());
 }
 
@@ -223,48 +226,46 @@ fn when_framing_is_lost_the_rest_of_the_input_is_dropped() {
     peer.bytes(&frame(0, close_ok()));
     assert!(peer.input.is_empty());
     assert!(!peer.session.is_closed());
-    peer.session.handle_timeout(Millis(3_000));
+    peer.advance_to(3_000);
     assert!(peer.session.is_closed());
 }
 
 #[test]
 fn idle_connection_sends_heartbeats_and_missed_ones_close_it() {
     let mut peer = Peer::running();
-    peer.session.handle_timeout(Millis(5_000));
+    peer.advance_to(5_000);
     assert_lines(&peer.sent(), &["0 heartbeat"]);
-    peer.session.note_sent(Millis(5_000));
-    peer.session.note_received(Millis(9_000));
-    peer.session.note_sent(Millis(9_000));
-    peer.session.handle_timeout(Millis(10_000));
+    peer.advance_to(9_000);
+    peer.session.io().timers.received();
+    peer.session.io().timers.sent();
+    peer.advance_to(10_000);
     assert_lines(&peer.sent(), &[]);
-    for at in [20_000, 30_000] {
+    for at in [33_999, 34_000] {
         assert!(!peer.session.is_closed());
-        peer.session.handle_timeout(Millis(at));
+        peer.advance_to(at);
     }
-    assert!(peer.session.is_closed());
-    assert_eq!(
-        peer.session.close_reason(),
-        Some("missed heartbeats from client, timeout: 10s")
-    );
+    assert!(peer.is_abandoned());
+    let (reason, _) = peer.session.io().closed.as_ref().unwrap();
+    assert_eq!(reason, "missed heartbeats from client, timeout: 10s");
 }
 
 #[test]
 fn non_reading_client_is_dropped_after_30_s_or_sooner_on_shutdown() {
     let mut peer = Peer::running();
-    peer.session.note_unsent(true, || Millis(0));
+    peer.session.io().timers.set_unsent(true);
     for at in [10_000, 20_000, 30_000] {
-        assert!(!peer.session.is_abandoned());
-        peer.session.note_received(Millis(at));
-        peer.session.handle_timeout(Millis(at));
+        assert!(!peer.is_abandoned());
+        peer.session.io().timers.received();
+        peer.advance_to(at);
     }
-    assert!(peer.session.is_abandoned());
+    assert!(peer.is_abandoned());
 
     let mut peer = Peer::running();
-    peer.session.note_unsent(true, || Millis(0));
+    peer.session.io().timers.set_unsent(true);
     peer.session.shutdown("Closed via management plugin");
-    assert_eq!(peer.session.poll_timeout(), Some(Millis(3_000)));
-    peer.session.handle_timeout(Millis(3_000));
-    assert!(peer.session.is_abandoned());
+    assert_eq!(peer.session.io().timers.next(), Some(Millis(3_000)));
+    peer.advance_to(3_000);
+    assert!(peer.is_abandoned());
 }
 
 #[test]

@@ -48,7 +48,11 @@ fn valid_handshake_opens_the_connection() {
     assert_eq!(peer.session.name(), Some("test"));
     assert_eq!(peer.session.user(), Some("guest"));
     assert_eq!(peer.session.frame_max(), 4096);
-    assert_eq!(peer.session.poll_timeout(), None, "no heartbeat was wanted");
+    assert_eq!(
+        peer.session.io().timers.next(),
+        None,
+        "no heartbeat was wanted"
+    );
 }
 
 #[test]
@@ -86,10 +90,10 @@ fn login_failure_close_requires_the_client_capability() {
         peer.requests();
         peer.session.answer(ConnectionAnswer::LoginRefused);
         peer.expect(&[], sent);
-        assert_eq!(peer.session.poll_timeout(), Some(Millis(3_000)));
-        peer.session.handle_timeout(Millis(2_999));
+        assert_eq!(peer.session.io().timers.next(), Some(Millis(3_000)));
+        peer.advance_to(2_999);
         assert!(!peer.session.is_closed());
-        peer.session.handle_timeout(Millis(3_000));
+        peer.advance_to(3_000);
         assert!(peer.session.is_closed());
     }
 }
@@ -144,7 +148,7 @@ fn other_handshake_errors_close_silently_after_a_delay() {
         assert!(peer.session.wants_input(), "input is drained, not read");
         peer.bytes(b"anything");
         assert!(peer.input.is_empty());
-        peer.session.handle_timeout(Millis(3_000));
+        peer.advance_to(3_000);
         assert!(peer.session.is_closed());
     }
 }
@@ -175,11 +179,15 @@ fn a_vhost_that_is_refused_closes_with_the_ids_of_open() {
 #[test]
 fn slow_handshake_times_out() {
     let mut peer = Peer::new(SessionConfig::default());
+    peer.session
+        .io()
+        .timers
+        .start(Millis(0), std::time::Duration::from_secs(10), None);
     peer.bytes(b"AMQP");
-    assert_eq!(peer.session.poll_timeout(), Some(Millis(10_000)));
-    peer.session.handle_timeout(Millis(10_000));
+    assert_eq!(peer.session.io().timers.next(), Some(Millis(10_000)));
+    peer.advance_to(10_000);
     assert!(peer.session.is_closed());
-    assert_eq!(peer.session.poll_timeout(), None);
+    assert_eq!(peer.session.io().timers.next(), None);
 }
 
 #[test]

@@ -17,6 +17,7 @@ use super::core::IntoClass;
 use super::*;
 use leveret_amqp::{AMQPClass, AMQPValue, FieldTable, LongString, ProtocolError, ReplyCode};
 use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, Millis};
+use leveret_transport::{ProtocolSession, SocketEnd};
 
 const HEADER: &[u8] = b"AMQP\0\0\x09\x01";
 
@@ -183,16 +184,23 @@ fn assert_lines(lines: &[String], expected: &[&str]) {
 struct Peer {
     session: Session,
     input: BytesMut,
-    now: Millis,
 }
 
 impl Peer {
     fn new(config: SessionConfig) -> Self {
         Self {
-            session: Session::new(Arc::new(config), Millis(0)),
+            session: Session::new(Arc::new(config)),
             input: BytesMut::new(),
-            now: Millis(0),
         }
+    }
+
+    fn advance_to(&mut self, now: u64) {
+        self.session.io().timers.set_now(Millis(now));
+        self.session.handle_timers();
+    }
+
+    fn is_abandoned(&mut self) -> bool {
+        self.session.is_closed() && self.session.io().socket_end == SocketEnd::Reset
     }
 
     /// A session with an open connection whose client has all capabilities.
@@ -230,7 +238,7 @@ impl Peer {
 
     fn bytes(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
-        self.session.handle_input(&mut self.input, self.now);
+        self.session.handle_input(&mut self.input);
     }
 
     fn send(&mut self, channel: u16, method: impl IntoClass) {
@@ -243,7 +251,7 @@ impl Peer {
 
     fn requests(&mut self) -> Vec<String> {
         let mut lines = Vec::new();
-        while let Some(request) = self.session.poll_request() {
+        while let Some(request) = self.session.take_request() {
             lines.extend(
                 expand_request(request)
                     .into_iter()
@@ -259,7 +267,7 @@ impl Peer {
     }
 
     fn sent(&mut self) -> Vec<String> {
-        format_frames(&self.session.output().split())
+        format_frames(&self.session.io().output.take(usize::MAX))
     }
 
     /// Asserts the requests made to the broker and the frames sent to the client since the last check.

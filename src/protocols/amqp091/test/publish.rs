@@ -15,7 +15,7 @@ fn headers(name: &str, value: AMQPValue) -> AMQPProperties {
 }
 
 fn published(peer: &mut Peer) -> PublishRequest {
-    match peer.session.poll_request() {
+    match peer.session.take_request() {
         Some(Request::Channel(_, ChannelRequest::Publish(publish))) => publish,
         other => panic!("{other:?}"),
     }

@@ -140,8 +140,9 @@ impl Amqp10Connection {
         self.channel_max = self
             .channel_max
             .min(open.field(3).number().unwrap_or(u16::MAX));
-        self.io.heartbeat = (idle_ms > 0).then(|| Duration::from_millis(idle_ms / 2));
-        self.io.silence_limit = Some(self.settings.idle_timeout).filter(|limit| !limit.is_zero());
+        let heartbeat = (idle_ms > 0).then(|| Duration::from_millis(idle_ms / 2));
+        let silence_limit = Some(self.settings.idle_timeout).filter(|limit| !limit.is_zero());
+        self.io.timers.set_heartbeats(heartbeat, silence_limit);
         let vhost = open
             .field(1)
             .text()

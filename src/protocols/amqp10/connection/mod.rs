@@ -233,9 +233,10 @@ impl ProtocolSession for Amqp10Connection {
         self.publish_transfers(input, append);
     }
 
-    fn authenticated(&mut self, is_accepted: bool) {
+    fn authenticated(&mut self, user: Option<&leveret_core::Principal>) {
         self.answer_job(|results| {
-            results.error = (!is_accepted)
+            results.error = user
+                .is_none()
                 .then(|| BrokerError::new(leveret_base::ErrorCode::AccessRefused, "login refused"))
         });
     }

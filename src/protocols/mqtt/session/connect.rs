@@ -104,8 +104,9 @@ impl MqttSession {
             .settings
             .prefetch
             .min(connect.properties.receive_maximum.unwrap_or(u16::MAX));
-        self.io.silence_limit = (connect.keep_alive_s > 0)
+        let silence_limit = (connect.keep_alive_s > 0)
             .then(|| Duration::from_millis(u64::from(connect.keep_alive_s) * 1500));
+        self.io.timers.set_heartbeats(None, silence_limit);
         let will = connect
             .will
             .as_ref()

@@ -58,7 +58,7 @@ impl StreamSession {
             .min()
             .unwrap_or(0);
         let interval = (heartbeat_s > 0).then(|| Duration::from_secs(heartbeat_s.into()));
-        (self.io.heartbeat, self.io.silence_limit) = (
+        self.io.timers.set_heartbeats(
             interval.map(|interval| interval / 2),
             interval.map(|interval| interval * 3),
         );
@@ -128,8 +128,9 @@ impl StreamSession {
             frame_max: self.frame_bytes_max,
             heartbeat_s: self
                 .io
-                .heartbeat
-                .map_or(0, |interval| (interval * 2).as_secs()),
+                .timers
+                .heartbeat()
+                .map_or(0, |interval| interval.0 * 2 / 1000),
             ..ConnectionInfo::default()
         }
     }

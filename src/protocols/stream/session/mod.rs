@@ -373,8 +373,8 @@ impl ProtocolSession for StreamSession {
         self.send_chunks();
     }
 
-    fn authenticated(&mut self, is_accepted: bool) {
-        self.answer(|_| (!is_accepted).then_some(code::AUTHENTICATION_FAILED));
+    fn authenticated(&mut self, user: Option<&leveret_core::Principal>) {
+        self.answer(|_| user.is_none().then_some(code::AUTHENTICATION_FAILED));
     }
 
     fn logged_in(&mut self, result: Result<(), LoginFailure>) {

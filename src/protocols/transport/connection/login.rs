@@ -1,50 +1,46 @@
 //! A connection's login, in one step or in two, and the renewal of its token.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
 
-use leveret_base::BrokerError;
+use leveret_base::{BrokerError, Millis};
 use leveret_client::Credentials;
 use leveret_core::{
     ConnectionInfo, Endpoints, LoginError, LoginRequest, LoginTransport, Principal,
 };
 
-use super::{Completion, NO_DEADLINE, SessionConnection, printable};
+use super::close::printable;
+use super::{Completion, SessionConnection};
 use crate::{LoginFailure, ProtocolSession, SessionLogin};
 
 /// The result of a step that may wait for an authentication backend. The duration is the time that was left for the login before it.
 pub(super) enum LoginStep {
-    Authenticated(Result<Principal, LoginError>, Duration),
+    Authenticated(Result<Principal, LoginError>, Option<Millis>),
     MayOpen(
         Result<Principal, LoginError>,
         String,
         ConnectionInfo,
-        Duration,
+        Option<Millis>,
     ),
     Renewed(Result<Principal, BrokerError>),
 }
 
 impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
     fn start_step(&mut self, step: impl Future<Output = LoginStep> + Send + 'static) {
+        self.is_logging_in = true;
         self.tasks
             .push(Box::pin(async { Completion::Login(Box::new(step.await)) }));
     }
 
     /// Stops the login timer, because the backends have their own time limits. Returns the time that was left.
-    fn pause_login_timer(&mut self) -> Duration {
-        let now = Instant::now();
-        self.deadline
-            .replace(now + NO_DEADLINE)
-            .map_or(NO_DEADLINE, |deadline| deadline - now)
+    fn pause_login_timer(&mut self) -> Option<Millis> {
+        self.session().io().timers.pause_login()
     }
 
-    fn resume_login_timer(&mut self, time_left: Option<Duration>) {
+    fn resume_login_timer(&mut self, time_left: Option<Millis>) {
         if !self.is_lost && !self.is_closing {
-            (self.deadline, self.last_received) =
-                (time_left.map(|left| Instant::now() + left), Instant::now());
+            self.session().io().timers.resume_login(time_left);
         }
     }
 
@@ -59,7 +55,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             Arc::clone(self.client.broker()),
             self.client.endpoints().peer,
         );
-        let tls = self.wire.view(broker.access.load().name_from);
+        let tls = self.tls.clone();
         async move {
             let (vhost, client_id, tls) =
                 (target.0.as_deref(), target.1.as_deref(), tls.as_deref());
@@ -95,6 +91,10 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
     }
 
     pub(super) fn start_authentication(&mut self, mechanism: String, credentials: Credentials) {
+        if let Some(trusted) = self.trusted_user.take() {
+            let time_left = self.pause_login_timer();
+            return self.finish_login_step(LoginStep::Authenticated(Ok(trusted), time_left));
+        }
         let (user, time_left) = (
             self.authenticate(mechanism, credentials, (None, None)),
             self.pause_login_timer(),
@@ -129,18 +129,21 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
     }
 
     pub(super) fn finish_login_step(&mut self, step: LoginStep) {
+        self.is_logging_in = false;
         match step {
             LoginStep::Authenticated(user, time_left) => {
-                self.resume_login_timer(Some(time_left));
+                self.resume_login_timer(time_left);
                 self.user = user.ok();
-                self.client.frontend().authenticated(self.user.is_some());
+                self.client.frontend().authenticated(self.user.as_ref());
             }
             LoginStep::MayOpen(user, vhost, info, time_left) => {
-                let result = user
-                    .map_err(LoginFailure::Credentials)
-                    .and_then(|user| self.open(&user, &vhost, info));
-                self.resume_login_timer(result.is_err().then_some(time_left));
-                self.session().logged_in(result);
+                let user = user.map_err(|error| (LoginFailure::Credentials(error), String::new()));
+                let result = user.and_then(|user| self.open(&user, &vhost, info));
+                self.resume_login_timer(time_left.filter(|_| result.is_err()));
+                match result {
+                    Ok(()) => self.session().logged_in(Ok(())),
+                    Err((failure, text)) => self.session().login_failed(failure, text),
+                }
             }
             LoginStep::Renewed(user) => {
                 let result = user.and_then(|user| self.client.reauthorize(user));
@@ -149,28 +152,28 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
         }
     }
 
+    /// Fails with the reason, and with RabbitMQ's text for it.
     fn open(
         &mut self,
         user: &Principal,
         vhost: &str,
         mut info: ConnectionInfo,
-    ) -> Result<(), LoginFailure> {
+    ) -> Result<(), (LoginFailure, String)> {
         let (broker, Endpoints { peer, local }, name) = (
             Arc::clone(self.client.broker()),
             self.client.endpoints(),
             S::NAME,
         );
         if broker.level() < S::LEVEL {
-            return Err(LoginFailure::Limit(format!(
-                "{name} is unavailable until every node has been upgraded"
-            )));
+            let text = format!("{name} is unavailable until every node has been upgraded");
+            return Err((LoginFailure::Limit(text.clone()), text));
         }
-        info.tls = self.wire.view(broker.access.load().name_from);
+        info.tls.clone_from(&self.tls);
         self.client
             .open(user.clone(), vhost, info)
             .map_err(|error| {
                 tracing::warn!(%peer, "{name} connection refused: {}", printable(&error.text));
-                match broker.topology().read(|topology| {
+                let failure = match broker.topology().read(|topology| {
                     (
                         topology.has_vhost(vhost),
                         topology.vhost_access(user, vhost),
@@ -178,8 +181,9 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 }) {
                     (false, _) => LoginFailure::UnknownVhost,
                     (true, false) => LoginFailure::AccessRefused,
-                    (true, true) => LoginFailure::Limit(error.text),
-                }
+                    (true, true) => LoginFailure::Limit(error.text.clone()),
+                };
+                (failure, error.text)
             })?;
         let client_id = self.session().client_id();
         if !client_id.is_empty() {

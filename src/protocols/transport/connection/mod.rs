@@ -1,44 +1,52 @@
-//! The event loop of one MQTT or STOMP connection. It moves bytes between the socket and the session, and requests from the session to the
-//! core.
+//! The event loop of one connection, for every protocol. It moves bytes between the socket and the session, and requests from the session
+//! to the core.
 //!
 //! The socket is read only when the session needs more input, so the input buffer holds at most one packet and one read. An idle
 //! connection has no buffers. What a client sent before it closed its socket is still handled.
 
+mod close;
 mod login;
+mod socket;
+mod spare_buffers;
 
 use std::future::poll_fn;
 use std::io;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
+use bytes::BytesMut;
 use tokio::io::Interest;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
+use leveret_base::{Clock, Millis, SystemClock};
 use leveret_client::FailedOperation;
-use leveret_core::{ClientHandle, Endpoints, Principal};
-use leveret_net::wire::Wire;
+use leveret_core::{ClientHandle, Principal};
+use leveret_net::wire::{TlsView, Wire};
 use leveret_runtime::BoxedTask;
 
+pub(crate) use self::close::log_session_close;
 use self::login::LoginStep;
+use self::socket::SocketTraffic;
 use crate::websocket::put_close;
 use crate::{
-    AcceptedUpgrade, CloseCode, IncomingConnection, ProtocolSession, SessionPublish, SessionRequest,
+    AcceptedUpgrade, CloseCode, IncomingConnection, ProtocolSession, SessionPublish,
+    SessionRequest, SocketEnd,
 };
 
-/// The bounds of the read size. It grows while reads fill the buffer.
-const READ_BYTES_MIN: usize = 4 * 1024;
-const READ_BYTES_MAX: usize = 256 * 1024;
 /// Reading and parsing stop above this much unsent output.
 const OUTPUT_HIGH: usize = 1024 * 1024;
-/// A connection yields after reading this many bytes, so that the disk works while it keeps reading.
-const YIELD_AFTER_BYTES: usize = 256 * 1024;
-/// The time for sending the last output of a session that has ended, and for the client to close its socket.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
-const LAST_TASK_DELAY_MAX: Duration = Duration::from_millis(200);
+/// A publisher counts as sending small writes if a read returns fewer bytes than this while it has more than this many unapplied publishes.
+const SMALL_READ_BYTES: usize = 8 * 1024;
+const SMALL_READ_PUBLISHES: u64 = 16;
+/// Such publishes would wait behind those in flight anyway. They are left in the socket until the connection's next event or for this
+/// long, and then taken in one read.
+const READ_COALESCE_DELAY: Duration = Duration::from_millis(1);
+/// The time for sending the last output of a session that has ended, unless it has a write timeout.
+const CLOSE_TIMEOUT: Millis = Millis(3_000);
 /// The time for handling the last input of a client that has left.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-const NO_DEADLINE: Duration = Duration::from_secs(3600);
+const DRAIN_TIMEOUT: Millis = Millis(30_000);
+const NO_DEADLINE: Millis = Millis(3_600_000);
 
 enum Completion<R> {
     Login(Box<LoginStep>),
@@ -54,20 +62,21 @@ type StartTask<S, C> = fn(
 
 struct SessionConnection<S: ProtocolSession, C> {
     client: ClientHandle<S>,
-    wire: Wire,
+    tls: Option<Arc<TlsView>>,
     websocket: Option<Box<AcceptedUpgrade>>,
     input: BytesMut,
+    traffic: SocketTraffic,
     /// The user, between the two halves of a login.
     user: Option<Principal>,
-    read_bytes: usize,
-    read_since_yield: usize,
+    /// See [`IncomingConnection::trusted_user`].
+    trusted_user: Option<Principal>,
+    /// Whether a login or a renewal waits for its backend. The session's further requests wait too.
+    is_logging_in: bool,
     context: C,
     start_task: StartTask<S, C>,
     tasks: Vec<BoxedTask<Completion<S::TaskResult>>>,
-    last_received: Instant,
-    last_sent: Instant,
-    /// The end of the time for the login, or for closing.
-    deadline: Option<Instant>,
+    /// The end of the time for closing.
+    ends_at: Option<Millis>,
     /// Whether nothing more will be read.
     is_lost: bool,
     is_closing: bool,
@@ -82,50 +91,77 @@ pub fn run_session<S: ProtocolSession, C: Send + 'static>(
     (context, start_task): (C, StartTask<S, C>),
     finish: fn(&C, &mut ClientHandle<S>) -> Option<BoxedTask>,
 ) -> BoxedTask {
-    let now = Instant::now();
-    session.io().output.prefers_text = websocket.as_ref().map(|upgrade| upgrade.prefers_text);
+    let (io, wire) = (session.io(), incoming.wire);
+    io.output.prefers_text = websocket.as_ref().map(|upgrade| upgrade.prefers_text);
+    let idle_limit = websocket.as_ref().map(|upgrade| upgrade.idle_timeout);
+    io.timers
+        .start(SystemClock.now(), login_timeout, idle_limit);
     // The state has an allocation of its own. Inside the future, it would take its space twice.
     let mut connection = Box::new(SessionConnection {
+        tls: wire.view(incoming.accepted.broker().access.load().name_from),
         client: ClientHandle::new(incoming.accepted, incoming.endpoints, session),
-        wire: incoming.wire,
         websocket: websocket.map(Box::new),
         input: incoming.received,
+        traffic: SocketTraffic::new(),
         user: None,
-        read_bytes: READ_BYTES_MIN,
-        read_since_yield: 0,
+        trusted_user: incoming.trusted_user,
+        is_logging_in: false,
         context,
         start_task,
         tasks: Vec::new(),
-        last_received: now,
-        last_sent: now,
-        deadline: Some(now + login_timeout),
+        ends_at: None,
         is_lost: false,
         is_closing: false,
     });
+    let mut wire = Some(wire);
     Box::pin(async move {
-        connection.decode_websocket();
-        connection.drive().await;
+        if !connection.input.is_empty() {
+            connection.client.record_read(connection.input.len());
+        }
+        wire.iter_mut()
+            .for_each(|wire| connection.decode_websocket(wire));
+        connection.drive(&mut wire).await;
         connection.log_close();
         let last_task = finish(&connection.context, &mut connection.client);
-        connection.close(last_task).await;
+        connection.close(wire, last_task).await;
     })
 }
 
+/// The reason why the loop has woken up.
+enum Wakeup<R> {
+    Readable,
+    SocketFailed,
+    Completed(Completion<R>),
+    /// The timer has expired while the loop `is_listening` to the client, and while it `is_reading` the socket.
+    Timer {
+        is_listening: bool,
+        is_reading: bool,
+    },
+    Other,
+}
+
 impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
+    #[inline]
     fn session(&mut self) -> &mut S {
         self.client.frontend()
     }
 
-    async fn drive(&mut self) {
-        let mut timer = std::pin::pin!(sleep_until(Instant::now()));
-        loop {
-            self.step();
+    /// Runs until the connection ends. `socket` is then empty if an error has closed it.
+    async fn drive(&mut self, socket: &mut Option<Wire>) {
+        let mut timer = std::pin::pin!(sleep(Duration::ZERO));
+        let (mut armed_at, mut wakeup) = (None, Wakeup::Other);
+        while let Some(wire) = socket {
+            let read = self.begin_event(wire, std::mem::replace(&mut wakeup, Wakeup::Other));
+            let now = self.session().io().timers.now();
+            if self.ends_at.is_some_and(|at| at <= now) {
+                return;
+            }
+            let has_many_publishes = self.step();
             let had_room = self.session().has_room();
-            self.write();
-            let io = self.session().io();
+            self.write(wire);
+            let io = self.client.frontend().io();
             let resumes = io.budget.has_deferred_work() && io.output.bytes.len() < OUTPUT_HIGH;
-            if resumes {
-                self.read_since_yield = 0;
+            if self.traffic.takes_turn(resumes) {
                 tokio::task::yield_now().await;
             }
             if !had_room
@@ -134,64 +170,102 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             {
                 continue;
             }
-            if self.read_since_yield >= YIELD_AFTER_BYTES {
-                self.read_since_yield = 0;
-                tokio::task::yield_now().await;
-            }
-            let (is_backpressured, is_paused) =
-                (self.client.is_backpressured(), self.client.is_paused());
+            let (is_paused, is_backpressured) = (self.is_paused(), self.client.is_backpressured());
             let io = self.client.frontend().io();
             let has_output =
-                !self.is_lost && (!io.output.bytes.is_empty() || self.wire.has_pending_output());
-            if (self.is_closing && !has_output)
+                !self.is_lost && (!io.output.bytes.is_empty() || wire.has_pending_output());
+            io.timers.set_unsent(has_output);
+            if (self.is_closing && (!has_output || io.socket_end == SocketEnd::Reset))
                 || (self.is_lost && io.needs_input && io.is_settled && !is_paused)
             {
                 return;
             }
-            let waits_for_client =
-                io.needs_input && !is_backpressured && !self.is_lost && !self.is_closing;
-            let may_read = waits_for_client && io.output.bytes.len() < OUTPUT_HIGH;
-            let interest = match (may_read, has_output) {
+            let is_listening = io.needs_input
+                && !(is_paused || is_backpressured || self.is_lost || self.is_closing);
+            let is_reading = is_listening && io.output.bytes.len() < OUTPUT_HIGH;
+            let due = [io.timers.next(), self.ends_at, self.traffic.check_at()];
+            let due = due
+                .into_iter()
+                .flatten()
+                .min()
+                .unwrap_or(now.plus(NO_DEADLINE));
+            // The timer may fire early. That is cheaper than resetting it for every packet.
+            if armed_at.is_none_or(|at| due < at) {
+                armed_at = Some(due);
+                let wait = Duration::from_millis(due.since(now).0);
+                timer.as_mut().reset(Instant::now() + wait);
+            }
+            self.release_buffers();
+            let sends_small_writes = (1..SMALL_READ_BYTES).contains(&read) && has_many_publishes;
+            if sends_small_writes && !has_output && self.client.recent_publishes() > 0 {
+                let Some(wire) = socket.take() else { return };
+                let event = async { _ = timeout(READ_COALESCE_DELAY, self.client.ready()).await };
+                *socket = wire.unwatched_during(event).await.ok();
+                continue;
+            }
+            let interest = match (is_reading, has_output) {
                 (true, true) => Some(Interest::READABLE | Interest::WRITABLE),
                 (true, false) => Some(Interest::READABLE),
                 (false, true) => Some(Interest::WRITABLE),
                 (false, false) => None,
             };
-            self.release_buffers();
-            // The timer may fire early. That is cheaper than resetting it for every packet.
-            let due = self.next_deadline();
-            if due < timer.deadline() || timer.is_elapsed() {
-                timer.as_mut().reset(due);
-            }
             let is_blocked = self.session().is_blocked();
-            tokio::select! {
-                ready = self.wire.ready(interest) => match ready {
-                    Ok(ready) if ready.is_readable() && may_read => self.read(),
-                    Ok(_) => {}
-                    Err(_) => self.lose(),
+            wakeup = tokio::select! {
+                ready = wire.ready(interest) => match ready {
+                    Ok(ready) if ready.is_readable() && is_reading => Wakeup::Readable,
+                    Ok(_) => Wakeup::Other,
+                    Err(_) => Wakeup::SocketFailed,
                 },
-                () = self.client.ready() => {}
-                () = std::future::ready(()), if resumes => {}
-                completion = next_completion(&mut self.tasks) => match completion {
-                    Completion::Login(step) => self.finish_login_step(*step),
-                    Completion::Task(result) => self.session().task_done(result),
-                },
-                () = peer_closed(&self.wire, is_blocked) => return,
+                () = self.client.ready() => Wakeup::Other,
+                () = std::future::ready(()), if resumes => Wakeup::Other,
+                completion = next_completion(&mut self.tasks) => Wakeup::Completed(completion),
+                () = peer_closed(wire), if is_blocked => return,
                 () = &mut timer => {
-                    // A client is not silent while the broker refuses to read from it.
-                    if !waits_for_client && self.client.frontend().has_room() {
-                        self.last_received = Instant::now();
-                    }
-                    if !self.handle_timer() {
-                        return;
-                    }
+                    armed_at = None;
+                    Wakeup::Timer { is_listening, is_reading }
                 }
-            }
+            };
         }
     }
 
-    /// Does all that can be done without waiting, within the budget of one turn.
-    fn step(&mut self) {
+    /// Reads the clock, and handles the reason for the wakeup. Returns the number of bytes that it has read.
+    fn begin_event(&mut self, wire: &mut Wire, wakeup: Wakeup<S::TaskResult>) -> usize {
+        let (now, io) = (SystemClock.now(), self.client.frontend().io());
+        io.timers.set_now(now);
+        if matches!(wakeup, Wakeup::Timer { .. }) {
+            self.traffic.check_idle(now);
+        }
+        self.traffic.begin_event(now, &mut io.output);
+        match wakeup {
+            Wakeup::Readable => return self.read(wire),
+            Wakeup::SocketFailed => self.lose(),
+            Wakeup::Completed(Completion::Login(step)) => self.finish_login_step(*step),
+            Wakeup::Completed(Completion::Task(result)) => self.session().task_done(result),
+            Wakeup::Timer {
+                is_listening,
+                is_reading,
+            } => {
+                // A client is not silent while the broker refuses to read from it, or while its bytes arrive unread.
+                if (!is_listening && self.session().has_room())
+                    || (!is_reading && self.traffic.has_new_unread(wire))
+                {
+                    self.session().io().timers.received();
+                }
+                self.session().handle_timers();
+            }
+            Wakeup::Other => {}
+        }
+        0
+    }
+
+    #[inline]
+    fn is_paused(&self) -> bool {
+        self.client.is_paused() || self.is_logging_in
+    }
+
+    /// Does all that can be done without waiting, within the budget of one turn. Returns whether that has added to many unapplied
+    /// publishes.
+    fn step(&mut self) -> bool {
         // This comes before the deliveries, so that their output cannot starve the client's requests.
         let io = self.session().io();
         if io.output.bytes.len() < OUTPUT_HIGH {
@@ -203,29 +277,34 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             self.session().stop();
         }
         self.client.drain();
+        let publishes = self.client.recent_publishes();
+        self.start_requests();
+        let has_many_publishes =
+            self.client.recent_publishes() > publishes.max(SMALL_READ_PUBLISHES);
+        self.client.flush();
         // A flush may answer requests at once, and so allow further ones.
-        loop {
-            self.start_requests();
+        while self.start_requests() {
             self.client.flush();
-            if !self.start_requests() {
-                break;
-            }
         }
         self.session().flush_output();
         self.client.report_statistics();
         let io = self.client.frontend().io();
         if let Some((_, code)) = io.closed.as_ref().filter(|_| !self.is_closing) {
-            (self.is_closing, self.deadline) = (true, Some(Instant::now() + CLOSE_TIMEOUT));
+            self.is_closing = true;
+            if !io.timers.limits_writes() {
+                self.ends_at = Some(io.timers.now().plus(CLOSE_TIMEOUT));
+            }
             if self.websocket.is_some() {
                 put_close(&mut io.output.bytes, *code);
             }
         }
+        has_many_publishes
     }
 
     /// Passes the session's requests on, until one has to wait. Returns whether there was any.
     fn start_requests(&mut self) -> bool {
         let mut started = false;
-        while !self.client.is_paused()
+        while !self.is_paused()
             && let Some(request) = self.client.frontend().poll_request(&mut self.input)
         {
             started = true;
@@ -273,29 +352,24 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
         started
     }
 
-    fn read(&mut self) {
-        let buffer = self
-            .websocket
-            .as_mut()
-            .map_or(&mut self.input, |upgrade| &mut upgrade.decoder.received);
-        match self.wire.read(buffer, self.read_bytes) {
+    /// Returns the number of bytes that it has read.
+    fn read(&mut self, wire: &mut Wire) -> usize {
+        let upgrade = self.websocket.as_mut();
+        let buffer = upgrade.map_or(&mut self.input, |upgrade| &mut upgrade.decoder.received);
+        match self.traffic.read(wire, buffer) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Ok(0) | Err(_) => self.lose(),
             Ok(read) => {
-                if read >= self.read_bytes {
-                    self.read_bytes = (self.read_bytes * 2).min(READ_BYTES_MAX);
-                } else if read < self.read_bytes / 4 {
-                    self.read_bytes = (self.read_bytes / 2).max(READ_BYTES_MIN);
-                }
-                self.read_since_yield += read;
-                self.last_received = Instant::now();
+                self.session().io().timers.received();
                 self.client.record_read(read);
-                self.decode_websocket();
+                self.decode_websocket(wire);
+                return read;
             }
         }
+        0
     }
 
-    fn decode_websocket(&mut self) {
+    fn decode_websocket(&mut self, wire: &mut Wire) {
         let (io, Some(upgrade)) = (self.client.frontend().io(), &mut self.websocket) else {
             return;
         };
@@ -306,7 +380,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             Ok(()) => {}
             Err(CloseCode::Normal) => {
                 put_close(&mut io.output.bytes, CloseCode::Normal);
-                self.write();
+                self.write(wire);
                 self.lose();
             }
             Err(code) => io.close(
@@ -321,181 +395,50 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
 
     fn lose(&mut self) {
         if !std::mem::replace(&mut self.is_lost, true) {
-            self.deadline = Some(Instant::now() + DRAIN_TIMEOUT);
+            let timers = &mut self.client.frontend().io().timers;
+            timers.stop();
+            self.ends_at = Some(timers.now().plus(DRAIN_TIMEOUT));
         }
     }
 
     /// Writes as much output as the socket accepts.
-    fn write(&mut self) {
-        let mut result = self.wire.flush();
-        while result.is_ok() && !self.is_lost && !self.session().io().output.bytes.is_empty() {
-            let output = &mut self.client.frontend().io().output;
-            let was_full = !output.has_room();
-            output.expected_bytes = output.bytes.len();
-            result = self.wire.write(&output.bytes).and_then(|written| {
-                self.client.frontend().io().output.bytes.advance(written);
-                self.client.count_write(written);
-                self.last_sent = Instant::now();
-                if was_full {
-                    self.last_received = self.last_sent;
-                }
-                if written == 0 {
-                    Err(io::ErrorKind::WriteZero.into())
-                } else {
-                    Ok(())
-                }
-            });
-        }
+    fn write(&mut self, wire: &mut Wire) {
+        let (was_full, mut sizes) = (!self.session().has_room(), (0, 0));
+        let io = self.client.frontend().io();
+        let count = |bytes| sizes = (sizes.0 + 1, sizes.1 + bytes);
+        let result = (!self.is_lost).then(|| socket::write(wire, &mut io.output, count));
         // After a failed write, the socket is still read to its end, because the client's last packets may be waiting there.
-        if self.is_lost || result.is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock) {
-            self.session().io().output.bytes.clear();
+        if result.is_none_or(|result| {
+            result.is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock)
+        }) {
+            io.output.clear();
+        }
+        let (writes, bytes) = sizes;
+        if writes > 0 {
+            io.timers.sent();
+            if was_full {
+                io.timers.received();
+            }
+            self.client.count_writes(writes, bytes);
         }
     }
 
+    /// Frees the buffers of a low-traffic connection between frames, so that thousands of them use little memory.
     fn release_buffers(&mut self) {
-        let is_quiet = self.read_bytes == READ_BYTES_MIN;
-        let received = self
-            .websocket
-            .as_mut()
-            .map(|upgrade| &mut upgrade.decoder.received);
-        let inputs = [&mut self.input]
-            .into_iter()
-            .chain(received)
-            .filter(|_| is_quiet);
-        for buffer in inputs
-            .chain([&mut self.client.frontend().io().output.bytes])
-            .filter(|buffer| buffer.is_empty())
-        {
-            *buffer = BytesMut::new();
+        self.traffic.release_input(&mut self.input);
+        if let Some(upgrade) = &mut self.websocket {
+            self.traffic.release_input(&mut upgrade.decoder.received);
         }
-        if self.tasks.is_empty() {
-            self.tasks = Vec::new();
-        }
-        if is_quiet {
+        self.traffic
+            .release_output(&mut self.client.frontend().io().output.bytes);
+        if self.traffic.is_quiet() {
+            if self.tasks.is_empty() {
+                self.tasks = Vec::new();
+            }
+            self.session().shrink_buffers();
             self.client.shrink_buffers();
         }
     }
-
-    /// Returns the times at which the client has been silent for too long, and at which a heartbeat is due.
-    fn idle_deadlines(&mut self) -> [Option<Instant>; 2] {
-        let (io, is_open) = (self.client.frontend().io(), self.deadline.is_none());
-        let silence_limit = io
-            .silence_limit
-            .or(self.websocket.as_ref().map(|upgrade| upgrade.idle_timeout));
-        [
-            silence_limit.map(|limit| self.last_received + limit),
-            io.heartbeat.map(|interval| self.last_sent + interval),
-        ]
-        .map(|at| at.filter(|_| is_open))
-    }
-
-    fn next_deadline(&mut self) -> Instant {
-        self.idle_deadlines()
-            .into_iter()
-            .flatten()
-            .chain(self.deadline)
-            .min()
-            .unwrap_or_else(|| self.last_received.max(self.last_sent) + NO_DEADLINE)
-    }
-
-    /// Returns whether the connection goes on.
-    fn handle_timer(&mut self) -> bool {
-        let now = Instant::now();
-        let [is_silent, needs_heartbeat] = self
-            .idle_deadlines()
-            .map(|at| at.is_some_and(|at| at <= now));
-        if is_silent {
-            self.session().timed_out();
-        } else if needs_heartbeat {
-            self.last_sent = now;
-            self.session().send_heartbeat();
-        } else if self.next_deadline() <= now && self.deadline.is_none() {
-            self.last_sent = now;
-        }
-        let is_over = self.deadline.is_some_and(|at| at <= now);
-        if is_over && !self.is_lost {
-            self.session()
-                .io()
-                .close("the client did not log in in time", CloseCode::Normal);
-        }
-        !is_over
-    }
-
-    fn log_close(&mut self) {
-        let Endpoints { peer, local } = self.client.endpoints();
-        let (user, name) = (self.client.user().to_string(), S::NAME);
-        let mut endpoints = format!(
-            "{peer} -> {local}, vhost: '{}', user: '{user}'",
-            self.client.vhost()
-        );
-        let client_id = self.session().client_id();
-        if !client_id.is_empty() {
-            endpoints += &format!(", client ID: '{:.100}'", printable(client_id));
-        }
-        match self
-            .session()
-            .io()
-            .closed
-            .as_ref()
-            .map(|(reason, _)| reason.as_str())
-        {
-            Some("") => tracing::info!("closing {name} connection ({endpoints})"),
-            Some(reason) => tracing::warn!(
-                "closing {name} connection ({endpoints}): {}",
-                printable(reason)
-            ),
-            None if user.is_empty() => tracing::debug!(%peer, "client left before it logged in"),
-            None => tracing::warn!(
-                "closing {name} connection ({endpoints}): client unexpectedly closed TCP connection"
-            ),
-        }
-    }
-
-    fn close(self, last_task: Option<BoxedTask>) -> BoxedTask {
-        let Self {
-            client,
-            wire,
-            is_lost,
-            ..
-        } = self;
-        let stopped = client.broker().supervisor.stopped();
-        // Closing a socket with unread input resets it, and the client may then lose the last packet.
-        let close_socket = async move {
-            if !is_lost {
-                tokio::select! {
-                    _ = timeout(CLOSE_TIMEOUT, wire.shut_down_and_linger()) => {}
-                    () = stopped => {}
-                }
-            }
-        };
-        // The last task may announce the client's end, which should follow its last messages. An unavailable queue must not delay it long.
-        let release = async {
-            let mut closing = std::pin::pin!(client.close());
-            let is_closed = timeout(LAST_TASK_DELAY_MAX, &mut closing).await.is_ok();
-            let finish = async {
-                if !is_closed {
-                    closing.await;
-                }
-            };
-            tokio::join!(biased; last_task.unwrap_or_else(|| Box::pin(async {})), finish);
-        };
-        Box::pin(async {
-            tokio::join!(biased; release, close_socket);
-        })
-    }
-}
-
-/// Escapes control characters, so that a client's text stays on one line of the log.
-fn printable(text: &str) -> String {
-    text.chars()
-        .map(|one| {
-            if one.is_control() {
-                one.escape_debug().to_string()
-            } else {
-                one.to_string()
-            }
-        })
-        .collect()
 }
 
 fn next_completion<T>(tasks: &mut Vec<BoxedTask<T>>) -> impl Future<Output = T> + Send {
@@ -511,9 +454,7 @@ fn next_completion<T>(tasks: &mut Vec<BoxedTask<T>>) -> impl Future<Output = T> 
 }
 
 /// Completes when a client that is not being read has closed its socket.
-async fn peer_closed(wire: &Wire, is_blocked: bool) {
-    match is_blocked {
-        true => Box::pin(wire.peer_closed()).await,
-        false => std::future::pending().await,
-    }
+async fn peer_closed(wire: &Wire) {
+    // Boxed, because few connections ever wait here.
+    Box::pin(wire.peer_closed()).await;
 }

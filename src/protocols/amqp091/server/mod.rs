@@ -1,24 +1,21 @@
-//! The AMQP 0-9-1 front end: one task for each connection.
-//!
-//! `leveret-session` does the framing, the handshake and the error codes. This crate gives it a socket, and passes its requests to the
-//! client API of `leveret-core`.
+//! Serves the connections of a listener, each with the settings that were current when it was accepted.
 
 mod connection;
-mod login;
 #[cfg(feature = "sim")]
 pub mod pipe;
 mod protocol_header;
-mod socket;
-mod spare_buffers;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use leveret_amqp::{AMQPValue, LongString};
 use leveret_core::Broker;
-use leveret_session::SessionConfig;
-use leveret_transport::ConnectionHandler;
+use leveret_runtime::BoxedTask;
+use leveret_transport::{ConnectionHandler, IncomingConnection, run_session};
+
+use crate::{Session, SessionConfig};
 
 /// The server property that holds the cluster name.
 const CLUSTER_NAME: &str = "cluster_name";
@@ -66,6 +63,23 @@ impl AmqpServer {
     /// Replaces the settings for new connections.
     pub fn reload(&self, settings: AmqpSettings) {
         *self.settings.lock() = settings;
+    }
+
+    fn handshake_timeout(&self) -> Duration {
+        Duration::from_millis(self.settings.lock().plain.handshake_timeout.0)
+    }
+
+    /// Runs a connection to its end. `waited` is the time that its protocol header has taken.
+    fn run(&self, incoming: IncomingConnection, waited: Duration) -> BoxedTask {
+        let session = Session::new(self.session_config(incoming.uses_tls()));
+        let login_timeout = self.handshake_timeout().saturating_sub(waited);
+        run_session(
+            incoming,
+            (session, None),
+            login_timeout,
+            ((), |(), _, task| match task {}),
+            |(), _| None,
+        )
     }
 
     /// Returns the settings for a new connection, with the current cluster name among the server properties.

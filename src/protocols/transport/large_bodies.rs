@@ -7,9 +7,6 @@ use std::io::IoSlice;
 
 use bytes::{Bytes, BytesMut};
 
-use leveret_amqp::encode;
-use leveret_base::ChannelId;
-
 /// A smaller body frame is copied.
 const LARGE_PART_BYTES: usize = 16 * 1024;
 /// The room for frame headers that is reserved with a copied body.
@@ -17,49 +14,45 @@ const FRAMING_BYTES: usize = 256;
 
 /// The payloads of the body frames that are missing from the output buffer.
 #[derive(Debug, Default)]
-pub(super) struct LargeBodies {
+pub struct LargeBodies {
     /// Each payload, with the offset in the output buffer at which it belongs.
     parts: Vec<(usize, Bytes)>,
     bytes: usize,
 }
 
 impl LargeBodies {
+    /// Returns their size.
+    #[must_use]
     #[inline]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Appends the header and body frames of a message to the output. `source` must contain `body`.
+    /// Appends a part of a body to `output`, or notes its place there. `source` must contain it. `remaining` is the size of this and the
+    /// body's later parts, none of which may be larger.
     #[inline]
-    pub fn put_content(
+    pub fn put(
         &mut self,
         output: &mut BytesMut,
-        (channel, frame_max): (ChannelId, u32),
-        properties: &[u8],
-        body: &[u8],
+        part: &[u8],
         source: Option<&Bytes>,
+        remaining: usize,
     ) {
-        let mut remaining = body.len();
-        let put_part = |output: &mut BytesMut, part: &[u8]| {
-            match source {
-                Some(source) if part.len() >= LARGE_PART_BYTES => {
-                    self.parts.push((output.len(), source.slice_ref(part)));
-                    self.bytes += part.len();
-                }
-                _ => {
-                    // No later frame is larger, so the rest of the body is copied too.
-                    output.reserve(remaining + FRAMING_BYTES);
-                    output.extend_from_slice(part);
-                }
+        match source {
+            Some(source) if part.len() >= LARGE_PART_BYTES => {
+                self.parts.push((output.len(), source.slice_ref(part)));
+                self.bytes += part.len();
             }
-            remaining -= part.len();
-        };
-        encode::content_with(output, channel, frame_max, properties, body, put_part);
+            _ => {
+                output.reserve(remaining + FRAMING_BYTES);
+                output.extend_from_slice(part);
+            }
+        }
     }
 
     /// Offers the complete output to `write`, and leaves the unwritten rest in `output`. Returns the number of bytes written.
     #[inline(never)]
-    pub fn write<E>(
+    pub(crate) fn write<E>(
         &mut self,
         output: &mut BytesMut,
         write: impl FnOnce(&[IoSlice<'_>]) -> Result<usize, E>,
@@ -95,16 +88,20 @@ mod test {
     fn partial_write_leaves_the_rest_in_order_and_releases_the_entry() {
         let frame = LARGE_PART_BYTES + 8;
         let entry: Bytes = (0..2 * frame + 100).map(|at| (at % 251) as u8).collect();
-        let (body, mut expected) = (&entry[3..], BytesMut::new());
-        encode::content(&mut expected, ChannelId(1), frame as u32, b"", body);
+        let parts = || entry[3..].chunks(LARGE_PART_BYTES);
+        let expected: Vec<u8> = parts()
+            .flat_map(|part| [b"a header", part].concat())
+            .collect();
         let near_boundaries = (0..40)
             .chain(frame..frame + 40)
             .chain(2 * frame..=expected.len());
         for accepted in near_boundaries {
             let (mut bodies, mut output, mut sent) =
                 (LargeBodies::default(), BytesMut::new(), Vec::new());
-            let framing = (ChannelId(1), frame as u32);
-            bodies.put_content(&mut output, framing, b"", body, Some(&entry));
+            for part in parts() {
+                output.extend_from_slice(b"a header");
+                bodies.put(&mut output, part, Some(&entry), part.len());
+            }
             assert_eq!(
                 bodies.bytes(),
                 2 * LARGE_PART_BYTES,

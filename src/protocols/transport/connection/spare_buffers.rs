@@ -9,20 +9,20 @@ use std::thread::LocalKey;
 use bytes::BytesMut;
 
 /// The capacity of a new buffer.
-pub(crate) const BUFFER_BYTES: usize = 8 * 1024;
+pub(super) const BUFFER_BYTES: usize = 8 * 1024;
 /// A larger buffer stays with its connection, which is busy.
-pub(crate) const SPARE_BYTES_MAX: usize = 16 * 1024;
+pub(super) const SPARE_BYTES_MAX: usize = 16 * 1024;
 
 type Spare = LocalKey<Cell<Option<BytesMut>>>;
 
 thread_local! {
-    pub(crate) static INPUT: Cell<Option<BytesMut>> = const { Cell::new(None) };
-    pub(crate) static OUTPUT: Cell<Option<BytesMut>> = const { Cell::new(None) };
+    pub(super) static INPUT: Cell<Option<BytesMut>> = const { Cell::new(None) };
+    pub(super) static OUTPUT: Cell<Option<BytesMut>> = const { Cell::new(None) };
 }
 
 /// Provides a buffer, unless the connection has one.
 #[inline]
-pub(crate) fn lend(spare: &'static Spare, buffer: &mut BytesMut) {
+pub(super) fn lend(spare: &'static Spare, buffer: &mut BytesMut) {
     if buffer.capacity() == 0 && !buffer.try_reclaim(BUFFER_BYTES) {
         *buffer = spare
             .take()
@@ -33,7 +33,7 @@ pub(crate) fn lend(spare: &'static Spare, buffer: &mut BytesMut) {
 /// Takes a connection's buffer if it is empty. It is not reused while a slice of it is alive, because one connection could otherwise keep
 /// the space of others allocated.
 #[inline]
-pub(crate) fn take_back(spare: &'static Spare, buffer: &mut BytesMut) {
+pub(super) fn take_back(spare: &'static Spare, buffer: &mut BytesMut) {
     if !buffer.is_empty() {
         return;
     }

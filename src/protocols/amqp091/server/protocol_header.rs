@@ -2,15 +2,13 @@
 
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::io::Interest;
 
-use leveret_base::{Clock, SystemClock};
 use leveret_runtime::BoxedTask;
 use leveret_transport::{ConnectionHandler, IncomingConnection};
 
-use crate::{AmqpServer, connection};
+use crate::AmqpServer;
 
 const HEADER_BYTES: usize = 8;
 
@@ -33,10 +31,7 @@ async fn choose(
     mut incoming: IncomingConnection,
     (is_other, other): (fn(&[u8]) -> bool, ConnectionHandler),
 ) -> BoxedTask {
-    let (started, limit) = (
-        SystemClock.now(),
-        Duration::from_millis(server.settings.lock().plain.handshake_timeout.0),
-    );
+    let (started, limit) = (tokio::time::Instant::now(), server.handshake_timeout());
     tokio::select! {
         _ = tokio::time::timeout(limit, read_header(&mut incoming)) => {}
         () = server.broker.supervisor.stopping() => {}
@@ -44,7 +39,7 @@ async fn choose(
     if is_other(&incoming.received) {
         other(incoming)
     } else {
-        Box::pin(connection::run(server, incoming, started, None))
+        server.run(incoming, started.elapsed())
     }
 }
 

@@ -1,0 +1,188 @@
+//! Moves bytes between a socket and a session's buffers, and frees the buffers that are not needed.
+
+use std::io;
+
+use bytes::{Buf, BytesMut};
+
+use leveret_base::Millis;
+use leveret_net::wire::{UNREAD_COUNT_MAX, Wire};
+
+use super::spare_buffers::{BUFFER_BYTES, INPUT, OUTPUT, SPARE_BYTES_MAX, lend, take_back};
+use crate::SessionOutput;
+
+/// The bounds of the read size. It grows while reads fill the buffer.
+const READ_BYTES_MIN: usize = BUFFER_BYTES;
+const READ_BYTES_MAX: usize = 256 * 1024;
+/// A connection yields after reading this many bytes. The proposer that it woke runs on the same thread, so the disk would otherwise be
+/// idle until the publisher's whole window has been read.
+const YIELD_AFTER_BYTES: usize = 256 * 1024;
+/// A connection is busy after this many events in a row, each within [`BUSY_INTERVAL`] of the last.
+const BUSY_EVENTS: u8 = 32;
+const BUSY_INTERVAL: Millis = Millis(100);
+/// A connection that keeps large buffers checks after this time whether it still needs them.
+const BUFFER_CHECK_AFTER: Millis = Millis(1000);
+
+/// What a connection has learned about its traffic.
+#[derive(Debug)]
+pub(super) struct SocketTraffic {
+    read_bytes: usize,
+    read_since_yield: usize,
+    /// The number of unread bytes in the socket at the last check.
+    unread: usize,
+    last_event: Millis,
+    /// The number of recent events in quick succession.
+    busy_events: u8,
+}
+
+impl SocketTraffic {
+    pub fn new() -> Self {
+        Self {
+            read_bytes: READ_BYTES_MIN,
+            read_since_yield: 0,
+            unread: 0,
+            last_event: Millis(0),
+            busy_events: 0,
+        }
+    }
+
+    /// Counts an event, and makes sure that the session has an output buffer.
+    #[inline]
+    pub fn begin_event(&mut self, now: Millis, output: &mut SessionOutput) {
+        let is_soon = now.since(std::mem::replace(&mut self.last_event, now)) < BUSY_INTERVAL;
+        self.busy_events = if is_soon {
+            self.busy_events.saturating_add(1)
+        } else {
+            0
+        };
+        lend(&OUTPUT, &mut output.bytes);
+    }
+
+    fn is_busy(&self) -> bool {
+        self.busy_events >= BUSY_EVENTS
+    }
+
+    /// Reads once. Returns 0 at the end of the stream.
+    pub fn read(&mut self, wire: &mut Wire, input: &mut BytesMut) -> io::Result<usize> {
+        lend(&INPUT, input);
+        let read = wire.read(input, self.read_bytes)?;
+        self.record_read(read);
+        Ok(read)
+    }
+
+    fn record_read(&mut self, read: usize) {
+        if read >= self.read_bytes {
+            self.read_bytes = (self.read_bytes * 2).min(READ_BYTES_MAX);
+        } else if read < self.read_bytes / 4 {
+            self.read_bytes = (self.read_bytes / 2).max(READ_BYTES_MIN);
+        }
+        self.unread = 0;
+        self.read_since_yield += read;
+    }
+
+    /// Returns whether the connection must yield now, because it has read much or because it `has_other_reason`.
+    #[inline]
+    pub fn takes_turn(&mut self, has_other_reason: bool) -> bool {
+        let yields = has_other_reason || self.read_since_yield >= YIELD_AFTER_BYTES;
+        if yields {
+            self.read_since_yield = 0;
+        }
+        yields
+    }
+
+    /// Returns whether bytes have arrived in a socket that is not being read, which shows that the client is alive.
+    pub fn has_new_unread(&mut self, wire: &Wire) -> bool {
+        let before = std::mem::replace(&mut self.unread, wire.unread());
+        self.unread > before || self.unread == UNREAD_COUNT_MAX
+    }
+
+    /// Frees an empty input buffer, unless the client sends much at a time.
+    #[inline]
+    pub fn release_input(&self, input: &mut BytesMut) {
+        if self.read_bytes == READ_BYTES_MIN {
+            take_back(&INPUT, input);
+        }
+    }
+
+    /// Frees an empty output buffer. A busy connection keeps a large one.
+    #[inline]
+    pub fn release_output(&self, output: &mut BytesMut) {
+        if !self.is_busy() || output.capacity() <= SPARE_BYTES_MAX {
+            take_back(&OUTPUT, output);
+        }
+    }
+
+    /// Returns whether the connection's other empty queues should be freed too.
+    #[inline]
+    pub fn is_quiet(&self) -> bool {
+        self.read_bytes == READ_BYTES_MIN && !self.is_busy()
+    }
+
+    /// Returns when a connection that is not quiet must call [`Self::check_idle`], so that it frees its buffers when its traffic ends.
+    #[inline]
+    pub fn check_at(&self) -> Option<Millis> {
+        (!self.is_quiet()).then(|| self.last_event.plus(BUFFER_CHECK_AFTER))
+    }
+
+    pub fn check_idle(&mut self, now: Millis) {
+        if self.check_at().is_some_and(|at| at <= now) {
+            self.read_bytes = READ_BYTES_MIN;
+        }
+    }
+}
+
+/// Writes as much output as the socket accepts, and reports the size of each write. Fails with `WouldBlock` if some is left.
+pub(super) fn write(
+    wire: &mut Wire,
+    output: &mut SessionOutput,
+    mut on_write: impl FnMut(usize),
+) -> io::Result<()> {
+    let SessionOutput {
+        bytes,
+        large_bodies,
+        ..
+    } = output;
+    if large_bodies.bytes() > 0 {
+        let written = large_bodies.write(bytes, |slices| match wire.write_vectored(slices) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
+            result => result,
+        })?;
+        if written > 0 {
+            on_write(written);
+        }
+    }
+    wire.flush()?;
+    while !bytes.is_empty() {
+        let written = wire.write(bytes)?;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        on_write(written);
+        if written == bytes.len() && bytes.capacity() <= SPARE_BYTES_MAX {
+            // A lent buffer keeps its whole capacity. A larger one is used up, and then freed.
+            bytes.clear();
+        } else {
+            bytes.advance(written);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn connection_becomes_quiet_a_second_after_its_traffic() {
+        let (mut traffic, mut output) = (SocketTraffic::new(), SessionOutput::default());
+        for now in 1000..1100 {
+            traffic.begin_event(Millis(now), &mut output);
+            traffic.record_read(READ_BYTES_MAX);
+        }
+        let check_at = traffic.check_at().unwrap();
+        traffic.check_idle(Millis(check_at.0 - 1));
+        assert_eq!(traffic.read_bytes, READ_BYTES_MAX);
+        traffic.check_idle(check_at);
+        traffic.begin_event(check_at, &mut output);
+        assert!(traffic.is_quiet() && traffic.check_at().is_none());
+    }
+}
