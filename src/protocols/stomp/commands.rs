@@ -148,7 +148,7 @@ impl StompSession {
             b"NACK" => self.on_acknowledge(frame, SettleOutcome::Reject),
             b"BEGIN" | b"COMMIT" | b"ABORT" => self.on_transaction(frame),
             b"DISCONNECT" => {
-                self.steps.push_back(SessionStep::Disconnect);
+                self.steps.push(SessionStep::Disconnect);
                 Ok(())
             }
             command => Err(StompError::new(
@@ -162,7 +162,7 @@ impl StompSession {
     }
 
     fn request(&mut self, request: ChannelRequest) {
-        self.steps.push_back(SessionStep::Request(Box::new((
+        self.steps.push(SessionStep::Request(Box::new((
             request,
             StepAnswer::Ignored,
         ))));
@@ -212,7 +212,7 @@ impl StompSession {
                 auto_delete: true,
                 arguments,
             };
-            self.steps.push_back(SessionStep::Request(Box::new((
+            self.steps.push(SessionStep::Request(Box::new((
                 ChannelRequest::DeclareQueue(declaration),
                 StepAnswer::ReplyQueue(name),
             ))));
@@ -247,12 +247,12 @@ impl StompSession {
             queue: queue.clone(),
             is_topic: false,
         };
-        self.steps.push_front(consume(
+        self.steps.run_first([consume(
             queue.clone(),
             subscription,
             0,
             FieldTable::default(),
-        ));
+        )]);
         self.reply_queues.insert(name, queue);
     }
 
@@ -309,7 +309,7 @@ impl StompSession {
         };
         // The consumer comes first, so that an auto-delete queue goes away if the binding is refused.
         let is_topic = matches!(destination, StompDestination::Topic(_));
-        self.steps.push_back(consume(
+        self.steps.push(consume(
             queue.clone(),
             StompSubscription {
                 tag,
@@ -357,7 +357,7 @@ impl StompSession {
             );
             return Err(StompError::new("No subscription found", detail));
         };
-        self.steps.push_back(SessionStep::Request(Box::new((
+        self.steps.push(SessionStep::Request(Box::new((
             ChannelRequest::Cancel { consumer },
             StepAnswer::Cancelled(consumer),
         ))));
@@ -454,7 +454,7 @@ impl StompSession {
             self.unacked.remove(&tag);
             Settlement::append(&mut settlements, lease, outcome);
         }
-        self.steps.push_front(SessionStep::Settle(settlements));
+        self.steps.run_first([SessionStep::Settle(settlements)]);
         Ok(())
     }
 
@@ -484,7 +484,7 @@ impl StompSession {
             .header("transaction")
             .and_then(|name| self.transactions.get_mut(name))
         else {
-            self.steps.push_back(step);
+            self.steps.push(step);
             return Ok(());
         };
         transaction.steps.push(step);

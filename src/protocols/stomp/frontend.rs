@@ -20,7 +20,7 @@ impl Frontend for StompSession {
     }
 
     fn answer_channel(&mut self, _: ChannelId, answer: ChannelAnswer) {
-        match (self.awaited.take(), answer) {
+        match (self.steps.take_continuation(), answer) {
             (_, ChannelAnswer::Failed(error)) => self.fail(&error.into()),
             (Some(StepAnswer::ReplyQueue(name)), ChannelAnswer::QueueDeclared { queue, .. }) => {
                 self.on_reply_queue_declared(name, queue)
@@ -146,7 +146,7 @@ impl Frontend for StompSession {
     }
 
     fn is_blocked(&self) -> bool {
-        self.is_blocked && matches!(self.steps.front(), Some(SessionStep::Send(_)))
+        self.is_blocked && matches!(self.steps.waiting().front(), Some(SessionStep::Send(_)))
     }
 
     fn channel_states(&self) -> Vec<ChannelState> {

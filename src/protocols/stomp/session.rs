@@ -3,7 +3,7 @@
 //! A frame becomes a few steps, and the next frame is parsed only when they are done. Frames therefore take effect in order. A SEND does
 //! not wait for its confirm, so its RECEIPT may follow those of later frames.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use leveret_base::{ChannelId, ConsumerId};
 use leveret_client::{ChannelRequest, Credentials, Lease};
 use leveret_core::{ConnectionInfo, LoginError};
 use leveret_transport::{
-    CloseCode, LoginFailure, ProtocolSession, SessionIo, SessionLogin, SessionPublish,
-    SessionRequest,
+    CloseCode, LoginFailure, ProtocolSession, RequestQueue, SessionIo, SessionLogin,
+    SessionPublish, SessionRequest,
 };
 
 use crate::StompSettings;
@@ -64,9 +64,7 @@ pub struct StompSession {
     pub(crate) id: String,
     /// The heartbeat intervals that the broker sends at and expects, in ms.
     heartbeats: [u64; 2],
-    pub(crate) steps: VecDeque<SessionStep>,
-    /// The use of the answer that the session is waiting for.
-    pub(crate) awaited: Option<StepAnswer>,
+    pub(crate) steps: RequestQueue<SessionStep, StepAnswer>,
     /// The receipt of the frame whose steps are running.
     pub(crate) receipt: Option<Bytes>,
     pub(crate) is_blocked: bool,
@@ -104,8 +102,7 @@ impl StompSession {
                 URL_SAFE_NO_PAD.encode(rand::random::<[u8; 16]>())
             ),
             heartbeats: [0; 2],
-            steps: VecDeque::new(),
-            awaited: None,
+            steps: RequestQueue::default(),
             receipt: None,
             is_blocked: false,
             declared: BTreeMap::new(),
@@ -190,7 +187,7 @@ impl StompSession {
             }
             _ if self.settings.implicit_connect && !self.peer.is_web => {
                 self.connect(&StompFrame::default(), false)?;
-                self.steps.push_back(SessionStep::Frame(Box::new(frame)));
+                self.steps.push(SessionStep::Frame(Box::new(frame)));
                 Ok(())
             }
             _ => Err(StompError::new(
@@ -270,14 +267,13 @@ impl StompSession {
         } else {
             Credentials::Password { user, password }
         };
-        self.steps
-            .push_back(SessionStep::Login(Box::new(SessionLogin {
-                credentials,
-                vhost,
-                client_id: None,
-                info,
-            })));
-        self.steps.push_back(SessionStep::Request(Box::new((
+        self.steps.push(SessionStep::Login(Box::new(SessionLogin {
+            credentials,
+            vhost,
+            client_id: None,
+            info,
+        })));
+        self.steps.push(SessionStep::Request(Box::new((
             ChannelRequest::Open,
             StepAnswer::Ignored,
         ))));
@@ -308,11 +304,11 @@ impl StompSession {
     fn run_step(&mut self, step: SessionStep) -> Option<SessionRequest<Infallible>> {
         match step {
             SessionStep::Login(login) => {
-                self.awaited = Some(StepAnswer::Ignored);
+                self.steps.await_answer(StepAnswer::Ignored);
                 return Some(SessionRequest::Login(login));
             }
             SessionStep::Request(request) => {
-                self.awaited = Some(request.1);
+                self.steps.await_answer(request.1);
                 return Some(SessionRequest::Channel(CHANNEL, request.0));
             }
             SessionStep::Settle(settlements) => {
@@ -396,20 +392,20 @@ impl ProtocolSession for StompSession {
 
     fn poll_request(&mut self, input: &mut BytesMut) -> Option<SessionRequest<Infallible>> {
         (self.io.needs_input, self.io.is_settled) = (false, false);
-        while self.io.closed.is_none() && self.awaited.is_none() {
+        while self.io.closed.is_none() {
             let must_wait = |step: &SessionStep| match step {
                 SessionStep::Send(_) => self.is_blocked,
                 SessionStep::Disconnect | SessionStep::FinishCommit => self.unconfirmed > 0,
                 _ => false,
             };
-            if self.steps.front().is_some_and(must_wait) {
-                return None;
-            }
-            if let Some(step) = self.steps.pop_front() {
+            if let Some(step) = self.steps.next_unless(must_wait) {
                 match self.run_step(step) {
                     Some(request) => return Some(request),
                     None => continue,
                 }
+            }
+            if !self.steps.is_idle() {
+                break;
             }
             self.receipt
                 .take()
@@ -443,7 +439,7 @@ impl ProtocolSession for StompSession {
     }
 
     fn logged_in(&mut self, result: Result<(), LoginFailure>) {
-        self.awaited = None;
+        self.steps.take_continuation();
         let next = if result.is_ok() {
             ConnectState::Connected
         } else {
@@ -469,6 +465,10 @@ impl ProtocolSession for StompSession {
 
     fn task_done(&mut self, result: Infallible) {
         match result {}
+    }
+
+    fn shrink_buffers(&mut self) {
+        self.steps.shrink();
     }
 
     fn send_heartbeat(&mut self) {

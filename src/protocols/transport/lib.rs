@@ -8,6 +8,7 @@ mod connection;
 mod large_bodies;
 mod listener;
 mod output;
+mod request_queue;
 mod session;
 mod timers;
 mod upgrade;
@@ -18,6 +19,7 @@ pub use connection::run_session;
 pub use large_bodies::LargeBodies;
 pub use listener::{ConnectionHandler, IncomingConnection, ListenerOptions, accept};
 pub use output::SessionOutput;
+pub use request_queue::RequestQueue;
 pub use session::{
     LoginFailure, ProtocolSession, SessionIo, SessionLogin, SessionPublish, SessionRequest,
     SocketEnd,

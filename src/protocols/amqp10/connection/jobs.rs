@@ -1,11 +1,9 @@
 //! Runs the steps of a frame that needs answers from the broker. The first step that fails ends its job.
 
-use std::collections::VecDeque;
-
 use leveret_amqp::FieldTable;
 use leveret_base::{BrokerError, ConsumerId};
 use leveret_client::{ChannelRequest, QueueDeclaration};
-use leveret_transport::{CloseCode, LoginFailure, SessionRequest};
+use leveret_transport::{CloseCode, LoginFailure, RequestQueue, SessionRequest};
 
 use super::attach::PendingAttach;
 use super::management::PendingManagement;
@@ -85,10 +83,9 @@ pub(super) struct JobResults {
 }
 
 pub(super) struct Job {
-    steps: VecDeque<JobStep>,
+    steps: RequestQueue<JobStep>,
     end: JobEnd,
     results: JobResults,
-    is_waiting: bool,
 }
 
 impl Amqp10Connection {
@@ -103,41 +100,45 @@ impl Amqp10Connection {
             steps: steps.into_iter().collect(),
             end,
             results: JobResults::default(),
-            is_waiting: false,
         });
     }
 
     pub(super) fn answer_job(&mut self, record: impl FnOnce(&mut JobResults)) {
-        let Some(job) = self.jobs.front_mut().filter(|job| job.is_waiting) else {
+        let Some(job) = self.jobs.front_mut() else {
             return;
         };
-        job.is_waiting = false;
+        if job.steps.take_continuation().is_none() {
+            return;
+        }
         record(&mut job.results);
         // A consumer must be known before its first delivery, which may follow at once.
-        if job.steps.is_empty() || job.results.error.is_some() {
+        if job.steps.is_idle() || job.results.error.is_some() {
             self.finish_job();
         }
     }
 
     pub(super) fn next_job_request(&mut self) -> Option<Amqp10Request> {
         while self.requests.is_empty() && self.io.closed.is_none() {
-            let job = self.jobs.front_mut().filter(|job| !job.is_waiting)?;
-            if let Some(&JobStep::AwaitPublishes(id)) = job.steps.front()
-                && self
-                    .transactions
-                    .get(&id)
-                    .is_some_and(|transaction| transaction.unconfirmed > 0)
-            {
-                self.publish_next_of(id);
-                return None;
-            }
-            match job.steps.pop_front() {
+            let steps = &mut self.jobs.front_mut()?.steps;
+            let mut unfinished = None;
+            let next = steps.next_unless(|step| {
+                if let JobStep::AwaitPublishes(id) = step {
+                    let transaction = self.transactions.get(id);
+                    unfinished = transaction.filter(|one| one.unconfirmed > 0).map(|_| *id);
+                }
+                unfinished.is_some()
+            });
+            match next {
                 Some(JobStep::Request(request)) => {
-                    job.is_waiting = true;
+                    steps.await_answer(());
                     return Some(request);
                 }
                 Some(JobStep::AwaitPublishes(_)) => {}
-                None => self.finish_job(),
+                None if steps.is_idle() => self.finish_job(),
+                None => {
+                    self.publish_next_of(unfinished?);
+                    return None;
+                }
             }
         }
         None

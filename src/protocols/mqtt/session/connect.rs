@@ -261,7 +261,7 @@ impl MqttSession {
 
     /// Restores the session. Its queues are consumed after CONNACK, because no other packet may precede that.
     pub(super) fn on_session_opened(&mut self, opened: OpenedSession) {
-        let Some(MqttStep::Accept(_, properties)) = self.steps.pop_front() else {
+        let Some(MqttStep::Accept(_, properties)) = self.steps.skip_through(0) else {
             return;
         };
         (self.has_queue, self.subscriptions) = (opened.has_queue, opened.subscriptions);
@@ -278,7 +278,7 @@ impl MqttSession {
         // The identifiers in flight must stay the same until the session ends.
         self.is_persistent |= opened.is_resumed;
         self.steps
-            .push_back(MqttStep::Accept(opened.is_resumed, properties));
+            .push(MqttStep::Accept(opened.is_resumed, properties));
         let own = (0..2)
             .filter(|index| opened.has_queue[*index])
             .map(|index| MqttStep::Consume(SessionQueue::Own(index), index as u8));

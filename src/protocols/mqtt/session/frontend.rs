@@ -24,7 +24,7 @@ impl Frontend for MqttSession {
         if channel == COMMITS {
             return self.on_committed();
         }
-        match (self.awaited.take(), answer) {
+        match (self.steps.take_continuation(), answer) {
             (_, ChannelAnswer::Failed(error)) => self.on_step_failed(&error),
             (Some(Awaited::Consumer(queue, qos)), ChannelAnswer::Consuming { consumer, .. }) => {
                 if let SessionQueue::Own(index) = queue {
@@ -98,7 +98,7 @@ impl Frontend for MqttSession {
     fn shut_down(&mut self, text: &str) {
         // A client that has sent DISCONNECT is about to leave anyway, and its will must be discarded.
         if text == TAKEN_OVER
-            && matches!(self.steps.back(), Some(MqttStep::Disconnect(..)))
+            && matches!(self.steps.waiting().back(), Some(MqttStep::Disconnect(..)))
             && !self.is_blocked
         {
             return;
@@ -121,7 +121,7 @@ impl Frontend for MqttSession {
     }
 
     fn is_blocked(&self) -> bool {
-        self.is_blocked && matches!(self.steps.front(), Some(MqttStep::Publish(_)))
+        self.is_blocked && matches!(self.steps.waiting().front(), Some(MqttStep::Publish(_)))
     }
 
     fn channel_states(&self) -> Vec<ChannelState> {

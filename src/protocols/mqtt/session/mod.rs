@@ -21,7 +21,7 @@ use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, Millis};
 use leveret_client::{ChannelRequest, Settlement};
 use leveret_topology::{MqttMessage, MqttSessionChange};
 use leveret_transport::{
-    CloseCode, LoginFailure, ProtocolSession, SessionIo, SessionLogin, SessionRequest,
+    CloseCode, LoginFailure, ProtocolSession, RequestQueue, SessionIo, SessionLogin, SessionRequest,
 };
 
 pub use self::connect::MqttPeer;
@@ -112,9 +112,8 @@ pub struct MqttSession {
     discards_will: bool,
     is_blocked: bool,
     packet_bytes_max: u32,
-    steps: VecDeque<MqttStep>,
+    steps: RequestQueue<MqttStep, Awaited>,
     step_bytes: usize,
-    awaited: Option<Awaited>,
     /// The reason codes for the next SUBACK or UNSUBACK.
     codes: Vec<u8>,
     subscriptions: Vec<MqttSubscription>,
@@ -146,9 +145,8 @@ impl MqttSession {
             discards_will: false,
             is_blocked: false,
             packet_bytes_max: u32::MAX,
-            steps: VecDeque::new(),
+            steps: RequestQueue::default(),
             step_bytes: 0,
-            awaited: None,
             codes: Vec::new(),
             subscriptions: Vec::new(),
             consumers: Vec::new(),
@@ -236,16 +234,17 @@ impl MqttSession {
             }
             _ => reason::UNSPECIFIED_ERROR,
         };
-        match self.steps.iter().position(|step| {
+        let waiting = self.steps.waiting();
+        match waiting.iter().position(|step| {
             matches!(
                 step,
                 MqttStep::FilterDone(..) | MqttStep::Publish(_) | MqttStep::Accept(..)
             )
         }) {
-            Some(at) if matches!(self.steps[at], MqttStep::FilterDone(..)) => {
+            Some(at) if matches!(waiting[at], MqttStep::FilterDone(..)) => {
                 self.fail_filter(at, code, error)
             }
-            Some(at) if matches!(self.steps[at], MqttStep::Publish(_)) => {
+            Some(at) if matches!(waiting[at], MqttStep::Publish(_)) => {
                 self.on_retain_failed(at, error)
             }
             _ => self.fail(code, &error.text),
@@ -272,11 +271,11 @@ impl MqttSession {
             ClientPacket::Unsubscribe(id, filters) => {
                 self.steps
                     .extend(filters.into_iter().map(MqttStep::Unsubscribe));
-                self.steps.push_back(MqttStep::Acknowledge(id, false));
+                self.steps.push(MqttStep::Acknowledge(id, false));
             }
             ClientPacket::Ping => self.send(|out, _| encode::pingresp(out)),
             ClientPacket::Disconnect(code, expiry_s) => {
-                self.steps.push_back(MqttStep::Disconnect(code, expiry_s))
+                self.steps.push(MqttStep::Disconnect(code, expiry_s))
             }
         }
     }
@@ -297,7 +296,9 @@ impl MqttSession {
                 None
             }
         };
-        self.awaited = request.as_ref().map(|_| Awaited::Answer);
+        if request.is_some() {
+            self.steps.await_answer(Awaited::Answer);
+        }
         request
     }
 
@@ -317,7 +318,7 @@ impl MqttSession {
     }
 
     fn next_step(&mut self) -> Option<MqttStep> {
-        let must_wait = match self.steps.front()? {
+        self.steps.next_unless(|step| match step {
             MqttStep::Publish(publish) => {
                 self.is_blocked || publish.needs_saves > self.saves.stored
             }
@@ -326,19 +327,14 @@ impl MqttSession {
             // Acknowledgements that came before it must reach their queues.
             MqttStep::Disconnect(..) => !self.settlements.is_empty() || !self.gated.is_empty(),
             _ => false,
-        };
-        if must_wait || self.awaited.is_some() {
-            None
-        } else {
-            self.steps.pop_front()
-        }
+        })
     }
 
     fn may_parse(&self) -> bool {
-        let has_room = self.steps.len() < STEPS_MAX
+        let has_room = self.steps.waiting().len() < STEPS_MAX
             && self.step_bytes < STEP_BYTES_MAX
             && self.gated.len() < UNANSWERED_MAX;
-        let is_ending = matches!(self.steps.back(), Some(MqttStep::Disconnect(..)));
+        let is_ending = matches!(self.steps.waiting().back(), Some(MqttStep::Disconnect(..)));
         (self.is_accepted || self.version.is_none())
             && has_room
             && self.inbound.unanswered() < UNANSWERED_MAX
@@ -374,13 +370,6 @@ impl MqttSession {
                 self.saves.wanted,
             ))
         })
-    }
-
-    /// Frees the memory that only a busy connection needs.
-    fn release_idle_memory(&mut self) {
-        if self.steps.is_empty() && self.steps.capacity() > 4 {
-            self.steps = VecDeque::new();
-        }
     }
 
     fn on_retained_page(&mut self, page: Vec<(MqttMessage, Option<Millis>)>, next: Option<String>) {
@@ -433,14 +422,13 @@ impl ProtocolSession for MqttSession {
                 .flatten();
         }
         self.send_waiting_output();
-        self.io.is_settled =
-            self.steps.is_empty() && self.awaited.is_none() && self.gated.is_empty();
-        self.release_idle_memory();
+        self.io.is_settled = self.steps.is_idle() && self.gated.is_empty();
+        self.steps.shrink();
         self.background_request()
     }
 
     fn logged_in(&mut self, result: Result<(), LoginFailure>) {
-        self.awaited = None;
+        self.steps.take_continuation();
         result.unwrap_or_else(|failure| self.refuse_login(&failure));
     }
 
@@ -456,7 +444,7 @@ impl ProtocolSession for MqttSession {
             MqttTaskResult::Saved(Err(error)) => self.fail(reason::UNSPECIFIED_ERROR, &error.text),
             MqttTaskResult::Retained(page, next) => self.on_retained_page(page, next),
             MqttTaskResult::Step(result) => {
-                self.awaited = None;
+                self.steps.take_continuation();
                 match result {
                     Ok(Some(resumed)) => self.on_session_opened(*resumed),
                     Ok(None) => {}

@@ -132,6 +132,7 @@ impl MqttSession {
             // A subscription with No Local may be among the steps that precede this message.
             facts.has_no_local |= self
                 .steps
+                .waiting()
                 .iter()
                 .any(|step| matches!(step, MqttStep::Subscribe(filter) if filter.1.no_local));
             let properties = stored_properties(&publish, facts, || Some(WallClock.now()));
@@ -156,11 +157,10 @@ impl MqttSession {
                 body: publish.payload,
                 ttl,
             };
-            self.steps
-                .push_back(MqttStep::Task(Box::new(MqttTask::Retain(
-                    Bytes::clone(&message.routing_key),
-                    retained,
-                ))));
+            self.steps.push(MqttStep::Task(Box::new(MqttTask::Retain(
+                Bytes::clone(&message.routing_key),
+                retained,
+            ))));
         }
         self.step_bytes += message
             .as_ref()
@@ -178,7 +178,7 @@ impl MqttSession {
             serial,
             needs_saves,
         };
-        self.steps.push_back(MqttStep::Publish(Box::new(pending)));
+        self.steps.push(MqttStep::Publish(Box::new(pending)));
     }
 
     /// Returns the serial number of a message at QoS 2 in a persistent session, and whether the message must be published.

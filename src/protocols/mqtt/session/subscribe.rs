@@ -31,13 +31,6 @@ impl MqttSession {
         }
     }
 
-    fn run_first(&mut self, steps: Vec<MqttStep>) {
-        steps
-            .into_iter()
-            .rev()
-            .for_each(|step| self.steps.push_front(step));
-    }
-
     pub(super) fn binding_step(&self, subscription: &MqttSubscription, binds: bool) -> MqttStep {
         let binding = BindingRequest {
             source: self.settings.exchange_name(),
@@ -102,10 +95,10 @@ impl MqttSession {
             auto_delete: false,
             arguments,
         };
-        self.steps.push_front(MqttStep::Consume(queue, qos));
+        self.steps.run_first([MqttStep::Consume(queue, qos)]);
         if !exists {
             self.steps
-                .push_front(request(ChannelRequest::DeclareQueue(declaration)));
+                .run_first([request(ChannelRequest::DeclareQueue(declaration))]);
         }
     }
 
@@ -124,7 +117,7 @@ impl MqttSession {
             channel_limited: false,
             credit: None,
         };
-        self.awaited = Some(Awaited::Consumer(queue, qos));
+        self.steps.await_answer(Awaited::Consumer(queue, qos));
         SessionRequest::Channel(MAIN, ChannelRequest::Consume(request))
     }
 
@@ -186,7 +179,7 @@ impl MqttSession {
             .reserve_exact(usize::from(self.subscriptions.is_empty()));
         self.subscriptions.push(subscription);
         self.outbound.begin_subscribing();
-        self.run_first(steps);
+        self.steps.run_first(steps);
     }
 
     pub(super) fn unsubscribe(&mut self, name: &str) {
@@ -205,7 +198,7 @@ impl MqttSession {
             reason::SUCCESS,
             Box::new((name.into(), Some(subscription))),
         ));
-        self.run_first(steps);
+        self.steps.run_first(steps);
     }
 
     pub(super) fn finish_filter(&mut self, code: u8, name: &str, has_replaced: bool) {
@@ -227,7 +220,7 @@ impl MqttSession {
 
     /// Drops the steps of a filter, which end at `last`, and restores the subscription that it had before.
     pub(super) fn fail_filter(&mut self, last: usize, code: u8, error: &BrokerError) {
-        let Some(MqttStep::FilterDone(_, change)) = self.steps.drain(..=last).next_back() else {
+        let Some(MqttStep::FilterDone(_, change)) = self.steps.skip_through(last) else {
             return;
         };
         let (name, before) = *change;
@@ -243,7 +236,7 @@ impl MqttSession {
         {
             let mut steps = Vec::from_iter(self.cancel_step(&new.queue()));
             steps.push(self.share_step(&new, false));
-            self.run_first(steps);
+            self.steps.run_first(steps);
         }
         self.subscriptions.extend(before);
         self.codes.push(code);

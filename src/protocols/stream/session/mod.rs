@@ -17,7 +17,9 @@ use leveret_base::{BrokerError, ChannelId, ClusterLevel, ConsumerId, QueueId};
 use leveret_client::{ChannelRequest, Settlement};
 use leveret_core::{StreamErrorCounters, StreamView};
 use leveret_topology::QueueRecord;
-use leveret_transport::{CloseCode, LoginFailure, ProtocolSession, SessionIo, SessionRequest};
+use leveret_transport::{
+    CloseCode, LoginFailure, ProtocolSession, RequestQueue, SessionIo, SessionRequest,
+};
 
 use self::consume::StreamSubscription;
 use self::handshake::HandshakeStage;
@@ -75,8 +77,7 @@ struct PendingRequest {
     request: StreamRequest,
     /// The number of stages that have been started. Each is a list of steps.
     stage: u8,
-    steps: VecDeque<BrokerRequest>,
-    is_waiting: bool,
+    steps: RequestQueue<BrokerRequest>,
     results: StageResults,
 }
 
@@ -275,8 +276,7 @@ impl StreamSession {
             correlation,
             request,
             stage: 0,
-            steps: VecDeque::new(),
-            is_waiting: false,
+            steps: RequestQueue::default(),
             results,
         }));
     }
@@ -284,8 +284,9 @@ impl StreamSession {
     /// Starts a request's next stage, or responds.
     fn advance(&mut self, mut pending: Box<PendingRequest>) {
         while let Some(steps) = self.next_stage(&mut pending) {
-            (pending.stage, pending.steps) = (pending.stage + 1, steps.into());
-            if !pending.steps.is_empty() {
+            pending.stage += 1;
+            pending.steps = steps.into_iter().collect();
+            if !pending.steps.is_idle() {
                 return self.pending = Some(pending);
             }
         }
@@ -293,13 +294,15 @@ impl StreamSession {
 
     /// Records the answer to a step. A failure ends its stage.
     fn answer(&mut self, record: impl FnOnce(&mut StageResults) -> Option<u16>) {
-        let Some(mut pending) = self.pending.take_if(|pending| pending.is_waiting) else {
+        let Some(mut pending) = self
+            .pending
+            .take_if(|pending| pending.steps.take_continuation().is_some())
+        else {
             return;
         };
         let failure = record(&mut pending.results);
-        (pending.is_waiting, pending.results.failure) =
-            (false, pending.results.failure.or(failure));
-        if failure.is_some() || pending.steps.is_empty() {
+        pending.results.failure = pending.results.failure.or(failure);
+        if failure.is_some() || pending.steps.is_idle() {
             self.advance(pending)
         } else {
             self.pending = Some(pending)
@@ -330,8 +333,9 @@ impl ProtocolSession for StreamSession {
                 return Some(request);
             }
             if let Some(pending) = &mut self.pending {
-                return (!std::mem::replace(&mut pending.is_waiting, true))
-                    .then(|| pending.steps.pop_front())?;
+                let request = pending.steps.next_unless(|_| false)?;
+                pending.steps.await_answer(());
+                return Some(request);
             }
             if self.publishing.is_some() {
                 if !self.may_publish() || !self.io.budget.take_step() {
