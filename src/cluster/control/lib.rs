@@ -15,27 +15,27 @@ pub use leveret_replication::registry::Registry;
 pub use leveret_replication::replica::{SetEffect, SetEffects, SetReplica};
 pub use leveret_replication::set_handle::{PendingReply, ReadError, SetHandle};
 pub use leveret_replication::topology_replica::SharedTopology;
-pub use run::backup::BACKUP_END;
+pub use run::backup::restore::{RestoreError, Restored, restore, restore_with};
+pub use run::backup::{BACKUP_END, BackupWriter};
 pub use run::balance::{BalanceMode, BalanceOptions};
-pub use run::conditions::{QueueScheduling, SetCondition, SetState};
 pub use run::control::status::{part_state_name, unescape_status_field};
 pub use run::controller::FailureTimeouts;
-pub use run::formation::{
+pub use run::level::{FeatureLevels, LevelError, UpgradeOptions};
+pub use run::membership::formation::{
     Candidate, FormationError, Membership, form_or_join, initial_formation, single_node_cluster,
 };
-pub use run::keys::DecryptedAccessKey;
-pub use run::level::{LevelError, UpgradeOptions};
-pub use run::other_clusters::find_member;
-pub use run::pause::PauseError;
-pub use run::rejoin::{
+pub use run::membership::other_clusters::find_member;
+pub use run::membership::rejoin::{
     JoinRequest, LeaveReason, MembershipError, MembershipStatus, leave, request_join,
 };
-pub use run::report::{MemberProgress, ReplicaReport};
-pub use run::restore::{RestoreError, Restored, restore, restore_with};
+pub use run::membership::stale_data::{KnownToPeers, known_to_peers};
 pub use run::runners::RunnerAssignments;
-pub use run::stale_data::{KnownToPeers, known_to_peers};
-pub use run::start::{Cluster, ClusterOptions, StartError};
-pub use run::stats::{NodeResponse, StatsService};
+pub use run::sets::conditions::{QueueScheduling, SetCondition, SetState};
+pub use run::sets::keys::DecryptedAccessKey;
+pub use run::sets::pause::PauseError;
+pub use run::sets::report::{MemberProgress, ReplicaReport};
+pub use run::sets::stats::{NodeResponse, StatsService};
+pub use run::sets::{Cluster, ClusterOptions, StartError};
 
 /// A replica's Raft group and its metrics, re-exported for the layers that report them.
 pub use leveret_raft::{Group, GroupMetrics};

@@ -29,7 +29,9 @@
 //! A leader of release 0.2.0 cannot pause. During an upgrade, its set is saved when its turn comes, and a warning is logged.
 //!
 //! Only a few frames of 1 MiB are in memory, however slow the reader is. Exclusive and transient queues are not saved.
-//! [`super::restore`] restores a backup.
+//! [`crate::run::backup::restore`] restores a backup.
+
+pub(crate) mod restore;
 
 use std::future::ready;
 use std::io;
@@ -42,7 +44,7 @@ use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::start::Cluster;
+use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
 use leveret_raft::{BackupFrames, BoxStream, Group, SetBackup, SetBackupError};
 use leveret_replication::peer::{Messages, NO_SUCH_METHOD};
@@ -118,13 +120,25 @@ fn into_backup_frames(messages: Messages) -> BackupFrames {
     }))
 }
 
-impl Cluster {
+/// Writes one backup.
+pub struct BackupWriter {
+    cluster: Arc<Cluster>,
+}
+
+impl BackupWriter {
+    /// Creates it for a node.
+    #[must_use]
+    pub fn new(cluster: &Arc<Cluster>) -> Self {
+        Self {
+            cluster: Arc::clone(cluster),
+        }
+    }
+
     /// Streams a consistent backup of the whole cluster. The stream ends with an error if a set cannot be saved.
-    pub fn backup(self: &Arc<Self>) -> BoxStream<io::Result<Bytes>> {
+    pub fn stream(self) -> BoxStream<io::Result<Bytes>> {
         let (out, parts) = mpsc::channel(PARTS_AHEAD);
-        let cluster = Arc::clone(self);
-        self.supervisor.spawn("backup", async move {
-            match cluster.save(&out).await {
+        self.cluster.supervisor.clone().spawn("backup", async move {
+            match self.save(&out).await {
                 Ok(()) => tracing::info!("backup completed"),
                 Err(BackupError::ReaderGone) => {
                     tracing::warn!("backup cancelled: the client disconnected or stopped reading");
@@ -142,7 +156,7 @@ impl Cluster {
     }
 
     async fn save(&self, out: &BackupSender) -> Result<(), BackupError> {
-        let level = || self.topology.read(|topology| topology.level());
+        let level = || self.cluster.topology.read(|topology| topology.level());
         let mut sources = self.capture_with_retries().await?;
         let written_level = level();
         let mut start = BytesMut::from(&MAGIC[..]);
@@ -194,7 +208,8 @@ impl Cluster {
 
     fn sets_to_save(&self) -> Vec<SetId> {
         let mut sets = vec![SetId::TOPOLOGY];
-        self.topology
+        self.cluster
+            .topology
             .read(|topology| sets.extend(topology.sets().map(|set| set.id)));
         sets
     }
@@ -224,7 +239,7 @@ impl Cluster {
     }
 
     fn hosted_group(&self, set: SetId) -> Option<Group> {
-        self.options.hub.hosted(set)?.group
+        self.cluster.options.hub.hosted(set)?.group
     }
 
     /// The nodes that may lead a set, the most likely one first. A node without a replica knows only the members.
@@ -232,7 +247,7 @@ impl Cluster {
         if let Some(leader) = self.hosted_group(set).and_then(|group| group.leader()) {
             return vec![leader];
         }
-        self.topology.read(|topology| {
+        self.cluster.topology.read(|topology| {
             let Some(record) = topology.set(set) else {
                 return Vec::new();
             };
@@ -260,7 +275,12 @@ impl Cluster {
         let mut result = Err(format!("set {set} has no leader"));
         for node in self.possible_leaders(set) {
             let connect = |steps| async move {
-                let answers = self.options.links.backup_steps(node, set, steps).await;
+                let answers = self
+                    .cluster
+                    .options
+                    .links
+                    .backup_steps(node, set, steps)
+                    .await;
                 answers.map(into_backup_frames).map_err(|error| error.0)
             };
             match SetBackup::prepare(connect).await {
@@ -283,7 +303,7 @@ impl Cluster {
         );
         let mut why = "it has no leader".to_owned();
         for node in self.possible_leaders(set) {
-            match timeout(FRAME_WAIT_MAX, self.options.links.backup(node, set)).await {
+            match timeout(FRAME_WAIT_MAX, self.cluster.options.links.backup(node, set)).await {
                 Ok(Ok(messages)) => return Ok(into_backup_frames(messages)),
                 Ok(Err(error)) => why = format!("node {node}: {error}"),
                 Err(_) => why = format!("node {node} did not answer"),

@@ -1,6 +1,6 @@
-//! Load-based scheduling. The controller moves, spreads and gathers queues as the [`planner`] decides from the [load reports](super::load).
+//! Load-based scheduling. The controller moves, spreads and gathers queues as the [`planner`] decides from the [load reports](crate::run::load).
 //!
-//! Each step is an ordinary [move](super::moves), with the same checks as one that an operator requests.
+//! Each step is an ordinary [move](crate::run::moves), with the same checks as one that an operator requests.
 
 mod damping;
 mod options;
@@ -19,18 +19,17 @@ use self::damping::Damping;
 pub use self::options::{BalanceMode, BalanceOptions};
 pub(super) use self::planner::{DISK_ALARM, DISK_FULL};
 use self::planner::{QUEUES_PER_STEP, QueueView, Remedy, SetView, Step, View};
-use super::controller::UNREACHABLE_AFTER;
-use super::load::history::{LoadHistory, SetAverage};
-use super::moves::{Movable, QueueRules};
-use super::start::Cluster;
+use crate::run::controller::UNREACHABLE_AFTER;
+use crate::run::load::history::{LoadHistory, SetAverage};
+use crate::run::moves::Mover;
+use crate::run::moves::{Movable, QueueRules};
+use crate::run::sets::Cluster;
 use leveret_base::{QueueId, SetId};
 use leveret_topology::{QueueRecord, Topology};
 
-/// The number of queues that a decision names.
-const NAMED_MAX: usize = 3;
-
 /// Schedules while this node is the controller, until the node stops.
-pub async fn run(cluster: Arc<Cluster>) {
+pub async fn run(balancer: Arc<Balancer>) {
+    let cluster = &balancer.cluster;
     let BalanceOptions { mode, window, .. } = cluster.options.balance;
     if mode == BalanceMode::Off {
         return;
@@ -47,35 +46,48 @@ pub async fn run(cluster: Arc<Cluster>) {
                 damping.finish(&step, &unchanged, Instant::now());
             }
         }
-        let Some(view) = cluster.balance_view(&damping) else {
+        let Some(view) = balancer.balance_view(&damping) else {
             continue;
         };
         let now = Instant::now();
         damping.observe(&view.cool_queues(), now);
         for step in planner::plan(&view, &damping, &running, now) {
             running.push((step.from, step.to));
-            steps.push(cluster.take_step(step, mode));
+            steps.push(balancer.take_step(step, mode));
         }
     }
 }
 
-impl Cluster {
+/// Schedules queues by load while this node leads the topology.
+pub(crate) struct Balancer {
+    cluster: Arc<Cluster>,
+    mover: Arc<Mover>,
+}
+
+impl Balancer {
+    pub fn new(cluster: &Arc<Cluster>, mover: &Arc<Mover>) -> Self {
+        Self {
+            cluster: Arc::clone(cluster),
+            mover: Arc::clone(mover),
+        }
+    }
+
     /// Returns the planner's input, or `None` if this node must not schedule.
     fn balance_view(&self, damping: &Damping) -> Option<View> {
-        let (nodes, sets) = self.records();
+        let (nodes, sets) = self.cluster.records();
         let now = Instant::now();
         let read = |history: &LoadHistory| {
             let is_led = |set: &SetId| history.leaderless_for(*set, now) < UNREACHABLE_AFTER;
             let averages = history.sets().map(|set| (set.load.set, set));
             let averages: BTreeMap<SetId, SetAverage> =
                 averages.filter(|(set, _)| is_led(set)).collect();
-            (self.summarise(history), averages)
+            (self.cluster.summarise(history), averages)
         };
-        let (summary, mut averages) = self.with_history(read).filter(|_| sets.len() > 1)?;
+        let (summary, mut averages) = self.cluster.with_history(read).filter(|_| sets.len() > 1)?;
         // A move waits for every node that may have publishers.
         if nodes
             .iter()
-            .any(|node| summary.node(node.id).is_none() && !self.is_presumed_lost(node.id))
+            .any(|node| summary.node(node.id).is_none() && !self.cluster.is_presumed_lost(node.id))
         {
             return None;
         }
@@ -83,7 +95,7 @@ impl Cluster {
             knows_load: summary.waiting.is_empty(),
             ..View::default()
         };
-        self.topology.read(|topology| {
+        self.cluster.topology.read(|topology| {
             for set in sets.iter().filter(|set| !topology.is_unavailable(set.id)) {
                 view.sets
                     .extend(averages.remove(&set.id).map(|average| SetView {
@@ -140,7 +152,7 @@ impl Cluster {
         }
         let rules = QueueRules::of(
             record,
-            &record.config(&self.options.queue_defaults, topology.level()),
+            &record.config(&self.cluster.options.queue_defaults, topology.level()),
         );
         let active: Vec<SetId> = record.active_sets().collect();
         let min_parts = QueueRecord::requested_parts(&record.arguments);
@@ -162,7 +174,7 @@ impl Cluster {
             Step {
                 from, to, reason, ..
             },
-        ) = (self.describe_queues(&queues), &step);
+        ) = (self.cluster.describe_queues(&queues), &step);
         let action = match step.remedy {
             Remedy::Evacuate | Remedy::Move => {
                 format!("moving {names} from set {from} to set {to}")
@@ -171,12 +183,13 @@ impl Cluster {
             Remedy::Gather => format!("gathering {names} out of set {from}"),
         };
         if mode == BalanceMode::Advise {
-            self.log_decision(format!("advises {action}: {reason}"));
+            self.cluster
+                .log_decision(format!("advises {action}: {reason}"));
             return (step, queues);
         }
-        self.log_decision(format!("is {action}: {reason}"));
+        self.cluster.log_decision(format!("is {action}: {reason}"));
         let changes = step.changes.iter().map(|(queue, sets)| async move {
-            let error = self.schedule_queue(*queue, sets).await.err()?;
+            let error = self.mover.schedule_queue(*queue, sets).await.err()?;
             Some((*queue, error))
         });
         let failed: Vec<_> = futures_util::future::join_all(changes)
@@ -186,33 +199,11 @@ impl Cluster {
             .collect();
         let unchanged: Vec<QueueId> = failed.iter().map(|(queue, _)| *queue).collect();
         if let Some((_, error)) = failed.first() {
-            self.log_decision(format!(
+            self.cluster.log_decision(format!(
                 "could not move {}, and will try again later: {error}",
-                self.describe_queues(&unchanged)
+                self.cluster.describe_queues(&unchanged)
             ));
         }
         (step, unchanged)
-    }
-
-    /// Logs and remembers a decision. The text follows "the controller".
-    pub(super) fn log_decision(&self, text: String) {
-        // A queue's name may contain line breaks and tabs.
-        let text = format!("the controller {text}").replace(char::is_control, " ");
-        tracing::info!("{text}");
-        self.record_decision(text);
-    }
-
-    /// Names queues in a text of bounded length.
-    pub(super) fn describe_queues(&self, queues: &[QueueId]) -> String {
-        let mut names: Vec<String> = self.topology.read(|topology| {
-            let records = queues.iter().filter_map(|id| topology.queue_by_id(*id));
-            records.take(NAMED_MAX).map(QueueRecord::title).collect()
-        });
-        match queues.len() - names.len() {
-            0 => {}
-            1 => names.push("1 other queue".to_owned()),
-            more => names.push(format!("{more} other queues")),
-        }
-        names.join(", ")
     }
 }

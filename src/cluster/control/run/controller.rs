@@ -1,10 +1,12 @@
-//! The controller ends the leases of unreachable nodes, and changes the records as [`super::planner`] decides.
+//! The controller ends the leases of unreachable nodes, and changes the records as [`crate::run::planner`] decides.
 //!
 //! Its tasks run on every node but act only on the topology's leader, so there is one controller at a time. Its changes are ordinary
-//! commands, so a leader change loses nothing. [`super::reconcile`] applies the records to the Raft groups.
+//! commands, so a leader change loses nothing. [`crate::run::reconcile`] applies the records to the Raft groups.
 
 mod damping;
+pub(crate) mod departed;
 mod plans;
+pub(crate) mod surplus_sets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,8 +21,7 @@ use leveret_queue::set::{Command, Reply};
 use leveret_topology::{MembersCommand, NodeRecord, SetRecord, TopologyCommand};
 
 pub use self::plans::change_records;
-use super::planner::NodeHealth;
-use super::start::Cluster;
+use crate::run::sets::Cluster;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that has not responded to a heartbeat for this long is unreachable.
@@ -104,7 +105,8 @@ impl Observations {
 }
 
 /// Tracks unreachable nodes and ends their leases, until the node stops.
-pub async fn watch_nodes(cluster: Arc<Cluster>, timeouts: FailureTimeouts) {
+pub async fn watch_nodes(controller: Arc<Controller>, timeouts: FailureTimeouts) {
+    let cluster = &controller.cluster;
     let mut observations = Observations::default();
     let set_replied = Arc::new(Notify::new());
     loop {
@@ -116,7 +118,7 @@ pub async fn watch_nodes(cluster: Arc<Cluster>, timeouts: FailureTimeouts) {
         if !group.is_leader() {
             observations = Observations::default();
         } else if observations.begin_check(Instant::now(), group.last_contact().majority) {
-            cluster
+            controller
                 .check_nodes(timeouts, &mut observations, &set_replied)
                 .await;
         }
@@ -124,26 +126,16 @@ pub async fn watch_nodes(cluster: Arc<Cluster>, timeouts: FailureTimeouts) {
     }
 }
 
-impl Cluster {
-    /// Returns copies of the node records and the set records.
-    pub(super) fn records(&self) -> (Vec<NodeRecord>, Vec<SetRecord>) {
-        self.topology.read(|topology| {
-            let nodes = topology.nodes().cloned().collect();
-            (nodes, topology.sets().cloned().collect())
-        })
-    }
+/// Changes the records of nodes and broker sets while this node leads the topology, and ends the leases of departed nodes.
+pub(crate) struct Controller {
+    cluster: Arc<Cluster>,
+}
 
-    /// Returns the nodes that miss the topology's heartbeats. Only the topology's leader knows them.
-    pub(super) fn node_health(&self, nodes: &[NodeRecord]) -> NodeHealth {
-        let ages = self.topology_group.last_contact().members;
-        let is_reachable = |node: &NodeId| {
-            let age = ages.get(node).copied().flatten();
-            *node == self.pipe.node || age.is_some_and(|age| age < UNREACHABLE_AFTER)
-        };
-        let ids = nodes.iter().map(|node| node.id);
-        let unreachable: BTreeSet<NodeId> = ids.filter(|node| !is_reachable(node)).collect();
-        let lost = &*self.lost_nodes.lock() & &unreachable;
-        NodeHealth { unreachable, lost }
+impl Controller {
+    pub fn new(cluster: &Arc<Cluster>) -> Self {
+        Self {
+            cluster: Arc::clone(cluster),
+        }
     }
 
     async fn check_nodes(
@@ -152,20 +144,20 @@ impl Cluster {
         observations: &mut Observations,
         set_replied: &Arc<Notify>,
     ) {
-        let (nodes, sets) = self.records();
+        let (nodes, sets) = self.cluster.records();
         let now = Instant::now();
-        let ages = self.topology_group().last_contact().members;
+        let ages = self.cluster.topology_group().last_contact().members;
         for node in &nodes {
             let age = ages.get(&node.id).copied().flatten();
-            let at = match node.id == self.pipe.node {
+            let at = match node.id == self.cluster.pipe.node {
                 true => Some(now),
                 false => age.and_then(|age| now.checked_sub(age)),
             };
-            let at = at.max(self.presence.last_check_in(node.id));
+            let at = at.max(self.cluster.presence.last_check_in(node.id));
             let known = observations.last_heard.entry(node.id).or_insert(now);
             *known = at.unwrap_or(*known).max(*known);
         }
-        if self.node_health(&nodes).is_outage(&nodes) {
+        if self.cluster.node_health(&nodes).is_outage(&nodes) {
             observations.outage = Some(now);
         }
         let expired = observations.unreachable_for(timeouts.leases, now);
@@ -183,7 +175,7 @@ impl Cluster {
 
     /// Ends the leases of an unreachable node: first in the topology, and on later calls in each broker set that has a leader.
     ///
-    /// The command carries the number of times that the node has renewed its presence in the set ([`super::presence`]). If the node has
+    /// The command carries the number of times that the node has renewed its presence in the set ([`crate::run::sets::presence`]). If the node has
     /// renewed it since, the set changes nothing and replies with the new number. The controller then waits until that renewal has expired
     /// and tries again.
     async fn close_node(
@@ -199,13 +191,14 @@ impl Cluster {
             let close = MembersCommand::CloseNode { node, incarnation };
             // This fails only when the node stops.
             drop(
-                self.submit_topology_command(&TopologyCommand::Members(close))
+                self.cluster
+                    .submit_topology_command(&TopologyCommand::Members(close))
                     .await,
             );
             return;
         }
         for set in sets.iter().map(|set| set.id) {
-            let Some(handle) = self.set(set) else {
+            let Some(handle) = self.cluster.set(set) else {
                 continue;
             };
             let key = (node, incarnation, set);
@@ -214,7 +207,7 @@ impl Cluster {
                 Some(Closing::Pending(reply)) if reply.is_finished() => match reply.await {
                     Ok(Some(Some(Reply::Returned(returns)))) => Some(Closing::Renewed {
                         returns,
-                        until: now + self.presence.validity(),
+                        until: now + self.cluster.presence.validity(),
                     }),
                     Ok(Some(Some(_))) => Some(Closing::Done),
                     // The outcome is unknown, so the command is sent again.
@@ -231,7 +224,7 @@ impl Cluster {
                 }
             };
             let leaderless = handle.group().is_some_and(|group| group.leader().is_none());
-            if leaderless || self.set_level_lags(handle) {
+            if leaderless || self.cluster.set_level_lags(handle) {
                 continue;
             }
             let pending = handle.send_request(&Command::CloseNode {
@@ -240,11 +233,14 @@ impl Cluster {
                 returns,
             });
             let set_replied = Arc::clone(set_replied);
-            let reply = self.supervisor.spawn_cancellable("close node", async move {
-                let reply = pending.reply_without_retry().await.ok();
-                set_replied.notify_one();
-                reply
-            });
+            let reply = self
+                .cluster
+                .supervisor
+                .spawn_cancellable("close node", async move {
+                    let reply = pending.reply_without_retry().await.ok();
+                    set_replied.notify_one();
+                    reply
+                });
             observations.closing.insert(key, Closing::Pending(reply));
         }
     }

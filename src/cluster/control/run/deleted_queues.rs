@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::start::Cluster;
+use crate::run::sets::Cluster;
 use leveret_base::{QueueId, SetId};
 use leveret_replication::set_handle::SetHandle;
 use leveret_topology::TopologyCommand;

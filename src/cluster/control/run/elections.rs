@@ -3,7 +3,7 @@
 //! When a node is lost, an operator can see which nodes took over and which queues are unavailable. Each node observes its own replicas.
 //! Changes within [`COALESCE_MAX`] are combined into one line, because a node can lead hundreds of broker sets.
 //!
-//! [`super::controller`] chooses the preferred leaders, and [`super::neighbours`] logs unreachable nodes.
+//! [`crate::run::controller`] chooses the preferred leaders, and [`crate::run::neighbours`] logs unreachable nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::start::Cluster;
+use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
 use leveret_raft::Group;
 

@@ -11,17 +11,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::reconcile::LeadingSince;
-use super::start::Cluster;
+use crate::run::sets::Cluster;
+use crate::run::voter_changes::{LeadingSince, VoterChanges};
 use leveret_base::ClusterLevel;
 use leveret_queue::set::Command;
 use leveret_replication::outbox::SetUnavailable;
-use leveret_replication::peer::control::{PeerRequest, PeerResponse};
-use leveret_replication::set_handle::SetHandle;
 use leveret_topology::{MembersCommand, NodeRecord, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node of a new cluster waits this long for the other members to report their levels.
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -47,7 +44,8 @@ impl Default for UpgradeOptions {
 }
 
 /// Runs until the node stops.
-pub async fn run(cluster: Arc<Cluster>) {
+pub async fn run(levels: Arc<FeatureLevels>) {
+    let cluster = &levels.cluster;
     let mut since = None;
     let supported = cluster.options.upgrades.supported;
     loop {
@@ -55,9 +53,9 @@ pub async fn run(cluster: Arc<Cluster>) {
         if level >= supported || !cluster.topology_group().is_leader() {
             since = None;
         } else {
-            cluster.raise_if_supported(level, &mut since).await;
+            levels.raise_if_supported(level, &mut since).await;
         }
-        cluster.raise_sets();
+        levels.raise_sets();
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
@@ -83,12 +81,31 @@ pub enum LevelError {
     Unavailable(#[from] SetUnavailable),
 }
 
-impl Cluster {
+/// Raises the feature levels of the topology and of the broker sets.
+pub struct FeatureLevels {
+    cluster: Arc<Cluster>,
+    voters: VoterChanges,
+}
+
+impl FeatureLevels {
+    /// Creates it for a node.
+    #[must_use]
+    pub fn new(cluster: &Arc<Cluster>) -> Self {
+        Self {
+            cluster: Arc::clone(cluster),
+            voters: VoterChanges::new(cluster),
+        }
+    }
+
     /// Raises a new cluster to the highest level that all its members support. A node calls this before it serves clients.
     pub(super) async fn raise_new_cluster(&self) -> Result<(), SetUnavailable> {
         let deadline = Instant::now() + FORMATION_TIMEOUT;
-        let is_first = || self.topology.read(|topology| topology.level()) == ClusterLevel::FIRST;
-        while is_first() && self.is_new() && self.options.upgrades.supported > ClusterLevel::FIRST {
+        let is_first =
+            || self.cluster.topology.read(|topology| topology.level()) == ClusterLevel::FIRST;
+        while is_first()
+            && self.cluster.is_new()
+            && self.cluster.options.upgrades.supported > ClusterLevel::FIRST
+        {
             match self.lowest_supported_level(&self.members()).await {
                 Ok((ClusterLevel::FIRST, _)) => break,
                 Ok((supported, _)) => return self.raise_to(supported).await,
@@ -100,7 +117,8 @@ impl Cluster {
                 }
                 Err(_) => {
                     // A founder that is not one of the topology's voters cannot start before the leader has added it as a learner.
-                    self.align_topology(&self.members(), &mut LeadingSince::default())
+                    self.voters
+                        .align_topology(&self.members(), &mut LeadingSince::default())
                         .await;
                     tokio::time::sleep(RETRY_AFTER).await;
                 }
@@ -119,21 +137,14 @@ impl Cluster {
             }
         };
         let supported_since = *since.get_or_insert_with(Instant::now);
-        if self.is_new() {
+        if self.cluster.is_new() {
             // A new cluster starts at this level, so there is no upgrade to log.
             let _stopping = self.raise_to(next).await;
-        } else if supported_since.elapsed() >= self.options.upgrades.delay
+        } else if supported_since.elapsed() >= self.cluster.options.upgrades.delay
             && self.raise_to(next).await.is_ok()
         {
             log_level_raised(next);
         }
-    }
-
-    /// Returns whether no member has ever restarted, which means that the cluster was never upgraded.
-    #[must_use]
-    pub fn is_new(&self) -> bool {
-        self.topology
-            .read(|topology| topology.nodes().all(|node| node.incarnation <= 1))
     }
 
     /// Raises the feature level at once, for an operator who knows that no member will be rolled back.
@@ -141,7 +152,7 @@ impl Cluster {
     /// # Errors
     /// Fails if a member is unreachable or runs an older release, or if this node is stopping.
     pub async fn raise_now(&self, level: ClusterLevel) -> Result<(), LevelError> {
-        if self.topology.read(|topology| topology.level()) >= level {
+        if self.cluster.topology.read(|topology| topology.level()) >= level {
             return Ok(());
         }
         let (supported, node) = self.lowest_supported_level(&self.members()).await?;
@@ -155,11 +166,11 @@ impl Cluster {
 
     async fn raise_to(&self, level: ClusterLevel) -> Result<(), SetUnavailable> {
         let raise = TopologyCommand::Members(MembersCommand::EnableLevel { level });
-        self.submit_topology_command(&raise).await.map(drop)
+        self.cluster.submit_topology_command(&raise).await.map(drop)
     }
 
     fn members(&self) -> Vec<NodeRecord> {
-        self.records().0
+        self.cluster.records().0
     }
 
     /// Returns the highest level that all members support, and the name of a member that supports no higher one.
@@ -168,9 +179,9 @@ impl Cluster {
         members: &[NodeRecord],
     ) -> Result<(ClusterLevel, String), LevelError> {
         let supported = members.iter().map(|node| async {
-            let supported = match node.id == self.pipe.node {
-                true => Some(self.options.upgrades.supported),
-                false => self.level_at(&node.address).await,
+            let supported = match node.id == self.cluster.pipe.node {
+                true => Some(self.cluster.options.upgrades.supported),
+                false => self.cluster.level_at(&node.address).await,
             };
             let unreachable = || LevelError::Unreachable(node.name.clone());
             supported
@@ -182,37 +193,13 @@ impl Cluster {
         least.ok_or(LevelError::NoMembers)
     }
 
-    /// Returns the level that the node at `address` supports, or `None` if it does not respond. The first release rejects the request,
-    /// which means level 1.
-    pub(super) async fn level_at(&self, address: &str) -> Option<ClusterLevel> {
-        let request = self
-            .options
-            .links
-            .control(address, PeerRequest::Level.encode());
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, request)
-            .await
-            .ok()?
-            .ok()?;
-        match PeerResponse::decode(&response) {
-            Ok(PeerResponse::Level(level)) => Some(level),
-            _ => Some(ClusterLevel::FIRST),
-        }
-    }
-
-    /// Returns whether a set's feature level is still below the topology's. Callers then postpone ending leases, so that the new level's
-    /// rules apply.
-    pub(super) fn set_level_lags(&self, handle: &SetHandle) -> bool {
-        let level = self.topology.read(|topology| topology.level());
-        handle.with(|replica| replica.machine().level() < level) == Some(true)
-    }
-
     /// Raises the sets that this node leads to the topology's feature level.
     fn raise_sets(&self) {
-        let level = self.topology.read(|topology| topology.level());
-        for (_, handle) in self.sets() {
+        let level = self.cluster.topology.read(|topology| topology.level());
+        for (_, handle) in self.cluster.sets() {
             // The local set has no group.
             let leads = handle.group().is_none_or(|group| group.is_leader());
-            if leads && self.set_level_lags(handle) {
+            if leads && self.cluster.set_level_lags(handle) {
                 handle.push(&Command::EnableLevel { level });
                 handle.kick();
             }

@@ -1,7 +1,7 @@
 //! Load reports. Each node reports its resources and the load of the sets that it leads to the controller, and gets a summary of the whole
 //! cluster in return. Reports bypass the topology's log, and are sent from feature level 6 on.
 //!
-//! The controller schedules by the reports ([`super::balance`], [`super::planner`]). Every node places new queues by the summary, learns
+//! The controller schedules by the reports ([`crate::run::balance`], [`crate::run::planner`]). Every node places new queues by the summary, learns
 //! the other nodes' alarms from it, and keeps a copy of the controller's recent decisions.
 
 pub(crate) mod history;
@@ -18,18 +18,21 @@ use tokio::time::{Instant, timeout};
 
 use self::history::{LoadHistory, REPORT_VALID};
 use self::sampler::Sampler;
-use super::balance::BalanceMode;
-use super::start::Cluster;
-use leveret_base::{Clock, ClusterLevel, Millis, NodeId, SetId, WallClock};
+use crate::run::balance::BalanceMode;
+use crate::run::sets::Cluster;
+use leveret_base::{Clock, ClusterLevel, Millis, NodeId, QueueId, SetId, WallClock};
 use leveret_replication::load_report::{ClusterLoad, Decision, LoadReport, NodeResources};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_topology::QueueRecord;
 
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const SAMPLES_PER_WINDOW: u32 = 12;
 /// The number of decisions that each node remembers.
 const DECISIONS_MAX: usize = 100;
+/// The number of queues that a decision names.
+const NAMED_MAX: usize = 3;
 
-/// The load figures that [`super::planner`] uses. Shares are in percent, and unknown values are absent.
+/// The load figures that [`crate::run::planner`] uses. Shares are in percent, and unknown values are absent.
 #[derive(Clone, Debug, Default)]
 pub struct PlannerInput {
     pub disk_used: BTreeMap<NodeId, u8>,
@@ -259,5 +262,29 @@ impl Cluster {
             return PeerResponse::Acknowledged;
         }
         PeerResponse::Load(Box::new(self.summarise(history)), decisions)
+    }
+}
+
+impl Cluster {
+    /// Logs and remembers a decision. The text follows "the controller".
+    pub(super) fn log_decision(&self, text: String) {
+        // A queue's name may contain line breaks and tabs.
+        let text = format!("the controller {text}").replace(char::is_control, " ");
+        tracing::info!("{text}");
+        self.record_decision(text);
+    }
+
+    /// Names queues in a text of bounded length.
+    pub(super) fn describe_queues(&self, queues: &[QueueId]) -> String {
+        let mut names: Vec<String> = self.topology.read(|topology| {
+            let records = queues.iter().filter_map(|id| topology.queue_by_id(*id));
+            records.take(NAMED_MAX).map(QueueRecord::title).collect()
+        });
+        match queues.len() - names.len() {
+            0 => {}
+            1 => names.push("1 other queue".to_owned()),
+            more => names.push(format!("{more} other queues")),
+        }
+        names.join(", ")
     }
 }

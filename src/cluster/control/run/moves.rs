@@ -29,20 +29,20 @@ use tokio::sync::OwnedMutexGuard;
 pub(super) use self::error::MoveError;
 pub use self::rules::Movable;
 pub(super) use self::rules::QueueRules;
-use super::start::Cluster;
+use crate::run::sets::Cluster;
 use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, PartStatus, Reply};
 use leveret_topology::{MembersCommand, Part, QueueRecord, TopologyCommand, TopologyReply};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time limit for one command to a broker set or the topology.
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Lock = Arc<tokio::sync::Mutex<()>>;
 
 /// One lock for each queue whose partitions this node is changing.
 #[derive(Default)]
-pub(super) struct MoveLocks(Mutex<HashMap<QueueId, Lock>>);
+struct MoveLocks(Mutex<HashMap<QueueId, Lock>>);
 
 impl MoveLocks {
     fn lock(&self, queue: QueueId) -> Lock {
@@ -58,7 +58,8 @@ impl MoveLocks {
 }
 
 /// Wakes the connections that have consumers whenever a queue's partitions change, so that the consumers attach to new ones.
-pub async fn wake_consumers_on_placement_change(cluster: Arc<Cluster>) {
+pub async fn wake_consumers_on_placement_change(mover: Arc<Mover>) {
+    let cluster = &mover.cluster;
     let topology = &cluster.topology;
     let mut changed = topology.changes();
     let mut known = topology.parts_version();
@@ -73,19 +74,19 @@ pub async fn wake_consumers_on_placement_change(cluster: Arc<Cluster>) {
 }
 
 /// Completes the moves that are in progress, until the node stops.
-pub async fn run(cluster: Arc<Cluster>) {
+pub async fn run(mover: Arc<Mover>) {
     let retire = async {
         let mut drains = HashMap::default();
         loop {
-            cluster.retire_drained(&mut drains).await;
+            mover.retire_drained(&mut drains).await;
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     };
     tokio::join!(
         retire,
-        release::run(&cluster),
-        failover::run(&cluster),
-        failover::reroute(&cluster)
+        release::run(&mover),
+        failover::run(&mover),
+        failover::reroute(&mover)
     );
 }
 
@@ -95,14 +96,28 @@ struct QueueSnapshot {
     epoch: u64,
 }
 
-impl Cluster {
+/// Coordinates the moves of queues while this node leads the topology.
+pub(crate) struct Mover {
+    cluster: Arc<Cluster>,
+    locks: MoveLocks,
+}
+
+impl Mover {
+    pub fn new(cluster: &Arc<Cluster>) -> Self {
+        Self {
+            cluster: Arc::clone(cluster),
+            locks: MoveLocks::default(),
+        }
+    }
+
     /// Returns whether the feature level supports sealing and holding partitions.
     fn supports_ordered_moves(&self) -> bool {
-        self.topology.read(|topology| topology.level()) >= ClusterLevel::SIXTH
+        self.cluster.topology.read(|topology| topology.level()) >= ClusterLevel::SIXTH
     }
 
     fn queue_snapshot(&self, queue: QueueId) -> Result<QueueSnapshot, MoveError> {
         let (record, epoch) = self
+            .cluster
             .topology
             .read_with_epoch(|topology| topology.queue_by_id(queue).cloned());
         let record = record.ok_or(MoveError::Deleted)?;
@@ -110,7 +125,7 @@ impl Cluster {
     }
 
     async fn catch_up_topology(&self) -> Result<(), MoveError> {
-        let barrier = tokio::time::timeout(STEP_TIMEOUT, self.topology_barrier()).await;
+        let barrier = tokio::time::timeout(STEP_TIMEOUT, self.cluster.topology_barrier()).await;
         barrier
             .ok()
             .and_then(Result::ok)
@@ -118,10 +133,10 @@ impl Cluster {
     }
 
     async fn command_set(&self, set: SetId, command: &Command) -> Result<Reply, MoveError> {
-        let handle = self.set(set).ok_or(MoveError::NoSuchSet(set))?;
+        let handle = self.cluster.set(set).ok_or(MoveError::NoSuchSet(set))?;
         let reply = tokio::select! {
             biased;
-            () = self.topology.until(|topology| topology.is_unavailable(set)) => None,
+            () = self.cluster.topology.until(|topology| topology.is_unavailable(set)) => None,
             reply = tokio::time::timeout(STEP_TIMEOUT, handle.request(command)) => reply.ok().and_then(Result::ok),
         };
         reply.ok_or(MoveError::SetUnavailable(set))
@@ -150,10 +165,14 @@ impl Cluster {
         set: SetId,
         change: PartChange,
     ) -> Result<PartStatus, MoveError> {
-        if self.topology.read(|topology| topology.is_unavailable(set)) {
+        if self
+            .cluster
+            .topology
+            .read(|topology| topology.is_unavailable(set))
+        {
             return Err(MoveError::SetUnavailable(set));
         }
-        if let Some(handle) = self.set(set) {
+        if let Some(handle) = self.cluster.set(set) {
             // The broker set's leader may not have raised its feature level yet.
             let level = ClusterLevel::SIXTH;
             handle.push(&Command::EnableLevel { level });
@@ -185,7 +204,9 @@ impl Cluster {
             MembersCommand::SetParts { queue, parts }
         };
         let command = TopologyCommand::Members(command);
-        match tokio::time::timeout(STEP_TIMEOUT, self.submit_topology_command(&command)).await {
+        match tokio::time::timeout(STEP_TIMEOUT, self.cluster.submit_topology_command(&command))
+            .await
+        {
             Ok(Ok(TopologyReply::Failed(error))) => {
                 Err(MoveError::Topology(error.text.to_string()))
             }

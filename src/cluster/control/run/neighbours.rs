@@ -8,7 +8,7 @@
 //! A problem is logged only after two consecutive probes have found it, because a single probe may catch a node in transition. Each change
 //! is logged once. With an older release that does not support the request, a probe only shows that the node is reachable.
 //!
-//! [`super::controller`] acts on unreachable nodes, and [`super::elections`] logs leader changes.
+//! [`crate::run::controller`] acts on unreachable nodes, and [`crate::run::elections`] logs leader changes.
 
 mod schedule;
 
@@ -20,7 +20,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::start::ClusterOptions;
+use crate::run::sets::ClusterOptions;
 use leveret_base::{ClusterLevel, NodeId, PipeId};
 use leveret_replication::peer::NodeIdentity;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};

@@ -1,7 +1,7 @@
 //! Decides which nodes should hold and lead each broker set, and which should vote in the topology.
 //!
 //! The planner is pure: it takes the records, the state of the Raft groups and the health and load of the nodes, and returns commands
-//! with their reasons. [`super::controller`] runs it, and [`super::reconcile`] applies the records to the Raft groups.
+//! with their reasons. [`crate::run::controller`] runs it, and [`crate::run::reconcile`] applies the records to the Raft groups.
 //!
 //! Its goals in order are a majority, the number of replicas ([`voters`]), zones and disk space ([`replica_moves`]), load ([`leaders`])
 //! and equal counts. No step undoes an earlier goal, so constant input leads to a state in which nothing changes.
@@ -23,8 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use self::nodes::Planner;
-use super::load::PlannerInput;
-use super::report::GroupStatus;
+use crate::run::load::PlannerInput;
+use crate::run::sets::report::GroupStatus;
 use leveret_base::{NodeId, SetId};
 use leveret_topology::{Layout, MembersCommand, NodeRecord, SetRecord};
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::start::Cluster;
+use crate::run::sets::Cluster;
 use leveret_base::{HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange};
 use leveret_replication::set_handle::SetHandle;

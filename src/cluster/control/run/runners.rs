@@ -18,8 +18,8 @@ use leveret_topology::{
     MembersCommand, NodeRecord, NodeState, ParameterKey, Runners, Topology, TopologyCommand,
 };
 
-use super::controller::UNREACHABLE_AFTER;
-use super::start::Cluster;
+use crate::run::controller::UNREACHABLE_AFTER;
+use crate::run::sets::Cluster;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -68,7 +68,8 @@ impl PeerHub {
         *self.control.write() = Some(handler);
     }
 
-    pub(super) fn control(&self) -> Option<ControlHandler> {
+    /// Returns the handler of control requests, once the node has installed it.
+    pub fn control(&self) -> Option<ControlHandler> {
         self.control.read().clone()
     }
 }

@@ -2,11 +2,13 @@
 //!
 //! The command line formats the lines and ignores kinds that it does not know. The fields of an existing kind are a released interface.
 
-use super::state_name;
-use crate::run::conditions::SetCondition;
-use crate::run::start::Cluster;
+use std::sync::Arc;
+
+use crate::run::membership::state_name;
+use crate::run::sets::Cluster;
+use crate::run::sets::conditions::SetCondition;
 use leveret_base::NodeId;
-use leveret_topology::{PartState, QueueRecord, Topology};
+use leveret_topology::{NodeProfile, NodeRole, PartState, QueueRecord, Topology};
 
 /// Precedes the two hexadecimal digits of a control character. It is a control character itself, so that all other text stays unchanged.
 const ESCAPE: char = '\u{10}';
@@ -85,13 +87,25 @@ fn load_line(condition: &SetCondition) -> String {
     format!("load\t{set}\t{state}\t{}\n", figures.join("\t"))
 }
 
-impl Cluster {
+/// Describes the cluster for an operator.
+pub(crate) struct StatusReport {
+    cluster: Arc<Cluster>,
+}
+
+impl StatusReport {
+    pub fn new(cluster: &Arc<Cluster>) -> Self {
+        Self {
+            cluster: Arc::clone(cluster),
+        }
+    }
+
     /// Returns the cluster's status: its nodes, broker sets, queue placement and scheduling, followed by the report of each reachable node.
     pub(super) async fn status(&self) -> String {
         let nodes: Vec<_> = self
+            .cluster
             .topology
             .read(|topology| topology.nodes().cloned().collect());
-        let reports = nodes.iter().map(|node| self.report_of(node.id));
+        let reports = nodes.iter().map(|node| self.cluster.report_of(node.id));
         let reports = futures_util::future::join_all(reports).await;
         let mut text = String::new();
         for (node, report) in nodes.iter().zip(&reports) {
@@ -103,42 +117,45 @@ impl Cluster {
             );
         }
         text += &self.zone_lines();
-        text += &self.topology.read(placement_lines);
+        text += &self.cluster.topology.read(placement_lines);
         text += &self.scheduling_lines();
         text.extend(reports.into_iter().flatten());
         text
     }
 
     fn scheduling_lines(&self) -> String {
-        let (mode, waiting) = self.balance_status();
+        let (mode, waiting) = self.cluster.balance_status();
         let (mode, waiting) = (mode.unwrap_or_default(), waiting.unwrap_or_default());
         let mut text = format!("balance\t{mode}\t{waiting}\n");
-        text.extend(self.set_conditions().iter().map(load_line));
-        for (node, used) in &self.load().unwrap_or_default().nodes {
+        text.extend(self.cluster.set_conditions().iter().map(load_line));
+        for (node, used) in &self.cluster.load().unwrap_or_default().nodes {
             text += &format!(
                 "resource\t{node}\t{}\t{}\t{}\n",
                 used.cpu, used.disk_used, used.disk_free
             );
         }
-        for decision in self.decisions() {
+        for decision in self.cluster.decisions() {
             text += &format!("decision\t{}\t{}\n", decision.at.0, escape(&decision.text));
         }
         text
     }
+}
 
-    /// Returns the controller's balance mode if it is known, and the reason why the controller makes no load decisions if there is one.
-    #[must_use]
-    pub fn balance_status(&self) -> (Option<String>, Option<String>) {
-        let Some(load) = self.load() else {
-            let level = self.topology.read(|topology| topology.level());
-            let reason = match level < leveret_base::ClusterLevel::SIXTH {
-                true => "scheduling needs feature level 6",
-                false => "this node has no recent answer from the controller",
-            };
-            return (None, Some(reason.to_owned()));
-        };
-        let waiting = Some(load.waiting.clone()).filter(|reason| !reason.is_empty());
-        (Some(load.mode.clone()), waiting)
+impl StatusReport {
+    /// Returns a line of `leveret cluster status` with each node's zone and role, if any node has a zone or is an access node.
+    pub(super) fn zone_lines(&self) -> String {
+        self.cluster.topology.read(|topology| {
+            let profiles = &topology.layout().profiles;
+            let is_plain = |one: &NodeProfile| one.zone.is_none() && one.role == NodeRole::Storage;
+            if profiles.values().all(is_plain) {
+                return String::new();
+            }
+            let lines = profiles.iter().map(|(node, profile)| {
+                let zone = profile.zone.as_deref().unwrap_or_default();
+                format!("zone\t{node}\t{zone}\t{}\n", profile.role.name())
+            });
+            lines.collect()
+        })
     }
 }
 

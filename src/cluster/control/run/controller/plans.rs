@@ -1,28 +1,29 @@
 //! Runs the planner on the topology's leader, submits its changes, and reports each with its reason.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use leveret_base::{NodeId, SetId};
-use leveret_topology::{MembersCommand, NodeRecord, SetRecord, TopologyCommand, TopologyReply};
+use leveret_base::SetId;
+use leveret_topology::{MembersCommand, SetRecord, TopologyCommand, TopologyReply};
 
 use super::damping::PlanHistory;
 use crate::run::balance::BalanceMode;
-use crate::run::planner::{self, Change, ClusterState, Goal, NodeHealth};
-use crate::run::report::GroupStatus;
-use crate::run::start::Cluster;
+use crate::run::controller::Controller;
+use crate::run::planner::{self, Change, ClusterState, Goal};
+use crate::run::sets::report::GroupStatus;
 
 const PLAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Changes the records as the planner decides, until the node stops.
-pub async fn change_records(cluster: Arc<Cluster>) {
+pub async fn change_records(controller: Arc<Controller>) {
+    let cluster = &controller.cluster;
     let mut damping = None;
     loop {
         match (cluster.topology_group().is_leader(), &mut damping) {
-            (true, Some(damping)) => cluster.apply_plan(damping).await,
+            (true, Some(damping)) => controller.apply_plan(damping).await,
             // A new leader has heard from no node yet.
             (true, None) => {
                 damping = Some(PlanHistory::new(
@@ -42,36 +43,20 @@ fn as_recorded(sets: &[SetRecord]) -> BTreeMap<SetId, GroupStatus> {
     sets.iter().map(status).collect()
 }
 
-impl Cluster {
+impl Controller {
     /// Returns the number of broker sets that the cluster should have for each active storage node.
     pub(in crate::run) fn sets_per_node(&self) -> usize {
-        self.topology.read(|topology| {
+        self.cluster.topology.read(|topology| {
             let layout = topology.layout();
             // Below feature level 6, a node knows only its own setting.
-            let own = self.options.profile.sets_per_node;
+            let own = self.cluster.options.profile.sets_per_node;
             let own = own.filter(|_| layout.profiles.is_empty());
             own.unwrap_or_else(|| layout.sets_per_node())
         })
     }
 
-    /// Returns the nodes that should vote in the topology, given those that vote now.
-    pub(in crate::run) fn wanted_topology_voters(
-        &self,
-        nodes: &[NodeRecord],
-        voters: &BTreeSet<NodeId>,
-        health: &NodeHealth,
-    ) -> BTreeSet<NodeId> {
-        let state = ClusterState {
-            nodes: nodes.to_vec(),
-            layout: self.topology.read(|topology| topology.layout().clone()),
-            health: health.clone(),
-            ..ClusterState::default()
-        };
-        planner::topology_voters(&state, voters)
-    }
-
     fn cluster_state(&self, damping: &mut PlanHistory) -> ClusterState {
-        let mut state = self.topology.read(|topology| {
+        let mut state = self.cluster.topology.read(|topology| {
             let sets = topology.sets().map(|set| set.id);
             ClusterState {
                 nodes: topology.nodes().cloned().collect(),
@@ -81,9 +66,9 @@ impl Cluster {
                 ..ClusterState::default()
             }
         });
-        state.health = self.node_health(&state.nodes);
-        state.load = self.planner_input();
-        if self.options.balance.mode != BalanceMode::On {
+        state.health = self.cluster.node_health(&state.nodes);
+        state.load = self.cluster.planner_input();
+        if self.cluster.options.balance.mode != BalanceMode::On {
             // Traffic does not hold a leader in its zone either.
             state.load.sent.clear();
         }
@@ -94,12 +79,14 @@ impl Cluster {
 
     /// Reports the changes that load and disk space call for, without making them.
     fn advise(&self, damping: &mut PlanHistory) {
-        let is_ready = self.with_history(|history| self.summarise(history).waiting.is_empty());
+        let is_ready = self
+            .cluster
+            .with_history(|history| self.cluster.summarise(history).waiting.is_empty());
         if is_ready != Some(true) {
             return;
         }
         let mut state = self.cluster_state(damping);
-        state.load = self.planner_input();
+        state.load = self.cluster.planner_input();
         state.load.may_balance = true;
         for change in planner::plan(&state, &as_recorded(&state.sets)) {
             if let MembersCommand::PutSet(set) = &change.command
@@ -108,13 +95,14 @@ impl Cluster {
             {
                 let (set, step) = (set.id, self.describe(&change, &state.sets));
                 let reason = &change.reason;
-                self.log_decision(format!("advises that set {set} {step}, because {reason}"));
+                self.cluster
+                    .log_decision(format!("advises that set {set} {step}, because {reason}"));
             }
         }
     }
 
     async fn apply_plan(&self, damping: &mut PlanHistory) {
-        if self.options.balance.mode == BalanceMode::Advise {
+        if self.cluster.options.balance.mode == BalanceMode::Advise {
             self.advise(damping);
         }
         let state = self.cluster_state(damping);
@@ -125,17 +113,17 @@ impl Cluster {
         {
             return;
         }
-        let groups = self.group_statuses().await;
-        damping.observe_moves(&self.records().1, &groups, Instant::now());
+        let groups = self.cluster.group_statuses().await;
+        damping.observe_moves(&self.cluster.records().1, &groups, Instant::now());
         let state = self.cluster_state(damping);
         for change in planner::plan(&state, &groups) {
-            if !self.topology_group.is_leader() {
+            if !self.cluster.topology_group.is_leader() {
                 return;
             }
             // A node's name is unknown once the node is removed.
             let mut decision = self.describe(&change, &state.sets);
             let command = TopologyCommand::Members(change.command);
-            match self.submit_topology_command(&command).await {
+            match self.cluster.submit_topology_command(&command).await {
                 Ok(TopologyReply::Failed(_)) | Err(_) => return,
                 Ok(TopologyReply::Set(set)) => {
                     damping.note(set, change.goal, Instant::now());
@@ -144,7 +132,7 @@ impl Cluster {
                 Ok(_) => {}
             }
             let reason = change.reason;
-            self.log_decision(format!(
+            self.cluster.log_decision(format!(
                 "is changing the cluster: {decision}, because {reason}"
             ));
         }
@@ -155,18 +143,22 @@ impl Cluster {
         let new = match &change.command {
             MembersCommand::PutSet(new) => new,
             MembersCommand::RemoveNode { node } => {
-                return format!("{} holds no replicas and is removed", self.name_of(*node));
+                return format!(
+                    "{} holds no replicas and is removed",
+                    self.cluster.name_of(*node)
+                );
             }
             _ => return "the cluster's records change".to_owned(),
         };
-        let leader = self.name_of(new.leader);
+        let leader = self.cluster.name_of(new.leader);
         let Some(old) = sets.iter().find(|set| set.id == new.id) else {
-            let members = self.names_of(&new.members);
+            let members = self.cluster.names_of(&new.members);
             return format!("is created on {members} with leader {leader}");
         };
         let only_in = |one: &SetRecord, other: &SetRecord| {
             let nodes = one.members.iter();
-            self.names_of(nodes.filter(|node| !other.members.contains(node)))
+            self.cluster
+                .names_of(nodes.filter(|node| !other.members.contains(node)))
         };
         let replicas = match (only_in(old, new).as_str(), only_in(new, old).as_str()) {
             ("", "") => None,
@@ -175,7 +167,7 @@ impl Cluster {
             (from, to) => Some(format!("moves a replica from {from} to {to}")),
         };
         let leadership = (old.leader != new.leader).then(|| {
-            let from = self.name_of(old.leader);
+            let from = self.cluster.name_of(old.leader);
             format!("transfers its leadership from {from} to {leader}")
         });
         let parts: Vec<String> = replicas.into_iter().chain(leadership).collect();

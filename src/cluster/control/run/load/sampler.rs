@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::run::start::Cluster;
+use crate::run::sets::Cluster;
 use leveret_base::{HashMap, QueueId, SetId};
 use leveret_queue::set::QueueCounters;
 use leveret_replication::load_report::{LoadSample, QueueLoad, SetLoad};

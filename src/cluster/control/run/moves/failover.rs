@@ -14,8 +14,9 @@ use futures_util::StreamExt;
 use tokio::time::Instant;
 
 use super::place::with_active;
-use super::{Cluster, MoveError, QueueRules, STEP_TIMEOUT};
+use super::{MoveError, QueueRules, STEP_TIMEOUT};
 use crate::run::controller::UNREACHABLE_AFTER;
+use crate::run::moves::Mover;
 use leveret_base::{QueueId, SetId};
 use leveret_queue::set::PartChange;
 use leveret_topology::{FailoverMode, QueueRecord, SchedulingCommand, Topology, TopologyCommand};
@@ -25,7 +26,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CONCURRENT_MAX: usize = 512;
 
 /// Handles the sets without a quorum while this node is the controller, until the node stops.
-pub(super) async fn run(cluster: &Cluster) {
+pub(super) async fn run(mover: &Mover) {
+    let cluster = &mover.cluster;
     // The topology version at which no queue was left to fail over.
     let mut complete_at = None;
     let mut reported_waiting = 0;
@@ -34,16 +36,17 @@ pub(super) async fn run(cluster: &Cluster) {
         if !cluster.topology_group.is_leader() {
             continue;
         }
-        cluster.mark_sets().await;
+        mover.mark_sets().await;
         let version = Some(cluster.topology.version());
-        if complete_at != version && cluster.fail_over_queues(&mut reported_waiting).await {
+        if complete_at != version && mover.fail_over_queues(&mut reported_waiting).await {
             complete_at = version;
         }
     }
 }
 
 /// Reroutes this node's waiting publishes after each change of placement, even if its clients publish nothing more.
-pub(super) async fn reroute(cluster: &Arc<Cluster>) {
+pub(super) async fn reroute(mover: &Arc<Mover>) {
+    let cluster = &mover.cluster;
     let mut changes = cluster.topology.changes();
     while changes.changed().await.is_ok() {
         // A publish that was routed with the old placement may not be in its outbox yet.
@@ -57,15 +60,16 @@ pub(super) async fn reroute(cluster: &Arc<Cluster>) {
     }
 }
 
-impl Cluster {
+impl Mover {
     /// Marks the sets that have lost their quorum, and unmarks those that have a leader again.
     async fn mark_sets(&self) {
-        let ((nodes, sets), now) = (self.records(), Instant::now());
+        let ((nodes, sets), now) = (self.cluster.records(), Instant::now());
         let marked = self
+            .cluster
             .topology
             .read(|topology| topology.unavailable_sets().clone());
-        let limit = self.options.balance.failover_after;
-        let due = self.with_history(|history| {
+        let limit = self.cluster.options.balance.failover_after;
+        let due = self.cluster.with_history(|history| {
             let due = sets.iter().filter(|set| {
                 let leaderless = history.leaderless_for(set.id, now);
                 match marked.contains(&set.id) {
@@ -83,8 +87,8 @@ impl Cluster {
             return;
         };
         let (groups, unreachable) = (
-            self.group_statuses().await,
-            self.neighbours.unreachable_ids(),
+            self.cluster.group_statuses().await,
+            self.cluster.neighbours.unreachable_ids(),
         );
         for record in due {
             let (set, unavailable) = (record.id, !marked.contains(&record.id));
@@ -95,7 +99,7 @@ impl Cluster {
                 set,
                 unavailable,
             });
-            if tokio::time::timeout(STEP_TIMEOUT, self.submit_topology_command(&command))
+            if tokio::time::timeout(STEP_TIMEOUT, self.cluster.submit_topology_command(&command))
                 .await
                 .is_err()
             {
@@ -108,7 +112,7 @@ impl Cluster {
                     .filter(|node| unreachable.contains(node))
                     .collect();
                 let seconds = limit.unwrap_or_default().as_secs();
-                let cause = match self.names_of(missing.iter().copied()) {
+                let cause = match self.cluster.names_of(missing.iter().copied()) {
                     names if names.is_empty() => {
                         "although all its members are reachable".to_owned()
                     }
@@ -124,14 +128,14 @@ impl Cluster {
             } else {
                 format!("marked set {set} as available: it has a leader again")
             };
-            self.log_decision(text);
+            self.cluster.log_decision(text);
         }
     }
 
     /// Gives new partitions to the queues of unavailable sets. Returns whether no queue is left that could get one.
     async fn fail_over_queues(&self, reported_waiting: &mut usize) -> bool {
         let (mut queues, mut waiting) = (Vec::new(), Vec::new());
-        self.topology.read(|topology| {
+        self.cluster.topology.read(|topology| {
             if topology.unavailable_sets().is_empty() {
                 return;
             }
@@ -146,9 +150,9 @@ impl Cluster {
             }
         });
         if waiting.len() > std::mem::replace(reported_waiting, waiting.len()) {
-            self.log_decision(format!(
+            self.cluster.log_decision(format!(
                 "cannot fail over {}; publishers wait until the set returns",
-                self.describe_queues(&waiting)
+                self.cluster.describe_queues(&waiting)
             ));
         }
         if queues.is_empty() {
@@ -172,23 +176,23 @@ impl Cluster {
             }
         }
         for (set, queues) in &moved {
-            self.log_decision(format!(
+            self.cluster.log_decision(format!(
                 "failed over {} to set {set}",
-                self.describe_queues(queues)
+                self.cluster.describe_queues(queues)
             ));
         }
         results.iter().all(|(_, result)| result.is_ok())
     }
 
     pub(super) fn failover_mode(&self, topology: &Topology, record: &QueueRecord) -> FailoverMode {
-        let config = record.config(&self.options.queue_defaults, topology.level());
+        let config = record.config(&self.cluster.options.queue_defaults, topology.level());
         QueueRules::of(record, &config).failover(record.active_sets().count())
     }
 
     /// Returns the sets that can take new partitions, the best first.
     fn healthy_sets(&self) -> Vec<SetId> {
-        let (ranked, now) = (self.place(usize::MAX), Instant::now());
-        let led = self.with_history(|history| {
+        let (ranked, now) = (self.cluster.place(usize::MAX), Instant::now());
+        let led = self.cluster.with_history(|history| {
             let led = ranked
                 .iter()
                 .filter(|set| history.leaderless_for(**set, now) < UNREACHABLE_AFTER);
@@ -204,12 +208,12 @@ impl Cluster {
         healthy: &[SetId],
         turn: usize,
     ) -> Result<SetId, MoveError> {
-        let _lock = self.moves.begin(id).await;
+        let _lock = self.locks.begin(id).await;
         // An interrupted move is aborted first. That fails, because its source does not respond.
         drop(self.switch(id).await);
         let queue = self.queue_snapshot(id)?;
         let record = &queue.record;
-        let (mode, unavailable): (_, BTreeSet<SetId>) = self.topology.read(|topology| {
+        let (mode, unavailable): (_, BTreeSet<SetId>) = self.cluster.topology.read(|topology| {
             (
                 self.failover_mode(topology, record),
                 topology.unavailable_sets().clone(),

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Cluster, MoveError, QueueRules, QueueSnapshot};
+use super::{MoveError, QueueRules, QueueSnapshot};
+use crate::run::moves::Mover;
 use leveret_base::{QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, PartStatus};
 use leveret_replication::outbox::SetUnavailable;
@@ -33,7 +34,7 @@ pub(super) fn with_active(record: &QueueRecord, targets: &[SetId]) -> Vec<Part> 
         .collect()
 }
 
-impl Cluster {
+impl Mover {
     /// Handles [`PeerRequest::Place`]: on the topology's leader if that is reachable, otherwise here.
     pub(in crate::run) async fn place_queue(&self, request: PeerRequest) -> PeerResponse {
         let PeerRequest::Place {
@@ -84,9 +85,10 @@ impl Cluster {
         vhost: &str,
         name: &str,
     ) -> Result<PeerResponse, SetUnavailable> {
-        self.topology_barrier().await?;
+        self.cluster.topology_barrier().await?;
         let title = format!("queue '{name}' in vhost '{vhost}'");
         let found = self
+            .cluster
             .topology
             .read(|topology| Some(topology.queue(vhost, name)?.id));
         let Some(queue) = found else {
@@ -104,17 +106,22 @@ impl Cluster {
     async fn pin(&self, queue: QueueId, pinned: bool) -> Result<(), SetUnavailable> {
         if self.supports_ordered_moves() {
             let command = TopologyCommand::Scheduling(SchedulingCommand::Pin { queue, pinned });
-            self.submit_topology_command(&command).await?;
+            self.cluster.submit_topology_command(&command).await?;
         }
         Ok(())
     }
 
     /// Returns the response of the topology's leader, or `None` if that is this node or cannot be reached.
     async fn forward_to_leader(&self, request: &PeerRequest) -> Option<PeerResponse> {
-        let leader = self.topology_group.leader();
-        let leader = leader.filter(|leader| *leader != self.pipe.node)?;
-        let address = self.options.links.address(leader)?;
-        let response = self.options.links.control(&address, request.encode()).await;
+        let leader = self.cluster.topology_group.leader();
+        let leader = leader.filter(|leader| *leader != self.cluster.pipe.node)?;
+        let address = self.cluster.options.links.address(leader)?;
+        let response = self
+            .cluster
+            .options
+            .links
+            .control(&address, request.encode())
+            .await;
         PeerResponse::decode(&response.ok()?).ok()
     }
 
@@ -126,15 +133,16 @@ impl Cluster {
         mut sets: Vec<SetId>,
         count: usize,
     ) -> Result<Vec<SetId>, MoveError> {
-        if !self.is_serving.load(Ordering::Acquire) {
+        if !self.cluster.is_serving.load(Ordering::Acquire) {
             return Err(MoveError::Starting);
         }
         self.catch_up_topology().await?;
         let queue = self
+            .cluster
             .topology
             .read(|topology| Some(topology.queue(vhost, name)?.id));
         let queue = queue.ok_or(MoveError::NoSuchQueue)?;
-        let _lock = self.moves.begin(queue).await;
+        let _lock = self.locks.begin(queue).await;
         // An interrupted move is finished first.
         self.switch(queue).await?;
         let record = self.queue_snapshot(queue)?.record;
@@ -154,9 +162,14 @@ impl Cluster {
         queue: QueueId,
         sets: &[SetId],
     ) -> Result<(), MoveError> {
-        let _lock = self.moves.begin(queue).await;
+        let _lock = self.locks.begin(queue).await;
         let record = self.queue_snapshot(queue)?.record;
-        if record.incoming().is_some() || self.topology.read(|topology| topology.is_pinned(queue)) {
+        if record.incoming().is_some()
+            || self
+                .cluster
+                .topology
+                .read(|topology| topology.is_pinned(queue))
+        {
             return Err(MoveError::Superseded);
         }
         self.place_in(&record, sets).await
@@ -164,13 +177,16 @@ impl Cluster {
 
     /// Makes `sets` the queue's active sets. The caller holds the queue's lock.
     async fn place_in(&self, record: &QueueRecord, sets: &[SetId]) -> Result<(), MoveError> {
-        let config = self.config_of(record);
+        let config = self.cluster.config_of(record);
         let rules = QueueRules::of(record, &config);
         if let Some(error) = rules.fixed {
             return Err(error);
         }
-        let is_unknown =
-            |set: &&SetId| self.topology.read(|topology| topology.set(**set).is_none());
+        let is_unknown = |set: &&SetId| {
+            self.cluster
+                .topology
+                .read(|topology| topology.set(**set).is_none())
+        };
         if let Some(set) = sets.iter().find(is_unknown) {
             return Err(MoveError::NoSuchSet(*set));
         }
@@ -193,7 +209,7 @@ impl Cluster {
 
     /// Prefers the sets that can take a new queue. Among those, it keeps the ones that the queue is in.
     fn choose_sets(&self, record: &QueueRecord, count: usize) -> Vec<SetId> {
-        let mut sets = self.place(usize::MAX);
+        let mut sets = self.cluster.place(usize::MAX);
         sets.sort_by_key(|set| {
             (
                 record.active_sets().all(|active| active != *set),
@@ -209,7 +225,7 @@ impl Cluster {
         record: &QueueRecord,
         set: SetId,
     ) -> Result<(), MoveError> {
-        let (queue, config) = (record.id, Box::new(self.config_of(record)));
+        let (queue, config) = (record.id, Box::new(self.cluster.config_of(record)));
         self.command_set(set, &Command::Create { queue, config })
             .await
             .map(drop)
@@ -242,7 +258,7 @@ impl Cluster {
     /// Checks all that can be checked before publishers have to wait, then switches the queue to `target`.
     async fn move_in_order(&self, record: &QueueRecord, target: SetId) -> Result<(), MoveError> {
         self.check_backlog(record).await?;
-        self.flush_all(record.set()).await?;
+        self.cluster.flush_all(record.set()).await?;
         let deadline = Instant::now() + TARGET_DRAINS_WITHIN;
         let is_busy = |part: PartStatus| part.undelivered + part.leased > 0;
         while self
@@ -270,7 +286,7 @@ impl Cluster {
     pub(super) async fn check_backlog(&self, record: &QueueRecord) -> Result<(), MoveError> {
         let part = self.inspect_part(record.set(), record.id).await?;
         let part = part.ok_or(MoveError::Deleted)?;
-        let config = self.config_of(record);
+        let config = self.cluster.config_of(record);
         let stored = part.undelivered + part.leased + part.delayed + part.retained;
         match QueueRules::of(record, &config).one_backlog {
             Some(feature) if stored > 0 => Err(MoveError::NotEmpty(feature)),

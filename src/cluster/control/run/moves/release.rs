@@ -12,7 +12,8 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::{CHECK_INTERVAL, Cluster, MoveError};
+use super::{CHECK_INTERVAL, MoveError};
+use crate::run::moves::Mover;
 use leveret_base::{HashMap, QueueId, SetId};
 use leveret_queue::set::{PartChange, PartStatus};
 use leveret_topology::FailoverMode;
@@ -24,12 +25,13 @@ const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(250);
 
 /// While this node leads the topology, runs one task for each moving queue.
-pub(super) async fn run(cluster: &Arc<Cluster>) {
+pub(super) async fn run(mover: &Arc<Mover>) {
+    let cluster = &mover.cluster;
     // Each queue's task, and the placement version when it started.
     let mut tasks: HashMap<QueueId, (u64, JoinHandle<Option<()>>)> = HashMap::default();
     let mut changes = cluster.topology.changes();
     loop {
-        let coordinates = cluster.topology_group.is_leader() && cluster.supports_ordered_moves();
+        let coordinates = cluster.topology_group.is_leader() && mover.supports_ordered_moves();
         let version = cluster.topology.parts_version();
         tasks.retain(|_, (started, task)| {
             !task.is_finished() || (coordinates && *started == version)
@@ -40,7 +42,7 @@ pub(super) async fn run(cluster: &Arc<Cluster>) {
                 .read(|topology| topology.draining().map(|record| record.id).collect());
             for queue in moving {
                 tasks.entry(queue).or_insert_with(|| {
-                    let task = release_all(Arc::clone(cluster), queue);
+                    let task = release_all(Arc::clone(mover), queue);
                     (
                         version,
                         cluster.supervisor.spawn_cancellable("queue move", task),
@@ -53,10 +55,11 @@ pub(super) async fn run(cluster: &Arc<Cluster>) {
 }
 
 /// Runs until no partition of the queue is held, or this node no longer leads the topology.
-async fn release_all(cluster: Arc<Cluster>, queue: QueueId) {
+async fn release_all(mover: Arc<Mover>, queue: QueueId) {
+    let cluster = &mover.cluster;
     let (mut pause, mut only_leases_since) = (POLL_MIN, None);
     while cluster.topology_group.is_leader() {
-        match cluster.release_next(queue, &mut only_leases_since).await {
+        match mover.release_next(queue, &mut only_leases_since).await {
             Ok(true) | Err(MoveError::Deleted) => return,
             Ok(false) => {}
             Err(MoveError::SetUnavailable(set))
@@ -78,19 +81,19 @@ async fn release_all(cluster: Arc<Cluster>, queue: QueueId) {
     }
 }
 
-impl Cluster {
+impl Mover {
     /// Releases the oldest held partition if it may deliver. Returns whether no partition is held.
     async fn release_next(
         &self,
         id: QueueId,
         only_leases_since: &mut Option<Instant>,
     ) -> Result<bool, MoveError> {
-        let _lock = self.moves.begin(id).await;
+        let _lock = self.locks.begin(id).await;
         self.switch(id).await?;
         let queue = self.queue_snapshot(id)?;
         let mut older: Vec<(SetId, PartStatus)> = Vec::new();
         // An operator can stop waiting for an unavailable set by changing the policy.
-        let sets: Vec<SetId> = self.topology.read(|topology| {
+        let sets: Vec<SetId> = self.cluster.topology.read(|topology| {
             let skips = self.failover_mode(topology, &queue.record) == FailoverMode::Available;
             queue
                 .record
@@ -112,7 +115,7 @@ impl Cluster {
             }
             if let Some((set, _)) = older.iter().find(|(_, part)| !part.sealed) {
                 // After a failover, the nodes may still have publishes for the old partition. It refuses those of unreachable nodes.
-                self.flush_reachable(*set).await?;
+                self.cluster.flush_reachable(*set).await?;
                 self.change_part(&queue, *set, PartChange::Seal).await?;
                 return Ok(false);
             }
@@ -124,7 +127,7 @@ impl Cluster {
                 if single_active || since.elapsed() < LEASES_WAIT {
                     return Ok(false);
                 }
-                self.flush_all(*set).await?;
+                self.cluster.flush_all(*set).await?;
             }
             let active = older.last().and_then(|(_, part)| part.active);
             self.change_part(&queue, set, PartChange::Release { active })
@@ -138,6 +141,7 @@ impl Cluster {
     /// Like [`Self::inspect_part`], but avoids a log write if the local replica already shows a backlog.
     async fn read_part(&self, set: SetId, queue: QueueId) -> Result<Option<PartStatus>, MoveError> {
         let local = self
+            .cluster
             .set(set)
             .and_then(|handle| handle.with(|replica| replica.machine().part_status(queue)));
         let drains = |part: &PartStatus| part.sealed && !part.held && part.undelivered > 0;

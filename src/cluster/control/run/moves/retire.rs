@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Cluster, MoveError};
+use super::MoveError;
+use crate::run::moves::Mover;
 use leveret_base::{HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
@@ -46,12 +47,12 @@ fn has_messages(handle: &SetHandle, queue: QueueId) -> Option<bool> {
     })
 }
 
-impl Cluster {
+impl Mover {
     pub(super) async fn retire_drained(
         self: &Arc<Self>,
         drains: &mut HashMap<(QueueId, SetId), Drain>,
     ) {
-        let found: Vec<(QueueId, SetId)> = self.topology.read(|topology| {
+        let found: Vec<(QueueId, SetId)> = self.cluster.topology.read(|topology| {
             let parts = topology.draining().flat_map(|record| {
                 let draining = record
                     .sets()
@@ -69,7 +70,7 @@ impl Cluster {
                 empty_since: now,
                 announced: None,
             });
-            let Some(handle) = self.set(set) else {
+            let Some(handle) = self.cluster.set(set) else {
                 continue;
             };
             if has_messages(handle, queue) == Some(true) {
@@ -78,29 +79,30 @@ impl Cluster {
             }
             let leads_set = handle.group().is_some_and(|group| group.is_leader());
             let overdue = leads_set && drain.empty_since.elapsed() >= EMPTY_MAX;
-            let coordinates = self.topology_group.is_leader() || overdue;
+            let coordinates = self.cluster.topology_group.is_leader() || overdue;
             if !coordinates || drain.since.elapsed() < DRAIN_MIN {
                 continue;
             }
-            let applied = || self.topology_group.metrics().applied.unwrap_or(0);
+            let applied = || self.cluster.topology_group.metrics().applied.unwrap_or(0);
             let announced = *drain.announced.get_or_insert_with(applied);
             if indexes.is_none() {
                 indexes = Some(self.topology_indexes().await);
             }
-            let waited_out = drain.since.elapsed() >= self.options.timeouts.leases;
+            let waited_out = drain.since.elapsed() >= self.cluster.options.timeouts.leases;
             let behind = indexes.iter().flatten().find(|(node, index)| {
-                let has_no_clients = *index == 0 && (waited_out || self.is_presumed_lost(*node));
+                let has_no_clients =
+                    *index == 0 && (waited_out || self.cluster.is_presumed_lost(*node));
                 *index < announced && !has_no_clients
             });
             if let Some((node, _)) = behind {
                 tracing::debug!(%queue, %set, %node, "a drained partition waits for a lagging node");
                 continue;
             }
-            let Ok(lock) = self.moves.lock(queue).try_lock_owned() else {
+            let Ok(lock) = self.locks.lock(queue).try_lock_owned() else {
                 continue;
             };
             let cluster = Arc::clone(self);
-            self.supervisor.spawn_cancellable("retire part", async move {
+            self.cluster.supervisor.spawn_cancellable("retire part", async move {
                 let _lock = lock;
                 match cluster.retire_part(queue, set).await {
                     Ok(()) | Err(MoveError::Deleted) => {}
@@ -140,12 +142,15 @@ impl Cluster {
 
     /// The topology index that each other node has applied; 0 if it does not respond.
     async fn topology_indexes(&self) -> Vec<(NodeId, u64)> {
-        let nodes: Vec<(NodeId, String)> = self.topology.read(|topology| {
-            let others = topology.nodes().filter(|node| node.id != self.pipe.node);
+        let nodes: Vec<(NodeId, String)> = self.cluster.topology.read(|topology| {
+            let others = topology
+                .nodes()
+                .filter(|node| node.id != self.cluster.pipe.node);
             others.map(|node| (node.id, node.address.clone())).collect()
         });
         let requests = nodes.into_iter().map(|(node, address)| async move {
             let request = self
+                .cluster
                 .options
                 .links
                 .control(&address, PeerRequest::Report.encode());

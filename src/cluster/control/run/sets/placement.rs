@@ -12,8 +12,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::balance::{BalanceMode, DISK_ALARM, DISK_FULL};
-use super::start::Cluster;
+use crate::run::balance::{BalanceMode, DISK_ALARM, DISK_FULL};
+use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
 use leveret_topology::SetRecord;
 
@@ -28,7 +28,7 @@ const ROUNDS_MAX: usize = 3;
 
 /// The state that this node keeps between declarations.
 #[derive(Debug)]
-pub(super) struct Placement {
+pub(crate) struct Placement {
     /// Counts placements, to rotate among broker sets with equally many queues.
     rotation: AtomicUsize,
     /// The time and the success of the last probe of each set.
@@ -36,7 +36,7 @@ pub(super) struct Placement {
 }
 
 impl Placement {
-    pub(super) fn new(node: NodeId) -> Self {
+    pub(crate) fn new(node: NodeId) -> Self {
         Self {
             rotation: AtomicUsize::new(node.0 as usize),
             probes: Mutex::default(),
@@ -50,7 +50,7 @@ impl Placement {
 }
 
 /// Returns true if a majority of `voters` is reachable.
-pub(super) fn has_quorum(voters: &[NodeId], unreachable: &BTreeSet<NodeId>) -> bool {
+pub(crate) fn has_quorum(voters: &[NodeId], unreachable: &BTreeSet<NodeId>) -> bool {
     let reachable = voters.iter().filter(|node| !unreachable.contains(node));
     reachable.count() * 2 > voters.len()
 }

@@ -5,12 +5,12 @@
 //! reachable leader nor a reachable quorum.
 //!
 //! Only unconfirmed commands are abandoned. They may still be applied if they reached a log. The `node` module decides the shutdown order,
-//! and [`super::neighbours`] probes the peers.
+//! and [`crate::run::neighbours`] probes the peers.
 
 use std::time::Duration;
 
-use super::placement::has_quorum;
-use super::start::Cluster;
+use crate::run::sets::Cluster;
+use crate::run::sets::placement::has_quorum;
 use leveret_base::{NodeId, SetId};
 use leveret_raft::Group;
 

@@ -14,7 +14,7 @@ use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, QueueConfig};
 use leveret_topology::QueueRecord;
 
-use super::start::Cluster;
+use crate::run::sets::Cluster;
 use leveret_replication::set_handle::SetHandle;
 
 /// The interval at which leadership is checked.

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::neighbours::advice;
+use crate::run::neighbours::advice;
 use leveret_base::{ClusterLevel, Digest, HashMap, HashSet, NodeId};
 pub use leveret_replication::peer::Membership;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};

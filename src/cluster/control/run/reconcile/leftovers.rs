@@ -11,15 +11,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::report::GroupStatus;
-use super::start::Cluster;
+use crate::run::reconcile::Reconciler;
+use crate::run::sets::Cluster;
+use crate::run::sets::report::GroupStatus;
 use leveret_base::{NodeId, SetId};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The sets that have a directory on this node and no running replica.
 #[derive(Debug, Default)]
-pub(super) struct Leftovers {
+pub(crate) struct Leftovers {
     /// The result of the last check of each set.
     sets: BTreeMap<SetId, Option<LeftoverAction>>,
     checked: Option<Instant>,
@@ -43,7 +44,7 @@ fn choose_action(group: Option<&GroupStatus>, own: NodeId) -> LeftoverAction {
 
 impl Leftovers {
     /// Lists the directories in `sets` whose replica does not run.
-    pub(super) fn find(cluster: &Cluster) -> Self {
+    pub(crate) fn find(cluster: &Cluster) -> Self {
         let entries = std::fs::read_dir(cluster.options.data_dir.join("sets"));
         let names = entries.into_iter().flatten().flatten();
         let sets = names.filter_map(|entry| entry.file_name().to_str()?.parse().ok().map(SetId));
@@ -55,26 +56,33 @@ impl Leftovers {
     }
 }
 
-impl Cluster {
+impl Reconciler {
     /// Starts the leftover replicas that their sets may need, and deletes those that were released.
-    pub(super) async fn check_leftovers(&self, leftovers: &mut Leftovers) {
+    pub(crate) async fn check_leftovers(&self, leftovers: &mut Leftovers) {
         leftovers
             .sets
-            .retain(|set, _| self.group_of(*set).is_none());
+            .retain(|set, _| self.cluster.group_of(*set).is_none());
         let recently = leftovers
             .checked
             .is_some_and(|at| at.elapsed() < CHECK_INTERVAL);
         if leftovers.sets.is_empty() || recently {
             return;
         }
-        let groups = self.group_statuses().await;
+        let groups = self.cluster.group_statuses().await;
         leftovers.checked = Some(Instant::now());
-        let own = self.pipe.node;
+        let own = self.cluster.pipe.node;
         for (set, before) in leftovers.sets.clone() {
-            if self.topology.read(|topology| topology.is_removed(set)) {
+            if self
+                .cluster
+                .topology
+                .read(|topology| topology.is_removed(set))
+            {
                 self.delete_replica(set, leftovers).await;
             }
-            let record = self.topology.read(|topology| topology.set(set).cloned());
+            let record = self
+                .cluster
+                .topology
+                .read(|topology| topology.set(set).cloned());
             let Some(record) = record.filter(|record| !record.members.contains(&own)) else {
                 continue;
             };
@@ -93,10 +101,14 @@ impl Cluster {
     }
 
     /// Deletes the files of a replica that does not run. If that fails, [`Self::check_leftovers`] tries again.
-    pub(super) async fn delete_replica(&self, set: SetId, leftovers: &mut Leftovers) {
-        let path = self.options.set_dir(set);
+    pub(crate) async fn delete_replica(&self, set: SetId, leftovers: &mut Leftovers) {
+        let path = self.cluster.options.set_dir(set);
         let directory = path.display();
-        let cause = match self.topology.read(|topology| topology.is_removed(set)) {
+        let cause = match self
+            .cluster
+            .topology
+            .read(|topology| topology.is_removed(set))
+        {
             true => "of a set that was removed",
             false => "that was reassigned to another node",
         };

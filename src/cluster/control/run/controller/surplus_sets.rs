@@ -1,7 +1,7 @@
 //! Retires the broker sets that exceed the number that the cluster should have (feature level 6).
 //!
 //! The topology's leader marks a surplus set as retiring, so that it takes no new queues. It removes the set once that has had no queue for
-//! a while, and each node then deletes its replica ([`super::release`]). If the cluster grows again first, the set takes queues again.
+//! a while, and each node then deletes its replica ([`crate::run::reconcile::release`]). If the cluster grows again first, the set takes queues again.
 //!
 //! Nodes that are unreachable, draining or being removed still count. The surplus must last for `leveret.cluster.replace_after`, so that
 //! replacing a node, or growing a restored cluster, retires nothing.
@@ -19,7 +19,7 @@ use leveret_topology::{
     TopologyReply,
 };
 
-use super::start::Cluster;
+use crate::run::controller::Controller;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A retiring set is removed after it has had no queue for this long, so that the deletion of its last queue can complete.
@@ -90,11 +90,12 @@ fn plan(
 }
 
 /// Runs until the node stops.
-pub async fn run(cluster: Arc<Cluster>) {
+pub async fn run(controller: Arc<Controller>) {
+    let cluster = &controller.cluster;
     let mut waiting = Waiting::default();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let Some((sets, keep)) = cluster.set_usage() else {
+        let Some((sets, keep)) = controller.set_usage() else {
             waiting = Waiting::default();
             continue;
         };
@@ -125,13 +126,13 @@ pub async fn run(cluster: Arc<Cluster>) {
     }
 }
 
-impl Cluster {
+impl Controller {
     /// Returns the sets and the number to keep, if this node is to decide on them.
     fn set_usage(&self) -> Option<(Vec<SetUsage>, usize)> {
-        if !self.topology_group.is_leader() {
+        if !self.cluster.topology_group.is_leader() {
             return None;
         }
-        self.topology.read(|topology| {
+        self.cluster.topology.read(|topology| {
             let nodes: Vec<NodeRecord> = topology.nodes().cloned().collect();
             let keep = sets_to_keep(&nodes, topology.layout())
                 .filter(|_| topology.level() >= ClusterLevel::SIXTH)?;

@@ -3,12 +3,12 @@
 //! A node that was forgotten, or that rejoined with an empty data directory and a new ID, cannot return its messages, and the controller no
 //! longer tracks it. So each broker set's leader compares its lease holders with the topology. It ends a former member's leases after
 //! `consumer_disconnected_timeout`, by which time a node that was removed during a network partition no longer relies on them
-//! ([`super::presence`]). From feature level 6 on, the set then forgets the node, so its state does not grow as nodes are replaced.
+//! ([`crate::run::sets::presence`]). From feature level 6 on, the set then forgets the node, so its state does not grow as nodes are replaced.
 //!
 //! A restarted node releases its earlier incarnation's leases when it opens its pipe to a broker set. It may never do that for a set of
 //! which it has no replica, so the leader releases them as soon as the topology records the new incarnation.
 //!
-//! [`super::controller`] handles members that are unreachable, except in local sets. Only its owner can reach a local set reliably, so
+//! [`crate::run::controller`] handles members that are unreachable, except in local sets. Only its owner can reach a local set reliably, so
 //! the owner does that here.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::start::Cluster;
+use crate::run::controller::Controller;
 use leveret_base::{ClusterLevel, HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::Command;
 use leveret_replication::set_handle::SetHandle;
@@ -30,24 +30,24 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 type DepartedHolders = HashMap<(SetId, NodeId), Instant>;
 
 /// Runs until the node stops.
-pub async fn run(cluster: Arc<Cluster>, lease_timeout: Duration) {
+pub async fn run(controller: Arc<Controller>, lease_timeout: Duration) {
     let mut departed = DepartedHolders::default();
     let mut last_prune = Instant::now();
     loop {
-        cluster.end_departed_leases(&mut departed, lease_timeout);
+        controller.end_departed_leases(&mut departed, lease_timeout);
         if last_prune.elapsed() >= PRUNE_INTERVAL {
             last_prune = Instant::now();
-            cluster.prune_moved_queues().await;
-            cluster.drop_departed_buffers();
+            controller.prune_moved_queues().await;
+            controller.drop_departed_buffers();
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-impl Cluster {
+impl Controller {
     /// Removes a broker set's record of queues that were moved away from it and have since been deleted.
     async fn prune_moved_queues(&self) {
-        for (_, handle) in self.sets() {
+        for (_, handle) in self.cluster.sets() {
             if !handle.group().is_some_and(|group| group.is_leader()) {
                 continue;
             }
@@ -58,11 +58,11 @@ impl Cluster {
             });
             let is_unknown = |queue: &QueueId| {
                 let exists = |topology: &Topology| topology.queue_by_id(*queue).is_some();
-                !self.topology.read(exists)
+                !self.cluster.topology.read(exists)
             };
             let mut unknown = moved.unwrap_or_default();
             unknown.retain(is_unknown);
-            if unknown.is_empty() || !self.try_sync_topology().await {
+            if unknown.is_empty() || !self.cluster.try_sync_topology().await {
                 continue;
             }
             for queue in unknown.into_iter().filter(is_unknown) {
@@ -78,10 +78,10 @@ impl Cluster {
 
     /// Drops what this node keeps in memory for former members.
     fn drop_departed_buffers(&self) {
-        let local = self.options.hub.hosted(self.local());
-        self.topology.read(|topology| {
+        let local = self.cluster.options.hub.hosted(self.cluster.local());
+        self.cluster.topology.read(|topology| {
             let has_not_left = |node| !topology.has_left(node);
-            self.presence.retain_check_ins(has_not_left);
+            self.cluster.presence.retain_check_ins(has_not_left);
             if let Some(local) = &local {
                 local.ring.retain(has_not_left);
             }
@@ -96,7 +96,11 @@ impl Cluster {
             (machine.holders(), forgets.then(|| machine.known_nodes()))
         });
         let (holders, known) = found.unwrap_or_default();
-        let has_left = |node: &NodeId| self.topology.read(|topology| topology.has_left(*node));
+        let has_left = |node: &NodeId| {
+            self.cluster
+                .topology
+                .read(|topology| topology.has_left(*node))
+        };
         let former = known.into_iter().flatten().filter(has_left);
         let former = former.map(|node| (node, Command::ALL_INCARNATIONS));
         holders.into_iter().chain(former).collect()
@@ -104,14 +108,14 @@ impl Cluster {
 
     fn end_departed_leases(&self, departed: &mut DepartedHolders, lease_timeout: Duration) {
         let mut current = Vec::new();
-        for (set, handle) in self.sets() {
-            let leads = set == SetId::local(self.pipe.node)
+        for (set, handle) in self.cluster.sets() {
+            let leads = set == SetId::local(self.cluster.pipe.node)
                 || handle.group().is_some_and(|group| group.is_leader());
-            if !leads || self.set_level_lags(handle) {
+            if !leads || self.cluster.set_level_lags(handle) {
                 continue;
             }
             for (node, incarnation) in self.nodes_to_check(handle) {
-                let (gone, restarted) = self.topology.read(|topology| {
+                let (gone, restarted) = self.cluster.topology.read(|topology| {
                     let restarted = topology
                         .node(node)
                         .is_some_and(|record| record.incarnation > incarnation);
@@ -128,6 +132,7 @@ impl Cluster {
                     tracing::info!(%set, %node, "requeueing the messages that a node held before its restart");
                 } else if set.is_local()
                     && self
+                        .cluster
                         .unreachable_nodes()
                         .get(&node)
                         .is_some_and(|age| *age >= lease_timeout)

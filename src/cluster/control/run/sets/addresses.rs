@@ -2,7 +2,7 @@
 //!
 //! A starting node must reach nodes that joined after it, before it has received any update. It first uses the addresses that it got when
 //! it joined, then those in the Raft membership of its topology replica, and finally the topology's node records, which it follows from
-//! then on. [`super::formation`] handles nodes that are not yet in a cluster.
+//! then on. [`crate::run::membership::formation`] handles nodes that are not yet in a cluster.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use leveret_replication::topology_replica::SharedTopology;
 use leveret_runtime::Supervisor;
 
 /// Adds the addresses from a Raft membership for nodes that have no known address yet.
-pub(super) fn add_from_membership(group: &Group, links: &PeerLinks) {
+pub(crate) fn add_from_membership(group: &Group, links: &PeerLinks) {
     let members = group.members();
     for (node, address) in members.voters.iter().chain(&members.learners) {
         if links.address(*node).is_none() {
@@ -22,7 +22,7 @@ pub(super) fn add_from_membership(group: &Group, links: &PeerLinks) {
 }
 
 /// Applies address changes from the topology until the node stops.
-pub(super) async fn follow_topology(
+pub(crate) async fn follow_topology(
     topology: Arc<SharedTopology>,
     links: PeerLinks,
     supervisor: Supervisor,

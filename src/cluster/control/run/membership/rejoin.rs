@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::start::Cluster;
+use crate::run::membership::Members;
+use crate::run::sets::Cluster;
 use leveret_log::directory;
 use leveret_replication::peer::PeerLinks;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
@@ -143,7 +144,7 @@ pub enum MembershipError {
 }
 
 /// Fetches the ID and members of the cluster that the node at `address` belongs to.
-pub(super) async fn fetch_formation(links: &PeerLinks, address: &str) -> Result<Formation, String> {
+pub(crate) async fn fetch_formation(links: &PeerLinks, address: &str) -> Result<Formation, String> {
     let request = links.control(address, PeerRequest::Hello.encode());
     let decoded = match tokio::time::timeout(RESPONSE_TIMEOUT, request).await {
         Ok(Ok(response)) => PeerResponse::decode(&response),
@@ -258,13 +259,23 @@ impl Cluster {
         })
     }
 
+    /// Completes when this node is no member of its cluster any more, or is about to join another.
+    pub async fn leaving(&self) -> LeaveReason {
+        tokio::select! {
+            () = self.removed.cancelled() => LeaveReason::Removed,
+            () = self.joining_other.cancelled() => LeaveReason::JoiningOther,
+        }
+    }
+}
+
+impl Members {
     /// Handles [`PeerRequest::JoinOther`].
-    pub(super) async fn join_other(&self, member: String) -> PeerResponse {
-        let links = self.options.links.without_identity();
+    pub(crate) async fn join_other(&self, member: String) -> PeerResponse {
+        let links = self.cluster.options.links.without_identity();
         let saved = request_join(
             &links,
-            &self.membership_status(),
-            &self.options.data_dir,
+            &self.cluster.membership_status(),
+            &self.cluster.options.data_dir,
             member,
         )
         .await;
@@ -276,19 +287,11 @@ impl Cluster {
             member = join_request.member,
             "this node is restarting to join another cluster"
         );
-        self.joining_other.cancel();
-        let (name, member) = (&self.options.name, join_request.member);
+        self.cluster.joining_other.cancel();
+        let (name, member) = (&self.cluster.options.name, join_request.member);
         PeerResponse::Text(format!(
             "{name} is restarting to join the cluster of {member}"
         ))
-    }
-
-    /// Completes when this node is no member of its cluster any more, or is about to join another.
-    pub async fn leaving(&self) -> LeaveReason {
-        tokio::select! {
-            () = self.removed.cancelled() => LeaveReason::Removed,
-            () = self.joining_other.cancelled() => LeaveReason::JoiningOther,
-        }
     }
 }
 

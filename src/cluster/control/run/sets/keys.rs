@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::start::Cluster;
+use crate::run::sets::Cluster;
 use leveret_topology::{AccessKey, KeyCommand, TopologyCommand};
 
 /// An access key with its secret in plain text. It must not be displayed or logged.
@@ -48,7 +48,7 @@ impl Cluster {
 }
 
 /// Re-encrypts access keys with the current cluster secret, and logs those that cannot be decrypted.
-pub(super) async fn reseal(cluster: Arc<Cluster>) {
+pub(crate) async fn reseal(cluster: Arc<Cluster>) {
     let keys: Vec<AccessKey> = cluster
         .topology
         .read(|topology| topology.keys().cloned().collect());

@@ -5,13 +5,13 @@
 //! is treated as corrupt and rebuilt (`leveret_raft::rebuild`).
 //!
 //! Each peer is asked once, with a timeout of [`RESPONSE_TIMEOUT`]. If all nodes start at the same time, a stale directory is not detected.
-//! [`super::restore`] restores a whole cluster from a backup.
+//! [`crate::run::backup::restore`] restores a whole cluster from a backup.
 
 use std::path::Path;
 use std::time::Duration;
 
-use super::formation::Membership;
-use super::start::Cluster;
+use crate::run::membership::Members;
+use crate::run::membership::formation::Membership;
 use leveret_base::{HashMap, NodeId, SetId};
 use leveret_raft::ACKNOWLEDGED_UNKNOWN;
 use leveret_replication::peer::PeerLinks;
@@ -78,14 +78,18 @@ pub async fn known_to_peers(links: &PeerLinks, membership: &Membership) -> Known
     known_to_peers
 }
 
-impl Cluster {
+impl Members {
     /// Handles [`PeerRequest::LastSeen`].
-    pub(super) fn last_seen(&self, node: NodeId) -> PeerResponse {
-        let record = self.topology.read(|topology| topology.node(node).cloned());
+    pub(crate) fn last_seen(&self, node: NodeId) -> PeerResponse {
+        let record = self
+            .cluster
+            .topology
+            .read(|topology| topology.node(node).cloned());
         let sets = self
+            .cluster
             .sets()
             .filter_map(|(set, handle)| Some((set, handle.group()?)));
-        let groups = sets.chain([(SetId::TOPOLOGY, self.topology_group.clone())]);
+        let groups = sets.chain([(SetId::TOPOLOGY, self.cluster.topology_group.clone())]);
         let led = groups.filter(|(_, group)| group.is_leader());
         let held = led.filter_map(|(set, group)| {
             let held = group.replication().get(&node).copied().flatten()?;

@@ -10,7 +10,7 @@ use leveret_queue::set::{Reply, SetMachine};
 use leveret_raft::Group;
 use leveret_topology::SetRecord;
 
-use super::start::{Cluster, StartError};
+use crate::run::sets::{Cluster, StartError};
 use leveret_replication::outbox::Outbox;
 use leveret_replication::pages::SetPages;
 use leveret_replication::peer::HostedSet;
@@ -22,7 +22,7 @@ use leveret_replication::set_handle::SetHandle;
 
 impl Cluster {
     /// Starts this node's replica of a set, if it does not run yet.
-    pub(super) async fn host(&self, record: &SetRecord) -> Result<(), StartError> {
+    pub(crate) async fn host(&self, record: &SetRecord) -> Result<(), StartError> {
         match self.table.get(record.id) {
             Some(SetHandle::Remote { outbox, remote }) if !remote.has_replica() => {
                 remote.attach_replica(start_set(self, record, Arc::clone(outbox), true).await?);
@@ -39,18 +39,18 @@ impl Cluster {
     }
 
     /// Returns the Raft group of this node's replica of a broker set, even if the replica is still catching up.
-    pub(super) fn group_of(&self, set: SetId) -> Option<Group> {
+    pub(crate) fn group_of(&self, set: SetId) -> Option<Group> {
         self.table.get(set).and_then(SetHandle::any_group)
     }
 
     /// Returns the Raft groups of all replicas of broker sets that run on this node.
-    pub(super) fn broker_groups(&self) -> impl Iterator<Item = (SetId, Group)> {
+    pub(crate) fn broker_groups(&self) -> impl Iterator<Item = (SetId, Group)> {
         let sets = self.table.used();
         sets.filter_map(|set| Some((set, self.group_of(set)?)))
     }
 
     /// Returns the Raft groups of all replicas that run on this node, starting with the topology's.
-    pub(super) fn all_groups(&self) -> impl Iterator<Item = (SetId, Group)> {
+    pub(crate) fn all_groups(&self) -> impl Iterator<Item = (SetId, Group)> {
         std::iter::once((SetId::TOPOLOGY, self.topology_group.clone())).chain(self.broker_groups())
     }
 }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use leveret_base::ClusterLevel;
 use leveret_topology::{MembersCommand, NodeProfile, NodeRole, SetRecord, TopologyCommand};
 
-use super::start::Cluster;
+use crate::run::sets::Cluster;
 use leveret_replication::outbox::SetUnavailable;
 
 /// Stores this node's profile. Below feature level 6, leaves that to a task that waits for the level.
-pub(super) async fn store(cluster: &Arc<Cluster>) -> Result<(), SetUnavailable> {
+pub(crate) async fn store(cluster: &Arc<Cluster>) -> Result<(), SetUnavailable> {
     if cluster.supports_profiles() {
         return cluster.store_profile().await;
     }
@@ -57,21 +57,5 @@ impl Cluster {
             );
         }
         Ok(())
-    }
-
-    /// Returns a line of `leveret cluster status` with each node's zone and role, if any node has a zone or is an access node.
-    pub(super) fn zone_lines(&self) -> String {
-        self.topology.read(|topology| {
-            let profiles = &topology.layout().profiles;
-            let is_plain = |one: &NodeProfile| one.zone.is_none() && one.role == NodeRole::Storage;
-            if profiles.values().all(is_plain) {
-                return String::new();
-            }
-            let lines = profiles.iter().map(|(node, profile)| {
-                let zone = profile.zone.as_deref().unwrap_or_default();
-                format!("zone\t{node}\t{zone}\t{}\n", profile.role.name())
-            });
-            lines.collect()
-        })
     }
 }

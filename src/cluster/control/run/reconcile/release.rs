@@ -20,8 +20,8 @@ use leveret_base::{ClusterLevel, SetId};
 use leveret_raft::Group;
 use leveret_topology::{SetRecord, Topology};
 
-use super::leftovers::Leftovers;
-use super::start::Cluster;
+use crate::run::reconcile::Reconciler;
+use crate::run::reconcile::leftovers::Leftovers;
 use leveret_replication::peer::HostedSet;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse, ReleaseRequest};
 
@@ -33,39 +33,46 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// For each reassigned replica, the last time at which it asked as a voter, or else was first seen to be reassigned.
 #[derive(Debug, Default)]
-pub(super) struct Releases(BTreeMap<SetId, Instant>);
+pub(crate) struct Releases(BTreeMap<SetId, Instant>);
 
-impl Cluster {
+impl Reconciler {
     /// Stops and deletes the replicas of removed sets, and those that their leaders release.
-    pub(super) async fn release_replicas(
+    pub(crate) async fn release_replicas(
         &self,
         releases: &mut Releases,
         leftovers: &mut Leftovers,
     ) {
-        if self.topology.read(Topology::level) < ClusterLevel::SIXTH {
+        if self.cluster.topology.read(Topology::level) < ClusterLevel::SIXTH {
             return;
         }
         let before = std::mem::take(&mut releases.0);
-        for set in self.table.used() {
-            if self.topology.read(|topology| topology.is_removed(set)) {
+        for set in self.cluster.table.used() {
+            if self
+                .cluster
+                .topology
+                .read(|topology| topology.is_removed(set))
+            {
                 self.drop_removed_set(set, leftovers).await;
                 continue;
             }
-            let (Some(record), Some(group)) =
-                (self.record_without_this_node(set), self.group_of(set))
-            else {
+            let (Some(record), Some(group)) = (
+                self.record_without_this_node(set),
+                self.cluster.group_of(set),
+            ) else {
                 continue;
             };
             let since = before.get(&set).copied().unwrap_or_else(Instant::now);
             let since = releases.0.entry(set).or_insert(since);
-            if group.members().voters.contains_key(&self.pipe.node) {
+            if group.members().voters.contains_key(&self.cluster.pipe.node) {
                 if since.elapsed() < VOTER_REQUEST_INTERVAL {
                     continue;
                 }
                 *since = Instant::now();
             }
             let may_wait = since.elapsed() < CATCH_UP_TIMEOUT;
-            if !self.supervisor.is_stopping() && self.request_release(&record, may_wait).await {
+            if !self.cluster.supervisor.is_stopping()
+                && self.request_release(&record, may_wait).await
+            {
                 self.stop_replica(set).await;
                 tracing::info!(%set, "the set's leader has released the replica here; this node's clients now use the other replicas");
                 // If the replica was assigned to this node again in the meantime, it restarts with its files.
@@ -77,14 +84,14 @@ impl Cluster {
     }
 
     fn record_without_this_node(&self, set: SetId) -> Option<SetRecord> {
-        self.topology.read(|topology| {
+        self.cluster.topology.read(|topology| {
             let record = topology.set(set)?;
-            (!record.members.contains(&self.pipe.node)).then(|| record.clone())
+            (!record.members.contains(&self.cluster.pipe.node)).then(|| record.clone())
         })
     }
 
     async fn drop_removed_set(&self, set: SetId, leftovers: &mut Leftovers) {
-        let Some(remote) = self.table.remote(set) else {
+        let Some(remote) = self.cluster.table.remote(set) else {
             return;
         };
         if remote.has_replica() {
@@ -92,17 +99,17 @@ impl Cluster {
             self.delete_replica(set, leftovers).await;
         }
         remote.mark_removed();
-        self.table.mark_removed(set);
+        self.cluster.table.mark_removed(set);
     }
 
     /// Switches this node's clients to a watch, and stops the replica.
     async fn stop_replica(&self, set: SetId) {
-        let Some(remote) = self.table.remote(set) else {
+        let Some(remote) = self.cluster.table.remote(set) else {
             return;
         };
-        self.table.mark_not_hosted(set);
+        self.cluster.table.mark_not_hosted(set);
         let group = remote.detach_replica().await;
-        self.options.hub.remove(set);
+        self.cluster.options.hub.remove(set);
         if let Some(group) = group
             && let Err(error) = group.shutdown().await
         {
@@ -112,19 +119,19 @@ impl Cluster {
 
     /// Asks the set's members to release the replica here. Returns true if the leader has done so.
     async fn request_release(&self, record: &SetRecord, may_wait: bool) -> bool {
-        let handle = self.table.get(record.id);
+        let handle = self.cluster.table.get(record.id);
         // This is `None` for a replica that does not serve the clients, because they still use their watch.
         let applied =
             handle.and_then(|handle| handle.with(|replica| replica.machine().applied_index()));
         let request = PeerRequest::ReleaseReplica(ReleaseRequest {
             set: record.id,
-            node: self.pipe.node,
+            node: self.cluster.pipe.node,
             generation: record.generation,
             applied: applied.unwrap_or(0),
             needs_results: may_wait && applied.is_some(),
         });
-        let (links, request) = (&self.options.links, &request.encode());
-        let unreachable = self.neighbours.unreachable_ids();
+        let (links, request) = (&self.cluster.options.links, &request.encode());
+        let unreachable = self.cluster.neighbours.unreachable_ids();
         let members = record
             .members
             .iter()
@@ -147,7 +154,7 @@ impl Cluster {
     }
 
     /// Handles [`PeerRequest::ReleaseReplica`].
-    pub(super) async fn handle_release(&self, request: ReleaseRequest) -> PeerResponse {
+    pub(crate) async fn handle_release(&self, request: ReleaseRequest) -> PeerResponse {
         match self.try_release(request).await {
             Ok(()) => PeerResponse::Acknowledged,
             Err(reason) => PeerResponse::Refused(reason.to_owned()),
@@ -157,12 +164,13 @@ impl Cluster {
     async fn try_release(&self, request: ReleaseRequest) -> Result<(), &'static str> {
         let ReleaseRequest { set, node, .. } = request;
         let remote = self
+            .cluster
             .table
             .remote(set)
             .ok_or("this node has no replica of the set")?;
         let lock = timeout(REQUEST_TIMEOUT, remote.membership_change.lock()).await;
         let _lock = lock.map_err(|_| "another membership change is under way")?;
-        let hosted = self.options.hub.hosted(set);
+        let hosted = self.cluster.options.hub.hosted(set);
         let leading = hosted.filter(|hosted| hosted.group.as_ref().is_some_and(Group::is_leader));
         let Some(HostedSet {
             group: Some(group),
@@ -172,7 +180,7 @@ impl Cluster {
         else {
             return Err("this node does not lead the set");
         };
-        let is_reassigned = self.topology.read(|topology| {
+        let is_reassigned = self.cluster.topology.read(|topology| {
             let record = topology.set(set);
             record.is_some_and(|record| {
                 record.generation == request.generation && !record.members.contains(&node)

@@ -12,7 +12,7 @@ use leveret_raft::Group;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_topology::SetRecord;
 
-use super::start::Cluster;
+use crate::run::sets::Cluster;
 
 /// A node that does not send its report within this time is left out.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -89,7 +89,7 @@ impl ReplicaReport {
     }
 
     /// Returns the replica's line of `leveret cluster status`, and a line with its voters for [`GroupStatus`].
-    pub(super) fn lines(&self, node: NodeId) -> String {
+    pub(crate) fn lines(&self, node: NodeId) -> String {
         let role = match (self.leading, self.leader) {
             (true, _) => "leader",
             (false, Some(_)) => "follower",
@@ -112,7 +112,7 @@ fn joined<'a>(nodes: impl Iterator<Item = &'a NodeId>) -> String {
 
 /// The members of a Raft group as its leader reports them. Without a leader, all that any of its replicas reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct GroupStatus {
+pub(crate) struct GroupStatus {
     pub has_leader: bool,
     /// True if no membership change is under way.
     pub committed: bool,
@@ -195,7 +195,7 @@ impl Cluster {
     }
 
     /// Returns a node's report, or `None` if the node does not send it in time.
-    pub(super) async fn report_of(&self, node: NodeId) -> Option<String> {
+    pub(crate) async fn report_of(&self, node: NodeId) -> Option<String> {
         if node == self.pipe.node {
             return Some(self.report());
         }
@@ -213,7 +213,7 @@ impl Cluster {
     }
 
     /// Requests the status of their groups from all nodes that are not known to be unreachable.
-    pub(super) async fn group_statuses(&self) -> BTreeMap<SetId, GroupStatus> {
+    pub(crate) async fn group_statuses(&self) -> BTreeMap<SetId, GroupStatus> {
         let ((nodes, sets), unreachable) = (self.records(), self.neighbours.unreachable_ids());
         let reachable = nodes.iter().filter(|node| !unreachable.contains(&node.id));
         let reports = futures_util::future::join_all(reachable.map(|node| self.report_of(node.id)));
@@ -222,7 +222,7 @@ impl Cluster {
     }
 
     /// Returns a node's name for a message, or its id if it has no name.
-    pub(super) fn name_of(&self, node: NodeId) -> String {
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
         let name = self
             .topology
             .read(|topology| Some(topology.node(node)?.name.clone()));
@@ -231,9 +231,17 @@ impl Cluster {
     }
 
     /// Returns the names of nodes as a list for a message.
-    pub(super) fn names_of<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+    pub(crate) fn names_of<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
         let names: Vec<String> = nodes.into_iter().map(|node| self.name_of(*node)).collect();
         names.join(", ")
+    }
+}
+
+impl Cluster {
+    /// Describes this node's replicas.
+    pub(crate) fn report(&self) -> String {
+        let replicas = self.replicas();
+        replicas.map(|one| one.lines(self.pipe.node)).collect()
     }
 }
 

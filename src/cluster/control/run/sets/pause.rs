@@ -1,6 +1,6 @@
 //! An operator's request to pause or resume a queue's deliveries.
 //!
-//! The request changes the queue's record. The leader of each broker set then reconfigures its partition ([`super::policies`]), even if
+//! The request changes the queue's record. The leader of each broker set then reconfigures its partition ([`crate::run::sets::policies`]), even if
 //! this node fails. This node only waits for that, so that the change is in effect when it reports success.
 
 use std::time::Duration;
@@ -9,7 +9,7 @@ use leveret_base::{QueueId, SetId};
 use leveret_queue::set::{Command, PauseState, Reply};
 use leveret_topology::{PauseQueue, TopologyCommand, TopologyReply};
 
-use super::start::Cluster;
+use crate::run::sets::Cluster;
 
 /// Time limit for changing the record, and again for reaching all partitions.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::rejoin::fetch_formation;
-use super::start::Cluster;
+use crate::run::membership::rejoin::fetch_formation;
+use crate::run::sets::Cluster;
 use leveret_replication::peer::PeerLinks;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -1,9 +1,9 @@
 //! The scheduler's view of broker sets and queues, for `leveret cluster status`, the management API and the doctor.
 
-use super::balance::{DISK_ALARM, DISK_FULL};
-use super::moves::QueueRules;
-use super::placement::has_quorum;
-use super::start::Cluster;
+use crate::run::balance::{DISK_ALARM, DISK_FULL};
+use crate::run::moves::QueueRules;
+use crate::run::sets::Cluster;
+use crate::run::sets::placement::has_quorum;
 use leveret_base::SetId;
 use leveret_replication::load_report::SetLoad;
 use leveret_topology::{FailoverMode, QueueRecord, Topology};
@@ -110,5 +110,22 @@ impl Cluster {
             failover: rules.failover(active),
             failover_limit: rules.failover_limit(active),
         }
+    }
+}
+
+impl Cluster {
+    /// Returns the controller's balance mode if it is known, and the reason why the controller makes no load decisions if there is one.
+    #[must_use]
+    pub fn balance_status(&self) -> (Option<String>, Option<String>) {
+        let Some(load) = self.load() else {
+            let level = self.topology.read(|topology| topology.level());
+            let reason = match level < leveret_base::ClusterLevel::SIXTH {
+                true => "scheduling needs feature level 6",
+                false => "this node has no recent answer from the controller",
+            };
+            return (None, Some(reason.to_owned()));
+        };
+        let waiting = Some(load.waiting.clone()).filter(|reason| !reason.is_empty());
+        (Some(load.mode.clone()), waiting)
     }
 }

@@ -9,7 +9,7 @@
 //! each broker set. Once that is applied here, any revocation of its leases has been applied too.
 //!
 //! While the controller does not respond, for example because the topology has no quorum, the node sends the same command to each broker
-//! set at intervals. Each such renewal is valid in that set for the same time, because [`super::controller`] waits that long after it
+//! set at intervals. Each such renewal is valid in that set for the same time, because [`crate::run::controller`] waits that long after it
 //! learns of one. Controllers wait from feature level 6 on.
 //!
 //! Deliveries that are already in a connection's output buffer are sent in any case. Local sets need no presence.
@@ -22,7 +22,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::start::Cluster;
+use crate::run::sets::Cluster;
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_queue::set::{Command, Reply};
 use leveret_replication::outbox::Outbox;
@@ -239,7 +239,7 @@ impl Cluster {
     }
 
     /// Checks in with the controller. Returns the latest time at which it is known to have counted this node as present.
-    pub(super) async fn check_in(&self, limit: Duration) -> Option<Instant> {
+    pub(crate) async fn check_in(&self, limit: Duration) -> Option<Instant> {
         let now = Instant::now();
         if self.topology_group.is_leader() {
             // No other node can be elected until a majority has not heard from this leader for an election timeout.
@@ -258,7 +258,7 @@ impl Cluster {
     }
 
     /// Handles [`PeerRequest::CheckIn`].
-    pub(super) fn handle_check_in(&self, node: NodeId) -> PeerResponse {
+    pub(crate) fn handle_check_in(&self, node: NodeId) -> PeerResponse {
         if !self.topology_group.is_leader() {
             return PeerResponse::Refused("this node does not lead the topology".to_owned());
         }

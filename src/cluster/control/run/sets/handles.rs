@@ -11,7 +11,7 @@ use leveret_replication::peer_replicas::PeerReplicas;
 use leveret_replication::remote::{AttachedReplica, RemoteSet};
 use leveret_replication::set_handle::SetHandle;
 
-use super::start::Cluster;
+use crate::run::sets::Cluster;
 
 impl Cluster {
     /// Returns the handle of any set that exists. The first use opens the pipe to it. Commands wait there until the local replica has

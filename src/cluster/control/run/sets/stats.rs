@@ -13,7 +13,7 @@ use bytes::Bytes;
 use leveret_base::NodeId;
 use leveret_raft::BoxFuture;
 
-use super::start::Cluster;
+use crate::run::sets::Cluster;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 
 /// The longest wait for the responses to a request.
@@ -37,7 +37,7 @@ impl StatsService {
         }
     }
 
-    pub(super) async fn handle_request(&self, request: Bytes) -> PeerResponse {
+    pub(crate) async fn handle_request(&self, request: Bytes) -> PeerResponse {
         match self.answer.get() {
             Some(answer) => PeerResponse::Stats(answer(request).await),
             None => PeerResponse::Refused("the node does not provide statistics yet".to_owned()),

@@ -6,7 +6,7 @@
 //! A directory that is in use is not changed. A node refuses to start from an unfinished restore, because the caller
 //! writes the node's identity last.
 //!
-//! The backup format is in [`super::backup`].
+//! The backup format is in [`crate::run::backup`].
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::backup::{BEGIN, END, FRAME, HEAD_BYTES, MAGIC, RESTART, VERSION};
-use super::formation::{Candidate, Membership, single_node_cluster};
+use crate::run::backup::{BEGIN, END, FRAME, HEAD_BYTES, MAGIC, RESTART, VERSION};
+use crate::run::membership::formation::{Candidate, Membership, single_node_cluster};
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_log::{self as log, OsDisk, PageFiles};
 use leveret_queue::set::{MemoryPages, SetMachine};

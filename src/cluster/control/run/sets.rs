@@ -1,0 +1,274 @@
+//! [`Cluster`]: a node's sets and its copy of the topology. This is all that the core sees, and what every part of the control plane shares.
+
+pub(crate) mod addresses;
+pub(crate) mod conditions;
+pub(crate) mod flush;
+pub(crate) mod handles;
+pub(crate) mod keys;
+pub(crate) mod pause;
+pub(crate) mod placement;
+pub(crate) mod policies;
+pub(crate) mod presence;
+pub(crate) mod records;
+pub(crate) mod replicas;
+pub(crate) mod report;
+pub(crate) mod stats;
+pub(crate) mod stop;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use leveret_base::{ClusterLevel, NodeId, PipeId, SetId};
+use leveret_log::LogError;
+use leveret_queue::set::{Command, Reply};
+use leveret_raft::{Group, GroupOptions, RaftError};
+use leveret_runtime::Supervisor;
+use leveret_topology::{
+    Formation, InitialDefinitions, MembersCommand, QueueDefaults, TopologyCommand, TopologyReply,
+};
+
+use crate::run::balance::BalanceOptions;
+use crate::run::controller::FailureTimeouts;
+use crate::run::level::UpgradeOptions;
+use crate::run::load::LoadState;
+use crate::run::membership::formation::Membership;
+use crate::run::neighbours::Neighbours;
+use crate::run::sets::placement::Placement;
+use crate::run::sets::presence::Presence;
+use crate::run::sets::stats::StatsService;
+use leveret_replication::outbox::{Outbox, Reroutes, SetUnavailable};
+use leveret_replication::peer::{PeerHub, PeerLinks};
+use leveret_replication::registry::Registry;
+use leveret_replication::replica::SetEffects;
+use leveret_replication::set_handle::SetHandle;
+use leveret_replication::table::SetTable;
+use leveret_replication::topology_replica::SharedTopology;
+
+/// The longest wait of background work for this node's copy of the topology to catch up.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An error starting a node's sets.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// A replica could not start.
+    #[error("set {set}: {error}")]
+    Replica {
+        /// The set.
+        set: SetId,
+        /// The cause.
+        error: RaftError,
+    },
+    /// The index pages could not be opened.
+    #[error("set {set}: index pages: {error}")]
+    Pages {
+        /// The set.
+        set: SetId,
+        /// The cause.
+        error: LogError,
+    },
+    /// The node was removed from the cluster.
+    #[error(
+        "this node was removed from the cluster; to rejoin as a new member, empty its data directory and start it again"
+    )]
+    Removed,
+    /// The node's first command got no reply.
+    #[error(transparent)]
+    Unavailable(#[from] SetUnavailable),
+}
+
+/// The options for starting a node's sets.
+pub struct ClusterOptions {
+    /// The data directory. Each set is stored in `sets/<id>` below it.
+    pub data_dir: PathBuf,
+    /// This node and incarnation.
+    pub pipe: PipeId,
+    /// This node's name.
+    pub name: String,
+    /// The address at which peers reach it, or empty if they cannot.
+    pub address: String,
+    /// The token that identifies its data directory.
+    pub token: u64,
+    /// The cluster it became a member of.
+    pub membership: Membership,
+    /// Connections to other nodes.
+    pub links: PeerLinks,
+    /// The sets and handlers that this node serves to its peers.
+    pub hub: Arc<PeerHub>,
+    /// Raft and log options of a set.
+    pub group: Box<dyn Fn(SetId, PathBuf) -> GroupOptions + Send + Sync>,
+    /// The default user and vhost for an empty topology.
+    pub seed: Option<InitialDefinitions>,
+    /// Queue defaults from the configuration.
+    pub queue_defaults: QueueDefaults,
+    /// The times for which an unreachable node keeps its leases and replicas.
+    pub timeouts: FailureTimeouts,
+    /// This node's zone, role and other placement settings.
+    pub profile: leveret_topology::NodeProfile,
+    /// Load-based scheduling and failover.
+    pub balance: BalanceOptions,
+    /// The supported feature level, and the delay before raising the cluster's.
+    pub upgrades: UpgradeOptions,
+}
+
+/// The sets of this node, and the topology.
+pub struct Cluster {
+    /// This node and incarnation.
+    pub pipe: PipeId,
+    /// The registry of consumers, which also generates IDs.
+    pub registry: Arc<Registry>,
+    /// This node's readable copy of the topology.
+    pub topology: Arc<SharedTopology>,
+    /// The channel of leader effects for the node's worker.
+    pub effects: SetEffects,
+    /// Serves this node's statistics to its peers.
+    pub stats_service: StatsService,
+    /// The reachability of the other members.
+    pub neighbours: Arc<Neighbours>,
+    pub(crate) presence: Presence,
+    pub(crate) options: ClusterOptions,
+    pub(crate) topology_outbox: Arc<Outbox<TopologyReply>>,
+    pub(crate) topology_group: Group,
+    pub(crate) table: SetTable,
+    pub(crate) supervisor: Supervisor,
+    pub(crate) removed: CancellationToken,
+    pub(crate) seeded: AtomicBool,
+    /// Set once the replicas that this node had at startup are running.
+    pub(crate) is_serving: AtomicBool,
+    pub(crate) placement: Placement,
+    pub(in crate::run) load: LoadState,
+    pub(crate) reroutes: Reroutes,
+    /// The nodes that the controller may replace. Empty unless this node leads the topology.
+    pub(crate) lost_nodes: Mutex<BTreeSet<NodeId>>,
+    pub(crate) joining_other: CancellationToken,
+}
+
+impl Cluster {
+    /// This node's name.
+    #[must_use]
+    pub fn node_name(&self) -> &str {
+        &self.options.name
+    }
+
+    /// Returns a message authentication code for `bytes` that only members of this cluster can compute.
+    #[must_use]
+    pub fn seal(&self, bytes: &[u8]) -> [u8; 16] {
+        self.options.links.seal(bytes)
+    }
+
+    /// Returns whether this start found an empty topology and had defaults to seed it with. Several nodes that start at the same time may
+    /// all return true.
+    #[must_use]
+    pub fn seeded(&self) -> bool {
+        self.seeded.load(Ordering::Acquire)
+    }
+
+    /// Creates this node's pipe to a set. Its first commands open it and raise the set to the topology's feature level,
+    /// so that no client's command meets the rules of an earlier level in a new set.
+    pub(crate) fn open_pipe(&self, set: SetId) -> Arc<Outbox<Reply>> {
+        let outbox = Outbox::new(set, self.pipe);
+        outbox.mark_lapses_checked(self.presence.lapses());
+        outbox.push(&Command::OpenPipe);
+        let level = self.topology.read(|topology| topology.level());
+        if level > ClusterLevel::FIRST {
+            outbox.push(&Command::EnableLevel { level });
+        }
+        Arc::new(outbox)
+    }
+
+    /// Returns the broker sets with a replica on this node, and its local set.
+    pub fn sets(&self) -> impl Iterator<Item = (SetId, &SetHandle)> {
+        self.table.iter()
+    }
+
+    /// Returns the ID of this node's local set.
+    #[must_use]
+    pub fn local(&self) -> SetId {
+        SetId::local(self.pipe.node)
+    }
+
+    /// This node.
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        self.pipe.node
+    }
+
+    /// Submits a command to the topology, and returns the reply once this node's copy has applied it.
+    ///
+    /// # Errors
+    /// Currently never fails: it waits for as long as the topology has no leader. Callers handle errors as for any other set.
+    pub async fn submit_topology_command(
+        &self,
+        command: &TopologyCommand,
+    ) -> Result<TopologyReply, SetUnavailable> {
+        let mut bytes = BytesMut::new();
+        command.encode(&mut bytes);
+        loop {
+            // If this replica skipped the entry, the reply is lost. Topology commands are idempotent, so the command is sent again.
+            if let Ok(reply) = self.topology_outbox.request_opaque(&bytes).await {
+                return Ok(reply);
+            }
+        }
+    }
+
+    /// Completes when this node's copy has everything that was committed before the call.
+    ///
+    /// # Errors
+    /// [`SetUnavailable`] if the node stops first.
+    pub async fn topology_barrier(&self) -> Result<(), SetUnavailable> {
+        // A formation without nodes changes nothing, in every release.
+        let no_op = MembersCommand::Form(Formation {
+            cluster: 0,
+            nodes: Vec::new(),
+        });
+        let command = TopologyCommand::Members(no_op);
+        self.submit_topology_command(&command).await.map(drop)
+    }
+
+    /// Like [`Self::topology_barrier`], but needs no log entry on a leader that is up to date. Call it before deleting or dropping
+    /// anything because this node's copy lacks an object.
+    ///
+    /// # Errors
+    /// [`SetUnavailable`] if the node stops first.
+    pub async fn sync_topology(&self) -> Result<(), SetUnavailable> {
+        if self.topology_group.is_up_to_date() {
+            return Ok(());
+        }
+        self.topology_barrier().await
+    }
+
+    /// Returns whether [`Self::sync_topology`] has succeeded within a few seconds. Background work that gets `false` tries again later.
+    pub async fn try_sync_topology(&self) -> bool {
+        let synced = tokio::time::timeout(SYNC_TIMEOUT, self.sync_topology());
+        matches!(synced.await, Ok(Ok(())))
+    }
+
+    /// The topology's Raft group.
+    #[must_use]
+    pub fn topology_group(&self) -> &Group {
+        &self.topology_group
+    }
+
+    /// Compacts each replica's log in turn, to free disk space.
+    pub async fn reclaim_disk_space(&self) {
+        let groups = self.sets().filter_map(|(_, handle)| handle.group());
+        for group in groups.chain([self.topology_group.clone()]) {
+            if let Err(error) = group.reclaim_disk_space().await {
+                tracing::warn!(%error, "cannot compact a replica's log to free disk space");
+            }
+        }
+    }
+}
+
+impl ClusterOptions {
+    /// Returns the directory of a set's replica.
+    pub(crate) fn set_dir(&self, set: SetId) -> PathBuf {
+        self.data_dir.join("sets").join(set.to_string())
+    }
+}

@@ -1,0 +1,98 @@
+//! What this node knows of the cluster's members: their records, their health and their feature levels.
+
+use std::collections::BTreeSet;
+
+use crate::run::controller::UNREACHABLE_AFTER;
+use crate::run::planner::{self, ClusterState, NodeHealth};
+use crate::run::sets::Cluster;
+use leveret_base::{ClusterLevel, NodeId, QueueId, SetId};
+use leveret_queue::set::Command;
+use leveret_replication::outbox::SetUnavailable;
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::set_handle::SetHandle;
+use leveret_topology::{NodeRecord, SetRecord};
+
+const RESPONSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+
+impl Cluster {
+    /// Returns copies of the node records and the set records.
+    pub(crate) fn records(&self) -> (Vec<NodeRecord>, Vec<SetRecord>) {
+        self.topology.read(|topology| {
+            let nodes = topology.nodes().cloned().collect();
+            (nodes, topology.sets().cloned().collect())
+        })
+    }
+
+    /// Returns the nodes that miss the topology's heartbeats. Only the topology's leader knows them.
+    pub(in crate::run) fn node_health(&self, nodes: &[NodeRecord]) -> NodeHealth {
+        let ages = self.topology_group.last_contact().members;
+        let is_reachable = |node: &NodeId| {
+            let age = ages.get(node).copied().flatten();
+            *node == self.pipe.node || age.is_some_and(|age| age < UNREACHABLE_AFTER)
+        };
+        let ids = nodes.iter().map(|node| node.id);
+        let unreachable: BTreeSet<NodeId> = ids.filter(|node| !is_reachable(node)).collect();
+        let lost = &*self.lost_nodes.lock() & &unreachable;
+        NodeHealth { unreachable, lost }
+    }
+
+    /// Sends a command that changes nothing, and waits until the set has applied it and everything before it.
+    pub(crate) async fn round_trip(&self, set: SetId) -> Result<(), SetUnavailable> {
+        let inspect = Command::Inspect {
+            queue: QueueId(0),
+            touch: false,
+        };
+        self.set(set)
+            .ok_or(SetUnavailable)?
+            .request(&inspect)
+            .await
+            .map(drop)
+    }
+
+    /// Returns whether no member has ever restarted, which means that the cluster was never upgraded.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.topology
+            .read(|topology| topology.nodes().all(|node| node.incarnation <= 1))
+    }
+
+    /// Returns the level that the node at `address` supports, or `None` if it does not respond. The first release rejects the request,
+    /// which means level 1.
+    pub(crate) async fn level_at(&self, address: &str) -> Option<ClusterLevel> {
+        let request = self
+            .options
+            .links
+            .control(address, PeerRequest::Level.encode());
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, request)
+            .await
+            .ok()?
+            .ok()?;
+        match PeerResponse::decode(&response) {
+            Ok(PeerResponse::Level(level)) => Some(level),
+            _ => Some(ClusterLevel::FIRST),
+        }
+    }
+
+    /// Returns whether a set's feature level is still below the topology's. Callers then postpone ending leases, so that the new level's
+    /// rules apply.
+    pub(crate) fn set_level_lags(&self, handle: &SetHandle) -> bool {
+        let level = self.topology.read(|topology| topology.level());
+        handle.with(|replica| replica.machine().level() < level) == Some(true)
+    }
+
+    /// Returns the nodes that should vote in the topology, given those that vote now.
+    pub(in crate::run) fn wanted_topology_voters(
+        &self,
+        nodes: &[NodeRecord],
+        voters: &BTreeSet<NodeId>,
+        health: &NodeHealth,
+    ) -> BTreeSet<NodeId> {
+        let state = ClusterState {
+            nodes: nodes.to_vec(),
+            layout: self.topology.read(|topology| topology.layout().clone()),
+            health: health.clone(),
+            ..ClusterState::default()
+        };
+        planner::topology_voters(&state, voters)
+    }
+}
