@@ -143,7 +143,10 @@ const CATEGORIES: [(&str, &str); 6] = [
         "leveret_session::server leveret_transport::connection leveret_core::connection::registration \
          leveret_core::node::access::login leveret_core::node::access::clients leveret_net::tls",
     ),
-    ("channel", "leveret_session leveret_core::consume::leases"),
+    (
+        "channel",
+        "leveret_session::channel leveret_core::consume::leases",
+    ),
     (
         "queue",
         "leveret_core::definitions::queues leveret_core::dead_letter leveret_core::consume::consumer \
