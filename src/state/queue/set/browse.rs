@@ -251,7 +251,7 @@ impl SetMachine {
             }
             MessageState::Leased => self.browse_leased(queue, &mut page),
             MessageState::Delayed => {
-                for (due, piece) in queue.delayed.iter() {
+                for (due, piece) in queue.delayed.runs().iter() {
                     if page.is_full() {
                         break;
                     }

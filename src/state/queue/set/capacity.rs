@@ -66,11 +66,7 @@ impl SetMachine {
     #[must_use]
     pub fn queue_demand(&self, queue: QueueId) -> Option<QueueDemand> {
         let queue = self.queues.get(&queue)?;
-        let consumers = if queue.config.single_active {
-            queue.active.as_slice()
-        } else {
-            &queue.attached
-        };
+        let consumers = queue.subscribers.serving(&queue.config);
         let mut consumers = consumers
             .iter()
             .filter_map(|id| self.context.consumers.get(id));
@@ -78,8 +74,8 @@ impl SetMachine {
             |consumer: &Consumer| consumer.priority >= 0 && self.context.capacity(consumer) > 0;
         let is_empty = queue.ready + queue.pooled() == 0 && !queue.is_paused_or_held();
         Some(QueueDemand {
-            ready: queue.ready + queue.pooled() + queue.delayed_count,
-            ready_bytes: Some(queue.ready_bytes + queue.delayed_bytes),
+            ready: queue.ready + queue.pooled() + queue.delayed.count(),
+            ready_bytes: Some(queue.ready_bytes + queue.delayed.bytes()),
             wants_messages: is_empty && (!queue.waiting_nodes.is_empty() || consumers.any(is_free)),
         })
     }
@@ -91,11 +87,7 @@ impl SetMachine {
         let Some(queue) = self.queues.get(&queue) else {
             return capacity;
         };
-        let active = if queue.config.single_active {
-            queue.active.as_slice()
-        } else {
-            &queue.attached
-        };
+        let active = queue.subscribers.serving(&queue.config);
         for consumer in active
             .iter()
             .filter_map(|id| self.context.consumers.get(id))

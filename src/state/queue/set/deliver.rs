@@ -3,12 +3,11 @@
 //! After [`Queue::dispatch`], no consumer that is eligible for a ready message has spare capacity, unless more messages have expired at the
 //! head than one step may drop. The order of messages is kept in queue.rs.
 
-use std::cmp::Reverse;
-
 use super::command::{Credit, Overflow};
 use super::effect::{DeathReason, Delivery, Effect, Effects};
 use super::lease::{LeasedRun, Piece, Timer};
 use super::pages::NEVER;
+use super::queue::QueueTimer;
 use super::queue::{Queue, QueueContext};
 use leveret_base::ConsumerId;
 
@@ -31,38 +30,11 @@ impl Queue {
             return None;
         }
         if self.config.single_active {
-            let id = self.active?;
-            if self.successor.is_some_and(|successor| successor != id) {
-                // The active consumer gets no more messages, and hands over once it has settled those it holds.
-                return None;
-            }
+            let id = self.subscribers.sole(&self.config)?;
             let capacity = context.capacity(context.consumers.get(&id)?);
             return (capacity > 0).then_some((id, capacity, true));
         }
-        self.next_in_rotation(context)
-    }
-
-    /// Returns the next consumer with capacity, that capacity, and whether no other of its priority has any. Parks those without.
-    pub(super) fn next_in_rotation(
-        &mut self,
-        context: &mut QueueContext,
-    ) -> Option<(ConsumerId, u64, bool)> {
-        for ring in self.rotation.values_mut() {
-            while let Some(&id) = ring.front() {
-                let capacity = context
-                    .consumers
-                    .get(&id)
-                    .map_or(0, |c| context.capacity(c));
-                if capacity > 0 {
-                    return Some((id, capacity, ring.len() == 1));
-                }
-                ring.pop_front();
-                if let Some(consumer) = context.consumers.get_mut(&id) {
-                    consumer.parked = true;
-                }
-            }
-        }
-        None
+        self.subscribers.next_in_rotation(context)
     }
 
     /// Limits how many of `capacity` messages a consumer gets at once: only one if the queue has groups and the consumer acknowledges.
@@ -71,13 +43,6 @@ impl Queue {
         match self.groups.is_some() && !no_ack(&id) {
             true => 1,
             false => capacity,
-        }
-    }
-
-    pub(super) fn rotate(&mut self, id: ConsumerId, context: &QueueContext) {
-        let priority = context.consumers.get(&id).map_or(0, |c| c.priority);
-        if let Some(ring) = self.rotation.get_mut(&Reverse(priority)) {
-            ring.rotate_left(1);
         }
     }
 
@@ -101,7 +66,7 @@ impl Queue {
             let part = if all { piece } else { piece.split(max as u32) };
             self.deliver(id, part, None, context, effects);
             if !alone {
-                self.rotate(id, context);
+                self.subscribers.rotate(context.priority_of(id));
             }
             if all {
                 return None;
@@ -113,7 +78,13 @@ impl Queue {
     /// Delivers ready messages while a consumer has capacity. Then enforces the length limit, arms the expiry timer and serves the readers
     /// of retained messages.
     pub(super) fn dispatch(&mut self, context: &mut QueueContext, effects: &mut Effects) {
-        self.hand_over(context);
+        let is_idle = |id| {
+            context
+                .consumers
+                .get(&id)
+                .is_none_or(|one| one.unsettled == 0)
+        };
+        self.subscribers.hand_over(is_idle);
         if self
             .pool
             .as_ref()
@@ -143,7 +114,7 @@ impl Queue {
             };
             self.deliver(id, piece, None, context, effects);
             if !alone {
-                self.rotate(id, context);
+                self.subscribers.rotate(context.priority_of(id));
             }
         }
         self.fill_pool(context, effects);
@@ -164,8 +135,8 @@ impl Queue {
         let length_max = self.config.max_length.unwrap_or(u64::MAX);
         let bytes_max = self.config.max_length_bytes.unwrap_or(u64::MAX);
         while self.ready > self.replay_count {
-            let length = self.ready - self.replay_count + self.delayed_count;
-            let bytes = self.ready_bytes - self.replay_bytes + self.delayed_bytes;
+            let length = self.ready - self.replay_count + self.delayed.count();
+            let bytes = self.ready_bytes - self.replay_bytes + self.delayed.bytes();
             if length <= length_max && bytes <= bytes_max {
                 return;
             }
@@ -192,12 +163,7 @@ impl Queue {
             let head = self.head(level as u8, context.store.get_mut());
             if let Some(piece) = head {
                 let at = piece.run.expires_at;
-                QueueContext::arm(
-                    &mut context.timers,
-                    &mut self.heads_armed,
-                    at,
-                    Timer::MessageExpiry(self.id),
-                );
+                self.arm(QueueTimer::MessageExpiry, at, context);
             }
         }
     }

@@ -303,6 +303,7 @@ impl Queue {
         }));
         let retries = self
             .delayed
+            .runs()
             .iter_full_runs()
             .filter(|piece| piece.acquired > 0);
         let locked: Vec<Piece> = locked.iter().chain(retries).copied().collect();
@@ -324,6 +325,7 @@ impl Queue {
         let mut locked: BTreeMap<u32, u64> = BTreeMap::new();
         let retries = self
             .delayed
+            .runs()
             .iter_full_runs()
             .filter(|piece| piece.acquired > 0);
         for piece in leased.iter().chain(retries).filter(|p| p.run.group > 0) {

@@ -19,6 +19,7 @@ use super::effect::{Reply, Rewound};
 use super::lease::{Piece, Timer};
 use super::page_access::PageContext;
 use super::pages::{NEVER, Run};
+use super::queue::QueueTimer;
 use super::queue::{Queue, QueueContext};
 use super::stream::StreamIndex;
 use super::stream_rules::retention_slack;
@@ -265,13 +266,12 @@ impl Queue {
         context.live.add(run.first, count);
         context.retained += count;
         context.retained_bytes += run.bytes();
-        if self.retention_armed.is_none() {
+        if self.timers.due(QueueTimer::Retention).is_none() {
             let at = context
                 .now
                 .plus(retain.rewind)
                 .plus(retention_slack(retain.rewind));
-            let armed = &mut self.retention_armed;
-            QueueContext::arm(&mut context.timers, armed, at, Timer::Retention(self.id));
+            self.arm(QueueTimer::Retention, at, context);
         }
     }
 
@@ -306,7 +306,7 @@ impl Queue {
                 consumer.in_flight.iter().for_each(&mut add);
             }
         }
-        self.delayed.iter_full_runs().for_each(&mut add);
+        self.delayed.runs().iter_full_runs().for_each(&mut add);
         for level in &self.levels {
             level.returned.values().for_each(&mut add);
         }
@@ -449,8 +449,7 @@ impl Queue {
             true => context.now.plus(Millis(1)),
             false => oldest.plus(retain.rewind).max(context.now).plus(wait),
         };
-        let armed = &mut self.retention_armed;
-        QueueContext::arm(&mut context.timers, armed, at, Timer::Retention(self.id));
+        self.arm(QueueTimer::Retention, at, context);
     }
 
     /// Stops retaining messages. Those already retained are released incrementally.
@@ -464,9 +463,8 @@ impl Queue {
             self.last_history_offset = self.last_history_offset.max(history.retained.next);
             context.add_garbage(history.retained);
         }
-        if let Some(at) = self.retention_armed.take() {
-            context.timers.remove(&(at, Timer::Retention(self.id)));
-        }
+        self.timers
+            .disarm(&mut context.timers, self.id, QueueTimer::Retention);
     }
 
     /// Number of retained messages.

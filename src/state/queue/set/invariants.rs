@@ -88,11 +88,11 @@ impl SetMachine {
                 queue.pooled()
             );
             let mut delayed = 0;
-            for (_, piece) in queue.delayed.iter() {
+            for (_, piece) in queue.delayed.runs().iter() {
                 add(piece.run.first, piece.run.count);
                 delayed += u64::from(piece.run.count);
             }
-            assert_eq!(queue.delayed_count, delayed);
+            assert_eq!(queue.delayed.count(), delayed);
             if queue.last_history_offset == 0
                 && queue.levels.iter().all(|level| level.history.is_none())
             {
@@ -133,7 +133,7 @@ impl SetMachine {
             for (sum, part) in sums.iter_mut().zip([
                 ready + queue.pooled(),
                 unsettled,
-                queue.attached.len() as u64,
+                queue.subscribers.attached().len() as u64,
                 1,
             ]) {
                 *sum += part;
@@ -190,7 +190,7 @@ impl SetMachine {
         };
         let levels = queue.levels.iter();
         let returned = levels.flat_map(|level| level.returned.values());
-        let waits = returned.chain(queue.delayed.iter_full_runs());
+        let waits = returned.chain(queue.delayed.runs().iter_full_runs());
         waits.for_each(|piece| add(piece, 1));
         for (id, consumer) in &self.context.consumers {
             let own = u32::from(*id == receiver_of(queue.id));
@@ -285,8 +285,7 @@ impl SetMachine {
                 continue;
             }
             let limited = consumer.limited && !consumer.no_ack;
-            let successor = queue.successor.is_none_or(|successor| successor == *id);
-            let eligible = !queue.config.single_active || (queue.active == Some(*id) && successor);
+            let eligible = !queue.config.single_active || queue.sole_consumer() == Some(*id);
             let delivers = !queue.withholds_deliveries(&self.context);
             let waiting = eligible && delivers && !limited && self.has_deliverable(queue);
             let next = queue

@@ -18,6 +18,7 @@ use super::deduplication::ForwardedMessages;
 use super::lease::Timer;
 use super::legacy::{OldRule, Rules};
 use super::page_access::{PageAccess, PageContext};
+use super::queue::QueueTimer;
 use super::queue::{Queue, QueueContext};
 use super::{
     Command, Effect, Effects, Enqueue, LiveMap, MemoryPages, PageError, Pages, PublishIdentity,
@@ -171,7 +172,7 @@ impl SetMachine {
             Timer::Leases(id) => self.expire_leases(id, at, budget, effects),
             Timer::MessageExpiry(id) => {
                 if let Some(queue) = self.queues.get_mut(&id) {
-                    queue.heads_armed = None;
+                    queue.timers.fired(QueueTimer::MessageExpiry);
                     if queue.is_stream() {
                         queue.drop_aged(at, budget, &mut self.context);
                     } else {
@@ -182,7 +183,7 @@ impl SetMachine {
             }
             Timer::Delayed(id) => {
                 if let Some(queue) = self.queues.get_mut(&id) {
-                    queue.delayed_armed = None;
+                    queue.timers.fired(QueueTimer::Delayed);
                     queue.release_due(at, budget, &mut self.context);
                     queue.dispatch(&mut self.context, effects);
                 }
@@ -190,7 +191,7 @@ impl SetMachine {
             Timer::QueueExpiry(id) => self.expire_queue(id, at, effects),
             Timer::Retention(id) => {
                 if let Some(queue) = self.queues.get_mut(&id) {
-                    queue.retention_armed = None;
+                    queue.timers.fired(QueueTimer::Retention);
                     queue.expire_history(budget, &mut self.context);
                     queue.dispatch(&mut self.context, effects);
                 }
@@ -205,11 +206,11 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
-        queue.expires_armed = None;
+        queue.timers.fired(QueueTimer::QueueExpiry);
         let Some(expires) = queue.config.expires else {
             return;
         };
-        if !queue.attached.is_empty() {
+        if !queue.subscribers.attached().is_empty() {
             return;
         }
         // The dead letters of a deleted queue do not wait for a missing or full target.
@@ -221,8 +222,7 @@ impl SetMachine {
         }
         let due = queue.last_used.plus(expires);
         if due > at {
-            let armed = &mut queue.expires_armed;
-            QueueContext::arm(&mut self.context.timers, armed, due, Timer::QueueExpiry(id));
+            queue.arm(QueueTimer::QueueExpiry, due, &mut self.context);
             return;
         }
         self.delete(id, effects);
@@ -355,7 +355,7 @@ impl SetMachine {
             }
             let pooled = queue.pool.iter().flat_map(|pool| &pool.messages);
             pooled.for_each(|piece| add(piece.run.first, piece.run.count));
-            let delayed = queue.delayed.iter();
+            let delayed = queue.delayed.runs().iter();
             delayed.for_each(|(_, p)| add(p.run.first, p.run.count));
         }
         let dead_letters = self.queues.values().map(|queue| &queue.dead_letters);

@@ -1,6 +1,5 @@
 //! The state machine of one broker set: its queues, leases, consumers and clock.
 
-mod active;
 mod annotations;
 mod browse;
 mod capacity;

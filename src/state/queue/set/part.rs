@@ -80,7 +80,7 @@ impl SetMachine {
     pub fn has_exclusive_consumer(&self, queue: QueueId) -> bool {
         self.queues
             .get(&queue)
-            .is_some_and(|queue| queue.exclusive.is_some())
+            .is_some_and(|queue| queue.subscribers.has_exclusive())
     }
 
     /// For every queue in this broker set, whether its partition is sealed and whether it is held.
@@ -126,7 +126,7 @@ impl SetMachine {
                 if std::mem::take(&mut queue.part.held)
                     && let Some(id) = active.and_then(|active| queue.consumer_on(active, context))
                 {
-                    queue.active = Some(id);
+                    queue.subscribers.activate(id);
                     queue.elect_active(context);
                 }
             }
@@ -158,14 +158,17 @@ impl Queue {
             let runs = consumer.in_flight.iter();
             unwritten += runs.map(|piece| u64::from(piece.run.count)).sum::<u64>();
         }
-        let active = self.active.filter(|_| self.config.single_active);
+        let active = self
+            .subscribers
+            .active()
+            .filter(|_| self.config.single_active);
         let active = active.and_then(|id| context.consumers.get(&id));
         PartStatus {
             sealed: self.part.sealed,
             held: self.part.held,
             undelivered: self.ready + self.pooled() + ahead,
             leased: self.unsettled + unwritten,
-            delayed: self.delayed_count,
+            delayed: self.delayed.count(),
             dead_letters: self.dead_letters.count(),
             retained: self.retained_count(),
             active: active.map(|consumer| (consumer.session, consumer.channel)),
@@ -174,7 +177,7 @@ impl Queue {
     }
 
     fn consumer_on(&self, channel: ConsumerChannel, context: &QueueContext) -> Option<ConsumerId> {
-        self.attached.iter().copied().find(|id| {
+        self.subscribers.attached().iter().copied().find(|id| {
             let consumer = context.consumers.get(id);
             consumer.is_some_and(|consumer| (consumer.session, consumer.channel) == channel)
         })

@@ -334,11 +334,11 @@ impl SetMachine {
             return Reply::Count(0);
         };
         let has_waiting = !self.rules.include(OldRule::OnlyReadyMessagesCount)
-            && (queue.delayed_count > 0 || !queue.dead_letters.is_empty());
+            && (queue.delayed.count() > 0 || !queue.dead_letters.is_empty());
         if if_empty && (queue.ready + queue.pooled() > 0 || has_waiting) {
             return Reply::NotEmpty;
         }
-        if if_unused && !queue.attached.is_empty() {
+        if if_unused && !queue.subscribers.attached().is_empty() {
             return Reply::InUse;
         }
         Reply::Count(self.delete(id, effects))
@@ -386,25 +386,23 @@ impl SetMachine {
         queue.close_pool(false, context, effects);
         let count = queue.purge(context);
         queue.discard_history(context);
-        for (_, piece) in queue.delayed.iter() {
+        for (_, piece) in queue.delayed.runs().iter() {
             context
                 .live
                 .remove(piece.run.first, u64::from(piece.run.count));
         }
-        let timers = [
-            (queue.heads_armed, Timer::MessageExpiry(id)),
-            (queue.delayed_armed, Timer::Delayed(id)),
-            (queue.expires_armed, Timer::QueueExpiry(id)),
-            (queue.contended.map(|(_, until)| until), Timer::Recall(id)),
-        ];
-        for (armed, timer) in timers {
-            if let Some(at) = armed {
-                context.timers.remove(&(at, timer));
-            }
+        let recall = queue.contended.map(|(_, until)| (until, Timer::Recall(id)));
+        for deadline in queue.timers.deadlines(id).chain(recall) {
+            context.timers.remove(&deadline);
         }
         context.totals.queues -= 1;
-        context.totals.consumers -= queue.attached.len() as u64;
-        for consumer in queue.attached.iter().chain(queue.readers.offsets.keys()) {
+        context.totals.consumers -= queue.subscribers.attached().len() as u64;
+        for consumer in queue
+            .subscribers
+            .attached()
+            .iter()
+            .chain(queue.readers.offsets.keys())
+        {
             effects.push(Effect::Cancelled(*consumer));
         }
         queue.notify_waiting_nodes(effects);

@@ -189,7 +189,7 @@ impl Queue {
             search.ready(at, &level.ready, first_undelivered);
         }
         if !search.wanted.is_empty() {
-            for (due, piece) in self.delayed.iter() {
+            for (due, piece) in self.delayed.runs().iter() {
                 let location = Location::Delayed(due);
                 search.run(&piece.run, location, |one, before| piece.slice(one, before));
                 if search.wanted.is_empty() {
@@ -216,8 +216,6 @@ impl Queue {
             if piece.acquired > 0 {
                 self.unlock_group(piece);
             }
-            self.delayed_count -= 1;
-            self.delayed_bytes -= piece.run.bytes();
             self.picked_delayed.insert(position, due);
             return;
         }

@@ -233,7 +233,8 @@ impl Queue {
             && config.retain.is_none()
             && config.max_length.or(config.max_length_bytes).is_none();
         let first = self
-            .attached
+            .subscribers
+            .attached()
             .first()
             .and_then(|id| context.consumers.get(id));
         let can_claim = |id: &ConsumerId| {
@@ -252,8 +253,8 @@ impl Queue {
             && self.lanes.is_none()
             && !self.part.sealed
             && !self.withholds_deliveries(context)
-            && self.attached.len() != 1
-            && self.attached.iter().all(can_claim)
+            && self.subscribers.attached().len() != 1
+            && self.subscribers.attached().iter().all(can_claim)
     }
 
     /// Moves ready messages into the pool while it has room and no consumer has capacity.
@@ -262,7 +263,7 @@ impl Queue {
             && let room = u64::from(pool.size).saturating_sub(pool.count)
             && room > 0
             && self.ready > 0
-            && self.next_in_rotation(context).is_none()
+            && self.subscribers.next_in_rotation(context).is_none()
             && let Some(level) = self.next_priority(context, effects)
             && let Some(head) = self.head(level, context.store.get_mut())
         {
@@ -319,7 +320,7 @@ impl Queue {
         }
         effects.push(Effect::Cancelled(pool.id));
         // Clients may hold pooled numbers whose claims have not arrived.
-        for id in &self.attached {
+        for id in self.subscribers.attached() {
             if let Some(consumer) = context.consumers.get_mut(id).filter(|one| !one.no_ack) {
                 consumer.next_no = consumer.next_no.max(pool.next_no);
             }

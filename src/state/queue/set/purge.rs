@@ -5,8 +5,9 @@
 //! settlement changes nothing. Neither kind changes a stream or forgets deduplication keys.
 
 use super::effect::{Effects, Reply};
-use super::lease::{TakenLeases, Timer};
+use super::lease::TakenLeases;
 use super::machine::SetMachine;
+use super::queue::QueueTimer;
 use super::queue::{Queue, QueueContext};
 use super::receiver_of;
 use leveret_base::{ConsumerId, QueueId};
@@ -38,7 +39,7 @@ impl SetMachine {
         let Some(queue) = queue.filter(|queue| !queue.is_stream()) else {
             return self.purge_ready(id, effects);
         };
-        let count = queue.ready + queue.pooled() + queue.delayed_count + queue.unsettled;
+        let count = queue.ready + queue.pooled() + queue.delayed.count() + queue.unsettled;
         queue.purge_delayed(&mut self.context);
         queue.discard_history(&mut self.context);
         let holders = queue.holders.clone();
@@ -106,16 +107,14 @@ impl Queue {
 
     /// Removes all delayed messages, including those that wait for a retry.
     fn purge_delayed(&mut self, context: &mut QueueContext) {
-        for (_, piece) in std::mem::take(&mut self.delayed).iter() {
+        for (_, piece) in std::mem::take(&mut self.delayed).runs().iter() {
             if piece.acquired > 0 {
                 self.unlock_group(&piece);
             }
             self.untrack(&piece);
             context.release_entries(&piece);
         }
-        (self.delayed_count, self.delayed_bytes) = (0, 0);
-        if let Some(at) = self.delayed_armed.take() {
-            context.timers.remove(&(at, Timer::Delayed(self.id)));
-        }
+        self.timers
+            .disarm(&mut context.timers, self.id, QueueTimer::Delayed);
     }
 }

@@ -3,14 +3,16 @@
 //! After every command, no eligible consumer has capacity while a message is ready. Leases are in lease.rs, and command handling is in
 //! machine.rs.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod delays;
+mod subscribers;
+mod timers;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::command::QueueConfig;
 use super::dead_letters::DeadLetters;
 use super::deduplication::DeduplicationWindow;
-use super::delayed::DelayedMessages;
 use super::effect::{DeadLetter, DeathReason, Effect, Effects};
 use super::fair::Lanes;
 use super::groups::MessageGroups;
@@ -24,7 +26,12 @@ use super::reader::HistoryReaders;
 use super::receive::ReturnedReceipt;
 use super::stream::StreamIndex;
 use super::{LiveMap, QueueCounters, QueueStats, SetTotals};
+use delays::{Delays, PickedDelays};
 use leveret_base::{ConsumerId, Millis, NodeId, Position, QueueId, SessionId, limits};
+use subscribers::Subscribers;
+use timers::QueueTimers;
+
+pub(super) use timers::QueueTimer;
 
 /// The state shared by all queues of a broker set.
 pub(super) struct QueueContext {
@@ -69,6 +76,12 @@ impl QueueContext {
         self.live.remove(piece.run.first, count);
     }
 
+    pub(super) fn priority_of(&self, id: ConsumerId) -> i32 {
+        self.consumers
+            .get(&id)
+            .map_or(0, |consumer| consumer.priority)
+    }
+
     pub(super) fn capacity(&self, consumer: &Consumer) -> u64 {
         let credit = consumer.available_credit();
         if !consumer.limited || consumer.no_ack {
@@ -94,38 +107,26 @@ pub(super) struct Queue {
     pub ready_bytes: u64,
     pub unsettled: u64,
     pub unsettled_bytes: u64,
-    pub delayed: DelayedMessages,
-    pub delayed_count: u64,
-    pub delayed_bytes: u64,
+    pub delayed: Delays,
     pub dead_letters: DeadLetters,
-    /// The consumers, in order of subscription.
-    pub attached: Vec<ConsumerId>,
-    pub rotation: BTreeMap<Reverse<i32>, VecDeque<ConsumerId>>,
-    pub active: Option<ConsumerId>,
-    /// The next single active consumer, where priority decides.
-    pub successor: Option<ConsumerId>,
-    pub exclusive: Option<ConsumerId>,
+    pub subscribers: Subscribers,
     /// The consumers and holders that may have leases from this queue.
     pub holders: BTreeSet<ConsumerId>,
     pub last_used: Millis,
     pub counters: QueueCounters,
-    pub heads_armed: Option<Millis>,
-    pub delayed_armed: Option<Millis>,
-    pub expires_armed: Option<Millis>,
+    pub timers: QueueTimers,
     /// Number of ready messages that a rewind restored. `replay_bytes` is their body size.
     pub replay_count: u64,
     pub replay_bytes: u64,
     /// The highest offset used by a discarded history.
     pub last_history_offset: u64,
-    pub retention_armed: Option<Millis>,
     pub deduplication: Option<Box<DeduplicationWindow>>,
     pub readers: HistoryReaders,
     /// Nodes to notify when a message is ready, with their incarnation.
     pub waiting_nodes: BTreeMap<NodeId, u64>,
     /// Messages that were received over HTTP and returned ([`super::receive`]).
     pub tracked: BTreeMap<Position, ReturnedReceipt>,
-    /// Delayed messages that were picked ([`super::pick`]), with the due time that applies if they are requeued.
-    pub picked_delayed: BTreeMap<Position, Millis>,
+    pub picked_delayed: PickedDelays,
     /// The state of the message groups, if the queue has them.
     pub groups: Option<Box<MessageGroups>>,
     /// The state of fair queuing, from the first message that uses it.
@@ -154,25 +155,16 @@ impl Queue {
             ready_bytes: 0,
             unsettled: 0,
             unsettled_bytes: 0,
-            delayed: DelayedMessages::default(),
-            delayed_count: 0,
-            delayed_bytes: 0,
+            delayed: Delays::default(),
             dead_letters: DeadLetters::default(),
-            attached: Vec::new(),
-            rotation: BTreeMap::new(),
-            active: None,
-            successor: None,
-            exclusive: None,
+            subscribers: Subscribers::default(),
             holders: BTreeSet::new(),
             last_used: now,
             counters: QueueCounters::default(),
-            heads_armed: None,
-            delayed_armed: None,
-            expires_armed: None,
+            timers: QueueTimers::default(),
             replay_count: 0,
             replay_bytes: 0,
             last_history_offset: 0,
-            retention_armed: None,
             deduplication: None,
             readers: HistoryReaders::default(),
             waiting_nodes: BTreeMap::new(),
@@ -192,10 +184,10 @@ impl Queue {
             ready_bytes: self.ready_bytes + self.pool.as_ref().map_or(0, |pool| pool.bytes),
             unsettled: self.unsettled,
             unsettled_bytes: self.unsettled_bytes,
-            delayed: self.delayed_count,
+            delayed: self.delayed.count(),
             dead_letters: self.dead_letters.count(),
-            consumers: u32::try_from(self.attached.len()).unwrap_or(u32::MAX),
-            active: self.active,
+            consumers: u32::try_from(self.subscribers.attached().len()).unwrap_or(u32::MAX),
+            active: self.subscribers.active(),
             retained: self.retained_count(),
             replayed: self.replay_count,
         }
@@ -467,33 +459,19 @@ impl Queue {
         if piece.acquired > 0 {
             self.lock_group(&piece);
         }
-        self.delayed_count += u64::from(piece.run.count);
-        self.delayed_bytes += piece.run.bytes();
         self.delayed.insert(due, piece);
-        QueueContext::arm(
-            &mut context.timers,
-            &mut self.delayed_armed,
-            due,
-            Timer::Delayed(self.id),
-        );
+        self.arm(QueueTimer::Delayed, due, context);
     }
 
     /// Makes up to `budget` delayed runs visible that were due at or before `at`.
     pub fn release_due(&mut self, at: Millis, budget: &mut usize, context: &mut QueueContext) {
-        while let Some((due, piece)) = self.delayed.first() {
+        while let Some((due, piece)) = self.delayed.runs().first() {
             if due > at || *budget == 0 {
-                QueueContext::arm(
-                    &mut context.timers,
-                    &mut self.delayed_armed,
-                    due,
-                    Timer::Delayed(self.id),
-                );
+                self.arm(QueueTimer::Delayed, due, context);
                 return;
             }
             *budget -= 1;
             self.delayed.pop_first();
-            self.delayed_count -= u64::from(piece.run.count);
-            self.delayed_bytes -= piece.run.bytes();
             if piece.acquired == 0 {
                 self.make_visible(piece, context);
             } else {
@@ -505,8 +483,8 @@ impl Queue {
 
     /// Number of messages of `size` bytes that fit within the length limits.
     pub fn remaining_capacity(&self, size: u32) -> u64 {
-        let mut length = self.ready - self.replay_count + self.delayed_count;
-        let mut bytes = self.ready_bytes - self.replay_bytes + self.delayed_bytes;
+        let mut length = self.ready - self.replay_count + self.delayed.count();
+        let mut bytes = self.ready_bytes - self.replay_bytes + self.delayed.bytes();
         if self.config.at_least_once {
             length += self.dead_letters.count();
             bytes += self.dead_letters.bytes();
@@ -529,35 +507,31 @@ impl Queue {
     pub fn touch(&mut self, context: &mut QueueContext) {
         self.last_used = context.now;
         if let Some(expires) = self.config.expires
-            && self.attached.is_empty()
+            && self.subscribers.attached().is_empty()
         {
             let at = context.now.plus(expires);
-            QueueContext::arm(
-                &mut context.timers,
-                &mut self.expires_armed,
-                at,
-                Timer::QueueExpiry(self.id),
-            );
+            self.arm(QueueTimer::QueueExpiry, at, context);
         }
+    }
+
+    /// Makes sure that the timer fires at `at` or before.
+    pub fn arm(&mut self, timer: QueueTimer, at: Millis, context: &mut QueueContext) {
+        self.timers.arm(&mut context.timers, self.id, timer, at);
+    }
+
+    /// Selects the active consumer, after a consumer was added or removed.
+    pub fn elect_active(&mut self, context: &QueueContext) {
+        self.subscribers
+            .elect(&self.config, |id| context.priority_of(id));
     }
 
     /// Detaches a consumer. Its leases remain.
     pub fn detach(&mut self, id: ConsumerId, context: &mut QueueContext) {
-        self.attached.retain(|other| *other != id);
-        self.rotation.retain(|_, ring| {
-            ring.retain(|other| *other != id);
-            !ring.is_empty()
-        });
+        self.subscribers.detach(id);
         if let Some(stream) = &mut self.stream {
             stream.waiting.remove(&id);
         }
-        if self.active == Some(id) {
-            self.active = None;
-        }
         self.elect_active(context);
-        if self.exclusive == Some(id) {
-            self.exclusive = None;
-        }
         context.totals.consumers -= 1;
         self.touch(context);
     }

@@ -84,7 +84,11 @@ impl SetMachine {
         effects.push(Effect::Recalled(id));
         self.track_returned(id, &taken);
         self.end_leases(id, &taken, effects, |queue, piece, context, effects| {
-            let competes = queue.attached.iter().any(|other| *other != id);
+            let competes = queue
+                .subscribers
+                .attached()
+                .iter()
+                .any(|other| *other != id);
             if competes && !queue.config.single_active && !awaited {
                 // Another consumer may have received later messages, so these are out of order.
                 return queue.requeue(piece, false, context, effects);
@@ -135,13 +139,7 @@ impl Queue {
 
     /// The only consumer that currently gets messages, if there is exactly one.
     pub(super) fn sole_consumer(&self) -> Option<ConsumerId> {
-        match (self.config.single_active, &self.attached[..]) {
-            (true, _) => self
-                .active
-                .filter(|id| self.successor.is_none_or(|successor| successor == *id)),
-            (false, [id]) => Some(*id),
-            (false, _) => None,
-        }
+        self.subscribers.sole(&self.config)
     }
 
     /// Leases the remaining ready messages to the sole consumer, up to its read-ahead limit.

@@ -299,11 +299,7 @@ impl Queue {
                 self.on_returned_removed(&piece);
                 self.remove_ready(&piece, context);
             }
-            _ => {
-                self.unlock_group(&piece);
-                self.delayed_count -= 1;
-                self.delayed_bytes -= piece.run.bytes();
-            }
+            _ => self.unlock_group(&piece),
         }
         self.untrack(&piece);
         context.totals.acked += 1;

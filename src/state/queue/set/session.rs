@@ -33,8 +33,8 @@ impl SetMachine {
             effects.push(reply(Reply::Subscribed));
             return;
         }
-        let alone = queue.attached.is_empty() && !queue.config.single_active;
-        if !read_only && (queue.exclusive.is_some() || (config.exclusive && !alone)) {
+        let alone = queue.subscribers.attached().is_empty() && !queue.config.single_active;
+        if !read_only && (queue.subscribers.has_exclusive() || (config.exclusive && !alone)) {
             effects.push(reply(Reply::ExclusiveUse));
             return;
         }
@@ -90,15 +90,9 @@ impl SetMachine {
             queue.start_contention(&mut self.context);
         }
         self.context.totals.consumers += 1;
-        queue.attached.push(id);
         queue
-            .rotation
-            .entry(std::cmp::Reverse(config.priority))
-            .or_default()
-            .push_back(id);
-        if config.exclusive {
-            queue.exclusive = Some(id);
-        }
+            .subscribers
+            .attach(id, config.priority, config.exclusive);
         queue.elect_active(&self.context);
         effects.push(reply(Reply::Subscribed));
         queue.dispatch(&mut self.context, effects);
@@ -117,7 +111,7 @@ impl SetMachine {
             return None;
         }
         queue.detach(id, &mut self.context);
-        (queue.config.auto_delete && queue.attached.is_empty()).then_some(queue.id)
+        (queue.config.auto_delete && queue.subscribers.attached().is_empty()).then_some(queue.id)
     }
 
     pub(super) fn unsubscribe(&mut self, id: ConsumerId, effects: &mut Effects) -> Reply {

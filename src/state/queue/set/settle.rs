@@ -171,7 +171,7 @@ impl SetMachine {
         }));
         // The lease may have ended during an outage. If the consumer's node is running, it cancels the consumer itself.
         if config.auto_delete
-            && queue.attached == [id]
+            && queue.subscribers.attached() == [id]
             && !self.rules.include(OldRule::OutageCountsAsDisuse)
         {
             return None;
@@ -271,11 +271,7 @@ impl SetMachine {
         };
         if consumer.parked {
             consumer.parked = false;
-            queue
-                .rotation
-                .entry(std::cmp::Reverse(consumer.priority))
-                .or_default()
-                .push_back(id);
+            queue.subscribers.resume(id, consumer.priority);
         }
     }
 

@@ -31,6 +31,7 @@ use super::pages::Pages;
 use super::part::PartFlags;
 use super::pause::PauseState;
 use super::queue::Queue;
+use super::queue::QueueTimer;
 use super::stored::{In, Out, PutLen, Stored};
 use super::stream::StreamIndex;
 use leveret_base::coding::{Reader, Truncated};
@@ -494,10 +495,7 @@ impl SetMachine {
             timers.extend(consumer.armed.map(|at| (at, Timer::Leases(*id))));
         }
         for (id, queue) in &self.queues {
-            timers.extend(queue.heads_armed.map(|at| (at, Timer::MessageExpiry(*id))));
-            timers.extend(queue.delayed_armed.map(|at| (at, Timer::Delayed(*id))));
-            timers.extend(queue.expires_armed.map(|at| (at, Timer::QueueExpiry(*id))));
-            timers.extend(queue.retention_armed.map(|at| (at, Timer::Retention(*id))));
+            timers.extend(queue.timers.deadlines(*id));
             timers.extend(queue.contended.map(|(_, at)| (at, Timer::Recall(*id))));
             let recalled = queue.pool.as_ref().and_then(|pool| pool.recalled);
             timers.extend(recalled.map(|at| (at, Timer::PoolRecall(*id))));
@@ -518,7 +516,7 @@ impl Queue {
         self.config.retain.put(out);
         self.config.deduplication.put(out);
         self.last_history_offset.put(out);
-        self.retention_armed.put(out);
+        self.timers.due(QueueTimer::Retention).put(out);
         self.deduplication
             .as_deref()
             .unwrap_or(&DeduplicationWindow::default())
@@ -532,7 +530,7 @@ impl Queue {
         Arc::make_mut(&mut self.config).retain = Stored::get(from)?;
         Arc::make_mut(&mut self.config).deduplication = Stored::get(from)?;
         self.last_history_offset = Stored::get(from)?;
-        self.retention_armed = Stored::get(from)?;
+        self.timers.restore_retention(Stored::get(from)?);
         self.deduplication = Some(Stored::get(from)?);
         for level in &mut self.levels {
             level.history = Stored::get(from)?;

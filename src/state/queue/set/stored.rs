@@ -519,21 +519,13 @@ fields!(Queue {
     unsettled,
     unsettled_bytes,
     delayed,
-    delayed_count,
-    delayed_bytes,
     dead_letters,
-    attached,
-    rotation,
-    active,
-    successor,
-    exclusive,
+    subscribers,
     holders,
     last_used,
-    heads_armed,
-    delayed_armed,
-    expires_armed
+    timers
 } + {
-    counters, replay_count, replay_bytes, last_history_offset, retention_armed, deduplication, readers, waiting_nodes, tracked,
+    counters, replay_count, replay_bytes, last_history_offset, deduplication, readers, waiting_nodes, tracked,
     tracking,
     picked_delayed, groups, lanes, unsent, part, contended, pool
 });

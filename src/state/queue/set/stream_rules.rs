@@ -6,12 +6,11 @@
 //!
 //! One step of retention drops at most `limits::DEADLINES_PER_APPLY_MAX` runs, and the next entry continues. The index is in stream.rs.
 
-use std::cmp::Reverse;
-
 use super::command::StreamRules;
 use super::effect::Effects;
-use super::lease::{Piece, Timer};
+use super::lease::Piece;
 use super::pages::{NEVER, Run};
+use super::queue::QueueTimer;
 use super::queue::{Queue, QueueContext};
 use super::stream::StreamIndex;
 use leveret_base::{ConsumerId, Millis, limits};
@@ -42,10 +41,8 @@ impl Queue {
         };
         stream.push(run, context.store.get_mut());
         context.appended_streams.insert(self.id);
-        if !stream.waiting.is_empty() {
-            let waiting = std::mem::take(&mut stream.waiting);
-            let ring = self.rotation.entry(Reverse(0)).or_default();
-            ring.extend(waiting);
+        for id in std::mem::take(&mut stream.waiting) {
+            self.subscribers.resume(id, 0);
         }
     }
 
@@ -55,7 +52,7 @@ impl Queue {
             return;
         };
         if !self.config.pause.is_paused() {
-            for id in std::mem::take(&mut self.rotation).into_values().flatten() {
+            for id in self.subscribers.take_rotation() {
                 self.deliver_from_stream(id, &mut stream, context, effects);
             }
         }
@@ -184,12 +181,6 @@ impl Queue {
         } else {
             aged
         };
-        let armed = &mut self.heads_armed;
-        QueueContext::arm(
-            &mut context.timers,
-            armed,
-            at,
-            Timer::MessageExpiry(self.id),
-        );
+        self.arm(QueueTimer::MessageExpiry, at, context);
     }
 }

@@ -1,0 +1,131 @@
+//! The timers that a queue has in its broker set's list of deadlines.
+//!
+//! Invariant: that list has an entry for a queue's timer exactly while the timer is armed here.
+
+use std::collections::BTreeSet;
+
+use crate::set::lease::Timer;
+use crate::set::queue::QueueContext;
+use crate::set::stored::{In, Out, Stored, fields};
+use leveret_base::coding::Truncated;
+use leveret_base::{Millis, QueueId};
+
+/// One of a queue's timers.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::set) enum QueueTimer {
+    /// The first ready message expires, or a stream's oldest one.
+    MessageExpiry,
+    /// A delayed message is due.
+    Delayed,
+    /// The queue has been unused for too long.
+    QueueExpiry,
+    /// The oldest retained message is removed.
+    Retention,
+}
+
+impl QueueTimer {
+    const ALL: [Self; 4] = [
+        Self::MessageExpiry,
+        Self::Delayed,
+        Self::QueueExpiry,
+        Self::Retention,
+    ];
+
+    fn of(self, queue: QueueId) -> Timer {
+        match self {
+            Self::MessageExpiry => Timer::MessageExpiry(queue),
+            Self::Delayed => Timer::Delayed(queue),
+            Self::QueueExpiry => Timer::QueueExpiry(queue),
+            Self::Retention => Timer::Retention(queue),
+        }
+    }
+}
+
+type Deadlines = BTreeSet<(Millis, Timer)>;
+
+/// The time of each armed timer. A snapshot stores that of the retention in a later section.
+#[derive(Clone, Copy, Default)]
+pub(in crate::set) struct QueueTimers {
+    message_expiry: Option<Millis>,
+    delayed: Option<Millis>,
+    queue_expiry: Option<Millis>,
+    retention: Option<Millis>,
+}
+
+fields!(
+    QueueTimers {
+        message_expiry,
+        delayed,
+        queue_expiry
+    } + { retention }
+);
+
+impl QueueTimers {
+    fn slot(&mut self, timer: QueueTimer) -> &mut Option<Millis> {
+        match timer {
+            QueueTimer::MessageExpiry => &mut self.message_expiry,
+            QueueTimer::Delayed => &mut self.delayed,
+            QueueTimer::QueueExpiry => &mut self.queue_expiry,
+            QueueTimer::Retention => &mut self.retention,
+        }
+    }
+
+    pub fn due(mut self, timer: QueueTimer) -> Option<Millis> {
+        *self.slot(timer)
+    }
+
+    /// Makes sure that the timer fires at `at` or before.
+    pub fn arm(
+        &mut self,
+        deadlines: &mut Deadlines,
+        queue: QueueId,
+        timer: QueueTimer,
+        at: Millis,
+    ) {
+        QueueContext::arm(deadlines, self.slot(timer), at, timer.of(queue));
+    }
+
+    pub fn disarm(&mut self, deadlines: &mut Deadlines, queue: QueueId, timer: QueueTimer) {
+        if let Some(at) = self.slot(timer).take() {
+            deadlines.remove(&(at, timer.of(queue)));
+        }
+    }
+
+    /// Notes that the broker set has taken the timer from its list.
+    pub fn fired(&mut self, timer: QueueTimer) {
+        *self.slot(timer) = None;
+    }
+
+    pub fn restore_retention(&mut self, at: Option<Millis>) {
+        self.retention = at;
+    }
+
+    /// Returns the queue's entries in the list of deadlines.
+    pub fn deadlines(self, queue: QueueId) -> impl Iterator<Item = (Millis, Timer)> {
+        QueueTimer::ALL
+            .into_iter()
+            .filter_map(move |timer| Some((self.due(timer)?, timer.of(queue))))
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn list_of_deadlines_has_the_earliest_time_of_each_armed_timer() {
+        let (mut timers, mut deadlines, queue) =
+            (QueueTimers::default(), Deadlines::new(), QueueId(1));
+        for at in [20, 10, 30] {
+            timers.arm(&mut deadlines, queue, QueueTimer::Delayed, Millis(at));
+        }
+        timers.arm(&mut deadlines, queue, QueueTimer::Retention, Millis(5));
+        assert_eq!(timers.deadlines(queue).collect::<Deadlines>(), deadlines);
+        timers.disarm(&mut deadlines, queue, QueueTimer::Retention);
+        assert!(
+            deadlines
+                .into_iter()
+                .eq([(Millis(10), Timer::Delayed(queue))])
+        );
+    }
+}
