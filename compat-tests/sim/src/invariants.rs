@@ -81,7 +81,7 @@ impl InvariantChecker {
     pub fn check_members(&mut self, world: &World) {
         for (at, cluster) in world.serving() {
             let unnamed: Vec<NodeId> = cluster.topology.read(|topology| {
-                let nodes = topology.nodes();
+                let nodes = topology.members().nodes();
                 let unnamed = nodes.filter(|node| node.name.is_empty() || node.address.is_empty());
                 unnamed.map(|node| node.id).collect()
             });
@@ -105,7 +105,7 @@ pub fn formed(world: &World) -> Result<(), String> {
     for (at, cluster) in world.serving() {
         let (level, sets) = cluster
             .topology
-            .read(|topology| (topology.level(), topology.sets().count()));
+            .read(|topology| (topology.level(), topology.members().sets().count()));
         let replicas = cluster.sets().filter(|(set, _)| !set.is_local());
         let mut levels =
             replicas.filter_map(|(_, handle)| handle.with(|replica| replica.machine().level()));
@@ -132,7 +132,7 @@ fn led(world: &World) -> Result<(), String> {
     for (_, cluster) in world.serving() {
         cluster
             .topology
-            .read(|topology| sets.extend(topology.sets().map(|set| set.id)));
+            .read(|topology| sets.extend(topology.members().sets().map(|set| set.id)));
         let groups = cluster
             .sets()
             .filter_map(|(set, handle)| Some((set, handle.group()?)));
@@ -182,7 +182,7 @@ pub fn consumed(world: &World) -> Result<(), String> {
 fn check_empty(world: &World, at: usize, cluster: &Cluster) -> Result<(), String> {
     let own = cluster.node();
     let (members, drains) = cluster.topology.read(|topology| {
-        let sets = topology.sets().filter(|set| set.members.contains(&own));
+        let sets = topology.members().sets().filter(|set| set.members.contains(&own));
         let drains = topology.draining().next().map(|queue| queue.name.clone());
         (sets.map(|set| set.id).collect::<Vec<_>>(), drains)
     });

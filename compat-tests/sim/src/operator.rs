@@ -176,7 +176,7 @@ impl Operator {
         let ids = serving(&self.world).first().map(|cluster| {
             cluster
                 .topology
-                .read(|topology| topology.sets().map(|set| set.id).collect())
+                .read(|topology| topology.members().sets().map(|set| set.id).collect())
         });
         let ids = ids
             .filter(|ids: &Vec<SetId>| !ids.is_empty())
@@ -289,7 +289,7 @@ impl Operator {
                 continue;
             };
             let left =
-                |cluster: &Arc<Cluster>| cluster.topology.read(|topology| topology.has_left(id));
+                |cluster: &Arc<Cluster>| cluster.topology.read(|topology| topology.members().has_left(id));
             if !clusters.iter().any(left) {
                 continue;
             }
@@ -398,14 +398,14 @@ fn is_stable(world: &World) -> bool {
     };
     let (active, sets) = cluster.topology.read(|topology| {
         let active = topology
-            .nodes()
+            .members().nodes()
             .filter(|node| node.state == NodeState::Active);
-        let sets: Vec<_> = topology.sets().cloned().collect();
+        let sets: Vec<_> = topology.members().sets().cloned().collect();
         (active.count(), sets)
     });
-    let all = cluster.topology.read(|topology| topology.nodes().count());
+    let all = cluster.topology.read(|topology| topology.members().nodes().count());
     let voters = cluster.topology_group().members().voters;
-    let known = |topology: &Topology| voters.keys().all(|id| topology.node(*id).is_some());
+    let known = |topology: &Topology| voters.keys().all(|id| topology.members().node(*id).is_some());
     if clusters.len() != present
         || active != present
         || all != present

@@ -48,7 +48,7 @@ impl PlacementChecker {
     }
 
     fn count_set_changes(&mut self, world: &World, topology: &Topology) {
-        for set in topology.sets() {
+        for set in topology.members().sets() {
             let known = self.sets.get(&set.id);
             if known.is_none_or(|known| known.generation <= set.generation && known != set) {
                 self.sets.insert(set.id, set.clone());
@@ -58,7 +58,7 @@ impl PlacementChecker {
             }
         }
         let before = self.sets.len();
-        self.sets.retain(|set, _| topology.set(*set).is_some());
+        self.sets.retain(|set, _| topology.members().set(*set).is_some());
         world.with(|state| state.counts.retired_sets += (before - self.sets.len()) as u64);
     }
 
@@ -84,7 +84,7 @@ pub fn controller(world: &World) -> Option<Arc<Cluster>> {
 /// Returns the indexes of the nodes that a set's record names.
 pub fn members(world: &World, set: SetId) -> Vec<usize> {
     let record =
-        controller(world).and_then(|one| one.topology.read(|topology| topology.set(set).cloned()));
+        controller(world).and_then(|one| one.topology.read(|topology| topology.members().set(set).cloned()));
     let members = record.into_iter().flat_map(|record| record.members);
     members.filter_map(|node| world.index_of(node)).collect()
 }
@@ -117,7 +117,7 @@ pub fn settled(world: &World) -> Result<(), String> {
     let plan = &world.plan;
     let controller = controller(world).ok_or("the topology has no leader")?;
     let (sets, unavailable) = controller.topology.read(|topology| {
-        let sets: Vec<SetRecord> = topology.sets().cloned().collect();
+        let sets: Vec<SetRecord> = topology.members().sets().cloned().collect();
         (sets, topology.unavailable_sets().first().copied())
     });
     if let Some(set) = unavailable {

@@ -40,7 +40,11 @@ impl PeerReplicas {
     /// Returns whether a broker set has a member besides this node.
     pub(crate) fn has_others(&self, set: SetId) -> bool {
         self.topology.read(|topology| {
-            let mut members = topology.set(set).into_iter().flat_map(|set| &set.members);
+            let mut members = topology
+                .members()
+                .set(set)
+                .into_iter()
+                .flat_map(|set| &set.members);
             members.any(|node| *node != self.own_node)
         })
     }
@@ -48,7 +52,7 @@ impl PeerReplicas {
     /// Fetches the entry that holds the message at `position` from the first replica with an intact copy.
     pub async fn entry(&self, set: SetId, position: Position) -> Option<Bytes> {
         let members = self.topology.read(|topology| {
-            let record = topology.set(set);
+            let record = topology.members().set(set);
             record.map_or_else(Vec::new, |record| record.members.clone())
         });
         for node in members.into_iter().filter(|node| *node != self.own_node) {

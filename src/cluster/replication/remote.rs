@@ -193,8 +193,12 @@ impl RemoteSet {
         let Some(owner) = self.set().local_node() else {
             return std::future::pending().await;
         };
-        let incarnation =
-            |topology: &Topology| topology.node(owner).map_or(0, |node| node.incarnation);
+        let incarnation = |topology: &Topology| {
+            topology
+                .members()
+                .node(owner)
+                .map_or(0, |node| node.incarnation)
+        };
         let topology = self.peers.topology();
         let known = topology.read(incarnation);
         topology.until(|now| incarnation(now) > known).await;

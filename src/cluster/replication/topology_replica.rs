@@ -290,8 +290,10 @@ impl TopologyReplica {
     fn forget_former_members(&mut self) {
         if self.has_epochs() {
             self.shared.read(|topology| {
-                self.pipes.retain(|node, _| !topology.has_left(*node));
-                self.epochs.retain(|node, _| !topology.has_left(*node));
+                self.pipes
+                    .retain(|node, _| !topology.members().has_left(*node));
+                self.epochs
+                    .retain(|node, _| !topology.members().has_left(*node));
             });
         }
     }
@@ -357,7 +359,11 @@ pub fn snapshot_for_new_cluster(
         .write()
         .found_from_backup(replica.last, random, identity);
     let founder = founded.map_err(|error| MachineError::new(error.text))?;
-    Ok((replica.snapshot(), founder, shared.read(Topology::cluster)))
+    Ok((
+        replica.snapshot(),
+        founder,
+        shared.read(|topology| topology.members().cluster()),
+    ))
 }
 
 impl Machine for TopologyReplica {

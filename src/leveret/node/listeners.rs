@@ -309,12 +309,12 @@ impl BoundListeners {
 fn first_access_key_hint(node: &Broker) -> Option<String> {
     let program = own_command();
     node.cluster.topology.read(|topology| {
-        let mut users = topology.users().map(|user| user.name.as_str());
+        let mut users = topology.user_table().users().map(|user| user.name.as_str());
         let user = match (users.next(), users.next()) {
             (Some(only), None) => only,
             _ => "USER",
         };
-        let none = topology.keys().next().is_none();
+        let none = topology.user_table().keys().next().is_none();
         none.then(|| format!("{program} keys create {}", shell_word(user)))
     })
 }

@@ -116,10 +116,19 @@ impl LinkDefinition {
 /// Returns the valid upstreams that a policy's definition selects.
 #[must_use]
 pub fn upstreams_of(topology: &Topology, vhost: &str, definition: &FieldTable) -> Vec<Upstream> {
-    let named =
-        |name: &str| Upstream::parse(vhost, name, topology.parameter(UPSTREAMS, vhost, name)?).ok();
+    let named = |name: &str| {
+        Upstream::parse(
+            vhost,
+            name,
+            topology
+                .parameter_table()
+                .parameter(UPSTREAMS, vhost, name)?,
+        )
+        .ok()
+    };
     let all = || {
         topology
+            .parameter_table()
             .parameters_with_prefix(UPSTREAMS, vhost, "")
             .map(|(name, _)| name)
     };
@@ -128,6 +137,7 @@ pub fn upstreams_of(topology: &Topology, vhost: &str, definition: &FieldTable) -
         [_, Some("all"), _] => all().filter_map(named).collect(),
         [_, Some(set), _] => {
             let members = topology
+                .parameter_table()
                 .parameter(UPSTREAM_SETS, vhost, set)
                 .and_then(|value| set_members(set, value).ok());
             let members = members.into_iter().flatten();
@@ -152,7 +162,12 @@ pub fn upstreams_of(topology: &Topology, vhost: &str, definition: &FieldTable) -
 #[must_use]
 pub fn defined_links(topology: &Topology) -> BTreeMap<LinkKey, Arc<LinkDefinition>> {
     let mut links = BTreeMap::new();
-    if topology.level() < ClusterLevel::SIXTH || topology.parameters_of(UPSTREAMS).next().is_none()
+    if topology.level() < ClusterLevel::SIXTH
+        || topology
+            .parameter_table()
+            .parameters_of(UPSTREAMS)
+            .next()
+            .is_none()
     {
         return links;
     }
@@ -239,6 +254,7 @@ fn any_set(topology: &Topology, key: &LinkKey) -> SetId {
         (!topology.is_unavailable(*set), digest.value())
     };
     topology
+        .members()
         .sets()
         .map(|set| set.id)
         .max_by_key(rank)

@@ -71,7 +71,7 @@ pub(crate) async fn check(
     };
     let own_id = node
         .topology()
-        .read(|topology| format!("rabbitmq-cluster-id-{:016x}", topology.cluster()));
+        .read(|topology| format!("rabbitmq-cluster-id-{:016x}", topology.members().cluster()));
     if rows(&document["global_parameters"])
         .iter()
         .any(|row| row["value"] == own_id)
@@ -204,7 +204,7 @@ fn check_definitions(
     report(warnings, "These settings have no effect here", no_effect);
     let topology = node.topology();
     let users = named("users", &|row| {
-        topology.read(|topology| topology.user(text(row, "name")).is_some())
+        topology.read(|topology| topology.user_table().user(text(row, "name")).is_some())
     });
     report(
         warnings,

@@ -170,10 +170,12 @@ fn may_overwrite(node: &Broker, section: &str, row: &Value) -> bool {
 /// Returns why a paused shovel or upstream must not be defined when the migration finishes.
 fn reason_not_to_start(node: &Broker, row: &Value) -> Option<&'static str> {
     let [component, vhost, name] = ["component", "vhost", "name"].map(|key| text(row, key));
-    if node
-        .topology()
-        .read(|topology| topology.parameter(component, vhost, name).is_some())
-    {
+    if node.topology().read(|topology| {
+        topology
+            .parameter_table()
+            .parameter(component, vhost, name)
+            .is_some()
+    }) {
         return Some("this cluster has its own");
     }
     let limits = ["src-delete-after", "delete-after"].map(|key| &row["value"][key]);
@@ -324,6 +326,7 @@ impl DefinitionCopier {
     ) -> Result<(), String> {
         let paused: Vec<_> = node.topology().read(|topology| {
             topology
+                .parameter_table()
                 .parameters_of(PAUSED)
                 .map(|(key, row)| (key.clone(), row.clone()))
                 .collect()

@@ -68,7 +68,7 @@ async fn set_hold(
 
 fn held_queues(node: &Broker) -> Vec<(String, String, String)> {
     node.topology().read(|topology| {
-        let holds = topology.parameters_of(MIGRATION_HOLDS);
+        let holds = topology.parameter_table().parameters_of(MIGRATION_HOLDS);
         holds.map(|(key, _)| key.clone()).collect()
     })
 }

@@ -31,9 +31,13 @@ pub(crate) struct JobRecord {
 }
 
 fn read<T: DeserializeOwned>(node: &Broker, name: &str) -> Option<T> {
-    let text = node
-        .topology()
-        .read(|topology| topology.global(name).and_then(as_text).map(str::to_owned))?;
+    let text = node.topology().read(|topology| {
+        topology
+            .parameter_table()
+            .global(name)
+            .and_then(as_text)
+            .map(str::to_owned)
+    })?;
     serde_json::from_str(&text).ok()
 }
 

@@ -108,13 +108,18 @@ impl Shovels {
 
     fn is_defined(&self, vhost: &str, name: &str) -> bool {
         let topology = self.node.topology();
-        topology.read(|topology| topology.parameter(COMPONENT, vhost, name).is_some())
+        topology.read(|topology| {
+            topology
+                .parameter_table()
+                .parameter(COMPONENT, vhost, name)
+                .is_some()
+        })
     }
 
     /// Returns the shovels that this node should run.
     fn desired(&self) -> BTreeMap<ShovelKey, AMQPValue> {
         self.node.topology().read(|topology| {
-            let shovels = topology.parameters_of(COMPONENT);
+            let shovels = topology.parameter_table().parameters_of(COMPONENT);
             let shovels = shovels.filter(|(key, _)| self.assignments.runs_here(topology, key));
             let owned = shovels
                 .map(|((_, vhost, name), value)| ((vhost.clone(), name.clone()), value.clone()));

@@ -206,7 +206,9 @@ impl ShovelWorker {
         let (vhost, name) = (self.vhost.clone(), self.name.clone());
         let topology = self.node.topology();
         let same = topology.read(|topology| {
-            let known = topology.parameter(COMPONENT, &vhost, &name);
+            let known = topology
+                .parameter_table()
+                .parameter(COMPONENT, &vhost, &name);
             known == Some(&self.value)
         });
         if !same {

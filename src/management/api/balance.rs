@@ -18,7 +18,7 @@ pub async fn get_report(context: &Context) -> HandlerResult {
     let (nodes, pinned) = cluster.topology.read(|topology| {
         let nodes = load.nodes.iter().filter_map(|(id, resources)| {
             Some(NodeLoad {
-                name: topology.node(*id)?.name.clone(),
+                name: topology.members().node(*id)?.name.clone(),
                 cpu: resources.cpu,
                 disk_used: resources.disk_used,
                 disk_headroom: resources.disk_free,

@@ -94,7 +94,7 @@ impl VhostDefaults {
             .map(TopologyCommand::Settings)
             .collect();
         for user in self.users.iter().filter(|one| one.vhosts.search(vhost)) {
-            if topology.user(&user.name).is_none() {
+            if topology.user_table().user(&user.name).is_none() {
                 all.push(TopologyCommand::Settings(user.put_command()));
             }
             all.push(user.permissions_command(vhost));

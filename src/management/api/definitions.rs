@@ -46,10 +46,10 @@ pub async fn export(context: &Context) -> HandlerResult {
 
 fn cluster_definitions(topology: &Topology, names: &NodeDescription) -> Map<String, Value> {
     let mut document = objects(topology, None);
-    let all_users = topology.users();
+    let all_users = topology.user_table().users();
     let mut permission_rows = Vec::new();
     let mut topic_permission_rows = Vec::new();
-    for user in topology.users() {
+    for user in topology.user_table().users() {
         let own = user.permissions.iter();
         permission_rows.extend(own.map(|(vhost, own)| permissions::row(&user.name, vhost, own)));
         let own = user.topic_permissions.iter();

@@ -113,7 +113,7 @@ impl ClusterState {
         let (cluster, alarms) = (&api.node.cluster, &api.node.alarms);
         let unreachable = cluster.unreachable_nodes();
         let nodes = cluster.topology.read(|topology| {
-            let nodes = topology.nodes();
+            let nodes = topology.members().nodes();
             let nodes = nodes.map(|node| {
                 let status = (node.incarnation, !unreachable.contains_key(&node.id));
                 (node.id, node.name.clone(), status)

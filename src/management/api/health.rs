@@ -275,11 +275,14 @@ pub async fn quorum_critical(context: &Context) -> HandlerResult {
     let cluster = &context.node().cluster;
     let own = cluster.node();
     let (nodes, sets) = cluster.topology.read(|topology| {
-        let local_sets = topology.sets().filter(|set| set.members.contains(&own));
+        let local_sets = topology
+            .members()
+            .sets()
+            .filter(|set| set.members.contains(&own));
         let sets: Vec<_> = local_sets
             .map(|set| (set.id, set.members.clone()))
             .collect();
-        (topology.nodes().count(), sets)
+        (topology.members().nodes().count(), sets)
     });
     if nodes < 2 {
         return ok(json!({"reason": "single node cluster"}));

@@ -110,7 +110,14 @@ async fn start_shovel(
 ) -> Result<(), ApiError> {
     let context = context(api, ApiUser::operator());
     let topology = &context.node().cluster.topology;
-    let defined = || topology.read(|topology| topology.parameter(COMPONENT, vhost, name).cloned());
+    let defined = || {
+        topology.read(|topology| {
+            topology
+                .parameter_table()
+                .parameter(COMPONENT, vhost, name)
+                .cloned()
+        })
+    };
     let before = defined();
     let commands = policies::parameter_commands(COMPONENT, vhost, name, value)?;
     for command in commands {
@@ -132,7 +139,12 @@ async fn start_shovel(
 async fn shovel_status(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Value> {
     let context = context(api, ApiUser::operator());
     let topology = &context.node().cluster.topology;
-    topology.read(|topology| topology.parameter(COMPONENT, vhost, name).map(drop))?;
+    topology.read(|topology| {
+        topology
+            .parameter_table()
+            .parameter(COMPONENT, vhost, name)
+            .map(drop)
+    })?;
     let responses = peers::query_all(&context, &NodeQuery::Shovels).await;
     let mut rows = responses
         .into_iter()

@@ -56,7 +56,10 @@ fn may_manage(context: &Context, user: &str) -> bool {
 pub async fn list_all(context: &Context) -> HandlerResult {
     let topology = &context.node().cluster.topology;
     let rows: Vec<Value> = topology.read(|topology| {
-        let keys = topology.keys().filter(|key| may_manage(context, &key.user));
+        let keys = topology
+            .user_table()
+            .keys()
+            .filter(|key| may_manage(context, &key.user));
         keys.map(|key| json!(row(key))).collect()
     });
     let name: fn(&Value) -> (&str, &str) = |row| {
@@ -71,7 +74,7 @@ pub async fn list_all(context: &Context) -> HandlerResult {
 /// Finds a key that the caller may manage.
 fn find_key(context: &Context, id: &str) -> Result<AccessKey, ApiError> {
     let topology = &context.node().cluster.topology;
-    let key = topology.read(|topology| topology.key(id).cloned());
+    let key = topology.read(|topology| topology.user_table().key(id).cloned());
     key.filter(|key| may_manage(context, &key.user))
         .ok_or_else(ApiError::not_found)
 }
@@ -98,7 +101,7 @@ fn owner(context: &Context, body: &JsonBody) -> Result<(String, String, String),
     }
     check_protected(context, &user)?;
     let topology = &context.node().cluster.topology;
-    match topology.read(|topology| topology.user(&user).is_some()) {
+    match topology.read(|topology| topology.user_table().user(&user).is_some()) {
         true => Ok((user, vhost, note)),
         false => Err(ApiError::bad_request(format!("no such user: '{user}'"))),
     }
@@ -217,7 +220,7 @@ pub async fn import(context: &Context, id: &str) -> HandlerResult {
         .map_err(|expected| ApiError::bad_request(format!("the secret must be {expected}")))?;
     let owner = owner(context, &body)?;
     let topology = &context.node().cluster.topology;
-    let existed = topology.read(|topology| topology.key(id).is_some());
+    let existed = topology.read(|topology| topology.user_table().key(id).is_some());
     store_key(context, id, &secret, owner).await?;
     put_response(existed)
 }

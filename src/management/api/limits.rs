@@ -49,7 +49,7 @@ pub async fn clear_user_limit(context: &Context, user: &str, name: &str) -> Hand
 
 async fn change_user_limit(context: &Context, user: &str, name: &str, set: bool) -> HandlerResult {
     let topology = &context.node().cluster.topology;
-    if topology.read(|topology| topology.user(user).is_none()) {
+    if topology.read(|topology| topology.user_table().user(user).is_none()) {
         return Err(ApiError::not_found());
     }
     let limit = match name {
@@ -128,12 +128,12 @@ fn user_limit_rows(context: &Context, wanted: Option<&str>) -> HandlerResult {
         return Err(ApiError::not_authorised("Not administrator user"));
     }
     let topology = &context.node().cluster.topology;
-    let exists = |user| topology.read(|topology| topology.user(user).is_some());
+    let exists = |user| topology.read(|topology| topology.user_table().user(user).is_some());
     if !wanted.is_none_or(exists) {
         return Err(ApiError::not_found());
     }
     let rows = topology.read(|topology| {
-        let users = topology.users();
+        let users = topology.user_table().users();
         let users = users.filter(|user| wanted.is_none_or(|wanted| wanted == user.name));
         let limits = users.map(|user| json!({"user": user.name, "value": users::limits(user)}));
         let set = |row: &Value| {

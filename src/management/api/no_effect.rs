@@ -137,7 +137,10 @@ pub fn parameter_warnings(
             Err(error) => found.push((String::new(), error)),
             Ok(members) => {
                 let unknown = members.iter().filter(|(upstream, _)| {
-                    topology.parameter(UPSTREAMS, vhost, upstream).is_none()
+                    topology
+                        .parameter_table()
+                        .parameter(UPSTREAMS, vhost, upstream)
+                        .is_none()
                 });
                 found.extend(unknown.map(|(upstream, _)| {
                     (
@@ -191,7 +194,7 @@ pub fn all_warnings(topology: &Topology) -> Vec<String> {
         .collect();
     for ((component, vhost, name), value) in [UPSTREAMS, UPSTREAM_SETS, leveret_shovel::COMPONENT]
         .into_iter()
-        .flat_map(|one| topology.parameters_of(one))
+        .flat_map(|one| topology.parameter_table().parameters_of(one))
     {
         warnings.extend(parameter_warnings(
             topology,

@@ -66,7 +66,8 @@ const LEGACY_IO_METRICS: &[&str] = &[
 
 pub async fn list_all(context: &Context) -> HandlerResult {
     let topology = &context.node().cluster.topology;
-    let records: Vec<NodeRecord> = topology.read(|topology| topology.nodes().cloned().collect());
+    let records: Vec<NodeRecord> =
+        topology.read(|topology| topology.members().nodes().cloned().collect());
     let memory = context.request.is_set("memory");
     context.list_response(rows(context, &records, memory).await)
 }
@@ -95,7 +96,7 @@ pub async fn get_ets_memory(context: &Context, name: &str) -> HandlerResult {
 async fn row_by_name(context: &Context, name: &str, memory: bool) -> Result<Value, ApiError> {
     let topology = &context.node().cluster.topology;
     let record = topology.read(|topology| {
-        let mut nodes = topology.nodes();
+        let mut nodes = topology.members().nodes();
         nodes.find(|record| record.name == name).cloned()
     });
     let record = record.ok_or_else(ApiError::not_found)?;
@@ -120,7 +121,7 @@ async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<Va
         false => peers::query_others(context, &request, Some(&others)).await,
     };
     let topology = &context.node().cluster.topology;
-    let layout = topology.read(|topology| topology.layout().clone());
+    let layout = topology.read(|topology| topology.members().layout().clone());
     let row = |record: &NodeRecord| {
         let details = match record.id == local_id {
             true => Some(self::local_row(&context.api, memory, context.ranges)),

@@ -184,7 +184,7 @@ async fn read_part(
         false => {
             let unreachable = cluster.unreachable_nodes();
             let members = cluster.topology.read(|topology| {
-                let set = topology.set(set);
+                let set = topology.members().set(set);
                 set.map_or_else(Vec::new, |set| set.members.clone())
             });
             let mut response = Value::Null;

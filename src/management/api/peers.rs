@@ -275,7 +275,7 @@ pub fn requested_node(context: &Context) -> Result<NodeId, ApiError> {
 pub fn node_named(context: &Context, name: &str) -> Result<NodeId, ApiError> {
     let topology = &context.node().cluster.topology;
     let node = topology.read(|topology| {
-        let mut nodes = topology.nodes();
+        let mut nodes = topology.members().nodes();
         nodes.find(|node| node.name == name).map(|node| node.id)
     });
     node.ok_or_else(ApiError::not_found)

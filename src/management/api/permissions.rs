@@ -147,7 +147,7 @@ fn has_topic_permissions(user: &User, vhost: &str, exchange: Option<&str>) -> bo
 
 fn user_matches(context: &Context, user: &str, predicate: impl Fn(&User) -> bool) -> bool {
     let topology = &context.node().cluster.topology;
-    topology.read(|topology| topology.user(user).is_some_and(predicate))
+    topology.read(|topology| topology.user_table().user(user).is_some_and(predicate))
 }
 
 fn has_user(context: &Context, user: &str) -> bool {
@@ -183,7 +183,7 @@ pub fn topic_row(
 fn list(context: &Context, wanted: impl Fn(&str, &str) -> bool) -> Vec<Value> {
     let collect = |topology: &Topology| {
         let mut rows = Vec::new();
-        for user in topology.users() {
+        for user in topology.user_table().users() {
             let granted = user.permissions.iter();
             let granted = granted.filter(|(vhost, _)| wanted(&user.name, vhost));
             rows.extend(granted.map(|(vhost, permissions)| row(&user.name, vhost, permissions)));
@@ -196,7 +196,7 @@ fn list(context: &Context, wanted: impl Fn(&str, &str) -> bool) -> Vec<Value> {
 fn topic_list(context: &Context, wanted: impl Fn(&str, &str) -> bool) -> Vec<Value> {
     let collect = |topology: &Topology| {
         let mut rows = Vec::new();
-        for user in topology.users() {
+        for user in topology.user_table().users() {
             let granted = user.topic_permissions.iter();
             let granted = granted.filter(|((vhost, _), _)| wanted(&user.name, vhost));
             rows.extend(granted.map(|(key, permissions)| topic_row(&user.name, key, permissions)));

@@ -204,6 +204,7 @@ pub async fn put_parameter(
 /// Renders all runtime parameters, including virtual host limits.
 pub fn parameter_rows(topology: &Topology) -> Vec<Value> {
     let stored = topology
+        .parameter_table()
         .parameters()
         .filter(|((component, ..), _)| !component.starts_with(MIGRATION))
         .map(|((component, vhost, name), value)| {
@@ -280,6 +281,7 @@ fn uris_of(upstream: &mut Value) -> impl Iterator<Item = &mut String> {
 fn unmask_uris(context: &Context, vhost: &str, name: &str, upstream: &mut Value) {
     let stored = context.node().topology().read(|topology| {
         topology
+            .parameter_table()
             .parameter(UPSTREAMS, vhost, name)
             .map(values::from_amqp)
     });
@@ -473,7 +475,7 @@ fn check_local_access(
 
 /// Renders all global parameters. The cluster ID is always this cluster's own, even if another was imported.
 pub fn global_rows(topology: &Topology, names: &NodeDescription) -> Vec<Value> {
-    let globals = topology.globals();
+    let globals = topology.parameter_table().globals();
     let stored = globals.filter(|(name, _)| *name != CLUSTER_ID && !name.starts_with(MIGRATION));
     let stored = stored.map(|(name, value)| (name.to_owned(), values::from_amqp(value)));
     let id = (CLUSTER_ID.to_owned(), json!(names.cluster_id));

@@ -199,6 +199,7 @@ fn pick_host(context: &Context, set: SetId) -> Option<NodeId> {
     let (own, unreachable) = (cluster.node(), cluster.unreachable_nodes());
     cluster.topology.read(|topology| {
         let record = topology
+            .members()
             .set(set)
             .filter(|_| !topology.is_unavailable(set))?;
         let members = record.members.iter().copied().filter(|node| *node != own);

@@ -272,7 +272,7 @@ impl Placements {
         let cluster = &context.node().cluster;
         let (records, unavailable): (Vec<_>, _) = cluster.topology.read(|topology| {
             (
-                topology.sets().cloned().collect(),
+                topology.members().sets().cloned().collect(),
                 topology.unavailable_sets().clone(),
             )
         });
@@ -307,7 +307,7 @@ impl Placements {
 pub fn node_names(api: &Api) -> Vec<(NodeId, String)> {
     let topology = &api.node.cluster.topology;
     topology.read(|topology| {
-        let nodes = topology.nodes();
+        let nodes = topology.members().nodes();
         nodes.map(|node| (node.id, node.name.clone())).collect()
     })
 }

@@ -30,7 +30,7 @@ fn rows(context: &Context, record: &QueueRecord) -> Vec<Value> {
     };
     let set = cluster
         .topology
-        .read(|topology| topology.set(record.set()).cloned());
+        .read(|topology| topology.members().set(record.set()).cloned());
     let Some(set) = set else {
         return Vec::new();
     };

@@ -61,13 +61,16 @@ pub async fn set_status(context: &Context) -> HandlerResult {
         is_retiring: false,
     };
     let (names, sets) = cluster.topology.read(|topology| {
-        let names = topology.nodes().map(|node| (node.id, node.name.clone()));
-        let sets = topology.sets().map(|set| PlannedSet {
+        let names = topology
+            .members()
+            .nodes()
+            .map(|node| (node.id, node.name.clone()));
+        let sets = topology.members().sets().map(|set| PlannedSet {
             id: set.id,
             members: set.members.clone(),
             leader: Some(set.leader),
             queues: topology.queues_in(set.id),
-            is_retiring: topology.is_retiring(set.id),
+            is_retiring: topology.members().is_retiring(set.id),
         });
         (names.collect::<BTreeMap<_, _>>(), sets.collect::<Vec<_>>())
     });

@@ -17,7 +17,7 @@ use leveret_topology::{ParameterKey, SettingsCommand, TopologyCommand};
 pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     let topology = &context.node().cluster.topology;
     let value = topology.read(|topology| {
-        let value = topology.parameter(COMPONENT, vhost, name);
+        let value = topology.parameter_table().parameter(COMPONENT, vhost, name);
         value.map(super::json::from_amqp)
     });
     context.object_response(json!({
@@ -137,7 +137,12 @@ async fn is_terminated(context: &Context, vhost: &str, name: &str) -> bool {
 
 fn defined(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
     let topology = &context.node().cluster.topology;
-    let defined = topology.read(|topology| topology.parameter(COMPONENT, vhost, name).is_some());
+    let defined = topology.read(|topology| {
+        topology
+            .parameter_table()
+            .parameter(COMPONENT, vhost, name)
+            .is_some()
+    });
     defined.then_some(()).ok_or_else(ApiError::not_found)
 }
 
@@ -165,11 +170,17 @@ fn starting_rows(api: &Api, running: &[Value]) -> Vec<Value> {
         .map(|row| (row["vhost"].as_str(), row["name"].as_str()))
         .collect();
     api.node.topology().read(|topology| {
-        let waiting = topology.parameters_of(COMPONENT).map(|(key, _)| key);
+        let waiting = topology
+            .parameter_table()
+            .parameters_of(COMPONENT)
+            .map(|(key, _)| key);
         let waiting =
             waiting.filter(|(_, vhost, name)| !running.contains(&(Some(vhost), Some(name))));
         let row = |key: &ParameterKey| {
-            let runner = topology.runner_of(key).and_then(|node| topology.node(node));
+            let runner = topology
+                .parameter_table()
+                .runner_of(key)
+                .and_then(|node| topology.members().node(node));
             json!(ShovelRow {
                 node: runner.map_or(&api.names.node, |node| &node.name).clone(),
                 timestamp: date_and_time(WallClock.now().0 / 1000),

@@ -29,7 +29,8 @@ fn visible_vhosts(context: &Context) -> Vec<String> {
 
 fn find_topic(context: &Context, vhost: &str, name: &str) -> Result<Topic, ApiError> {
     let topology = &context.node().cluster.topology;
-    let topic = topology.read(|all| Topic::read(name, all.parameter(TOPICS, vhost, name)?).ok());
+    let topic = topology
+        .read(|all| Topic::read(name, all.parameter_table().parameter(TOPICS, vhost, name)?).ok());
     topic.ok_or_else(ApiError::not_found)
 }
 
@@ -44,7 +45,9 @@ struct ListedSubscription {
 /// Returns a virtual host's subscriptions whose `TOPIC/NAME` starts with `prefix`.
 fn find_subscriptions(context: &Context, vhost: &str, prefix: &str) -> Vec<ListedSubscription> {
     context.node().cluster.topology.read(|topology| {
-        let all = topology.parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
+        let all = topology
+            .parameter_table()
+            .parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
         let all = all.filter_map(|(key, value)| Subscription::read(key, value).ok());
         let listed = |record: Subscription| ListedSubscription {
             vhost: vhost.to_owned(),
@@ -79,7 +82,9 @@ pub async fn list_topics(context: &Context) -> HandlerResult {
     let mut topics = Vec::new();
     for vhost in visible_vhosts(context) {
         context.node().cluster.topology.read(|topology| {
-            let all = topology.parameters_with_prefix(TOPICS, &vhost, "");
+            let all = topology
+                .parameter_table()
+                .parameters_with_prefix(TOPICS, &vhost, "");
             let all = all.filter_map(|(name, value)| Topic::read(name, value).ok());
             topics.extend(all.map(|topic| (vhost.clone(), topic)));
         });

@@ -334,11 +334,15 @@ fn controller(text: &mut MetricsWriter, state: &MetricsState) {
     let help = "Queues with a partition in the broker set";
     text.raw_family("leveret_set_queues", FamilyKind::Gauge, help);
     let (sets, nodes, draining) = cluster.topology.read(|topology| {
-        let sets = topology.sets();
+        let sets = topology.members().sets();
         let sets: Vec<_> = sets
             .map(|set| (label(set.id), topology.queues_in(set.id)))
             .collect();
-        (sets, topology.nodes().count(), topology.draining().count())
+        (
+            sets,
+            topology.members().nodes().count(),
+            topology.draining().count(),
+        )
     });
     for (label, queues) in &sets {
         text.sample(label, queues);

@@ -122,7 +122,7 @@ fn find_queue(broker: &Broker, vhost: &str, name: &str) -> Option<FoundQueue> {
     let name = |node| {
         broker
             .topology()
-            .read(|topology| topology.node(node).map(|node| node.name.clone()))
+            .read(|topology| topology.members().node(node).map(|node| node.name.clone()))
     };
     Some(FoundQueue {
         record,

@@ -156,16 +156,16 @@ impl MqttServer {
 
     fn peer(&self, incoming: &IncomingConnection, is_web: bool) -> MqttPeer {
         let mapped_vhost = |parameter: &str, name: &str| {
-            self.broker
-                .topology()
-                .read(|topology| match topology.global(parameter)? {
+            self.broker.topology().read(|topology| {
+                match topology.parameter_table().global(parameter)? {
                     AMQPValue::FieldTable(vhosts) => vhosts
                         .inner()
                         .get(name)
                         .and_then(as_text)
                         .map(str::to_owned),
                     _ => None,
-                })
+                }
+            })
         };
         let name = incoming.certificate_name(None);
         MqttPeer {

@@ -6,6 +6,9 @@
 //! An empty pattern matches only the empty name, and an invalid pattern matches nothing. Verifying a password takes the same steps whether
 //! or not the user exists. User tags and loopback users are checked elsewhere.
 
+pub(crate) mod keys;
+pub(crate) mod users;
+
 use std::collections::BTreeMap;
 
 use super::Topology;
@@ -133,21 +136,6 @@ pub enum Resource<'a> {
 }
 
 impl Topology {
-    /// Returns the user if the password is correct. An empty password or an empty hash never matches.
-    #[must_use]
-    pub fn authenticate(&self, user: &str, password: &str) -> Option<&User> {
-        let user = self.users.get(user);
-        let hashing = user.map(|user| user.hashing).unwrap_or_default();
-        let verified = hashing.verify(user.map(|user| &*user.password_hash), password);
-        user.filter(|_| verified)
-    }
-
-    /// A user by name.
-    #[must_use]
-    pub fn user(&self, name: &str) -> Option<&User> {
-        self.users.get(name)
-    }
-
     /// Whether the user has any permissions in the vhost, which must exist.
     #[must_use]
     pub fn vhost_access(&self, user: &Principal, vhost: &str) -> bool {

@@ -2,14 +2,13 @@
 //!
 //! Replicas that apply the same commands have the same topology. A command that fails changes nothing.
 
-use super::access::{OPERATOR, Permissions, User};
+use super::access::Permissions;
 use super::command::{InitialDefinitions, Removed, TopologyCommand, TopologyReply};
-use super::members::{NodeRecord, NodeState};
 use super::password::Hashing;
 use super::settings::VhostSettings;
 use super::{Topology, Vhost, no_vhost};
 use crate::legacy::TopologyRule;
-use leveret_base::{BrokerError, ErrorCode, Millis, NodeId, QueueId};
+use leveret_base::{BrokerError, Millis, NodeId, QueueId};
 use leveret_queue::Meta;
 
 impl Topology {
@@ -65,20 +64,25 @@ impl Topology {
                 password_hash,
                 tags,
             } => {
-                self.put_user(name, password_hash, Hashing::Sha256, tags);
+                self.users
+                    .put_user(name, password_hash, Hashing::Sha256, tags, self.version.0);
                 self.bump_version();
                 Ok(TopologyReply::Done)
             }
             TopologyCommand::DeleteUser { name } => {
-                if self.users.remove(&name).is_some() {
-                    self.keys.retain(|_, key| key.user != name);
+                if self.users.delete_user(&name) {
                     self.access_version = self.access_version.wrapping_add(1);
                     self.bump_version();
                 }
                 Ok(TopologyReply::Done)
             }
             TopologyCommand::Settings(command) => self.change_settings(command),
-            TopologyCommand::Keys(command) => self.change_keys(now, command),
+            TopologyCommand::Keys(command) => {
+                self.users
+                    .change_keys(now, command, |vhost| self.vhosts.contains_key(vhost))?;
+                self.bump_version();
+                Ok(TopologyReply::Done)
+            }
             TopologyCommand::UpdateQueue(command) => self.update_queue(now, command),
             TopologyCommand::PauseQueue(command) => Ok(self.pause_queue(command)),
             TopologyCommand::Scheduling(command) => Ok(self.change_scheduling(command)),
@@ -94,13 +98,13 @@ impl Topology {
             TopologyCommand::Members(command) => {
                 let before = self.level;
                 let reply = self.change_members(command);
-                self.update_layout();
+                self.members.update_layout();
                 self.finish_level_change(before);
                 reply
             }
             TopologyCommand::ClearPermissions { user, vhost } => {
-                let user = self.users.get_mut(&user);
-                if user.is_some_and(|user| user.permissions.remove(&vhost).is_some()) {
+                let user = self.users.user_mut(&user);
+                if user.is_ok_and(|user| user.permissions.remove(&vhost).is_some()) {
                     self.bump_version();
                 }
                 Ok(TopologyReply::Done)
@@ -114,25 +118,17 @@ impl Topology {
         incarnation: u64,
         first: Option<InitialDefinitions>,
     ) -> TopologyReply {
-        if self.follows(TopologyRule::DepartedNodesStayOut) && self.has_left(node) {
+        if self.follows(TopologyRule::DepartedNodesStayOut) && self.members.has_left(node) {
             return TopologyReply::Removed(Removed::default());
         }
-        if let Some(seed) = first.filter(|_| self.vhosts.is_empty() && self.users.is_empty()) {
+        if let Some(seed) =
+            first.filter(|_| self.vhosts.is_empty() && self.users.users().len() == 0)
+        {
             self.seed(seed);
         }
-        let known = self.nodes.entry(node).or_insert_with(|| NodeRecord {
-            id: node,
-            name: String::new(),
-            address: String::new(),
-            token: 0,
-            incarnation: 0,
-            state: NodeState::Active,
-        });
-        if known.incarnation >= incarnation {
+        if !self.members.open_node(node, incarnation) {
             return TopologyReply::Removed(Removed::default());
         }
-        known.incarnation = incarnation;
-        self.last_node = self.last_node.max(node);
         let removed = self.close_node(node, incarnation - 1);
         self.bump_version();
         TopologyReply::Removed(removed)
@@ -141,9 +137,15 @@ impl Topology {
     fn seed(&mut self, seed: InitialDefinitions) {
         self.add_vhost(&seed.vhost, seed.default_queue_type);
         let name = seed.user;
-        self.put_user(name.clone(), seed.password_hash, Hashing::Sha256, seed.tags);
+        self.users.put_user(
+            name.clone(),
+            seed.password_hash,
+            Hashing::Sha256,
+            seed.tags,
+            self.version.0,
+        );
         let [configure, write, read] = seed.permissions;
-        if let Some(user) = self.users.get_mut(&name) {
+        if let Ok(user) = self.users.user_mut(&name) {
             let permissions = Permissions::new(configure, write, read);
             user.permissions.insert(seed.vhost, permissions);
         }
@@ -156,7 +158,7 @@ impl Topology {
         } else {
             let settings = VhostSettings {
                 default_queue_type,
-                created_version: self.version,
+                created_version: self.version.0,
                 ..VhostSettings::default()
             };
             let vhost = Vhost::new(name, settings);
@@ -185,38 +187,13 @@ impl Topology {
                 vhost.remove_exchange(&exchange, &mut removed.exchanges);
             }
         }
-        for user in self.users.values_mut() {
-            user.permissions.remove(name);
-            user.topic_permissions.retain(|(vhost, _), _| vhost != name);
-        }
-        self.parameters.retain(|(_, vhost, _), _| vhost != name);
-        self.keys.retain(|_, key| key.vhost != name);
+        self.users.forget_vhost(name);
+        self.parameters.forget_vhost(name);
         self.mqtt.remove_vhost(name);
         self.release_account(name);
         self.access_version = self.access_version.wrapping_add(1);
         self.bump_version();
         Ok(TopologyReply::Removed(removed))
-    }
-
-    pub(super) fn put_user(
-        &mut self,
-        name: String,
-        password_hash: String,
-        hashing: Hashing,
-        tags: Vec<String>,
-    ) {
-        if name == OPERATOR {
-            return;
-        }
-        let created_version = self.version;
-        let user = self.users.entry(name).or_insert_with_key(|name| User {
-            name: name.clone(),
-            created_version,
-            ..User::default()
-        });
-        user.password_hash = password_hash;
-        user.hashing = hashing;
-        user.tags = tags;
     }
 
     fn set_permissions(
@@ -228,10 +205,7 @@ impl Topology {
         if !self.vhosts.contains_key(&vhost) {
             return Err(no_vhost(&vhost));
         }
-        let Some(user) = self.users.get_mut(user) else {
-            let text = format!("no such user: '{user}'");
-            return Err(BrokerError::new(ErrorCode::NotFound, text));
-        };
+        let user = self.users.user_mut(user)?;
         user.permissions.insert(vhost, permissions);
         self.bump_version();
         Ok(TopologyReply::Done)

@@ -3,13 +3,13 @@
 mod codec;
 
 pub(super) use self::codec::{get_texts, put_texts};
-use super::keys::KeyCommand;
 use super::members::MembersCommand;
 use super::pause::PauseQueue;
 use super::queue_settings::UpdateQueue;
 use super::record::{ExchangeName, QueueRecord};
 use super::scheduling::SchedulingCommand;
 use super::settings::SettingsCommand;
+use crate::access::keys::KeyCommand;
 use leveret_amqp::FieldTable;
 use leveret_base::coding::Truncated;
 use leveret_base::{BrokerError, NodeId, QueueId, SessionId, SetId};

@@ -79,8 +79,8 @@ impl Topology {
         check_properties(&declare, kind, &title)?;
         let local = declare.exclusive || declare.sets.iter().any(|set| set.is_local());
         let known = self
-            .nodes
-            .get(&declare.node)
+            .members
+            .node(declare.node)
             .map_or(0, |node| node.incarnation);
         if local && declare.incarnation < known {
             let text = "the declaring node has been restarted";

@@ -25,8 +25,6 @@ mod exchange;
 mod exchange_record;
 mod federation;
 mod groups;
-mod keys;
-mod layout;
 mod lease_timeout;
 mod legacy;
 mod members;
@@ -34,6 +32,7 @@ mod members;
 mod members_test;
 mod migration;
 mod mqtt;
+mod parameters;
 mod parts;
 mod password;
 mod pattern;
@@ -47,9 +46,7 @@ mod queue_settings_test;
 mod queue_table;
 mod record;
 mod restore;
-mod retirement;
 pub mod route;
-mod runners;
 mod scheduling;
 mod settings;
 mod settings_codec;
@@ -66,6 +63,8 @@ mod traces;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub use access::keys::{AccessKey, KeyCommand};
+pub use access::users::UserTable;
 pub use access::{
     OPERATOR, Permission, Permissions, Resource, TopicPermissions, User, display_user_name,
 };
@@ -79,15 +78,20 @@ pub use delayed::{delayed_queue, delayed_queue_arguments};
 pub use exchange_record::{EVENT_EXCHANGE, Exchange, ExchangeKind, history_queue};
 pub use federation::{HopLimit, RECEIVED_FROM, names_site};
 pub use groups::GroupUsage;
-pub use keys::{AccessKey, KeyCommand};
-pub use layout::{Layout, NodeProfile, NodeRole, TOPOLOGY_VOTERS, ZONES_MIN, without_even_voter};
 pub use lease_timeout::UNLIMITED_LEASE;
+pub use members::layout::{
+    Layout, NodeProfile, NodeRole, TOPOLOGY_VOTERS, ZONES_MIN, without_even_voter,
+};
+pub use members::retirement::{RetireSet, RetirementStep};
+pub use members::table::MemberTable;
 pub use members::{Formation, MembersCommand, NodeRecord, NodeState, SetRecord};
 pub use migration::{MIGRATION, MIGRATION_HOLDS, PublishHold};
 pub use mqtt::{
     MqttCommand, MqttMessage, MqttSessionChange, MqttSessionKey, MqttSessionRecord, MqttState,
     MqttWill, RetainedLimits, mqtt_queue_names, mqtt_shared_queue_name,
 };
+pub use parameters::ParameterTable;
+pub use parameters::runners::{ParameterKey, Runners};
 pub use password::{Hashing, hash_password};
 pub use pattern::{Pattern, PatternError};
 pub use pause::PauseQueue;
@@ -100,40 +104,37 @@ pub use record::{
     BindingRef, DeadLetterTarget, ExchangeName, Part, PartState, QueueDefaults, QueueKind,
     QueueRecord,
 };
-pub use retirement::{RetireSet, RetirementStep};
-pub use runners::{ParameterKey, Runners};
 
 pub use scheduling::{FailoverMode, SchedulingCommand};
 pub use settings::{LimitKind, Parameter, SettingsCommand, VhostSettings};
 pub use traces::TraceMode;
 
 use crate::route::{BindingIndex, QueueTarget, Target};
-use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::{
-    BrokerError, ClusterLevel, ErrorCode, HashMap, NodeId, QueueId, SessionId, SetId,
-};
+use leveret_amqp::FieldTable;
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, HashMap, QueueId, SessionId, SetId};
 use record::{exchange_title, queue_title};
+
+/// See [`Topology::version`].
+#[derive(Debug, Default)]
+pub(crate) struct Version(u64);
+
+impl Version {
+    fn bump(&mut self) {
+        self.0 = self.0.wrapping_add(1);
+    }
+}
 
 /// All definitions and members of the cluster.
 #[derive(Debug)]
 pub struct Topology {
-    version: u64,
-    next_queue: u64,
-    nodes: BTreeMap<NodeId, NodeRecord>,
-    layout: Layout,
-    /// The highest node ID ever assigned.
-    last_node: NodeId,
-    /// The cluster's id; 0 until it is formed.
-    cluster: u64,
+    version: Version,
     level: ClusterLevel,
-    sets: BTreeMap<SetId, SetRecord>,
-    retirements: retirement::Retirements,
-    runners: Runners,
+    members: MemberTable,
+    users: UserTable,
+    parameters: ParameterTable,
+    next_queue: u64,
     mqtt: MqttState,
     scheduling: scheduling::Scheduling,
-    users: BTreeMap<String, User>,
-    /// Access keys by id.
-    keys: BTreeMap<String, AccessKey>,
     vhosts: BTreeMap<String, Vhost>,
     /// Vhosts by account number.
     accounts: BTreeMap<u64, String>,
@@ -141,10 +142,6 @@ pub struct Topology {
     deleted: deleted::DeletedQueues,
     /// Increases whenever a queue's partitions change.
     parts_version: u64,
-    /// Runtime parameters by component, vhost and name.
-    parameters: BTreeMap<(String, String, String), Parameter>,
-    /// Global parameters.
-    globals: BTreeMap<String, AMQPValue>,
     /// Increases when the effective policies of existing queues may have changed.
     policies_version: u64,
     /// Queues whose settings changed recently.
@@ -192,31 +189,41 @@ impl Topology {
     #[must_use]
     pub fn new() -> Self {
         Self {
-            version: 0,
-            next_queue: 1,
-            nodes: BTreeMap::new(),
-            layout: Layout::default(),
-            last_node: NodeId(0),
-            cluster: 0,
+            version: Version::default(),
             level: ClusterLevel::FIRST,
-            sets: BTreeMap::new(),
-            retirements: retirement::Retirements::default(),
-            runners: Runners::default(),
+            members: MemberTable::default(),
+            users: UserTable::default(),
+            parameters: ParameterTable::default(),
+            next_queue: 1,
             mqtt: MqttState::default(),
             scheduling: scheduling::Scheduling::default(),
-            users: BTreeMap::new(),
-            keys: BTreeMap::new(),
             vhosts: BTreeMap::new(),
             accounts: BTreeMap::new(),
             queues: queue_table::QueueTable::default(),
             deleted: deleted::DeletedQueues::default(),
             parts_version: 0,
-            parameters: BTreeMap::new(),
-            globals: BTreeMap::new(),
             policies_version: 0,
             settings_changes: queue_settings::RecentChanges::default(),
             access_version: 0,
         }
+    }
+
+    /// The cluster's nodes and broker sets.
+    #[must_use]
+    pub fn members(&self) -> &MemberTable {
+        &self.members
+    }
+
+    /// The internal users and their access keys.
+    #[must_use]
+    pub fn user_table(&self) -> &UserTable {
+        &self.users
+    }
+
+    /// The runtime parameters and the global parameters.
+    #[must_use]
+    pub fn parameter_table(&self) -> &ParameterTable {
+        &self.parameters
     }
 
     /// Increases when the effective policies of existing queues may have changed. Not stored in snapshots.
@@ -234,7 +241,7 @@ impl Topology {
     /// Increases with every change. Anything cached at another version may be stale.
     #[must_use]
     pub fn version(&self) -> u64 {
-        self.version
+        self.version.0
     }
 
     /// Increases whenever an existing queue's partitions change. Not stored in snapshots.
@@ -298,11 +305,6 @@ impl Topology {
     /// Vhost names in byte order.
     pub fn vhosts(&self) -> impl Iterator<Item = &str> {
         self.vhosts.keys().map(String::as_str)
-    }
-
-    /// Users in order of name.
-    pub fn users(&self) -> impl Iterator<Item = &User> {
-        self.users.values()
     }
 
     /// Queues in all vhosts.
@@ -437,7 +439,7 @@ impl Topology {
     }
 
     fn bump_version(&mut self) {
-        self.version = self.version.wrapping_add(1);
+        self.version.bump();
     }
 }
 

@@ -6,14 +6,18 @@
 //!
 //! The records do not show whether a node is alive, or which node actually leads.
 
+pub(crate) mod layout;
+pub(crate) mod retirement;
+pub(crate) mod table;
+
 use bytes::BufMut;
 
 use super::command::{CodecError, Removed, TopologyReply};
-use super::layout::NodeProfile;
 use super::parts::{get_parts, put_parts};
 use super::record::{Part, QueueRecord};
-use super::{RetireSet, Runners, Topology, precondition};
+use super::{RetireSet, Runners, Topology};
 use crate::legacy::TopologyRule;
+use crate::members::layout::NodeProfile;
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, ClusterLevel, NodeId, QueueId, SetId};
 
@@ -89,155 +93,19 @@ impl Formation {
 }
 
 impl Topology {
-    /// The cluster's id; 0 until it is formed.
-    #[must_use]
-    pub fn cluster(&self) -> u64 {
-        self.cluster
-    }
-
-    /// The members, by id.
-    pub fn nodes(&self) -> impl Iterator<Item = &NodeRecord> {
-        self.nodes.values()
-    }
-
-    /// A member.
-    #[must_use]
-    pub fn node(&self, id: NodeId) -> Option<&NodeRecord> {
-        self.nodes.get(&id)
-    }
-
     /// The cluster's feature level, which all members support.
     #[must_use]
     pub fn level(&self) -> ClusterLevel {
         self.level
     }
 
-    /// Whether a node was a member and has been removed. False for a node that has not joined yet.
-    #[must_use]
-    pub fn has_left(&self, id: NodeId) -> bool {
-        id <= self.last_node && !self.nodes.contains_key(&id)
-    }
-
-    /// The broker sets, by id.
-    pub fn sets(&self) -> impl Iterator<Item = &SetRecord> {
-        self.sets.values()
-    }
-
-    /// A broker set.
-    #[must_use]
-    pub fn set(&self, id: SetId) -> Option<&SetRecord> {
-        self.sets.get(&id)
-    }
-
-    fn form(&mut self, formation: &Formation) {
-        if self.cluster != 0 || formation.nodes.is_empty() {
-            return;
-        }
-        self.cluster = formation.cluster;
-        for node in &formation.nodes {
-            self.last_node = self.last_node.max(node.id);
-            self.nodes.insert(node.id, node.clone());
-        }
-        self.sets = formation.sets().map(|set| (set.id, set)).collect();
-        self.bump_version();
-    }
-
-    pub(super) fn add_node(
-        &mut self,
-        name: String,
-        address: String,
-        token: u64,
-    ) -> Result<TopologyReply, BrokerError> {
-        if let Some(node) = self.nodes.values_mut().find(|node| node.token == token) {
-            let id = node.id;
-            if node.address != address {
-                node.address = address;
-                self.bump_version();
-            }
-            return Ok(TopologyReply::Node(id));
-        }
-        let id_max = match self.follows(TopologyRule::WideIds) {
-            true => NodeId::MAX,
-            false => NodeId::NARROW_MAX,
-        };
-        if self.last_node >= id_max {
-            return Err(precondition("no node id is left".to_owned()));
-        }
-        let id = NodeId(self.last_node.0 + 1);
-        self.last_node = id;
-        // A previous node of this name has lost its data, so it is marked for removal.
-        for node in self.nodes.values_mut().filter(|node| node.name == name) {
-            node.state = NodeState::Leaving;
-        }
-        let record = NodeRecord {
-            id,
-            name,
-            address,
-            token,
-            incarnation: 0,
-            state: NodeState::Active,
-        };
-        self.nodes.insert(id, record);
-        self.bump_version();
-        Ok(TopologyReply::Node(id))
-    }
-
     pub(super) fn remove_node(&mut self, node: NodeId) -> Result<TopologyReply, BrokerError> {
-        let holds = self.sets.values().find(|set| set.members.contains(&node));
-        if let Some(set) = holds {
-            let text = format!("node {node} still holds a replica of set {}", set.id);
-            return Err(precondition(text));
-        }
+        let was_member = self.members.remove_node(node)?;
         let removed = self.close_node(node, u64::MAX);
-        if self.nodes.remove(&node).is_some() {
+        if was_member {
             self.bump_version();
         }
         Ok(TopologyReply::Removed(removed))
-    }
-
-    fn set_node_state(
-        &mut self,
-        node: NodeId,
-        state: NodeState,
-    ) -> Result<TopologyReply, BrokerError> {
-        let record = self.nodes.get_mut(&node);
-        let record = record.ok_or_else(|| precondition(format!("no node {node}")))?;
-        record.state = state;
-        self.bump_version();
-        Ok(TopologyReply::Done)
-    }
-
-    /// Stores a broker set's record. ID 0 creates a new set.
-    fn put_set(&mut self, mut set: SetRecord) -> Result<TopologyReply, BrokerError> {
-        set.members.sort_unstable();
-        set.members.dedup();
-        let known = set.members.iter().all(|node| self.nodes.contains_key(node));
-        if !known || !set.members.contains(&set.leader) {
-            return Err(precondition("a set of unknown nodes".to_owned()));
-        }
-        if set.id == SetId::TOPOLOGY {
-            set.id = self.next_set_id();
-        }
-        let id_max = match self.follows(TopologyRule::WideIds) {
-            true => SetRecord::ID_MAX,
-            false => SetRecord::COUNT_MAX as u32,
-        };
-        if set.id.0 > id_max {
-            return Err(precondition("no set id is left".to_owned()));
-        }
-        if self.was_retired(set.id) {
-            return Err(precondition(format!("set {} was removed", set.id)));
-        }
-        let id = set.id;
-        let known = self.sets.get(&id);
-        set.generation = known.map_or(0, |known| {
-            known.generation + u64::from(known.members != set.members)
-        });
-        if known != Some(&set) {
-            self.sets.insert(id, set);
-            self.bump_version();
-        }
-        Ok(TopologyReply::Set(id))
     }
 
     /// Deletes the queues owned by the incarnations of `node` up to `incarnation`, and below feature level 7 their non-durable exchanges.
@@ -535,25 +403,35 @@ impl Topology {
         &mut self,
         command: MembersCommand,
     ) -> Result<TopologyReply, BrokerError> {
+        let has_wide_ids = self.follows(TopologyRule::WideIds);
+        let (members, version) = (&mut self.members, &mut self.version);
         match command {
             MembersCommand::Form(formation) => {
-                self.form(&formation);
+                members.form(version, &formation);
                 Ok(TopologyReply::Done)
             }
             MembersCommand::AddNode {
                 name,
                 address,
                 token,
-            } => self.add_node(name, address, token),
+            } => members.add_node(version, name, address, token, has_wide_ids),
             MembersCommand::RemoveNode { node } => self.remove_node(node),
-            MembersCommand::SetState { node, state } => self.set_node_state(node, state),
-            MembersCommand::SetProfile { node, profile } => Ok(self.set_profile(node, profile)),
+            MembersCommand::SetState { node, state } => {
+                members.set_node_state(version, node, state)
+            }
+            MembersCommand::SetProfile { node, profile } => {
+                Ok(members.set_profile(version, node, profile))
+            }
             MembersCommand::CloseNode { node, incarnation } => {
                 Ok(TopologyReply::Removed(self.close_node(node, incarnation)))
             }
-            MembersCommand::PutSet(set) => self.put_set(set),
+            MembersCommand::PutSet(set) => members.put_set(version, set, has_wide_ids),
             MembersCommand::RetireSet(request) => self.retire_set(request),
-            MembersCommand::AssignRunners(runners) => Ok(self.assign_runners(runners)),
+            MembersCommand::AssignRunners(runners) => {
+                self.parameters.assign_runners(runners);
+                version.bump();
+                Ok(TopologyReply::Done)
+            }
             MembersCommand::SetParts { queue, parts } => self.set_parts(queue, None, parts),
             MembersCommand::ReplaceParts {
                 queue,

@@ -47,14 +47,18 @@ fn after_removed_node_starts(level: ClusterLevel) -> Topology {
 #[test]
 fn a_removed_node_cannot_create_its_record_again() {
     let topology = after_removed_node_starts(ClusterLevel::SIXTH);
-    assert!(topology.has_left(NodeId(2)));
-    assert_eq!(topology.nodes().count(), 1);
+    assert!(topology.members().has_left(NodeId(2)));
+    assert_eq!(topology.members().nodes().count(), 1);
 }
 
 #[test]
 fn below_level_six_the_record_returns_and_counts_as_leaving() {
     let topology = after_removed_node_starts(ClusterLevel::FIFTH);
-    let leaving: Vec<bool> = topology.nodes().map(NodeRecord::is_leaving).collect();
+    let leaving: Vec<bool> = topology
+        .members()
+        .nodes()
+        .map(NodeRecord::is_leaving)
+        .collect();
     assert_eq!(leaving, [false, true]);
 }
 
@@ -71,6 +75,9 @@ fn node_ids_continue_beyond_1023_from_level_six_on() {
             };
             topology.apply(META, TopologyCommand::Members(add));
         }
-        assert_eq!(topology.nodes().last().unwrap().id, NodeId(highest));
+        assert_eq!(
+            topology.members().nodes().last().unwrap().id,
+            NodeId(highest)
+        );
     }
 }

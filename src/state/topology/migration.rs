@@ -58,13 +58,18 @@ impl Topology {
     /// Returns whether any queue has a [`PublishHold`].
     #[must_use]
     pub fn has_publish_holds(&self) -> bool {
-        self.parameters_of(MIGRATION_HOLDS).next().is_some()
+        self.parameters
+            .parameters_of(MIGRATION_HOLDS)
+            .next()
+            .is_some()
     }
 
     /// Returns the hold on a queue's publishes.
     #[must_use]
     pub fn publish_hold(&self, vhost: &str, queue: &str) -> Option<PublishHold> {
-        let AMQPValue::FieldTable(hold) = self.parameter(MIGRATION_HOLDS, vhost, queue)? else {
+        let AMQPValue::FieldTable(hold) =
+            self.parameters.parameter(MIGRATION_HOLDS, vhost, queue)?
+        else {
             return None;
         };
         Some(PublishHold {

@@ -16,7 +16,9 @@ impl Topology {
         expected: Option<&[Part]>,
         parts: Vec<Part>,
     ) -> Result<TopologyReply, BrokerError> {
-        let known = parts.iter().all(|part| self.sets.contains_key(&part.set));
+        let known = parts
+            .iter()
+            .all(|part| self.members.set(part.set).is_some());
         let active = parts.iter().any(|part| part.state == PartState::Active);
         let record = self.queue_by_id(queue).filter(|record| !record.is_local());
         let Some(record) = record.filter(|_| known && active) else {

@@ -285,7 +285,7 @@ struct InternalAuthorizer;
 
 impl Authorizer for InternalAuthorizer {
     fn allows_vhost(&self, topology: &Topology, user: &str, vhost: &str) -> bool {
-        let user = topology.user(user);
+        let user = topology.user_table().user(user);
         user.is_some_and(|user| user.permissions.contains_key(vhost))
     }
 
@@ -298,13 +298,13 @@ impl Authorizer for InternalAuthorizer {
         permission: Permission,
     ) -> bool {
         let (Resource::Exchange(name) | Resource::Queue(name)) = resource;
-        let user = topology.user(user);
+        let user = topology.user_table().user(user);
         let permissions = user.and_then(|user| user.permissions.get(vhost));
         permissions.is_some_and(|granted| granted.get(permission).matches(topology.level, name))
     }
 
     fn describe(&self, topology: &Topology, user: &str) -> Vec<String> {
-        let Some(user) = topology.user(user) else {
+        let Some(user) = topology.user_table().user(user) else {
             return Vec::new();
         };
         let permissions = user.permissions.iter().map(|(vhost, granted)| {
@@ -335,7 +335,7 @@ impl Authorizer for InternalAuthorizer {
         topic: TopicKey<'_>,
         permission: Permission,
     ) -> bool {
-        let Some(record) = topology.user(user) else {
+        let Some(record) = topology.user_table().user(user) else {
             return false;
         };
         if record.topic_permissions.is_empty() {

@@ -103,12 +103,12 @@ fn commands_round_trip_and_their_results_survive_a_snapshot() {
         assert_eq!(restored(&topology).digest(), topology.digest());
     }
     let copy = restored(&topology);
-    let known = copy.key("AKID1").unwrap();
+    let known = copy.user_table().key("AKID1").unwrap();
     assert_eq!(
         (&*known.sealed, known.created),
         (&b"resealed"[..], NOON.now)
     );
-    assert!(copy.key("AKID2").is_none());
+    assert!(copy.user_table().key("AKID2").is_none());
     assert_eq!(copy.vhost_of_account(123_456_789_012), Some("/"));
     let queue_settings = &copy.queue("/", "q").unwrap().settings;
     assert_eq!(queue_settings.values.inner().len(), 3);
@@ -156,7 +156,7 @@ fn key_belongs_to_one_user_and_is_deleted_with_its_user_or_vhost() {
     run(&mut topology, key("a", "ada", b"1")).unwrap();
     run(&mut topology, key("a", "ada", b"2")).unwrap();
     run(&mut topology, key("b", "bob", b"1")).unwrap();
-    assert_eq!(topology.key("a").unwrap().sealed, b"2");
+    assert_eq!(topology.user_table().key("a").unwrap().sealed, b"2");
     let refused = run(&mut topology, key("a", "bob", b"3")).unwrap_err();
     assert_eq!(refused, "406 access key 'a' belongs to another user");
     let refused = run(&mut topology, key("c", "eve", b"3")).unwrap_err();
@@ -168,14 +168,18 @@ fn key_belongs_to_one_user_and_is_deleted_with_its_user_or_vhost() {
         to: b"4".to_vec(),
     });
     run(&mut topology, late).unwrap();
-    assert_eq!(topology.key("a").unwrap().sealed, b"2");
+    assert_eq!(topology.user_table().key("a").unwrap().sealed, b"2");
     run(
         &mut topology,
         TopologyCommand::DeleteUser { name: "ada".into() },
     )
     .unwrap();
     assert_eq!(
-        topology.keys().map(|key| &*key.id).collect::<Vec<_>>(),
+        topology
+            .user_table()
+            .keys()
+            .map(|key| &*key.id)
+            .collect::<Vec<_>>(),
         ["b"]
     );
     for number in 1..KEYS_PER_USER_MAX {
@@ -188,7 +192,7 @@ fn key_belongs_to_one_user_and_is_deleted_with_its_user_or_vhost() {
         TopologyCommand::DeleteVhost { name: "/".into() },
     )
     .unwrap();
-    assert_eq!(topology.keys().count(), 0);
+    assert_eq!(topology.user_table().keys().count(), 0);
 }
 
 #[test]

@@ -24,18 +24,19 @@ impl Topology {
         let raise = TopologyCommand::Members(MembersCommand::EnableLevel { level });
         self.apply(Meta { index: 0, now }, raise);
         self.release_mqtt_sessions(None, u64::MAX);
-        let others: Vec<NodeId> = self.nodes.keys().copied().collect();
-        self.add_node(name.to_owned(), address.to_owned(), token)?;
-        let founder = self.last_node;
-        self.cluster ^= u64::from(random.max(1)) << 32;
-        for set in self.sets.values_mut() {
-            (set.members, set.leader) = (vec![founder], founder);
-            set.generation += 1;
-        }
+        let others: Vec<NodeId> = self.members.nodes().map(|node| node.id).collect();
+        self.members.add_node(
+            &mut self.version,
+            name.to_owned(),
+            address.to_owned(),
+            token,
+            true,
+        )?;
+        let founder = self.members.hand_to_newest_node(random);
         for node in others {
             self.remove_node(node)?;
         }
-        self.update_layout();
+        self.members.update_layout();
         self.bump_version();
         Ok(founder)
     }

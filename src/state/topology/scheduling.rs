@@ -139,7 +139,7 @@ impl Topology {
     pub(super) fn change_scheduling(&mut self, command: SchedulingCommand) -> TopologyReply {
         let changed = match command {
             SchedulingCommand::MarkUnavailable { set, unavailable } => {
-                let unavailable = unavailable && self.sets.contains_key(&set);
+                let unavailable = unavailable && self.members.set(set).is_some();
                 let changed = set_membership(&mut self.scheduling.unavailable, set, unavailable);
                 // Consumers attach to the partitions that they skipped.
                 self.parts_version += u64::from(changed);

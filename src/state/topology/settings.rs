@@ -13,7 +13,7 @@ use super::policy::{Policy, PolicyMatcher, PolicyScope, PolicySubject, validate_
 use super::table::text;
 use super::{no_vhost, precondition};
 use leveret_amqp::AMQPValue;
-use leveret_base::{BrokerError, ErrorCode};
+use leveret_base::BrokerError;
 
 /// The settings of a vhost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -135,7 +135,9 @@ impl Topology {
                 password_hash,
                 hashing,
                 tags,
-            } => self.put_user(name, password_hash, hashing, tags),
+            } => self
+                .users
+                .put_user(name, password_hash, hashing, tags, self.version.0),
             SettingsCommand::SetTopicPermissions {
                 user,
                 vhost,
@@ -148,7 +150,7 @@ impl Topology {
                     write: Pattern::new(write),
                     read: Pattern::new(read),
                 };
-                let user = self.user_mut(&user)?;
+                let user = self.users.user_mut(&user)?;
                 user.topic_permissions
                     .insert((vhost, exchange), permissions);
             }
@@ -157,7 +159,7 @@ impl Topology {
                 vhost,
                 exchange,
             } => {
-                if let Some(user) = self.users.get_mut(&user) {
+                if let Ok(user) = self.users.user_mut(&user) {
                     user.topic_permissions
                         .retain(|(in_vhost, exchange_name), _| {
                             *in_vhost != vhost
@@ -166,7 +168,7 @@ impl Topology {
                 }
             }
             SettingsCommand::SetUserLimit { user, limit, value } => {
-                let user = self.user_mut(&user)?;
+                let user = self.users.user_mut(&user)?;
                 match limit {
                     LimitKind::Connections => user.max_connections = value,
                     LimitKind::Channels => user.max_channels = value,
@@ -203,32 +205,26 @@ impl Topology {
                 value,
             } => {
                 self.vhosts.get(&vhost).ok_or_else(|| no_vhost(&vhost))?;
-                self.parameters.insert((component, vhost, name), value);
+                self.parameters
+                    .set_parameter((component, vhost, name), Some(value));
             }
             SettingsCommand::DeleteParameter {
                 component,
                 vhost,
                 name,
             } => {
-                self.parameters.remove(&(component, vhost, name));
+                self.parameters
+                    .set_parameter((component, vhost, name), None);
             }
             SettingsCommand::PutGlobal { name, value } => {
-                self.globals.insert(name, value);
+                self.parameters.set_global(name, Some(value));
             }
             SettingsCommand::DeleteGlobal { name } => {
-                self.globals.remove(&name);
+                self.parameters.set_global(name, None);
             }
         }
         self.bump_version();
         Ok(TopologyReply::Done)
-    }
-
-    fn user_mut(&mut self, name: &str) -> Result<&mut super::User, BrokerError> {
-        let user = self.users.get_mut(name);
-        user.ok_or_else(|| {
-            let text = format!("no such user: '{name}'");
-            BrokerError::new(ErrorCode::NotFound, text)
-        })
     }
 
     fn put_vhost(&mut self, put: SettingsCommand) {
@@ -315,7 +311,7 @@ impl Topology {
     /// The cluster's name, if it was set.
     #[must_use]
     pub fn cluster_name(&self) -> Option<String> {
-        let name = text(self.globals.get(Self::CLUSTER_NAME)?)?;
+        let name = text(self.parameters.global(Self::CLUSTER_NAME)?)?;
         Some(String::from_utf8_lossy(name).into_owned())
     }
 
@@ -342,55 +338,6 @@ impl Topology {
     pub fn policy(&self, scope: PolicyScope, vhost: &str, name: &str) -> Option<&Policy> {
         let policies = self.vhosts.get(vhost)?.policies.in_scope(scope);
         policies.get(name).map(|policy| &**policy)
-    }
-
-    /// Runtime parameters: (component, vhost, name), value.
-    pub fn parameters(&self) -> impl Iterator<Item = (&(String, String, String), &Parameter)> {
-        self.parameters.iter()
-    }
-
-    /// Returns the runtime parameters of one component, ordered by vhost and name.
-    pub fn parameters_of(
-        &self,
-        component: &'static str,
-    ) -> impl Iterator<Item = (&(String, String, String), &Parameter)> {
-        let first = (component.to_owned(), String::new(), String::new());
-        let from = self.parameters.range(first..);
-        from.take_while(move |((key_component, ..), _)| key_component == component)
-    }
-
-    /// Returns a component's runtime parameters in one vhost whose names start with `prefix`, ordered by name.
-    pub fn parameters_with_prefix<'a>(
-        &'a self,
-        component: &'a str,
-        vhost: &'a str,
-        prefix: &'a str,
-    ) -> impl Iterator<Item = (&'a str, &'a Parameter)> {
-        let first = (component.to_owned(), vhost.to_owned(), prefix.to_owned());
-        let from = self.parameters.range(first..);
-        from.map_while(move |((key_component, key_vhost, name), value)| {
-            let is_match =
-                key_component == component && key_vhost == vhost && name.starts_with(prefix);
-            is_match.then_some((name.as_str(), value))
-        })
-    }
-
-    /// A runtime parameter.
-    #[must_use]
-    pub fn parameter(&self, component: &str, vhost: &str, name: &str) -> Option<&Parameter> {
-        let key = (component.to_owned(), vhost.to_owned(), name.to_owned());
-        self.parameters.get(&key)
-    }
-
-    /// Global parameters.
-    pub fn globals(&self) -> impl Iterator<Item = (&str, &AMQPValue)> {
-        self.globals.iter().map(|(name, value)| (&**name, value))
-    }
-
-    /// A global parameter.
-    #[must_use]
-    pub fn global(&self, name: &str) -> Option<&AMQPValue> {
-        self.globals.get(name)
     }
 }
 

@@ -137,7 +137,10 @@ fn settings_commands_and_their_effects_round_trip() {
         topology.vhost_settings("ü").unwrap().default_queue_type,
         "quorum"
     );
-    assert_eq!(topology.user("guest").unwrap().max_channels, Some(-1));
+    assert_eq!(
+        topology.user_table().user("guest").unwrap().max_channels,
+        Some(-1)
+    );
 }
 
 /// Builds a version 2 snapshot with one vhost and one user. That version has no settings, policies or parameters.
@@ -174,7 +177,10 @@ fn version_2_snapshot_is_still_readable() {
         topology.vhost_settings("/").unwrap().default_queue_type,
         "quorum"
     );
-    let user = topology.authenticate("guest", "secret").unwrap();
+    let user = topology
+        .user_table()
+        .authenticate("guest", "secret")
+        .unwrap();
     assert_eq!(user.permissions["/"].pattern(Permission::Write), "^w");
     assert_eq!(restored_copy(&topology).digest(), topology.digest());
 }
@@ -204,11 +210,11 @@ fn imported_password_hashes_authenticate() {
         };
         set(&mut topology, command).unwrap();
         assert!(
-            topology.authenticate("u", "test12").is_some(),
+            topology.user_table().authenticate("u", "test12").is_some(),
             "{hashing:?}"
         );
         assert!(
-            topology.authenticate("u", "test13").is_none(),
+            topology.user_table().authenticate("u", "test13").is_none(),
             "{hashing:?}"
         );
     }
@@ -531,7 +537,7 @@ fn topic_permissions_apply_only_to_their_exchange() {
 #[test]
 fn recreated_user_has_a_new_identity() {
     let mut topology = open();
-    let created_version = topology.user("guest").unwrap().created_version;
+    let created_version = topology.user_table().user("guest").unwrap().created_version;
     let access = topology.access_version();
     run(
         &mut topology,
@@ -548,7 +554,7 @@ fn recreated_user_has_a_new_identity() {
     };
     topology.apply(META, TopologyCommand::Settings(put));
     assert_ne!(
-        topology.user("guest").unwrap().created_version,
+        topology.user_table().user("guest").unwrap().created_version,
         created_version
     );
     assert_ne!(topology.access_version(), access);

@@ -19,8 +19,6 @@ use super::access::{Permission, Permissions, TopicPermissions, User};
 use super::command::{CodecError, get_texts, put_texts};
 use super::deleted::DeletedQueues;
 use super::exchange_record::{Exchange, ExchangeKind};
-use super::keys::{get_keys, put_keys};
-use super::members::{NodeRecord, SetRecord};
 use super::parts::{get_parts, put_parts};
 use super::password::Hashing;
 use super::pattern::Pattern;
@@ -29,7 +27,7 @@ use super::queue_settings::QueueSettings;
 use super::record::{DeadLetterTarget, QueueKind, QueueRecord};
 use super::settings::VhostSettings;
 use super::settings_codec::{get_int, get_optional, put_int, put_optional};
-use super::table::{get_table, get_value, put_table, put_value};
+use super::table::{get_table, put_table};
 use super::traces::traced;
 use super::{ExchangeState, Target, Topology, Vhost};
 use leveret_base::coding::{Reader, Writer};
@@ -60,18 +58,9 @@ impl Topology {
             ClusterLevel::SIXTH => VERSION_WITH_LAYOUT,
             _ => VERSION,
         });
-        out.put_varint(self.version);
+        out.put_varint(self.version.0);
         out.put_varint(self.next_queue);
-        out.put_varint(self.nodes.len() as u64);
-        for node in self.nodes.values() {
-            node.encode(&mut out);
-        }
-        out.put_varint(self.last_node.0);
-        out.put_u64_le(self.cluster);
-        out.put_varint(self.sets.len() as u64);
-        for set in self.sets.values() {
-            set.encode(&mut out);
-        }
+        self.members.encode(&mut out);
         out.put_varint(self.vhosts.len() as u64);
         for vhost in self.vhosts.values() {
             out.put_blob(vhost.name.as_bytes());
@@ -82,8 +71,8 @@ impl Topology {
                 put_exchange(&mut out, &state.exchange);
             }
         }
-        out.put_varint(self.users.len() as u64);
-        for user in self.users.values() {
+        out.put_varint(self.users.users().len() as u64);
+        for user in self.users.users() {
             put_user(&mut out, user);
         }
         out.put_varint(self.queues.len() as u64);
@@ -97,23 +86,12 @@ impl Topology {
         {
             put_bindings(&mut out, state);
         }
-        out.put_varint(self.parameters.len() as u64);
-        for ((component, vhost, name), value) in &self.parameters {
-            for text in [component, vhost, name] {
-                out.put_blob(text.as_bytes());
-            }
-            put_value(&mut out, value);
-        }
-        out.put_varint(self.globals.len() as u64);
-        for (name, value) in &self.globals {
-            out.put_blob(name.as_bytes());
-            put_value(&mut out, value);
-        }
+        self.parameters.encode(&mut out);
         if !is_first_level {
             out.put_u8(self.level.0);
         }
         if self.level >= ClusterLevel::FOURTH {
-            put_keys(&mut out, &self.keys);
+            self.users.encode_keys(&mut out);
             self.put_all_queue_settings(&mut out);
             out.put_varint(self.accounts.len() as u64);
             for (account, vhost) in &self.accounts {
@@ -122,10 +100,10 @@ impl Topology {
             }
         }
         if self.level >= ClusterLevel::SIXTH {
-            self.layout.encode(&mut out);
+            self.members.layout().encode(&mut out);
             self.put_pauses(&mut out);
-            self.retirements.encode(&mut out);
-            self.runners.encode(&mut out);
+            self.members.encode_retirements(&mut out);
+            self.parameters.encode_runners(&mut out);
             self.put_scheduling(&mut out);
             if self.level >= ClusterLevel::SEVENTH {
                 self.deleted.encode(&mut out);
@@ -164,18 +142,9 @@ impl Topology {
         }
         let has_settings = version != VERSION_WITHOUT_SETTINGS;
         let mut topology = Self::new();
-        topology.version = reader.varint()?;
+        topology.version.0 = reader.varint()?;
         topology.next_queue = reader.varint()?;
-        for _ in 0..reader.varint()? {
-            let node = NodeRecord::decode(reader)?;
-            topology.nodes.insert(node.id, node);
-        }
-        topology.last_node = NodeId(reader.varint()?);
-        topology.cluster = reader.u64()?;
-        for _ in 0..reader.varint()? {
-            let set = SetRecord::decode(reader)?;
-            topology.sets.insert(set.id, set);
-        }
+        topology.members = crate::MemberTable::decode(reader)?;
         for _ in 0..reader.varint()? {
             let name = reader.text()?;
             let mut vhost = Vhost::bare(&name);
@@ -192,23 +161,21 @@ impl Topology {
             }
             topology.vhosts.insert(name, vhost);
         }
-        for _ in 0..reader.varint()? {
-            let user = get_user(reader, has_settings)?;
-            topology.users.insert(user.name.clone(), user);
-        }
+        let users = (0..reader.varint()?).map(|_| get_user(reader, has_settings));
+        topology.users = users.collect::<Result<_, _>>()?;
         for _ in 0..reader.varint()? {
             let queue = get_queue(reader, &topology)?;
             topology.insert_queue(queue);
         }
         topology.read_bindings(reader)?;
         if has_settings {
-            topology.read_parameters(reader)?;
+            topology.parameters = crate::ParameterTable::decode(reader)?;
         }
         if version >= VERSION_WITH_LEVEL {
             topology.level = ClusterLevel(reader.u8()?);
         }
         if version >= VERSION_WITH_KEYS {
-            topology.keys = get_keys(reader)?;
+            topology.users.decode_keys(reader)?;
             topology.get_all_queue_settings(reader)?;
             for _ in 0..reader.varint()? {
                 let account = reader.varint()?;
@@ -216,10 +183,10 @@ impl Topology {
             }
         }
         if version >= VERSION_WITH_LAYOUT {
-            topology.layout = super::Layout::decode(reader)?;
+            topology.members.decode_layout(reader)?;
             topology.get_pauses(reader)?;
-            topology.retirements = super::retirement::Retirements::decode(reader)?;
-            topology.runners = super::Runners::decode(reader)?;
+            topology.members.decode_retirements(reader)?;
+            topology.parameters.decode_runners(reader)?;
             topology.get_scheduling(reader)?;
             if version == VERSION {
                 topology.deleted = DeletedQueues::decode(reader, &topology)?;
@@ -229,18 +196,6 @@ impl Topology {
         topology.assign_missing_accounts();
         topology.match_all_policies();
         Ok(topology)
-    }
-
-    fn read_parameters(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
-        for _ in 0..reader.varint()? {
-            let key = (reader.text()?, reader.text()?, reader.text()?);
-            self.parameters.insert(key, get_value(reader)?);
-        }
-        for _ in 0..reader.varint()? {
-            let name = reader.text()?;
-            self.globals.insert(name, get_value(reader)?);
-        }
-        Ok(())
     }
 
     fn read_bindings(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {

@@ -1,4 +1,5 @@
 use bytes::{BufMut, Bytes};
+use leveret_base::NodeId;
 use proptest::prelude::*;
 
 use super::*;
@@ -324,9 +325,24 @@ fn permission_patterns_and_passwords_are_checked() {
         topology.check_permission(&user("u"), "/", Resource::Exchange(""), Permission::Write);
     let text = "write access to exchange 'amq.default' in vhost '/' refused for user 'u'";
     assert_eq!(denied.unwrap_err().text, text);
-    assert!(topology.authenticate("guest", "secret").is_some());
-    assert!(topology.authenticate("guest", "wrong").is_none());
-    assert!(topology.authenticate("unknown", "secret").is_none());
+    assert!(
+        topology
+            .user_table()
+            .authenticate("guest", "secret")
+            .is_some()
+    );
+    assert!(
+        topology
+            .user_table()
+            .authenticate("guest", "wrong")
+            .is_none()
+    );
+    assert!(
+        topology
+            .user_table()
+            .authenticate("unknown", "secret")
+            .is_none()
+    );
     run(
         &mut topology,
         TopologyCommand::PutUser {
@@ -336,7 +352,7 @@ fn permission_patterns_and_passwords_are_checked() {
         },
     )
     .unwrap();
-    assert!(topology.authenticate("t", "test12").is_some());
+    assert!(topology.user_table().authenticate("t", "test12").is_some());
 }
 
 #[test]

@@ -151,7 +151,8 @@ impl Broker {
     #[must_use]
     pub fn quorum_error(&self, set: SetId) -> Option<BrokerError> {
         let (unreachable, topology) = (self.cluster.unreachable_nodes(), &self.cluster.topology);
-        let members = topology.read(|topology| Some(topology.set(set)?.members.clone()))?;
+        let members =
+            topology.read(|topology| Some(topology.members().set(set)?.members.clone()))?;
         lacks_quorum(&members, &unreachable).then(|| {
             let text = format!(
                 "The queue is unavailable: {}. Retry when the cluster has recovered.",
@@ -167,9 +168,9 @@ impl Broker {
         let voters = self.cluster.topology_group().members().voters;
         let voters: Vec<NodeId> = voters.into_keys().collect();
         self.cluster.topology.read(|topology| {
-            let missing = topology.nodes().filter(|node| unreachable.contains_key(&node.id));
+            let missing = topology.members().nodes().filter(|node| unreachable.contains_key(&node.id));
             let missing: Vec<&str> = missing.map(|node| node.name.as_str()).collect();
-            let sets = topology.sets().filter(|set| lacks_quorum(&set.members, &unreachable));
+            let sets = topology.members().sets().filter(|set| lacks_quorum(&set.members, &unreachable));
             let sets: Vec<String> = sets.map(|set| set.id.to_string()).collect();
             let noun = if sets.len() == 1 { "set" } else { "sets" };
             let (missing, named) = (missing.join(", "), sets.join(", "));

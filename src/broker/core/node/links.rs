@@ -13,7 +13,9 @@ pub const LINK_PRODUCT: &str = "Leveret";
 impl Broker {
     /// Returns a number that distinguishes one partition of a queue from all others, in any cluster.
     pub(crate) fn source_id(&self, queue: QueueId, set: SetId) -> u128 {
-        let cluster = self.topology().read(|topology| topology.cluster());
+        let cluster = self
+            .topology()
+            .read(|topology| topology.members().cluster());
         u128::from(cluster.wrapping_add(set.0.into())) << 64 | u128::from(queue.0)
     }
 

@@ -336,7 +336,7 @@ impl Broker {
     pub fn cluster_name(&self) -> String {
         let configured = || self.options.cluster_name.clone();
         self.cluster.topology.read(|topology| {
-            let first = || Some(topology.nodes().next()?.name.clone());
+            let first = || Some(topology.members().nodes().next()?.name.clone());
             let name = topology.cluster_name().or_else(configured).or_else(first);
             name.unwrap_or_else(|| self.options.name.clone())
         })

@@ -41,7 +41,7 @@ impl Broker {
         let single_node = self
             .cluster
             .topology
-            .read(|topology| topology.nodes().nth(1).is_none());
+            .read(|topology| topology.members().nodes().nth(1).is_none());
         let Some(handle) = self.cluster.set(self.cluster.local()) else {
             return;
         };
@@ -82,7 +82,7 @@ impl Broker {
     pub(crate) fn is_peer(&self, node: NodeId) -> bool {
         let topology = &self.cluster.topology;
         node != self.cluster.node()
-            && topology.read(|topology| topology.nodes().any(|known| known.id == node))
+            && topology.read(|topology| topology.members().nodes().any(|known| known.id == node))
     }
 }
 

@@ -39,7 +39,7 @@ impl Broker {
     pub fn replica_nodes(&self, queue: &QueueRecord) -> (Option<NodeId>, Vec<NodeId>) {
         let Some(set) = self
             .topology()
-            .read(|topology| topology.set(queue.set()).cloned())
+            .read(|topology| topology.members().set(queue.set()).cloned())
         else {
             return (Some(queue.node), vec![queue.node]);
         };
@@ -98,7 +98,7 @@ impl Broker {
         }
         let (mut members, unreachable) = (
             self.topology()
-                .read(|topology| Some(topology.set(set)?.members.clone()))?,
+                .read(|topology| Some(topology.members().set(set)?.members.clone()))?,
             self.cluster.unreachable_nodes(),
         );
         members.retain(|node| *node != self.cluster.node() && !unreachable.contains_key(node));

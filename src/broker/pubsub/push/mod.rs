@@ -118,8 +118,10 @@ fn record_values<'a>(
 ) -> Option<(&'a AMQPValue, &'a AMQPValue)> {
     let (topic, _) = key.split_once('/')?;
     Some((
-        topology.parameter(SUBSCRIPTIONS, vhost, key)?,
-        topology.parameter(TOPICS, vhost, topic)?,
+        topology
+            .parameter_table()
+            .parameter(SUBSCRIPTIONS, vhost, key)?,
+        topology.parameter_table().parameter(TOPICS, vhost, topic)?,
     ))
 }
 
@@ -183,14 +185,14 @@ impl PushService {
     ) -> BTreeMap<SubscriptionKey, Option<RecordValues>> {
         let led_sets = self.node.led_sets();
         self.node.topology().read(|topology| {
-            let all = topology.parameters_of(SUBSCRIPTIONS);
+            let all = topology.parameter_table().parameters_of(SUBSCRIPTIONS);
             let own = all.filter_map(|((_, vhost, key), value)| {
                 let queue = topology.queue(vhost, &subscription_queue_name(key))?;
                 if !led_sets.contains(&queue.set()) {
                     return None;
                 }
                 let topic = key.split_once('/').map_or("", |(topic, _)| topic);
-                let topic = topology.parameter(TOPICS, vhost, topic)?;
+                let topic = topology.parameter_table().parameter(TOPICS, vhost, topic)?;
                 let id = (vhost.clone(), key.clone());
                 let current = running.get(&id);
                 let same = current.is_some_and(|current| {
@@ -269,7 +271,12 @@ impl PushService {
         let desired = self.desired(running);
         self.node.topology().read(|topology| {
             self.stats.prune(
-                |(vhost, key)| topology.parameter(SUBSCRIPTIONS, vhost, key).is_some(),
+                |(vhost, key)| {
+                    topology
+                        .parameter_table()
+                        .parameter(SUBSCRIPTIONS, vhost, key)
+                        .is_some()
+                },
                 |key| desired.contains_key(key),
             );
         });

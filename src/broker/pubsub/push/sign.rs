@@ -150,7 +150,7 @@ impl Signer {
 
     fn stored(&self) -> Option<AMQPValue> {
         let topology = self.node.topology();
-        topology.read(|topology| topology.global(PARAMETER).cloned())
+        topology.read(|topology| topology.parameter_table().global(PARAMETER).cloned())
     }
 
     fn open(&self, value: AMQPValue) -> Option<TopicSigningKey> {

@@ -19,7 +19,9 @@ impl TopicService {
         self.topic(topic)?;
         let key = format!("{topic}/{name}");
         let found = self.read(|topology| {
-            let value = topology.parameter(SUBSCRIPTIONS, &self.vhost, &key)?;
+            let value = topology
+                .parameter_table()
+                .parameter(SUBSCRIPTIONS, &self.vhost, &key)?;
             Subscription::read(&key, value).ok()
         });
         found.ok_or(TopicError::NoSubscription)
@@ -30,7 +32,11 @@ impl TopicService {
     pub fn all_subscriptions(&self, topic: &str) -> Vec<Subscription> {
         let prefix = format!("{topic}/");
         self.read(|topology| {
-            let all = topology.parameters_with_prefix(SUBSCRIPTIONS, &self.vhost, &prefix);
+            let all = topology.parameter_table().parameters_with_prefix(
+                SUBSCRIPTIONS,
+                &self.vhost,
+                &prefix,
+            );
             all.filter_map(|(key, value)| Subscription::read(key, value).ok())
                 .collect()
         })

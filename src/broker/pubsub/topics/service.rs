@@ -132,7 +132,9 @@ impl TopicService {
         let exchange = Resource::Exchange(name);
         let found = self.read(|topology| {
             topology.check_any_permission(&self.user, &self.vhost, exchange)?;
-            let value = topology.parameter(TOPICS, &self.vhost, name);
+            let value = topology
+                .parameter_table()
+                .parameter(TOPICS, &self.vhost, name);
             Ok::<_, BrokerError>(value.and_then(|value| Topic::read(name, value).ok()))
         })?;
         found.ok_or(TopicError::NoTopic)
@@ -142,7 +144,9 @@ impl TopicService {
     #[must_use]
     pub fn topics(&self) -> Vec<Topic> {
         self.read(|topology| {
-            let all = topology.parameters_with_prefix(TOPICS, &self.vhost, "");
+            let all = topology
+                .parameter_table()
+                .parameters_with_prefix(TOPICS, &self.vhost, "");
             let visible = all.filter(|(name, _)| {
                 let exchange = Resource::Exchange(name);
                 topology

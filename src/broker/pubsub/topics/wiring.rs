@@ -169,11 +169,15 @@ pub(super) async fn restore_bindings(
 ) -> Result<(), BrokerError> {
     let session = node.new_session_id();
     let unbound: Vec<(Topic, Subscription)> = node.topology().read(|topology| {
-        let all = topology.parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
+        let all = topology
+            .parameter_table()
+            .parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
         let all = all.filter_map(|(key, value)| Subscription::read(key, value).ok());
         let plain = all.filter(|subscription| !subscription.has_queue && is_selected(subscription));
         let unbound = plain.filter_map(|subscription| {
-            let topic = topology.parameter(TOPICS, vhost, &subscription.topic)?;
+            let topic = topology
+                .parameter_table()
+                .parameter(TOPICS, vhost, &subscription.topic)?;
             let topic = Topic::read(&subscription.topic, topic).ok()?;
             let is_bound = has_resources(topology, vhost, &topic, &subscription, session);
             (!is_bound).then_some((topic, subscription))
@@ -191,7 +195,13 @@ pub(super) async fn restore_bindings(
         // Another request may have changed the record and removed its bindings before these were added.
         let current = node.topology().read(|topology| {
             let key = subscription.key();
-            Subscription::read(&key, topology.parameter(SUBSCRIPTIONS, vhost, &key)?).ok()
+            Subscription::read(
+                &key,
+                topology
+                    .parameter_table()
+                    .parameter(SUBSCRIPTIONS, vhost, &key)?,
+            )
+            .ok()
         });
         match current {
             Some(current) => {
@@ -240,7 +250,7 @@ fn has_resources(
 
 fn problems(topology: &Topology, session: SessionId) -> Vec<(String, Inconsistency)> {
     let mut problems = Vec::new();
-    for ((_, vhost, name), value) in topology.parameters_of(TOPICS) {
+    for ((_, vhost, name), value) in topology.parameter_table().parameters_of(TOPICS) {
         let Ok(topic) = Topic::read(name, value) else {
             continue;
         };
@@ -248,7 +258,11 @@ fn problems(topology: &Topology, session: SessionId) -> Vec<(String, Inconsisten
             problems.push((vhost.clone(), Inconsistency::NoExchange(topic.clone())));
         }
         let prefix = format!("{name}/");
-        for (key, value) in topology.parameters_with_prefix(SUBSCRIPTIONS, vhost, &prefix) {
+        for (key, value) in
+            topology
+                .parameter_table()
+                .parameters_with_prefix(SUBSCRIPTIONS, vhost, &prefix)
+        {
             let Ok(subscription) = Subscription::read(key, value) else {
                 continue;
             };
@@ -288,6 +302,7 @@ fn is_orphan(topology: &Topology, queue: &QueueRecord) -> bool {
             .filter(|key| subscription_queue_name(key) == queue.name)
             .is_some_and(|key| {
                 topology
+                    .parameter_table()
                     .parameter(SUBSCRIPTIONS, &queue.vhost, &key)
                     .is_none()
             })

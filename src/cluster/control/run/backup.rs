@@ -210,7 +210,7 @@ impl BackupWriter {
         let mut sets = vec![SetId::TOPOLOGY];
         self.cluster
             .topology
-            .read(|topology| sets.extend(topology.sets().map(|set| set.id)));
+            .read(|topology| sets.extend(topology.members().sets().map(|set| set.id)));
         sets
     }
 
@@ -248,7 +248,7 @@ impl BackupWriter {
             return vec![leader];
         }
         self.cluster.topology.read(|topology| {
-            let Some(record) = topology.set(set) else {
+            let Some(record) = topology.members().set(set) else {
                 return Vec::new();
             };
             let mut members = record.members.clone();

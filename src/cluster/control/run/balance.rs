@@ -103,7 +103,7 @@ impl Balancer {
                         replicas: set.members.len(),
                         queue_count: topology.queues_in(set.id),
                         disk_used: summary.disk_used(&set.members),
-                        is_retiring: topology.is_retiring(set.id),
+                        is_retiring: topology.members().is_retiring(set.id),
                         average,
                         residents: Vec::new(),
                     }));

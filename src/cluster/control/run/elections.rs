@@ -145,7 +145,7 @@ impl Cluster {
                 let sets = to_log
                     .leaderless
                     .iter()
-                    .filter_map(|set| topology.set(*set));
+                    .filter_map(|set| topology.members().set(*set));
                 sets.flat_map(|set| set.members.clone()).collect()
             });
             tracing::warn!(

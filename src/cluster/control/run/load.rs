@@ -190,7 +190,7 @@ impl Cluster {
     fn advance_history(&self) {
         let sets: Vec<SetId> = self
             .topology
-            .read(|topology| topology.sets().map(|set| set.id).collect());
+            .read(|topology| topology.members().sets().map(|set| set.id).collect());
         let supported = self.topology.read(|topology| topology.level()) >= ClusterLevel::SIXTH;
         let (mut history, now) = (self.load.history.lock(), Instant::now());
         if !supported || !self.topology_group.is_leader() {
@@ -206,7 +206,7 @@ impl Cluster {
     pub(super) fn summarise(&self, history: &LoadHistory) -> ClusterLoad {
         let nodes = history.nodes(Instant::now());
         let (members, level) = self.topology.read(|topology| {
-            let members = topology.nodes().filter(|node| !node.is_leaving());
+            let members = topology.members().nodes().filter(|node| !node.is_leaving());
             (members.count(), topology.level())
         });
         let missing = members.saturating_sub(nodes.len());
@@ -257,7 +257,9 @@ impl Cluster {
         let mut decisions = self.decisions();
         decisions.retain(|decision| decision.at > report.last_decision);
         history.record(report, Instant::now());
-        let members = self.topology.read(|topology| topology.nodes().count());
+        let members = self
+            .topology
+            .read(|topology| topology.members().nodes().count());
         if history.since.elapsed() < REPORT_VALID && history.nodes(Instant::now()).len() < members {
             return PeerResponse::Acknowledged;
         }

@@ -37,8 +37,8 @@ impl Members {
 
     pub(super) fn formation(&self) -> Formation {
         self.cluster.topology.read(|topology| Formation {
-            cluster: topology.cluster(),
-            nodes: topology.nodes().cloned().collect(),
+            cluster: topology.members().cluster(),
+            nodes: topology.members().nodes().cloned().collect(),
         })
     }
 
@@ -125,7 +125,7 @@ impl Members {
         state: NodeState,
     ) -> Result<PeerResponse, SetUnavailable> {
         let node = self.cluster.topology.read(|topology| {
-            let named = topology.nodes().filter(|node| node.name == name);
+            let named = topology.members().nodes().filter(|node| node.name == name);
             named.map(|node| node.id).last()
         });
         let Some(node) = node else {
@@ -156,7 +156,7 @@ impl Members {
         let layout = self
             .cluster
             .topology
-            .read(|topology| topology.layout().clone());
+            .read(|topology| topology.members().layout().clone());
         let storage = layout.storage_nodes(&nodes);
         let active = nodes.iter().filter(|node| node.state == NodeState::Active);
         let active = active.filter(|node| storage.contains(&node.id)).count();

@@ -154,11 +154,11 @@ impl Neighbour {
 fn membership_problem(topology: &Topology, identity: &NodeIdentity) -> Option<String> {
     let remedy =
         "stop it, empty its data directory and start it again, so that it joins as a new member";
-    if topology.has_left(identity.node) {
+    if topology.members().has_left(identity.node) {
         return Some(format!("it was removed from the cluster; {remedy}"));
     }
     let (known, own) = (
-        topology.node(identity.node)?.incarnation,
+        topology.members().node(identity.node)?.incarnation,
         identity.incarnation,
     );
     let old = known > own || (known == own && !identity.announced);
@@ -204,7 +204,7 @@ impl Neighbours {
         let others = |node: &&NodeRecord| node.id != self.own.node;
         let known: Vec<NodeRecord> = self
             .topology
-            .read(|topology| topology.nodes().filter(others).cloned().collect());
+            .read(|topology| topology.members().nodes().filter(others).cloned().collect());
         match known.is_empty() {
             true => self.first.iter().filter(others).cloned().collect(),
             false => known,

@@ -59,7 +59,7 @@ pub async fn run(reconciler: Arc<Reconciler>, supervisor: Supervisor) {
     loop {
         if cluster
             .topology
-            .read(|topology| topology.has_left(cluster.node()))
+            .read(|topology| topology.members().has_left(cluster.node()))
         {
             tracing::error!("{}", StartError::Removed);
             return cluster.removed.cancel();
@@ -89,7 +89,7 @@ pub async fn follow_reassigned(reconciler: Arc<Reconciler>) {
                 continue;
             }
             let members = cluster.topology.read(|topology| {
-                let record = topology.set(set)?;
+                let record = topology.members().set(set)?;
                 (!record.members.contains(&node)).then(|| record.members.clone())
             });
             let links = &cluster.options.links;
@@ -125,7 +125,7 @@ impl Reconciler {
         let is_member = self
             .cluster
             .topology
-            .read(|topology| topology.node(node).is_some());
+            .read(|topology| topology.members().node(node).is_some());
         if is_member
             && self
                 .cluster

@@ -92,7 +92,10 @@ impl RunnerAssignments {
     #[must_use]
     pub fn runs_here(&self, topology: &Topology, parameter: &ParameterKey) -> bool {
         match topology.level() >= ClusterLevel::SIXTH {
-            true => topology.runner_of(parameter) == Some(self.cluster.node()) && self.is_valid(),
+            true => {
+                topology.parameter_table().runner_of(parameter) == Some(self.cluster.node())
+                    && self.is_valid()
+            }
             false => self.cluster.topology_group.is_leader(),
         }
     }
@@ -119,9 +122,10 @@ impl RunnerAssignments {
         self.cluster.topology.read(|topology| {
             let is_supported = topology.level() >= ClusterLevel::SIXTH;
             let keys = topology
+                .parameter_table()
                 .parameters_of(self.component)
                 .filter(|_| is_supported);
-            keys.map(|(key, _)| (key.clone(), topology.runner_of(key)))
+            keys.map(|(key, _)| (key.clone(), topology.parameter_table().runner_of(key)))
                 .collect()
         })
     }
@@ -205,7 +209,7 @@ impl RunnerAssignments {
         let cluster = &self.cluster;
         let nodes: Vec<NodeRecord> = cluster
             .topology
-            .read(|topology| topology.nodes().cloned().collect());
+            .read(|topology| topology.members().nodes().cloned().collect());
         let (unreachable, now) = (cluster.node_health(&nodes).unreachable, Instant::now());
         let before = std::mem::take(first_seen);
         let ages = cluster.topology_group.last_contact().members;

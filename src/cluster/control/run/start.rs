@@ -125,7 +125,7 @@ impl Cluster {
         startup.start_local().await?;
         let sets: Vec<SetRecord> = cluster.topology.read(|topology| {
             let own = |set: &&SetRecord| set.members.contains(&pipe.node);
-            topology.sets().filter(own).cloned().collect()
+            topology.members().sets().filter(own).cloned().collect()
         });
         for set in &sets {
             let replica = || format!("the replica of set {} is being opened", set.id);

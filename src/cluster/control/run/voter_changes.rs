@@ -127,7 +127,7 @@ impl VoterChanges {
         let unknown_or_moved = members.find_map(|node| {
             let known = now.voters.get(node).or_else(|| now.learners.get(node));
             // The group must store current addresses: its members need them when the whole cluster restarts.
-            let at = |topology: &Topology| Some(topology.node(*node)?.address.clone());
+            let at = |topology: &Topology| Some(topology.members().node(*node)?.address.clone());
             let address = self.cluster.topology.read(at)?;
             let moved = !address.is_empty() && known != Some(&address);
             (moved || known.is_none()).then_some((*node, address))
@@ -164,7 +164,7 @@ impl VoterChanges {
             return group.transfer_leadership(successor).await;
         }
         let is_obsolete = |node: &&NodeId| {
-            let is_member = |topology: &Topology| topology.node(**node).is_some();
+            let is_member = |topology: &Topology| topology.members().node(**node).is_some();
             // A new leader has heard from no node yet.
             let unreachable = age(node).unwrap_or(led_for) >= LEARNER_SILENCE_MAX;
             let named = desired.voters.contains(node) || desired.learners.contains(node);

@@ -24,6 +24,7 @@ pub fn key_findings(api: &Api) -> Vec<Finding> {
     let first_keys = api.node.topology().read(|topology| {
         let mut first_keys = BTreeMap::new();
         for key in topology
+            .user_table()
             .keys()
             .filter(|key| all_are_local || access.loopback_users.contains(&key.user))
         {

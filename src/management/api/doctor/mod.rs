@@ -176,8 +176,8 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     };
     let voters = cluster.topology_group().members().voters;
     let (nodes, layout) = cluster.topology.read(|topology| {
-        let nodes: Vec<_> = topology.nodes().cloned().collect();
-        (nodes, topology.layout().clone())
+        let nodes: Vec<_> = topology.members().nodes().cloned().collect();
+        (nodes, topology.members().layout().clone())
     });
     let storage = layout.storage_nodes(&nodes);
     let topology = SetFacts {
@@ -188,6 +188,7 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     };
     let mut facts = cluster.topology.read(|topology| ClusterFacts {
         nodes: topology
+            .members()
             .nodes()
             .map(|node| ClusterMember {
                 id: node.id,
@@ -196,6 +197,7 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
             })
             .collect(),
         sets: topology
+            .members()
             .sets()
             .map(|set| SetFacts {
                 id: set.id,

@@ -165,9 +165,12 @@ fn full_disks(cluster: &Cluster) -> Vec<FullDisk> {
     });
     cluster.topology.read(|topology| {
         let disks = full.filter_map(|(id, node)| {
-            let sets = topology.sets().filter(|set| set.members.contains(id));
+            let sets = topology
+                .members()
+                .sets()
+                .filter(|set| set.members.contains(id));
             Some(FullDisk {
-                node: topology.node(*id)?.name.clone(),
+                node: topology.members().node(*id)?.name.clone(),
                 used: node.disk_used,
                 has_alarm: node.disk_alarm,
                 sets: sets.map(|set| set.id).collect(),

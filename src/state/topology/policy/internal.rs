@@ -65,7 +65,9 @@ impl Topology {
         let key = queue.strip_prefix(QueueRecord::SUBSCRIPTION_PREFIX)?;
         // A shortened name ends with `~` and a digest.
         let prefix = key.rsplit_once('~').map_or(key, |(prefix, _)| prefix);
-        let mut candidates = self.parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
+        let mut candidates = self
+            .parameters
+            .parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
         let (key, _) = candidates.find(|(key, _)| subscription_queue_name(key) == queue)?;
         key.split_once('/')
     }

@@ -130,7 +130,7 @@ impl Registration {
         let user = &io.context.caller.user;
         let limit = node
             .topology()
-            .read(|topology| topology.user(user.name())?.max_channels);
+            .read(|topology| topology.user_table().user(user.name())?.max_channels);
         if let Some(limit) = limit.filter(|limit| *limit >= 0)
             && node.clients.channels_of(user.name()) > limit
         {

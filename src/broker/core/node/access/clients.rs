@@ -192,7 +192,10 @@ impl Client {
             return Some(format!("vhost '{}' is deleted", self.vhost));
         }
         // Only users of the topology can be deleted.
-        let user = topology.user(&self.user).map(|user| user.created_version);
+        let user = topology
+            .user_table()
+            .user(&self.user)
+            .map(|user| user.created_version);
         if self
             .created_versions
             .0
@@ -249,7 +252,10 @@ impl Broker {
             let Some(settings) = topology.vhost_settings(vhost) else {
                 return Err(format!("vhost {vhost} not found"));
             };
-            let user_version = topology.user(user.name()).map(|user| user.created_version);
+            let user_version = topology
+                .user_table()
+                .user(user.name())
+                .map(|user| user.created_version);
             let client = Arc::new(Client {
                 session,
                 peer: endpoints.peer,
@@ -356,7 +362,10 @@ impl Clients {
     ) -> Result<(), String> {
         let (user, vhost) = (&client.user, &client.vhost);
         let of_vhost = topology.vhost_settings(vhost);
-        let of_user = topology.user(user).filter(|_| !client.internal);
+        let of_user = topology
+            .user_table()
+            .user(user)
+            .filter(|_| !client.internal);
         let mut table = self.table.lock();
         let limit = of_vhost.and_then(|vhost| vhost.max_connections);
         if let Some(limit) = reached_limit(limit, count(&table.by_vhost, vhost)) {

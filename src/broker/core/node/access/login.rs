@@ -142,8 +142,8 @@ impl Authenticator for InternalAuthenticator {
         let principal = broker.cluster.topology.read(|topology| {
             let user = match &claim.password {
                 _ if claim.is_token => None,
-                Some(password) => topology.authenticate(&claim.user, password),
-                None => topology.user(&claim.user),
+                Some(password) => topology.user_table().authenticate(&claim.user, password),
+                None => topology.user_table().user(&claim.user),
             };
             user.map(|user| Principal::internal(&user.name, user.tags.clone()))
         });
@@ -289,7 +289,7 @@ impl Broker {
     #[must_use]
     pub fn access_key_user(&self, name: &str) -> Principal {
         let topology = &self.cluster.topology;
-        let tags = topology.read(|topology| Some(topology.user(name)?.tags.clone()));
+        let tags = topology.read(|topology| Some(topology.user_table().user(name)?.tags.clone()));
         Principal::internal(name, tags.unwrap_or_default())
     }
 

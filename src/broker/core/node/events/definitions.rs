@@ -165,7 +165,7 @@ fn command_events(topology: &Topology, command: &TopologyCommand) -> Vec<BrokerE
         TopologyCommand::DeleteVhost { name } => {
             BrokerEvent::new("vhost.deleted").text("name", name)
         }
-        TopologyCommand::DeleteUser { name } if topology.user(name).is_some() => {
+        TopologyCommand::DeleteUser { name } if topology.user_table().user(name).is_some() => {
             BrokerEvent::new("user.deleted").text("name", name)
         }
         TopologyCommand::SetPermissions {
@@ -216,7 +216,7 @@ fn user_events(
     password_hash: &str,
     tags: &[String],
 ) -> Vec<BrokerEvent> {
-    let (before, event) = (topology.user(name), |key| {
+    let (before, event) = (topology.user_table().user(name), |key| {
         BrokerEvent::new(key).text("name", name)
     });
     let mut events = match before {

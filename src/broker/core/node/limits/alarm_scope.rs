@@ -40,12 +40,13 @@ fn set_members(cluster: &Cluster) -> SetMembers {
         let name = |node| {
             (node != cluster.node()).then(|| {
                 topology
+                    .members()
                     .node(node)
                     .map(|record| record.name.clone())
                     .unwrap_or_default()
             })
         };
-        let sets = topology.sets();
+        let sets = topology.members().sets();
         sets.map(|set| (set.id, set.members.iter().copied().map(name).collect()))
             .collect()
     })

@@ -56,7 +56,7 @@ fn queue_line(kind: &str, queue: &QueueRecord) -> String {
 }
 
 fn placement_lines(topology: &Topology) -> String {
-    let sets = topology.sets().map(|set| {
+    let sets = topology.members().sets().map(|set| {
         let members: Vec<String> = set.members.iter().map(NodeId::to_string).collect();
         let (members, queues) = (members.join(","), topology.queues_in(set.id));
         format!("set\t{}\t{members}\t{}\t{queues}\n", set.id, set.leader)
@@ -104,7 +104,7 @@ impl StatusReport {
         let nodes: Vec<_> = self
             .cluster
             .topology
-            .read(|topology| topology.nodes().cloned().collect());
+            .read(|topology| topology.members().nodes().cloned().collect());
         let reports = nodes.iter().map(|node| self.cluster.report_of(node.id));
         let reports = futures_util::future::join_all(reports).await;
         let mut text = String::new();
@@ -145,7 +145,7 @@ impl StatusReport {
     /// Returns a line of `leveret cluster status` with each node's zone and role, if any node has a zone or is an access node.
     pub(super) fn zone_lines(&self) -> String {
         self.cluster.topology.read(|topology| {
-            let profiles = &topology.layout().profiles;
+            let profiles = &topology.members().layout().profiles;
             let is_plain = |one: &NodeProfile| one.zone.is_none() && one.role == NodeRole::Storage;
             if profiles.values().all(is_plain) {
                 return String::new();

@@ -80,7 +80,7 @@ impl Controller {
     fn drop_departed_buffers(&self) {
         let local = self.cluster.options.hub.hosted(self.cluster.local());
         self.cluster.topology.read(|topology| {
-            let has_not_left = |node| !topology.has_left(node);
+            let has_not_left = |node| !topology.members().has_left(node);
             self.cluster.presence.retain_check_ins(has_not_left);
             if let Some(local) = &local {
                 local.ring.retain(has_not_left);
@@ -99,7 +99,7 @@ impl Controller {
         let has_left = |node: &NodeId| {
             self.cluster
                 .topology
-                .read(|topology| topology.has_left(*node))
+                .read(|topology| topology.members().has_left(*node))
         };
         let former = known.into_iter().flatten().filter(has_left);
         let former = former.map(|node| (node, Command::ALL_INCARNATIONS));
@@ -117,9 +117,10 @@ impl Controller {
             for (node, incarnation) in self.nodes_to_check(handle) {
                 let (gone, restarted) = self.cluster.topology.read(|topology| {
                     let restarted = topology
+                        .members()
                         .node(node)
                         .is_some_and(|record| record.incarnation > incarnation);
-                    (topology.has_left(node), restarted)
+                    (topology.members().has_left(node), restarted)
                 });
                 if gone {
                     current.push((set, node));

@@ -47,7 +47,7 @@ impl Controller {
     /// Returns the number of broker sets that the cluster should have for each active storage node.
     pub(in crate::run) fn sets_per_node(&self) -> usize {
         self.cluster.topology.read(|topology| {
-            let layout = topology.layout();
+            let layout = topology.members().layout();
             // Below feature level 6, a node knows only its own setting.
             let own = self.cluster.options.profile.sets_per_node;
             let own = own.filter(|_| layout.profiles.is_empty());
@@ -57,11 +57,11 @@ impl Controller {
 
     fn cluster_state(&self, damping: &mut PlanHistory) -> ClusterState {
         let mut state = self.cluster.topology.read(|topology| {
-            let sets = topology.sets().map(|set| set.id);
+            let sets = topology.members().sets().map(|set| set.id);
             ClusterState {
-                nodes: topology.nodes().cloned().collect(),
-                sets: topology.sets().cloned().collect(),
-                layout: topology.layout().clone(),
+                nodes: topology.members().nodes().cloned().collect(),
+                sets: topology.members().sets().cloned().collect(),
+                layout: topology.members().layout().clone(),
                 empty_sets: sets.filter(|set| topology.queues_in(*set) == 0).collect(),
                 ..ClusterState::default()
             }

@@ -133,13 +133,13 @@ impl Controller {
             return None;
         }
         self.cluster.topology.read(|topology| {
-            let nodes: Vec<NodeRecord> = topology.nodes().cloned().collect();
-            let keep = sets_to_keep(&nodes, topology.layout())
+            let nodes: Vec<NodeRecord> = topology.members().nodes().cloned().collect();
+            let keep = sets_to_keep(&nodes, topology.members().layout())
                 .filter(|_| topology.level() >= ClusterLevel::SIXTH)?;
-            let sets = topology.sets().map(|record| SetUsage {
+            let sets = topology.members().sets().map(|record| SetUsage {
                 set: record.id,
                 queues: topology.queues_in(record.id),
-                is_retiring: topology.is_retiring(record.id),
+                is_retiring: topology.members().is_retiring(record.id),
             });
             Some((sets.collect(), keep))
         })

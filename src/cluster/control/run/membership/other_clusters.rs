@@ -29,7 +29,12 @@ impl Cluster {
         let links = self.options.links.without_identity();
         let own = self.options.membership.formation.cluster;
         let mut unknown: BTreeSet<String> = peers.into_iter().collect();
-        while !unknown.is_empty() && self.topology.read(|topology| topology.nodes().count()) == 1 {
+        while !unknown.is_empty()
+            && self
+                .topology
+                .read(|topology| topology.members().nodes().count())
+                == 1
+        {
             for peer in unknown.clone() {
                 let Ok(theirs) = fetch_formation(&links, &peer).await else {
                     continue;

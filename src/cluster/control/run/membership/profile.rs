@@ -45,7 +45,10 @@ impl Cluster {
 
     async fn store_profile(&self) -> Result<(), SetUnavailable> {
         let (node, profile) = (self.node(), self.options.profile.clone());
-        let layout = || self.topology.read(|topology| topology.layout().clone());
+        let layout = || {
+            self.topology
+                .read(|topology| topology.members().layout().clone())
+        };
         if layout().profiles.get(&node) != Some(&profile) {
             let command = TopologyCommand::Members(MembersCommand::SetProfile { node, profile });
             self.submit_topology_command(&command).await?;

@@ -248,11 +248,14 @@ impl Cluster {
     pub fn membership_status(&self) -> MembershipStatus {
         let options = &self.options;
         self.topology.read(|topology| {
-            let others = topology.nodes().filter(|node| node.id != self.pipe.node);
+            let others = topology
+                .members()
+                .nodes()
+                .filter(|node| node.id != self.pipe.node);
             MembershipStatus {
                 name: options.name.clone(),
                 token: options.token,
-                cluster: topology.cluster(),
+                cluster: topology.members().cluster(),
                 others: others.map(|node| node.address.clone()).collect(),
                 queues: topology.queue_count(),
             }

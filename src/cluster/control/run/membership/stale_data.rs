@@ -84,7 +84,7 @@ impl Members {
         let record = self
             .cluster
             .topology
-            .read(|topology| topology.node(node).cloned());
+            .read(|topology| topology.members().node(node).cloned());
         let sets = self
             .cluster
             .sets()

@@ -185,7 +185,7 @@ impl Mover {
         let is_unknown = |set: &&SetId| {
             self.cluster
                 .topology
-                .read(|topology| topology.set(**set).is_none())
+                .read(|topology| topology.members().set(**set).is_none())
         };
         if let Some(set) = sets.iter().find(is_unknown) {
             return Err(MoveError::NoSuchSet(*set));

@@ -144,6 +144,7 @@ impl Mover {
     async fn topology_indexes(&self) -> Vec<(NodeId, u64)> {
         let nodes: Vec<(NodeId, String)> = self.cluster.topology.read(|topology| {
             let others = topology
+                .members()
                 .nodes()
                 .filter(|node| node.id != self.cluster.pipe.node);
             others.map(|node| (node.id, node.address.clone())).collect()

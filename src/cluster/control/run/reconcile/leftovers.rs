@@ -75,14 +75,14 @@ impl Reconciler {
             if self
                 .cluster
                 .topology
-                .read(|topology| topology.is_removed(set))
+                .read(|topology| topology.members().is_removed(set))
             {
                 self.delete_replica(set, leftovers).await;
             }
             let record = self
                 .cluster
                 .topology
-                .read(|topology| topology.set(set).cloned());
+                .read(|topology| topology.members().set(set).cloned());
             let Some(record) = record.filter(|record| !record.members.contains(&own)) else {
                 continue;
             };
@@ -107,7 +107,7 @@ impl Reconciler {
         let cause = match self
             .cluster
             .topology
-            .read(|topology| topology.is_removed(set))
+            .read(|topology| topology.members().is_removed(set))
         {
             true => "of a set that was removed",
             false => "that was reassigned to another node",

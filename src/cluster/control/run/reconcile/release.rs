@@ -50,7 +50,7 @@ impl Reconciler {
             if self
                 .cluster
                 .topology
-                .read(|topology| topology.is_removed(set))
+                .read(|topology| topology.members().is_removed(set))
             {
                 self.drop_removed_set(set, leftovers).await;
                 continue;
@@ -85,7 +85,7 @@ impl Reconciler {
 
     fn record_without_this_node(&self, set: SetId) -> Option<SetRecord> {
         self.cluster.topology.read(|topology| {
-            let record = topology.set(set)?;
+            let record = topology.members().set(set)?;
             (!record.members.contains(&self.cluster.pipe.node)).then(|| record.clone())
         })
     }
@@ -181,7 +181,7 @@ impl Reconciler {
             return Err("this node does not lead the set");
         };
         let is_reassigned = self.cluster.topology.read(|topology| {
-            let record = topology.set(set);
+            let record = topology.members().set(set);
             record.is_some_and(|record| {
                 record.generation == request.generation && !record.members.contains(&node)
             })

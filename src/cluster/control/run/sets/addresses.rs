@@ -33,7 +33,7 @@ pub(crate) async fn follow_topology(
     loop {
         changed.borrow_and_update();
         topology.read(|topology| {
-            for node in topology.nodes() {
+            for node in topology.members().nodes() {
                 let before = links.address(node.id).filter(|_| initialized);
                 if let Some(before) = before.filter(|before| *before != node.address) {
                     let (node, now) = (&node.name, &node.address);
@@ -41,7 +41,7 @@ pub(crate) async fn follow_topology(
                 }
                 links.set_address(node.id, &node.address);
             }
-            initialized |= topology.nodes().next().is_some();
+            initialized |= topology.members().nodes().next().is_some();
         });
         tokio::select! {
             seen = changed.changed() => if seen.is_err() { return },

@@ -71,13 +71,13 @@ impl Cluster {
         let load = self.load().unwrap_or_default();
         let unreachable = self.neighbours.unreachable_ids();
         self.topology.read(|topology| {
-            let conditions = topology.sets().map(|set| {
+            let conditions = topology.members().sets().map(|set| {
                 let disk_used = load.disk_used(&set.members);
                 let state = match disk_used {
                     _ if topology.is_unavailable(set.id) => SetState::Unavailable,
                     _ if !has_quorum(&set.members, &unreachable) => SetState::NoQuorum,
                     DISK_ALARM.. => SetState::DiskAlarm,
-                    _ if topology.is_retiring(set.id) => SetState::Retiring,
+                    _ if topology.members().is_retiring(set.id) => SetState::Retiring,
                     used if used > DISK_FULL => SetState::DiskFull,
                     _ => SetState::Normal,
                 };

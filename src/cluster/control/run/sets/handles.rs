@@ -27,7 +27,7 @@ impl Cluster {
         let exists = match set.local_node() {
             Some(node) => node != own,
             None => self.topology.read(|topology| {
-                let record = topology.set(set);
+                let record = topology.members().set(set);
                 // Until the node serves clients, startup opens the pipes of its own replicas.
                 record.is_some_and(|record| serves || !record.members.contains(&own))
             }),
@@ -56,7 +56,11 @@ impl Cluster {
         let members = move || match set.local_node() {
             Some(node) => vec![node],
             None => topology.read(|topology| {
-                let members = topology.set(set).into_iter().flat_map(|set| &set.members);
+                let members = topology
+                    .members()
+                    .set(set)
+                    .into_iter()
+                    .flat_map(|set| &set.members);
                 members.copied().filter(|node| *node != own).collect()
             }),
         };

@@ -23,7 +23,9 @@ impl Cluster {
     /// Returns the access key `id`, or `None` if it does not exist or this node cannot decrypt its secret.
     #[must_use]
     pub fn access_key(&self, id: &str) -> Option<DecryptedAccessKey> {
-        let key = self.topology.read(|topology| topology.key(id).cloned())?;
+        let key = self
+            .topology
+            .read(|topology| topology.user_table().key(id).cloned())?;
         let secret = self.options.links.vault().open(id, &key.sealed)?.secret;
         Some(DecryptedAccessKey {
             user: key.user,
@@ -51,7 +53,7 @@ impl Cluster {
 pub(crate) async fn reseal(cluster: Arc<Cluster>) {
     let keys: Vec<AccessKey> = cluster
         .topology
-        .read(|topology| topology.keys().cloned().collect());
+        .read(|topology| topology.user_table().keys().cloned().collect());
     let vault = cluster.options.links.vault();
     let (mut renewed, mut unusable) = (0_usize, Vec::new());
     for key in keys {

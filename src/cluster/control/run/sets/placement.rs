@@ -63,14 +63,14 @@ impl Cluster {
         let load = self.load().unwrap_or_default();
         let uses_load = load.waiting.is_empty() && self.options.balance.mode != BalanceMode::Off;
         let sets = self.topology.read(|topology| {
-            let sets = topology.sets().map(|set| {
+            let sets = topology.members().sets().map(|set| {
                 let is_down = topology.is_unavailable(set.id)
                     || !has_quorum(&set.members, &unreachable)
                     || self.placement.probed_within(set.id, AVOID_FOR, false);
                 let obstacle = match load.disk_used(&set.members) {
                     _ if is_down => Obstacle::NoQuorum,
                     DISK_ALARM.. => Obstacle::DiskAlarm,
-                    _ if topology.is_retiring(set.id) => Obstacle::Retiring,
+                    _ if topology.members().is_retiring(set.id) => Obstacle::Retiring,
                     used if used > DISK_FULL => Obstacle::DiskFull,
                     _ => Obstacle::None,
                 };
@@ -93,7 +93,8 @@ impl Cluster {
     /// Chooses up to `parts` responsive broker sets for the queue `name`. No set is probed if the queue already exists.
     pub async fn place_new(&self, vhost: &str, name: &str, parts: usize) -> Vec<SetId> {
         let needs_probe = self.topology.read(|topology| {
-            topology.nodes().count() > SetRecord::REPLICAS && topology.queue(vhost, name).is_none()
+            topology.members().nodes().count() > SetRecord::REPLICAS
+                && topology.queue(vhost, name).is_none()
         });
         let mut sets = self.place(parts);
         for _ in (0..ROUNDS_MAX).filter(|_| needs_probe) {

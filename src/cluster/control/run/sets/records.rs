@@ -18,8 +18,8 @@ impl Cluster {
     /// Returns copies of the node records and the set records.
     pub(crate) fn records(&self) -> (Vec<NodeRecord>, Vec<SetRecord>) {
         self.topology.read(|topology| {
-            let nodes = topology.nodes().cloned().collect();
-            (nodes, topology.sets().cloned().collect())
+            let nodes = topology.members().nodes().cloned().collect();
+            (nodes, topology.members().sets().cloned().collect())
         })
     }
 
@@ -53,7 +53,7 @@ impl Cluster {
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.topology
-            .read(|topology| topology.nodes().all(|node| node.incarnation <= 1))
+            .read(|topology| topology.members().nodes().all(|node| node.incarnation <= 1))
     }
 
     /// Returns the level that the node at `address` supports, or `None` if it does not respond. The first release rejects the request,
@@ -89,7 +89,9 @@ impl Cluster {
     ) -> BTreeSet<NodeId> {
         let state = ClusterState {
             nodes: nodes.to_vec(),
-            layout: self.topology.read(|topology| topology.layout().clone()),
+            layout: self
+                .topology
+                .read(|topology| topology.members().layout().clone()),
             health: health.clone(),
             ..ClusterState::default()
         };

@@ -225,7 +225,7 @@ impl Cluster {
     pub(crate) fn name_of(&self, node: NodeId) -> String {
         let name = self
             .topology
-            .read(|topology| Some(topology.node(node)?.name.clone()));
+            .read(|topology| Some(topology.members().node(node)?.name.clone()));
         let name = name.filter(|name| !name.is_empty());
         name.unwrap_or_else(|| format!("node {node}"))
     }

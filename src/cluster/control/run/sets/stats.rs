@@ -61,7 +61,7 @@ impl Cluster {
     #[must_use]
     pub fn other_nodes(&self) -> Vec<(NodeId, String, String)> {
         self.topology.read(|topology| {
-            let nodes = topology.nodes();
+            let nodes = topology.members().nodes();
             let other_nodes = nodes.filter(|node| node.id != self.pipe.node);
             other_nodes
                 .map(|node| (node.id, node.name.clone(), node.address.clone()))

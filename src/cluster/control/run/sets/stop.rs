@@ -66,7 +66,7 @@ impl Cluster {
         }
         let members = self
             .topology
-            .read(|topology| topology.set(set).map(|set| set.members.clone()));
+            .read(|topology| topology.members().set(set).map(|set| set.members.clone()));
         members.unwrap_or_default()
     }
 }

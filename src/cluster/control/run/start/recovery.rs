@@ -69,7 +69,10 @@ impl Startup {
                     while cluster.round_trip(set).await.is_err()
                         || startup.match_records(&[set]).await.is_err()
                     {
-                        if cluster.topology.read(|topology| topology.is_removed(set)) {
+                        if cluster
+                            .topology
+                            .read(|topology| topology.members().is_removed(set))
+                        {
                             return;
                         }
                         tokio::time::sleep(RETRY_AFTER).await;
@@ -172,10 +175,12 @@ impl Startup {
         self.cluster
             .submit_topology_command(&TopologyCommand::Members(form))
             .await?;
-        let (has_left, record) = self
-            .cluster
-            .topology
-            .read(|topology| (topology.has_left(node), topology.node(node).cloned()));
+        let (has_left, record) = self.cluster.topology.read(|topology| {
+            (
+                topology.members().has_left(node),
+                topology.members().node(node).cloned(),
+            )
+        });
         if has_left || record.as_ref().is_some_and(NodeRecord::is_nameless) {
             return Err(StartError::Removed);
         }

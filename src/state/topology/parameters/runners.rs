@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::BufMut;
 
-use super::Topology;
-use super::command::{CodecError, TopologyReply};
+use crate::command::CodecError;
 use leveret_base::NodeId;
 use leveret_base::coding::{Reader, Writer};
 
@@ -19,7 +18,7 @@ pub type ParameterKey = (String, String, String);
 pub struct Runners(pub BTreeMap<ParameterKey, NodeId>);
 
 impl Runners {
-    pub(super) fn encode(&self, out: &mut impl BufMut) {
+    pub(crate) fn encode(&self, out: &mut impl BufMut) {
         out.put_varint(self.0.len() as u64);
         for ((component, vhost, name), node) in &self.0 {
             for text in [component, vhost, name] {
@@ -29,28 +28,12 @@ impl Runners {
         }
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         let mut runners = BTreeMap::new();
         for _ in 0..reader.varint()? {
             let key = (reader.text()?, reader.text()?, reader.text()?);
             runners.insert(key, NodeId(reader.varint()?));
         }
         Ok(Self(runners))
-    }
-}
-
-impl Topology {
-    /// Returns the node that was assigned to run a runtime parameter. That node may have left the cluster since.
-    #[must_use]
-    pub fn runner_of(&self, parameter: &ParameterKey) -> Option<NodeId> {
-        self.runners.0.get(parameter).copied()
-    }
-
-    pub(super) fn assign_runners(&mut self, runners: Runners) -> TopologyReply {
-        self.runners.0.extend(runners.0);
-        let parameters = &self.parameters;
-        self.runners.0.retain(|key, _| parameters.contains_key(key));
-        self.bump_version();
-        TopologyReply::Done
     }
 }

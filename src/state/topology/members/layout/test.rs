@@ -13,9 +13,9 @@ fn run(topology: &mut Topology, command: TopologyCommand) {
     assert_eq!(decoded, command);
     let (index, now) = (1, Millis(1));
     topology.apply(Meta { index, now }, decoded);
-    let layout = topology.layout().clone();
+    let layout = topology.members().layout().clone();
     topology.restore(&topology.snapshot()).unwrap();
-    assert_eq!(*topology.layout(), layout);
+    assert_eq!(*topology.members().layout(), layout);
 }
 
 /// Returns a cluster of three nodes that have each started `starts` times.
@@ -52,12 +52,12 @@ fn the_number_of_replicas_changes_only_when_all_nodes_agree() {
     let mut topology = cluster(1);
     for (node, configured, in_force) in [(1, 5, 3), (2, 5, 3), (3, 5, 5), (1, 7, 5), (2, 7, 5)] {
         store(&mut topology, node, |one| one.replicas = configured);
-        assert_eq!(topology.layout().replicas, in_force);
+        assert_eq!(topology.members().layout().replicas, in_force);
     }
     let (node, state) = (NodeId(3), NodeState::Leaving);
     let forget = MembersCommand::SetState { node, state };
     run(&mut topology, TopologyCommand::Members(forget));
-    assert_eq!(topology.layout().replicas, 7);
+    assert_eq!(topology.members().layout().replicas, 7);
 }
 
 #[test]
@@ -67,12 +67,12 @@ fn only_a_new_cluster_derives_its_number_of_sets_from_its_smallest_storage_node(
         store(&mut topology, 1, |one| one.role = NodeRole::Access);
         store(&mut topology, 2, |one| one.cores = 128);
         store(&mut topology, 3, |one| one.cores = cores);
-        assert_eq!(topology.layout().sets_per_node(), sets);
+        assert_eq!(topology.members().layout().sets_per_node(), sets);
         store(&mut topology, 3, |one| one.cores = 12);
-        assert_eq!(topology.layout().sets_per_node(), sets);
+        assert_eq!(topology.members().layout().sets_per_node(), sets);
         store(&mut topology, 3, |one| one.sets_per_node = Some(2));
         store(&mut topology, 2, |one| one.sets_per_node = Some(3));
-        assert_eq!(topology.layout().sets_per_node(), 3);
+        assert_eq!(topology.members().layout().sets_per_node(), 3);
     }
 }
 

@@ -5,13 +5,11 @@
 //! Invariant: no queue has a partition in a removed set. A removal fails while the set has a queue, a declaration that names a removed set
 //! is placed in another one, and a move to a removed set fails.
 
-use std::collections::BTreeSet;
-
 use bytes::BufMut;
 
-use super::command::{CodecError, TopologyReply};
-use super::{Topology, precondition};
-use leveret_base::coding::{Reader, Writer};
+use crate::Topology;
+use crate::command::{CodecError, TopologyReply};
+use leveret_base::coding::Reader;
 use leveret_base::{BrokerError, SetId};
 
 /// A step in the retirement of a broker set.
@@ -35,7 +33,7 @@ pub struct RetireSet {
 }
 
 impl RetireSet {
-    pub(super) fn encode(self, out: &mut impl BufMut) {
+    pub(crate) fn encode(self, out: &mut impl BufMut) {
         out.put_u32_le(self.set.0);
         out.put_u8(match self.step {
             RetirementStep::Begin => 0,
@@ -44,7 +42,7 @@ impl RetireSet {
         });
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         let set = SetId(reader.u32()?);
         let step = match reader.u8()? {
             0 => RetirementStep::Begin,
@@ -56,110 +54,29 @@ impl RetireSet {
     }
 }
 
-/// The sets that are retiring or were removed.
-#[derive(Debug, Default)]
-pub(super) struct Retirements {
-    retiring: BTreeSet<SetId>,
-    /// The highest ID of a removed set, or 0.
-    highest_removed: SetId,
-}
-
-impl Retirements {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u32_le(self.highest_removed.0);
-        out.put_varint(self.retiring.len() as u64);
-        for set in &self.retiring {
-            out.put_u32_le(set.0);
-        }
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let highest_removed = SetId(reader.u32()?);
-        let mut retiring = BTreeSet::new();
-        for _ in 0..reader.varint()? {
-            retiring.insert(SetId(reader.u32()?));
-        }
-        Ok(Self {
-            retiring,
-            highest_removed,
-        })
-    }
-}
-
 impl Topology {
-    /// Whether a broker set takes no new queues, and will be removed once it has none.
-    #[must_use]
-    pub fn is_retiring(&self, set: SetId) -> bool {
-        self.retirements.retiring.contains(&set)
-    }
-
-    /// Whether a set no longer exists: it was retired, or it is the local set of a node that has left. This never becomes false again.
-    #[must_use]
-    pub fn is_removed(&self, set: SetId) -> bool {
-        match set.local_node() {
-            Some(node) => self.has_left(node),
-            None => self.was_retired(set),
-        }
-    }
-
-    pub(super) fn was_retired(&self, set: SetId) -> bool {
-        (SetId(1)..=self.retirements.highest_removed).contains(&set)
-            && !self.sets.contains_key(&set)
-    }
-
-    /// Returns the ID for a new broker set.
-    pub(super) fn next_set_id(&self) -> SetId {
-        let last = self.sets.last_key_value().map_or(0, |(id, _)| id.0);
-        SetId(last.max(self.retirements.highest_removed.0) + 1)
-    }
-
-    fn open_sets(&self) -> impl Iterator<Item = SetId> {
-        let sets = self.sets.keys().copied();
-        sets.filter(|set| !self.is_retiring(*set))
+    pub(crate) fn retire_set(&mut self, request: RetireSet) -> Result<TopologyReply, BrokerError> {
+        let contents = if self.queues_in(request.set) > 0 {
+            Some("still has queues")
+        } else {
+            let deleted = self.deleted.in_set(request.set).next();
+            deleted.map(|_| "may still have dead letters")
+        };
+        self.members
+            .retire_set(&mut self.version, request, contents)
     }
 
     /// Drops the retired sets from those that a node chose for a new queue. If none is left, chooses the set with the fewest queues.
-    pub(super) fn replace_retired(&self, sets: &mut Vec<SetId>) {
+    pub(crate) fn replace_retired(&self, sets: &mut Vec<SetId>) {
         let count = sets.len();
-        sets.retain(|set| !self.was_retired(*set));
+        sets.retain(|set| !self.members.was_retired(*set));
         if sets.is_empty() && count > 0 {
-            sets.extend(self.open_sets().min_by_key(|set| self.queues_in(*set)));
+            sets.extend(
+                self.members
+                    .open_sets()
+                    .min_by_key(|set| self.queues_in(*set)),
+            );
         }
-    }
-
-    pub(super) fn retire_set(&mut self, request: RetireSet) -> Result<TopologyReply, BrokerError> {
-        let set = request.set;
-        if !self.sets.contains_key(&set) {
-            return match request.step == RetirementStep::Remove && self.was_retired(set) {
-                true => Ok(TopologyReply::Done),
-                false => Err(precondition(format!("no set {set}"))),
-            };
-        }
-        match request.step {
-            RetirementStep::Begin if self.open_sets().all(|open| open == set) => {
-                return Err(precondition(format!("no set besides {set} takes queues")));
-            }
-            RetirementStep::Begin => drop(self.retirements.retiring.insert(set)),
-            RetirementStep::Cancel => drop(self.retirements.retiring.remove(&set)),
-            RetirementStep::Remove if !self.is_retiring(set) => {
-                return Err(precondition(format!("set {set} is not retiring")));
-            }
-            RetirementStep::Remove if self.queues_in(set) > 0 => {
-                return Err(precondition(format!("set {set} still has queues")));
-            }
-            RetirementStep::Remove if self.deleted.in_set(set).next().is_some() => {
-                return Err(precondition(format!(
-                    "set {set} may still have dead letters"
-                )));
-            }
-            RetirementStep::Remove => {
-                self.sets.remove(&set);
-                self.retirements.retiring.remove(&set);
-                self.retirements.highest_removed = set.max(self.retirements.highest_removed);
-            }
-        }
-        self.bump_version();
-        Ok(TopologyReply::Done)
     }
 }
 
@@ -208,7 +125,7 @@ mod test {
     fn only_a_retiring_set_without_queues_is_removed() {
         let topology = &mut with_two_sets();
         assert!(!retire(topology, 1, Remove));
-        assert!(retire(topology, 1, Begin) && topology.is_retiring(SetId(1)));
+        assert!(retire(topology, 1, Begin) && topology.members().is_retiring(SetId(1)));
         assert!(!retire(topology, 2, Begin), "one set must take queues");
         assert!(retire(topology, 1, Cancel) && !retire(topology, 1, Remove));
         assert!(retire(topology, 1, Begin));
@@ -216,8 +133,14 @@ mod test {
         assert!(!retire(topology, 1, Remove));
         run(topology, TopologyCommand::DeleteQueue { id }).unwrap();
         assert!(retire(topology, 1, Remove) && retire(topology, 1, Remove));
-        assert!(topology.is_removed(SetId(1)) && !topology.is_retiring(SetId(1)));
-        assert!(![0, 2, 3].iter().any(|id| topology.is_removed(SetId(*id))));
+        assert!(
+            topology.members().is_removed(SetId(1)) && !topology.members().is_retiring(SetId(1))
+        );
+        assert!(
+            ![0, 2, 3]
+                .iter()
+                .any(|id| topology.members().is_removed(SetId(*id)))
+        );
     }
 
     #[test]
@@ -240,7 +163,7 @@ mod test {
             assert!(retire(topology, id, Begin) && retire(topology, id, Remove));
             assert!(!put_set(topology, id) && put_set(topology, 0));
         }
-        let ids: Vec<u32> = topology.sets().map(|set| set.id.0).collect();
+        let ids: Vec<u32> = topology.members().sets().map(|set| set.id.0).collect();
         assert_eq!(ids, [1, 1100]);
         assert!(!put_set(&mut open(), 1024), "this needs feature level 6");
     }

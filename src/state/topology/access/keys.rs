@@ -2,7 +2,7 @@
 //!
 //! Verifying a signature needs the secret itself, so it cannot be stored as a hash. Each record belongs to one user in one vhost, and holds
 //! the secret as sealed by the sender of the command. A key is deleted with its user or its vhost, and its ID never passes to another user.
-//! A user has at most [`KEYS_PER_USER_MAX`] keys.
+//! A user has at most [`leveret_base::limits::KEYS_PER_USER_MAX`] keys.
 //!
 //! Secrets are sealed and opened in `leveret_cluster`.
 
@@ -10,11 +10,9 @@ use std::collections::BTreeMap;
 
 use bytes::BufMut;
 
-use super::command::{CodecError, TopologyReply};
-use super::{Topology, no_vhost, precondition};
+use crate::command::CodecError;
+use leveret_base::Millis;
 use leveret_base::coding::{Reader, Writer};
-use leveret_base::limits::KEYS_PER_USER_MAX;
-use leveret_base::{BrokerError, ErrorCode, Millis};
 
 /// An access key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,81 +53,8 @@ pub enum KeyCommand {
     Delete { id: String },
 }
 
-impl Topology {
-    pub(super) fn change_keys(
-        &mut self,
-        now: Millis,
-        command: KeyCommand,
-    ) -> Result<TopologyReply, BrokerError> {
-        match command {
-            KeyCommand::Put {
-                id,
-                user,
-                vhost,
-                sealed,
-                note,
-            } => {
-                self.check_key(&id, &user, &vhost)?;
-                let key = AccessKey {
-                    id: id.clone(),
-                    user,
-                    vhost,
-                    sealed,
-                    created: now,
-                    note,
-                };
-                self.keys.insert(id, key);
-            }
-            KeyCommand::Reseal { id, from, to } => {
-                if let Some(key) = self.keys.get_mut(&id).filter(|key| key.sealed == from) {
-                    key.sealed = to;
-                }
-            }
-            KeyCommand::Delete { id } => drop(self.keys.remove(&id)),
-        }
-        self.bump_version();
-        Ok(TopologyReply::Done)
-    }
-
-    fn check_key(&self, id: &str, user: &str, vhost: &str) -> Result<(), BrokerError> {
-        if !self.users.contains_key(user) {
-            let text = format!("no such user: '{user}'");
-            return Err(BrokerError::new(ErrorCode::NotFound, text));
-        }
-        if !self.vhosts.contains_key(vhost) {
-            return Err(no_vhost(vhost));
-        }
-        match self.keys.get(id) {
-            Some(known) if known.user == user => return Ok(()),
-            Some(_) => {
-                let text = format!("access key '{id}' belongs to another user");
-                return Err(precondition(text));
-            }
-            None => {}
-        }
-        let own = self.keys.values().filter(|key| key.user == user).count();
-        match own < KEYS_PER_USER_MAX {
-            true => Ok(()),
-            false => Err(precondition(format!(
-                "user '{user}' has {own} access keys, which is the maximum"
-            ))),
-        }
-    }
-
-    /// An access key by its id.
-    #[must_use]
-    pub fn key(&self, id: &str) -> Option<&AccessKey> {
-        self.keys.get(id)
-    }
-
-    /// Access keys, by id.
-    pub fn keys(&self) -> impl Iterator<Item = &AccessKey> {
-        self.keys.values()
-    }
-}
-
 impl KeyCommand {
-    pub(super) fn encode(&self, out: &mut impl BufMut) {
+    pub(crate) fn encode(&self, out: &mut impl BufMut) {
         match self {
             Self::Put {
                 id,
@@ -157,7 +82,7 @@ impl KeyCommand {
         }
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         Ok(match reader.u8()? {
             1 => Self::Put {
                 id: reader.text()?,
@@ -178,7 +103,7 @@ impl KeyCommand {
 }
 
 /// All keys, for a snapshot.
-pub(super) fn put_keys(out: &mut Vec<u8>, keys: &BTreeMap<String, AccessKey>) {
+pub(crate) fn put_keys(out: &mut Vec<u8>, keys: &BTreeMap<String, AccessKey>) {
     out.put_varint(keys.len() as u64);
     for key in keys.values() {
         for text in [&key.id, &key.user, &key.vhost, &key.note] {
@@ -189,7 +114,7 @@ pub(super) fn put_keys(out: &mut Vec<u8>, keys: &BTreeMap<String, AccessKey>) {
     }
 }
 
-pub(super) fn get_keys(reader: &mut Reader<'_>) -> Result<BTreeMap<String, AccessKey>, CodecError> {
+pub(crate) fn get_keys(reader: &mut Reader<'_>) -> Result<BTreeMap<String, AccessKey>, CodecError> {
     let mut keys = BTreeMap::new();
     for _ in 0..reader.varint()? {
         let (id, user) = (reader.text()?, reader.text()?);

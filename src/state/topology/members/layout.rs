@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 use bytes::BufMut;
 
-use super::Topology;
-use super::command::{CodecError, TopologyReply};
-use super::members::{NodeRecord, SetRecord};
-use super::record::{QueueKind, QueueRecord};
-use super::table::{integer, lookup};
+use crate::Topology;
+use crate::command::CodecError;
+use crate::members::{NodeRecord, SetRecord};
+use crate::record::{QueueKind, QueueRecord};
+use crate::table::{integer, lookup};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{NodeId, QueueId, SetId};
 
@@ -24,8 +24,8 @@ use leveret_base::{NodeId, QueueId, SetId};
 pub const TOPOLOGY_VOTERS: usize = 5;
 /// With fewer zones, one of them always holds half of a group's voters or more.
 pub const ZONES_MIN: usize = 3;
-const CORES_PER_SET: usize = 4;
-const DEFAULT_SETS_PER_NODE_MAX: usize = 8;
+pub(crate) const CORES_PER_SET: usize = 4;
+pub(crate) const DEFAULT_SETS_PER_NODE_MAX: usize = 8;
 
 /// Whether a node stores messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -80,7 +80,7 @@ fn get_count(reader: &mut Reader<'_>) -> Result<usize, CodecError> {
 }
 
 impl NodeProfile {
-    pub(super) fn encode(&self, out: &mut impl BufMut) {
+    pub(crate) fn encode(&self, out: &mut impl BufMut) {
         out.put_blob(self.zone.as_deref().unwrap_or_default().as_bytes());
         out.put_flag(self.role == NodeRole::Access);
         for count in [self.replicas, self.sets_per_node.unwrap_or(0), self.cores] {
@@ -88,7 +88,7 @@ impl NodeProfile {
         }
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         Ok(Self {
             zone: Some(reader.text()?).filter(|zone| !zone.is_empty()),
             role: match reader.flag()? {
@@ -222,7 +222,7 @@ impl Layout {
         without_even_voter(self.voters_wanted(set, storage))
     }
 
-    pub(super) fn encode(&self, out: &mut impl BufMut) {
+    pub(crate) fn encode(&self, out: &mut impl BufMut) {
         out.put_varint(self.replicas as u64);
         out.put_varint(self.default_sets_per_node.unwrap_or(0) as u64);
         out.put_varint(self.profiles.len() as u64);
@@ -232,7 +232,7 @@ impl Layout {
         }
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         let mut layout = Self {
             replicas: get_count(reader)?,
             default_sets_per_node: Some(get_count(reader)?).filter(|count| *count > 0),
@@ -247,46 +247,11 @@ impl Layout {
 }
 
 impl Topology {
-    /// The zones and roles of the nodes, and the size and number of the broker sets.
-    #[must_use]
-    pub fn layout(&self) -> &Layout {
-        &self.layout
-    }
-
     /// Returns the queues from this id on, for a scan that must not hold the topology for long.
     pub fn queues_from(&self, first: QueueId) -> impl Iterator<Item = &QueueRecord> {
         self.queues
             .range(first..)
             .map(|(_, queue)| Arc::as_ref(queue))
-    }
-
-    pub(super) fn set_profile(&mut self, node: NodeId, profile: NodeProfile) -> TopologyReply {
-        if self.nodes.contains_key(&node) {
-            self.layout.profiles.insert(node, profile);
-            self.bump_version();
-        }
-        TopologyReply::Done
-    }
-
-    /// Derives the cluster's values again, after a change of the members or their profiles.
-    pub(super) fn update_layout(&mut self) {
-        let (nodes, layout) = (&self.nodes, &mut self.layout);
-        layout.profiles.retain(|node, _| nodes.contains_key(node));
-        let staying = nodes.values().filter(|node| !node.is_leaving());
-        let profiles: Option<Vec<_>> = staying.map(|node| layout.profiles.get(&node.id)).collect();
-        let Some(profiles @ [first, ..]) = profiles.as_deref() else {
-            return;
-        };
-        if profiles.iter().all(|one| one.replicas == first.replicas) {
-            layout.replicas = first.replicas;
-        }
-        // An upgrade restarts or replaces every node, including the first.
-        let is_new =
-            nodes.contains_key(&NodeId(1)) && nodes.values().all(|node| node.incarnation <= 1);
-        let storage = profiles.iter().filter(|one| one.role == NodeRole::Storage);
-        let cores = storage.map(|one| one.cores).min().filter(|_| is_new);
-        let sets = (cores.unwrap_or(1) / CORES_PER_SET).clamp(1, DEFAULT_SETS_PER_NODE_MAX);
-        layout.default_sets_per_node.get_or_insert(sets);
     }
 }
 
