@@ -40,7 +40,10 @@ pub async fn take(world: World) {
         let per_part = Duration::from_millis(world.pick(&[0, 2, 10]));
         world.note(&format!("a backup begins at n{}", at + 1));
         let read = move |services: Services| async move {
-            let (mut parts, mut bytes) = (leveret::cluster::BackupWriter::new(&services.node.cluster).stream(), Vec::new());
+            let (mut parts, mut bytes) = (
+                leveret::cluster::BackupWriter::new(&services.node.cluster).stream(),
+                Vec::new(),
+            );
             while let Some(part) = parts.next().await {
                 bytes.extend_from_slice(&part.ok()?);
                 sleep(per_part).await;

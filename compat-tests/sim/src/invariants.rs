@@ -182,7 +182,10 @@ pub fn consumed(world: &World) -> Result<(), String> {
 fn check_empty(world: &World, at: usize, cluster: &Cluster) -> Result<(), String> {
     let own = cluster.node();
     let (members, drains) = cluster.topology.read(|topology| {
-        let sets = topology.members().sets().filter(|set| set.members.contains(&own));
+        let sets = topology
+            .members()
+            .sets()
+            .filter(|set| set.members.contains(&own));
         let drains = topology.draining().next().map(|queue| queue.name.clone());
         (sets.map(|set| set.id).collect::<Vec<_>>(), drains)
     });

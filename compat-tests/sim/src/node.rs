@@ -208,6 +208,7 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
                 supervisor.spawn(
                     "simulated connection",
                     handler(IncomingConnection {
+                        trusted_user: None,
                         accepted,
                         wire: Wire::plain(end),
                         received: bytes::BytesMut::new(),

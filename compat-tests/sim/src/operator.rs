@@ -288,8 +288,11 @@ impl Operator {
             let Some(id) = id.filter(|_| !renews) else {
                 continue;
             };
-            let left =
-                |cluster: &Arc<Cluster>| cluster.topology.read(|topology| topology.members().has_left(id));
+            let left = |cluster: &Arc<Cluster>| {
+                cluster
+                    .topology
+                    .read(|topology| topology.members().has_left(id))
+            };
             if !clusters.iter().any(left) {
                 continue;
             }
@@ -398,14 +401,21 @@ fn is_stable(world: &World) -> bool {
     };
     let (active, sets) = cluster.topology.read(|topology| {
         let active = topology
-            .members().nodes()
+            .members()
+            .nodes()
             .filter(|node| node.state == NodeState::Active);
         let sets: Vec<_> = topology.members().sets().cloned().collect();
         (active.count(), sets)
     });
-    let all = cluster.topology.read(|topology| topology.members().nodes().count());
+    let all = cluster
+        .topology
+        .read(|topology| topology.members().nodes().count());
     let voters = cluster.topology_group().members().voters;
-    let known = |topology: &Topology| voters.keys().all(|id| topology.members().node(*id).is_some());
+    let known = |topology: &Topology| {
+        voters
+            .keys()
+            .all(|id| topology.members().node(*id).is_some())
+    };
     if clusters.len() != present
         || active != present
         || all != present

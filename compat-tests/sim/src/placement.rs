@@ -58,7 +58,8 @@ impl PlacementChecker {
             }
         }
         let before = self.sets.len();
-        self.sets.retain(|set, _| topology.members().set(*set).is_some());
+        self.sets
+            .retain(|set, _| topology.members().set(*set).is_some());
         world.with(|state| state.counts.retired_sets += (before - self.sets.len()) as u64);
     }
 
@@ -83,8 +84,10 @@ pub fn controller(world: &World) -> Option<Arc<Cluster>> {
 
 /// Returns the indexes of the nodes that a set's record names.
 pub fn members(world: &World, set: SetId) -> Vec<usize> {
-    let record =
-        controller(world).and_then(|one| one.topology.read(|topology| topology.members().set(set).cloned()));
+    let record = controller(world).and_then(|one| {
+        one.topology
+            .read(|topology| topology.members().set(set).cloned())
+    });
     let members = record.into_iter().flat_map(|record| record.members);
     members.filter_map(|node| world.index_of(node)).collect()
 }

@@ -419,7 +419,13 @@ impl World {
         let id = message.id;
         self.note(&format!("publish {id} at n{}", at + 1));
         let all_sets_keep = |cluster: Arc<Cluster>| {
-            let all = |topology: &Topology| topology.members().sets().map(|set| set.id).collect::<Vec<_>>();
+            let all = |topology: &Topology| {
+                topology
+                    .members()
+                    .sets()
+                    .map(|set| set.id)
+                    .collect::<Vec<_>>()
+            };
             let sets = cluster.topology.read(all);
             self.with(|state| sets.iter().all(|set| state.keeping_sets.contains(set)))
         };
