@@ -12,8 +12,8 @@ const SLICE_STEPS: usize = 50_000;
 /// The routing of one message.
 pub(crate) struct LetterRoute {
     progress: RouteProgress,
-    /// The exchange and the number of keys that the progress is for. A policy can change them.
-    input: (Vec<u8>, usize),
+    /// The exchange, the first key and the number of keys that the progress is for. A policy can change them.
+    input: (Vec<u8>, Vec<u8>, usize),
     may_drop: bool,
 }
 
@@ -38,12 +38,18 @@ impl LetterRoute {
         topology: &Topology,
         input: &RouteInput<'_>,
     ) -> Option<Vec<QueueTarget>> {
-        if (&self.input.0[..], self.input.1) != (input.exchange, input.keys.len()) {
+        let first_key = input.keys.first().copied().unwrap_or_default();
+        let (exchange, key, count) = &self.input;
+        if (&exchange[..], &key[..], *count) != (input.exchange, first_key, input.keys.len()) {
             self.progress = RouteProgress::default();
         }
         let routed = topology.route_in_slices(input, &mut self.progress, SLICE_STEPS);
         if routed.is_none() {
-            self.input = (input.exchange.to_vec(), input.keys.len());
+            self.input = (
+                input.exchange.to_vec(),
+                first_key.to_vec(),
+                input.keys.len(),
+            );
         }
         routed
     }

@@ -185,6 +185,10 @@ pub struct RouteProgress {
     done: usize,
     /// The number of keys that are done at the current exchange.
     keys_done: usize,
+    /// How far the next key has been matched.
+    paused: Option<topic::PausedMatch>,
+    /// The version of the current exchange's trie when its first key was matched.
+    trie_version: Option<u64>,
     /// Whether the current exchange has found a destination.
     found: bool,
     /// The queues that earlier slices have found.
@@ -194,7 +198,13 @@ pub struct RouteProgress {
 impl RouteProgress {
     fn finish_exchange(&mut self) {
         self.done += 1;
+        self.restart_exchange();
+    }
+
+    fn restart_exchange(&mut self) {
         self.keys_done = 0;
+        self.paused = None;
+        self.trie_version = None;
         self.found = false;
     }
 }
@@ -202,21 +212,16 @@ impl RouteProgress {
 /// The steps that a traversal may still take. A step is a visit of a trie's node, or of an exchange by one key.
 struct StepBudget {
     left: usize,
-    /// Whether the key or the exchange that uses up the budget is finished all the same, so that every slice makes progress.
+    /// Whether an exchange that uses up the budget is finished all the same, so that every slice makes progress.
     may_overdraw: bool,
 }
 
 impl StepBudget {
-    /// Runs work that takes a limit, and returns the rest of it or `None`. Returns whether the work was done.
-    fn spend(&mut self, work: impl FnOnce(usize) -> Option<usize>) -> bool {
-        let limit = if self.may_overdraw {
-            usize::MAX
-        } else {
-            self.left
-        };
-        let rest = (self.left > 0).then(|| work(limit)).flatten();
-        self.left = rest.map_or(0, |rest| self.left.saturating_sub(limit - rest));
-        rest.is_some()
+    /// Returns whether the steps may be taken.
+    fn spend(&mut self, steps: usize) -> bool {
+        let suffices = self.left >= steps || (self.may_overdraw && self.left > 0);
+        self.left = self.left.saturating_sub(steps);
+        suffices
     }
 }
 
@@ -389,7 +394,7 @@ impl Topology {
         };
         while let Some(state) = walk.current_exchange(vhost, first) {
             let is_topic = matches!(state.index, BindingIndex::Topic(_));
-            if !is_topic && !budget.spend(|limit| limit.checked_sub(input.keys.len())) {
+            if !is_topic && !budget.spend(input.keys.len()) {
                 return Err(NoRoute::OutOfSteps(&state.exchange));
             }
             let holding = self.open_delayed_queue(&state.exchange);
@@ -431,12 +436,21 @@ impl Topology {
                     }
                 }
                 BindingIndex::Topic(trie) => {
+                    let version = *walk.progress.trie_version.get_or_insert(trie.version());
                     for key in input.keys.iter().skip(walk.progress.keys_done) {
+                        let mut paused = walk.progress.paused.take();
                         let found = &mut |targets| walk.add_targets(targets);
-                        if !budget.spend(|limit| trie.matches(key, limit.checked_sub(1)?, found)) {
-                            return Err(NoRoute::OutOfSteps(&state.exchange));
-                        }
+                        let steps = budget.left.checked_sub(1);
+                        let left =
+                            steps.and_then(|steps| trie.matches(key, steps, &mut paused, found));
+                        walk.progress.paused = paused;
+                        budget.left = left.ok_or(NoRoute::OutOfSteps(&state.exchange))?;
                         walk.progress.keys_done += 1;
+                    }
+                    // A binding may have replaced another between two slices, so that the keys met neither.
+                    if !walk.progress.found && version != trie.version() {
+                        walk.progress.restart_exchange();
+                        continue;
                     }
                 }
                 BindingIndex::Headers(bindings) => {

@@ -8,7 +8,7 @@ fn hits(pattern: &str, key: &str) -> bool {
     let mut trie = Trie::default();
     trie.insert(pattern.as_bytes(), &Target::Queue(QueueId(1)));
     let mut hit = false;
-    trie.matches(key.as_bytes(), STEPS_MAX, &mut |targets| {
+    trie.matches(key.as_bytes(), STEPS_MAX, &mut None, &mut |targets| {
         hit |= !targets.is_empty()
     });
     hit
@@ -126,9 +126,33 @@ fn routing_in_slices_finds_the_same_queues_as_routing_at_once() {
         topology.route(&input, &mut expected).unwrap();
         assert_eq!(expected.len(), count, "{keys:?}");
         assert_eq!(topology.route_in_slices(&input, &mut progress, 1), None);
-        let sliced = (0..10).find_map(|_| topology.route_in_slices(&input, &mut progress, 1));
+        let sliced = (0..30).find_map(|_| topology.route_in_slices(&input, &mut progress, 1));
         assert_eq!(sliced, Some(expected), "{keys:?}");
     }
+}
+
+#[test]
+fn binding_that_replaces_another_between_two_slices_is_found() {
+    use crate::TopologyCommand::{Bind, Unbind};
+    use crate::test::{binding, declare, none, open, queue, run, to_queue};
+
+    let mut topology = open();
+    declare(&mut topology, queue("q", none())).unwrap();
+    let with_key = |key| binding("amq.topic", to_queue("q"), key, none());
+    run(&mut topology, Bind(with_key("a.b"))).unwrap();
+    let input = RouteInput {
+        vhost: "/",
+        exchange: b"amq.topic",
+        keys: &[b"a.b"],
+        properties: &RawProperties::default(),
+        random: 0,
+    };
+    let mut progress = RouteProgress::default();
+    assert_eq!(topology.route_in_slices(&input, &mut progress, 1), None);
+    run(&mut topology, Bind(with_key("*.b"))).unwrap();
+    run(&mut topology, Unbind(with_key("a.b"))).unwrap();
+    let routed = topology.route_in_slices(&input, &mut progress, 100);
+    assert_eq!(routed.map(|queues| queues.len()), Some(1));
 }
 
 #[test]
@@ -181,9 +205,11 @@ proptest! {
             trie.remove(pattern.as_bytes(), &Target::Queue(QueueId(at as u64)));
         }
         let mut found = Vec::new();
-        trie.matches(key.as_bytes(), STEPS_MAX, &mut |targets| {
+        let mut paused = None;
+        // With so few steps, most matches are paused and resumed.
+        while trie.matches(key.as_bytes(), 3, &mut paused, &mut |targets| {
             found.extend(targets.0.iter().map(|(target, _)| target.clone()));
-        });
+        }).is_none() {}
         found.sort();
         let expected = patterns.iter().enumerate().skip(removed)
             .filter(|(_, pattern)| naive(&split(pattern), &split(&key)))

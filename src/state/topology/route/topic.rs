@@ -5,6 +5,8 @@
 //! match is O(words × nodes) for any patterns, never exponential. A message may take [`STEPS_MAX`] such visits. Words are compared as
 //! bytes.
 
+use std::sync::Arc;
+
 use super::{Target, Targets};
 use leveret_base::{HashMap, QueueId};
 
@@ -16,6 +18,19 @@ pub(super) const STEPS_MAX: usize = 1_000_000;
 pub(crate) struct Trie {
     nodes: Vec<TrieNode>,
     free: Vec<u32>,
+    /// Increases with each new pattern or target.
+    version: u64,
+    /// Tells this trie from one that replaces it, for example after a snapshot has been installed.
+    identity: Arc<()>,
+}
+
+/// A match that ran out of steps within a key. Bindings may change before it goes on.
+#[derive(Debug)]
+pub(super) struct PausedMatch {
+    trie: Arc<()>,
+    version: u64,
+    words_done: usize,
+    states: Vec<u32>,
 }
 
 #[derive(Debug, Default)]
@@ -26,6 +41,8 @@ struct TrieNode {
     hash: Option<u32>,
     /// Reached by `#`: any further words may follow.
     loops: bool,
+    /// The trie's version when the node was created. It shows whether a place in the arena has been reused.
+    created: u64,
     targets: Targets,
 }
 
@@ -51,6 +68,8 @@ impl Default for Trie {
         Self {
             nodes: vec![TrieNode::default()],
             free: Vec::new(),
+            version: 0,
+            identity: Arc::default(),
         }
     }
 }
@@ -62,7 +81,12 @@ fn words(key: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 impl Trie {
+    pub(super) fn version(&self) -> u64 {
+        self.version
+    }
+
     pub(super) fn insert(&mut self, pattern: &[u8], target: &Target) {
+        self.version += 1;
         let mut at = 0;
         for word in words(pattern) {
             at = match self.nodes[at as usize].child(word) {
@@ -76,6 +100,7 @@ impl Trie {
     fn add_child(&mut self, parent: u32, word: &[u8]) -> u32 {
         let node = TrieNode {
             loops: word == b"#",
+            created: self.version,
             ..TrieNode::default()
         };
         let child = match self.free.pop() {
@@ -129,17 +154,18 @@ impl Trie {
         }
     }
 
-    /// Calls `found` for every pattern that matches `key`. Returns how many of `steps` are left, or `None` if they do not suffice.
+    /// Calls `found` for every pattern that matches `key`. Returns how many of `steps` are left, or `None` if they do not suffice. In that
+    /// case, at least one word has been matched, and a call with the same `paused` goes on from there.
     pub(super) fn matches<'a>(
         &'a self,
         key: &[u8],
         mut steps: usize,
+        paused: &mut Option<PausedMatch>,
         found: &mut impl FnMut(&'a Targets),
     ) -> Option<usize> {
-        let mut states = Vec::with_capacity(16);
+        let (words_done, mut states) = self.start(paused.take());
         let mut next_states = Vec::with_capacity(16);
-        self.enter(0, &mut states);
-        for word in words(key) {
+        for (index, word) in words(key).enumerate().skip(words_done) {
             if states.is_empty() {
                 break;
             }
@@ -153,15 +179,40 @@ impl Trie {
                     self.enter(child, &mut next_states);
                 }
             }
-            steps = steps.checked_sub(next_states.len())?;
+            let steps_left = steps.checked_sub(next_states.len());
             next_states.sort_unstable();
             next_states.dedup();
             std::mem::swap(&mut states, &mut next_states);
+            let Some(steps_left) = steps_left else {
+                *paused = Some(PausedMatch {
+                    trie: Arc::clone(&self.identity),
+                    version: self.version,
+                    words_done: index + 1,
+                    states,
+                });
+                return None;
+            };
+            steps = steps_left;
         }
         for at in states {
             found(&self.nodes[at as usize].targets);
         }
         Some(steps)
+    }
+
+    /// Returns the number of words that are done, and the nodes that they have reached.
+    fn start(&self, paused: Option<PausedMatch>) -> (usize, Vec<u32>) {
+        if let Some(mut paused) = paused.filter(|paused| Arc::ptr_eq(&paused.trie, &self.identity))
+        {
+            let version = paused.version;
+            paused
+                .states
+                .retain(|at| self.nodes[*at as usize].created <= version);
+            return (paused.words_done, paused.states);
+        }
+        let mut states = Vec::with_capacity(16);
+        self.enter(0, &mut states);
+        (0, states)
     }
 
     /// Adds a node to `states`, along with the nodes reached from it by `#` matching zero words.
@@ -196,7 +247,7 @@ impl KeyPattern {
     #[must_use]
     pub fn matches(&self, key: &[u8]) -> bool {
         let mut matched = false;
-        self.0.matches(key, usize::MAX, &mut |targets| {
+        self.0.matches(key, usize::MAX, &mut None, &mut |targets| {
             matched |= !targets.is_empty()
         });
         matched
@@ -205,7 +256,23 @@ impl KeyPattern {
 
 #[cfg(test)]
 mod test {
-    use super::KeyPattern;
+    use super::*;
+
+    #[test]
+    fn paused_match_ignores_a_pattern_that_reuses_the_nodes_of_a_removed_one() {
+        let [kept, removed, added] = [1, 2, 3].map(|id| Target::Queue(QueueId(id)));
+        let mut trie = Trie::default();
+        trie.insert(b"#", &kept);
+        trie.insert(b"a.b", &removed);
+        let (mut paused, mut found) = (None, Vec::new());
+        assert_eq!(trie.matches(b"a.b", 0, &mut paused, &mut |_| {}), None);
+        trie.remove(b"a.b", &removed);
+        trie.insert(b"x.b", &added);
+        trie.matches(b"a.b", STEPS_MAX, &mut paused, &mut |targets| {
+            found.extend(targets.0.iter().map(|(target, _)| target.clone()));
+        });
+        assert_eq!(found, [kept]);
+    }
 
     #[test]
     fn key_that_is_only_the_start_of_a_pattern_does_not_match() {
