@@ -8,11 +8,10 @@ use std::collections::BTreeSet;
 
 use futures_util::future::BoxFuture;
 use ldap3::Scope;
-use unicode_normalization::UnicodeNormalization;
-use unicode_normalization::char::is_combining_mark;
 
 use super::pool::LdapSession;
 use super::query::{LdapQuery, LdapText, QueryVariables, equality_filter};
+use super::spelling::{folded, folded_pattern, has_name, normalized, plain_letters};
 use crate::backend::{BackendRefusal, BackendResult};
 
 /// The most groups that one `in_group_nested` visits.
@@ -199,7 +198,7 @@ impl QueryEvaluation<'_> {
     }
 
     /// A directory ignores extra spaces and compatibility forms such as full-width letters in a name, but a comparison of texts does not.
-    /// Servers differ in which other characters they equate, so a name outside ASCII must be spelled as in the user's entry.
+    /// Servers differ in which other characters they equate, so the name must be spelled as in the user's entry if either is outside ASCII.
     async fn check_login_spelling(&mut self) -> Result<(), Undecided> {
         let variables = self.variables;
         let name = variables.get("username").unwrap_or_default();
@@ -209,29 +208,22 @@ impl QueryEvaluation<'_> {
                 "the login name has extra spaces or is not in Unicode's form NFKC".to_owned(),
             ));
         }
-        if name.is_ascii() {
-            return Ok(());
-        }
         let dn = variables.get("user_dn").unwrap_or_default();
-        let found = self
-            .session
-            .search(dn, Scope::Base, ANY_ENTRY, self.login_attribute);
-        let entry = found.await?.pop().ok_or_else(|| unreadable(dn))?;
-        let dn = unescaped(&entry.dn).to_lowercase();
-        let values: Vec<_> = entry
-            .attrs
-            .values()
-            .flatten()
-            .map(|value| value.to_lowercase())
-            .collect();
-        let is_in_entry = |name: String| {
-            [',', '+']
-                .iter()
-                .any(|end| dn.contains(&format!("={name}{end}")))
-                || values.contains(&name)
+        // Active Directory also accepts a user by a name that is no DN.
+        let found = if dn.contains('=') {
+            self.session
+                .search_if_visible(dn, Scope::Base, ANY_ENTRY, self.login_attribute)
+                .await?
+        } else {
+            None
         };
-        let names = [name, variables.get("ad_user").unwrap_or(name)].map(str::to_lowercase);
-        if !names.into_iter().any(is_in_entry) {
+        let Some(entry) = found.and_then(|mut entries| entries.pop()) else {
+            return name.is_ascii().then_some(()).ok_or_else(|| unreadable(dn));
+        };
+        let values: Vec<_> = entry.attrs.into_values().flatten().collect();
+        let names = [name, variables.get("ad_user").unwrap_or(name)];
+        let is_in_entry = |form| has_name(&entry.dn, &values, names, form);
+        if !is_in_entry(str::to_lowercase) && (!name.is_ascii() || is_in_entry(plain_letters)) {
             return Err(Undecided::Unknown(
                 "the user's entry spells the login name differently".to_owned(),
             ));
@@ -415,78 +407,6 @@ fn has_login_name(text: &LdapText) -> bool {
     matches!(text, LdapText::Pattern(pattern) if VARIABLES.iter().any(|name| pattern.contains(name)))
 }
 
-/// Returns a DN in lower case and without spaces around its separators.
-fn normalized(dn: &str) -> String {
-    let (mut out, mut is_escaped, mut protected) = (String::new(), false, 0);
-    for character in dn.to_lowercase().chars() {
-        let is_separator = !is_escaped && matches!(character, ',' | '=' | '+');
-        if is_separator {
-            out.truncate(out.trim_end().len().max(protected));
-        } else if character == ' '
-            && !is_escaped
-            && out.len() == protected
-            && (out.is_empty() || out.ends_with([',', '=', '+']))
-        {
-            continue;
-        }
-        out.push(character);
-        if is_separator || is_escaped {
-            protected = out.len();
-        }
-        is_escaped = !is_escaped && character == '\\';
-    }
-    out
-}
-
-fn without_accents(text: &str) -> String {
-    text.nfkd()
-        .filter(|character| !is_combining_mark(*character))
-        .collect()
-}
-
-/// Returns the form in which two names are equal if a server may take them for the same.
-fn folded(name: &str) -> String {
-    let name = without_accents(&unescaped(name)).to_uppercase();
-    normalized(&name.split_whitespace().collect::<Vec<_>>().join(" "))
-}
-
-/// Removes accents and repeated spaces from a regular expression. A character class stays, because its ranges would change.
-fn folded_pattern(pattern: &str) -> String {
-    let (mut out, mut class_depth, mut is_escaped) = (String::new(), 0_u32, false);
-    for character in pattern.chars() {
-        match character {
-            '[' if !is_escaped => class_depth += 1,
-            ']' if !is_escaped => class_depth = class_depth.saturating_sub(1),
-            _ => {}
-        }
-        if class_depth > 0 {
-            out.push(character);
-        } else if character != ' ' || !out.ends_with(' ') {
-            out += &without_accents(character.encode_utf8(&mut [0; 4]));
-        }
-        is_escaped = !is_escaped && character == '\\';
-    }
-    out
-}
-
-/// Resolves the escapes of a DN (RFC 4514, 2.4).
-fn unescaped(dn: &str) -> String {
-    let (mut out, mut rest) = (Vec::new(), dn.as_bytes());
-    while let Some((&byte, after)) = rest.split_first() {
-        let hex = after
-            .get(..2)
-            .and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok());
-        let (byte, length) = match (byte, hex, after.first()) {
-            (b'\\', Some(escaped), _) => (escaped, 3),
-            (b'\\', None, Some(&escaped)) => (escaped, 2),
-            _ => (byte, 1),
-        };
-        out.push(byte);
-        rest = &rest[length..];
-    }
-    String::from_utf8_lossy(&out).into_owned()
-}
-
 fn any_matches(values: &[String], patterns: &[String]) -> BackendResult<bool> {
     for pattern in patterns {
         let failed = |error: fancy_regex::Error| {
@@ -500,50 +420,4 @@ fn any_matches(values: &[String], patterns: &[String]) -> BackendResult<bool> {
         }
     }
     Ok(false)
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn names_that_a_server_may_equate_are_folded_alike() {
-        assert_eq!(
-            ["İbrahim", "IBRAHIM", "Straße"].map(folded),
-            ["ibrahim", "ibrahim", "strasse"]
-        );
-    }
-
-    #[test]
-    fn escapes_and_inner_spaces_do_not_tell_names_apart() {
-        for (one, other) in [
-            (r"cn=Miller\, Hans,dc=shop", r"cn=Miller\2C Hans,dc=shop"),
-            (r"cn=j\C3\BCrgen,dc=shop", "cn=jürgen,dc=shop"),
-            ("Ann  Lee", " ann lee"),
-        ] {
-            assert_eq!(folded(one), folded(other));
-        }
-    }
-
-    #[test]
-    fn folding_a_pattern_leaves_its_character_classes() {
-        assert_eq!(folded_pattern(r"^İ\[é  [À-ÿ]ü"), r"^I\[e [À-ÿ]u");
-    }
-
-    #[test]
-    fn both_kinds_of_escapes_are_resolved() {
-        assert_eq!(
-            unescaped(r"cn=M\C3\BCller\2C Hans\, jr.,dc=shop"),
-            "cn=Müller, Hans, jr.,dc=shop"
-        );
-    }
-
-    #[test]
-    fn dns_are_compared_without_case_and_optional_spaces() {
-        assert_eq!(
-            normalized(" CN = Ops Team , ou=Groups,  dc=x"),
-            "cn=ops team,ou=groups,dc=x"
-        );
-        assert_eq!(normalized("cn=a\\ ,dc=x"), "cn=a\\ ,dc=x");
-    }
 }

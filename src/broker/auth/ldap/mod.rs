@@ -3,6 +3,7 @@
 mod evaluation;
 mod pool;
 mod query;
+mod spelling;
 
 use std::sync::Arc;
 
