@@ -192,7 +192,7 @@ pub async fn drain(
                 busy -= count;
                 failures = if any_succeeded { 0 } else { failures.saturating_add(1) };
             }
-            // Dropping the pending receive requeues any messages that it has leased.
+            // Dropping the pending receive requeues its messages. If they are being filtered, they return when their leases end.
             () = stop.cancelled(), if !stopped => next = None,
         }
     }

@@ -92,15 +92,16 @@ pub struct PushService {
     client: HttpClient,
     mailer: Option<Mailer>,
     stats: Arc<PushStats>,
-    /// Limits the threads that run costly filters.
-    filter_threads: Arc<tokio::sync::Semaphore>,
+    /// Limit the threads that run filters. Short runs have their own, so that they do not wait for long ones.
+    short_filter_threads: Arc<tokio::sync::Semaphore>,
+    long_filter_threads: Arc<tokio::sync::Semaphore>,
     /// Signs SNS notifications.
     pub signer: Signer,
     /// The push settings.
     pub options: PushOptions,
 }
 
-/// The most threads that run costly filters. Each subscription uses one at a time.
+/// The most threads for short runs of filters, and for long ones. Each subscription uses one at a time.
 const FILTER_THREADS: usize = 2;
 
 /// The vhost and parameter name of a subscription.
@@ -143,7 +144,8 @@ impl PushService {
             client: push_client(options.guard.clone(), trust, &node.supervisor),
             mailer: Mailer::new(&options.mail),
             signer: Signer::new(Arc::clone(&node)),
-            filter_threads: Arc::new(tokio::sync::Semaphore::new(FILTER_THREADS)),
+            short_filter_threads: Arc::new(tokio::sync::Semaphore::new(FILTER_THREADS)),
+            long_filter_threads: Arc::new(tokio::sync::Semaphore::new(FILTER_THREADS)),
             node,
             stats,
             options,

@@ -28,6 +28,8 @@ const LEASE: Millis = Millis(30_000);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// Filtering that costs more than this, or about 5 ms, would hold up other clients.
 const FILTER_COST_IN_PLACE_MAX: usize = 4_000_000;
+/// The highest cost of a short run. It covers a full receive and a policy with 30 conditions.
+const SHORT_FILTER_COST_MAX: usize = 100_000_000;
 /// The duration of a long poll on an empty queue.
 const RECEIVE_WAIT: Duration = Duration::from_secs(600);
 /// The delay before retrying a queue that could not be read.
@@ -87,7 +89,8 @@ impl SubscriptionWorker {
             .changed_plan()
             .map_or_else(|| Arc::clone(&self.plan), Arc::new);
         let costs = items.iter().map(|item| plan.filter_cost(&item.message));
-        let is_cheap = costs.fold(0, usize::saturating_add) <= FILTER_COST_IN_PLACE_MAX;
+        let cost = costs.fold(0, usize::saturating_add);
+        let is_cheap = cost <= FILTER_COST_IN_PLACE_MAX;
         let renew = |item: &PushItem| (item.receipt.clone(), Outcome::Extend { visibility: LEASE });
         let renewals: Vec<_> = items.iter().filter(|_| !is_cheap).map(renew).collect();
         let filter = move || {
@@ -99,11 +102,13 @@ impl SubscriptionWorker {
         if is_cheap {
             return filter();
         }
+        let threads = if cost <= SHORT_FILTER_COST_MAX {
+            &self.shared.short_filter_threads
+        } else {
+            &self.shared.long_filter_threads
+        };
         let filtered = async {
-            let permit = Arc::clone(&self.shared.filter_threads)
-                .acquire_owned()
-                .await
-                .ok()?;
+            let permit = Arc::clone(threads).acquire_owned().await.ok()?;
             tokio::task::spawn_blocking(move || (filter(), permit).0)
                 .await
                 .ok()
