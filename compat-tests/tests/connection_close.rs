@@ -1,9 +1,11 @@
 //! Closing connections that are idle or blocked.
 
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use crate::common::RESPONSE_TIMEOUT;
 use crate::common::raw::{BLOCKED, CLOSE, RawClient};
+use compat_tests::cluster::TestCluster;
 use compat_tests::{Broker, eventually, skip_on_external_broker};
 
 #[test]
@@ -63,4 +65,75 @@ fn client_that_leaves_after_the_brokers_close_is_not_blamed() {
         Some(broker.log()).filter(|log| log.contains("closing AMQP connection"))
     });
     assert!(!log.contains("unexpectedly closed"), "{log}");
+}
+
+#[test]
+fn blocked_no_ack_consumer_that_dies_does_not_empty_its_queue() {
+    if skip_on_external_broker("a memory alarm") {
+        return;
+    }
+    const MESSAGES: u64 = 2000;
+    let cluster = TestCluster::start();
+    let connect = || {
+        RawClient::from_socket(
+            TcpStream::connect(cluster.amqp_address(0)).expect("connected"),
+            true,
+        )
+    };
+    let run = |line: &str| cluster.run_tool(0, line).expect("the command succeeds");
+    let mut worker = connect();
+    worker.declare("work");
+    // Far more than a socket's buffers hold.
+    for _ in 0..MESSAGES {
+        worker.publish("work", &[0; 32 * 1024]);
+    }
+    worker.wait_confirmed(MESSAGES);
+    run("rabbitmqctl set_vm_memory_high_watermark absolute 1MiB");
+    eventually(RESPONSE_TIMEOUT, || {
+        cluster
+            .log(0)
+            .contains("memory resource limit alarm set")
+            .then_some(())
+    });
+    let mut blocked = connect();
+    blocked.consume_without_ack("work");
+    blocked.publish("any", b"met by the alarm");
+    eventually(RESPONSE_TIMEOUT, || {
+        run("rabbitmqctl list_connections state")
+            .contains("blocked")
+            .then_some(())
+    });
+    drop(blocked);
+    eventually(RESPONSE_TIMEOUT, || {
+        let listed = run("rabbitmqctl list_queues consumers messages_ready");
+        let counts: Vec<u64> = listed
+            .split_whitespace()
+            .filter_map(|word| word.parse().ok())
+            .collect();
+        matches!(counts[..], [0, ready] if ready > MESSAGES / 2).then_some(())
+    });
+}
+
+#[test]
+fn heartbeats_that_arrive_while_the_node_is_paused_keep_their_connections() {
+    if skip_on_external_broker("pausing the broker") {
+        return;
+    }
+    let broker = Broker::start();
+    let connect = |_| {
+        let socket = TcpStream::connect(("127.0.0.1", broker.amqp_port())).expect("connected");
+        RawClient::with_heartbeat(socket, false, 4)
+    };
+    let mut clients: Vec<_> = (0..5).map(connect).collect();
+    broker.signal("STOP");
+    // Longer than the 10 seconds of silence that the broker allows.
+    std::thread::sleep(Duration::from_secs(11));
+    clients.iter_mut().for_each(RawClient::send_heartbeat);
+    broker.signal("CONT");
+    for client in &mut clients {
+        client.publish("any", b"still connected");
+    }
+    for client in &mut clients {
+        client.wait_confirmed(1);
+    }
 }

@@ -61,6 +61,11 @@ impl RawClient {
 
     /// Like [`Self::connect`], over an existing socket.
     pub fn from_socket(socket: TcpStream, can_be_blocked: bool) -> Self {
+        Self::with_heartbeat(socket, can_be_blocked, 0)
+    }
+
+    /// Like [`Self::from_socket`], with a heartbeat timeout in seconds.
+    pub fn with_heartbeat(socket: TcpStream, can_be_blocked: bool, timeout: u8) -> Self {
         let mut client = Self {
             socket,
             input: Vec::new(),
@@ -79,8 +84,8 @@ impl RawClient {
             &[&long(&properties), &mechanism, &response, &short("en_US")],
         ));
         let tune = client.expect((10, 30));
-        // Accept the proposed limits and disable heartbeats.
-        let tuned = [&tune.arguments[..6], &[0, 0]].concat();
+        // Accept the proposed limits.
+        let tuned = [&tune.arguments[..6], &[0, timeout]].concat();
         client.send(&method(0, (10, 31), &[&tuned]));
         client.send(&method(0, (10, 40), &[&short("/"), &[0, 0]]));
         client.expect((10, 41));
@@ -106,6 +111,29 @@ impl RawClient {
         out.extend(frame(2, 1, &header));
         out.extend(frame(3, 1, body));
         self.send(&out);
+    }
+
+    /// Declares a durable queue.
+    pub fn declare(&mut self, queue: &str) {
+        self.send(&method(
+            1,
+            (50, 10),
+            &[&[0, 0], &short(queue), &[2], &long(&[])],
+        ));
+        self.expect((50, 11));
+    }
+
+    pub fn send_heartbeat(&mut self) {
+        self.send(&frame(8, 0, &[]));
+    }
+
+    /// Sends `basic.consume` with `no-ack`, and does not wait for the reply.
+    pub fn consume_without_ack(&mut self, queue: &str) {
+        self.send(&method(
+            1,
+            (60, 20),
+            &[&[0, 0], &short(queue), &short(""), &[2], &long(&[])],
+        ));
     }
 
     /// Sends `queue.purge`, and does not wait for the reply.
@@ -147,6 +175,9 @@ impl RawClient {
             return None;
         }
         let bytes: Vec<u8> = self.input.drain(..end).collect();
+        if bytes == frame(8, 0, &[]) {
+            return self.take_method();
+        }
         assert_eq!((bytes[0], bytes[end - 1]), (1, 0xCE), "a method frame");
         let word = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
         Some(Method {

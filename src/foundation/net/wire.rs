@@ -216,11 +216,11 @@ impl Wire {
     /// Completes when the client has closed its side, even if unread input remains.
     pub async fn peer_closed(&self) {
         loop {
-            tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
             let ready = self.stream.ready(Interest::READABLE).now_or_never();
             if ready.is_some_and(|ready| ready.is_ok_and(Ready::is_read_closed)) {
                 return;
             }
+            tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
         }
     }
 

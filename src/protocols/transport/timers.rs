@@ -157,6 +157,12 @@ impl SessionTimers {
         self.deadlines().map(|(at, _)| at).min()
     }
 
+    /// Returns whether [`TimerEvent::Silence`] is due at this time.
+    pub(crate) fn is_silent_at(&self, now: Millis) -> bool {
+        self.deadlines()
+            .any(|(at, event)| event == TimerEvent::Silence && at <= now)
+    }
+
     /// Returns a timer that has expired, and restarts or cancels it.
     pub(crate) fn take_expired(&mut self) -> Option<TimerEvent> {
         let (_, event) = self.deadlines().find(|(at, _)| *at <= self.now)?;

@@ -332,6 +332,11 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.connection.io.work.shrink();
     }
 
+    /// Stops all deliveries, because the client can no longer receive them. Its remaining requests are still served.
+    pub fn stop_deliveries(&mut self) {
+        self.connection.io.is_client_gone = true;
+    }
+
     /// Cancels all consumers, requeues their messages and deletes exclusive queues. [`Frontend::released`] reports the end, so that a
     /// protocol can acknowledge a close only after it has taken effect.
     pub fn release(&mut self) {

@@ -82,6 +82,7 @@ impl<F> Connection<F> {
                 context,
                 work: WorkQueue::default(),
                 tasks: RequestTasks::new(waker),
+                is_client_gone: false,
                 frontend,
             },
         }

@@ -105,6 +105,8 @@ pub(crate) struct ClientIo<F: ?Sized = dyn Frontend> {
     pub context: ClientContext,
     pub work: WorkQueue,
     pub tasks: RequestTasks,
+    /// Whether the client can no longer receive anything. Its consumers then hold their deliveries until the close returns them.
+    pub is_client_gone: bool,
     pub frontend: F,
 }
 

@@ -29,7 +29,11 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
 
     pub(super) fn close(mut self, wire: Option<Wire>, last_task: Option<BoxedTask>) -> BoxedTask {
         let end = self.session().io().socket_end;
-        let end = if self.is_lost { SocketEnd::Close } else { end };
+        let end = if self.is_unwritable {
+            SocketEnd::Close
+        } else {
+            end
+        };
         let client = self.client;
         let stopped = client.broker().supervisor.stopped();
         let close_socket = async move {

@@ -39,7 +39,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
     }
 
     fn resume_login_timer(&mut self, time_left: Option<Millis>) {
-        if !self.is_lost && !self.is_closing {
+        if !self.is_unwritable && !self.is_closing {
             self.session().io().timers.resume_login(time_left);
         }
     }

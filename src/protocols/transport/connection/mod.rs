@@ -46,6 +46,8 @@ const READ_COALESCE_DELAY: Duration = Duration::from_millis(1);
 const CLOSE_TIMEOUT: Millis = Millis(3_000);
 /// The time for handling the last input of a client that has left.
 const DRAIN_TIMEOUT: Millis = Millis(30_000);
+/// A client that seems silent gets this long. After a pause of the node, timers fire before the sockets have been polled.
+const LAST_INPUT_WAIT: Duration = Duration::from_millis(50);
 const NO_DEADLINE: Millis = Millis(3_600_000);
 
 enum Completion<R> {
@@ -79,6 +81,8 @@ struct SessionConnection<S: ProtocolSession, C> {
     ends_at: Option<Millis>,
     /// Whether nothing more will be read.
     is_lost: bool,
+    /// Whether nothing more will be written. The client's last packets may still wait in the socket.
+    is_unwritable: bool,
     is_closing: bool,
 }
 
@@ -111,6 +115,7 @@ pub fn run_session<S: ProtocolSession, C: Send + 'static>(
         tasks: Vec::new(),
         ends_at: None,
         is_lost: false,
+        is_unwritable: false,
         is_closing: false,
     });
     let mut wire = Some(wire);
@@ -171,12 +176,14 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 continue;
             }
             let (is_paused, is_backpressured) = (self.is_paused(), self.client.is_backpressured());
+            let is_blocked = self.session().is_blocked();
             let io = self.client.frontend().io();
             let has_output =
-                !self.is_lost && (!io.output.bytes.is_empty() || wire.has_pending_output());
+                !self.is_unwritable && (!io.output.bytes.is_empty() || wire.has_pending_output());
             io.timers.set_unsent(has_output);
             if (self.is_closing && (!has_output || io.socket_end == SocketEnd::Reset))
                 || (self.is_lost && io.needs_input && io.is_settled && !is_paused)
+                || (self.is_unwritable && is_blocked)
             {
                 return;
             }
@@ -209,7 +216,6 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 (false, true) => Some(Interest::WRITABLE),
                 (false, false) => None,
             };
-            let is_blocked = self.session().is_blocked();
             wakeup = tokio::select! {
                 ready = wire.ready(interest) => match ready {
                     Ok(ready) if ready.is_readable() && is_reading => Wakeup::Readable,
@@ -225,6 +231,13 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                     Wakeup::Timer { is_listening, is_reading }
                 }
             };
+            if matches!(wakeup, Wakeup::Timer { .. })
+                && self.session().io().timers.is_silent_at(SystemClock.now())
+                && has_last_input(wire).await
+                && is_reading
+            {
+                wakeup = Wakeup::Readable;
+            }
         }
     }
 
@@ -358,7 +371,11 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
         let buffer = upgrade.map_or(&mut self.input, |upgrade| &mut upgrade.decoder.received);
         match self.traffic.read(wire, buffer) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Ok(0) | Err(_) => self.lose(),
+            Ok(0) => self.lose(),
+            Err(error) => {
+                tracing::debug!(%error, "failed to read from a client's socket");
+                self.lose();
+            }
             Ok(read) => {
                 self.session().io().timers.received();
                 self.client.record_read(read);
@@ -394,7 +411,13 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
     }
 
     fn lose(&mut self) {
-        if !std::mem::replace(&mut self.is_lost, true) {
+        self.is_lost = true;
+        self.stop_writing();
+    }
+
+    fn stop_writing(&mut self) {
+        if !std::mem::replace(&mut self.is_unwritable, true) {
+            self.client.stop_deliveries();
             let timers = &mut self.client.frontend().io().timers;
             timers.stop();
             self.ends_at = Some(timers.now().plus(DRAIN_TIMEOUT));
@@ -406,15 +429,16 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
         let (was_full, mut sizes) = (!self.session().has_room(), (0, 0));
         let io = self.client.frontend().io();
         let count = |bytes| sizes = (sizes.0 + 1, sizes.1 + bytes);
-        let result = (!self.is_lost).then(|| socket::write(wire, &mut io.output, count));
-        // After a failed write, the socket is still read to its end, because the client's last packets may be waiting there.
+        let result = (!self.is_unwritable).then(|| socket::write(wire, &mut io.output, count));
         if result.is_none_or(|result| {
             result.is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock)
         }) {
             io.output.clear();
+            self.stop_writing();
         }
         let (writes, bytes) = sizes;
         if writes > 0 {
+            let io = self.client.frontend().io();
             io.timers.sent();
             if was_full {
                 io.timers.received();
@@ -451,6 +475,16 @@ fn next_completion<T>(tasks: &mut Vec<BoxedTask<T>>) -> impl Future<Output = T> 
         }
         Poll::Pending
     })
+}
+
+/// Waits briefly for the socket to become readable, and returns whether it has.
+async fn has_last_input(wire: &Wire) -> bool {
+    // Boxed, because few connections ever wait here.
+    let readable = Box::pin(timeout(
+        LAST_INPUT_WAIT,
+        wire.ready(Some(Interest::READABLE)),
+    ));
+    readable.await.is_ok()
 }
 
 /// Completes when a client that is not being read has closed its socket.

@@ -58,7 +58,8 @@ impl LocalConsumer {
         body: Option<&Bytes>,
         credit: Option<u32>,
     ) -> SentRun {
-        let must_wait = self.stage == ConsumerStage::Opening || !self.held.is_empty();
+        let must_wait =
+            self.stage == ConsumerStage::Opening || !self.held.is_empty() || io.is_client_gone;
         if must_wait || (!self.announcements.covers(&delivery) && self.must_announce(io)) {
             self.held.push((delivery, body.cloned()));
             if !must_wait && self.announcements.begin_wait() {
