@@ -325,7 +325,10 @@ impl Faults {
                 self.restart(sim, at, duration_ms);
                 continue;
             }
-            self.world.with(|state| state.cut_off = Some(at));
+            self.world.with(|state| {
+                state.cut_off = Some(at);
+                state.were_cut_off.insert(at);
+            });
             for &other in &others {
                 self.cut(sim, at, other, duration_ms);
                 self.cut(sim, other, at, duration_ms);

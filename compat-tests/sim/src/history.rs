@@ -77,11 +77,21 @@ pub struct Placement {
     pub version: u64,
 }
 
+/// What a publisher's node knows about a failover of the queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum FailoverView {
+    None,
+    Known,
+    /// The node knows of none, but a network partition has cut it off.
+    MayHaveMissed,
+}
+
 /// The circumstances of one attempt to publish a message.
 pub struct Attempt {
     /// The queue that the publisher's node knew by that name. A queue that is declared again gets a higher id.
     pub queue: Option<QueueId>,
     pub placement: Option<Placement>,
+    pub failover: FailoverView,
     /// False at the first feature level, where messages in flight to a consumer without acks can be lost.
     pub protected: bool,
 }
@@ -94,6 +104,7 @@ struct MessageRecord {
     /// The lowest queue id of any attempt. `None` if an attempt preceded the `declare-ok`.
     queue: Option<QueueId>,
     placement: Option<Placement>,
+    failover: FailoverView,
     protected: bool,
     confirmed: Option<Duration>,
     /// Time at which an SQS sender got an error or stopped waiting.
@@ -184,6 +195,7 @@ impl History {
             attempts: 0,
             queue,
             placement: attempt.placement,
+            failover: attempt.failover,
             protected: attempt.protected,
             confirmed: None,
             abandoned: None,
@@ -388,8 +400,13 @@ impl History {
             id.publisher,
             record.placement.filter(|_| queue.may_lose_order()),
         );
+        // The documented exception: a client that publishes on both sides of a network partition during a failover.
+        let may_overtake = |number| {
+            let later = &self.records[&MessageId { number, ..id }];
+            record.failover == FailoverView::Known && later.failover == FailoverView::MayHaveMissed
+        };
         match sequence.numbers.insert(publisher, id.number) {
-            Some(before) if before >= id.number => Err(format!(
+            Some(before) if before >= id.number && !may_overtake(before) => Err(format!(
                 "order: consumer {} received {id} after number {before}",
                 delivery.consumer
             )),

@@ -18,7 +18,7 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::mpsc;
 
 use crate::backup::Backup;
-use crate::history::{Attempt, Delivery, History, Message, MessageId, Placement};
+use crate::history::{Attempt, Delivery, FailoverView, History, Message, MessageId, Placement};
 use crate::node::{self, NodeRequest};
 use crate::plan::Plan;
 
@@ -155,6 +155,8 @@ pub struct State {
     pub keeping_sets: BTreeSet<SetId>,
     /// A node that the long outage has just cut off from the majority.
     pub cut_off: Option<usize>,
+    /// All nodes that an outage has ever cut off.
+    pub were_cut_off: BTreeSet<usize>,
     pub backups: Vec<Backup>,
     /// Messages that the restored node has delivered.
     pub restored: BTreeSet<MessageId>,
@@ -231,6 +233,7 @@ impl World {
             history: History::new(Arc::clone(&plan)),
             keeping_sets: BTreeSet::new(),
             cut_off: None,
+            were_cut_off: BTreeSet::new(),
             backups: Vec::new(),
             restored: BTreeSet::new(),
             clients: 0,
@@ -396,6 +399,24 @@ impl World {
         })
     }
 
+    fn failover_view(&self, at: usize, queue: usize) -> FailoverView {
+        let has_failed_over = self.cluster(at).is_some_and(|cluster| {
+            cluster.topology.read(|topology| {
+                let record = topology.queue("/", &self.plan.queues[queue].name);
+                record.is_some_and(|record| {
+                    record.parts.len() > 1 && record.sets().any(|set| topology.is_unavailable(set))
+                })
+            })
+        });
+        if has_failed_over {
+            FailoverView::Known
+        } else if self.with(|state| state.were_cut_off.contains(&at)) {
+            FailoverView::MayHaveMissed
+        } else {
+            FailoverView::None
+        }
+    }
+
     /// Whether a queue may hold new messages back until an older partition has delivered its backlog.
     fn holds_messages(&self, at: usize, queue: usize) -> Option<bool> {
         let queue = &self.plan.queues[queue];
@@ -436,6 +457,7 @@ impl World {
                 .queue_id(at, self.plan.dead_letter_queue())
                 .is_some_and(is_declared);
         let attempt = Attempt {
+            failover: self.failover_view(at, id.queue),
             queue: self.queue_id(at, id.queue).filter(|_| has_target),
             placement: self.place(at, id.queue),
             protected: !self.plan.upgrades() || self.cluster(at).is_some_and(all_sets_keep),
