@@ -1,4 +1,5 @@
-//! Load-based scheduling. The controller moves, spreads and gathers queues as the [`planner`] decides from the [load reports](crate::run::load).
+//! Load-based scheduling. The controller moves, spreads and gathers queues as the [`planner`] decides from the [load
+//! reports](crate::run::load).
 //!
 //! Each step is an ordinary [move](crate::run::moves), with the same checks as one that an operator requests.
 

@@ -10,7 +10,7 @@ use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_topology::NodeState;
 
 use self::status::StatusReport;
-use crate::run::membership::Members;
+use crate::run::membership::MemberRegistry;
 use crate::run::moves::Mover;
 use crate::run::reconcile::Reconciler;
 use crate::run::sets::Cluster;
@@ -20,7 +20,7 @@ const UNSUPPORTED: &str = "this node's release does not support the request";
 /// Passes each control request to the part that handles it.
 pub(crate) struct ControlPlane {
     cluster: Arc<Cluster>,
-    members: Members,
+    members: MemberRegistry,
     status: StatusReport,
     mover: Arc<Mover>,
     reconciler: Arc<Reconciler>,
@@ -46,7 +46,7 @@ impl ControlPlane {
     ) {
         let control = Arc::new(Self {
             cluster: Arc::clone(cluster),
-            members: Members::new(cluster),
+            members: MemberRegistry::new(cluster),
             status: StatusReport::new(cluster),
             mover: Arc::clone(mover),
             reconciler: Arc::clone(reconciler),

@@ -175,9 +175,9 @@ impl Controller {
 
     /// Ends the leases of an unreachable node: first in the topology, and on later calls in each broker set that has a leader.
     ///
-    /// The command carries the number of times that the node has renewed its presence in the set ([`crate::run::sets::presence`]). If the node has
-    /// renewed it since, the set changes nothing and replies with the new number. The controller then waits until that renewal has expired
-    /// and tries again.
+    /// The command carries the number of times that the node has renewed its presence in the set ([`crate::run::sets::presence`]). If the
+    /// node has renewed it since, the set changes nothing and replies with the new number. The controller then waits until that renewal has
+    /// expired and tries again.
     async fn close_node(
         &self,
         record: &NodeRecord,

@@ -1,8 +1,8 @@
 //! Load reports. Each node reports its resources and the load of the sets that it leads to the controller, and gets a summary of the whole
 //! cluster in return. Reports bypass the topology's log, and are sent from feature level 6 on.
 //!
-//! The controller schedules by the reports ([`crate::run::balance`], [`crate::run::planner`]). Every node places new queues by the summary, learns
-//! the other nodes' alarms from it, and keeps a copy of the controller's recent decisions.
+//! The controller schedules by the reports ([`crate::run::balance`], [`crate::run::planner`]). Every node places new queues by the summary,
+//! learns the other nodes' alarms from it, and keeps a copy of the controller's recent decisions.
 
 pub(crate) mod history;
 mod sampler;

@@ -24,11 +24,11 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(5);
 const REACHABILITY_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Handles the requests that concern the cluster's members.
-pub(crate) struct Members {
+pub(crate) struct MemberRegistry {
     cluster: Arc<Cluster>,
 }
 
-impl Members {
+impl MemberRegistry {
     pub fn new(cluster: &Arc<Cluster>) -> Self {
         Self {
             cluster: Arc::clone(cluster),

@@ -3,7 +3,7 @@
 //! | Type | Job |
 //! | --- | --- |
 //! | [`sets::Cluster`] | A node's sets and its copy of the topology. Every other type uses it |
-//! | [`membership::Members`] | Adds nodes, and changes their states |
+//! | [`membership::MemberRegistry`] | Adds nodes, and changes their states |
 //! | [`controller::Controller`] | Changes the records as the [`planner`] decides |
 //! | [`reconcile::Reconciler`] | Makes this node's replicas match the records |
 //! | [`balance::Balancer`] | Decides which queues move |

@@ -3,9 +3,9 @@
 //! One task compares the records with the Raft groups whenever the topology changes and every [`CHECK_INTERVAL`], and takes the next step
 //! for each group. A step that fails is repeated, so any leader can finish a change that another one began.
 //!
-//! [`crate::run::reconcile::release`] stops and deletes a replica that was reassigned. Below feature level 6, such a replica instead keeps serving this
-//! node's clients as a learner until the node stops. If the leader dropped it while the node was unreachable, the node then asks to become
-//! a learner again ([`PeerRequest::Follow`]). [`crate::run::planner`] decides the contents of the records.
+//! [`crate::run::reconcile::release`] stops and deletes a replica that was reassigned. Below feature level 6, such a replica instead keeps
+//! serving this node's clients as a learner until the node stops. If the leader dropped it while the node was unreachable, the node then
+//! asks to become a learner again ([`PeerRequest::Follow`]). [`crate::run::planner`] decides the contents of the records.
 
 pub(crate) mod leftovers;
 pub(crate) mod release;

@@ -1,4 +1,5 @@
-//! [`Cluster`]: a node's sets and its copy of the topology. This is all that the core sees, and what every part of the control plane shares.
+//! [`Cluster`]: a node's sets and its copy of the topology. This is all that the core sees, and what every part of the control plane
+//! shares.
 
 pub(crate) mod addresses;
 pub(crate) mod conditions;

@@ -3,7 +3,8 @@
 //! A node that was forgotten, or that rejoined with an empty data directory and a new ID, cannot return its messages, and the controller no
 //! longer tracks it. So each broker set's leader compares its lease holders with the topology. It ends a former member's leases after
 //! `consumer_disconnected_timeout`, by which time a node that was removed during a network partition no longer relies on them
-//! ([`crate::run::sets::presence`]). From feature level 6 on, the set then forgets the node, so its state does not grow as nodes are replaced.
+//! ([`crate::run::sets::presence`]). From feature level 6 on, the set then forgets the node, so its state does not grow as nodes are
+//! replaced.
 //!
 //! A restarted node releases its earlier incarnation's leases when it opens its pipe to a broker set. It may never do that for a set of
 //! which it has no replica, so the leader releases them as soon as the topology records the new incarnation.

@@ -1,7 +1,8 @@
 //! Retires the broker sets that exceed the number that the cluster should have (feature level 6).
 //!
 //! The topology's leader marks a surplus set as retiring, so that it takes no new queues. It removes the set once that has had no queue for
-//! a while, and each node then deletes its replica ([`crate::run::reconcile::release`]). If the cluster grows again first, the set takes queues again.
+//! a while, and each node then deletes its replica ([`crate::run::reconcile::release`]). If the cluster grows again first, the set takes
+//! queues again.
 //!
 //! Nodes that are unreachable, draining or being removed still count. The surplus must last for `leveret.cluster.replace_after`, so that
 //! replacing a node, or growing a restored cluster, retires nothing.

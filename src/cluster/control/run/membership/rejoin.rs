@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::run::membership::Members;
+use crate::run::membership::MemberRegistry;
 use crate::run::sets::Cluster;
 use leveret_log::directory;
 use leveret_replication::peer::PeerLinks;
@@ -271,7 +271,7 @@ impl Cluster {
     }
 }
 
-impl Members {
+impl MemberRegistry {
     /// Handles [`PeerRequest::JoinOther`].
     pub(crate) async fn join_other(&self, member: String) -> PeerResponse {
         let links = self.cluster.options.links.without_identity();

@@ -10,7 +10,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::run::membership::Members;
+use crate::run::membership::MemberRegistry;
 use crate::run::membership::formation::Membership;
 use leveret_base::{HashMap, NodeId, SetId};
 use leveret_raft::ACKNOWLEDGED_UNKNOWN;
@@ -78,7 +78,7 @@ pub async fn known_to_peers(links: &PeerLinks, membership: &Membership) -> Known
     known_to_peers
 }
 
-impl Members {
+impl MemberRegistry {
     /// Handles [`PeerRequest::LastSeen`].
     pub(crate) fn last_seen(&self, node: NodeId) -> PeerResponse {
         let record = self

@@ -1,7 +1,7 @@
 //! An operator's request to pause or resume a queue's deliveries.
 //!
-//! The request changes the queue's record. The leader of each broker set then reconfigures its partition ([`crate::run::sets::policies`]), even if
-//! this node fails. This node only waits for that, so that the change is in effect when it reports success.
+//! The request changes the queue's record. The leader of each broker set then reconfigures its partition ([`crate::run::sets::policies`]),
+//! even if this node fails. This node only waits for that, so that the change is in effect when it reports success.
 
 use std::time::Duration;
 
