@@ -2,13 +2,13 @@
 
 use std::io::Read;
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
-/// Any eight consecutive seeds cover all kinds of run.
-const SEEDS: u64 = 11;
+/// Any eight consecutive seeds cover all kinds of run. Seed 17 adds a disk that fails reads.
+const SEEDS: [u64; 12] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 17];
 /// Minimum totals over all seeds. A lower count means that a client or a check has stopped working.
 const MINIMUM_COUNTS: [(&str, u64); 23] = [
     ("confirmed", 5_000),
@@ -72,13 +72,9 @@ fn word_after<'a>(line: &'a str, key: &str) -> &'a str {
 
 #[test]
 fn no_confirmed_message_is_lost_with_any_seed() {
-    let (next, lines) = (AtomicU64::new(1), Mutex::new(Vec::new()));
+    let (next, lines) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let work = || {
-        loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed > SEEDS {
-                return;
-            }
+        while let Some(&seed) = SEEDS.get(next.fetch_add(1, Ordering::Relaxed)) {
             let (passed, line) = run(seed);
             assert!(passed, "seed {seed}: {line}");
             print!("{line}");
