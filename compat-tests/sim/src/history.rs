@@ -77,7 +77,7 @@ pub struct Placement {
     pub version: u64,
 }
 
-/// What a publisher's node knows about a failover of the queue.
+/// Whether a publisher's node has learned of the queue's failover.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum FailoverView {
     None,

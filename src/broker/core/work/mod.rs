@@ -1,4 +1,4 @@
-//! What a connection has to do next, and the means by which its parts do it.
+//! A connection's queue of deliveries and results, its tasks, and the state that its parts share.
 //!
 //! | Type | Job |
 //! | --- | --- |

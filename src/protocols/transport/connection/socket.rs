@@ -22,7 +22,7 @@ const BUSY_INTERVAL: Millis = Millis(100);
 /// A connection that keeps large buffers checks after this time whether it still needs them.
 const BUFFER_CHECK_AFTER: Millis = Millis(1000);
 
-/// What a connection has learned about its traffic.
+/// A connection's recent traffic, which sets its read size and decides when it frees its buffers.
 #[derive(Debug)]
 pub(super) struct SocketTraffic {
     read_bytes: usize,

@@ -33,7 +33,7 @@ impl Broker {
     }
 }
 
-/// What the node knows of a connection.
+/// A connection's registration with its node, for limits, statistics and events.
 pub(super) struct Registration {
     endpoints: Endpoints,
     /// Set while the connection is open.

@@ -211,7 +211,7 @@ impl LocalConsumer {
         }
     }
 
-    /// Ends its subscription after the broker set has been told, and returns the messages that it was not sent.
+    /// Ends the subscription after the cancellation was sent to the broker set. Requeues the messages that were not sent.
     pub fn detach(&mut self, io: &mut ClientIo) {
         self.report_sent(io);
         // The broker set itself takes back what a no-ack consumer was not sent.

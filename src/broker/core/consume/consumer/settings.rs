@@ -1,4 +1,4 @@
-//! What a client has asked for with `basic.consume`. It is decided once, and shared by the consumer's partitions.
+//! The settings of a consumer. They are derived once from its `basic.consume`, and shared by its partitions.
 
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::as_text;
@@ -13,7 +13,7 @@ use crate::rules::answers::consumer_features_unavailable;
 use crate::rules::headers::SEQUENCE_HEADER_ARGUMENT;
 use crate::rules::stream::check_consume;
 
-/// What limits the messages that a consumer receives.
+/// The kind of flow control that limits a consumer's deliveries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::consume) enum FlowKind {
     /// Each partition leases this many unsettled messages.

@@ -251,7 +251,7 @@ impl Consumers {
         }
     }
 
-    /// Handles the loss of one partition of a consumer's queue. The client is told only if no other remains.
+    /// Handles the loss of one partition of a consumer's queue. The client gets `basic.cancel` only if no other remains.
     pub(in crate::consume) fn on_cancelled(&mut self, io: &mut ClientIo, id: ConsumerId) {
         let Some(consumer) = self.all.get(&id) else {
             return;

@@ -73,7 +73,7 @@ impl Consumers {
         Some(consumer.leases())
     }
 
-    /// Returns the main part of each consumer that its client has been told of.
+    /// Returns the main part of each consumer whose `basic.consume` has been answered.
     fn open(&self) -> impl Iterator<Item = &LocalConsumer> {
         let mains = self
             .subscribers

@@ -25,7 +25,7 @@ pub(super) async fn get_from_partitions<'a>(
             let reply = if matches!(get, Command::Get { no_ack: true, .. }) {
                 // Without acknowledgements, a repeat would consume a second message.
                 let reply = node.unless_skipped(queue, set, pending.reply_without_retry());
-                // If the queue fails over first, the set may still remove a message. The client must not be told that it was empty.
+                // If the queue fails over first, the set may still remove a message. The client must not get `get-empty`.
                 reply.await.or(Some(Err(SetUnavailable)))
             } else {
                 let mut pending = Box::pin(pending.reply());

@@ -137,7 +137,7 @@ impl TracedDeliveries {
     }
 }
 
-/// What the trace says about the receiver of a message.
+/// The fields of a trace event that describe a message's receiver.
 #[derive(Default)]
 pub(in crate::consume) struct TraceSubject {
     /// The consumer whose tag the deliveries carry.

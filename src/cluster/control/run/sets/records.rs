@@ -1,4 +1,4 @@
-//! What this node knows of the cluster's members: their records, their health and their feature levels.
+//! This node's view of the cluster's members: their records, their health and their feature levels.
 
 use std::collections::BTreeSet;
 
