@@ -134,6 +134,38 @@ fn topology_replies_to_reordered_commands() {
     }
 }
 
+#[test]
+fn versions_of_the_topology_do_not_repeat_after_a_snapshot() {
+    let outbox = Arc::new(Outbox::new(SetId::TOPOLOGY, PIPE));
+    let shared = Arc::new(SharedTopology::default());
+    let mut replica = TopologyReplica::new(Arc::clone(&shared), Arc::clone(&outbox));
+    let versions = || {
+        [
+            shared.parts_version(),
+            shared.policies_version(),
+            shared.access_version(),
+        ]
+    };
+    let before = versions();
+    let snapshot = replica.snapshot();
+    replica.restore(&snapshot).unwrap();
+    // A connection may look at the versions only after the next entry.
+    let mut bytes = BytesMut::new();
+    let command = TopologyCommand::AddVhost {
+        name: "next".to_owned(),
+        default_queue_type: "classic".to_owned(),
+    };
+    command.encode(&mut bytes);
+    let _answer = outbox.request_opaque(&bytes);
+    replica.apply(1, 1, &outbox.seal(Millis(1)).unwrap());
+    assert!(
+        versions()
+            .iter()
+            .zip(before)
+            .all(|(now, before)| *now > before)
+    );
+}
+
 type ReplicaFixture = (Arc<Outbox<Reply>>, SetReplica, mpsc::Receiver<SetEffect>);
 
 fn replica(own: NodeId) -> ReplicaFixture {

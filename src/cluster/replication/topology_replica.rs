@@ -319,19 +319,12 @@ impl TopologyReplica {
         }
         let mut topology = Topology::new();
         topology.restore(reader.rest()).map_err(|_| Truncated)?;
-        let version = topology.version();
-        *self.shared.topology.write() = topology;
-        let skipped = [
-            &self.shared.parts_version,
-            &self.shared.policies_version,
-            &self.shared.access_version,
-        ];
-        for version in skipped {
-            version.fetch_add(1 << 32, Ordering::AcqRel);
+        {
+            let mut current = self.shared.topology.write();
+            topology.continue_versions_of(&current);
+            *current = topology;
         }
-        self.shared.set_version(version);
-        self.shared
-            .read(|topology| self.shared.publish_mqtt_progress(topology));
+        self.shared.read(|topology| self.shared.publish(topology));
         // Replies to commands in skipped entries will never arrive.
         let applied = self.last_seq(self.outbox.pipe());
         if applied > 0 {
