@@ -287,9 +287,7 @@ impl Vhost {
         if state.bindings.contains_key(&key) {
             return false;
         }
-        state
-            .index
-            .insert(&key.target, &key.key, &arguments, &key.arguments);
+        Arc::make_mut(&mut state.index).insert(&key.target, &key.key, &arguments, &key.arguments);
         let sources = self.incoming.entry(key.target.clone()).or_default();
         *sources.entry(state.exchange.name.clone()).or_default() += 1;
         state.bindings.insert(key, arguments);
@@ -309,7 +307,7 @@ impl Vhost {
         if state.bindings.remove(key).is_none() {
             return false;
         }
-        state.index.remove(&key.target, &key.key, &key.arguments);
+        Arc::make_mut(&mut state.index).remove(&key.target, &key.key, &key.arguments);
         let name = state.exchange.name.clone();
         let auto_deleted = state.exchange.auto_delete && state.bindings.is_empty();
         self.decrement_incoming(&key.target, &name);
@@ -354,7 +352,7 @@ impl Vhost {
                 .collect();
             for key in keys {
                 state.bindings.remove(&key);
-                state.index.remove(&key.target, &key.key, &key.arguments);
+                Arc::make_mut(&mut state.index).remove(&key.target, &key.key, &key.arguments);
             }
             if state.exchange.auto_delete && state.bindings.is_empty() {
                 emptied.push(source.to_string());

@@ -43,9 +43,18 @@ const PREDECLARED: [(&str, ExchangeKind, bool); 7] = [
 impl ExchangeState {
     pub(super) fn new(exchange: Exchange) -> Self {
         Self {
-            index: BindingIndex::new(&exchange),
+            index: Arc::new(BindingIndex::new(&exchange)),
             bindings: BTreeMap::new(),
             exchange,
+        }
+    }
+
+    /// Returns a copy with only what routing reads.
+    pub(crate) fn copy_for_routing(&self) -> Self {
+        Self {
+            exchange: self.exchange.clone(),
+            bindings: BTreeMap::new(),
+            index: Arc::clone(&self.index),
         }
     }
 }

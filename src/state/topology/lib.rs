@@ -166,7 +166,8 @@ pub(crate) struct Vhost {
 pub(crate) struct ExchangeState {
     pub(crate) exchange: Exchange,
     bindings: BTreeMap<BindingKey, FieldTable>,
-    pub(crate) index: BindingIndex,
+    /// Shared with a message that is being routed in slices, and copied if it changes meanwhile.
+    pub(crate) index: Arc<BindingIndex>,
 }
 
 /// The identity of a binding within its source exchange.
@@ -248,6 +249,14 @@ impl Topology {
     #[must_use]
     pub fn parts_version(&self) -> u64 {
         self.parts_version
+    }
+
+    /// Raises the versions that snapshots do not store above those of the topology that this one replaces. Whoever remembers one of them
+    /// then sees a change, because the skipped entries may have made one.
+    pub fn continue_versions_of(&mut self, replaced: &Self) {
+        self.parts_version = replaced.parts_version + 1;
+        self.policies_version = replaced.policies_version + 1;
+        self.access_version = replaced.access_version + 1;
     }
 
     /// Number of queues with a partition in a broker set.
@@ -447,11 +456,6 @@ impl Vhost {
     /// The queue of this name.
     pub(crate) fn queue_named(&self, name: &[u8]) -> Option<QueueTarget> {
         self.names.get(name).copied()
-    }
-
-    /// The exchange of this name.
-    pub(crate) fn exchange_named(&self, name: &str) -> Option<&ExchangeState> {
-        self.exchanges.get(name)
     }
 }
 

@@ -32,7 +32,7 @@ use crate::dead_letter::dead_letter_routing::{LetterRouter, OutgoingLetter, Prep
 use crate::dead_letter::dead_letter_rules::{retains, warn_of_missing_target};
 use crate::dead_letter::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
 use crate::dead_letter::delayed_routing::DelayedRouter;
-use crate::dead_letter::letter_route::LetterRoute;
+use crate::dead_letter::letter_route::{LetterRoute, UnfinishedRoutes};
 use crate::definitions::delayed_queues::maintain_delayed_queues;
 use crate::node::Broker;
 use crate::node::caller::Caller;
@@ -79,7 +79,7 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
         ready: VecDeque::new(),
         held: BTreeMap::new(),
         paused: VecDeque::new(),
-        unfinished: VecDeque::new(),
+        unfinished: UnfinishedRoutes::new(),
         unproven: UnprovenLetters::default(),
         version: 0,
         parts_version: 0,
@@ -124,8 +124,8 @@ struct Worker {
     held: BTreeMap<SetId, VecDeque<(SetId, DeadLetter)>>,
     /// To be sent when their target queue has been switched to another set.
     paused: VecDeque<(SetId, DeadLetter)>,
-    /// Those whose routing needs more slices. They take turns, and count as in flight.
-    unfinished: VecDeque<(SetId, DeadLetter, LetterRoute)>,
+    /// Those whose routing needs more slices. They count as in flight.
+    unfinished: UnfinishedRoutes<(SetId, DeadLetter)>,
     unproven: UnprovenLetters,
     /// The topology's version when the last dead letter was routed.
     version: u64,
@@ -143,7 +143,7 @@ impl Worker {
                 let may_drop = self.unproven.is_topology_newer(&self.node, set, &letter);
                 self.send(set, letter, LetterRoute::new(may_drop)).await;
             }
-            if let Some((set, letter, route)) = self.unfinished.pop_front() {
+            if let Some(((set, letter), route)) = self.unfinished.pop() {
                 self.send(set, letter, route).await;
             }
             let has_work = !(self.unfinished.is_empty() && self.ready.is_empty());
@@ -298,7 +298,10 @@ impl Worker {
                 }
             }
             Prepared::Postponed => return self.set_aside(key),
-            Prepared::Unfinished => return self.unfinished.push_back((set, letter, route)),
+            Prepared::Unfinished => {
+                let vhost = record.map(|record| record.vhost).unwrap_or_default();
+                return self.unfinished.push(&vhost, (set, letter), route);
+            }
             Prepared::Unreadable => {
                 return self
                     .retained

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use leveret_base::SetId;
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 use leveret_topology::Topology;
-use leveret_topology::route::{QueueTarget, RouteInput, RouteProgress};
+use leveret_topology::route::{QueueTarget, RouteInput};
 
 use crate::node::Broker;
 use crate::node::replies::{ReplyMessage, ReplyRouting};
@@ -34,8 +34,7 @@ pub(crate) fn choose_partitions(
 /// Routes an unconfirmed copy of a message, or an event. If its exchange does not exist, it has no targets.
 pub(crate) fn route_copy(topology: &Topology, input: &RouteInput<'_>) -> Vec<QueueTarget> {
     // One key costs no more than the size of the bindings allows, so it is routed at once.
-    let routed = topology.route_in_slices(input, &mut RouteProgress::default(), usize::MAX);
-    routed.unwrap_or_default()
+    topology.route_within(input, usize::MAX).unwrap_or_default()
 }
 
 impl ClientContext {

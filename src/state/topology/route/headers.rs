@@ -53,10 +53,10 @@ pub(crate) fn check_headers_binding(arguments: &FieldTable) -> Result<(), Broker
 }
 
 /// A headers exchange's bindings.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct HeaderBindings(Vec<HeaderBinding>);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct HeaderBinding {
     target: Target,
     key: String,

@@ -10,7 +10,7 @@ mod headers;
 mod spread;
 mod topic;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use self::headers::HeaderBindings;
@@ -100,7 +100,7 @@ impl Targets {
 }
 
 /// The bindings of one exchange, indexed for its type.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum BindingIndex {
     /// Keyed by binding key. The map is never iterated.
     Direct(HashMap<Box<[u8]>, Targets>),
@@ -176,9 +176,21 @@ impl BindingIndex {
     }
 }
 
-/// How far the routing of one message has come. It refers to exchanges by name, so the topology may change before it goes on.
+/// The routing of one message in several slices.
+///
+/// All slices use the bindings that existed at the first one. A queue that replaces one binding with another meanwhile could otherwise be
+/// missed by both.
+#[derive(Debug)]
+pub struct SlicedRoute {
+    exchanges: BTreeMap<String, ExchangeState>,
+    progress: RouteProgress,
+    /// The queues that earlier slices have found.
+    queues: Vec<QueueId>,
+}
+
+/// How far a traversal has come.
 #[derive(Debug, Default)]
-pub struct RouteProgress {
+struct RouteProgress {
     /// The exchanges reached so far, in order, excluding the first.
     exchanges: Vec<Arc<str>>,
     /// The number of exchanges that are done, including the first.
@@ -187,24 +199,15 @@ pub struct RouteProgress {
     keys_done: usize,
     /// How far the next key has been matched.
     paused: Option<topic::PausedMatch>,
-    /// The version of the current exchange's trie when its first key was matched.
-    trie_version: Option<u64>,
     /// Whether the current exchange has found a destination.
     found: bool,
-    /// The queues that earlier slices have found.
-    queues: Vec<QueueId>,
 }
 
 impl RouteProgress {
     fn finish_exchange(&mut self) {
         self.done += 1;
-        self.restart_exchange();
-    }
-
-    fn restart_exchange(&mut self) {
         self.keys_done = 0;
         self.paused = None;
-        self.trie_version = None;
         self.found = false;
     }
 }
@@ -265,12 +268,12 @@ impl<'a> Traversal<'a, '_> {
     /// Returns the first exchange that is not done. The message's own exchange is not in the list, because that would allocate.
     fn current_exchange(
         &mut self,
-        vhost: &'a Vhost,
+        exchanges: &'a BTreeMap<String, ExchangeState>,
         first: &'a ExchangeState,
     ) -> Option<&'a ExchangeState> {
         while let Some(index) = self.progress.done.checked_sub(1) {
             let name = self.progress.exchanges.get(index)?;
-            match vhost.exchange_named(name) {
+            match exchanges.get(&**name) {
                 Some(state) if *name != first.exchange.name => return Some(state),
                 _ => self.progress.finish_exchange(),
             }
@@ -324,6 +327,7 @@ impl Topology {
         let routed = self.traverse(
             input,
             is_delayed,
+            None,
             out,
             &mut RouteProgress::default(),
             budget,
@@ -336,40 +340,89 @@ impl Topology {
         })
     }
 
-    /// Routes a message that the broker has already accepted, and so must not refuse. Takes about `steps` steps, and returns `None` if the
-    /// caller must continue with the same `progress`. A missing exchange routes to no queue.
-    pub fn route_in_slices(
+    /// Routes a message that the broker has already accepted, if about `steps` steps suffice. Otherwise the caller must route it in
+    /// slices. A missing exchange routes to no queue.
+    #[must_use]
+    pub fn route_within(&self, input: &RouteInput<'_>, steps: usize) -> Option<Vec<QueueTarget>> {
+        let mut targets = Vec::new();
+        self.take_slice(
+            input,
+            None,
+            &mut targets,
+            &mut RouteProgress::default(),
+            steps,
+        )
+        .then_some(targets)
+    }
+
+    /// Begins to route a message in slices, by the current bindings of its vhost.
+    #[must_use]
+    pub fn begin_sliced_route(&self, vhost: &str) -> SlicedRoute {
+        let exchanges = self
+            .vhost(vhost)
+            .into_iter()
+            .flat_map(|vhost| &vhost.exchanges);
+        SlicedRoute {
+            exchanges: exchanges
+                .map(|(name, state)| (name.clone(), state.copy_for_routing()))
+                .collect(),
+            progress: RouteProgress::default(),
+            queues: Vec::new(),
+        }
+    }
+
+    /// Takes about `steps` more steps. Returns the queues after the last slice, except those that have been deleted meanwhile.
+    pub fn route_slice(
         &self,
         input: &RouteInput<'_>,
-        progress: &mut RouteProgress,
+        route: &mut SlicedRoute,
         steps: usize,
     ) -> Option<Vec<QueueTarget>> {
-        let earlier = progress.queues.drain(..);
+        let earlier = route.queues.drain(..);
         let mut targets: Vec<_> = earlier
             .filter_map(|queue| self.queue_target(queue))
             .collect();
+        if self.take_slice(
+            input,
+            Some(&route.exchanges),
+            &mut targets,
+            &mut route.progress,
+            steps,
+        ) {
+            return Some(targets);
+        }
+        sort_and_dedup(&mut targets);
+        route.queues.extend(targets.iter().map(|to| to.queue));
+        None
+    }
+
+    /// Returns whether the traversal is complete.
+    fn take_slice(
+        &self,
+        input: &RouteInput<'_>,
+        exchanges: Option<&BTreeMap<String, ExchangeState>>,
+        out: &mut Vec<QueueTarget>,
+        progress: &mut RouteProgress,
+        steps: usize,
+    ) -> bool {
         let budget = StepBudget {
             left: steps,
             may_overdraw: true,
         };
-        match self.traverse(input, false, &mut targets, progress, budget) {
-            Ok(_) | Err(NoRoute::NoExchange) => Some(targets),
-            Err(NoRoute::OutOfSteps(_)) => {
-                sort_and_dedup(&mut targets);
-                progress.queues.extend(targets.iter().map(|to| to.queue));
-                None
-            }
-        }
+        let routed = self.traverse(input, false, exchanges, out, progress, budget);
+        !matches!(routed, Err(NoRoute::OutOfSteps(_)))
     }
 
-    fn traverse(
-        &self,
+    /// Routes by `exchanges`, or else by the vhost's current ones.
+    fn traverse<'a>(
+        &'a self,
         input: &RouteInput<'_>,
         is_delayed: bool,
+        exchanges: Option<&'a BTreeMap<String, ExchangeState>>,
         out: &mut Vec<QueueTarget>,
         progress: &mut RouteProgress,
         mut budget: StepBudget,
-    ) -> Result<RouteResult, NoRoute<'_>> {
+    ) -> Result<RouteResult, NoRoute<'a>> {
         let vhost = self.vhost(input.vhost).ok_or(NoRoute::NoExchange)?;
         let mut result = RouteResult {
             cacheable: true,
@@ -382,9 +435,10 @@ impl Topology {
             sort_and_dedup(out);
             return Ok(result);
         }
+        let exchanges = exchanges.unwrap_or(&vhost.exchanges);
         let name = std::str::from_utf8(input.exchange).ok();
         let first = name
-            .and_then(|name| vhost.exchange_named(name))
+            .and_then(|name| exchanges.get(name))
             .ok_or(NoRoute::NoExchange)?;
         let mut walk = Traversal {
             topology: self,
@@ -392,14 +446,14 @@ impl Topology {
             progress,
             added: (input.keys.len() > 1).then(BTreeSet::new),
         };
-        while let Some(state) = walk.current_exchange(vhost, first) {
-            let is_topic = matches!(state.index, BindingIndex::Topic(_));
+        while let Some(state) = walk.current_exchange(exchanges, first) {
+            let is_topic = matches!(*state.index, BindingIndex::Topic(_));
             if !is_topic && !budget.spend(input.keys.len()) {
                 return Err(NoRoute::OutOfSteps(&state.exchange));
             }
             let holding = self.open_delayed_queue(&state.exchange);
             result.reaches_delayed |= holding.is_some();
-            match &state.index {
+            match &*state.index {
                 _ if is_delayed && holding.is_some() => {
                     walk.out.extend(holding);
                     walk.progress.found = true;
@@ -436,7 +490,6 @@ impl Topology {
                     }
                 }
                 BindingIndex::Topic(trie) => {
-                    let version = *walk.progress.trie_version.get_or_insert(trie.version());
                     for key in input.keys.iter().skip(walk.progress.keys_done) {
                         let mut paused = walk.progress.paused.take();
                         let found = &mut |targets| walk.add_targets(targets);
@@ -446,11 +499,6 @@ impl Topology {
                         walk.progress.paused = paused;
                         budget.left = left.ok_or(NoRoute::OutOfSteps(&state.exchange))?;
                         walk.progress.keys_done += 1;
-                    }
-                    // A binding may have replaced another between two slices, so that the keys met neither.
-                    if !walk.progress.found && version != trie.version() {
-                        walk.progress.restart_exchange();
-                        continue;
                     }
                 }
                 BindingIndex::Headers(bindings) => {

@@ -105,7 +105,7 @@ pub(crate) fn weight(key: &str) -> Result<u32, BrokerError> {
 }
 
 /// Targets with weights. If a target has several bindings, the lowest weight applies.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct WeightedTargets {
     pub of: HashSource,
     targets: BTreeMap<Target, Vec<u32>>,

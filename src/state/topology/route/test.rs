@@ -122,37 +122,64 @@ fn routing_in_slices_finds_the_same_queues_as_routing_at_once() {
             properties: &RawProperties::default(),
             random: 0,
         };
-        let (mut expected, mut progress) = (Vec::new(), RouteProgress::default());
+        let (mut expected, mut route) = (Vec::new(), topology.begin_sliced_route("/"));
         topology.route(&input, &mut expected).unwrap();
         assert_eq!(expected.len(), count, "{keys:?}");
-        assert_eq!(topology.route_in_slices(&input, &mut progress, 1), None);
-        let sliced = (0..30).find_map(|_| topology.route_in_slices(&input, &mut progress, 1));
+        assert_eq!(topology.route_within(&input, 1), None);
+        assert_eq!(topology.route_within(&input, 100).as_ref(), Some(&expected));
+        let sliced = (0..30).find_map(|_| topology.route_slice(&input, &mut route, 1));
         assert_eq!(sliced, Some(expected), "{keys:?}");
     }
 }
 
 #[test]
-fn binding_that_replaces_another_between_two_slices_is_found() {
+fn queue_that_replaces_its_binding_between_slices_is_found() {
     use crate::TopologyCommand::{Bind, Unbind};
     use crate::test::{binding, declare, none, open, queue, run, to_queue};
 
     let mut topology = open();
-    declare(&mut topology, queue("q", none())).unwrap();
-    let with_key = |key| binding("amq.topic", to_queue("q"), key, none());
-    run(&mut topology, Bind(with_key("a.b"))).unwrap();
+    let bound = |name, key| binding("amq.topic", to_queue(name), key, none());
+    for name in ["rebound", "steady"] {
+        declare(&mut topology, queue(name, none())).unwrap();
+        run(&mut topology, Bind(bound(name, "a.b.c"))).unwrap();
+    }
     let input = RouteInput {
         vhost: "/",
         exchange: b"amq.topic",
-        keys: &[b"a.b"],
+        keys: &[b"a.b.c"],
         properties: &RawProperties::default(),
         random: 0,
     };
-    let mut progress = RouteProgress::default();
-    assert_eq!(topology.route_in_slices(&input, &mut progress, 1), None);
-    run(&mut topology, Bind(with_key("*.b"))).unwrap();
-    run(&mut topology, Unbind(with_key("a.b"))).unwrap();
-    let routed = topology.route_in_slices(&input, &mut progress, 100);
-    assert_eq!(routed.map(|queues| queues.len()), Some(1));
+    let mut route = topology.begin_sliced_route("/");
+    assert_eq!(topology.route_slice(&input, &mut route, 1), None);
+    run(&mut topology, Bind(bound("rebound", "*.b.c"))).unwrap();
+    run(&mut topology, Unbind(bound("rebound", "a.b.c"))).unwrap();
+    let routed = topology.route_slice(&input, &mut route, 100);
+    assert_eq!(routed.map(|queues| queues.len()), Some(2));
+}
+
+#[test]
+fn new_bindings_do_not_prolong_a_route_that_finds_nothing() {
+    use crate::TopologyCommand::Bind;
+    use crate::test::{binding, declare, none, open, queue, run, to_queue};
+
+    let mut topology = open();
+    declare(&mut topology, queue("q", none())).unwrap();
+    let bind = |key: &str| Bind(binding("amq.topic", to_queue("q"), key, none()));
+    run(&mut topology, bind("#.other")).unwrap();
+    let input = RouteInput {
+        vhost: "/",
+        exchange: b"amq.topic",
+        keys: &[b"a.b.c"],
+        properties: &RawProperties::default(),
+        random: 0,
+    };
+    let mut route = topology.begin_sliced_route("/");
+    let routed = (0..10).find_map(|round| {
+        run(&mut topology, bind(&format!("new.{round}"))).unwrap();
+        topology.route_slice(&input, &mut route, 1)
+    });
+    assert_eq!(routed, Some(Vec::new()));
 }
 
 #[test]

@@ -5,8 +5,6 @@
 //! match is O(words × nodes) for any patterns, never exponential. A message may take [`STEPS_MAX`] such visits. Words are compared as
 //! bytes.
 
-use std::sync::Arc;
-
 use super::{Target, Targets};
 use leveret_base::{HashMap, QueueId};
 
@@ -14,26 +12,22 @@ use leveret_base::{HashMap, QueueId};
 pub(super) const STEPS_MAX: usize = 1_000_000;
 
 /// A topic exchange's bindings.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Trie {
     nodes: Vec<TrieNode>,
     free: Vec<u32>,
-    /// Increases with each new pattern or target.
-    version: u64,
-    /// Tells this trie from one that replaces it, for example after a snapshot has been installed.
-    identity: Arc<()>,
+    /// The length of the longest word that a pattern has ever had.
+    longest_word: usize,
 }
 
-/// A match that ran out of steps within a key. Bindings may change before it goes on.
+/// A match that ran out of steps within a key. It must go on in the same, unchanged trie.
 #[derive(Debug)]
 pub(super) struct PausedMatch {
-    trie: Arc<()>,
-    version: u64,
     words_done: usize,
     states: Vec<u32>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct TrieNode {
     /// Children by literal word. The map is never iterated.
     words: HashMap<Box<[u8]>, u32>,
@@ -41,8 +35,6 @@ struct TrieNode {
     hash: Option<u32>,
     /// Reached by `#`: any further words may follow.
     loops: bool,
-    /// The trie's version when the node was created. It shows whether a place in the arena has been reused.
-    created: u64,
     targets: Targets,
 }
 
@@ -68,8 +60,7 @@ impl Default for Trie {
         Self {
             nodes: vec![TrieNode::default()],
             free: Vec::new(),
-            version: 0,
-            identity: Arc::default(),
+            longest_word: 0,
         }
     }
 }
@@ -81,12 +72,7 @@ fn words(key: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 impl Trie {
-    pub(super) fn version(&self) -> u64 {
-        self.version
-    }
-
     pub(super) fn insert(&mut self, pattern: &[u8], target: &Target) {
-        self.version += 1;
         let mut at = 0;
         for word in words(pattern) {
             at = match self.nodes[at as usize].child(word) {
@@ -98,9 +84,9 @@ impl Trie {
     }
 
     fn add_child(&mut self, parent: u32, word: &[u8]) -> u32 {
+        self.longest_word = self.longest_word.max(word.len());
         let node = TrieNode {
             loops: word == b"#",
-            created: self.version,
             ..TrieNode::default()
         };
         let child = match self.free.pop() {
@@ -174,7 +160,10 @@ impl Trie {
                 if node.loops {
                     next_states.push(at);
                 }
-                let literal = node.words.get(word).copied();
+                // Each look-up hashes the word, and a key in `CC` may be far longer than any binding key.
+                let literal = (word.len() <= self.longest_word)
+                    .then(|| node.words.get(word).copied())
+                    .flatten();
                 for child in literal.into_iter().chain(node.star) {
                     self.enter(child, &mut next_states);
                 }
@@ -185,8 +174,6 @@ impl Trie {
             std::mem::swap(&mut states, &mut next_states);
             let Some(steps_left) = steps_left else {
                 *paused = Some(PausedMatch {
-                    trie: Arc::clone(&self.identity),
-                    version: self.version,
                     words_done: index + 1,
                     states,
                 });
@@ -202,12 +189,7 @@ impl Trie {
 
     /// Returns the number of words that are done, and the nodes that they have reached.
     fn start(&self, paused: Option<PausedMatch>) -> (usize, Vec<u32>) {
-        if let Some(mut paused) = paused.filter(|paused| Arc::ptr_eq(&paused.trie, &self.identity))
-        {
-            let version = paused.version;
-            paused
-                .states
-                .retain(|at| self.nodes[*at as usize].created <= version);
+        if let Some(paused) = paused {
             return (paused.words_done, paused.states);
         }
         let mut states = Vec::with_capacity(16);
