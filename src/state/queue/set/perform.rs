@@ -538,6 +538,7 @@ impl SetMachine {
                 read_ahead: 0,
                 purged_unsent: 0,
                 announced: 0,
+                is_overtaken: false,
             });
         // A node never uses one ID for both a consumer and a holder.
         if !known.is_get_holder {

@@ -14,6 +14,7 @@ use super::command::Credit;
 use super::effect::{Effect, Effects};
 use super::lease::TakenLeases;
 use super::lease::{Consumer, Timer};
+use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::queue::{Queue, QueueContext};
 use leveret_base::{ConsumerId, Millis, QueueId, limits};
@@ -56,6 +57,7 @@ impl SetMachine {
             return;
         };
         consumer.read_ahead = count.min(limits::LEASES_AHEAD_MAX);
+        consumer.is_overtaken &= consumer.leased_ahead() > 0;
         let mut touched = Vec::new();
         self.unpark(id, &mut touched);
         for queue in touched {
@@ -78,6 +80,7 @@ impl SetMachine {
         let Some(consumer) = self.read_ahead_consumer(id) else {
             return;
         };
+        let is_overtaken = std::mem::take(&mut consumer.is_overtaken);
         consumer.read_ahead = 0;
         let mut taken = TakenLeases::new();
         consumer.leases.take(first, u64::MAX, &mut taken);
@@ -89,7 +92,7 @@ impl SetMachine {
                 .attached()
                 .iter()
                 .any(|other| *other != id);
-            if competes && !queue.config.single_active && !awaited {
+            if is_overtaken || (competes && !queue.config.single_active && !awaited) {
                 // Another consumer may have received later messages, so these are out of order.
                 return queue.requeue(piece, false, context, effects);
             }
@@ -108,6 +111,7 @@ impl SetMachine {
             && consumer.leased_ahead() > 0
         {
             consumer.read_ahead = 0;
+            consumer.is_overtaken = !self.rules.include(OldRule::GetsOvertakeUnmarked);
         }
         queue.dispatch(&mut self.context, effects);
     }

@@ -14,6 +14,7 @@
 //! | | | Per consumer, the number of unsent messages that were purged; per queue, fair queuing and its lanes |
 //! | | | Per queue, its lease pool; the numbers of recently forwarded messages |
 //! | From version 12 | | The announced deliveries of no-ack consumers; recently deleted queues; the dead letters of deleted queues |
+//! | | | The consumers whose read-ahead messages have been overtaken |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
 //! Version 9 ([`GROUPS`]) was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
@@ -441,6 +442,9 @@ impl SetMachine {
         self.deleted.put(out);
         self.orphaned.put(out);
         self.put_expiry_times(out);
+        let consumers = self.context.consumers.iter();
+        let overtaken = consumers.filter_map(|(id, consumer)| consumer.is_overtaken.then_some(*id));
+        overtaken.collect::<Vec<_>>().put(out);
     }
 
     fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -450,7 +454,15 @@ impl SetMachine {
         }
         self.deleted = Stored::get(from)?;
         self.orphaned = Stored::get(from)?;
-        self.get_expiry_times(from)
+        self.get_expiry_times(from)?;
+        for id in Vec::<ConsumerId>::get(from)? {
+            self.context
+                .consumers
+                .get_mut(&id)
+                .ok_or(Truncated)?
+                .is_overtaken = true;
+        }
+        Ok(())
     }
 
     fn get_sixth(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {

@@ -508,7 +508,7 @@ fields!(Consumer {
     in_flight,
     armed,
     cursor
-} + { read_only, keep_leases, read_ahead, purged_unsent, announced });
+} + { read_only, keep_leases, read_ahead, purged_unsent, announced, is_overtaken });
 fields!(Queue {
     id,
     config,

@@ -41,6 +41,8 @@ pub(super) enum OldRule {
     OutageCountsAsDisuse,
     /// The messages that a lost node was sending to a no-ack consumer return to their queue.
     NoAckDeliveriesMayRepeat,
+    /// Recalled messages that a get has overtaken are not marked as redelivered.
+    GetsOvertakeUnmarked,
 }
 
 impl OldRule {
@@ -59,7 +61,8 @@ impl OldRule {
             | Self::OnlyReadyMessagesCount
             | Self::DeadLettersGoWithTheirQueue
             | Self::OutageCountsAsDisuse
-            | Self::NoAckDeliveriesMayRepeat => ClusterLevel::SEVENTH,
+            | Self::NoAckDeliveriesMayRepeat
+            | Self::GetsOvertakeUnmarked => ClusterLevel::SEVENTH,
         }
     }
 }

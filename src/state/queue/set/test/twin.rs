@@ -124,6 +124,7 @@ struct ModelConsumer {
     ahead: usize,
     /// The highest delivery number that its node may have sent.
     announced: u64,
+    overtaken: bool,
     pipe: Option<PipeId>,
 }
 
@@ -155,6 +156,7 @@ impl ModelConsumer {
             read: None,
             ahead: 0,
             announced: 0,
+            overtaken: false,
             pipe: None,
         }
     }

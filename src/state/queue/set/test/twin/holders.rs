@@ -171,6 +171,7 @@ impl ReferenceModel {
                 read: Some(older.map(|m| m.position).collect()),
                 ahead: 0,
                 announced: 0,
+                overtaken: false,
                 pipe: Some(source.pipe),
             };
             self.opened.insert((source.pipe, config.session));
@@ -208,6 +209,7 @@ impl ReferenceModel {
             read: None,
             ahead: 0,
             announced: 0,
+            overtaken: false,
             pipe: Some(source.pipe),
         };
         self.consumers.insert(id, consumer);

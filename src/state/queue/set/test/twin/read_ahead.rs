@@ -10,7 +10,10 @@ impl ReferenceModel {
 
     pub(super) fn set_read_ahead(&mut self, id: ConsumerId, count: u32) {
         if self.can_read_ahead(id) {
-            self.consumers.get_mut(&id).unwrap().ahead = count as usize;
+            let is_ahead = self.leased_ahead(id) > 0;
+            let consumer = self.consumers.get_mut(&id).unwrap();
+            consumer.ahead = count as usize;
+            consumer.overtaken &= is_ahead;
             let mut touched = Vec::new();
             self.rejoin(id, &mut touched);
             self.dispatch_all(touched);
@@ -23,6 +26,7 @@ impl ReferenceModel {
             return;
         }
         self.consumers.get_mut(&id).unwrap().ahead = 0;
+        let overtaken = std::mem::take(&mut self.consumers.get_mut(&id).unwrap().overtaken);
         self.seen.recalled.insert(id);
         let awaited = self.awaited_recall(self.consumers[&id].queue) == Some(id);
         let unsent = |lease: &ModelLease| lease.consumer == id && lease.no >= first;
@@ -31,7 +35,7 @@ impl ReferenceModel {
             let others = |q: &ModelQueue| {
                 !q.config.single_active && q.attached.iter().any(|other| *other != id)
             };
-            if q.is_some_and(others) && !awaited {
+            if overtaken || (q.is_some_and(others) && !awaited) {
                 return model.requeue(lease, false);
             }
             let mut message = lease.message;
@@ -89,7 +93,8 @@ impl ReferenceModel {
 
     pub(super) fn end_contention(&mut self, queue: QueueId) {
         if let Some(id) = self.awaited_recall(queue) {
-            self.consumers.get_mut(&id).unwrap().ahead = 0;
+            let consumer = self.consumers.get_mut(&id).unwrap();
+            (consumer.ahead, consumer.overtaken) = (0, self.seventh);
         }
         self.queues.get_mut(&queue).unwrap().contended = None;
         self.dispatch(queue);
