@@ -9,6 +9,7 @@
 mod delayed_exchange;
 mod idle;
 mod lagging;
+mod lost_node;
 use crate::common::load;
 mod moving;
 mod observed;

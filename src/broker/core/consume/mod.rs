@@ -106,7 +106,7 @@ impl Receivers {
     /// Handles a broker set's cancellation of a consumer or a get holder.
     pub fn on_cancelled(&mut self, io: &mut ClientIo, holder: ConsumerId) {
         self.consumers.cancel_after_held(io, holder);
-        self.gets.forget_where(io, |leases| leases.id() == holder);
+        self.gets.revoke_where(io, |leases| leases.id() == holder);
     }
 
     /// Handles a consumer timeout: cancels the consumer if its client supports that, and closes its channel otherwise.
@@ -135,7 +135,7 @@ impl Receivers {
         }
         drop(self.consumers.end_no_ack(io, |leases| leases.set() == set));
         io.context.push(set, &close_session(io, ChannelScope::All));
-        self.gets.forget_where(io, |leases| leases.set() == set);
+        self.gets.revoke_where(io, |leases| leases.set() == set);
         for consumer in lost {
             self.consumers.on_cancelled(io, consumer);
         }

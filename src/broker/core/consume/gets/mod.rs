@@ -12,7 +12,7 @@ use std::sync::Arc;
 use leveret_base::{
     BrokerError, ChannelId, ClusterLevel, ConsumerId, ErrorCode, HashMap, QueueId, SetId,
 };
-use leveret_client::{ChannelAnswer, Settlement};
+use leveret_client::{ChannelAnswer, SettleOutcome, Settlement};
 use leveret_queue::batch::{Message, MessageFlags};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{Permission, QueueKind, QueueRecord};
@@ -20,7 +20,7 @@ use leveret_topology::{Permission, QueueKind, QueueRecord};
 use crate::consume::ChannelScope;
 use crate::consume::leases::{DeliveryTrace, HeldLeases, TraceSubject, TracedDeliveries};
 use crate::node::rejected::Rejections;
-use crate::rules::answers::{answer_or_failure, channel_error};
+use crate::rules::answers::{answer_or_failure, channel_error, settle_command};
 use crate::rules::stream::check_not_stream;
 use crate::work::{ClientIo, Posted, Work, WorkQueue};
 use holder::{GetHolder, PooledGet};
@@ -34,6 +34,8 @@ pub(crate) struct Gets {
     ids: HashMap<(ChannelId, QueueId, SetId), ConsumerId>,
     /// The gets that wait for a lease pool, each with its channel and its queue's name.
     waiting: Vec<(QueueId, ChannelId, String)>,
+    /// The holders that their broker sets have ended since their channels' last answers. A get may still be in progress for them.
+    revoked: Vec<(ChannelId, ConsumerId, SetId)>,
     rejected: Rejections,
     /// Counts the gets, so that they rotate over a queue's partitions.
     rotation: usize,
@@ -192,6 +194,9 @@ impl Gets {
         queue: QueueId,
         mut answer: ChannelAnswer,
     ) {
+        if self.repeat_if_revoked(io, channel, queue, &answer) {
+            return;
+        }
         let ChannelAnswer::GetOk {
             lease,
             redelivered,
@@ -251,6 +256,41 @@ impl Gets {
         }
     }
 
+    /// Requeues the message and repeats the get if its holder was revoked meanwhile, because the client could never settle that lease.
+    /// The holder cannot be revived: its delivery numbers begin again, so a late settlement of an old lease could end the new one.
+    fn repeat_if_revoked(
+        &mut self,
+        io: &mut ClientIo,
+        channel: ChannelId,
+        queue: QueueId,
+        answer: &ChannelAnswer,
+    ) -> bool {
+        let revoked: Vec<_> = self
+            .revoked
+            .extract_if(.., |(of, ..)| *of == channel)
+            .collect();
+        let ChannelAnswer::GetOk {
+            lease: Some(lease), ..
+        } = answer
+        else {
+            return false;
+        };
+        let Some(&(_, holder, set)) = revoked.iter().find(|(_, id, _)| *id == lease.consumer)
+        else {
+            return false;
+        };
+        let Some(record) = io.node.record_of(queue) else {
+            return false;
+        };
+        let requeue = settle_command(holder, lease.no..=lease.no, SettleOutcome::Requeue);
+        io.context.push(set, &requeue);
+        io.work.push(Work::Get {
+            channel,
+            queue: record.name.clone(),
+        });
+        true
+    }
+
     pub(super) fn leases(&self) -> impl Iterator<Item = &HeldLeases> {
         self.holders.values().map(|holder| &holder.leases)
     }
@@ -292,13 +332,24 @@ impl Gets {
         io.work.remove_gets(|channel| scope.includes(channel));
         self.waiting
             .retain(|(_, channel, _)| !scope.includes(*channel));
+        self.revoked
+            .retain(|(channel, ..)| !scope.includes(*channel));
     }
 
-    pub(super) fn forget_where(
+    /// Forgets the selected holders, whose leases their broker set has ended.
+    pub(super) fn revoke_where(
         &mut self,
         io: &mut ClientIo,
         is_selected: impl Fn(&HeldLeases) -> bool,
     ) {
+        let holders = self.holders.values().map(|holder| &holder.leases);
+        let selected = holders.filter(|leases| is_selected(leases));
+        self.revoked
+            .extend(selected.map(|leases| (leases.channel(), leases.id(), leases.set())));
+        self.forget_where(io, is_selected);
+    }
+
+    fn forget_where(&mut self, io: &mut ClientIo, is_selected: impl Fn(&HeldLeases) -> bool) {
         let selected = self.leases().filter(|leases| is_selected(leases));
         let selected: Vec<ConsumerId> = selected.map(HeldLeases::id).collect();
         for holder in selected.iter().filter_map(|id| self.holders.remove(id)) {
@@ -311,6 +362,8 @@ impl Gets {
 
     pub(super) fn forget_channels(&mut self, io: &mut ClientIo, scope: ChannelScope) {
         self.forget_where(io, |leases| scope.includes(leases.channel()));
+        self.revoked
+            .retain(|(channel, ..)| !scope.includes(*channel));
         if let ChannelScope::One(channel) = scope {
             self.rejected.forget(channel);
         }

@@ -1,0 +1,65 @@
+//! A node is paused until the cluster has declared it lost. Its clients go on when it returns.
+
+use std::time::Duration;
+
+use compat_tests::cluster::{ClusterSpec, TestCluster};
+use compat_tests::{eventually, skip_on_external_broker};
+use lapin::options::{BasicAckOptions, BasicGetOptions};
+use lapin::types::FieldTable;
+use serde_json::json;
+
+use super::pausing::{GUEST, call, management};
+use crate::common::{channel_with_queue, connect, publish_confirmed};
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_of_a_get_that_waited_on_a_lost_node_can_be_acknowledged() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = TestCluster::new(&ClusterSpec {
+        settings: vec![("consumer_disconnected_timeout", "5000".to_owned())],
+        ..ClusterSpec::default()
+    });
+    cluster.start_all();
+    let await_count = |field: &str, expected: u64| {
+        eventually(WAIT_TIMEOUT, || {
+            let queue = call(
+                &management(&cluster, 0),
+                GUEST,
+                "GET",
+                "queues/%2F/jobs",
+                &json!({}),
+            )
+            .1;
+            (queue[field] == expected).then_some(())
+        });
+    };
+    let connection = connect(&cluster.url(2)).await;
+    let channel = channel_with_queue(&connection, "jobs", FieldTable::default()).await;
+    assert!(publish_confirmed(&channel, "jobs", b"job").await.unwrap());
+    let get = async move || {
+        let got = channel.basic_get("jobs".into(), BasicGetOptions::default());
+        got.await.unwrap().expect("the queue has a message")
+    };
+    let _unsettled = get().await;
+    await_count("messages_unacknowledged", 1);
+
+    cluster.pause(2);
+    await_count("messages_ready", 1);
+    let acknowledged = tokio::spawn(async move {
+        let message = get().await;
+        message
+            .delivery
+            .ack(BasicAckOptions::default())
+            .await
+            .unwrap();
+        get
+    });
+    // The node should find the request in its socket when it resumes. If it does not, the test merely checks less.
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    cluster.unpause(2);
+    let _keeps_channel_open = acknowledged.await.unwrap();
+    await_count("messages", 0);
+}
