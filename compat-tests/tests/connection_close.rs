@@ -115,6 +115,32 @@ fn blocked_no_ack_consumer_that_dies_does_not_empty_its_queue() {
 }
 
 #[test]
+fn no_ack_consumer_that_dies_does_not_empty_a_non_durable_queue() {
+    if skip_on_external_broker("declaring a non-durable queue") {
+        return;
+    }
+    const MESSAGES: u64 = 2000;
+    let broker = Broker::start();
+    let mut publisher = RawClient::connect(broker.amqp_port(), false);
+    publisher.declare_non_durable("work");
+    // Far more than a socket's buffers hold.
+    for _ in 0..MESSAGES {
+        publisher.publish("work", &[0; 32 * 1024]);
+    }
+    publisher.wait_confirmed(MESSAGES);
+    let mut consumer = RawClient::connect(broker.amqp_port(), false);
+    consumer.consume_without_ack("work");
+    eventually(RESPONSE_TIMEOUT, || {
+        (publisher.counts("work").1 == 1).then_some(())
+    });
+    drop(consumer);
+    eventually(RESPONSE_TIMEOUT, || {
+        matches!(publisher.counts("work"), (ready, 0) if u64::from(ready) > MESSAGES / 2)
+            .then_some(())
+    });
+}
+
+#[test]
 fn heartbeats_that_arrive_while_the_node_is_paused_keep_their_connections() {
     if skip_on_external_broker("pausing the broker") {
         return;

@@ -115,12 +115,33 @@ impl RawClient {
 
     /// Declares a durable queue.
     pub fn declare(&mut self, queue: &str) {
+        self.declare_with(queue, 2);
+    }
+
+    pub fn declare_non_durable(&mut self, queue: &str) {
+        self.declare_with(queue, 0);
+    }
+
+    /// Returns a queue's numbers of ready messages and of consumers.
+    pub fn counts(&mut self, queue: &str) -> (u32, u32) {
+        let arguments = self.declare_with(queue, 1).arguments;
+        let number = |from_end: usize| {
+            u32::from_be_bytes(
+                arguments[arguments.len() - from_end..][..4]
+                    .try_into()
+                    .unwrap(),
+            )
+        };
+        (number(8), number(4))
+    }
+
+    fn declare_with(&mut self, queue: &str, flags: u8) -> Method {
         self.send(&method(
             1,
             (50, 10),
-            &[&[0, 0], &short(queue), &[2], &long(&[])],
+            &[&[0, 0], &short(queue), &[flags], &long(&[])],
         ));
-        self.expect((50, 11));
+        self.expect((50, 11))
     }
 
     pub fn send_heartbeat(&mut self) {

@@ -380,9 +380,8 @@ impl LocalConsumer {
 impl LocalConsumer {
     fn must_announce(&self, io: &ClientIo) -> bool {
         let config = &self.settings.config;
-        let is_settled_on_send =
-            self.settings.is_settled_on_send && !config.read_only && !self.leases.set().is_local();
-        (config.until_sent || is_settled_on_send)
+        (config.until_sent || (self.settings.is_settled_on_send && !config.read_only))
+            && !self.leases.set().is_local()
             && self.leases.queue_type() != QueueType::Stream
             && self.stage != ConsumerStage::Cancelled
             && io.node.level() >= ClusterLevel::SEVENTH

@@ -104,8 +104,10 @@ impl ConsumerSettings {
             session: caller.session,
             channel: channel.0,
             no_ack: request.no_ack,
-            // An in-memory set sends its entries with the deliveries, so it need not keep them until they are sent.
-            until_sent: request.no_ack && !reads && !record.set().is_local(),
+            // An exclusive queue ends with its connection, so nobody else could get the unsent messages.
+            until_sent: request.no_ack
+                && !reads
+                && !(record.set().is_local() && record.exclusive.is_some()),
             read_only: reads,
             keep_leases: arguments.keep_leases && !request.no_ack,
             exclusive: request.exclusive && record.kind == QueueKind::Classic,
