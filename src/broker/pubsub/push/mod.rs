@@ -14,6 +14,7 @@ mod client;
 mod delivery;
 mod drain;
 mod filter;
+mod filter_threads;
 mod format;
 mod guard;
 mod mail;
@@ -92,17 +93,12 @@ pub struct PushService {
     client: HttpClient,
     mailer: Option<Mailer>,
     stats: Arc<PushStats>,
-    /// Limit the threads that run filters. Short runs have their own, so that they do not wait for long ones.
-    short_filter_threads: Arc<tokio::sync::Semaphore>,
-    long_filter_threads: Arc<tokio::sync::Semaphore>,
+    filter_threads: filter_threads::FilterThreads,
     /// Signs SNS notifications.
     pub signer: Signer,
     /// The push settings.
     pub options: PushOptions,
 }
-
-/// The most threads for short runs of filters, and for long ones. Each subscription uses one at a time.
-const FILTER_THREADS: usize = 2;
 
 /// The vhost and parameter name of a subscription.
 type SubscriptionKey = (String, String);
@@ -144,8 +140,7 @@ impl PushService {
             client: push_client(options.guard.clone(), trust, &node.supervisor),
             mailer: Mailer::new(&options.mail),
             signer: Signer::new(Arc::clone(&node)),
-            short_filter_threads: Arc::new(tokio::sync::Semaphore::new(FILTER_THREADS)),
-            long_filter_threads: Arc::new(tokio::sync::Semaphore::new(FILTER_THREADS)),
+            filter_threads: filter_threads::FilterThreads::new(),
             node,
             stats,
             options,
