@@ -144,6 +144,12 @@ def test_a_denied_name_is_denied_in_every_spelling(start, directory, denied):
     assert {name: verdict_of(node, None, by_ldap("", name, "declare q", None)) for name in expected} == expected
 
 
+def test_a_denied_class_of_accented_letters_admits_other_names(start, directory):
+    node = start(LDAP | directory.settings() | {"auth_ldap.queries.resource_access": negated('{match, "${username}", "[äöüé]"}')})
+    expected = {"alice": OK, "bob": OK, "jürgen": DENIED}
+    assert {name: verdict_of(node, None, by_ldap("", name, "declare q", None)) for name in expected} == expected
+
+
 @pytest.mark.parametrize(
     ("settings", "query"),
     [

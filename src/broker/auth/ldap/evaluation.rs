@@ -11,7 +11,9 @@ use ldap3::Scope;
 
 use super::pool::LdapSession;
 use super::query::{LdapQuery, LdapText, QueryVariables, equality_filter};
-use super::spelling::{folded, folded_pattern, has_name, normalized, plain_letters};
+use super::spelling::{
+    folded, folded_pattern, has_accented_class, has_name, normalized, plain_letters,
+};
 use crate::backend::{BackendRefusal, BackendResult};
 
 /// The most groups that one `in_group_nested` visits.
@@ -55,6 +57,8 @@ pub(super) struct QueryEvaluation<'a> {
     pub group_base: Option<&'a str>,
     /// The attribute by which the user's entry was found, if it was searched for.
     pub login_attribute: Option<&'a str>,
+    /// The pattern of the value that was searched for in that attribute.
+    pub login_pattern: &'a str,
     /// The reason why a condition under `not` was unknown.
     pub unproven: Option<String>,
 }
@@ -139,7 +143,8 @@ impl QueryEvaluation<'_> {
                 };
                 let mut values = self.values(text, is_negated).await?;
                 if ignores_spelling {
-                    self.check_login_spelling().await?;
+                    let needs_entry = patterns.iter().any(|pattern| has_accented_class(pattern));
+                    self.check_login_spelling(needs_entry).await?;
                     values.extend(
                         values
                             .clone()
@@ -160,7 +165,7 @@ impl QueryEvaluation<'_> {
 
     /// Decides `equals` under `not`, where `user` contains the login name.
     async fn names_user(&mut self, user: &LdapText, other: &LdapText) -> Result<bool, Undecided> {
-        self.check_login_spelling().await?;
+        self.check_login_spelling(false).await?;
         let names = self.values(user, true).await?;
         // The server may withhold single values without saying so, and it compares some attributes by exact case. So both sides compare.
         let others = match other {
@@ -199,7 +204,8 @@ impl QueryEvaluation<'_> {
 
     /// A directory ignores extra spaces and compatibility forms such as full-width letters in a name, but a comparison of texts does not.
     /// Servers differ in which other characters they equate, so the name must be spelled as in the user's entry if either is outside ASCII.
-    async fn check_login_spelling(&mut self) -> Result<(), Undecided> {
+    /// An ASCII name passes without a readable entry, unless the condition `needs_entry`.
+    async fn check_login_spelling(&mut self, needs_entry: bool) -> Result<(), Undecided> {
         let variables = self.variables;
         let name = variables.get("username").unwrap_or_default();
         let plain = Vec::from_iter(name.split_whitespace()).join(" ");
@@ -212,17 +218,20 @@ impl QueryEvaluation<'_> {
         // Active Directory also accepts a user by a name that is no DN.
         let found = if dn.contains('=') {
             self.session
-                .search_if_visible(dn, Scope::Base, ANY_ENTRY, self.login_attribute)
+                .read_if_permitted(dn, ANY_ENTRY, self.login_attribute)
                 .await?
         } else {
             None
         };
-        let Some(entry) = found.and_then(|mut entries| entries.pop()) else {
-            return name.is_ascii().then_some(()).ok_or_else(|| unreadable(dn));
+        let Some(entry) = found else {
+            return (name.is_ascii() && !needs_entry)
+                .then_some(())
+                .ok_or_else(|| unreadable(dn));
         };
         let values: Vec<_> = entry.attrs.into_values().flatten().collect();
-        let names = [name, variables.get("ad_user").unwrap_or(name)];
-        let is_in_entry = |form| has_name(&entry.dn, &values, names, form);
+        let searched = variables.fill(self.login_pattern);
+        let names = [name, variables.get("ad_user").unwrap_or(name), &searched];
+        let is_in_entry = |form| has_name(&entry.dn, &values, &names, form);
         if !is_in_entry(str::to_lowercase) && (!name.is_ascii() || is_in_entry(plain_letters)) {
             return Err(Undecided::Unknown(
                 "the user's entry spells the login name differently".to_owned(),

@@ -206,6 +206,7 @@ impl LdapUser {
             is_dn_assumed: self.is_dn_assumed,
             group_base,
             login_attribute: settings.dn_lookup_attribute.as_deref(),
+            login_pattern: &settings.user_dn_pattern,
             unproven: None,
         };
         let is_allowed = evaluation.evaluate(query, false).await?;

@@ -22,7 +22,9 @@ use crate::settings::LdapSettings;
 
 /// Result codes of RFC 4511.
 const SUCCESS: u32 = 0;
+const REFERRAL: u32 = 10;
 const NO_SUCH_OBJECT: u32 = 32;
+const INSUFFICIENT_ACCESS: u32 = 50;
 const INVALID_DN_SYNTAX: u32 = 34;
 const INAPPROPRIATE_AUTHENTICATION: u32 = 48;
 const INVALID_CREDENTIALS: u32 = 49;
@@ -93,6 +95,38 @@ impl LdapSession {
         filter: &str,
         attribute: Option<&str>,
     ) -> BackendResult<Option<Vec<SearchEntry>>> {
+        self.search_unless(base, scope, filter, attribute, &[NO_SUCH_OBJECT])
+            .await
+    }
+
+    /// Returns an entry with the values of `attribute`, or `None` if this server does not show it, for whatever reason.
+    pub async fn read_if_permitted(
+        &mut self,
+        dn: &str,
+        filter: &str,
+        attribute: Option<&str>,
+    ) -> BackendResult<Option<SearchEntry>> {
+        let hidden = [
+            REFERRAL,
+            NO_SUCH_OBJECT,
+            INSUFFICIENT_ACCESS,
+            UNWILLING_TO_PERFORM,
+        ];
+        let found = self
+            .search_unless(dn, Scope::Base, filter, attribute, &hidden)
+            .await?;
+        Ok(found.and_then(|mut entries| entries.pop()))
+    }
+
+    /// Returns `None` if the result code is among `hidden`.
+    async fn search_unless(
+        &mut self,
+        base: &str,
+        scope: Scope,
+        filter: &str,
+        attribute: Option<&str>,
+        hidden: &[u32],
+    ) -> BackendResult<Option<Vec<SearchEntry>>> {
         let found = self
             .ldap
             .search(base, scope, filter, [attribute.unwrap_or("1.1")])
@@ -112,7 +146,7 @@ impl LdapSession {
             SUCCESS => Ok(Some(
                 entries.into_iter().map(SearchEntry::construct).collect(),
             )),
-            NO_SUCH_OBJECT => Ok(None),
+            code if hidden.contains(&code) => Ok(None),
             INVALID_DN_SYNTAX => Err(BackendRefusal::Denied(reason())),
             _ => Err(BackendRefusal::Failed(reason())),
         }

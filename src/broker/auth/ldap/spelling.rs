@@ -43,24 +43,36 @@ pub(super) fn folded(name: &str) -> String {
     normalized(&name.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
-/// Removes accents and repeated spaces from a regular expression. The ranges of a character class stay, because they would change.
-pub(super) fn folded_pattern(pattern: &str) -> String {
-    let (mut out, mut class_depth, mut is_escaped) = (String::new(), 0_u32, false);
-    let mut characters = pattern.chars().peekable();
-    while let Some(character) = characters.next() {
+/// Returns the characters of a regular expression, each with whether it is inside a character class.
+fn with_classes(pattern: &str) -> impl Iterator<Item = (char, bool)> {
+    let (mut depth, mut is_escaped) = (0_u32, false);
+    pattern.chars().map(move |character| {
         match character {
-            '[' if !is_escaped => class_depth += 1,
-            ']' if !is_escaped => class_depth = class_depth.saturating_sub(1),
+            '[' if !is_escaped => depth += 1,
+            ']' if !is_escaped => depth = depth.saturating_sub(1),
             _ => {}
         }
-        if class_depth > 0 && (out.ends_with('-') || characters.peek() == Some(&'-')) {
+        is_escaped = !is_escaped && character == '\\';
+        (character, depth > 0)
+    })
+}
+
+/// Removes accents and repeated spaces from a regular expression. Character classes stay, because they would match other names.
+pub(super) fn folded_pattern(pattern: &str) -> String {
+    let mut out = String::new();
+    for (character, is_in_class) in with_classes(pattern) {
+        if is_in_class {
             out.push(character);
         } else if character != ' ' || !out.ends_with(' ') {
             out += &without_accents(character.encode_utf8(&mut [0; 4]));
         }
-        is_escaped = !is_escaped && character == '\\';
     }
     out
+}
+
+/// Returns whether a regular expression has a character class that depends on accents, so that [`folded_pattern`] cannot cover it.
+pub(super) fn has_accented_class(pattern: &str) -> bool {
+    with_classes(pattern).any(|(character, is_in_class)| is_in_class && !character.is_ascii())
 }
 
 /// Resolves the escapes of a DN (RFC 4514, 2.4).
@@ -85,15 +97,15 @@ fn unescaped(dn: &str) -> String {
 pub(super) fn has_name(
     dn: &str,
     values: &[String],
-    names: [&str; 2],
+    names: &[&str],
     form: fn(&str) -> String,
 ) -> bool {
     let dn = form(&unescaped(dn));
-    names.map(form).iter().any(|name| {
+    names.iter().map(|name| form(name)).any(|name| {
         [',', '+']
             .iter()
             .any(|end| dn.contains(&format!("={name}{end}")))
-            || values.iter().any(|value| form(value) == *name)
+            || values.iter().any(|value| form(value) == name)
     })
 }
 
@@ -126,8 +138,12 @@ mod test {
     }
 
     #[test]
-    fn folding_a_pattern_leaves_its_ranges() {
-        assert_eq!(folded_pattern(r"^İ\[é  [İÀ-ÿ]ü"), r"^I\[e [IÀ-ÿ]u");
+    fn folding_a_pattern_leaves_its_classes() {
+        assert_eq!(folded_pattern(r"^İ\[é  [İÀ-ÿ]ü"), r"^I\[e [İÀ-ÿ]u");
+        assert_eq!(
+            [r"\[é][a-z]", "[^a-zä]"].map(has_accented_class),
+            [false, true]
+        );
     }
 
     #[test]
@@ -140,7 +156,7 @@ mod test {
 
     #[test]
     fn entry_has_a_name_with_other_accents_only_in_plain_letters() {
-        let has = |form| has_name("cn=İlker,dc=shop", &[], ["ilker"; 2], form);
+        let has = |form| has_name("cn=İlker,dc=shop", &[], &["ilker"], form);
         assert_eq!([has(str::to_lowercase), has(plain_letters)], [false, true]);
     }
 
