@@ -410,7 +410,7 @@ async fn watch_core(shared: Arc<GroupShared>, raft: Raft<RaftTypes, Applier>) {
             *shared.addresses.lock() = members
                 .map(|(id, node)| (NodeId(*id), node.addr.clone()))
                 .collect();
-            let learners = current.membership_config.membership().learner_ids();
+            let learners = current.membership_config.membership().non_write_voter_ids();
             *shared.learners.lock() = learners.map(NodeId).collect();
             (
                 current.vote,

@@ -22,7 +22,7 @@ use openraft::network::{
     RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
@@ -251,7 +251,7 @@ impl AppendCounters {
     }
 }
 
-type AppendResponses<'s> = BoxStream<'s, Rpc<StreamAppendResult<RaftTypes>>>;
+type AppendResponses<'s> = BoxStream<'s, Rpc<AppendResult<RaftTypes>>>;
 
 impl NetStreamAppend<RaftTypes> for MemberClient {
     fn stream_append<'s, S>(

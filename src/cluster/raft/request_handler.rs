@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{StreamAppendError, VoteResponse};
+use openraft::raft::{AppendError, VoteResponse};
 
 use super::codec;
 use super::wire::{self, RaftRequest};
@@ -34,23 +34,28 @@ impl Group {
             return Err("this replica is being rebuilt and cannot vote yet".into());
         }
         match request {
-            RaftRequest::Vote(request) | RaftRequest::PreVote(request)
-                if !request.leadership_transfer && self.shared().quiet.has_lease() =>
-            {
-                // The core refuses in the same way while it receives Raft heartbeats.
-                let metrics = raft.data_metrics();
-                let last_log = metrics.borrow_watched().last_log;
+            RaftRequest::Vote {
+                mut request,
+                is_pre_vote,
+                is_transfer,
+            } => {
                 let vote = raft.server_metrics().borrow_watched().vote;
-                Ok(wire::put_vote_response(&VoteResponse::new(
-                    vote, last_log, false,
-                )))
-            }
-            RaftRequest::Vote(request) => {
-                let response = raft.vote(request).await.map_err(error_text)?;
-                Ok(wire::put_vote_response(&response))
-            }
-            RaftRequest::PreVote(request) => {
-                let response = raft.pre_vote(request).await.map_err(error_text)?;
+                // A term has one leader, so the frame need not name the one that transfers its leadership.
+                let is_next_term =
+                    request.vote.leader_id.term.checked_sub(1) == Some(vote.leader_id.term);
+                request.leadership_transfer_from =
+                    Some(vote).filter(|_| is_transfer && is_next_term);
+                let response = if request.leadership_transfer_from.is_none()
+                    && self.shared().quiet.has_lease()
+                {
+                    // The core refuses in the same way while it receives Raft heartbeats.
+                    let last_log = raft.data_metrics().borrow_watched().last_log;
+                    VoteResponse::new(vote, last_log, false)
+                } else if is_pre_vote {
+                    raft.pre_vote(request).await.map_err(error_text)?
+                } else {
+                    raft.vote(request).await.map_err(error_text)?
+                };
                 Ok(wire::put_vote_response(&response))
             }
             RaftRequest::Transfer(request) => {
@@ -79,7 +84,7 @@ impl Group {
         Box::pin(responses.map(move |response| match response {
             Ok(response) => {
                 // An append from an older term does not count as contact with a leader.
-                if !matches!(response, Err(StreamAppendError::HigherVote(_))) {
+                if !matches!(response, Err(AppendError::HigherVote(_))) {
                     shared.record_leader_contact();
                     shared.quiet.wake();
                 }

@@ -25,6 +25,8 @@ impl openraft::RaftTypeConfig for RaftTypes {
     type Term = u64;
     type LeaderId = leader_id_std::LeaderId<u64, u64>;
     type Vote = openraft::Vote<Self::LeaderId>;
+    type Membership = RaftMembers;
+    type MembershipEdit = openraft::impls::ChangeMembers<u64, openraft::BasicNode>;
     type Payload = EntryContent;
     type Entry = openraft::Entry<leader_id_std::CommittedLeaderId<u64>, EntryContent>;
     type AsyncRuntime = RaftRuntime;
@@ -87,8 +89,7 @@ impl fmt::Display for EntryContent {
 
 impl RaftPayload for EntryContent {
     type D = ProposedPayload;
-    type NodeId = u64;
-    type Node = openraft::BasicNode;
+    type Membership = RaftMembers;
 
     fn blank() -> Self {
         Self::Blank

@@ -8,8 +8,8 @@
 
 use bytes::{BufMut, Bytes};
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
 use super::PeerFrame;
@@ -35,8 +35,12 @@ const ENTRY_FIELDS_MIN: usize = 11;
 /// A decoded request.
 #[derive(Debug)]
 pub(super) enum RaftRequest {
-    Vote(VoteRequest<RaftTypes>),
-    PreVote(VoteRequest<RaftTypes>),
+    Vote {
+        request: VoteRequest<RaftTypes>,
+        is_pre_vote: bool,
+        /// Whether the leader of the previous term has asked the candidate to take over.
+        is_transfer: bool,
+    },
     Transfer(TransferLeaderRequest<RaftTypes>),
     /// A request for applied entries, from the first index up to but excluding the second.
     Records(u64, u64),
@@ -54,7 +58,7 @@ pub(super) fn put_vote_request(request: &VoteRequest<RaftTypes>, pre: bool) -> P
     let mut out = start_frame(if pre { PRE_VOTE } else { VOTE });
     codec::put_vote(&mut out, &request.vote);
     codec::put_log_id(&mut out, request.last_log_id.as_ref());
-    out.put_flag(request.leadership_transfer);
+    out.put_flag(request.leadership_transfer_from.is_some());
     vec![out.into()]
 }
 
@@ -74,12 +78,10 @@ pub(super) fn request(frame: &Bytes) -> Result<RaftRequest, RaftCodecError> {
     match reader.u8()? {
         kind @ (VOTE | PRE_VOTE) => {
             let vote = codec::read_vote(&mut reader)?;
-            let mut request = VoteRequest::new(vote, codec::read_log_id(&mut reader)?);
-            request.leadership_transfer = reader.flag()?;
-            Ok(if kind == VOTE {
-                RaftRequest::Vote(request)
-            } else {
-                RaftRequest::PreVote(request)
+            Ok(RaftRequest::Vote {
+                request: VoteRequest::new(vote, codec::read_log_id(&mut reader)?),
+                is_pre_vote: kind == PRE_VOTE,
+                is_transfer: reader.flag()?,
             })
         }
         TRANSFER => {
@@ -199,19 +201,19 @@ pub(super) fn decode_append(
 }
 
 /// Encodes an AppendEntries response.
-pub(super) fn put_append_response(response: &StreamAppendResult<RaftTypes>) -> Bytes {
+pub(super) fn put_append_response(response: &AppendResult<RaftTypes>) -> Bytes {
     let mut out = match response {
         Ok(id) => {
             let mut out = start_frame(OK);
             codec::put_log_id(&mut out, id.as_ref());
             out
         }
-        Err(StreamAppendError::Conflict(id)) => {
+        Err(AppendError::Conflict { log_id: id, .. }) => {
             let mut out = start_frame(REFUSED);
             codec::put_log_id(&mut out, Some(id));
             out
         }
-        Err(StreamAppendError::HigherVote(vote)) => {
+        Err(AppendError::HigherVote(vote)) => {
             let mut out = start_frame(HIGHER_VOTE);
             codec::put_vote(&mut out, vote);
             out
@@ -224,17 +226,18 @@ pub(super) fn put_append_response(response: &StreamAppendResult<RaftTypes>) -> B
 /// Decodes an AppendEntries response.
 pub(super) fn decode_append_response(
     bytes: &[u8],
-) -> Result<StreamAppendResult<RaftTypes>, RaftResponseError> {
+) -> Result<AppendResult<RaftTypes>, RaftResponseError> {
     let (status, mut reader) = decode_status(bytes)?;
     match status {
         OK => Ok(Ok(codec::read_log_id(&mut reader)?)),
         REFUSED => {
             let id = codec::read_log_id(&mut reader)?.ok_or(RaftCodecError::Kind(REFUSED))?;
-            Ok(Err(StreamAppendError::Conflict(id)))
+            Ok(Err(AppendError::Conflict {
+                log_id: id,
+                hint: None,
+            }))
         }
-        HIGHER_VOTE => Ok(Err(StreamAppendError::HigherVote(codec::read_vote(
-            &mut reader,
-        )?))),
+        HIGHER_VOTE => Ok(Err(AppendError::HigherVote(codec::read_vote(&mut reader)?))),
         other => Err(RaftCodecError::Kind(other).into()),
     }
 }

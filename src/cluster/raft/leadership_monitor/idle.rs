@@ -20,8 +20,8 @@ impl LeadershipMonitor {
         let quiet = &self.shared.quiet;
         let mut last_claim = quiet.last_claim()?;
         let heartbeats = self.heartbeats.as_ref()?;
-        self.raft.runtime_config().tick(false);
-        // The core's election timer ran out long ago, so it starts an election at its first tick. Wait as long as it would have.
+        self.raft.runtime_config().elect(false);
+        // The core's election timer ran out long ago, so it starts an election as soon as it may. Wait as long as it would have.
         let random = self
             .raft
             .config()
@@ -39,7 +39,10 @@ impl LeadershipMonitor {
                 quiet.wake();
             }
         }
-        self.raft.runtime_config().tick(true);
+        // The end of a rebuild allows elections itself.
+        if !self.shared.rebuilding.load(Ordering::Acquire) {
+            self.raft.runtime_config().elect(true);
+        }
         Some(last_claim)
     }
 
