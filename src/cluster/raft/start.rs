@@ -302,20 +302,17 @@ async fn initialise(
     }
 }
 
-/// Starts an election immediately if this node is the only voter.
+/// Starts an election immediately if this node is the only voter. The core does that itself only if the node's last vote was for itself.
 async fn elect_if_alone(group: &Group, node: u64) -> Result<(), RaftError> {
-    let voters = group
+    let must_elect = group
         .raft()
-        .with_raft_state(|state| {
-            state
-                .membership_state
-                .effective()
-                .voter_ids()
-                .collect::<Vec<_>>()
+        .with_raft_state(move |state| {
+            let voters = state.membership_state.effective().voter_ids();
+            voters.eq([node]) && state.vote_ref().leader_id.voted_for != node
         })
         .await
         .map_err(stopped)?;
-    if voters == [node] {
+    if must_elect {
         group.raft().trigger().elect(false).await.map_err(stopped)?;
     }
     Ok(())
