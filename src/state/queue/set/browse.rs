@@ -5,14 +5,14 @@
 
 use std::collections::BTreeSet;
 
+use super::backlog::level::PriorityLevel;
+use super::backlog::ready::{ReadyIndex, for_each_live_run};
 use super::command::StreamStart;
 use super::lease::Piece;
 use super::machine::SetMachine;
 use super::page_access::PageContext;
 use super::pages::{NEVER, PageError, Run};
-use super::priority_level::PriorityLevel;
 use super::queue::Queue;
-use super::ready::{ReadyIndex, for_each_live_run};
 use super::stream::StreamIndex;
 use super::{DeathReason, Rewind};
 use leveret_base::{ConsumerId, Millis, Position, QueueId};
@@ -245,7 +245,7 @@ impl SetMachine {
                 if let Some(stream) = &queue.stream {
                     page.stream(stream, store);
                 }
-                for (at, level) in queue.levels_by_priority() {
+                for (at, level) in queue.backlog.levels_by_priority(&queue.config) {
                     page.level(at, level, store);
                 }
             }
@@ -275,7 +275,7 @@ impl SetMachine {
             }
             MessageState::Rewindable(time) => {
                 let mut outstanding = queue.outstanding(&self.context);
-                for (at, level) in queue.levels.iter().enumerate().rev() {
+                for (at, level) in queue.backlog.levels().iter().enumerate().rev() {
                     let Some(history) = &level.history else {
                         continue;
                     };
@@ -295,7 +295,7 @@ impl SetMachine {
             }
             MessageState::Retained(time) => {
                 let none = std::collections::BTreeMap::new();
-                for level in queue.levels.iter().rev() {
+                for level in queue.backlog.levels().iter().rev() {
                     let Some(history) = &level.history else {
                         continue;
                     };

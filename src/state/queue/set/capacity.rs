@@ -72,10 +72,10 @@ impl SetMachine {
             .filter_map(|id| self.context.consumers.get(id));
         let is_free =
             |consumer: &Consumer| consumer.priority >= 0 && self.context.capacity(consumer) > 0;
-        let is_empty = queue.ready + queue.pooled() == 0 && !queue.is_paused_or_held();
+        let is_empty = queue.backlog.len() + queue.pooled() == 0 && !queue.is_paused_or_held();
         Some(QueueDemand {
-            ready: queue.ready + queue.pooled() + queue.delayed.count(),
-            ready_bytes: Some(queue.ready_bytes + queue.delayed.bytes()),
+            ready: queue.backlog.len() + queue.pooled() + queue.delayed.count(),
+            ready_bytes: Some(queue.backlog.bytes() + queue.delayed.bytes()),
             wants_messages: is_empty && (!queue.waiting_nodes.is_empty() || consumers.any(is_free)),
         })
     }

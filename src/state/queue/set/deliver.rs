@@ -40,7 +40,7 @@ impl Queue {
     /// Limits how many of `capacity` messages a consumer gets at once: only one if the queue has groups and the consumer acknowledges.
     fn batch_limit(&self, id: ConsumerId, capacity: u64, context: &QueueContext) -> u64 {
         let no_ack = |id| context.consumers.get(id).is_some_and(|one| one.no_ack);
-        match self.groups.is_some() && !no_ack(&id) {
+        match self.backlog.has_groups() && !no_ack(&id) {
             true => 1,
             false => capacity,
         }
@@ -54,7 +54,7 @@ impl Queue {
         effects: &mut Effects,
     ) -> Option<Piece> {
         while let Some((id, capacity, alone)) = self.next_consumer(context) {
-            if self.is_group_locked(piece.run.group) {
+            if self.backlog.is_group_locked(piece.run.group) {
                 break;
             }
             let max = if alone {
@@ -97,7 +97,7 @@ impl Queue {
             self.dispatch_stream(context, effects);
             return;
         }
-        while self.ready > 0 {
+        while !self.backlog.is_empty() {
             let Some((id, capacity, alone)) = self.next_consumer(context) else {
                 break;
             };
@@ -109,7 +109,7 @@ impl Queue {
             } else {
                 1
             };
-            let Some(piece) = self.take_next(level, max, context) else {
+            let Some(piece) = self.backlog.take_next(level, max, &self.config, context) else {
                 break;
             };
             self.deliver(id, piece, None, context, effects);
@@ -134,21 +134,20 @@ impl Queue {
     pub(super) fn drop_overflow(&mut self, context: &mut QueueContext, effects: &mut Effects) {
         let length_max = self.config.max_length.unwrap_or(u64::MAX);
         let bytes_max = self.config.max_length_bytes.unwrap_or(u64::MAX);
-        while self.ready > self.replay_count {
-            let length = self.ready - self.replay_count + self.delayed.count();
-            let bytes = self.ready_bytes - self.replay_bytes + self.delayed.bytes();
+        while self.backlog.regular_size().0 > 0 {
+            let (length, bytes) = self.limited_size();
             if length <= length_max && bytes <= bytes_max {
                 return;
             }
-            let Some((level, max)) = self.level_to_drop() else {
+            let Some((level, max)) = self.backlog.level_to_drop(&self.config) else {
                 return;
             };
-            let head = self.regular_head(level, context.store.get_mut());
+            let head = self.backlog.regular_head(level, context.store.get_mut());
             let size = head.map_or(1, |piece| u64::from(piece.run.size)).max(1);
             let over = length.saturating_sub(length_max);
             let over_bytes = bytes.saturating_sub(bytes_max).div_ceil(size);
             let over = over.max(over_bytes).clamp(1, max);
-            let Some(piece) = self.take_regular(level, over, context) else {
+            let Some(piece) = self.backlog.take_regular(level, over, context) else {
                 return;
             };
             self.dead_letter(piece, DeathReason::MaxLen, context, effects);
@@ -156,11 +155,11 @@ impl Queue {
     }
 
     pub(super) fn arm_expiry_timer(&mut self, context: &mut QueueContext) {
-        for level in 0..self.levels.len() {
-            if self.levels[level].is_empty() {
+        for level in 0..self.backlog.levels().len() {
+            if self.backlog.levels()[level].is_empty() {
                 continue;
             }
-            let head = self.head(level as u8, context.store.get_mut());
+            let head = self.backlog.head(level as u8, context.store.get_mut());
             if let Some(piece) = head {
                 let at = piece.run.expires_at;
                 self.arm(QueueTimer::MessageExpiry, at, context);
@@ -288,7 +287,7 @@ impl Queue {
         {
             channel.unsettled += count;
         }
-        self.lock_group(&piece);
+        self.backlog.lock_group(&piece);
         self.unsettled += count;
         self.unsettled_bytes += piece.run.bytes();
         context.totals.unsettled += count;
@@ -308,7 +307,7 @@ impl Queue {
         effects: &mut Effects,
     ) -> Option<Delivery> {
         let piece = match self.next_priority(context, effects) {
-            Some(level) => self.take_next(level, 1, context)?,
+            Some(level) => self.backlog.take_next(level, 1, &self.config, context)?,
             None => return None,
         };
         if let Some(holder) = context.consumers.get_mut(&id) {
@@ -343,7 +342,7 @@ impl Queue {
             "{} unsettled, {count} end",
             self.unsettled
         );
-        self.unlock_group(piece);
+        self.backlog.unlock_group(piece);
         self.unsettled -= count;
         self.unsettled_bytes -= piece.run.bytes();
         context.totals.unsettled -= count;

@@ -47,7 +47,7 @@ impl SetMachine {
         let delay = run.delay.filter(|delay| delay.0 > 0);
         let visible_at = context.now.plus(delay.unwrap_or_default());
         let level = queue.config.level_of(run.priority);
-        let keeps_group = queue.groups.is_some() || queue.config.schedules_fairly(&run);
+        let keeps_group = queue.backlog.has_groups() || queue.config.schedules_fairly(&run);
         let fresh = Run {
             first: run.first.plus(skip),
             count: run.count - skip,
@@ -107,7 +107,7 @@ fn admit_drop_head(
 ) {
     let limited = queue.config.max_length.is_some() || queue.config.max_length_bytes.is_some();
     let parts = match limited
-        && (ttl == Some(Millis(0)) || queue.lanes.is_some() || queue.needs_lane(&piece))
+        && (ttl == Some(Millis(0)) || queue.backlog.has_lanes() || queue.backlog.needs_lane(&piece))
     {
         true => piece.run.count,
         false => 1,
@@ -136,17 +136,19 @@ fn admit(
         queue.delay(piece, due, context);
         return;
     }
-    queue.assign_lane(&mut piece);
+    queue.backlog.assign_lane(&mut piece);
     queue.retain_run(&mut piece, context);
-    let rest = if queue.ready == 0 && !queue.is_stream() {
+    let rest = if queue.backlog.is_empty() && !queue.is_stream() {
         queue.deliver_directly(piece, context, effects)
     } else {
         Some(piece)
     };
     // Behind another message, it stays until it reaches the head, like any expired message.
-    let expires = ttl == Some(Millis(0)) && queue.ready == 0;
+    let expires = ttl == Some(Millis(0)) && queue.backlog.is_empty();
     let stays = rest.filter(|_| !expires).map_or(0, |rest| rest.run.count);
-    queue.mark_delivered_directly(piece.level, piece.run.count - stays);
+    queue
+        .backlog
+        .mark_delivered_directly(piece.level, piece.run.count - stays);
     match rest {
         Some(rest) if expires => queue.dead_letter(rest, DeathReason::Expired, context, effects),
         Some(rest) => queue.push(rest, context),

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::history::History;
+use super::backlog::history::History;
+use super::backlog::ready::{PageRef, for_each_live_run};
 use super::lease::Piece;
 use super::machine::SetMachine;
 use super::pages::NEVER;
 use super::queue::Queue;
-use super::ready::{PageRef, for_each_live_run};
 use super::stream::{OffsetRun, StreamIndex};
 use super::{Credit, Overflow, receiver_of};
 use leveret_base::{Position, QueueId, SessionId, limits};
@@ -34,7 +34,7 @@ impl SetMachine {
                 (ready, ready_bytes) = check_stream(stream, &mut add);
                 live += stream.middle.iter().map(|page| page.messages).sum::<u64>();
             }
-            for level in &queue.levels {
+            for level in queue.backlog.levels() {
                 let mut runs: Vec<_> = level.returned.values().map(|p| p.run).collect();
                 assert_eq!(level.ready.messages, level.ready.count_messages());
                 let tombstones = &level.ready.tombstones;
@@ -72,10 +72,10 @@ impl SetMachine {
                     retained += history.retained.size().0;
                 }
             }
-            assert_eq!(queue.replay_count, replay, "queue {id}");
+            assert_eq!(queue.backlog.replay_len(), replay, "queue {id}");
             live += retained;
             assert_eq!(
-                (queue.ready, queue.ready_bytes),
+                (queue.backlog.len(), queue.backlog.bytes()),
                 (ready, ready_bytes),
                 "queue {id}"
             );
@@ -93,8 +93,12 @@ impl SetMachine {
                 delayed += u64::from(piece.run.count);
             }
             assert_eq!(queue.delayed.count(), delayed);
-            if queue.last_history_offset == 0
-                && queue.levels.iter().all(|level| level.history.is_none())
+            if !queue.backlog.has_discarded_history()
+                && queue
+                    .backlog
+                    .levels()
+                    .iter()
+                    .all(|level| level.history.is_none())
             {
                 let dead = queue.dead_letters.iter();
                 dead.for_each(|(position, ..)| add(position, 1));
@@ -122,7 +126,9 @@ impl SetMachine {
                 leased.iter().for_each(|p| add(p.run.first, p.run.count));
             }
             self.check_tracked(queue);
-            queue.check_groups(&leased);
+            let mut locking = leased.clone();
+            locking.extend(queue.retries());
+            queue.backlog.check_groups(&locking);
             let unsettled = leased.iter().map(|p| u64::from(p.run.count)).sum::<u64>();
             assert_eq!(queue.unsettled, unsettled, "queue {id}");
             assert_eq!(
@@ -188,7 +194,7 @@ impl SetMachine {
                 tracked.extend((0..piece.run.count).map(|slot| piece.run.first.plus(slot)));
             }
         };
-        let levels = queue.levels.iter();
+        let levels = queue.backlog.levels().iter();
         let returned = levels.flat_map(|level| level.returned.values());
         let waits = returned.chain(queue.delayed.runs().iter_full_runs());
         waits.for_each(|piece| add(piece, 1));
@@ -218,10 +224,10 @@ impl SetMachine {
 
     /// Whether any ready message can be delivered.
     fn has_deliverable(&self, queue: &Queue) -> bool {
-        if queue.groups.is_none() {
-            return queue.ready > 0;
+        if !queue.backlog.has_groups() {
+            return !queue.backlog.is_empty();
         }
-        let mut levels = queue.levels.iter();
+        let mut levels = queue.backlog.levels().iter();
         levels.any(|level| {
             let ready = &level.ready;
             let mut runs: Vec<_> = ready.head.iter().chain(&ready.tail).copied().collect();
@@ -230,7 +236,8 @@ impl SetMachine {
             for run in runs {
                 for_each_live_run(&ready.tombstones, run, &mut |run| own.push(run));
             }
-            own.iter().any(|run| !queue.is_group_locked(run.group))
+            own.iter()
+                .any(|run| !queue.backlog.is_group_locked(run.group))
         })
     }
 
@@ -289,7 +296,8 @@ impl SetMachine {
             let delivers = !queue.withholds_deliveries(&self.context);
             let waiting = eligible && delivers && !limited && self.has_deliverable(queue);
             let next = queue
-                .next_level()
+                .backlog
+                .next_level(&queue.config)
                 .filter(|_| waiting && queue.contended.is_none() && queue.pool.is_none());
             if next.is_some_and(|level| queue.config.allows_read_ahead(level)) {
                 assert!(

@@ -20,7 +20,7 @@ pub(super) struct Piece {
     pub acquired: u32,
     pub failed: u32,
     pub level: u8,
-    /// Offset of the first message in its priority level's history ([`super::history`]), or 0 if it is not retained.
+    /// Offset of the first message in its priority level's history ([`super::backlog::history`]), or 0 if it is not retained.
     pub history_offset: u64,
     /// Number of HTTP receives. `received` is the time of the first.
     pub receives: u32,

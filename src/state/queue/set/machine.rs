@@ -292,13 +292,19 @@ impl SetMachine {
 
     /// IDs of the external pages that the state refers to.
     pub fn page_ids(&self) -> impl Iterator<Item = u64> + '_ {
-        let levels = self.queues.values().flat_map(|queue| &queue.levels);
+        let levels = self
+            .queues
+            .values()
+            .flat_map(|queue| queue.backlog.levels());
         let ready = levels.flat_map(|level| level.ready.middle.iter().map(|page| page.id));
         let streams = self
             .queues
             .values()
             .filter_map(|queue| queue.stream.as_deref());
-        let levels = self.queues.values().flat_map(|queue| &queue.levels);
+        let levels = self
+            .queues
+            .values()
+            .flat_map(|queue| queue.backlog.levels());
         let retained =
             levels.filter_map(|level| level.history.as_ref().map(|history| &history.retained));
         let streams = streams.chain(retained).chain(&self.context.garbage);
@@ -341,7 +347,7 @@ impl SetMachine {
             if let Some(stream) = &queue.stream {
                 stream.visit(from_index, to_index, store, &mut add);
             }
-            for level in &queue.levels {
+            for level in queue.backlog.levels() {
                 level.ready.visit(from_index, to_index, store, &mut add);
                 level
                     .returned
@@ -413,7 +419,9 @@ impl SetMachine {
     /// The log index of the ready message that has waited longest in a queue. `None` for a stream.
     #[must_use]
     pub fn oldest(&self, queue: QueueId) -> Option<u64> {
-        self.queues.get(&queue).and_then(|queue| queue.oldest())
+        self.queues
+            .get(&queue)
+            .and_then(|queue| queue.backlog.oldest())
     }
 
     /// The number of a consumer's unsettled messages, and the log index of the one delivered first. O(log).

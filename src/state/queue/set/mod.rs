@@ -1,6 +1,7 @@
 //! The state machine of one broker set: its queues, leases, consumers and clock.
 
 mod annotations;
+mod backlog;
 mod browse;
 mod capacity;
 mod command;
@@ -10,10 +11,7 @@ mod delayed;
 mod deliver;
 mod effect;
 mod enqueue;
-mod fair;
-mod groups;
 mod held;
-mod history;
 #[cfg(test)]
 mod invariants;
 mod lease;
@@ -29,13 +27,12 @@ mod pause;
 mod perform;
 mod pick;
 mod pool;
-mod priority_level;
 mod purge;
 mod queue;
 mod read_ahead;
 mod reader;
-mod ready;
 mod receive;
+mod retention;
 mod session;
 mod settle;
 mod snapshot;

@@ -39,7 +39,7 @@ pub(super) struct Run {
     pub size: u32,
     /// Expiry time, or [`NEVER`]. In a stream, this is the arrival time instead.
     pub expires_at: Millis,
-    /// Their message group ([`super::groups`]), 0 for none. With fair queuing, only delayed messages have one.
+    /// Their message group ([`super::backlog::groups`]), 0 for none. With fair queuing, only delayed messages have one.
     pub group: u32,
 }
 

@@ -166,11 +166,11 @@ impl Queue {
         PartStatus {
             sealed: self.part.sealed,
             held: self.part.held,
-            undelivered: self.ready + self.pooled() + ahead,
+            undelivered: self.backlog.len() + self.pooled() + ahead,
             leased: self.unsettled + unwritten,
             delayed: self.delayed.count(),
             dead_letters: self.dead_letters.count(),
-            retained: self.retained_count(),
+            retained: self.backlog.retained_count(),
             active: active.map(|consumer| (consumer.session, consumer.channel)),
             pause: self.config.pause,
         }

@@ -214,7 +214,10 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id) else {
             return Reply::NoQueue;
         };
-        let reply = queue.rewind(to, dry_run, &mut self.context);
+        let outstanding = queue.outstanding(&self.context);
+        let reply = queue
+            .backlog
+            .rewind(to, dry_run, outstanding, &mut self.context);
         queue.dispatch(&mut self.context, effects);
         reply
     }
@@ -335,7 +338,7 @@ impl SetMachine {
         };
         let has_waiting = !self.rules.include(OldRule::OnlyReadyMessagesCount)
             && (queue.delayed.count() > 0 || !queue.dead_letters.is_empty());
-        if if_empty && (queue.ready + queue.pooled() > 0 || has_waiting) {
+        if if_empty && (queue.backlog.len() + queue.pooled() > 0 || has_waiting) {
             return Reply::NotEmpty;
         }
         if if_unused && !queue.subscribers.attached().is_empty() {
@@ -479,7 +482,7 @@ impl SetMachine {
         }
         if queue.awaits_recall(&self.context)
             || queue.pooled() > 0
-            || (queue.part.held && queue.ready > 0)
+            || (queue.part.held && !queue.backlog.is_empty())
         {
             return Reply::Late;
         }
@@ -492,7 +495,7 @@ impl SetMachine {
         if let Some(delivery) = got {
             return Reply::Got {
                 delivery,
-                ready: queue.ready,
+                ready: queue.backlog.len(),
             };
         }
         self.context.totals.got_nothing += 1;

@@ -1,7 +1,7 @@
 //! Picks messages by position, anywhere in a queue, and either leases them as basic.get does or only reports them.
 //!
 //! This lets an operator delete or move a few of a million messages. They are located first, and then each is removed from where it is. The
-//! ready index is not rewritten: it records a tombstone until the message reaches the head ([`super::ready`]). A picked message that is
+//! ready index is not rewritten: it records a tombstone until the message reaches the head ([`super::backlog::ready`]). A picked message that is
 //! requeued is delivered first, like any returned message, but a delayed one waits for its due time again.
 //!
 //! A queue has at most [`limits::REMOVED_AHEAD_MAX`] tombstones, after which picks are refused. A pick reads up to [`PAGES_MAX`] index
@@ -10,14 +10,14 @@
 
 use std::collections::BTreeSet;
 
+use super::backlog::history::History;
+use super::backlog::ready::ReadyIndex;
 use super::effect::{Effects, Reply};
-use super::history::History;
 use super::lease::Piece;
 use super::machine::SetMachine;
 use super::page_access::PageContext;
 use super::pages::{NEVER, Run};
 use super::queue::{Queue, QueueContext};
-use super::ready::ReadyIndex;
 use leveret_base::{ConsumerId, Millis, PipeId, Position, QueueId, SessionId, limits};
 
 /// Maximum index pages read for one command: a million runs.
@@ -165,7 +165,7 @@ impl Queue {
             store,
             found: Vec::new(),
         };
-        for (at, level) in self.levels.iter().enumerate().rev() {
+        for (at, level) in self.backlog.levels().iter().enumerate().rev() {
             let at = at as u8;
             let wanted: Vec<Position> = match level.returned.is_empty() {
                 true => Vec::new(),
@@ -198,7 +198,7 @@ impl Queue {
             }
         }
         let mut found = search.found;
-        if self.groups.is_some() {
+        if self.backlog.has_groups() {
             // A queue with groups is in publish order, with the delayed messages last.
             found.sort_by_key(|(piece, location)| match location {
                 Location::Delayed(_) => Position(u64::MAX),
@@ -211,42 +211,18 @@ impl Queue {
     /// Removes a message from where it was found.
     fn remove_found(&mut self, piece: &Piece, location: Location, context: &mut QueueContext) {
         let position = piece.run.first;
-        if let Location::Delayed(due) = location {
-            self.delayed.remove(due, position);
-            if piece.acquired > 0 {
-                self.unlock_group(piece);
-            }
-            self.picked_delayed.insert(position, due);
-            return;
-        }
-        self.remove_ready(piece, context);
-        let level = self.level(piece.level);
         match location {
-            Location::Returned => {
-                level.remove_returned(position);
-                self.on_returned_removed(piece);
-            }
-            Location::Replay => {
-                if let Some(history) = &mut level.history {
-                    history.skip(piece);
+            Location::Delayed(due) => {
+                self.delayed.remove(due, position);
+                if piece.acquired > 0 {
+                    self.backlog.unlock_group(piece);
                 }
-                self.replay_count -= 1;
-                self.replay_bytes -= piece.run.bytes();
-                context.live.add(position, 1);
+                self.picked_delayed.insert(position, due);
             }
-            Location::Undelivered | Location::Delayed(_) => {
-                level.ready.tombstones.insert(position);
-                level.trim(context.store.get_mut());
-            }
+            Location::Returned => _ = self.backlog.remove_returned(position, context),
+            Location::Replay => self.backlog.remove_replayed(piece, context),
+            Location::Undelivered => self.backlog.remove_undelivered(piece, context),
         }
-    }
-
-    /// Number of tombstones in the ready indexes.
-    pub(super) fn tombstone_count(&self) -> usize {
-        self.levels
-            .iter()
-            .map(|level| level.ready.tombstones.len())
-            .sum()
     }
 }
 
@@ -264,7 +240,7 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id).filter(|queue| !queue.is_stream()) else {
             return Reply::NoQueue;
         };
-        if take && queue.tombstone_count() + positions.len() > limits::REMOVED_AHEAD_MAX {
+        if take && queue.backlog.tombstone_count() + positions.len() > limits::REMOVED_AHEAD_MAX {
             return Reply::Full;
         }
         let (holder, session) = owner;

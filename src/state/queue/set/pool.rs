@@ -59,8 +59,9 @@ impl SetMachine {
     /// Returns whether `pipe` could open a pool for a queue that has at least `backlog` ready messages. O(consumers of the queue).
     #[must_use]
     pub fn can_open_pool(&self, queue: QueueId, pipe: PipeId, backlog: u64) -> bool {
-        let can_open =
-            |queue: &Queue| queue.ready >= backlog && queue.accepts_pool(pipe, &self.context);
+        let can_open = |queue: &Queue| {
+            queue.backlog.len() >= backlog && queue.accepts_pool(pipe, &self.context)
+        };
         !self.rules.include(OldRule::NoLeasePools)
             && self.queues.get(&queue).is_some_and(|queue| can_open(queue))
     }
@@ -70,7 +71,7 @@ impl SetMachine {
     pub fn ready_from_pooled(&self, queue: QueueId, no: u64) -> u64 {
         self.queues.get(&queue).map_or(0, |queue| {
             let pooled = |pool: &Pool| pool.count.min(pool.next_no.saturating_sub(no));
-            queue.ready + queue.pool.as_deref().map_or(0, pooled)
+            queue.backlog.len() + queue.pool.as_deref().map_or(0, pooled)
         })
     }
 
@@ -84,7 +85,7 @@ impl SetMachine {
                     .get(&id)
                     .is_some_and(|one| one.leased_ahead() > 0)
             };
-            queue.ready + queue.pooled() == 0
+            queue.backlog.len() + queue.pooled() == 0
                 && queue.config.expires.is_none()
                 && !queue.awaits_recall(&self.context)
                 && !queue.sole_consumer().is_some_and(leases_ahead)
@@ -250,7 +251,7 @@ impl Queue {
         };
         is_plain
             && self.pool.is_none()
-            && self.lanes.is_none()
+            && !self.backlog.has_lanes()
             && !self.part.sealed
             && !self.withholds_deliveries(context)
             && self.subscribers.attached().len() != 1
@@ -262,10 +263,10 @@ impl Queue {
         while let Some(pool) = self.pool.as_deref().filter(|pool| pool.recalled.is_none())
             && let room = u64::from(pool.size).saturating_sub(pool.count)
             && room > 0
-            && self.ready > 0
+            && !self.backlog.is_empty()
             && self.subscribers.next_in_rotation(context).is_none()
             && let Some(level) = self.next_priority(context, effects)
-            && let Some(head) = self.head(level, context.store.get_mut())
+            && let Some(head) = self.backlog.head(level, context.store.get_mut())
         {
             let expires_soon =
                 head.run.expires_at <= context.now.plus(Millis(limits::RECALL_WAIT_MS));
@@ -273,6 +274,7 @@ impl Queue {
                 return self.recall_pool(context, effects);
             }
             let Some((piece, pool)) = self
+                .backlog
                 .take(level, room, context)
                 .zip(self.pool.as_deref_mut())
             else {

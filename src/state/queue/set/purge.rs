@@ -26,7 +26,7 @@ impl SetMachine {
         }
         queue.close_pool(false, &mut self.context, effects);
         let count = queue.purge(&mut self.context);
-        if queue.groups.is_some() {
+        if queue.backlog.has_groups() {
             // Otherwise the groups would stay locked for an HTTP client that may have finished.
             self.purge_leases(receiver_of(id), id, effects);
         }
@@ -39,7 +39,7 @@ impl SetMachine {
         let Some(queue) = queue.filter(|queue| !queue.is_stream()) else {
             return self.purge_ready(id, effects);
         };
-        let count = queue.ready + queue.pooled() + queue.delayed.count() + queue.unsettled;
+        let count = queue.backlog.len() + queue.pooled() + queue.delayed.count() + queue.unsettled;
         queue.purge_delayed(&mut self.context);
         queue.discard_history(&mut self.context);
         let holders = queue.holders.clone();
@@ -73,35 +73,16 @@ impl SetMachine {
 impl Queue {
     /// Removes all ready messages. Reads every cold page.
     pub fn purge(&mut self, context: &mut QueueContext) -> u64 {
-        let count = self.ready;
-        self.cancel_replay(context);
+        let count = self.backlog.len();
         if let Some(stream) = &mut self.stream {
             let live = &mut context.live;
             stream.drain(context.store.get_mut(), |run| {
                 live.remove(run.first, u64::from(run.count))
             });
         }
-        self.clear_waiting();
-        for at in 0..self.levels.len() {
-            for piece in std::mem::take(&mut self.levels[at].returned).into_values() {
-                self.untrack(&piece);
-                context
-                    .live
-                    .remove(piece.run.first, u64::from(piece.run.count));
-            }
-            let level = &mut self.levels[at];
-            let live = &mut context.live;
-            level.ready.drain(context.store.get_mut(), |run| {
-                live.remove(run.first, u64::from(run.count))
-            });
-            if let Some(history) = &mut level.history {
-                history.first_undelivered = history.retained.next;
-            }
+        for piece in self.backlog.purge(context) {
+            self.untrack(&piece);
         }
-        context.totals.ready -= self.ready;
-        context.totals.ready_bytes -= self.ready_bytes;
-        self.ready = 0;
-        self.ready_bytes = 0;
         count
     }
 
@@ -109,7 +90,7 @@ impl Queue {
     fn purge_delayed(&mut self, context: &mut QueueContext) {
         for (_, piece) in std::mem::take(&mut self.delayed).runs().iter() {
             if piece.acquired > 0 {
-                self.unlock_group(&piece);
+                self.backlog.unlock_group(&piece);
             }
             self.untrack(&piece);
             context.release_entries(&piece);

@@ -1,4 +1,4 @@
-//! One queue: its ready messages by priority level, its returned and delayed messages, and its consumers.
+//! One queue: its [`Backlog`], its delayed messages and its consumers.
 //!
 //! After every command, no eligible consumer has capacity while a message is ready. Leases are in lease.rs, and command handling is in
 //! machine.rs.
@@ -10,18 +10,16 @@ mod timers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::backlog::Backlog;
 use super::command::QueueConfig;
 use super::dead_letters::DeadLetters;
 use super::deduplication::DeduplicationWindow;
 use super::effect::{DeadLetter, DeathReason, Effect, Effects};
-use super::fair::Lanes;
-use super::groups::MessageGroups;
 use super::lease::{ChannelLimit, Consumer, Piece, Timer};
 use super::page_access::PageAccess;
 use super::pages::NEVER;
 use super::part::PartFlags;
 use super::pool::Pool;
-use super::priority_level::PriorityLevel;
 use super::reader::HistoryReaders;
 use super::receive::ReturnedReceipt;
 use super::stream::StreamIndex;
@@ -100,11 +98,9 @@ pub(super) struct Queue {
     pub id: QueueId,
     /// Often shared with the previous queue.
     pub config: Arc<QueueConfig>,
-    pub levels: Vec<PriorityLevel>,
+    pub backlog: Backlog,
     /// The messages of a stream, which has no priority levels.
     pub stream: Option<Box<StreamIndex>>,
-    pub ready: u64,
-    pub ready_bytes: u64,
     pub unsettled: u64,
     pub unsettled_bytes: u64,
     pub delayed: Delays,
@@ -115,11 +111,6 @@ pub(super) struct Queue {
     pub last_used: Millis,
     pub counters: QueueCounters,
     pub timers: QueueTimers,
-    /// Number of ready messages that a rewind restored. `replay_bytes` is their body size.
-    pub replay_count: u64,
-    pub replay_bytes: u64,
-    /// The highest offset used by a discarded history.
-    pub last_history_offset: u64,
     pub deduplication: Option<Box<DeduplicationWindow>>,
     pub readers: HistoryReaders,
     /// Nodes to notify when a message is ready, with their incarnation.
@@ -127,10 +118,6 @@ pub(super) struct Queue {
     /// Messages that were received over HTTP and returned ([`super::receive`]).
     pub tracked: BTreeMap<Position, ReturnedReceipt>,
     pub picked_delayed: PickedDelays,
-    /// The state of the message groups, if the queue has them.
-    pub groups: Option<Box<MessageGroups>>,
-    /// The state of fair queuing, from the first message that uses it.
-    pub lanes: Option<Box<Lanes>>,
     /// Number of messages that were counted as delivered, but were recalled before being sent.
     pub unsent: u64,
     /// Whether a move has sealed or is holding this partition.
@@ -146,13 +133,9 @@ impl Queue {
     pub fn new(id: QueueId, config: Arc<QueueConfig>, now: Millis) -> Self {
         Self {
             id,
-            levels: Vec::new(),
+            backlog: Backlog::new(&config),
             stream: config.stream.map(|_| Box::default()),
-            groups: config.groups.then(Box::default),
-            lanes: None,
             config,
-            ready: 0,
-            ready_bytes: 0,
             unsettled: 0,
             unsettled_bytes: 0,
             delayed: Delays::default(),
@@ -162,9 +145,6 @@ impl Queue {
             last_used: now,
             counters: QueueCounters::default(),
             timers: QueueTimers::default(),
-            replay_count: 0,
-            replay_bytes: 0,
-            last_history_offset: 0,
             deduplication: None,
             readers: HistoryReaders::default(),
             waiting_nodes: BTreeMap::new(),
@@ -180,129 +160,40 @@ impl Queue {
 
     pub fn stats(&self) -> QueueStats {
         QueueStats {
-            ready: self.ready + self.pooled(),
-            ready_bytes: self.ready_bytes + self.pool.as_ref().map_or(0, |pool| pool.bytes),
+            ready: self.backlog.len() + self.pooled(),
+            ready_bytes: self.backlog.bytes() + self.pool.as_ref().map_or(0, |pool| pool.bytes),
             unsettled: self.unsettled,
             unsettled_bytes: self.unsettled_bytes,
             delayed: self.delayed.count(),
             dead_letters: self.dead_letters.count(),
             consumers: u32::try_from(self.subscribers.attached().len()).unwrap_or(u32::MAX),
             active: self.subscribers.active(),
-            retained: self.retained_count(),
-            replayed: self.replay_count,
+            retained: self.backlog.retained_count(),
+            replayed: self.backlog.replay_len(),
         }
-    }
-
-    /// The log index of the ready message that has waited longest.
-    pub fn oldest(&self) -> Option<u64> {
-        let levels = self.levels.iter().flat_map(|level| {
-            let returned = level.returned.keys().next().map(|at| at.index());
-            returned.into_iter().chain(level.ready.oldest())
-        });
-        levels.min()
-    }
-
-    pub(super) fn level(&mut self, level: u8) -> &mut PriorityLevel {
-        let at = usize::from(level);
-        if self.levels.len() <= at {
-            self.levels.resize_with(at + 1, PriorityLevel::default);
-        }
-        &mut self.levels[at]
-    }
-
-    pub(super) fn add_ready(&mut self, piece: &Piece, context: &mut QueueContext) {
-        let count = u64::from(piece.run.count);
-        self.ready += count;
-        self.ready_bytes += piece.run.bytes();
-        context.totals.ready += count;
-        context.totals.ready_bytes += piece.run.bytes();
-    }
-
-    pub(super) fn remove_ready(&mut self, piece: &Piece, context: &mut QueueContext) {
-        let count = u64::from(piece.run.count);
-        assert!(self.ready >= count, "{} ready, {count} taken", self.ready);
-        self.ready -= count;
-        self.ready_bytes -= piece.run.bytes();
-        context.totals.ready -= count;
-        context.totals.ready_bytes -= piece.run.bytes();
     }
 
     /// Makes a run visible for the first time, at the end of its priority level.
     fn make_visible(&mut self, mut piece: Piece, context: &mut QueueContext) {
-        self.assign_lane(&mut piece);
+        self.backlog.assign_lane(&mut piece);
         self.retain_run(&mut piece, context);
         self.push(piece, context);
     }
 
     /// Appends a new run to its priority level, or to the stream.
     pub fn push(&mut self, piece: Piece, context: &mut QueueContext) {
-        self.add_ready(&piece, context);
         if self.is_stream() {
+            self.backlog.count_in(&piece, context);
             self.append(piece.run, context);
-            return;
+        } else {
+            self.backlog.push(piece, context);
         }
-        if !self.try_extend_ready(&piece.run) {
-            self.insert_waiting(piece);
-            return;
-        }
-        let (page_runs, store) = (self.page_runs(piece.level), context.store.get_mut());
-        self.level(piece.level)
-            .ready
-            .push(piece.run, page_runs, store);
     }
 
     /// Puts a previously delivered run back at its original position.
     pub fn put_back(&mut self, piece: Piece, context: &mut QueueContext) {
         self.track_waiting(&piece, Millis(0));
-        self.add_ready(&piece, context);
-        if !self.insert_waiting(piece) {
-            self.level(piece.level).insert_returned(piece);
-        }
-    }
-
-    /// Takes up to `max` messages from the head of `level`.
-    pub(super) fn take(
-        &mut self,
-        level: u8,
-        max: u64,
-        context: &mut QueueContext,
-    ) -> Option<Piece> {
-        if self.groups.is_some() {
-            let piece = self.head(level, context.store.get_mut())?;
-            return Some(self.take_piece(piece, max, context));
-        }
-        let slot = self.levels.get_mut(usize::from(level))?;
-        let mut piece = slot.head(level, context.store.get_mut())?;
-        piece.run.count = u64::from(piece.run.count).min(max) as u32;
-        let count = u64::from(piece.run.count);
-        if slot.advance(&piece) {
-            context.live.add(piece.run.first, count);
-            self.replay_count -= count;
-            self.replay_bytes -= piece.run.bytes();
-        }
-        slot.trim(context.store.get_mut());
-        self.remove_ready(&piece, context);
-        Some(piece)
-    }
-
-    /// Like [`Self::take`], but ignores messages restored by a rewind.
-    pub(super) fn take_regular(
-        &mut self,
-        level: u8,
-        max: u64,
-        context: &mut QueueContext,
-    ) -> Option<Piece> {
-        if self.groups.is_some() {
-            let piece = self.regular_head(level, context.store.get_mut())?;
-            return Some(self.take_piece(piece, max, context));
-        }
-        let slot = self.levels.get_mut(usize::from(level))?;
-        let mut piece = slot.regular_head(level, context.store.get_mut())?;
-        piece.run.count = u64::from(piece.run.count).min(max) as u32;
-        slot.advance_regular(piece.run.count);
-        slot.trim(context.store.get_mut());
-        self.remove_ready(&piece, context);
-        Some(piece)
+        self.backlog.put_back(piece, context);
     }
 
     /// Drops heads of all levels that expired at or before `at`, at most `budget` runs.
@@ -313,14 +204,14 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        for level in (0..self.levels.len()).rev() {
+        for level in (0..self.backlog.levels().len()).rev() {
             while *budget > 0 {
-                let head = self.head(level as u8, context.store.get_mut());
+                let head = self.backlog.head(level as u8, context.store.get_mut());
                 if head.is_none_or(|piece| piece.run.expires_at > at) {
                     break;
                 }
                 *budget -= 1;
-                if let Some(piece) = self.take(level as u8, u64::MAX, context) {
+                if let Some(piece) = self.backlog.take(level as u8, u64::MAX, context) {
                     self.dead_letter(piece, DeathReason::Expired, context, effects);
                 }
             }
@@ -336,8 +227,8 @@ impl Queue {
     ) -> Option<u8> {
         let mut budget = limits::DEADLINES_PER_APPLY_MAX;
         loop {
-            let level = self.next_level()?;
-            let head = self.head(level, context.store.get_mut())?;
+            let level = self.backlog.next_level(&self.config)?;
+            let head = self.backlog.head(level, context.store.get_mut())?;
             if head.run.expires_at > context.now {
                 return Some(level);
             }
@@ -345,7 +236,7 @@ impl Queue {
                 return None;
             }
             budget -= 1;
-            let piece = self.take(level, u64::MAX, context)?;
+            let piece = self.backlog.take(level, u64::MAX, context)?;
             self.dead_letter(piece, DeathReason::Expired, context, effects);
         }
     }
@@ -457,7 +348,7 @@ impl Queue {
     pub fn delay(&mut self, piece: Piece, due: Millis, context: &mut QueueContext) {
         self.track_waiting(&piece, due);
         if piece.acquired > 0 {
-            self.lock_group(&piece);
+            self.backlog.lock_group(&piece);
         }
         self.delayed.insert(due, piece);
         self.arm(QueueTimer::Delayed, due, context);
@@ -475,16 +366,37 @@ impl Queue {
             if piece.acquired == 0 {
                 self.make_visible(piece, context);
             } else {
-                self.unlock_group(&piece);
+                self.backlog.unlock_group(&piece);
                 self.put_back(piece, context);
             }
         }
     }
 
+    /// The number and the size of the waiting messages that count towards the length limits.
+    pub fn limited_size(&self) -> (u64, u64) {
+        let (count, bytes) = self.backlog.regular_size();
+        (count + self.delayed.count(), bytes + self.delayed.bytes())
+    }
+
+    /// The number of ready messages, or 0 if none can be delivered.
+    pub fn deliverable(&mut self, context: &mut QueueContext) -> u64 {
+        if self.backlog.is_blocked(context.store.get_mut()) || self.is_paused_or_held() {
+            return 0;
+        }
+        self.backlog.len()
+    }
+
+    /// The delayed messages that wait for a retry. They lock their groups.
+    pub fn retries(&self) -> impl Iterator<Item = &Piece> {
+        self.delayed
+            .runs()
+            .iter_full_runs()
+            .filter(|piece| piece.acquired > 0)
+    }
+
     /// Number of messages of `size` bytes that fit within the length limits.
     pub fn remaining_capacity(&self, size: u32) -> u64 {
-        let mut length = self.ready - self.replay_count + self.delayed.count();
-        let mut bytes = self.ready_bytes - self.replay_bytes + self.delayed.bytes();
+        let (mut length, mut bytes) = self.limited_size();
         if self.config.at_least_once {
             length += self.dead_letters.count();
             bytes += self.dead_letters.bytes();

@@ -152,7 +152,7 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        while self.ready > 0
+        while !self.backlog.is_empty()
             && self.contended.is_none()
             && !self.is_paused_or_held()
             && let Some(id) = self.sole_consumer()
@@ -163,7 +163,9 @@ impl Queue {
             && capacity > 0
             && let Some(level) = self.next_priority(context, effects)
             && self.config.allows_read_ahead(level)
-            && let Some(piece) = self.take_next(level, capacity, context)
+            && let Some(piece) = self
+                .backlog
+                .take_next(level, capacity, &self.config, context)
         {
             self.deliver(id, piece, None, context, effects);
         }

@@ -1,11 +1,11 @@
 //! Read-only consumers of a queue's retained messages (`x-rewind-to`), alongside its ordinary consumers.
 //!
 //! A reader can review an hour of a work queue without affecting its workers. It has an offset in each priority level's history
-//! ([`super::history`]), and gets the unread run that became visible first. At the end it waits for new messages. Its leases have no
+//! ([`super::backlog::history`]), and gets the unread run that became visible first. At the end it waits for new messages. Its leases have no
 //! deadline: they only count against its credit and keep their log entries alive.
 //!
 //! After every command, no reader with capacity has unread messages, unless the queue is paused. Readers do not affect the queue's counts,
-//! rotation, expiry or exclusive consumer. Retention is in [`super::history`].
+//! rotation, expiry or exclusive consumer. Retention is in [`super::backlog::history`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +51,7 @@ impl Queue {
         context: &mut QueueContext,
     ) {
         let mut offsets = BTreeMap::new();
-        for (at, level) in self.levels.iter().enumerate() {
+        for (at, level) in self.backlog.levels().iter().enumerate() {
             if let Some(history) = &level.history {
                 let offset = history
                     .retained
@@ -104,7 +104,7 @@ impl Queue {
     fn next_unread(&self, id: ConsumerId, context: &mut QueueContext) -> Option<(u64, Piece)> {
         let offsets = self.readers.offsets.get(&id)?;
         let mut first: Option<(Millis, u64, OffsetRun, u8)> = None;
-        for (at, level) in self.levels.iter().enumerate().rev() {
+        for (at, level) in self.backlog.levels().iter().enumerate().rev() {
             let Some(history) = &level.history else {
                 continue;
             };

@@ -101,7 +101,7 @@ impl SetMachine {
         let receiver_entry = receiver_entry.or_insert_with(|| new_receiver(id));
         receiver_entry.visibility = Some(visibility.min(Millis(limits::VISIBILITY_TIMEOUT_MS_MAX)));
         let (runs, unfinished) = queue.receive(holder, options, context, effects);
-        queue.set_receiving_group(None);
+        queue.backlog.set_receiving_group(None);
         queue.dispatch(context, effects);
         let remaining = queue.deliverable(context);
         if options.wait && unfinished {
@@ -203,7 +203,7 @@ impl Queue {
         let mut budget = limits::DEADLINES_PER_APPLY_MAX;
         // This also runs after the last message, so that expired messages behind it do not count as ready.
         while let Some(level) = self.next_priority(context, effects) {
-            let Some(head) = self.head(level, context.store.get_mut()) else {
+            let Some(head) = self.backlog.head(level, context.store.get_mut()) else {
                 break;
             };
             let limit = self.config.receive_limit;
@@ -213,7 +213,7 @@ impl Queue {
                     return (runs, unfinished);
                 }
                 budget -= 1;
-                if let Some(piece) = self.take(level, u64::MAX, context) {
+                if let Some(piece) = self.backlog.take(level, u64::MAX, context) {
                     self.dead_letter(piece, DeathReason::DeliveryLimit, context, effects);
                 }
                 continue;
@@ -223,10 +223,13 @@ impl Queue {
             if remaining.min(fits) == 0 {
                 break;
             }
-            let Some(mut piece) = self.take_next(level, remaining.min(fits), context) else {
+            let Some(mut piece) =
+                self.backlog
+                    .take_next(level, remaining.min(fits), &self.config, context)
+            else {
                 break;
             };
-            self.set_receiving_group(Some(piece.run.group));
+            self.backlog.set_receiving_group(Some(piece.run.group));
             remaining -= u64::from(piece.run.count);
             bytes = bytes.saturating_sub(piece.run.bytes());
             if piece.receives == 0 {
@@ -289,19 +292,14 @@ impl Queue {
 
     /// Deletes a returned message, whether it is ready or delayed.
     fn delete_waiting(&mut self, position: Position, due: Millis, context: &mut QueueContext) {
-        let mut levels = self.levels.iter_mut();
         let piece = match due {
-            Millis(0) => levels.find_map(|level| level.remove_returned(position)),
-            due => self.delayed.remove(due, position),
+            Millis(0) => self.backlog.remove_returned(position, context),
+            due => self
+                .delayed
+                .remove(due, position)
+                .inspect(|piece| self.backlog.unlock_group(piece)),
         };
         let Some(piece) = piece else { return };
-        match due {
-            Millis(0) => {
-                self.on_returned_removed(&piece);
-                self.remove_ready(&piece, context);
-            }
-            _ => self.unlock_group(&piece),
-        }
         self.untrack(&piece);
         context.totals.acked += 1;
         self.counters.acked += 1;

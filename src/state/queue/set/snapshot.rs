@@ -231,7 +231,10 @@ impl SetMachine {
         }
         self.context.garbage = Stored::get(from)?;
         self.context.garbage_armed = Stored::get(from)?;
-        let levels = self.queues.values().flat_map(|queue| &queue.levels);
+        let levels = self
+            .queues
+            .values()
+            .flat_map(|queue| queue.backlog.levels());
         let retained =
             levels.filter_map(|level| level.history.as_ref().map(|history| &history.retained));
         for (messages, bytes) in retained.chain(&self.context.garbage).map(StreamIndex::size) {
@@ -274,7 +277,7 @@ impl SetMachine {
         let more = |queue: &&Queue| {
             let entries =
                 queue.waiting_nodes.len() + queue.tracked.len() + queue.picked_delayed.len();
-            queue.config.receive_limit.is_some() || entries + queue.tombstone_count() > 0
+            queue.config.receive_limit.is_some() || entries + queue.backlog.tombstone_count() > 0
         };
         let queues: Vec<_> = self.queues.values().map(Box::as_ref).filter(more).collect();
         queues.len().put_len(out);
@@ -284,9 +287,7 @@ impl SetMachine {
             queue.waiting_nodes.put(out);
             queue.tracked.put(out);
             queue.picked_delayed.put(out);
-            for level in &queue.levels {
-                level.ready.tombstones.put(out);
-            }
+            queue.backlog.put_tombstones(out);
         }
     }
 
@@ -298,15 +299,13 @@ impl SetMachine {
             queue.waiting_nodes = Stored::get(from)?;
             queue.tracked = Stored::get(from)?;
             queue.picked_delayed = Stored::get(from)?;
-            for level in &mut queue.levels {
-                level.ready.tombstones = Stored::get(from)?;
-            }
+            queue.backlog.get_tombstones(from)?;
         }
         Ok(())
     }
 
     fn put_grouped(&self, out: &mut Out) {
-        let last = |queue: &Queue| Some((queue.id, queue.groups.as_ref()?.last));
+        let last = |queue: &Queue| Some((queue.id, queue.backlog.last_grouped()?));
         let grouped: Vec<_> = self
             .queues
             .values()
@@ -339,8 +338,9 @@ impl SetMachine {
                 .filter(|one| !one.read_only)
                 .flat_map(|one| one.leases.all());
             let leases = leases.filter(|(_, lease)| lease.queue == id);
-            let out: Vec<Piece> = leases.map(|(_, lease)| lease.piece).collect();
-            queue.rebuild_groups(last, &out);
+            let leased = leases.map(|(_, lease)| &lease.piece);
+            let locked: Vec<Piece> = leased.chain(queue.retries()).copied().collect();
+            queue.backlog.rebuild_groups(last, &locked);
         }
         for _ in 0..from.varint()? {
             let queue = self.queues.get_mut(&QueueId::get(from)?);
@@ -409,13 +409,13 @@ impl SetMachine {
         purged.collect::<Vec<_>>().put(out);
         let fair = self.queues.values();
         let fair: Vec<_> = fair
-            .filter(|queue| queue.config.fair || queue.lanes.is_some())
+            .filter(|queue| queue.config.fair || queue.backlog.has_lanes())
             .collect();
         fair.len().put_len(out);
         for queue in fair {
             queue.id.put(out);
             queue.config.fair.put(out);
-            queue.lanes.put(out);
+            queue.backlog.put_lanes(out);
         }
         let pools = self.queues.values().filter(|queue| queue.pool.is_some());
         let pools: Vec<_> = pools.map(|queue| (queue.id, queue.pool.clone())).collect();
@@ -486,7 +486,7 @@ impl SetMachine {
         for _ in 0..from.varint()? {
             let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
             Arc::make_mut(&mut queue.config).fair = Stored::get(from)?;
-            queue.lanes = Stored::get(from)?;
+            queue.backlog.get_lanes(from)?;
         }
         for _ in 0..from.varint()? {
             let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
@@ -520,39 +520,31 @@ impl SetMachine {
 impl Queue {
     fn has_second_level_state(&self) -> bool {
         let config = &self.config;
-        config.retain.is_some() || config.deduplication.is_some() || self.last_history_offset > 0
+        config.retain.is_some()
+            || config.deduplication.is_some()
+            || self.backlog.has_discarded_history()
     }
 
     fn put_second(&self, out: &mut Out) {
         self.id.put(out);
         self.config.retain.put(out);
         self.config.deduplication.put(out);
-        self.last_history_offset.put(out);
-        self.timers.due(QueueTimer::Retention).put(out);
-        self.deduplication
-            .as_deref()
-            .unwrap_or(&DeduplicationWindow::default())
-            .put(out);
-        for level in &self.levels {
-            level.history.put(out);
-        }
+        let put_other = |out: &mut Out| {
+            self.timers.due(QueueTimer::Retention).put(out);
+            self.deduplication
+                .as_deref()
+                .unwrap_or(&DeduplicationWindow::default())
+                .put(out);
+        };
+        self.backlog.put_histories_around(put_other, out);
     }
 
     fn get_second(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
         Arc::make_mut(&mut self.config).retain = Stored::get(from)?;
         Arc::make_mut(&mut self.config).deduplication = Stored::get(from)?;
-        self.last_history_offset = Stored::get(from)?;
-        self.timers.restore_retention(Stored::get(from)?);
-        self.deduplication = Some(Stored::get(from)?);
-        for level in &mut self.levels {
-            level.history = Stored::get(from)?;
-            let replay = level
-                .history
-                .as_ref()
-                .and_then(|history| history.replay.as_ref());
-            self.replay_count += replay.map_or(0, |replay| replay.remaining);
-            self.replay_bytes += replay.map_or(0, |replay| replay.remaining_bytes);
-        }
+        let (retention, deduplication) = self.backlog.get_histories_around(from)?;
+        self.timers.restore_retention(retention);
+        self.deduplication = Some(deduplication);
         Ok(())
     }
 }

@@ -6,24 +6,24 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use super::backlog::Backlog;
+use super::backlog::history::{History, Replay};
+use super::backlog::level::PriorityLevel;
+use super::backlog::ready::{PageRef, ReadyIndex};
 use super::command::{
     Credit, DelayedRetry, OriginalPublish, Overflow, QueueConfig, RetainConfig, StreamRules,
     TimeoutAction,
 };
 use super::deduplication::DeduplicationWindow;
 use super::effect::DeathReason;
-use super::fair::Lanes;
-use super::history::{History, Replay};
 use super::lease::{ChannelLimit, Consumer, InFlightRuns, LeasedRun, Leases, Piece};
 use super::machine::Pipe;
 use super::pages::{Run, get_run, put_run};
 use super::part::PartFlags;
 use super::pause::PauseState;
 use super::pool::Pool;
-use super::priority_level::PriorityLevel;
 use super::queue::Queue;
 use super::reader::HistoryReaders;
-use super::ready::{PageRef, ReadyIndex};
 use super::receive::ReturnedReceipt;
 use super::stream::{OffsetRun, StreamIndex, StreamPage};
 use leveret_base::coding::{Reader, Truncated, Writer};
@@ -465,11 +465,6 @@ impl Stored for ReadyIndex {
         Ok(index)
     }
 }
-fields!(Lanes {
-    groups,
-    last_turn,
-    next_search
-});
 fields!(Pool {
     id,
     pipe,
@@ -509,23 +504,36 @@ fields!(Consumer {
     armed,
     cursor
 } + { read_only, keep_leases, read_ahead, purged_unsent, announced, is_overtaken });
-fields!(Queue {
-    id,
-    config,
-    levels,
-    stream,
-    ready,
-    ready_bytes,
-    unsettled,
-    unsettled_bytes,
-    delayed,
-    dead_letters,
-    subscribers,
-    holders,
-    last_used,
-    timers
-} + {
-    counters, replay_count, replay_bytes, last_history_offset, deduplication, readers, waiting_nodes, tracked,
-    tracking,
-    picked_delayed, groups, lanes, unsent, part, contended, pool
-});
+/// The other fields are stored in later sections.
+impl Stored for Queue {
+    fn put(&self, out: &mut Out) {
+        self.id.put(out);
+        self.config.put(out);
+        self.backlog.put_around(&self.stream, out);
+        (self.unsettled, self.unsettled_bytes).put(out);
+        self.delayed.put(out);
+        self.dead_letters.put(out);
+        self.subscribers.put(out);
+        self.holders.put(out);
+        self.last_used.put(out);
+        self.timers.put(out);
+    }
+
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let (id, config) = Stored::get(from)?;
+        let (backlog, stream) = Backlog::get_around(from)?;
+        Ok(Self {
+            backlog,
+            stream,
+            unsettled: Stored::get(from)?,
+            unsettled_bytes: Stored::get(from)?,
+            delayed: Stored::get(from)?,
+            dead_letters: Stored::get(from)?,
+            subscribers: Stored::get(from)?,
+            holders: Stored::get(from)?,
+            last_used: Stored::get(from)?,
+            timers: Stored::get(from)?,
+            ..Self::new(id, config, Millis(0))
+        })
+    }
+}

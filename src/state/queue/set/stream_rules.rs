@@ -116,14 +116,14 @@ impl Queue {
         let Some(max) = self.rules().max_bytes else {
             return;
         };
-        while *budget > 0 && self.ready > 1 && self.ready_bytes > max {
+        while *budget > 0 && self.backlog.len() > 1 && self.backlog.bytes() > max {
             let Some(span) = stream.front(context.store.get_mut()) else {
                 return;
             };
             *budget -= 1;
             let size = u64::from(span.run.size.max(1));
-            let over = (self.ready_bytes - max).div_ceil(size);
-            self.drop_oldest(stream, over.min(self.ready - 1), context);
+            let over = (self.backlog.bytes() - max).div_ceil(size);
+            self.drop_oldest(stream, over.min(self.backlog.len() - 1), context);
         }
     }
 
@@ -162,7 +162,7 @@ impl Queue {
         stream.advance(count);
         context.live.remove(run.first, u64::from(count));
         let piece = Piece::new(run, 0);
-        self.remove_ready(&piece, context);
+        self.backlog.count_out(&piece, context);
     }
 
     fn arm_age_timer(

@@ -221,7 +221,10 @@ fn long_history_is_paged_out_and_rewinds_in_one_step() {
         assert_eq!(applied, Applied::Done);
     }
     set.run(Command::Purge { queue: Q });
-    let history = set.machine.queues[&Q].levels[0].history.as_ref().unwrap();
+    let history = set.machine.queues[&Q].backlog.levels()[0]
+        .history
+        .as_ref()
+        .unwrap();
     assert!(
         history.retained.middle.len() >= 10,
         "{}",

@@ -16,7 +16,7 @@ mod random;
 mod read_ahead;
 mod readers;
 mod received;
-mod script;
+pub(super) mod script;
 mod streams;
 mod tracking;
 mod twin;

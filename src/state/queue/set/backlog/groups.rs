@@ -15,12 +15,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::command::QueueConfig;
-use super::lease::Piece;
-use super::page_access::PageContext;
-use super::pages::Run;
-use super::priority_level::PriorityLevel;
-use super::queue::{Queue, QueueContext};
+use super::Backlog;
+use super::level::PriorityLevel;
+use crate::set::command::QueueConfig;
+use crate::set::lease::Piece;
+use crate::set::page_access::PageContext;
+use crate::set::pages::Run;
+use crate::set::queue::QueueContext;
 use leveret_base::{Position, limits};
 
 /// The message group state of one queue.
@@ -33,7 +34,7 @@ pub(super) struct MessageGroups {
     /// The first waiting message of each unlocked group.
     eligible: BTreeSet<Position>,
     /// The last message that was appended to the ready index.
-    pub last: Position,
+    last: Position,
     /// The group from which the current receive has taken a message. It may take more, although the group is locked.
     receiving: Option<u32>,
 }
@@ -171,15 +172,15 @@ impl QueueConfig {
     }
 }
 
-impl Queue {
+impl Backlog {
     /// Whether no message of this group can be delivered now.
-    pub(super) fn is_group_locked(&self, group: u32) -> bool {
+    pub(in crate::set) fn is_group_locked(&self, group: u32) -> bool {
         let groups = self.groups.as_ref();
         groups.is_some_and(|groups| groups.is_locked(group))
     }
 
     /// The next deliverable run of a priority level.
-    pub(super) fn head(&mut self, level: u8, store: &mut PageContext) -> Option<Piece> {
+    pub(in crate::set) fn head(&mut self, level: u8, store: &mut PageContext) -> Option<Piece> {
         let slot = self.levels.get_mut(usize::from(level))?;
         match &mut self.groups {
             Some(groups) => groups.next(slot, store),
@@ -188,7 +189,11 @@ impl Queue {
     }
 
     /// The first run of a priority level, ignoring group locks and messages restored by a rewind.
-    pub(super) fn regular_head(&mut self, level: u8, store: &mut PageContext) -> Option<Piece> {
+    pub(in crate::set) fn regular_head(
+        &mut self,
+        level: u8,
+        store: &mut PageContext,
+    ) -> Option<Piece> {
         let slot = self.levels.get_mut(usize::from(level))?;
         if self.groups.is_none() {
             return slot.regular_head(level, store);
@@ -216,7 +221,7 @@ impl Queue {
                 level.trim(context.store.get_mut());
             }
         }
-        self.remove_ready(&piece, context);
+        self.count_out(&piece, context);
         piece
     }
 
@@ -266,47 +271,46 @@ impl Queue {
     }
 
     /// Locks the group of these messages.
-    pub(super) fn lock_group(&mut self, piece: &Piece) {
+    pub(in crate::set) fn lock_group(&mut self, piece: &Piece) {
         if let Some(groups) = &mut self.groups {
             groups.lock(piece.run.group, u64::from(piece.run.count));
         }
     }
 
     /// Releases these messages' lock on their group.
-    pub(super) fn unlock_group(&mut self, piece: &Piece) {
+    pub(in crate::set) fn unlock_group(&mut self, piece: &Piece) {
         if let Some(groups) = &mut self.groups {
             groups.unlock(piece.run.group, u64::from(piece.run.count));
         }
     }
 
     /// Sets the group from which the current receive may take messages despite its lock. `None` ends that.
-    pub(super) fn set_receiving_group(&mut self, group: Option<u32>) {
+    pub(in crate::set) fn set_receiving_group(&mut self, group: Option<u32>) {
         if let Some(groups) = &mut self.groups {
             groups.receiving = group.filter(|group| *group > 0);
         }
     }
 
-    /// The number of ready messages, or 0 if none can be delivered.
-    pub(super) fn deliverable(&mut self, context: &mut QueueContext) -> u64 {
-        let blocked = self.groups.is_some() && self.head(0, context.store.get_mut()).is_none();
-        if blocked || self.is_paused_or_held() {
-            return 0;
-        }
-        self.ready
+    pub(in crate::set) fn has_groups(&self) -> bool {
+        self.groups.is_some()
     }
 
-    /// Rebuilds the group state from the queue's messages. `locked` are the leased ones.
-    pub(super) fn rebuild_groups(&mut self, last: Position, locked: &[Piece]) {
+    /// Whether the queue has groups, and none of its messages can be delivered.
+    pub(in crate::set) fn is_blocked(&mut self, store: &mut PageContext) -> bool {
+        self.has_groups() && self.head(0, store).is_none()
+    }
+
+    /// The last message in the ready index of a queue with groups. A snapshot stores nothing else about the groups.
+    pub(in crate::set) fn last_grouped(&self) -> Option<Position> {
+        Some(self.groups.as_ref()?.last)
+    }
+
+    /// Rebuilds the group state from the queue's messages. `locked` are those that are leased or wait for a retry.
+    pub(in crate::set) fn rebuild_groups(&mut self, last: Position, locked: &[Piece]) {
         self.groups = Some(Box::new(MessageGroups {
             last,
             ..MessageGroups::default()
         }));
-        let retries = self
-            .delayed
-            .runs()
-            .iter_full_runs()
-            .filter(|piece| piece.acquired > 0);
-        let locked: Vec<Piece> = locked.iter().chain(retries).copied().collect();
         locked.iter().for_each(|piece| self.lock_group(piece));
         let Some(groups) = &mut self.groups else {
             return;
@@ -318,25 +322,15 @@ impl Queue {
 }
 
 #[cfg(test)]
-impl Queue {
-    /// Panics if the group state does not match the queue's messages. `leased` are those that consumers hold.
-    pub(super) fn check_groups(&self, leased: &[Piece]) {
+impl Backlog {
+    /// Panics if the group state does not match the queue's messages. `locking` are those that are leased or wait for a retry.
+    pub(in crate::set) fn check_groups(&self, locking: &[Piece]) {
         let Some(groups) = &self.groups else { return };
         let mut locked: BTreeMap<u32, u64> = BTreeMap::new();
-        let retries = self
-            .delayed
-            .runs()
-            .iter_full_runs()
-            .filter(|piece| piece.acquired > 0);
-        for piece in leased.iter().chain(retries).filter(|p| p.run.group > 0) {
+        for piece in locking.iter().filter(|piece| piece.run.group > 0) {
             *locked.entry(piece.run.group).or_default() += u64::from(piece.run.count);
         }
-        assert_eq!(
-            (&groups.locked, groups.receiving),
-            (&locked, None),
-            "queue {}",
-            self.id
-        );
+        assert_eq!((&groups.locked, groups.receiving), (&locked, None));
         let returned = self.levels.iter().flat_map(|level| level.returned.values());
         let returned: Vec<_> = returned.collect();
         assert!(returned.iter().all(|piece| piece.run.count == 1));

@@ -3,31 +3,31 @@
 use std::collections::BTreeMap;
 
 use super::history::History;
-use super::lease::Piece;
-use super::page_access::PageContext;
 use super::ready::ReadyIndex;
+use crate::set::lease::Piece;
+use crate::set::page_access::PageContext;
 use leveret_base::Position;
 
 /// One priority level or lane ([`super::fair`]). `returned` is delivered first, then the messages restored by a rewind, then `ready`.
 #[derive(Default)]
-pub(super) struct PriorityLevel {
+pub(in crate::set) struct PriorityLevel {
     pub returned: BTreeMap<Position, Piece>,
     pub ready: ReadyIndex,
     pub history: Option<Box<History>>,
 }
 
 impl PriorityLevel {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::set) fn is_empty(&self) -> bool {
         self.has_no_regular() && !self.is_replaying()
     }
 
     /// Whether the level is empty, apart from messages restored by a rewind.
-    pub(super) fn has_no_regular(&self) -> bool {
+    pub(in crate::set) fn has_no_regular(&self) -> bool {
         self.returned.is_empty() && self.ready.is_empty()
     }
 
     /// The number of messages that a new message would wait behind, apart from returned ones.
-    pub(super) fn backlog(&self) -> u64 {
+    pub(in crate::set) fn backlog(&self) -> u64 {
         let replay = self
             .history
             .as_ref()
@@ -41,7 +41,7 @@ impl PriorityLevel {
             .is_some_and(|history| history.replay.is_some())
     }
 
-    pub(super) fn head(&mut self, level: u8, store: &mut PageContext) -> Option<Piece> {
+    pub(in crate::set) fn head(&mut self, level: u8, store: &mut PageContext) -> Option<Piece> {
         if self.returned.is_empty()
             && let Some(history) = &self.history
             && history.replay.is_some()
@@ -52,7 +52,11 @@ impl PriorityLevel {
     }
 
     /// The head, ignoring messages restored by a rewind.
-    pub(super) fn regular_head(&mut self, level: u8, store: &mut PageContext) -> Option<Piece> {
+    pub(in crate::set) fn regular_head(
+        &mut self,
+        level: u8,
+        store: &mut PageContext,
+    ) -> Option<Piece> {
         if let Some((_, piece)) = self.returned.first_key_value() {
             return Some(*piece);
         }
@@ -69,7 +73,7 @@ impl PriorityLevel {
 
     /// Removes `piece`, which is the head or a prefix of it. Returns true if a rewind restored it, in which case it does not yet hold a
     /// reference to its log entry.
-    pub(super) fn advance(&mut self, piece: &Piece) -> bool {
+    pub(in crate::set) fn advance(&mut self, piece: &Piece) -> bool {
         if self.returned.is_empty()
             && let Some(history) = &mut self.history
             && history.replay.is_some()
@@ -82,7 +86,7 @@ impl PriorityLevel {
     }
 
     /// Removes `count` messages from [`Self::regular_head`].
-    pub(super) fn advance_regular(&mut self, count: u32) {
+    pub(in crate::set) fn advance_regular(&mut self, count: u32) {
         let Some((_, mut piece)) = self.returned.pop_first() else {
             self.ready.advance(count);
             if let Some(history) = &mut self.history {
@@ -97,7 +101,7 @@ impl PriorityLevel {
     }
 
     /// Skips tombstoned messages that have reached the head.
-    pub(super) fn trim(&mut self, store: &mut PageContext) {
+    pub(in crate::set) fn trim(&mut self, store: &mut PageContext) {
         if self.ready.tombstones.is_empty() {
             return;
         }
@@ -108,7 +112,7 @@ impl PriorityLevel {
     }
 
     /// Removes the returned message at position `at`.
-    pub(super) fn remove_returned(&mut self, at: Position) -> Option<Piece> {
+    pub(in crate::set) fn remove_returned(&mut self, at: Position) -> Option<Piece> {
         let (&first, piece) = self.returned.range(..=at).next_back()?;
         let (before, count) = (at.0 - first.0, u64::from(piece.run.count));
         if before >= count {
@@ -127,7 +131,7 @@ impl PriorityLevel {
         Some(one)
     }
 
-    pub(super) fn insert_returned(&mut self, mut piece: Piece) {
+    pub(in crate::set) fn insert_returned(&mut self, mut piece: Piece) {
         if let Some((&at, before)) = self.returned.range(..piece.run.first).next_back()
             && before.is_continued_by(&piece)
         {

@@ -1,7 +1,7 @@
 //! The ready index of one priority level: runs in the order in which they became visible.
 //!
 //! The head, which is being consumed, and the tail, which is being filled, are decoded. The middle is in immutable external pages
-//! ([`super::Pages`]), each holding up to [`pages::RUNS_MAX`] runs and costing 40 bytes here. Memory use therefore does not grow with the
+//! ([`crate::set::Pages`]), each holding up to [`pages::RUNS_MAX`] runs and costing 40 bytes here. Memory use therefore does not grow with the
 //! backlog.
 //!
 //! A message that is removed from the middle stays in its run and gets a tombstone, until it reaches the front and is skipped.
@@ -12,13 +12,13 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::page_access::PageContext;
-use super::pages::{self, Run};
+use crate::set::page_access::PageContext;
+use crate::set::pages::{self, Run};
 use leveret_base::Position;
 
 /// A reference to an external page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct PageRef {
+pub(in crate::set) struct PageRef {
     pub id: u64,
     pub messages: u64,
     pub bytes: u64,
@@ -28,7 +28,7 @@ pub(super) struct PageRef {
 
 /// The messages of one priority level that were never delivered.
 #[derive(Default)]
-pub(super) struct ReadyIndex {
+pub(in crate::set) struct ReadyIndex {
     pub head: VecDeque<Run>,
     pub middle: VecDeque<PageRef>,
     pub tail: VecDeque<Run>,
@@ -38,7 +38,7 @@ pub(super) struct ReadyIndex {
 }
 
 /// Calls `each` with the pieces of a run that have no tombstone.
-pub(super) fn for_each_live_run(
+pub(in crate::set) fn for_each_live_run(
     tombstones: &BTreeSet<Position>,
     run: Run,
     each: &mut dyn FnMut(Run),

@@ -13,11 +13,14 @@
 
 use std::cmp::Reverse;
 
-use super::command::{Enqueue, QueueConfig};
-use super::lease::Piece;
-use super::pages::RUNS_MAX;
-use super::priority_level::PriorityLevel;
-use super::queue::{Queue, QueueContext};
+use super::Backlog;
+use super::level::PriorityLevel;
+use crate::set::command::{Enqueue, QueueConfig};
+use crate::set::lease::Piece;
+use crate::set::pages::RUNS_MAX;
+use crate::set::queue::QueueContext;
+use crate::set::stored::{In, Out, Stored, fields};
+use leveret_base::coding::Truncated;
 use leveret_base::limits;
 
 /// The level index of the first lane. Lower indexes are priorities.
@@ -27,16 +30,22 @@ const LANES_MAX: usize = u8::MAX as usize + 1 - FIRST_LANE;
 /// Number of runs in a page of a lane. It is smaller than for a priority level, because a queue has many lanes.
 const LANE_PAGE_RUNS: usize = 1024;
 
-/// The lanes of one queue. Their messages are in [`Queue::levels`].
+/// The lanes of one queue. Their messages are in [`Backlog::levels`].
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
     /// For each lane, the group whose new messages it receives.
-    pub groups: Vec<u32>,
+    groups: Vec<u32>,
     /// The index of the level that had the last turn.
-    pub last_turn: u8,
+    last_turn: u8,
     /// The lane at which the next search for the shortest one starts.
-    pub next_search: u8,
+    next_search: u8,
 }
+
+fields!(Lanes {
+    groups,
+    last_turn,
+    next_search
+});
 
 impl Lanes {
     /// Assigns the shortest lane to a group, and returns it. Equally short lanes are used in rotation, so that a group keeps its lane, and
@@ -54,36 +63,40 @@ impl Lanes {
 
 impl QueueConfig {
     /// Whether the queue can have lanes.
-    pub(super) fn supports_fair_queuing(&self) -> bool {
+    pub(in crate::set) fn supports_fair_queuing(&self) -> bool {
         !self.groups
             && self.stream.is_none()
             && self.max_priority.unwrap_or(0) <= limits::FAIR_PRIORITY_MAX
     }
 
     /// The priority level of a message with this priority property.
-    pub(super) fn level_of(&self, priority: Option<u8>) -> u8 {
+    pub(in crate::set) fn level_of(&self, priority: Option<u8>) -> u8 {
         priority
             .unwrap_or(self.default_priority)
             .min(self.max_priority.unwrap_or(0))
     }
 
     /// Whether these messages join the lane of their group, if they have one.
-    pub(super) fn schedules_fairly(&self, run: &Enqueue) -> bool {
+    pub(in crate::set) fn schedules_fairly(&self, run: &Enqueue) -> bool {
         (self.fair || run.fair)
             && self.supports_fair_queuing()
             && self.level_of(run.priority) == self.level_of(None)
     }
 }
 
-impl Queue {
+impl Backlog {
+    pub(in crate::set) fn has_lanes(&self) -> bool {
+        self.lanes.is_some()
+    }
+
     fn is_lane(&self, level: u8) -> bool {
         self.lanes.is_some() && usize::from(level) >= FIRST_LANE
     }
 
     /// The priority of the messages in a level.
-    pub(super) fn priority_of(&self, level: u8) -> u8 {
+    pub(in crate::set) fn priority_of(&self, level: u8, config: &QueueConfig) -> u8 {
         match self.is_lane(level) {
-            true => self.config.level_of(None),
+            true => config.level_of(None),
             false => level,
         }
     }
@@ -97,12 +110,12 @@ impl Queue {
     }
 
     /// Whether the run must join a lane when it becomes visible.
-    pub(super) fn needs_lane(&self, piece: &Piece) -> bool {
+    pub(in crate::set) fn needs_lane(&self, piece: &Piece) -> bool {
         piece.run.group > 0 && self.groups.is_none()
     }
 
     /// Moves a run that becomes visible for the first time to the lane of its group.
-    pub(super) fn assign_lane(&mut self, piece: &mut Piece) {
+    pub(in crate::set) fn assign_lane(&mut self, piece: &mut Piece) {
         if !self.needs_lane(piece) {
             return;
         }
@@ -119,10 +132,10 @@ impl Queue {
     }
 
     /// The indexes of the levels that take turns, starting with the one after `last`.
-    fn turns_after(&self, last: u8) -> impl Iterator<Item = usize> + use<> {
+    fn turns_after(&self, last: u8, config: &QueueConfig) -> impl Iterator<Item = usize> + use<> {
         let end = self.levels.len().max(FIRST_LANE);
         let next = (usize::from(last) + 1).clamp(FIRST_LANE, end);
-        let ungrouped = usize::from(self.config.level_of(None));
+        let ungrouped = usize::from(config.level_of(None));
         (next..end).chain([ungrouped]).chain(FIRST_LANE..next)
     }
 
@@ -138,32 +151,33 @@ impl Queue {
     }
 
     /// The lanes, unless a message in level `highest` has precedence over them.
-    fn lanes_unless_outranked(&self, highest: Option<u8>) -> Option<&Lanes> {
+    fn lanes_unless_outranked(&self, highest: Option<u8>, config: &QueueConfig) -> Option<&Lanes> {
         let lanes = self.lanes.as_deref();
-        lanes.filter(|_| highest <= Some(self.config.level_of(None)))
+        lanes.filter(|_| highest <= Some(config.level_of(None)))
     }
 
     /// The level that holds the next message to deliver.
-    pub(super) fn next_level(&self) -> Option<u8> {
+    pub(in crate::set) fn next_level(&self, config: &QueueConfig) -> Option<u8> {
         let highest = self.highest_level(|level| !level.is_empty());
-        let Some(lanes) = self.lanes_unless_outranked(highest) else {
+        let Some(lanes) = self.lanes_unless_outranked(highest, config) else {
             return highest;
         };
         let has_messages = |at: &usize| self.levels.get(*at).is_some_and(|level| !level.is_empty());
-        let next = self.turns_after(lanes.last_turn).find(has_messages);
+        let next = self.turns_after(lanes.last_turn, config).find(has_messages);
         next.map(|at| at as u8).or(highest)
     }
 
     /// Takes up to `max` messages for delivery from [`Self::next_level`], but only one if another lane is waiting for its turn.
-    pub(super) fn take_next(
+    pub(in crate::set) fn take_next(
         &mut self,
         level: u8,
         mut max: u64,
+        config: &QueueConfig,
         context: &mut QueueContext,
     ) -> Option<Piece> {
-        if self.lanes.is_some() && self.priority_of(level) == self.config.level_of(None) {
+        if self.lanes.is_some() && self.priority_of(level, config) == config.level_of(None) {
             self.lanes.get_or_insert_default().last_turn = level;
-            if max > 1 && self.next_level() != Some(level) {
+            if max > 1 && self.next_level(config) != Some(level) {
                 max = 1;
             }
         }
@@ -172,14 +186,14 @@ impl Queue {
 
     /// The level from which a full queue drops messages, and how many it may drop before it chooses again. Among lanes that is the longest,
     /// so that the group which filled the queue loses its messages first.
-    pub(super) fn level_to_drop(&self) -> Option<(u8, u64)> {
+    pub(in crate::set) fn level_to_drop(&self, config: &QueueConfig) -> Option<(u8, u64)> {
         let highest = self.highest_level(|level| !level.has_no_regular());
         let whole_level = highest.map(|level| (level, u64::MAX));
-        if self.lanes_unless_outranked(highest).is_none() {
+        if self.lanes_unless_outranked(highest, config).is_none() {
             return whole_level;
         }
         let lengths = || {
-            self.turns_after(u8::MAX).filter_map(|at| {
+            self.turns_after(u8::MAX, config).filter_map(|at| {
                 let level = self
                     .levels
                     .get(at)
@@ -199,9 +213,12 @@ impl Queue {
     }
 
     /// The levels with their indexes, highest priority first. The messages without a group precede the lanes.
-    pub(super) fn levels_by_priority(&self) -> Vec<(u8, &PriorityLevel)> {
+    pub(in crate::set) fn levels_by_priority(
+        &self,
+        config: &QueueConfig,
+    ) -> Vec<(u8, &PriorityLevel)> {
         let mut levels: Vec<_> = (0..=u8::MAX).zip(&self.levels).collect();
-        levels.sort_by_key(|(at, _)| Reverse(self.priority_of(*at)));
+        levels.sort_by_key(|(at, _)| Reverse(self.priority_of(*at, config)));
         levels
     }
 }

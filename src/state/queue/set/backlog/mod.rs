@@ -1,0 +1,240 @@
+//! A queue's ready messages, and the order in which they are delivered.
+//!
+//! Messages wait in [priority levels](level), each with a paged [index](ready). [Message groups](groups) and [fair queuing](fair) change
+//! which message is next, and a [history] keeps messages for a [rewind]. A backlog knows nothing of consumers, leases, timers or limits.
+
+pub(super) mod fair;
+pub(super) mod groups;
+pub(super) mod history;
+pub(super) mod level;
+pub(super) mod ready;
+mod rewind;
+mod sections;
+#[cfg(test)]
+mod test;
+
+use super::command::QueueConfig;
+use super::lease::Piece;
+use super::queue::QueueContext;
+use fair::Lanes;
+use groups::MessageGroups;
+use level::PriorityLevel;
+use leveret_base::Position;
+
+/// The ready messages of one queue. Those of a stream are only counted here.
+#[derive(Default)]
+pub(super) struct Backlog {
+    levels: Vec<PriorityLevel>,
+    count: u64,
+    bytes: u64,
+    /// The number of messages that a rewind has restored. `replay_bytes` is their body size.
+    replay_count: u64,
+    replay_bytes: u64,
+    /// The highest offset used by a discarded history.
+    last_history_offset: u64,
+    /// The state of the message groups, if the queue has them.
+    groups: Option<Box<MessageGroups>>,
+    /// The state of fair queuing, from the first message that uses it.
+    lanes: Option<Box<Lanes>>,
+}
+
+impl Backlog {
+    pub fn new(config: &QueueConfig) -> Self {
+        Self {
+            groups: config.groups.then(Box::default),
+            ..Self::default()
+        }
+    }
+
+    pub fn len(&self) -> u64 {
+        self.count
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// The sum of the body sizes.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// The number of messages that a rewind has restored.
+    pub fn replay_len(&self) -> u64 {
+        self.replay_count
+    }
+
+    /// The number and the size of the other messages.
+    pub fn regular_size(&self) -> (u64, u64) {
+        (
+            self.count - self.replay_count,
+            self.bytes - self.replay_bytes,
+        )
+    }
+
+    pub fn levels(&self) -> &[PriorityLevel] {
+        &self.levels
+    }
+
+    /// The log index of the ready message that has waited longest.
+    pub fn oldest(&self) -> Option<u64> {
+        let levels = self.levels.iter().flat_map(|level| {
+            let returned = level.returned.keys().next().map(|at| at.index());
+            returned.into_iter().chain(level.ready.oldest())
+        });
+        levels.min()
+    }
+
+    /// Number of tombstones in the ready indexes.
+    pub fn tombstone_count(&self) -> usize {
+        self.levels
+            .iter()
+            .map(|level| level.ready.tombstones.len())
+            .sum()
+    }
+
+    fn level(&mut self, level: u8) -> &mut PriorityLevel {
+        let at = usize::from(level);
+        if self.levels.len() <= at {
+            self.levels.resize_with(at + 1, PriorityLevel::default);
+        }
+        &mut self.levels[at]
+    }
+
+    /// Counts messages as ready. Outside this module, only a stream does so, because it has its own index.
+    pub fn count_in(&mut self, piece: &Piece, context: &mut QueueContext) {
+        let count = u64::from(piece.run.count);
+        self.count += count;
+        self.bytes += piece.run.bytes();
+        context.totals.ready += count;
+        context.totals.ready_bytes += piece.run.bytes();
+    }
+
+    /// The reverse of [`Self::count_in`].
+    pub fn count_out(&mut self, piece: &Piece, context: &mut QueueContext) {
+        let count = u64::from(piece.run.count);
+        assert!(self.count >= count, "{} ready, {count} taken", self.count);
+        self.count -= count;
+        self.bytes -= piece.run.bytes();
+        context.totals.ready -= count;
+        context.totals.ready_bytes -= piece.run.bytes();
+    }
+
+    /// Appends a new run to its priority level.
+    pub fn push(&mut self, piece: Piece, context: &mut QueueContext) {
+        self.count_in(&piece, context);
+        if !self.try_extend_ready(&piece.run) {
+            self.insert_waiting(piece);
+            return;
+        }
+        let (page_runs, store) = (self.page_runs(piece.level), context.store.get_mut());
+        self.level(piece.level)
+            .ready
+            .push(piece.run, page_runs, store);
+    }
+
+    /// Puts a previously delivered run back at its original position.
+    pub fn put_back(&mut self, piece: Piece, context: &mut QueueContext) {
+        self.count_in(&piece, context);
+        if !self.insert_waiting(piece) {
+            self.level(piece.level).insert_returned(piece);
+        }
+    }
+
+    /// Takes up to `max` messages from the head of `level`.
+    pub fn take(&mut self, level: u8, max: u64, context: &mut QueueContext) -> Option<Piece> {
+        if self.groups.is_some() {
+            let piece = self.head(level, context.store.get_mut())?;
+            return Some(self.take_piece(piece, max, context));
+        }
+        let slot = self.levels.get_mut(usize::from(level))?;
+        let mut piece = slot.head(level, context.store.get_mut())?;
+        piece.run.count = u64::from(piece.run.count).min(max) as u32;
+        let count = u64::from(piece.run.count);
+        if slot.advance(&piece) {
+            context.live.add(piece.run.first, count);
+            self.replay_count -= count;
+            self.replay_bytes -= piece.run.bytes();
+        }
+        slot.trim(context.store.get_mut());
+        self.count_out(&piece, context);
+        Some(piece)
+    }
+
+    /// Like [`Self::take`], but ignores messages restored by a rewind.
+    pub fn take_regular(
+        &mut self,
+        level: u8,
+        max: u64,
+        context: &mut QueueContext,
+    ) -> Option<Piece> {
+        if self.groups.is_some() {
+            let piece = self.regular_head(level, context.store.get_mut())?;
+            return Some(self.take_piece(piece, max, context));
+        }
+        let slot = self.levels.get_mut(usize::from(level))?;
+        let mut piece = slot.regular_head(level, context.store.get_mut())?;
+        piece.run.count = u64::from(piece.run.count).min(max) as u32;
+        slot.advance_regular(piece.run.count);
+        slot.trim(context.store.get_mut());
+        self.count_out(&piece, context);
+        Some(piece)
+    }
+
+    /// Removes one message that was put back.
+    pub fn remove_returned(
+        &mut self,
+        position: Position,
+        context: &mut QueueContext,
+    ) -> Option<Piece> {
+        let piece = self
+            .levels
+            .iter_mut()
+            .find_map(|level| level.remove_returned(position))?;
+        self.on_returned_removed(&piece);
+        self.count_out(&piece, context);
+        Some(piece)
+    }
+
+    /// Removes one message that a rewind has restored. It then holds its own reference to its log entry.
+    pub fn remove_replayed(&mut self, piece: &Piece, context: &mut QueueContext) {
+        self.count_out(piece, context);
+        if let Some(history) = &mut self.level(piece.level).history {
+            history.skip(piece);
+        }
+        self.replay_count -= 1;
+        self.replay_bytes -= piece.run.bytes();
+        context.live.add(piece.run.first, 1);
+    }
+
+    /// Removes one message that was never delivered.
+    pub fn remove_undelivered(&mut self, piece: &Piece, context: &mut QueueContext) {
+        self.count_out(piece, context);
+        let level = self.level(piece.level);
+        level.ready.tombstones.insert(piece.run.first);
+        level.trim(context.store.get_mut());
+    }
+
+    /// Removes all messages, and returns those that had been put back. Reads every cold page.
+    pub fn purge(&mut self, context: &mut QueueContext) -> Vec<Piece> {
+        self.cancel_replay(context);
+        self.clear_waiting();
+        let mut returned = Vec::new();
+        for level in &mut self.levels {
+            returned.extend(std::mem::take(&mut level.returned).into_values());
+            let live = &mut context.live;
+            level.ready.drain(context.store.get_mut(), |run| {
+                live.remove(run.first, u64::from(run.count))
+            });
+            if let Some(history) = &mut level.history {
+                history.first_undelivered = history.retained.next;
+            }
+        }
+        returned
+            .iter()
+            .for_each(|piece| context.release_entries(piece));
+        context.totals.ready -= std::mem::take(&mut self.count);
+        context.totals.ready_bytes -= std::mem::take(&mut self.bytes);
+        returned
+    }
+}

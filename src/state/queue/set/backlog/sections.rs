@@ -1,0 +1,82 @@
+//! A backlog's parts of a [snapshot](crate::set::snapshot). Each feature level has added its own section.
+
+use super::Backlog;
+use crate::set::stored::{In, Out, Stored};
+use leveret_base::coding::Truncated;
+
+impl Backlog {
+    /// Writes the first section. A stream's index is stored in the middle of it.
+    pub(in crate::set) fn put_around(&self, stream: &impl Stored, out: &mut Out) {
+        self.levels.put(out);
+        stream.put(out);
+        self.count.put(out);
+        self.bytes.put(out);
+    }
+
+    pub(in crate::set) fn get_around<S: Stored>(from: In<'_, '_>) -> Result<(Self, S), Truncated> {
+        let (levels, stream) = Stored::get(from)?;
+        let (count, bytes) = Stored::get(from)?;
+        Ok((
+            Self {
+                levels,
+                count,
+                bytes,
+                ..Self::default()
+            },
+            stream,
+        ))
+    }
+
+    /// Writes the histories, with a queue's other state of level 2 in their middle.
+    pub(in crate::set) fn put_histories_around(
+        &self,
+        put_other: impl FnOnce(&mut Out),
+        out: &mut Out,
+    ) {
+        self.last_history_offset.put(out);
+        put_other(out);
+        for level in &self.levels {
+            level.history.put(out);
+        }
+    }
+
+    pub(in crate::set) fn get_histories_around<S: Stored>(
+        &mut self,
+        from: In<'_, '_>,
+    ) -> Result<S, Truncated> {
+        self.last_history_offset = Stored::get(from)?;
+        let other = Stored::get(from)?;
+        for level in &mut self.levels {
+            level.history = Stored::get(from)?;
+            let (count, bytes) = level
+                .history
+                .as_ref()
+                .map_or((0, 0), |history| history.replay_size());
+            self.replay_count += count;
+            self.replay_bytes += bytes;
+        }
+        Ok(other)
+    }
+
+    pub(in crate::set) fn put_tombstones(&self, out: &mut Out) {
+        for level in &self.levels {
+            level.ready.tombstones.put(out);
+        }
+    }
+
+    pub(in crate::set) fn get_tombstones(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        for level in &mut self.levels {
+            level.ready.tombstones = Stored::get(from)?;
+        }
+        Ok(())
+    }
+
+    pub(in crate::set) fn put_lanes(&self, out: &mut Out) {
+        self.lanes.put(out);
+    }
+
+    pub(in crate::set) fn get_lanes(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        self.lanes = Stored::get(from)?;
+        Ok(())
+    }
+}

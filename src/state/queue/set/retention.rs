@@ -1,0 +1,132 @@
+//! A queue's side of `x-rewind`: when its backlog [retains](super::backlog::history) messages, and the timers that release them.
+
+use std::collections::BTreeMap;
+
+use super::lease::{Piece, Timer};
+use super::pages::Run;
+use super::queue::{Queue, QueueContext, QueueTimer};
+use super::stream::StreamIndex;
+use super::stream_rules::retention_slack;
+use leveret_base::Millis;
+
+impl Queue {
+    /// Retains a run that becomes visible for the first time.
+    pub(super) fn retain_run(&mut self, piece: &mut Piece, context: &mut QueueContext) {
+        let Some(retain) = self.config.retain.filter(|_| !self.is_stream()) else {
+            return;
+        };
+        self.backlog.retain(piece, context);
+        self.readers.wake();
+        if self.timers.due(QueueTimer::Retention).is_none() {
+            let at = context
+                .now
+                .plus(retain.rewind)
+                .plus(retention_slack(retain.rewind));
+            self.arm(QueueTimer::Retention, at, context);
+        }
+    }
+
+    /// Returns the history offsets of the leased, delayed and returned messages, by priority level. O(those messages).
+    pub(super) fn outstanding(
+        &self,
+        context: &QueueContext,
+    ) -> BTreeMap<u8, BTreeMap<u64, (u32, u32)>> {
+        let mut outstanding: BTreeMap<u8, BTreeMap<u64, (u32, u32)>> = BTreeMap::new();
+        let mut add = |piece: &Piece| {
+            if piece.history_offset > 0 {
+                let runs = outstanding.entry(piece.level).or_default();
+                runs.insert(piece.history_offset, (piece.run.count, piece.run.size));
+            }
+        };
+        for consumer in self
+            .holders
+            .iter()
+            .filter_map(|id| context.consumers.get(id))
+        {
+            let own = consumer.leases.all().filter(|(_, l)| l.queue == self.id);
+            own.for_each(|(_, lease)| add(&lease.piece));
+            if consumer.queue == self.id {
+                consumer.in_flight.iter().for_each(&mut add);
+            }
+        }
+        self.delayed.runs().iter_full_runs().for_each(&mut add);
+        for level in self.backlog.levels() {
+            level.returned.values().for_each(&mut add);
+        }
+        outstanding
+    }
+
+    /// Drops up to `budget` retained runs that are older than `x-rewind`.
+    pub(super) fn expire_history(&mut self, budget: &mut usize, context: &mut QueueContext) {
+        if let Some(retain) = self.config.retain {
+            self.backlog.expire_history(retain, budget, context);
+            self.arm_retention_timer(*budget == 0, context);
+        }
+    }
+
+    /// Arms the timer for the expiry of the oldest retained message.
+    pub(super) fn arm_retention_timer(&mut self, unfinished: bool, context: &mut QueueContext) {
+        let Some((retain, oldest)) = self.config.retain.zip(self.backlog.retained_since()) else {
+            return;
+        };
+        let at = if unfinished {
+            // A deadline of `now` would fire again within the same entry.
+            context.now.plus(Millis(1))
+        } else {
+            oldest
+                .plus(retain.rewind)
+                .max(context.now)
+                .plus(retention_slack(retain.rewind))
+        };
+        self.arm(QueueTimer::Retention, at, context);
+    }
+
+    /// Stops retaining messages.
+    pub(super) fn discard_history(&mut self, context: &mut QueueContext) {
+        self.backlog.discard_history(context);
+        self.timers
+            .disarm(&mut context.timers, self.id, QueueTimer::Retention);
+    }
+}
+
+impl QueueContext {
+    /// Releases a retained run.
+    pub(super) fn release_retained(&mut self, run: &Run) {
+        let count = u64::from(run.count);
+        self.live.remove(run.first, count);
+        self.retained -= count;
+        self.retained_bytes -= run.bytes();
+    }
+
+    /// Schedules retained runs that are no longer needed for release in later steps.
+    pub(super) fn add_garbage(&mut self, retained: StreamIndex) {
+        if retained.since().is_some() {
+            self.garbage.push(retained);
+            let at = self.now.plus(Millis(1));
+            Self::arm(
+                &mut self.timers,
+                &mut self.garbage_armed,
+                at,
+                Timer::Garbage,
+            );
+        }
+    }
+
+    /// Releases up to `budget` runs of garbage.
+    pub(super) fn collect_garbage(&mut self, budget: &mut usize) {
+        self.garbage_armed = None;
+        while let Some(mut retained) = self.garbage.pop() {
+            while *budget > 0
+                && let Some(span) = retained.front(self.store.get_mut())
+            {
+                *budget -= 1;
+                retained.advance(span.run.count);
+                self.release_retained(&span.run);
+            }
+            if retained.since().is_some() {
+                self.add_garbage(retained);
+                return;
+            }
+        }
+    }
+}
