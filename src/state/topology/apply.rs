@@ -182,9 +182,8 @@ impl Topology {
         }
         self.deleted.remove_where(|queue| queue.vhost == vhost_name);
         if let Some(mut vhost) = self.vhosts.remove(name) {
-            let names: Vec<String> = vhost.exchanges.keys().cloned().collect();
-            for exchange in names {
-                vhost.remove_exchange(&exchange, &mut removed.exchanges);
+            for exchange in vhost.exchanges.names_where(|_| true) {
+                vhost.exchanges.remove(&exchange, &mut removed.exchanges);
             }
         }
         self.users.forget_vhost(name);

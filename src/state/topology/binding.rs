@@ -1,20 +1,14 @@
-//! Bindings: bind, unbind, and the cleanup when a source or destination is deleted.
-//!
-//! Both ends of every binding exist, and an auto-delete exchange is deleted with its last outgoing binding. Bindings are stored with their
-//! source, sorted by destination. A count per destination and source finds them from the other end.
+//! The checks of bind and unbind, and the listings of bindings. The [graph](crate::graph) stores them.
 //!
 //! Permissions are checked before existence, so the caller checks them with [`Topology::check_bind`].
-
-use std::sync::Arc;
 
 use super::command::{Bind, Destination, Removed, TopologyReply};
 use super::exchange_record::ExchangeKind;
 use super::principal::Principal;
-use super::record::{BindingRef, ExchangeName};
-use super::table::put_table;
+use super::record::BindingRef;
 use super::{
-    BindingKey, ExchangeState, Permission, Resource, Target, Topology, Vhost, check_owner,
-    default_refused, no_exchange, no_queue, no_vhost, precondition, refused,
+    ExchangeState, Permission, Resource, Target, Topology, Vhost, check_owner, default_refused,
+    no_exchange, no_queue, no_vhost, precondition, refused,
 };
 use crate::route::{check_headers_binding, consistent_hash_weight};
 use leveret_amqp::FieldTable;
@@ -56,8 +50,7 @@ impl Topology {
         let target = self.target_of(vhost, &bind.destination);
         let state = vhost.exchanges.get(&bind.source);
         target.zip(state).is_some_and(|(target, state)| {
-            let key = binding_key(target, bind.routing_key.clone(), &bind.arguments);
-            state.bindings.contains_key(&key)
+            state.has_binding(target, &bind.routing_key, &bind.arguments)
         })
     }
 
@@ -66,17 +59,16 @@ impl Topology {
         source: &'a ExchangeState,
     ) -> impl Iterator<Item = BindingRef<'a>> {
         source
-            .bindings
-            .iter()
-            .map(move |(key, arguments)| BindingRef {
-                vhost: &source.exchange.vhost,
-                source: &source.exchange.name,
-                to_queue: matches!(key.target, Target::Queue(_)),
-                destination: match &key.target {
+            .bindings()
+            .map(move |(target, routing_key, arguments)| BindingRef {
+                vhost: &source.record().vhost,
+                source: &source.record().name,
+                to_queue: matches!(target, Target::Queue(_)),
+                destination: match target {
                     Target::Queue(id) => self.queues.get(id).map_or("", |queue| &queue.name),
                     Target::Exchange(name) => name,
                 },
-                routing_key: &key.key,
+                routing_key,
                 arguments: Some(arguments),
             })
     }
@@ -103,14 +95,17 @@ impl Topology {
             Resource::Queue(name) => (name, true, Destination::Queue(name.to_owned())),
             Resource::Exchange(name) => (name, false, Destination::Exchange(name.to_owned())),
         };
-        let sources = self
-            .vhosts
-            .get(vhost_name)
-            .and_then(|vhost| vhost.incoming.get(&self.target_of(vhost, &destination)?));
+        let sources = self.vhosts.get(vhost_name).and_then(|vhost| {
+            Some(
+                vhost
+                    .exchanges
+                    .sources_of(&self.target_of(vhost, &destination)?),
+            )
+        });
         let others = sources
             .into_iter()
-            .flat_map(|sources| sources.keys())
-            .filter(|source| to_queue || ***source != *name);
+            .flatten()
+            .filter(|source| to_queue || *source != name);
         let incoming = others.flat_map(|source| self.bindings_from(vhost_name, source));
         let incoming =
             incoming.filter(|binding| (binding.destination, binding.to_queue) == (name, to_queue));
@@ -126,22 +121,13 @@ impl Topology {
         exchange: &str,
         queue: leveret_base::QueueId,
     ) -> impl Iterator<Item = (&str, &FieldTable)> {
-        let first = BindingKey {
-            target: Target::Queue(queue),
-            key: String::new(),
-            arguments: Vec::new(),
-        };
         let source = self
             .vhosts
             .get(vhost)
             .and_then(|vhost| vhost.exchanges.get(exchange));
-        let bindings = source
-            .map(|source| source.bindings.range(first..))
+        source
             .into_iter()
-            .flatten();
-        bindings
-            .take_while(move |(key, _)| key.target == Target::Queue(queue))
-            .map(|(key, arguments)| (key.key.as_str(), arguments))
+            .flat_map(move |source| source.bindings_to(Target::Queue(queue)))
     }
 
     fn target_of(&self, vhost: &Vhost, destination: &Destination) -> Option<Target> {
@@ -151,7 +137,7 @@ impl Topology {
                 .map(|target| Target::Queue(target.queue)),
             Destination::Exchange(name) => {
                 let state = vhost.exchanges.get(name)?;
-                Some(Target::Exchange(state.exchange.name.clone()))
+                Some(Target::Exchange(state.record().name.clone()))
             }
         }
     }
@@ -175,10 +161,12 @@ impl Topology {
         {
             queue.check_not_delayed_queue()?;
         }
-        check_binding(source.exchange.routes_as(), &bind)?;
+        check_binding(source.record().routes_as(), &bind)?;
         self.check_target_owner(&target, &bind)?;
         if let Some(vhost) = self.vhosts.get_mut(&bind.vhost)
-            && vhost.insert_binding(&bind.source, target, bind.routing_key, bind.arguments)
+            && vhost
+                .exchanges
+                .bind(&bind.source, target, bind.routing_key, bind.arguments)
         {
             self.bump_version();
         }
@@ -203,13 +191,19 @@ impl Topology {
         check_no_default(bind)?;
         let mut removed = Removed::default();
         if let Some(target) = self.target_of(vhost, &bind.destination) {
-            let key = binding_key(target.clone(), bind.routing_key.clone(), &bind.arguments);
+            let (key, arguments) = (&bind.routing_key, &bind.arguments);
             let bound = vhost.exchanges.get(&bind.source);
-            if bound.is_some_and(|source| source.bindings.contains_key(&key)) {
+            if bound.is_some_and(|source| source.has_binding(target.clone(), key, arguments)) {
                 self.check_target_owner(&target, bind)?;
             }
             if let Some(vhost) = self.vhosts.get_mut(&bind.vhost)
-                && vhost.remove_binding(&bind.source, &key, &mut removed.exchanges)
+                && vhost.exchanges.unbind(
+                    &bind.source,
+                    target,
+                    key,
+                    arguments,
+                    &mut removed.exchanges,
+                )
             {
                 self.bump_version();
             }
@@ -258,113 +252,5 @@ fn check_binding(kind: ExchangeKind, bind: &Bind) -> Result<(), BrokerError> {
         | ExchangeKind::RecentHistory
         | ExchangeKind::FederationUpstream
         | ExchangeKind::Delayed => Ok(()),
-    }
-}
-
-fn binding_key(target: Target, key: String, arguments: &FieldTable) -> BindingKey {
-    let mut bytes = Vec::new();
-    put_table(&mut bytes, arguments);
-    BindingKey {
-        target,
-        key,
-        arguments: bytes,
-    }
-}
-
-impl Vhost {
-    /// Adds a binding. Returns whether it is new.
-    pub(super) fn insert_binding(
-        &mut self,
-        source: &str,
-        target: Target,
-        key: String,
-        arguments: FieldTable,
-    ) -> bool {
-        let Some(state) = self.exchanges.get_mut(source) else {
-            return false;
-        };
-        let key = binding_key(target, key, &arguments);
-        if state.bindings.contains_key(&key) {
-            return false;
-        }
-        Arc::make_mut(&mut state.index).insert(&key.target, &key.key, &arguments, &key.arguments);
-        let sources = self.incoming.entry(key.target.clone()).or_default();
-        *sources.entry(state.exchange.name.clone()).or_default() += 1;
-        state.bindings.insert(key, arguments);
-        true
-    }
-
-    /// Removes a binding. Returns whether it existed.
-    fn remove_binding(
-        &mut self,
-        source: &str,
-        key: &BindingKey,
-        removed: &mut Vec<ExchangeName>,
-    ) -> bool {
-        let Some(state) = self.exchanges.get_mut(source) else {
-            return false;
-        };
-        if state.bindings.remove(key).is_none() {
-            return false;
-        }
-        Arc::make_mut(&mut state.index).remove(&key.target, &key.key, &key.arguments);
-        let name = state.exchange.name.clone();
-        let auto_deleted = state.exchange.auto_delete && state.bindings.is_empty();
-        self.decrement_incoming(&key.target, &name);
-        if auto_deleted {
-            self.remove_exchange(&name, removed);
-        }
-        true
-    }
-
-    /// Decrements the count of bindings from `source` to `target`.
-    pub(super) fn decrement_incoming(&mut self, target: &Target, source: &Arc<str>) {
-        let Some(sources) = self.incoming.get_mut(target) else {
-            return;
-        };
-        if let Some(count) = sources.get_mut(source) {
-            *count -= 1;
-            if *count == 0 {
-                sources.remove(source);
-            }
-        }
-        if sources.is_empty() {
-            self.incoming.remove(target);
-        }
-    }
-
-    /// Removes every binding to `target`. Returns the auto-delete exchanges that have no bindings left.
-    pub(super) fn detach(&mut self, target: &Target) -> Vec<String> {
-        let mut emptied = Vec::new();
-        for source in self.incoming.remove(target).unwrap_or_default().into_keys() {
-            let Some(state) = self.exchanges.get_mut(&*source) else {
-                continue;
-            };
-            let first = BindingKey {
-                target: target.clone(),
-                key: String::new(),
-                arguments: Vec::new(),
-            };
-            let to_target = state.bindings.range(first..).map(|(key, _)| key);
-            let keys: Vec<_> = to_target
-                .take_while(|key| key.target == *target)
-                .cloned()
-                .collect();
-            for key in keys {
-                state.bindings.remove(&key);
-                Arc::make_mut(&mut state.index).remove(&key.target, &key.key, &key.arguments);
-            }
-            if state.exchange.auto_delete && state.bindings.is_empty() {
-                emptied.push(source.to_string());
-            }
-        }
-        emptied
-    }
-
-    /// Removes every binding to `target`, and the auto-delete exchanges that are left without bindings.
-    pub(super) fn unbind_destination(&mut self, target: &Target, removed: &mut Vec<ExchangeName>) {
-        for name in self.detach(target) {
-            self.remove_exchange(&name, removed);
-        }
     }
 }

@@ -220,7 +220,9 @@ impl Topology {
         self.scheduling.pinned.remove(&id);
         if let Some(vhost) = self.vhosts.get_mut(&*record.vhost) {
             vhost.names.remove(record.name.as_bytes());
-            vhost.unbind_destination(&Target::Queue(id), &mut removed.exchanges);
+            vhost
+                .exchanges
+                .unbind_destination(&Target::Queue(id), &mut removed.exchanges);
         }
         removed.queues.push(record);
         self.bump_version();

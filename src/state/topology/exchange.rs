@@ -3,7 +3,6 @@
 //! The checks are RabbitMQ's, in the same order. Deleting an exchange also deletes its incoming and outgoing bindings. The configure
 //! permission is checked before existence, so the caller checks it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::arguments::{equivalent_value, inequivalent};
@@ -14,12 +13,12 @@ use super::exchange_record::{
 use super::federation::MAX_HOPS;
 use super::policy::{Policies, PolicySubject};
 use super::principal::Principal;
-use super::record::{ExchangeName, exchange_title};
+use super::record::exchange_title;
 use super::settings::VhostSettings;
 use super::table::{integer, lookup, text};
 use super::{
-    BindingIndex, ExchangeState, Permission, Resource, Target, Topology, Vhost, default_refused,
-    no_vhost, precondition, refused,
+    ExchangeGraph, Permission, Resource, Topology, Vhost, default_refused, no_vhost, precondition,
+    refused,
 };
 use crate::legacy::TopologyRule;
 use crate::route::HashSource;
@@ -40,25 +39,6 @@ const PREDECLARED: [(&str, ExchangeKind, bool); 7] = [
     ("amq.rabbitmq.trace", ExchangeKind::Topic, true),
 ];
 
-impl ExchangeState {
-    pub(super) fn new(exchange: Exchange) -> Self {
-        Self {
-            index: Arc::new(BindingIndex::new(&exchange)),
-            bindings: BTreeMap::new(),
-            exchange,
-        }
-    }
-
-    /// Returns a copy with only what routing reads.
-    pub(crate) fn copy_for_routing(&self) -> Self {
-        Self {
-            exchange: self.exchange.clone(),
-            bindings: BTreeMap::new(),
-            index: Arc::clone(&self.index),
-        }
-    }
-}
-
 impl Vhost {
     /// An empty vhost, without even the default exchange.
     pub(super) fn bare(name: &str) -> Self {
@@ -66,9 +46,8 @@ impl Vhost {
             name: Arc::from(name),
             settings: VhostSettings::default(),
             policies: Policies::default(),
-            exchanges: BTreeMap::new(),
+            exchanges: ExchangeGraph::default(),
             names: leveret_base::HashMap::default(),
-            incoming: BTreeMap::new(),
         }
     }
 
@@ -91,30 +70,9 @@ impl Vhost {
                 node: NodeId(0),
                 incarnation: 0,
             };
-            vhost
-                .exchanges
-                .insert(exchange.to_owned(), ExchangeState::new(record));
+            vhost.exchanges.insert(record);
         }
         vhost
-    }
-
-    /// Deletes an exchange, its bindings, and any auto-delete exchanges that are left without bindings.
-    pub(super) fn remove_exchange(&mut self, name: &str, removed: &mut Vec<ExchangeName>) {
-        let mut pending = vec![name.to_owned()];
-        while let Some(name) = pending.pop() {
-            let Some(state) = self.exchanges.remove(&name) else {
-                continue;
-            };
-            let source = &state.exchange.name;
-            for key in state.bindings.keys() {
-                self.decrement_incoming(&key.target, source);
-            }
-            removed.push(ExchangeName {
-                vhost: self.name.to_string(),
-                name,
-            });
-            pending.extend(self.detach(&Target::Exchange(source.clone())));
-        }
     }
 }
 
@@ -255,9 +213,7 @@ impl Topology {
         };
         record.set_effective(effective);
         if let Some(vhost) = self.vhosts.get_mut(&declare.vhost) {
-            vhost
-                .exchanges
-                .insert(declare.name, ExchangeState::new(record));
+            vhost.exchanges.insert(record);
         }
         self.bump_version();
         Ok(TopologyReply::Done)
@@ -274,7 +230,7 @@ impl Topology {
             return Err(default_refused());
         }
         if let Some(state) = vhost.exchanges.get(&declare.name) {
-            check_same(&state.exchange, declare)?;
+            check_same(state.record(), declare)?;
             return Ok(true);
         }
         if declare.name.starts_with("amq.") && !is_event_exchange(&declare.name, self.level) {
@@ -340,10 +296,10 @@ impl Topology {
         let title = exchange_title(vhost_name, name);
         let mut removed = Removed::default();
         if let Some(state) = vhost.exchanges.get(name) {
-            if if_unused && !state.bindings.is_empty() {
+            if if_unused && state.bindings().len() > 0 {
                 return Err(precondition(format!("{title} in use")));
             }
-            vhost.remove_exchange(name, &mut removed.exchanges);
+            vhost.exchanges.remove(name, &mut removed.exchanges);
             self.bump_version();
         }
         Ok(TopologyReply::Removed(removed))

@@ -24,6 +24,7 @@ mod deleted;
 mod exchange;
 mod exchange_record;
 mod federation;
+mod graph;
 mod groups;
 mod lease_timeout;
 mod legacy;
@@ -109,8 +110,8 @@ pub use scheduling::{FailoverMode, SchedulingCommand};
 pub use settings::{LimitKind, Parameter, SettingsCommand, VhostSettings};
 pub use traces::TraceMode;
 
-use crate::route::{BindingIndex, QueueTarget, Target};
-use leveret_amqp::FieldTable;
+use crate::graph::{ExchangeGraph, ExchangeState};
+use crate::route::{QueueTarget, Target};
 use leveret_base::{BrokerError, ClusterLevel, ErrorCode, HashMap, QueueId, SessionId, SetId};
 use record::{exchange_title, queue_title};
 
@@ -155,28 +156,9 @@ pub(crate) struct Vhost {
     name: Arc<str>,
     settings: VhostSettings,
     policies: policy::Policies,
-    exchanges: BTreeMap<String, ExchangeState>,
+    exchanges: ExchangeGraph,
     /// Queues by name: the default exchange. Lookup only.
     names: HashMap<Box<[u8]>, QueueTarget>,
-    /// For every destination, its source exchanges and how many bindings come from each.
-    incoming: BTreeMap<Target, BTreeMap<Arc<str>, u32>>,
-}
-
-#[derive(Debug)]
-pub(crate) struct ExchangeState {
-    pub(crate) exchange: Exchange,
-    bindings: BTreeMap<BindingKey, FieldTable>,
-    /// Shared with a message that is being routed in slices, and copied if it changes meanwhile.
-    pub(crate) index: Arc<BindingIndex>,
-}
-
-/// The identity of a binding within its source exchange.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct BindingKey {
-    target: Target,
-    key: String,
-    /// Encoded, so that they have an order.
-    arguments: Vec<u8>,
 }
 
 impl Default for Topology {
@@ -345,7 +327,7 @@ impl Topology {
     #[must_use]
     pub fn exchange(&self, vhost: &str, name: &str) -> Option<&Exchange> {
         let state = self.vhosts.get(vhost)?.exchanges.get(name)?;
-        Some(&state.exchange)
+        Some(state.record())
     }
 
     /// Number of exchanges in all vhosts, including the predeclared ones.
@@ -365,8 +347,8 @@ impl Topology {
         let states = self
             .vhosts
             .values()
-            .flat_map(|vhost| vhost.exchanges.values());
-        states.map(|state| &state.exchange)
+            .flat_map(|vhost| vhost.exchanges.iter());
+        states.map(ExchangeState::record)
     }
 
     /// All bindings: those of the default exchange first (one per queue), then by vhost and source.
@@ -382,7 +364,7 @@ impl Topology {
         let states = self
             .vhosts
             .values()
-            .flat_map(|vhost| vhost.exchanges.values());
+            .flat_map(|vhost| vhost.exchanges.iter());
         implicit.chain(states.flat_map(move |state| self.bindings_in(state)))
     }
 

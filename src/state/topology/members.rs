@@ -125,13 +125,11 @@ impl Topology {
             return removed;
         }
         for vhost in self.vhosts.values_mut() {
-            let owned = vhost.exchanges.iter().filter(|(_, state)| {
-                let exchange = &state.exchange;
+            let owned = vhost.exchanges.names_where(|exchange| {
                 !exchange.durable && exchange.node == node && exchange.incarnation <= incarnation
             });
-            let owned: Vec<String> = owned.map(|(name, _)| name.clone()).collect();
             for name in owned {
-                vhost.remove_exchange(&name, &mut removed.exchanges);
+                vhost.exchanges.remove(&name, &mut removed.exchanges);
             }
         }
         removed

@@ -286,8 +286,7 @@ impl Topology {
         };
         self.policies_version = self.policies_version.wrapping_add(1);
         let mut matcher = PolicyMatcher::new(self.level, changed);
-        for state in vhost.exchanges.values_mut() {
-            let exchange = &mut state.exchange;
+        for exchange in vhost.exchanges.records_mut() {
             let before = exchange.effective.as_deref();
             let found = matcher.effective(
                 &vhost.policies,

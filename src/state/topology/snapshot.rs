@@ -67,8 +67,8 @@ impl Topology {
             vhost.settings.encode(&mut out);
             put_policies(&mut out, vhost);
             out.put_varint(vhost.exchanges.len() as u64);
-            for state in vhost.exchanges.values() {
-                put_exchange(&mut out, &state.exchange);
+            for state in vhost.exchanges.iter() {
+                put_exchange(&mut out, state.record());
             }
         }
         out.put_varint(self.users.users().len() as u64);
@@ -82,7 +82,7 @@ impl Topology {
         for state in self
             .vhosts
             .values()
-            .flat_map(|vhost| vhost.exchanges.values())
+            .flat_map(|vhost| vhost.exchanges.iter())
         {
             put_bindings(&mut out, state);
         }
@@ -156,8 +156,7 @@ impl Topology {
             }
             for _ in 0..reader.varint()? {
                 let exchange = get_exchange(reader, vhost.name.clone())?;
-                let name = exchange.name.to_string();
-                vhost.exchanges.insert(name, ExchangeState::new(exchange));
+                vhost.exchanges.insert(exchange);
             }
             topology.vhosts.insert(name, vhost);
         }
@@ -201,8 +200,7 @@ impl Topology {
     fn read_bindings(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
         let queues = &self.queues;
         for vhost in self.vhosts.values_mut() {
-            let sources: Vec<String> = vhost.exchanges.keys().cloned().collect();
-            for source in sources {
+            for source in vhost.exchanges.names_where(|_| true) {
                 for _ in 0..reader.varint()? {
                     let target = match reader.u8()? {
                         0 => {
@@ -212,14 +210,14 @@ impl Topology {
                         }
                         1 => {
                             let state = vhost.exchanges.get(&reader.text()?);
-                            state.map(|state| Target::Exchange(state.exchange.name.clone()))
+                            state.map(|state| Target::Exchange(state.record().name.clone()))
                         }
                         other => return Err(CodecError::UnknownTag(other)),
                     };
                     let target = target.ok_or(CodecError::Inconsistent)?;
                     let key = reader.text()?;
                     let arguments = get_table(reader)?;
-                    vhost.insert_binding(&source, target, key, arguments);
+                    vhost.exchanges.bind(&source, target, key, arguments);
                 }
             }
         }
@@ -249,9 +247,9 @@ fn get_policies(reader: &mut Reader<'_>, vhost: &mut Vhost) -> Result<(), CodecE
 }
 
 fn put_bindings(out: &mut Vec<u8>, state: &ExchangeState) {
-    out.put_varint(state.bindings.len() as u64);
-    for (key, arguments) in &state.bindings {
-        match &key.target {
+    out.put_varint(state.bindings().len() as u64);
+    for (target, key, arguments) in state.bindings() {
+        match target {
             Target::Queue(id) => {
                 out.put_u8(0);
                 out.put_varint(id.0);
@@ -261,7 +259,7 @@ fn put_bindings(out: &mut Vec<u8>, state: &ExchangeState) {
                 out.put_blob(name.as_bytes());
             }
         }
-        out.put_blob(key.key.as_bytes());
+        out.put_blob(key.as_bytes());
         put_table(out, arguments);
     }
 }

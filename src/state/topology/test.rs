@@ -4,7 +4,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::route::RouteInput;
-use leveret_amqp::{AMQPValue, LongString, RawProperties};
+use leveret_amqp::{
+    FieldTable, {AMQPValue, LongString, RawProperties},
+};
 use leveret_base::Millis;
 use leveret_base::coding::Reader;
 use leveret_queue::Meta;

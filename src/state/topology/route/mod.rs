@@ -10,7 +10,7 @@ mod headers;
 mod spread;
 mod topic;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use self::headers::HeaderBindings;
@@ -18,8 +18,8 @@ use self::spread::{WeightedTargets, hash};
 use self::topic::{STEPS_MAX, Trie};
 use crate::delayed::DELAYED_PREFIX;
 use crate::{
-    Exchange, ExchangeKind, ExchangeState, HopLimit, Topology, Vhost, history_queue, no_exchange,
-    precondition,
+    Exchange, ExchangeGraph, ExchangeKind, ExchangeState, HopLimit, Topology, Vhost, history_queue,
+    no_exchange, precondition,
 };
 use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
 use leveret_base::{BrokerError, HashMap, QueueId, SetId};
@@ -182,7 +182,7 @@ impl BindingIndex {
 /// missed by both.
 #[derive(Debug)]
 pub struct SlicedRoute {
-    exchanges: BTreeMap<String, ExchangeState>,
+    exchanges: ExchangeGraph,
     progress: RouteProgress,
     /// The queues that earlier slices have found.
     queues: Vec<QueueId>,
@@ -268,13 +268,13 @@ impl<'a> Traversal<'a, '_> {
     /// Returns the first exchange that is not done. The message's own exchange is not in the list, because that would allocate.
     fn current_exchange(
         &mut self,
-        exchanges: &'a BTreeMap<String, ExchangeState>,
+        exchanges: &'a ExchangeGraph,
         first: &'a ExchangeState,
     ) -> Option<&'a ExchangeState> {
         while let Some(index) = self.progress.done.checked_sub(1) {
             let name = self.progress.exchanges.get(index)?;
-            match exchanges.get(&**name) {
-                Some(state) if *name != first.exchange.name => return Some(state),
+            match exchanges.get(name) {
+                Some(state) if *name != first.record().name => return Some(state),
                 _ => self.progress.finish_exchange(),
             }
         }
@@ -360,12 +360,9 @@ impl Topology {
     pub fn begin_sliced_route(&self, vhost: &str) -> SlicedRoute {
         let exchanges = self
             .vhost(vhost)
-            .into_iter()
-            .flat_map(|vhost| &vhost.exchanges);
+            .map(|vhost| vhost.exchanges.copy_for_routing());
         SlicedRoute {
-            exchanges: exchanges
-                .map(|(name, state)| (name.clone(), state.copy_for_routing()))
-                .collect(),
+            exchanges: exchanges.unwrap_or_default(),
             progress: RouteProgress::default(),
             queues: Vec::new(),
         }
@@ -400,7 +397,7 @@ impl Topology {
     fn take_slice(
         &self,
         input: &RouteInput<'_>,
-        exchanges: Option<&BTreeMap<String, ExchangeState>>,
+        exchanges: Option<&ExchangeGraph>,
         out: &mut Vec<QueueTarget>,
         progress: &mut RouteProgress,
         steps: usize,
@@ -418,7 +415,7 @@ impl Topology {
         &'a self,
         input: &RouteInput<'_>,
         is_delayed: bool,
-        exchanges: Option<&'a BTreeMap<String, ExchangeState>>,
+        exchanges: Option<&'a ExchangeGraph>,
         out: &mut Vec<QueueTarget>,
         progress: &mut RouteProgress,
         mut budget: StepBudget,
@@ -447,18 +444,18 @@ impl Topology {
             added: (input.keys.len() > 1).then(BTreeSet::new),
         };
         while let Some(state) = walk.current_exchange(exchanges, first) {
-            let is_topic = matches!(*state.index, BindingIndex::Topic(_));
+            let is_topic = matches!(state.index(), BindingIndex::Topic(_));
             if !is_topic && !budget.spend(input.keys.len()) {
-                return Err(NoRoute::OutOfSteps(&state.exchange));
+                return Err(NoRoute::OutOfSteps(state.record()));
             }
-            let holding = self.open_delayed_queue(&state.exchange);
+            let holding = self.open_delayed_queue(state.record());
             result.reaches_delayed |= holding.is_some();
-            match &*state.index {
+            match state.index() {
                 _ if is_delayed && holding.is_some() => {
                     walk.out.extend(holding);
                     walk.progress.found = true;
                 }
-                BindingIndex::Direct(_) if state.exchange.name.is_empty() => {
+                BindingIndex::Direct(_) if state.record().name.is_empty() => {
                     let found = queues_named(vhost, input.keys);
                     let before = walk.out.len();
                     walk.out.extend(found);
@@ -471,10 +468,10 @@ impl Topology {
                 }
                 BindingIndex::Fanout(targets) => {
                     walk.add_targets(targets);
-                    if state.exchange.kind == ExchangeKind::RecentHistory {
+                    if state.record().kind == ExchangeKind::RecentHistory {
                         result.cacheable = false;
                         let history =
-                            vhost.queue_named(history_queue(&state.exchange.name).as_bytes());
+                            vhost.queue_named(history_queue(&state.record().name).as_bytes());
                         if let Some(history) =
                             history.filter(|_| should_store_in_history(input.properties))
                         {
@@ -497,7 +494,7 @@ impl Topology {
                         let left =
                             steps.and_then(|steps| trie.matches(key, steps, &mut paused, found));
                         walk.progress.paused = paused;
-                        budget.left = left.ok_or(NoRoute::OutOfSteps(&state.exchange))?;
+                        budget.left = left.ok_or(NoRoute::OutOfSteps(state.record()))?;
                         walk.progress.keys_done += 1;
                     }
                 }
@@ -529,7 +526,7 @@ impl Topology {
                 }
             }
             let alternate = state
-                .exchange
+                .record()
                 .alternate
                 .as_deref()
                 .filter(|_| !walk.progress.found);
