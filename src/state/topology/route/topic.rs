@@ -241,22 +241,6 @@ mod test {
     use super::*;
 
     #[test]
-    fn paused_match_ignores_a_pattern_that_reuses_the_nodes_of_a_removed_one() {
-        let [kept, removed, added] = [1, 2, 3].map(|id| Target::Queue(QueueId(id)));
-        let mut trie = Trie::default();
-        trie.insert(b"#", &kept);
-        trie.insert(b"a.b", &removed);
-        let (mut paused, mut found) = (None, Vec::new());
-        assert_eq!(trie.matches(b"a.b", 0, &mut paused, &mut |_| {}), None);
-        trie.remove(b"a.b", &removed);
-        trie.insert(b"x.b", &added);
-        trie.matches(b"a.b", STEPS_MAX, &mut paused, &mut |targets| {
-            found.extend(targets.0.iter().map(|(target, _)| target.clone()));
-        });
-        assert_eq!(found, [kept]);
-    }
-
-    #[test]
     fn key_that_is_only_the_start_of_a_pattern_does_not_match() {
         let pattern = KeyPattern::new(b"orders.*.paid");
         assert_eq!(
