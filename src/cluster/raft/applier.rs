@@ -21,8 +21,9 @@ use super::receiving::ReceivedSnapshot;
 use super::repair::repair_segment;
 use super::shared::GroupShared;
 use super::snapshot::{DurableSnapshot, SnapshotHandle, SnapshotSource, blocking, decode, encode};
+use super::store::{EntryCursor, LogStore};
 use super::types::{
-    EntryContent, LogId, ProposedPayload, RaftTypes, Snapshot, SnapshotMeta, StoredMembers,
+    Entry, EntryContent, LogId, ProposedPayload, RaftTypes, Snapshot, SnapshotMeta, StoredMembers,
 };
 use leveret_log::LogError;
 
@@ -64,6 +65,22 @@ impl Applier {
                 self.members = StoredMembers::new(Some(id), members.clone());
             }
         }
+    }
+
+    /// Reads an entry whose payload the [store](super::store) has left out. `cursor` serves the entries that follow it.
+    async fn read_again(&self, id: LogId, cursor: &mut Option<EntryCursor>) -> io::Result<Entry> {
+        let cursor = cursor.get_or_insert_with(|| {
+            let end = self.shared.log.last().map_or(0, |(last, _)| last + 1);
+            EntryCursor::new(LogStore::new(Arc::clone(&self.shared)), id.index, end)
+        });
+        let entry = cursor.next().await.transpose()?;
+        let entry = entry.filter(|entry| entry.log_id == id);
+        entry.ok_or_else(|| {
+            io::Error::other(format!(
+                "the committed entry {} is not in the log",
+                id.index
+            ))
+        })
     }
 
     /// Installs a received snapshot's files: first the pages, then the log and the snapshot atomically.
@@ -114,8 +131,15 @@ impl RaftStateMachine<RaftTypes> for Applier {
     where
         Strm: Stream<Item = Result<EntryResponder<RaftTypes>, io::Error>> + Unpin + Send,
     {
+        let mut left_out = None;
         while let Some(item) = entries.next().await {
-            let (entry, responder) = item?;
+            let (mut entry, responder) = item?;
+            let is_left_out =
+                matches!(&entry.payload, EntryContent::Normal(payload) if payload.0.is_empty());
+            if is_left_out || left_out.is_some() {
+                // This is rare, and its future would enlarge that of every call.
+                entry = Box::pin(self.read_again(entry.log_id, &mut left_out)).await?;
+            }
             self.apply_one(entry.log_id, &entry.payload);
             let new_term =
                 Some(entry.log_id.leader_id.term) != self.applied.map(|id| id.leader_id.term);

@@ -7,6 +7,9 @@
 //! A read never returns a gap. An empty result for a non-empty range is an error, unless the log ends before the range. A failed write
 //! stops the replica permanently. One read returns at most [`READ_BYTES_MAX`] of payload, except for the range that openraft requests at
 //! startup.
+//!
+//! openraft collects all committed entries before it applies the first, which after a crash is the whole log since the last snapshot. Their
+//! stream therefore leaves out the payloads beyond [`APPLY_BYTES_MAX`], and the applier reads those when it reaches them.
 
 use std::fmt::Debug;
 use std::io;
@@ -22,13 +25,16 @@ use super::codec;
 use super::repair::repair_segment;
 use super::shared::GroupShared;
 use super::snapshot::blocking;
-use super::types::{Entry, LogId, RaftTypes, Vote};
+use super::types::{Entry, EntryContent, LogId, RaftTypes, Vote};
 use leveret_base::coding::Reader;
 use leveret_log::{LogError, Record};
 use leveret_runtime::inline::run_woken;
 
 /// Payload bytes one read returns at most, but always at least one entry.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// Payload bytes that a stream of committed entries holds at most.
+const APPLY_BYTES_MAX: usize = 2 * READ_BYTES_MAX;
 
 /// openraft's log store and log reader, which are both handles to the same log.
 #[derive(Clone)]
@@ -145,36 +151,52 @@ fn clamp_to_log(shared: &GroupShared, range: &impl RangeBounds<u64>) -> (u64, u6
     (start.max(first), end.min(next))
 }
 
-struct EntryCursor {
+/// Reads consecutive entries, one chunk at a time.
+pub(super) struct EntryCursor {
     store: LogStore,
     next: u64,
     end: u64,
     ready: std::vec::IntoIter<Entry>,
 }
 
-async fn next_entry(mut cursor: EntryCursor) -> Option<(io::Result<Entry>, EntryCursor)> {
-    loop {
-        if let Some(entry) = cursor.ready.next() {
-            return Some((Ok(entry), cursor));
+impl EntryCursor {
+    pub fn new(store: LogStore, next: u64, end: u64) -> Self {
+        Self {
+            store,
+            next,
+            end,
+            ready: Vec::new().into_iter(),
         }
-        if cursor.next >= cursor.end {
-            return None;
+    }
+
+    /// Returns `None` at the end, and after an error.
+    pub async fn next(&mut self) -> Option<io::Result<Entry>> {
+        if self.ready.as_slice().is_empty() && self.next < self.end {
+            let error = match self.store.read_chunk(self.next, self.end).await {
+                Ok(chunk) if chunk.is_empty() => {
+                    io::Error::other(format!("entry {} is not in the log", self.next))
+                }
+                Ok(chunk) => {
+                    self.next += chunk.len() as u64;
+                    self.ready = chunk.into_iter();
+                    return self.ready.next().map(Ok);
+                }
+                Err(error) => error,
+            };
+            self.end = self.next;
+            return Some(Err(error));
         }
-        match cursor.store.read_chunk(cursor.next, cursor.end).await {
-            Ok(chunk) if chunk.is_empty() => {
-                let error = format!("entry {} is not in the log", cursor.next);
-                cursor.end = cursor.next;
-                return Some((Err(io::Error::other(error)), cursor));
-            }
-            Ok(chunk) => {
-                cursor.next += chunk.len() as u64;
-                cursor.ready = chunk.into_iter();
-            }
-            Err(error) => {
-                cursor.end = cursor.next;
-                return Some((Err(error), cursor));
-            }
+        self.ready.next().map(Ok)
+    }
+}
+
+/// Empties the payload of an entry if the `bytes` before it have reached [`APPLY_BYTES_MAX`].
+fn leave_out_excess(entry: &mut Entry, bytes: &mut usize) {
+    if let EntryContent::Normal(payload) = &mut entry.payload {
+        if *bytes >= APPLY_BYTES_MAX {
+            payload.0 = Bytes::new();
         }
+        *bytes += payload.0.len();
     }
 }
 
@@ -208,13 +230,14 @@ impl RaftLogReader<RaftTypes> for LogStore {
             // The core may apply entries whose append has just failed. Report an error for them, not the end of the log.
             (next, end) = bounds(&range);
         }
-        let cursor = EntryCursor {
-            store: self.clone(),
-            next,
-            end,
-            ready: Vec::new().into_iter(),
-        };
-        stream::unfold(cursor, next_entry)
+        let cursor = EntryCursor::new(self.clone(), next, end);
+        stream::unfold((cursor, 0), |(mut cursor, mut bytes)| async move {
+            let mut entry = cursor.next().await?;
+            if let Ok(entry) = &mut entry {
+                leave_out_excess(entry, &mut bytes);
+            }
+            Some((entry, (cursor, bytes)))
+        })
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -230,8 +253,8 @@ impl RaftLogReader<RaftTypes> for LogStore {
             return Ok(Vec::new());
         }
         let entries = self.read_available(start, end).await;
-        // A replication stream can still ask for entries that were purged after openraft had abandoned its request. An error would stop
-        // the node, whereas an empty result makes the stream send a heartbeat.
+        // Installing a snapshot purges the log without openraft's command, so an abandoned replication stream may still read. An error
+        // would stop the node, whereas an empty result makes the stream send a heartbeat.
         let is_purged = || self.0.log.purged().is_some_and(|(index, _)| start <= index);
         match entries {
             Err(_) if is_purged() && !self.0.log.poisoned() => Ok(Vec::new()),

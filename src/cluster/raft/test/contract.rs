@@ -3,11 +3,12 @@
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{TryStreamExt, stream};
 use openraft::RaftSnapshotBuilder;
-use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
+use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use parking_lot::Mutex;
 
 use super::super::applier::{Applier, log_contains};
@@ -72,6 +73,42 @@ async fn replication_that_reads_purged_entries_gets_none_instead_of_an_error() {
     let purged = store.limited_get_log_entries(4, 10).await.unwrap();
     let kept = store.limited_get_log_entries(5, 10).await.unwrap();
     assert_eq!((purged.len(), kept.len()), (0, 5));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn long_committed_range_is_applied_whole_but_not_held_in_memory() {
+    const PAYLOAD_BYTES: usize = 1 << 20;
+    let dir = tempfile::tempdir().unwrap();
+    let shared = opened(dir.path()).await;
+    let large = |index| {
+        let mut bytes = payload(index).to_vec();
+        bytes.resize(PAYLOAD_BYTES, 0);
+        Entry {
+            log_id: log_id(1, index),
+            payload: EntryContent::Normal(ProposedPayload(bytes.into())),
+        }
+    };
+    let mut store = LogStore::new(Arc::clone(&shared));
+    store.blocking_append((10..40).map(large)).await.unwrap();
+    let collected: Vec<_> = store
+        .entries_stream(10..40)
+        .await
+        .try_collect()
+        .await
+        .unwrap();
+    let held = collected
+        .iter()
+        .map(|entry| entry_record(entry.clone()).1.len());
+    assert_eq!(held.sum::<usize>(), 8 * PAYLOAD_BYTES);
+    let entries = stream::iter(collected.into_iter().map(|entry| Ok((entry, None))));
+    Applier::new(Arc::clone(&shared))
+        .apply(entries)
+        .await
+        .unwrap();
+    assert_eq!(
+        shared.replay_bytes.load(Ordering::Relaxed),
+        30 * PAYLOAD_BYTES as u64
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
