@@ -19,6 +19,9 @@ const CAUGHT_UP_LAG_MAX: u64 = 256;
 pub(super) const LEARNER_SILENCE_MAX: Duration = Duration::from_secs(10);
 /// Leadership is transferred only to a node that answered within this time.
 const RECENT_CONTACT: Duration = Duration::from_secs(1);
+/// A leader yields only to a follower that stores the leader's entries within this time.
+const STORED_WITHIN: Duration = Duration::from_millis(500);
+const STORED_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// A new leader waits this long before it yields to the preferred one, which may still be unhealthy.
 const YIELD_AFTER: Duration = Duration::from_secs(5);
 /// A step that takes longer is repeated later, so that one group without quorum does not delay the others.
@@ -160,7 +163,9 @@ impl VoterChanges {
             true => preferred.filter(|leader| *leader != own && led_for >= YIELD_AFTER),
             false => preferred.or_else(|| desired.voters.iter().copied().find(can_lead)),
         };
-        if let Some(successor) = successor {
+        if let Some(successor) = successor
+            && (!desired.voters.contains(&own) || stores_in_time(group, successor, last).await)
+        {
             return group.transfer_leadership(successor).await;
         }
         let is_obsolete = |node: &&NodeId| {
@@ -175,4 +180,14 @@ impl VoterChanges {
             None => Ok(()),
         }
     }
+}
+
+/// Returns whether a follower soon has the entries up to `last` on its disk. It answers heartbeats even while its disk is stalled.
+async fn stores_in_time(group: &Group, follower: NodeId, last: u64) -> bool {
+    let stored = async {
+        while group.replication().get(&follower).copied().flatten() < Some(last) {
+            tokio::time::sleep(STORED_CHECK_INTERVAL).await;
+        }
+    };
+    timeout(STORED_WITHIN, stored).await.is_ok()
 }
