@@ -14,7 +14,7 @@
 //! | A disk write takes over `stall_limit`, and a voter is reachable | Not `leading` in this term; transfer to the best voter |
 //! | No quorum contact for `stuck_limit` | Transfer to the best voter, which stops heartbeats so that the others can elect a leader |
 //! | Proposals are pending, but nothing is applied for `stuck_limit` | The same |
-//! | No voter accepted the transfer | Retry it |
+//! | No voter accepted the transfer, and no election has ended the term | Retry it |
 //! | A follower has no contact with the leader for `stuck_limit` | Report no leader until contact resumes |
 //!
 //! The monitor only ever gives up leadership. openraft alone elects leaders and resolves proposals in flight.

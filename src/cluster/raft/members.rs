@@ -54,6 +54,7 @@ fn members(stored: &StoredMembers) -> Members {
 }
 
 /// See [`Group::last_contact`]. Contact is an answered append or Raft heartbeat, or an accepted claim of a [quiet](super::quiet) leader.
+/// It does not show that the member's disk works.
 pub(super) fn last_contact(shared: &GroupShared, raft: &Raft<RaftTypes, Applier>) -> LastContact {
     let metrics = raft.metrics();
     let current = metrics.borrow_watched();

@@ -5,8 +5,8 @@
 //!
 //! A learner never starts an election, so a heartbeat that tells it nothing new is sent less often than to a voter.
 //!
-//! An undecodable response counts as a failure. Every call has a timeout, after which the core sees a failure and retries. The receiving
-//! side is in [`super::request_handler`].
+//! An undecodable response counts as a failure. Every call has a timeout, which for heartbeats is that of appends. After it, the core sees
+//! a failure and retries. The receiving side is in [`super::request_handler`].
 
 use std::future::Future;
 use std::sync::Arc;

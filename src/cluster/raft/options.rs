@@ -42,7 +42,7 @@ pub struct GroupOptions {
     pub snapshot_every: Duration,
     /// Bytes of log kept before a snapshot, so that a briefly unreachable member can catch up from the log.
     pub keep_log_bytes: u64,
-    /// The leader's heartbeat interval, which is also the resolution of all timeouts.
+    /// The leader's heartbeat interval.
     pub heartbeat: Duration,
     /// Minimum time without contact with the leader before a follower starts an election.
     pub election_timeout_min: Duration,
@@ -88,8 +88,8 @@ impl GroupOptions {
         }
     }
 
-    /// Sets the heartbeat interval and scales the other timeouts with it. A heartbeat that is not answered within one interval counts as
-    /// lost, so distant sites need a longer one. All members must use the same value.
+    /// Sets the heartbeat interval and scales the other timeouts with it, so distant sites need a longer one.
+    /// All members must use the same value.
     #[must_use]
     pub fn with_heartbeat(mut self, heartbeat: Duration) -> Self {
         self.heartbeat = heartbeat;
