@@ -23,6 +23,11 @@ use super::replica::{Deadline, SetReplica};
 /// Dead entries are swept after this many bytes or entries have been added, or as many as the last sweep kept if that is more.
 const SWEEP_BYTES: usize = 1024 * 1024;
 const SWEEP_ENTRIES: usize = 1024;
+/// A set that holds more than this many bytes is also swept by time, because a memory alarm keeps publishers from adding entries.
+const TIMED_SWEEP_BYTES: usize = 4 * SWEEP_BYTES;
+/// The pause between those sweeps: at least a second, and so long that they take about one percent of a core.
+const TIMED_SWEEP_PAUSE_MIN: Duration = Duration::from_secs(1);
+const TIMED_SWEEP_PAUSE_PER_ENTRY: Duration = Duration::from_micros(10);
 
 /// An in-memory, unreplicated set for this node's exclusive and non-durable queues.
 pub struct LocalSet {
@@ -50,6 +55,8 @@ struct Inner {
     last: Millis,
     /// Entries that had no live message at the last sweep. The next sweep drops them.
     dead_at_last_sweep: BTreeSet<u64>,
+    /// The size of all entries in memory.
+    held_bytes: usize,
     unswept_bytes: usize,
     unswept_entries: usize,
     sweep_at_bytes: usize,
@@ -69,6 +76,7 @@ impl LocalSet {
             index: 0,
             last: Millis(0),
             dead_at_last_sweep: BTreeSet::new(),
+            held_bytes: 0,
             unswept_bytes: 0,
             unswept_entries: 0,
             sweep_at_bytes: SWEEP_BYTES,
@@ -112,6 +120,7 @@ impl LocalSet {
         inner.index += 1;
         self.store.0.lock().insert(inner.index, payload.clone());
         inner.replica.apply_entry(inner.index, &payload);
+        inner.held_bytes += payload.len();
         inner.unswept_bytes += payload.len();
         inner.unswept_entries += 1;
         if inner.unswept_bytes >= inner.sweep_at_bytes
@@ -135,6 +144,8 @@ impl LocalSet {
             let newly_dead = !dead_at_last_sweep.contains(index);
             if newly_dead {
                 inner.dead_at_last_sweep.insert(*index);
+            } else {
+                inner.held_bytes -= payload.len();
             }
             newly_dead
         });
@@ -155,8 +166,30 @@ impl LocalSet {
         read(&self.inner.lock().replica)
     }
 
-    /// Sends a tick at each deadline of the state machine, until the node stops.
+    /// Runs the set's timers until the node stops.
     pub async fn run(self: Arc<Self>, supervisor: Supervisor) {
+        tokio::select! {
+            biased;
+            () = supervisor.stopping() => {}
+            () = self.tick_at_deadlines() => {}
+            () = self.sweep_by_time() => {}
+        }
+    }
+
+    async fn sweep_by_time(&self) {
+        loop {
+            let entries = u32::try_from(self.store.0.lock().len()).unwrap_or(u32::MAX);
+            tokio::time::sleep(TIMED_SWEEP_PAUSE_MIN.max(TIMED_SWEEP_PAUSE_PER_ENTRY * entries))
+                .await;
+            let inner = &mut *self.inner.lock();
+            let has_changed = inner.unswept_entries > 0 || !inner.dead_at_last_sweep.is_empty();
+            if has_changed && inner.held_bytes > TIMED_SWEEP_BYTES {
+                self.sweep(inner);
+            }
+        }
+    }
+
+    async fn tick_at_deadlines(&self) {
         loop {
             let wait = self.deadline.get().map(|at| at.since(SystemClock.now()).0);
             if wait == Some(0) {
@@ -174,8 +207,67 @@ impl LocalSet {
             tokio::select! {
                 () = sleep => {}
                 () = self.deadline.earlier() => {}
-                () = supervisor.stopping() => return,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use leveret_base::{NodeId, PipeId, QueueId, SetId};
+    use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
+    use leveret_queue::set::SetMachine;
+
+    use super::*;
+    use crate::registry::Registry;
+    use crate::replica::SetEffects;
+    use crate::ring::EventRing;
+
+    #[tokio::test(start_paused = true)]
+    async fn memory_of_a_purged_backlog_is_freed_without_further_entries() {
+        let (node, queue) = (NodeId(1), QueueId(1));
+        let pipe = PipeId {
+            node,
+            incarnation: 1,
+        };
+        let outbox = Arc::new(Outbox::new(SetId::local(node), pipe));
+        let (effects, _receiver) = SetEffects::channel(8);
+        let (registry, ring) = (
+            Arc::new(Registry::new(pipe)),
+            Arc::new(EventRing::for_all(node)),
+        );
+        let replica = SetReplica::new(
+            SetMachine::local(),
+            Arc::clone(&outbox),
+            registry,
+            effects,
+            ring,
+        );
+        let set = Arc::new(LocalSet::new(Arc::clone(&outbox), replica));
+        tokio::spawn(Arc::clone(&set).run(Supervisor::default()));
+        outbox.push(&Command::OpenPipe);
+        outbox.push(&Command::Create {
+            queue,
+            config: Box::default(),
+        });
+        let parts = MessageParts {
+            flags: MessageFlags::default(),
+            exchange: b"",
+            routing_key: b"q",
+            bcc_keys: &[],
+            properties: &[],
+            body: &[Bytes::from(vec![0; SWEEP_BYTES])],
+        };
+        for _ in 0..20 {
+            outbox.publish(&Arc::default(), &[queue], PublishOptions::default(), &parts);
+            set.kick();
+        }
+        let held = || set.store.0.lock().values().map(Bytes::len).sum::<usize>();
+        tokio::time::sleep(TIMED_SWEEP_PAUSE_MIN * 3).await;
+        assert!(held() > 20 * SWEEP_BYTES);
+        outbox.push(&Command::Purge { queue });
+        set.kick();
+        tokio::time::sleep(TIMED_SWEEP_PAUSE_MIN * 3).await;
+        assert_eq!(held(), 0);
     }
 }
