@@ -1,10 +1,11 @@
-//! A node is paused until the cluster has declared it lost. Its clients go on when it returns.
+//! What happens to the leases of a node that is paused or killed, and then returns.
 
 use std::time::Duration;
 
 use compat_tests::cluster::{ClusterSpec, TestCluster};
 use compat_tests::{eventually, skip_on_external_broker};
-use lapin::options::{BasicAckOptions, BasicGetOptions};
+use futures_util::StreamExt;
+use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicGetOptions, QueueDeclareOptions};
 use lapin::types::FieldTable;
 use serde_json::json;
 
@@ -62,4 +63,43 @@ async fn message_of_a_get_that_waited_on_a_lost_node_can_be_acknowledged() {
     cluster.unpause(2);
     let _keeps_channel_open = acknowledged.await.unwrap();
     await_count("messages", 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_ack_deliveries_from_another_nodes_memory_do_not_return_after_a_crash() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = TestCluster::start();
+    let owner = connect(&cluster.url(0)).await;
+    let channel = channel_with_queue(&owner, "other", FieldTable::default()).await;
+    let declare = async || {
+        let declared = channel.queue_declare(
+            "jobs".into(),
+            QueueDeclareOptions::default(),
+            FieldTable::default(),
+        );
+        declared.await.unwrap()
+    };
+    declare().await;
+    assert!(publish_confirmed(&channel, "jobs", b"job").await.unwrap());
+    let worker = connect(&cluster.url(1)).await;
+    let worker = channel_with_queue(&worker, "other", FieldTable::default()).await;
+    let no_ack = BasicConsumeOptions {
+        no_ack: true,
+        ..BasicConsumeOptions::default()
+    };
+    let consuming = worker.basic_consume("jobs".into(), "".into(), no_ack, FieldTable::default());
+    consuming.await.unwrap().next().await.unwrap().unwrap();
+    cluster.kill(1);
+    cluster.spawn(1);
+    let consumer_gone = async {
+        while declare().await.consumer_count() > 0 {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(WAIT_TIMEOUT, consumer_gone)
+        .await
+        .unwrap();
+    assert_eq!(declare().await.message_count(), 0);
 }
