@@ -6,9 +6,10 @@
 //! A route in slices keeps the bindings with which it began. Each vhost has one such route at a time, so that at most one old copy of its
 //! bindings exists.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use leveret_base::QueueId;
 use leveret_topology::Topology;
 use leveret_topology::route::{QueueTarget, RouteInput, SlicedRoute};
 
@@ -76,38 +77,72 @@ impl LetterRoute {
     }
 }
 
-/// The messages whose routing needs more slices. Vhosts take turns, and each finishes one message before it begins the next.
-pub(crate) struct UnfinishedRoutes<T>(VecDeque<(Arc<str>, VecDeque<(T, LetterRoute)>)>);
+/// The waiting messages of each source queue of a vhost. The first queue is served next.
+type QueueTurns<T> = VecDeque<(QueueId, VecDeque<(T, LetterRoute)>)>;
+
+/// The messages whose routing needs more slices. Vhosts take turns by slices, and the queues of a vhost by whole messages.
+pub(crate) struct UnfinishedRoutes<T> {
+    /// The route in progress of each vhost that has one.
+    current: VecDeque<(Arc<str>, T, LetterRoute)>,
+    /// Has an entry for each vhost that has a route in progress, or whose route was the last to get a slice.
+    waiting: BTreeMap<Arc<str>, QueueTurns<T>>,
+    /// The vhost whose route was the last to get a slice, unless that route has been pushed again.
+    last_served: Option<Arc<str>>,
+}
 
 impl<T> UnfinishedRoutes<T> {
     pub fn new() -> Self {
-        Self(VecDeque::new())
+        Self {
+            current: VecDeque::new(),
+            waiting: BTreeMap::new(),
+            last_served: None,
+        }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.waiting.is_empty()
     }
 
-    pub fn push(&mut self, vhost: &Arc<str>, message: T, route: LetterRoute) {
-        match self.0.iter_mut().find(|(name, _)| name == vhost) {
-            Some((_, waiting)) if matches!(route.stage, RouteStage::Sliced(..)) => {
-                waiting.push_front((message, route));
-            }
-            Some((_, waiting)) => waiting.push_back((message, route)),
-            None => self
-                .0
-                .push_back((Arc::clone(vhost), [(message, route)].into())),
+    /// Adds a new message, or puts back the one that [`Self::pop`] has just returned.
+    pub fn push(&mut self, vhost: &Arc<str>, queue: QueueId, message: T, route: LetterRoute) {
+        if matches!(route.stage, RouteStage::Sliced(..)) {
+            self.last_served = None;
+        } else if let Some(turns) = self.waiting.get_mut(vhost) {
+            return match turns.iter_mut().find(|(id, _)| *id == queue) {
+                Some((_, messages)) => messages.push_back((message, route)),
+                None => turns.push_back((queue, [(message, route)].into())),
+            };
         }
+        self.waiting.entry(Arc::clone(vhost)).or_default();
+        self.current.push_back((Arc::clone(vhost), message, route));
     }
 
     /// Removes the message that gets the next slice.
     pub fn pop(&mut self) -> Option<(T, LetterRoute)> {
-        let (vhost, mut waiting) = self.0.pop_front()?;
-        let next = waiting.pop_front();
-        if !waiting.is_empty() {
-            self.0.push_back((vhost, waiting));
+        if let Some(vhost) = self.last_served.take() {
+            self.begin_next(vhost);
         }
-        next
+        let (vhost, message, route) = self.current.pop_front()?;
+        self.last_served = Some(vhost);
+        Some((message, route))
+    }
+
+    fn begin_next(&mut self, vhost: Arc<str>) {
+        let Some(turns) = self.waiting.get_mut(&vhost) else {
+            return;
+        };
+        let Some((queue, mut messages)) = turns.pop_front() else {
+            self.waiting.remove(&vhost);
+            return;
+        };
+        self.current.extend(
+            messages
+                .pop_front()
+                .map(|(message, route)| (vhost, message, route)),
+        );
+        if !messages.is_empty() {
+            turns.push_back((queue, messages));
+        }
     }
 }
 
@@ -116,22 +151,40 @@ mod test {
     use super::*;
 
     #[test]
-    fn vhosts_take_turns_and_each_continues_the_route_that_it_has_begun() {
+    fn vhosts_take_turns_by_slices_and_their_queues_by_messages() {
         let topology = Topology::new();
         let mut routes = UnfinishedRoutes::new();
-        for (vhost, name) in [("a", "a1"), ("a", "a2"), ("b", "b1")] {
-            routes.push(&vhost.into(), (vhost, name), LetterRoute::new(true));
+        let messages = [
+            ("a", 1, "a1"),
+            ("a", 1, "a2"),
+            ("a", 1, "a3"),
+            ("a", 2, "other"),
+            ("b", 3, "b1"),
+        ];
+        for message @ (vhost, queue, _) in messages {
+            routes.push(
+                &vhost.into(),
+                QueueId(queue),
+                message,
+                LetterRoute::new(true),
+            );
         }
         let mut served = Vec::new();
-        while let Some(((vhost, name), mut route)) = routes.pop() {
+        while let Some((message @ (vhost, queue, name), mut route)) = routes.pop() {
             // Each message takes two slices.
             if !served.contains(&name) {
                 let sliced = Box::new(topology.begin_sliced_route(vhost));
                 route.stage = RouteStage::Sliced(InputSummary::default(), sliced);
-                routes.push(&vhost.into(), (vhost, name), route);
+                routes.push(&vhost.into(), QueueId(queue), message, route);
             }
             served.push(name);
         }
-        assert_eq!(served, ["a1", "b1", "a1", "b1", "a2", "a2"]);
+        assert_eq!(
+            served,
+            [
+                "a1", "b1", "a1", "b1", "a2", "a2", "other", "other", "a3", "a3"
+            ]
+        );
+        assert!(routes.is_empty());
     }
 }

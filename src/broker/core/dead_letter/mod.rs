@@ -300,7 +300,9 @@ impl Worker {
             Prepared::Postponed => return self.set_aside(key),
             Prepared::Unfinished => {
                 let vhost = record.map(|record| record.vhost).unwrap_or_default();
-                return self.unfinished.push(&vhost, (set, letter), route);
+                return self
+                    .unfinished
+                    .push(&vhost, letter.queue, (set, letter), route);
             }
             Prepared::Unreadable => {
                 return self
