@@ -6,9 +6,9 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-const THREADS_MAX: usize = 4;
+const THREADS_MAX: usize = 2;
 
-/// The threads that a node's subscriptions share.
+/// Threads that a node's subscriptions share.
 pub(super) struct FilterThreads {
     threads: Arc<Semaphore>,
     /// The turn of each topic that has a filter running or waiting, by vhost and name.

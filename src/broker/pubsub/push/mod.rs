@@ -41,6 +41,7 @@ use tokio_util::sync::CancellationToken;
 use crate::topics::{
     SUBSCRIPTIONS, Subscription, TOPICS, Topic, reconcile, subscription_queue_name,
 };
+use filter_threads::FilterThreads;
 use leveret_amqp::AMQPValue;
 use leveret_base::{Clock, WallClock};
 use leveret_core::Broker;
@@ -93,7 +94,9 @@ pub struct PushService {
     client: HttpClient,
     mailer: Option<Mailer>,
     stats: Arc<PushStats>,
-    filter_threads: filter_threads::FilterThreads,
+    /// Short runs of filters have their own threads, so that they do not wait for long ones.
+    short_filters: FilterThreads,
+    long_filters: FilterThreads,
     /// Signs SNS notifications.
     pub signer: Signer,
     /// The push settings.
@@ -140,7 +143,8 @@ impl PushService {
             client: push_client(options.guard.clone(), trust, &node.supervisor),
             mailer: Mailer::new(&options.mail),
             signer: Signer::new(Arc::clone(&node)),
-            filter_threads: filter_threads::FilterThreads::new(),
+            short_filters: FilterThreads::new(),
+            long_filters: FilterThreads::new(),
             node,
             stats,
             options,

@@ -28,6 +28,8 @@ const LEASE: Millis = Millis(30_000);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// Filtering that costs more than this, or about 5 ms, would hold up other clients.
 const FILTER_COST_IN_PLACE_MAX: usize = 4_000_000;
+/// The highest cost of a short run. It covers a full receive and a policy with 30 conditions.
+const SHORT_FILTER_COST_MAX: usize = 100_000_000;
 /// The duration of a long poll on an empty queue.
 const RECEIVE_WAIT: Duration = Duration::from_secs(600);
 /// The delay before retrying a queue that could not be read.
@@ -100,8 +102,12 @@ impl SubscriptionWorker {
         if is_cheap {
             return filter();
         }
-        let topic = &self.subscription().topic;
-        let filtered = self.shared.filter_threads.run(&self.vhost, topic, filter);
+        let threads = if cost <= SHORT_FILTER_COST_MAX {
+            &self.shared.short_filters
+        } else {
+            &self.shared.long_filters
+        };
+        let filtered = threads.run(&self.vhost, &self.subscription().topic, filter);
         let mut filtered = std::pin::pin!(filtered);
         loop {
             match tokio::time::timeout(RENEWAL_INTERVAL, &mut filtered).await {
