@@ -204,7 +204,7 @@ impl QueryEvaluation<'_> {
 
     /// A directory ignores extra spaces and compatibility forms such as full-width letters in a name, but a comparison of texts does not.
     /// Servers differ in which other characters they equate, so the name must be spelled as in the user's entry if either is outside ASCII.
-    /// An ASCII name passes without a readable entry, unless the condition `needs_entry`.
+    /// An ASCII name that the entry does not show passes, unless the condition `needs_entry`.
     async fn check_login_spelling(&mut self, needs_entry: bool) -> Result<(), Undecided> {
         let variables = self.variables;
         let name = variables.get("username").unwrap_or_default();
@@ -231,8 +231,16 @@ impl QueryEvaluation<'_> {
         let values: Vec<_> = entry.attrs.into_values().flatten().collect();
         let searched = variables.fill(self.login_pattern);
         let names = [name, variables.get("ad_user").unwrap_or(name), &searched];
-        let is_in_entry = |form| has_name(&entry.dn, &values, &names, form);
-        if !is_in_entry(str::to_lowercase) && (!name.is_ascii() || is_in_entry(plain_letters)) {
+        // The DN may spell the name without the accents of the attribute that the server has matched.
+        let dn = if needs_entry && self.login_attribute.is_some() {
+            ""
+        } else {
+            &entry.dn
+        };
+        let is_in_entry = |form| has_name(dn, &values, &names, form);
+        if !is_in_entry(str::to_lowercase)
+            && (needs_entry || !name.is_ascii() || is_in_entry(plain_letters))
+        {
             return Err(Undecided::Unknown(
                 "the user's entry spells the login name differently".to_owned(),
             ));
