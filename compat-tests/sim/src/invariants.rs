@@ -80,7 +80,7 @@ impl InvariantChecker {
     /// Checks that every member has a name and an address.
     pub fn check_members(&mut self, world: &World) {
         for (at, cluster) in world.serving() {
-            let unnamed: Vec<NodeId> = cluster.topology.read(|topology| {
+            let unnamed: Vec<NodeId> = cluster.topology().read(|topology| {
                 let nodes = topology.members().nodes();
                 let unnamed = nodes.filter(|node| node.name.is_empty() || node.address.is_empty());
                 unnamed.map(|node| node.id).collect()
@@ -104,7 +104,7 @@ pub fn formed(world: &World) -> Result<(), String> {
     led(world)?;
     for (at, cluster) in world.serving() {
         let (level, sets) = cluster
-            .topology
+            .topology()
             .read(|topology| (topology.level(), topology.members().sets().count()));
         let replicas = cluster.sets().filter(|(set, _)| !set.is_local());
         let mut levels =
@@ -131,7 +131,7 @@ fn led(world: &World) -> Result<(), String> {
     let (mut sets, mut led) = (BTreeSet::from([SetId::TOPOLOGY]), BTreeSet::new());
     for (_, cluster) in world.serving() {
         cluster
-            .topology
+            .topology()
             .read(|topology| sets.extend(topology.members().sets().map(|set| set.id)));
         let groups = cluster
             .sets()
@@ -181,7 +181,7 @@ pub fn consumed(world: &World) -> Result<(), String> {
 
 fn check_empty(world: &World, at: usize, cluster: &Cluster) -> Result<(), String> {
     let own = cluster.node();
-    let (members, drains) = cluster.topology.read(|topology| {
+    let (members, drains) = cluster.topology().read(|topology| {
         let sets = topology
             .members()
             .sets()

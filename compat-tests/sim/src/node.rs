@@ -132,7 +132,7 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
     let supervisor = Supervisor::default();
     let options = enter_cluster(&world, at, log_settings, incarnation, &dead, &supervisor).await?;
     let started = match options {
-        Some(options) => Cluster::start(options, &supervisor).await,
+        Some(options) => leveret::cluster::start(options, &supervisor).await,
         None => return Ok(()),
     };
     let (cluster, effects) = match started {
@@ -180,7 +180,7 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
     loop {
         let request = tokio::select! {
             biased;
-            reason = cluster.leaving() => {
+            reason = cluster.lifecycle().leaving() => {
                 world.exited(at, Exit::Removed, &format!("{reason:?}"));
                 return Ok(());
             }

@@ -159,7 +159,7 @@ impl Operator {
     pub fn maybe_resume(&self) {
         let mut paused = BTreeSet::new();
         for cluster in serving(&self.world) {
-            cluster.topology.read(|topology| {
+            cluster.topology().read(|topology| {
                 let records = topology.queues().filter(|record| record.is_paused());
                 paused.extend(records.map(|record| record.name.clone()));
             });
@@ -175,7 +175,7 @@ impl Operator {
         let queue = self.any_queue();
         let ids = serving(&self.world).first().map(|cluster| {
             cluster
-                .topology
+                .topology()
                 .read(|topology| topology.members().sets().map(|set| set.id).collect())
         });
         let ids = ids
@@ -290,7 +290,7 @@ impl Operator {
             };
             let left = |cluster: &Arc<Cluster>| {
                 cluster
-                    .topology
+                    .topology()
                     .read(|topology| topology.members().has_left(id))
             };
             if !clusters.iter().any(left) {
@@ -399,7 +399,7 @@ fn is_stable(world: &World) -> bool {
     let Some(cluster) = clusters.iter().find(|one| one.topology_group().is_leader()) else {
         return false;
     };
-    let (active, sets) = cluster.topology.read(|topology| {
+    let (active, sets) = cluster.topology().read(|topology| {
         let active = topology
             .members()
             .nodes()
@@ -408,7 +408,7 @@ fn is_stable(world: &World) -> bool {
         (active.count(), sets)
     });
     let all = cluster
-        .topology
+        .topology()
         .read(|topology| topology.members().nodes().count());
     let voters = cluster.topology_group().members().voters;
     let known = |topology: &Topology| {
@@ -420,7 +420,7 @@ fn is_stable(world: &World) -> bool {
         || active != present
         || all != present
         || voters.len() < present.min(3)
-        || !cluster.topology.read(known)
+        || !cluster.topology().read(known)
     {
         return false;
     }

@@ -23,14 +23,14 @@ impl PlacementChecker {
             return;
         };
         self.count_decisions(world, &controller);
-        controller.topology.read(|topology| {
+        controller.topology().read(|topology| {
             self.count_set_changes(world, topology);
             self.check_spreading(world, topology);
         });
     }
 
     fn count_decisions(&mut self, world: &World, controller: &Cluster) {
-        for decision in controller.decisions() {
+        for decision in controller.load().decisions() {
             let text = decision.text;
             if !self.decisions.insert((decision.at.0, text.clone())) {
                 continue;
@@ -85,7 +85,7 @@ pub fn controller(world: &World) -> Option<Arc<Cluster>> {
 /// Returns the indexes of the nodes that a set's record names.
 pub fn members(world: &World, set: SetId) -> Vec<usize> {
     let record = controller(world).and_then(|one| {
-        one.topology
+        one.topology()
             .read(|topology| topology.members().set(set).cloned())
     });
     let members = record.into_iter().flat_map(|record| record.members);
@@ -95,7 +95,7 @@ pub fn members(world: &World, set: SetId) -> Vec<usize> {
 pub fn active_sets(world: &World, queue: usize) -> Vec<SetId> {
     let name = &world.plan.queues[queue].name;
     let sets = controller(world).and_then(|one| {
-        one.topology
+        one.topology()
             .read(|topology| Some(topology.queue("/", name)?.active_sets().collect()))
     });
     sets.unwrap_or_default()
@@ -119,7 +119,7 @@ pub fn voters(world: &World) -> BTreeMap<SetId, Vec<NodeId>> {
 pub fn settled(world: &World) -> Result<(), String> {
     let plan = &world.plan;
     let controller = controller(world).ok_or("the topology has no leader")?;
-    let (sets, unavailable) = controller.topology.read(|topology| {
+    let (sets, unavailable) = controller.topology().read(|topology| {
         let sets: Vec<SetRecord> = topology.members().sets().cloned().collect();
         (sets, topology.unavailable_sets().first().copied())
     });

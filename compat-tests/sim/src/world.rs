@@ -383,13 +383,13 @@ impl World {
     pub fn queue_id(&self, at: usize, queue: usize) -> Option<QueueId> {
         let name = &self.plan.queues[queue].name;
         let id = |topology: &Topology| topology.queue("/", name).map(|record| record.id);
-        self.cluster(at)?.topology.read(id)
+        self.cluster(at)?.topology().read(id)
     }
 
     fn place(&self, node: usize, queue: usize) -> Option<Placement> {
         let incarnation =
             self.with(|state| (state.nodes[node].token, state.nodes[node].incarnation));
-        self.cluster(node)?.topology.read(|topology| {
+        self.cluster(node)?.topology().read(|topology| {
             let record = topology.queue("/", &self.plan.queues[queue].name)?;
             (record.active_sets().count() == 1).then(|| Placement {
                 node,
@@ -401,7 +401,7 @@ impl World {
 
     fn failover_view(&self, at: usize, queue: usize) -> FailoverView {
         let has_failed_over = self.cluster(at).is_some_and(|cluster| {
-            cluster.topology.read(|topology| {
+            cluster.topology().read(|topology| {
                 let record = topology.queue("/", &self.plan.queues[queue].name);
                 record.is_some_and(|record| {
                     record.parts.len() > 1 && record.sets().any(|set| topology.is_unavailable(set))
@@ -420,7 +420,7 @@ impl World {
     /// Whether a queue may hold new messages back until an older partition has delivered its backlog.
     fn holds_messages(&self, at: usize, queue: usize) -> Option<bool> {
         let queue = &self.plan.queues[queue];
-        self.cluster(at)?.topology.read(|topology| {
+        self.cluster(at)?.topology().read(|topology| {
             let record = topology.queue("/", &queue.name)?;
             let lost = record.sets().filter(|set| topology.is_unavailable(*set));
             let failed_over_once = record.parts.len() == 2 && lost.count() == 1;
@@ -447,7 +447,7 @@ impl World {
                     .map(|set| set.id)
                     .collect::<Vec<_>>()
             };
-            let sets = cluster.topology.read(all);
+            let sets = cluster.topology().read(all);
             self.with(|state| sets.iter().all(|set| state.keeping_sets.contains(set)))
         };
         // A dead letter is dropped while its target queue does not exist.

@@ -21,21 +21,24 @@ pub use run::balance::{BalanceMode, BalanceOptions};
 pub use run::control::status::{part_state_name, unescape_status_field};
 pub use run::controller::FailureTimeouts;
 pub use run::level::{FeatureLevels, LevelError, UpgradeOptions};
+pub use run::load::LoadMonitor;
 pub use run::membership::formation::{
     Candidate, FormationError, Membership, form_or_join, initial_formation, single_node_cluster,
 };
-pub use run::membership::other_clusters::find_member;
+pub use run::membership::other_clusters::{find_member, warn_of_separate_clusters};
 pub use run::membership::rejoin::{
-    JoinRequest, LeaveReason, MembershipError, MembershipStatus, leave, request_join,
+    JoinRequest, MembershipError, MembershipStatus, leave, request_join,
 };
 pub use run::membership::stale_data::{KnownToPeers, known_to_peers};
 pub use run::runners::RunnerAssignments;
 pub use run::sets::conditions::{QueueScheduling, SetCondition, SetState};
 pub use run::sets::keys::DecryptedAccessKey;
+pub use run::sets::lifecycle::{LeaveReason, Lifecycle};
 pub use run::sets::pause::PauseError;
 pub use run::sets::report::{MemberProgress, ReplicaReport};
 pub use run::sets::stats::{NodeResponse, StatsService};
 pub use run::sets::{Cluster, ClusterOptions, StartError};
+pub use run::start::start;
 
 /// A replica's Raft group and its metrics, re-exported for the layers that report them.
 pub use leveret_raft::{Group, GroupMetrics};

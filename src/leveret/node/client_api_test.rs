@@ -397,7 +397,7 @@ async fn a_second_authenticator_brings_its_own_permissions() {
 async fn unknown_users_and_unopened_connections_are_denied_everything() {
     let node = TestNode::start(&[]).await;
     let unknown = Principal::internal("unknown", Vec::new());
-    node.node().cluster.topology.read(|topology| {
+    node.node().cluster.topology().read(|topology| {
         for permission in [Permission::Read, Permission::Write] {
             let checked =
                 topology.check_topic(&unknown, "/", "amq.topic", permission, [&b"key"[..]]);

@@ -68,7 +68,7 @@ async fn a_get_that_is_dropped_returns_its_leases() {
         let published = direct.publish(&exchange, &key, &properties, Bytes::from("x"));
         assert!(published.await.unwrap());
 
-        let registry = &cluster.registry;
+        let registry = cluster.registry();
         let holder = ConsumerId(registry.register_consumer(&Arc::default()).0 + 1);
         let mut get = Box::pin(direct.get("q", 1, SettleOutcome::Reject, usize::MAX));
         // The replica's lock delays the reply. Otherwise the request could reject the message within this one poll.

@@ -308,7 +308,7 @@ impl BoundListeners {
 /// Returns the command that creates an access key, if none exists yet.
 fn first_access_key_hint(node: &Broker) -> Option<String> {
     let program = own_command();
-    node.cluster.topology.read(|topology| {
+    node.cluster.topology().read(|topology| {
         let mut users = topology.user_table().users().map(|user| user.name.as_str());
         let user = match (users.next(), users.next()) {
             (Some(only), None) => only,

@@ -181,12 +181,15 @@ impl Running {
         let options = enter_cluster(&config, &mut identity, &security, &core, &peers).await?;
         let id = options.membership.formation.cluster;
         let names = names(&config, format!("rabbitmq-cluster-id-{id:016x}"));
-        let (cluster, effects) = Cluster::start(options, &core).await?;
+        let (cluster, effects) = leveret_cluster::start(options, &core).await?;
         core.spawn(
             "feature level",
             persist_feature_level(identity, Arc::clone(&cluster), core.clone()),
         );
-        let separate = Arc::clone(&cluster).warn_of_separate_clusters(config.cluster.peers.clone());
+        let separate = leveret_cluster::warn_of_separate_clusters(
+            Arc::clone(&cluster),
+            config.cluster.peers.clone(),
+        );
         core.spawn_cancellable("separate clusters", separate);
         let alarms = Arc::new(alarm::Alarms::default());
         let [memory, disk] = config.watermarks();
@@ -242,7 +245,7 @@ impl Running {
             Arc::clone(&shovels),
             control.host(),
         );
-        if cluster.seeded() {
+        if cluster.lifecycle().seeded() {
             configure_default_vhost(&api, &config.default_vhost).await;
         }
         if let Some(path) = &config.definitions {
@@ -363,7 +366,7 @@ impl Running {
         let node = Arc::clone(&self.node);
         let probe = self.core.spawn("liveness probe", async move {
             node.cluster
-                .topology
+                .topology()
                 .read(|topology| topology.vhosts().count())
         });
         // A probe that panicked or was cancelled must not count as success.
@@ -374,7 +377,7 @@ impl Running {
 
     /// Completes when the node can no longer continue under its current membership.
     pub async fn leaving(&self) -> LeaveReason {
-        self.cluster.leaving().await
+        self.cluster.lifecycle().leaving().await
     }
 
     /// Closes all connections with code 320, transfers all leaderships, waits for work in progress, and then stops the replicas.
@@ -415,10 +418,10 @@ async fn persist_feature_level(
     cluster: Arc<Cluster>,
     core: Supervisor,
 ) {
-    let mut changed = cluster.topology.changes();
+    let mut changed = cluster.topology().changes();
     loop {
         changed.borrow_and_update();
-        let level = cluster.topology.read(|topology| topology.level());
+        let level = cluster.topology().read(|topology| topology.level());
         if level > identity.level
             && let Err(error) = identity.raise(level)
         {

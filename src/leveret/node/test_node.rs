@@ -80,7 +80,7 @@ impl TestNode {
         };
         let (control, _orders) = ControlSocket::new(about, Arc::default());
         let running = Running::start(config, control, locked_dir).await.unwrap();
-        let topology = &running.cluster.topology;
+        let topology = running.cluster.topology();
         let mut changes = topology.changes();
         while topology.read(|topology| topology.level()) < ClusterLevel::NEWEST {
             changes.changed().await.unwrap();

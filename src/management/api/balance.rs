@@ -14,8 +14,11 @@ use leveret_topology::{FailoverMode, QueueRecord};
 
 pub async fn get_report(context: &Context) -> HandlerResult {
     let cluster = &context.node().cluster;
-    let ((mode, waiting), load) = (cluster.balance_status(), cluster.load().unwrap_or_default());
-    let (nodes, pinned) = cluster.topology.read(|topology| {
+    let ((mode, waiting), load) = (
+        cluster.balance_status(),
+        cluster.load().summary().unwrap_or_default(),
+    );
+    let (nodes, pinned) = cluster.topology().read(|topology| {
         let nodes = load.nodes.iter().filter_map(|(id, resources)| {
             Some(NodeLoad {
                 name: topology.members().node(*id)?.name.clone(),
@@ -31,10 +34,14 @@ pub async fn get_report(context: &Context) -> HandlerResult {
         });
         (nodes.collect(), pinned.collect())
     });
-    let decisions = cluster.decisions().into_iter().map(|decision| Decision {
-        time: decision.at.0,
-        text: decision.text,
-    });
+    let decisions = cluster
+        .load()
+        .decisions()
+        .into_iter()
+        .map(|decision| Decision {
+            time: decision.at.0,
+            text: decision.text,
+        });
     Ok(ApiResponse::Json(json!(BalanceReport {
         mode,
         waiting,
@@ -102,7 +109,7 @@ pub fn add_to_queue_row(
     partitions: &[Partition],
 ) {
     let cluster = &context.node().cluster;
-    let (pinned, scheduling) = cluster.topology.read(|topology| {
+    let (pinned, scheduling) = cluster.topology().read(|topology| {
         (
             topology.is_pinned(record.id),
             cluster.queue_scheduling(topology, record),

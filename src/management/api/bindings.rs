@@ -52,7 +52,7 @@ fn row(binding: &BindingRef<'_>) -> Value {
 }
 
 fn rows(context: &Context, keep: impl Fn(&BindingRef<'_>) -> bool) -> Vec<Value> {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     topology.read(|topology| {
         let bindings = topology.bindings().filter(|binding| keep(binding));
         bindings.map(|binding| row(&binding)).collect()
@@ -61,7 +61,7 @@ fn rows(context: &Context, keep: impl Fn(&BindingRef<'_>) -> bool) -> Vec<Value>
 
 /// Checks that the vhost exists. RabbitMQ checks nothing else, so a missing queue or exchange simply has no bindings.
 fn require_vhost(context: &Context, vhost: &str) -> Result<(), ApiError> {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     match topology.read(|topology| topology.vhost_settings(vhost).is_some()) {
         true => Ok(()),
         false => Err(ApiError::not_found()),
@@ -133,7 +133,7 @@ pub async fn bind(
     destination: &str,
 ) -> HandlerResult {
     let endpoints = BindingEndpoints::from_path(vhost, source, kind, destination)?;
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     match topology.read(|topology| endpoints.exist(topology)) {
         true => endpoints.create_binding(context).await,
         false => Err(ApiError::missing("no such exchange or queue")),
@@ -224,7 +224,7 @@ impl<'a> BindingEndpoints<'a> {
 
     /// Returns the routing key, arguments and row of the binding with this properties key.
     fn find(&self, context: &Context, key: &str) -> Result<(String, FieldTable, Value), ApiError> {
-        let topology = &context.node().cluster.topology;
+        let topology = &context.node().cluster.topology();
         let found = topology.read(|topology| {
             let mut bindings = topology.bindings().filter(|binding| self.matches(binding));
             let none = FieldTable::default();

@@ -148,7 +148,7 @@ fn row(
 }
 
 fn record(api: &Api, id: QueueId) -> Option<QueueRecord> {
-    let topology = &api.node.cluster.topology;
+    let topology = api.node.cluster.topology();
     topology.read(|topology| topology.queue_by_id(id).cloned())
 }
 

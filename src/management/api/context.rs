@@ -86,12 +86,12 @@ impl Context {
     }
 
     pub(super) fn has_vhost_access(&self, vhost: &str) -> bool {
-        let topology = &self.node().cluster.topology;
+        let topology = &self.node().cluster.topology();
         topology.read(|topology| topology.vhost_access(&self.caller.principal, vhost))
     }
 
     pub(super) fn has_vhost(&self, vhost: &str) -> bool {
-        let topology = &self.node().cluster.topology;
+        let topology = &self.node().cluster.topology();
         topology.read(|topology| topology.has_vhost(vhost))
     }
 

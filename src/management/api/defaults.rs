@@ -107,7 +107,7 @@ impl VhostDefaults {
     /// # Errors
     /// The topology rejected a command, or is unavailable.
     pub(super) async fn apply(&self, node: &Arc<Broker>, vhost: &str) -> Result<(), ApiError> {
-        let topology = &node.cluster.topology;
+        let topology = node.cluster.topology();
         let commands = topology.read(|topology| self.commands(vhost, topology));
         if commands.is_empty() {
             return Ok(());

@@ -15,7 +15,7 @@ use leveret_topology::{PolicyScope, Topology};
 
 pub async fn export(context: &Context) -> HandlerResult {
     let vhost = context.vhost();
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let names = &context.api.names;
     let mut document = topology.read(|topology| match vhost {
         None => cluster_definitions(topology, names),

@@ -112,7 +112,7 @@ impl ClusterState {
     fn capture(api: &Api, last: &Self, policies_changed: bool) -> Self {
         let (cluster, alarms) = (&api.node.cluster, &api.node.alarms);
         let unreachable = cluster.unreachable_nodes();
-        let nodes = cluster.topology.read(|topology| {
+        let nodes = cluster.topology().read(|topology| {
             let nodes = topology.members().nodes();
             let nodes = nodes.map(|node| {
                 let status = (node.incarnation, !unreachable.contains_key(&node.id));
@@ -220,7 +220,7 @@ fn policies(api: &Api) -> BTreeMap<PolicyKey, String> {
         (PolicyScope::User, "policy"),
         (PolicyScope::Operator, "operator policy"),
     ];
-    api.node.cluster.topology.read(|topology| {
+    api.node.cluster.topology().read(|topology| {
         let all = scopes.into_iter().flat_map(|(scope, title)| {
             topology.policies(scope).map(move |policy| {
                 let key = (title, policy.vhost.clone(), policy.name.clone());
@@ -245,7 +245,7 @@ pub async fn record_events(api: &Arc<Api>) {
         about: api.names.node.clone(),
         what: "started".to_owned(),
     });
-    let topology = &api.node.cluster.topology;
+    let topology = api.node.cluster.topology();
     let mut version = topology.version();
     let mut last = ClusterState::capture(api, &ClusterState::default(), true);
     loop {

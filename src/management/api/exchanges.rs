@@ -21,7 +21,7 @@ pub fn name_from_path(segment: &str) -> &str {
 }
 
 pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let name = name_from_path(name);
     let known = topology.read(|topology| topology.exchange(vhost, name).cloned());
     let exchange = known.ok_or_else(ApiError::not_found)?;
@@ -44,7 +44,7 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult
 }
 
 fn exists(context: &Context, vhost: &str, name: &str) -> bool {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     topology.read(|topology| topology.exchange(vhost, name).is_some())
 }
 
@@ -116,7 +116,7 @@ pub fn local_stats(api: &Api, rows: &[(String, String)], ranges: SampleRanges) -
 
 pub async fn list_all(context: &Context) -> HandlerResult {
     let wanted = context.vhost_filter();
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let mut rows: Vec<Exchange> = topology.read(|topology| {
         let exchanges = topology.exchanges();
         let exchanges = exchanges.filter(|exchange| {

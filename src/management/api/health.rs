@@ -167,7 +167,7 @@ pub async fn watch_alarms(api: &Api) {
             () = tokio::time::sleep(ALARM_POLL_INTERVAL) => {}
             () = node.supervisor.stopping() => return,
         }
-        if node.cluster.load().is_some() {
+        if node.cluster.load().summary().is_some() {
             continue;
         }
         let responses = node.cluster.request_stats(request.clone(), None).await;
@@ -180,7 +180,7 @@ pub async fn watch_alarms(api: &Api) {
             };
             Some((peer.name, alarm))
         });
-        if node.cluster.load().is_none() {
+        if node.cluster.load().summary().is_none() {
             node.alarms.set_remote(active.collect());
         }
     }
@@ -274,7 +274,7 @@ const fn keeps_quorum(members: usize, others: usize) -> bool {
 pub async fn quorum_critical(context: &Context) -> HandlerResult {
     let cluster = &context.node().cluster;
     let own = cluster.node();
-    let (nodes, sets) = cluster.topology.read(|topology| {
+    let (nodes, sets) = cluster.topology().read(|topology| {
         let local_sets = topology
             .members()
             .sets()
@@ -363,7 +363,7 @@ fn queues_in(
     sets: &[SetId],
     wanted: impl Fn(&QueueRecord) -> bool,
 ) -> Vec<Value> {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     topology.read(|topology| {
         let queues = topology.queues();
         let queues = queues.filter(|queue| sets.iter().any(|set| queue.has_part_in(*set)));

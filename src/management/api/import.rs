@@ -304,7 +304,7 @@ impl Import<'_> {
                 .or_default()
                 .push(name);
         }
-        let topology = &self.context.node().cluster.topology;
+        let topology = &self.context.node().cluster.topology();
         topology.read(|topology| {
             for (vhost, names) in &queues_by_vhost {
                 let settings = topology.vhost_settings(vhost);
@@ -332,7 +332,7 @@ impl Import<'_> {
         predicate: impl Fn(&Topology, &str) -> bool,
     ) -> Result<bool, ApiError> {
         let vhost = self.vhost_of(row)?;
-        let topology = &self.context.node().cluster.topology;
+        let topology = &self.context.node().cluster.topology();
         Ok(topology.read(|topology| predicate(topology, &vhost)))
     }
 

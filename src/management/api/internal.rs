@@ -109,7 +109,7 @@ async fn start_shovel(
     value: &Value,
 ) -> Result<(), ApiError> {
     let context = context(api, ApiUser::operator());
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let defined = || {
         topology.read(|topology| {
             topology
@@ -138,7 +138,7 @@ async fn start_shovel(
 
 async fn shovel_status(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Value> {
     let context = context(api, ApiUser::operator());
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     topology.read(|topology| {
         topology
             .parameter_table()

@@ -54,7 +54,7 @@ fn may_manage(context: &Context, user: &str) -> bool {
 }
 
 pub async fn list_all(context: &Context) -> HandlerResult {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let rows: Vec<Value> = topology.read(|topology| {
         let keys = topology
             .user_table()
@@ -73,7 +73,7 @@ pub async fn list_all(context: &Context) -> HandlerResult {
 
 /// Finds a key that the caller may manage.
 fn find_key(context: &Context, id: &str) -> Result<AccessKey, ApiError> {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let key = topology.read(|topology| topology.user_table().key(id).cloned());
     key.filter(|key| may_manage(context, &key.user))
         .ok_or_else(ApiError::not_found)
@@ -100,7 +100,7 @@ fn owner(context: &Context, body: &JsonBody) -> Result<(String, String, String),
         return Err(ApiError::bad_request(reason));
     }
     check_protected(context, &user)?;
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     match topology.read(|topology| topology.user_table().user(&user).is_some()) {
         true => Ok((user, vhost, note)),
         false => Err(ApiError::bad_request(format!("no such user: '{user}'"))),
@@ -219,7 +219,7 @@ pub async fn import(context: &Context, id: &str) -> HandlerResult {
     check_key_secret(&secret)
         .map_err(|expected| ApiError::bad_request(format!("the secret must be {expected}")))?;
     let owner = owner(context, &body)?;
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let existed = topology.read(|topology| topology.user_table().key(id).is_some());
     store_key(context, id, &secret, owner).await?;
     put_response(existed)

@@ -48,7 +48,7 @@ pub async fn clear_user_limit(context: &Context, user: &str, name: &str) -> Hand
 }
 
 async fn change_user_limit(context: &Context, user: &str, name: &str, set: bool) -> HandlerResult {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     if topology.read(|topology| topology.user_table().user(user).is_none()) {
         return Err(ApiError::not_found());
     }
@@ -94,7 +94,7 @@ pub fn vhost_limits(settings: &VhostSettings) -> Map<String, Value> {
 
 pub async fn list_vhost_limits(context: &Context) -> HandlerResult {
     let wanted = context.vhost();
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let rows: Vec<(String, Map<String, Value>)> = topology.read(|topology| {
         let names = topology.vhosts();
         let names = names.filter(|name| wanted.is_none_or(|wanted| wanted == *name));
@@ -127,7 +127,7 @@ fn user_limit_rows(context: &Context, wanted: Option<&str>) -> HandlerResult {
     if !is_self && !context.caller.is_administrator() {
         return Err(ApiError::not_authorised("Not administrator user"));
     }
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let exists = |user| topology.read(|topology| topology.user_table().user(user).is_some());
     if !wanted.is_none_or(exists) {
         return Err(ApiError::not_found());

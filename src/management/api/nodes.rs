@@ -65,7 +65,7 @@ const LEGACY_IO_METRICS: &[&str] = &[
 ];
 
 pub async fn list_all(context: &Context) -> HandlerResult {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let records: Vec<NodeRecord> =
         topology.read(|topology| topology.members().nodes().cloned().collect());
     let memory = context.request.is_set("memory");
@@ -94,7 +94,7 @@ pub async fn get_ets_memory(context: &Context, name: &str) -> HandlerResult {
 }
 
 async fn row_by_name(context: &Context, name: &str, memory: bool) -> Result<Value, ApiError> {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let record = topology.read(|topology| {
         let mut nodes = topology.members().nodes();
         nodes.find(|record| record.name == name).cloned()
@@ -120,7 +120,7 @@ async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<Va
         true => Vec::new(),
         false => peers::query_others(context, &request, Some(&others)).await,
     };
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let layout = topology.read(|topology| topology.members().layout().clone());
     let row = |record: &NodeRecord| {
         let details = match record.id == local_id {

@@ -241,7 +241,7 @@ fn level_name(level: ClusterLevel) -> String {
 }
 
 fn features(context: &Context) -> Vec<Value> {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let enabled_level = topology.read(Topology::level);
     let flag = |name: &str, stability: &str| {
         json!({
@@ -285,7 +285,7 @@ fn deprecated() -> Vec<Value> {
 
 /// Returns the deprecated features in use. Only transient non-exclusive queues are detected.
 fn used_deprecated_features(context: &Context) -> Vec<Value> {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let transient = topology.read(|topology| {
         let mut queues = topology.queues();
         queues.any(|queue| !queue.durable && queue.exclusive.is_none())
@@ -394,7 +394,7 @@ pub async fn overview(context: &Context) -> HandlerResult {
     let names = &context.api.names;
     let node = context.node();
     let without_stats = context.request.is_set("disable_stats");
-    let (queues, exchanges) = node.cluster.topology.read(|topology| {
+    let (queues, exchanges) = node.cluster.topology().read(|topology| {
         let exchanges = topology.exchanges().count();
         (topology.queue_count(), exchanges)
     });

@@ -183,7 +183,7 @@ async fn read_part(
         true => read_local_part(&context.api, set, record.id, query).await,
         false => {
             let unreachable = cluster.unreachable_nodes();
-            let members = cluster.topology.read(|topology| {
+            let members = cluster.topology().read(|topology| {
                 let set = topology.members().set(set);
                 set.map_or_else(Vec::new, |set| set.members.clone())
             });
@@ -220,7 +220,7 @@ pub async fn read_local_part(
 ) -> Value {
     let cluster = &api.node.cluster;
     let record = cluster
-        .topology
+        .topology()
         .read(|topology| topology.queue_by_id(queue).cloned());
     let in_order = record.is_some_and(|record| cluster.config_of(&record).max_priority.is_none());
     let (Ok(selection), Ok(format)) = (parse_query(query, in_order), parse_format(query)) else {

@@ -145,7 +145,7 @@ pub fn serve(api: &Arc<Api>) {
         .upgrade()
         .map(|api: Arc<Api>| Arc::clone(&api.node.cluster));
     let Some(cluster) = cluster else { return };
-    cluster.stats_service.handler(move |request: Bytes| {
+    cluster.stats_service().handler(move |request: Bytes| {
         let api: Weak<Api> = Weak::clone(&api);
         let response = spawn_on_http_runtime(async move {
             let Some(api) = api.upgrade() else {
@@ -273,7 +273,7 @@ pub fn requested_node(context: &Context) -> Result<NodeId, ApiError> {
 /// # Errors
 /// 404 if no node has that name.
 pub fn node_named(context: &Context, name: &str) -> Result<NodeId, ApiError> {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let node = topology.read(|topology| {
         let mut nodes = topology.members().nodes();
         nodes.find(|node| node.name == name).map(|node| node.id)

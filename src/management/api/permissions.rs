@@ -146,7 +146,7 @@ fn has_topic_permissions(user: &User, vhost: &str, exchange: Option<&str>) -> bo
 }
 
 fn user_matches(context: &Context, user: &str, predicate: impl Fn(&User) -> bool) -> bool {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     topology.read(|topology| topology.user_table().user(user).is_some_and(predicate))
 }
 
@@ -190,7 +190,7 @@ fn list(context: &Context, wanted: impl Fn(&str, &str) -> bool) -> Vec<Value> {
         }
         rows
     };
-    context.node().cluster.topology.read(collect)
+    context.node().cluster.topology().read(collect)
 }
 
 fn topic_list(context: &Context, wanted: impl Fn(&str, &str) -> bool) -> Vec<Value> {
@@ -203,7 +203,7 @@ fn topic_list(context: &Context, wanted: impl Fn(&str, &str) -> bool) -> Vec<Val
         }
         rows
     };
-    context.node().cluster.topology.read(collect)
+    context.node().cluster.topology().read(collect)
 }
 
 fn check_user_and_vhost(context: &Context, user: &str, vhost: &str) -> Result<(), ApiError> {

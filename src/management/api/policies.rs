@@ -53,14 +53,14 @@ pub fn row(policy: &Policy) -> Value {
 }
 
 pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let scope = scope(context);
     let row = topology.read(|topology| topology.policy(scope, vhost, name).map(row));
     context.object_response(row.ok_or_else(ApiError::not_found)?)
 }
 
 pub async fn list_all(context: &Context) -> HandlerResult {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let wanted = context.vhost_filter();
     let mut rows: Vec<Policy> = topology.read(|topology| {
         let policies = topology.policies(scope(context));
@@ -127,7 +127,7 @@ pub fn as_validation_error(error: ApiError) -> ApiError {
 }
 
 fn exists(context: &Context, vhost: &str, name: &str) -> bool {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     topology.read(|topology| topology.policy(scope(context), vhost, name).is_some())
 }
 
@@ -231,7 +231,7 @@ pub fn parameter_rows(topology: &Topology) -> Vec<Value> {
 
 /// Returns the parameters that match the component, virtual host and name in the path, as far as the path specifies them.
 fn matching_parameters(context: &Context) -> Vec<Value> {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let path = context.path();
     let mut rows = topology.read(parameter_rows);
     let keys = ["component", "vhost", "name"];
@@ -388,7 +388,7 @@ fn authorize_parameter_change(
         // Only the SNS and CMQ APIs check the queue permissions that these parameters require.
         return Err(ApiError::not_authorised("Not administrator user"));
     }
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let rows = topology.read(parameter_rows);
     let mut rows = rows.iter();
     Ok(rows
@@ -486,12 +486,12 @@ pub fn global_rows(topology: &Topology, names: &NodeDescription) -> Vec<Value> {
 }
 
 pub async fn globals(context: &Context) -> HandlerResult {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     context.list_response(topology.read(|topology| global_rows(topology, &context.api.names)))
 }
 
 fn find_global(context: &Context, name: &str) -> Option<Value> {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let rows = topology.read(|topology| global_rows(topology, &context.api.names));
     rows.into_iter().find(|row| row["name"] == *name)
 }

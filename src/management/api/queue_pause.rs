@@ -17,7 +17,7 @@ pub async fn resume(context: &Context, vhost: &str, name: &str) -> HandlerResult
 
 async fn set_paused(context: &Context, vhost: &str, name: &str, paused: bool) -> HandlerResult {
     let (cluster, user) = (&context.node().cluster, &context.caller.principal);
-    let (queue, title) = cluster.topology.read(|topology| {
+    let (queue, title) = cluster.topology().read(|topology| {
         let record = topology
             .queue(vhost, name)
             .ok_or_else(ApiError::not_found)?;

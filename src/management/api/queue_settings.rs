@@ -105,7 +105,7 @@ pub fn has_settings(row: &JsonBody) -> bool {
 /// Returns whether the cluster has the fourth feature level. Waits briefly, because a newly formed cluster enables it shortly after
 /// starting.
 pub async fn settings_supported(context: &Context) -> bool {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let mut changes = topology.changes();
     let enabled = async {
         while topology.read(|topology| topology.level()) < ClusterLevel::FOURTH {
@@ -150,7 +150,7 @@ pub fn check_account(context: &Context, command: &TopologyCommand) -> Result<(),
     let TopologyCommand::SetAccount { vhost, account } = command else {
         return Ok(());
     };
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let other = topology.read(|topology| {
         let owner = topology.vhost_of_account(*account);
         owner.filter(|owner| owner != vhost).map(str::to_owned)

@@ -129,7 +129,7 @@ pub async fn collect(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSu
     let api = &context.api;
     let mut all = vec![QueueSummary::default(); queues.len()];
     let mut by_set: BTreeMap<SetId, Vec<usize>> = BTreeMap::new();
-    let topology = &api.node.cluster.topology;
+    let topology = api.node.cluster.topology();
     let unavailable = topology.read(|topology| topology.unavailable_sets().clone());
     for (at, queue) in queues.iter().enumerate() {
         for set in &queue.sets {
@@ -197,7 +197,7 @@ fn pick_host(context: &Context, set: SetId) -> Option<NodeId> {
     }
     let cluster = &context.node().cluster;
     let (own, unreachable) = (cluster.node(), cluster.unreachable_nodes());
-    cluster.topology.read(|topology| {
+    cluster.topology().read(|topology| {
         let record = topology
             .members()
             .set(set)
@@ -262,7 +262,7 @@ pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Valu
     let row = |&(queue, set): &(u64, u32)| -> Option<Value> {
         let (queue, set) = (QueueId(queue), SetId(set));
         let (stats, flow, capacity) = read_local(api, set, &[queue])?.pop()?;
-        let partitioned = api.node.cluster.topology.read(|all| all.has_parts(queue));
+        let partitioned = api.node.cluster.topology().read(|all| all.has_parts(queue));
         let object = if partitioned {
             SampledObject::Part(queue, set)
         } else {

@@ -49,7 +49,7 @@ pub async fn post_action(context: &Context, vhost: &str, name: &str) -> HandlerR
 }
 
 fn record(context: &Context, vhost: &str, name: &str) -> Option<QueueRecord> {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     topology.read(|topology| topology.queue(vhost, name).cloned())
 }
 
@@ -67,7 +67,7 @@ struct QueueKey {
 
 pub async fn list_all(context: &Context) -> HandlerResult {
     let wanted = context.vhost_filter();
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let mut queues: Vec<QueueKey> = topology.read(|topology| {
         let queues = topology.queues();
         let queues =
@@ -151,7 +151,7 @@ fn evaluate_condition(
         },
         _ => return None,
     };
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     Some(topology.read(|topology| {
         let queues = locations
             .iter()
@@ -209,7 +209,7 @@ impl DetailLevel {
 }
 
 fn locate_queues(context: &Context, queues: impl Iterator<Item = QueueId>) -> Vec<QueueLocation> {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     topology.read(|topology| {
         queues
             .map(|id| match topology.queue_by_id(id) {
@@ -226,7 +226,7 @@ fn locate_queues(context: &Context, queues: impl Iterator<Item = QueueId>) -> Ve
 
 /// Renders these queues. Queues that have since been deleted are omitted.
 async fn render_rows(context: &Context, detail: &DetailLevel, queues: &[QueueId]) -> Vec<Value> {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let records: Vec<QueueRecord> = topology.read(|topology| {
         let records = queues.iter().filter_map(|id| topology.queue_by_id(*id));
         records.cloned().collect()
@@ -270,7 +270,7 @@ impl Placements {
     fn load(context: &Context) -> Self {
         let names = node_names(&context.api);
         let cluster = &context.node().cluster;
-        let (records, unavailable): (Vec<_>, _) = cluster.topology.read(|topology| {
+        let (records, unavailable): (Vec<_>, _) = cluster.topology().read(|topology| {
             (
                 topology.members().sets().cloned().collect(),
                 topology.unavailable_sets().clone(),
@@ -305,7 +305,7 @@ impl Placements {
 
 /// Node names by id.
 pub fn node_names(api: &Api) -> Vec<(NodeId, String)> {
-    let topology = &api.node.cluster.topology;
+    let topology = api.node.cluster.topology();
     topology.read(|topology| {
         let nodes = topology.members().nodes();
         nodes.map(|node| (node.id, node.name.clone())).collect()

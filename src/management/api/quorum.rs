@@ -8,7 +8,7 @@ use super::{Context, HandlerResult, queues};
 use leveret_topology::QueueRecord;
 
 pub async fn status(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let record = topology.read(|topology| topology.queue(vhost, queue).cloned());
     let record = record.ok_or_else(ApiError::not_found)?;
     context.list_response(rows(context, &record))
@@ -29,7 +29,7 @@ fn rows(context: &Context, record: &QueueRecord) -> Vec<Value> {
         known.map(|(_, name)| name.clone())
     };
     let set = cluster
-        .topology
+        .topology()
         .read(|topology| topology.members().set(record.set()).cloned());
     let Some(set) = set else {
         return Vec::new();

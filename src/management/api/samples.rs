@@ -236,7 +236,7 @@ impl Samples {
         }
         state.finish_tick(at);
         drop(state);
-        let topology = &api.node.cluster.topology;
+        let topology = api.node.cluster.topology();
         topology.read(|topology| {
             api.node.meters.prune(
                 |vhost| topology.has_vhost(vhost),
@@ -261,7 +261,7 @@ impl Samples {
             scan.set(set, handle);
             for batch in handle.queue_stats() {
                 scan.queues((set, handle), &batch, is_leader);
-                let partitioned: Vec<bool> = api.node.cluster.topology.read(|topology| {
+                let partitioned: Vec<bool> = api.node.cluster.topology().read(|topology| {
                     for (queue, stats, _) in batch.iter().filter(|_| is_leader) {
                         if let Some(record) = topology.queue_by_id(*queue) {
                             add_lengths(
@@ -453,7 +453,7 @@ pub fn lengths_by_vhost(api: &Api, vhost: Option<&str>) -> HashMap<Arc<str>, [u6
     let mut lengths: HashMap<Arc<str>, [u64; 3]> = HashMap::default();
     for (_, handle) in api.node.cluster.sets().filter(|(_, handle)| leads(handle)) {
         for batch in handle.queue_stats() {
-            api.node.cluster.topology.read(|topology| {
+            api.node.cluster.topology().read(|topology| {
                 for (queue, stats, _) in &batch {
                     let record = topology.queue_by_id(*queue);
                     if let Some(record) = record

@@ -60,7 +60,7 @@ pub async fn set_status(context: &Context) -> HandlerResult {
         queues: 0,
         is_retiring: false,
     };
-    let (names, sets) = cluster.topology.read(|topology| {
+    let (names, sets) = cluster.topology().read(|topology| {
         let names = topology
             .members()
             .nodes()

@@ -15,7 +15,7 @@ use leveret_topology::{ParameterKey, SettingsCommand, TopologyCommand};
 
 /// Returns a shovel's definition rather than its status, as RabbitMQ does.
 pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let value = topology.read(|topology| {
         let value = topology.parameter_table().parameter(COMPONENT, vhost, name);
         value.map(super::json::from_amqp)
@@ -136,7 +136,7 @@ async fn is_terminated(context: &Context, vhost: &str, name: &str) -> bool {
 }
 
 fn defined(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let defined = topology.read(|topology| {
         topology
             .parameter_table()

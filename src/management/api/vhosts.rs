@@ -18,7 +18,7 @@ use leveret_topology::{
 const QUEUE_TYPES: [&str; 3] = ["classic", "quorum", "stream"];
 
 pub async fn get(context: &Context, name: &str) -> HandlerResult {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let known = topology.read(|topology| topology.vhost_settings(name).cloned());
     let settings = known.ok_or_else(ApiError::not_found)?;
     let stats = cluster_stats(context, Some(name)).await;
@@ -65,7 +65,7 @@ pub async fn start(context: &Context, name: &str, node: &str) -> HandlerResult {
 }
 
 pub async fn list_all(context: &Context) -> HandlerResult {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let known: Vec<(String, VhostSettings)> = topology.read(|topology| {
         let names = topology.vhosts();
         let settings = |name: &str| topology.vhost_settings(name).cloned().unwrap_or_default();
@@ -127,7 +127,7 @@ async fn cluster_stats(context: &Context, vhost: Option<&str>) -> Value {
 /// Returns this node's statistics for one virtual host or all: the messages in the queues that it leads, and its connections' traffic.
 pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Value {
     let wanted = |name: &str| vhost.is_none_or(|vhost| vhost == name);
-    let names: Vec<Arc<str>> = api.node.cluster.topology.read(|topology| {
+    let names: Vec<Arc<str>> = api.node.cluster.topology().read(|topology| {
         let names = topology.vhosts().filter(|name| wanted(name));
         names.map(Arc::from).collect()
     });
@@ -237,7 +237,7 @@ pub fn check_vhost_limit(context: &Context, name: &str) -> Result<(), ApiError> 
     let Some(max) = context.api.options.vhosts_max else {
         return Ok(());
     };
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let count = topology.read(|topology| match topology.has_vhost(name) {
         true => 0,
         false => topology.vhosts().count(),
@@ -264,7 +264,7 @@ async fn grant_full_permissions(context: &Context, name: &str) -> Result<(), Api
 }
 
 pub async fn delete(context: &Context, name: &str) -> HandlerResult {
-    let topology = &context.node().cluster.topology;
+    let topology = &context.node().cluster.topology();
     let known = topology.read(|topology: &Topology| topology.vhost_settings(name).cloned());
     let settings = known.ok_or_else(ApiError::not_found)?;
     if settings.protected {

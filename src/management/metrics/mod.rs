@@ -314,7 +314,7 @@ fn selection(
     query: &str,
 ) -> Result<(Vec<String>, ScrapeScope), &'static str> {
     let (mut families, mut scope) = (Vec::<String>::new(), ScrapeScope::default());
-    let topology = &state.node.cluster.topology;
+    let topology = state.node.cluster.topology();
     for (key, value) in super::api::pairs(query) {
         match key.as_str() {
             "family" if !families.contains(&value) => families.push(value),

@@ -249,7 +249,7 @@ fn channel_counters(text: &mut MetricsWriter, state: &MetricsState, metrics: Cha
 
 /// Writes a cluster-wide family, which is the same on every node.
 fn cluster(text: &mut MetricsWriter, state: &MetricsState, family: &str, scope: &ScrapeScope) {
-    let topology = &state.node.cluster.topology;
+    let topology = state.node.cluster.topology();
     if family == "vhost_status" {
         let help = "Whether a given vhost is running";
         text.raw_family("rabbitmq_cluster_vhost_status", FamilyKind::Gauge, help);

@@ -57,7 +57,7 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
     let (mut ready_bytes, mut unsettled_bytes) = (0, 0);
     for (set, handle) in state.node.cluster.sets() {
         let is_leader = handle.group().is_none_or(|group| group.is_leader());
-        let counted_elsewhere: Vec<QueueId> = state.node.cluster.topology.read(|topology| {
+        let counted_elsewhere: Vec<QueueId> = state.node.cluster.topology().read(|topology| {
             let others = topology.partitioned().filter(|queue| queue.set() != set);
             others.map(|queue| queue.id).collect()
         });
@@ -141,7 +141,7 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                     .collect::<Vec<_>>()
             });
             let mut capacities = capacities.into_iter().flatten();
-            state.node.cluster.topology.read(|topology| {
+            state.node.cluster.topology().read(|topology| {
                 for ((id, stats, flow), oldest_ready) in batch.into_iter().zip(oldest_ready) {
                     let capacity = capacities.next().unwrap_or_default();
                     let record = topology.queue_by_id(id);

@@ -333,7 +333,7 @@ fn controller(text: &mut MetricsWriter, state: &MetricsState) {
     let cluster = &state.node.cluster;
     let help = "Queues with a partition in the broker set";
     text.raw_family("leveret_set_queues", FamilyKind::Gauge, help);
-    let (sets, nodes, draining) = cluster.topology.read(|topology| {
+    let (sets, nodes, draining) = cluster.topology().read(|topology| {
         let sets = topology.members().sets();
         let sets: Vec<_> = sets
             .map(|set| (label(set.id), topology.queues_in(set.id)))

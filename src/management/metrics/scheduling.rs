@@ -27,5 +27,5 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
         FamilyKind::Counter,
         help,
     );
-    text.sample("", cluster.decisions_made());
+    text.sample("", cluster.load().decisions_made());
 }

@@ -38,7 +38,7 @@ impl ConsumerTimeouts {
                 let queues = queues.map(|(id, _, counters)| (id, counters.leases_expired));
                 let mut queues: HashMap<QueueId, u64> =
                     queues.filter(|(_, count)| *count > 0).collect();
-                node.cluster.topology.read(|topology| {
+                node.cluster.topology().read(|topology| {
                     queues.retain(|id, _| {
                         let record = topology.queue_by_id(*id);
                         if record.is_none() {

@@ -224,7 +224,7 @@ impl SessionOwner {
         let has_will = will.is_some();
         self.ask_owner_to_leave(has_will).await?;
         self.submit(self.command(MqttSessionChange::Connect {
-            node: broker.cluster.pipe,
+            node: broker.cluster.pipe(),
             clean_start,
             expiry,
             will,

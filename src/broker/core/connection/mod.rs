@@ -243,7 +243,7 @@ impl Connection {
         tokio::select! {
             () = event => {}
             () = async { if let Some(outbox) = &full { outbox.wait_for_room().await } }, if full.is_some() => {}
-            () = node.cluster.topology.changed_since(paused.unwrap_or(0)), if paused.is_some() => {}
+            () = node.cluster.topology().changed_since(paused.unwrap_or(0)), if paused.is_some() => {}
         }
     }
 

@@ -33,7 +33,7 @@ impl Connection {
                 | ChannelRequest::Publishes(_)
                 | ChannelRequest::Commit { .. }
         );
-        let _publishing = publishes.then(|| node.cluster.topology.publishing());
+        let _publishing = publishes.then(|| node.cluster.topology().publishing());
         self.dispatch(channel, request);
     }
 
@@ -232,7 +232,7 @@ impl Connection {
         else {
             return;
         };
-        let publishing = node.cluster.topology.publishing();
+        let publishing = node.cluster.topology().publishing();
         match paused.settlements {
             Some(settlements) => self.commit(paused.channel, paused.publishes, settlements),
             None => self.publish_each(paused.channel, paused.publishes),

@@ -57,7 +57,7 @@ pub(crate) struct Receivers {
 impl Receivers {
     pub fn new(node: &Broker) -> Self {
         Self {
-            consumers: Consumers::new(node.cluster.topology.parts_version()),
+            consumers: Consumers::new(node.cluster.topology().parts_version()),
             gets: Gets::default(),
             replies: ReplyConsumers::default(),
         }

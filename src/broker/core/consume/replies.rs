@@ -24,7 +24,10 @@ pub(crate) struct ReplyConsumers {
 impl ReplyConsumers {
     pub fn subscribe(&mut self, io: &mut ClientIo, channel: ChannelId, tag: &str) {
         let (node, inbox) = (&io.node, io.tasks.sender());
-        let consumer = node.cluster.registry.register_consumer(&io.context.mailbox);
+        let consumer = node
+            .cluster
+            .registry()
+            .register_consumer(&io.context.mailbox);
         count_consumers(io, 1);
         node.start_reply_relay();
         let token = node.replies.open(
@@ -71,7 +74,7 @@ impl ReplyConsumers {
         let Some((_, token)) = self.open.remove(&consumer) else {
             return false;
         };
-        io.node.cluster.registry.unregister(consumer);
+        io.node.cluster.registry().unregister(consumer);
         io.node.replies.close(&token);
         count_consumers(io, -1);
         true

@@ -171,7 +171,7 @@ impl LetterRouter<'_> {
         }
         let targets = sets.iter().flat_map(|(_, queues)| queues.iter().copied());
         let switching = cluster
-            .topology
+            .topology()
             .read(|topology| switching_version(topology, targets));
         Prepared::OutgoingLetter(Box::new(OutgoingLetter {
             switching: switching.is_some(),
@@ -220,7 +220,7 @@ impl LetterRouter<'_> {
     ) -> Option<(bool, Vec<(SetId, Vec<QueueId>)>, TraceMode, GroupUsage)> {
         let reason = letter.reason;
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-        self.node.cluster.topology.read(|topology| {
+        self.node.cluster.topology().read(|topology| {
             let input = RouteInput {
                 vhost: &record.vhost,
                 exchange: exchange.as_bytes(),

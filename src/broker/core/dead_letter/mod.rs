@@ -161,9 +161,9 @@ impl Worker {
                 () = tokio::task::yield_now(), if has_work => {}
                 () = until(due) => self.retry_due(),
                 () = self.unproven.synchronised(&self.node), if !self.unproven.is_empty() => self.unproven.release(&mut self.ready),
-                () = self.node.cluster.topology.changed_since(self.version), if !self.paused.is_empty() => {}
+                () = self.node.cluster.topology().changed_since(self.version), if !self.paused.is_empty() => {}
             }
-            if effects.is_empty() && self.node.cluster.effects.take_missed() {
+            if effects.is_empty() && self.node.cluster.effects().take_missed() {
                 self.recover_missed_effects();
             }
         }
@@ -171,11 +171,11 @@ impl Worker {
 
     /// The next letter to send. After a change of the topology, those that waited for one come first.
     fn next_ready(&mut self) -> Option<(SetId, DeadLetter)> {
-        let version = self.node.cluster.topology.version();
+        let version = self.node.cluster.topology().version();
         if std::mem::replace(&mut self.version, version) != version {
             self.unproven.release(&mut self.ready);
         }
-        let version = self.node.cluster.topology.parts_version();
+        let version = self.node.cluster.topology().parts_version();
         if std::mem::replace(&mut self.parts_version, version) != version {
             self.paused.append(&mut self.ready);
             std::mem::swap(&mut self.paused, &mut self.ready);
@@ -310,7 +310,7 @@ impl Worker {
                     .retry_at(key, Instant::now() + READ_RETRY_AFTER);
             }
             Prepared::OutgoingLetter(ready) => {
-                let topology = Arc::clone(&self.node.cluster.topology);
+                let topology = Arc::clone(self.node.cluster.topology());
                 let _publishing = topology.publishing();
                 if ready.switching || topology.parts_version() != self.parts_version {
                     return self.paused.push_back((set, letter));

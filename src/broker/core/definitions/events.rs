@@ -33,8 +33,8 @@ impl Broker {
                 internal: true,
                 arguments: FieldTable::default(),
                 user: String::new(),
-                node: self.cluster.pipe.node,
-                incarnation: self.cluster.pipe.incarnation,
+                node: self.cluster.pipe().node,
+                incarnation: self.cluster.pipe().incarnation,
             })
         } else {
             TopologyCommand::DeleteExchange {

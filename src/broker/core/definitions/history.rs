@@ -58,8 +58,8 @@ impl Caller {
             auto_delete: false,
             arguments,
             session: self.session,
-            node: cluster.pipe.node,
-            incarnation: cluster.pipe.incarnation,
+            node: cluster.pipe().node,
+            incarnation: cluster.pipe().incarnation,
             sets,
             user: String::new(),
         });
@@ -74,7 +74,7 @@ impl Caller {
     pub(super) async fn delete_history_queues(&self, removed: &Removed) -> Result<(), BrokerError> {
         for exchange in &removed.exchanges {
             let name = history_queue(&exchange.name);
-            let topology = &self.node.cluster.topology;
+            let topology = self.node.cluster.topology();
             let record = topology.read(|topology| topology.queue(&exchange.vhost, &name).cloned());
             let Some(record) = record else { continue };
             let delete = TopologyCommand::DeleteQueue { id: record.id };

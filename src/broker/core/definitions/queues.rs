@@ -47,7 +47,7 @@ impl Caller {
     ) -> Result<Arc<QueueRecord>, BrokerError> {
         self.node
             .cluster
-            .topology
+            .topology()
             .read(|topology| self.find_queue_in(topology, queue, permission))
     }
 
@@ -143,7 +143,7 @@ impl Caller {
         arguments: &FieldTable,
         upgrade_timeout: Duration,
     ) -> Result<(), BrokerError> {
-        let topology = &self.node.cluster.topology;
+        let topology = self.node.cluster.topology();
         let exists = || topology.read(|topology| topology.queue(&self.vhost, queue).is_some());
         let needs_groups = QueueRecord::requests_groups(arguments) && !exists();
         match !needs_groups || self.node.await_message_groups(upgrade_timeout).await {
@@ -203,8 +203,8 @@ impl Caller {
             auto_delete: request.auto_delete,
             arguments: request.arguments,
             session: self.session,
-            node: cluster.pipe.node,
-            incarnation: cluster.pipe.incarnation,
+            node: cluster.pipe().node,
+            incarnation: cluster.pipe().incarnation,
             sets,
             user: String::new(),
         };

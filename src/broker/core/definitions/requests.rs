@@ -49,7 +49,7 @@ impl Caller {
                 _ => Ok(()),
             }
         }).await?;
-        let pipe = self.node.cluster.pipe;
+        let pipe = self.node.cluster.pipe();
         let name = request.exchange.clone();
         let declare = DeclareExchange {
             vhost: self.vhost.to_string(),
@@ -98,7 +98,7 @@ impl Caller {
         command: TopologyCommand,
     ) -> Result<TopologyReply, BrokerError> {
         let cluster = &self.node.cluster;
-        if command.required_level() > cluster.topology.read(|topology| topology.level()) {
+        if command.required_level() > cluster.topology().read(|topology| topology.level()) {
             let text = "this operation is unavailable until every node has been upgraded to a release that supports it";
             return Err(channel_error(
                 ErrorCode::PreconditionFailed,

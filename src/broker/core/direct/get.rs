@@ -16,7 +16,7 @@ use crate::rules::headers::{with_annotations, with_count_headers};
 
 impl Caller {
     fn queue_exists(&self, record: &QueueRecord) -> bool {
-        let topology = &self.node.cluster.topology;
+        let topology = self.node.cluster.topology();
         topology.read(|topology| topology.queue_by_id(record.id).is_some())
     }
 

@@ -33,7 +33,7 @@ impl Caller {
                 .await
                 .map(drop);
         }
-        let topology = &self.node.cluster.topology;
+        let topology = self.node.cluster.topology();
         let new = topology.read(|topology| {
             let source = topology.exchange(&self.vhost, &binding.source);
             let has_history =
@@ -50,7 +50,7 @@ impl Caller {
 
     /// Publishes an exchange's history to a newly bound destination.
     async fn replay(&self, source: &str, destination: &Destination) -> Result<(), BrokerError> {
-        let topology = &self.node.cluster.topology;
+        let topology = self.node.cluster.topology();
         let found = topology.read(|topology| {
             let (name, length) = topology.exchange(&self.vhost, source)?.history()?;
             Some((topology.queue(&self.vhost, &name)?.clone(), length))
@@ -87,7 +87,7 @@ impl Caller {
         let mut targets = Vec::new();
         self.node
             .cluster
-            .topology
+            .topology()
             .read(|topology| match destination {
                 Destination::Queue(name) => {
                     let record = topology.queue(&self.vhost, name);

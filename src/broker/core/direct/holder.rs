@@ -30,7 +30,7 @@ impl LeaseHolder {
             id: caller
                 .node
                 .cluster
-                .registry
+                .registry()
                 .register_consumer(&Arc::default()),
             handle,
             last_lease: 0,
@@ -70,6 +70,6 @@ impl Drop for LeaseHolder {
             self.handle.push(&self.close_session());
             self.handle.kick();
         }
-        self.node.cluster.registry.unregister(self.id);
+        self.node.cluster.registry().unregister(self.id);
     }
 }

@@ -209,7 +209,7 @@ impl DirectClient {
             arguments,
             session: self.0.session,
         };
-        let topology = &self.0.node.cluster.topology;
+        let topology = self.0.node.cluster.topology();
         topology.read(|topology| topology.check_bind(&self.0.user, &command))?;
         self.0.change_binding(command, bind).await
     }
@@ -259,8 +259,8 @@ impl DirectClient {
             auto_delete,
             arguments,
             session: self.0.session,
-            node: cluster.pipe.node,
-            incarnation: cluster.pipe.incarnation,
+            node: cluster.pipe().node,
+            incarnation: cluster.pipe().incarnation,
             sets,
             user: String::new(),
         });
@@ -286,7 +286,7 @@ impl DirectClient {
     ) -> Result<(), BrokerError> {
         let [durable, auto_delete, internal] = flags;
         let exchange = name.clone();
-        let pipe = self.0.node.cluster.pipe;
+        let pipe = self.0.node.cluster.pipe();
         let command = TopologyCommand::DeclareExchange(DeclareExchange {
             vhost: self.0.vhost.to_string(),
             name,
@@ -487,7 +487,7 @@ impl DirectClient {
     /// Returns the queue's ID and record if it exists. Does not check permissions.
     #[must_use]
     pub fn queue(&self, name: &str) -> Option<(QueueId, QueueRecord)> {
-        let topology = &self.0.node.cluster.topology;
+        let topology = self.0.node.cluster.topology();
         let record = topology.read(|topology| topology.queue(&self.0.vhost, name).cloned())?;
         Some((record.id, record))
     }

@@ -30,7 +30,7 @@ impl DirectClient {
         let dead_letter_queue = dead_letter_queue.and_then(|name| name.as_long_string());
         let dead_letter_queue =
             dead_letter_queue.map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
-        let id = caller.node.cluster.topology.read(|topology| {
+        let id = caller.node.cluster.topology().read(|topology| {
             let check = |queue: &str, permission| {
                 topology.check_permission(user, vhost, Resource::Queue(queue), permission)
             };

@@ -256,7 +256,7 @@ impl DirectClient {
         let deadline = Instant::now() + request.wait;
         let mut poll: Option<LongPoll> = None;
         loop {
-            let mut changes = node.cluster.topology.changes();
+            let mut changes = node.cluster.topology().changes();
             // Look the queue up on every pass, because it may have been moved or deleted.
             let record = self.find_receivable_queue(queue).inspect_err(|_| {
                 // Wake the next poll, so that it gets the error too.

@@ -123,7 +123,7 @@ impl PendingPublishes {
         publications: &[Publication<impl AsRef<[u8]>>],
     ) -> Option<BlockReason> {
         let mut blocked = None;
-        let _publishing = node.cluster.topology.publishing();
+        let _publishing = node.cluster.topology().publishing();
         for publication in &publications[self.results.len()..] {
             match self.append(origin, publication) {
                 Ok(Appended::Done { routed }) => self.results.push(Ok(routed)),
@@ -301,7 +301,7 @@ impl DirectClient {
     }
 
     async fn wait_for_switch(&self, version: u64, deadline: Instant) -> Result<(), BrokerError> {
-        let switched = self.0.node.cluster.topology.changed_since(version);
+        let switched = self.0.node.cluster.topology().changed_since(version);
         timeout_at(deadline, switched).await.map_err(|_| {
             let text = "The message was not published, because its queue is being moved to another broker set. Try again.";
             BrokerError::new(ErrorCode::ResourceError, text)

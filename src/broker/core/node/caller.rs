@@ -25,7 +25,7 @@ impl Caller {
     pub(crate) fn new(node: &Arc<Broker>, user: Principal, vhost: &str) -> Self {
         Self {
             node: Arc::clone(node),
-            session: node.cluster.registry.new_session_id(),
+            session: node.cluster.registry().new_session_id(),
             user,
             vhost: Arc::from(vhost),
             may_use_reserved_names: false,

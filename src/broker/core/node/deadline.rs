@@ -150,7 +150,7 @@ impl Broker {
     /// Returns an error if too many members of a set are unreachable. A read-only request uses it to fail without waiting.
     #[must_use]
     pub fn quorum_error(&self, set: SetId) -> Option<BrokerError> {
-        let (unreachable, topology) = (self.cluster.unreachable_nodes(), &self.cluster.topology);
+        let (unreachable, topology) = (self.cluster.unreachable_nodes(), self.cluster.topology());
         let members =
             topology.read(|topology| Some(topology.members().set(set)?.members.clone()))?;
         lacks_quorum(&members, &unreachable).then(|| {
@@ -167,7 +167,7 @@ impl Broker {
         let unreachable = self.cluster.unreachable_nodes();
         let voters = self.cluster.topology_group().members().voters;
         let voters: Vec<NodeId> = voters.into_keys().collect();
-        self.cluster.topology.read(|topology| {
+        self.cluster.topology().read(|topology| {
             let missing = topology.members().nodes().filter(|node| unreachable.contains_key(&node.id));
             let missing: Vec<&str> = missing.map(|node| node.name.as_str()).collect();
             let sets = topology.members().sets().filter(|set| lacks_quorum(&set.members, &unreachable));

@@ -69,7 +69,7 @@ impl Broker {
         let accepts = handle.with(|replica| {
             replica
                 .machine()
-                .can_open_pool(queue, self.cluster.pipe, backlog)
+                .can_open_pool(queue, self.cluster.pipe(), backlog)
         });
         if accepts != Some(true) {
             return;
@@ -80,7 +80,7 @@ impl Broker {
         }
         let mailbox = Arc::default();
         let pool = Arc::new(LeasePool {
-            id: self.cluster.registry.register_consumer(&mailbox),
+            id: self.cluster.registry().register_consumer(&mailbox),
             queue,
             outbox: Arc::clone(handle.outbox()),
             mailbox,
@@ -100,7 +100,7 @@ impl Broker {
         let node = Arc::clone(self);
         self.supervisor.spawn_inline("lease pool", async move {
             let pause = pool.maintain().await;
-            node.cluster.registry.unregister(pool.id);
+            node.cluster.registry().unregister(pool.id);
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = node.supervisor.stopping() => {}

@@ -161,7 +161,7 @@ impl Broker {
     /// Returns the cluster's feature level.
     #[must_use]
     pub fn level(&self) -> ClusterLevel {
-        self.cluster.topology.read(|topology| topology.level())
+        self.cluster.topology().read(|topology| topology.level())
     }
 
     /// Waits up to `upgrade_timeout` for the feature level that supports message groups, and returns whether it was reached. A newly formed
@@ -176,7 +176,7 @@ impl Broker {
             true => INITIAL_LEVEL_TIMEOUT.max(upgrade_timeout),
             false => upgrade_timeout,
         };
-        let mut changes = self.cluster.topology.changes();
+        let mut changes = self.cluster.topology().changes();
         let enabled = async {
             while self.level() < level {
                 if changes.changed().await.is_err() {
@@ -256,7 +256,7 @@ impl Broker {
     #[must_use]
     #[inline]
     pub fn topology(&self) -> &SharedTopology {
-        &self.cluster.topology
+        &self.cluster.topology()
     }
 
     /// Returns the settings in effect for a queue, from its arguments, its policies and the configuration.
@@ -304,7 +304,7 @@ impl Broker {
     /// Returns a session ID that is unique in the cluster.
     #[must_use]
     pub fn new_session_id(&self) -> SessionId {
-        self.cluster.registry.new_session_id()
+        self.cluster.registry().new_session_id()
     }
 
     /// Encrypts a secret with the cluster's key, bound to `id`, so that it can be stored in the topology.
@@ -335,7 +335,7 @@ impl Broker {
     #[must_use]
     pub fn cluster_name(&self) -> String {
         let configured = || self.options.cluster_name.clone();
-        self.cluster.topology.read(|topology| {
+        self.cluster.topology().read(|topology| {
             let first = || Some(topology.members().nodes().next()?.name.clone());
             let name = topology.cluster_name().or_else(configured).or_else(first);
             name.unwrap_or_else(|| self.options.name.clone())

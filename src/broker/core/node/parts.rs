@@ -14,7 +14,7 @@ pub(crate) const TOPOLOGY_UPDATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Deletes the contents of every partition of a queue that has several, without waiting for the result.
 pub(crate) fn drop_parts(cluster: &Cluster, queue: QueueId) {
-    let sets: Vec<SetId> = cluster.topology.read(|topology| {
+    let sets: Vec<SetId> = cluster.topology().read(|topology| {
         let record = topology.queue_by_id(queue);
         record.map_or_else(Vec::new, |record| record.sets().collect())
     });

@@ -39,7 +39,7 @@ impl LongPoll {
         let mut lists = node.polls.0.lock();
         let list = lists.entry(queue).or_insert_with(|| {
             let mailbox = Arc::new(Mailbox::shared());
-            let registry = &node.cluster.registry;
+            let registry = node.cluster.registry();
             registry.attach(receiver_of(queue), &mailbox);
             WaitList { mailbox, polls: 0 }
         });
@@ -80,7 +80,7 @@ impl Drop for LongPoll {
             list.polls -= 1;
             if list.polls == 0 {
                 lists.remove(&self.queue);
-                let registry = &self.node.cluster.registry;
+                let registry = self.node.cluster.registry();
                 registry.unregister(receiver_of(self.queue));
             }
         }

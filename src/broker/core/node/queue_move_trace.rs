@@ -25,7 +25,7 @@ fn format_sets(sets_in_state: &[SetId]) -> String {
 
 /// Records queue moves until the node stops.
 pub async fn trace_queue_moves(node: Arc<Broker>) {
-    let topology = &node.cluster.topology;
+    let topology = node.cluster.topology();
     let mut changed = topology.changes();
     let mut last_version = None;
     // The draining queues and their destinations. Every node tracks them, so that a new topology leader does not record a move again.

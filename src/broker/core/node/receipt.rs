@@ -167,7 +167,7 @@ pub(crate) fn receipt_command(
         return Err(channel_error(ErrorCode::PreconditionFailed, text));
     }
     let queue_exists = expected_queue.is_some()
-        || node.cluster.topology.read(|topology| {
+        || node.cluster.topology().read(|topology| {
             let Some(record) = topology.queue_by_id(receipt.queue) else {
                 return Ok(false);
             };

@@ -40,7 +40,7 @@ impl Broker {
     pub(crate) fn start_reply_relay(&self) {
         let single_node = self
             .cluster
-            .topology
+            .topology()
             .read(|topology| topology.members().nodes().nth(1).is_none());
         let Some(handle) = self.cluster.set(self.cluster.local()) else {
             return;
@@ -57,7 +57,7 @@ impl Broker {
             config: Box::new(config),
         });
         let config = ConsumerConfig {
-            session: self.cluster.registry.new_session_id(),
+            session: self.cluster.registry().new_session_id(),
             channel: 1,
             no_ack: true,
             until_sent: false,
@@ -71,7 +71,10 @@ impl Broker {
             start: StreamStart::Next,
         };
         handle.push(&Command::Subscribe {
-            consumer: self.cluster.registry.register_consumer(&self.relay.mailbox),
+            consumer: self
+                .cluster
+                .registry()
+                .register_consumer(&self.relay.mailbox),
             queue: RELAY_QUEUE,
             config,
         });
@@ -80,7 +83,7 @@ impl Broker {
 
     /// Returns whether `node` is another member of the cluster.
     pub(crate) fn is_peer(&self, node: NodeId) -> bool {
-        let topology = &self.cluster.topology;
+        let topology = self.cluster.topology();
         node != self.cluster.node()
             && topology.read(|topology| topology.members().nodes().any(|known| known.id == node))
     }

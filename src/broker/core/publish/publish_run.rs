@@ -45,7 +45,7 @@ impl ClientContext {
         names: (&[u8], &[u8]),
         offer: &mut dyn FnMut(&mut AppendToRun<'_>),
     ) {
-        let (_publishing, access) = (node.cluster.topology.publishing(), node.access.load());
+        let (_publishing, access) = (node.cluster.topology().publishing(), node.access.load());
         let is_allowed = self.allows_runs(names) && !access.interceptors.rewrites_publishes();
         let Some(route) = self.routes.last_route(node, names).filter(|_| is_allowed) else {
             return;

@@ -1,4 +1,5 @@
-//! The one place that appends messages to outboxes and follows them to their outcome, also through a failover.
+//! Appends messages to outboxes, and is the one place that follows them to their outcome, also through a failover. A
+//! [run](super::publish_run) is appended by its caller, and then tracked here.
 //!
 //! Connections, HTTP requests, the dead-letter worker and the broker's own messages differ only in how they route, wait and report.
 

@@ -137,26 +137,31 @@ impl BackupWriter {
     /// Streams a consistent backup of the whole cluster. The stream ends with an error if a set cannot be saved.
     pub fn stream(self) -> BoxStream<io::Result<Bytes>> {
         let (out, parts) = mpsc::channel(PARTS_AHEAD);
-        self.cluster.supervisor.clone().spawn("backup", async move {
-            match self.save(&out).await {
-                Ok(()) => tracing::info!("backup completed"),
-                Err(BackupError::ReaderGone) => {
-                    tracing::warn!("backup cancelled: the client disconnected or stopped reading");
+        self.cluster
+            .supervisor()
+            .clone()
+            .spawn("backup", async move {
+                match self.save(&out).await {
+                    Ok(()) => tracing::info!("backup completed"),
+                    Err(BackupError::ReaderGone) => {
+                        tracing::warn!(
+                            "backup cancelled: the client disconnected or stopped reading"
+                        );
+                    }
+                    Err(BackupError::Set(reason)) => {
+                        tracing::error!(reason, "backup failed");
+                        let failure = Err(io::Error::other(reason));
+                        drop(out.send_timeout(failure, READER_WAIT_MAX).await);
+                    }
                 }
-                Err(BackupError::Set(reason)) => {
-                    tracing::error!(reason, "backup failed");
-                    let failure = Err(io::Error::other(reason));
-                    drop(out.send_timeout(failure, READER_WAIT_MAX).await);
-                }
-            }
-        });
+            });
         Box::pin(stream::unfold(parts, |mut parts| async {
             Some((parts.recv().await?, parts))
         }))
     }
 
     async fn save(&self, out: &BackupSender) -> Result<(), BackupError> {
-        let level = || self.cluster.topology.read(|topology| topology.level());
+        let level = || self.cluster.topology().read(|topology| topology.level());
         let mut sources = self.capture_with_retries().await?;
         let written_level = level();
         let mut start = BytesMut::from(&MAGIC[..]);
@@ -209,7 +214,7 @@ impl BackupWriter {
     fn sets_to_save(&self) -> Vec<SetId> {
         let mut sets = vec![SetId::TOPOLOGY];
         self.cluster
-            .topology
+            .topology()
             .read(|topology| sets.extend(topology.members().sets().map(|set| set.id)));
         sets
     }
@@ -239,7 +244,7 @@ impl BackupWriter {
     }
 
     fn hosted_group(&self, set: SetId) -> Option<Group> {
-        self.cluster.options.hub.hosted(set)?.group
+        self.cluster.options().hub.hosted(set)?.group
     }
 
     /// The nodes that may lead a set, the most likely one first. A node without a replica knows only the members.
@@ -247,7 +252,7 @@ impl BackupWriter {
         if let Some(leader) = self.hosted_group(set).and_then(|group| group.leader()) {
             return vec![leader];
         }
-        self.cluster.topology.read(|topology| {
+        self.cluster.topology().read(|topology| {
             let Some(record) = topology.members().set(set) else {
                 return Vec::new();
             };
@@ -277,7 +282,7 @@ impl BackupWriter {
             let connect = |steps| async move {
                 let answers = self
                     .cluster
-                    .options
+                    .options()
                     .links
                     .backup_steps(node, set, steps)
                     .await;
@@ -303,7 +308,12 @@ impl BackupWriter {
         );
         let mut why = "it has no leader".to_owned();
         for node in self.possible_leaders(set) {
-            match timeout(FRAME_WAIT_MAX, self.cluster.options.links.backup(node, set)).await {
+            match timeout(
+                FRAME_WAIT_MAX,
+                self.cluster.options().links.backup(node, set),
+            )
+            .await
+            {
                 Ok(Ok(messages)) => return Ok(into_backup_frames(messages)),
                 Ok(Err(error)) => why = format!("node {node}: {error}"),
                 Err(_) => why = format!("node {node} did not answer"),

@@ -31,7 +31,7 @@ use leveret_topology::{QueueRecord, Topology};
 /// Schedules while this node is the controller, until the node stops.
 pub async fn run(balancer: Arc<Balancer>) {
     let cluster = &balancer.cluster;
-    let BalanceOptions { mode, window, .. } = cluster.options.balance;
+    let BalanceOptions { mode, window, .. } = cluster.options().balance;
     if mode == BalanceMode::Off {
         return;
     }
@@ -39,7 +39,7 @@ pub async fn run(balancer: Arc<Balancer>) {
     let (mut running, mut steps) = (Vec::new(), FuturesUnordered::new());
     loop {
         tokio::select! {
-            () = tokio::time::sleep(cluster.report_interval()) => {}
+            () = tokio::time::sleep(cluster.load().report_interval()) => {}
             Some((step, unchanged)) = steps.next() => {
                 let step: Step = step;
                 let unchanged: Vec<QueueId> = unchanged;
@@ -82,9 +82,13 @@ impl Balancer {
             let averages = history.sets().map(|set| (set.load.set, set));
             let averages: BTreeMap<SetId, SetAverage> =
                 averages.filter(|(set, _)| is_led(set)).collect();
-            (self.cluster.summarise(history), averages)
+            (self.cluster.load().summarise(history), averages)
         };
-        let (summary, mut averages) = self.cluster.with_history(read).filter(|_| sets.len() > 1)?;
+        let (summary, mut averages) = self
+            .cluster
+            .load()
+            .with_history(read)
+            .filter(|_| sets.len() > 1)?;
         // A move waits for every node that may have publishers.
         if nodes
             .iter()
@@ -96,7 +100,7 @@ impl Balancer {
             knows_load: summary.waiting.is_empty(),
             ..View::default()
         };
-        self.cluster.topology.read(|topology| {
+        self.cluster.topology().read(|topology| {
             for set in sets.iter().filter(|set| !topology.is_unavailable(set.id)) {
                 view.sets
                     .extend(averages.remove(&set.id).map(|average| SetView {
@@ -153,7 +157,7 @@ impl Balancer {
         }
         let rules = QueueRules::of(
             record,
-            &record.config(&self.cluster.options.queue_defaults, topology.level()),
+            &record.config(&self.cluster.options().queue_defaults, topology.level()),
         );
         let active: Vec<SetId> = record.active_sets().collect();
         let min_parts = QueueRecord::requested_parts(&record.arguments);
@@ -175,7 +179,7 @@ impl Balancer {
             Step {
                 from, to, reason, ..
             },
-        ) = (self.cluster.describe_queues(&queues), &step);
+        ) = (self.cluster.load().describe_queues(&queues), &step);
         let action = match step.remedy {
             Remedy::Evacuate | Remedy::Move => {
                 format!("moving {names} from set {from} to set {to}")
@@ -185,10 +189,13 @@ impl Balancer {
         };
         if mode == BalanceMode::Advise {
             self.cluster
+                .load()
                 .log_decision(format!("advises {action}: {reason}"));
             return (step, queues);
         }
-        self.cluster.log_decision(format!("is {action}: {reason}"));
+        self.cluster
+            .load()
+            .log_decision(format!("is {action}: {reason}"));
         let changes = step.changes.iter().map(|(queue, sets)| async move {
             let error = self.mover.schedule_queue(*queue, sets).await.err()?;
             Some((*queue, error))
@@ -200,9 +207,9 @@ impl Balancer {
             .collect();
         let unchanged: Vec<QueueId> = failed.iter().map(|(queue, _)| *queue).collect();
         if let Some((_, error)) = failed.first() {
-            self.cluster.log_decision(format!(
+            self.cluster.load().log_decision(format!(
                 "could not move {}, and will try again later: {error}",
-                self.cluster.describe_queues(&unchanged)
+                self.cluster.load().describe_queues(&unchanged)
             ));
         }
         (step, unchanged)

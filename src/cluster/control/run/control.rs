@@ -15,7 +15,7 @@ use crate::run::moves::Mover;
 use crate::run::reconcile::Reconciler;
 use crate::run::sets::Cluster;
 
-const UNSUPPORTED: &str = "this node's release does not support the request";
+pub(crate) const UNSUPPORTED: &str = "this node's release does not support the request";
 
 /// Passes each control request to the part that handles it.
 pub(crate) struct ControlPlane {
@@ -24,17 +24,6 @@ pub(crate) struct ControlPlane {
     status: StatusReport,
     mover: Arc<Mover>,
     reconciler: Arc<Reconciler>,
-}
-
-impl Cluster {
-    /// Handles a control request from an operator, as if a peer had sent it.
-    pub async fn handle_request(&self, request: PeerRequest) -> PeerResponse {
-        let Some(handler) = self.options.hub.control() else {
-            return PeerResponse::Refused("this node is starting".to_owned());
-        };
-        let response = PeerResponse::decode(&handler(request.encode()).await);
-        response.unwrap_or_else(|_| PeerResponse::Refused(UNSUPPORTED.to_owned()))
-    }
 }
 
 impl ControlPlane {
@@ -52,7 +41,7 @@ impl ControlPlane {
             reconciler: Arc::clone(reconciler),
         });
         cluster
-            .options
+            .options()
             .hub
             .set_control_handler(Arc::new(move |bytes: Bytes| {
                 let control = Arc::clone(&control);
@@ -70,8 +59,8 @@ impl ControlPlane {
     async fn handle_request(&self, request: PeerRequest) -> PeerResponse {
         let result = match request {
             PeerRequest::Hello => Ok(PeerResponse::Hello {
-                name: self.cluster.options.name.clone(),
-                token: self.cluster.options.token,
+                name: self.cluster.options().name.clone(),
+                token: self.cluster.options().token,
                 peers: Vec::new(),
                 formed: Some(self.members.formation()),
             }),
@@ -88,9 +77,11 @@ impl ControlPlane {
             PeerRequest::ReleaseReplica(request) => {
                 Ok(self.reconciler.handle_release(request).await)
             }
-            PeerRequest::Level => Ok(PeerResponse::Level(self.cluster.options.upgrades.supported)),
+            PeerRequest::Level => Ok(PeerResponse::Level(
+                self.cluster.options().upgrades.supported,
+            )),
             PeerRequest::LastSeen { node } => Ok(self.members.last_seen(node)),
-            PeerRequest::Identify(card) => Ok(self.cluster.neighbours.handle_identify(&card)),
+            PeerRequest::Identify(card) => Ok(self.cluster.neighbours().handle_identify(&card)),
             PeerRequest::Drain { node, drain } => {
                 let state = match drain {
                     true => NodeState::Draining,
@@ -103,14 +94,14 @@ impl ControlPlane {
             }
             PeerRequest::Place { .. } => Ok(self.mover.place_queue(request).await),
             PeerRequest::Release { vhost, queue } => self.mover.unpin_queue(&vhost, &queue).await,
-            PeerRequest::Load(report) => Ok(self.cluster.handle_load_report(*report)),
+            PeerRequest::Load(report) => Ok(self.cluster.load().handle_load_report(*report)),
             PeerRequest::Flush { set } => self
                 .cluster
                 .flush(set)
                 .await
                 .map(|()| PeerResponse::Acknowledged),
             PeerRequest::Stats(question) => {
-                Ok(self.cluster.stats_service.handle_request(question).await)
+                Ok(self.cluster.stats_service().handle_request(question).await)
             }
         };
         result.unwrap_or_else(|error| PeerResponse::Refused(error.to_string()))

@@ -122,7 +122,7 @@ pub async fn watch_nodes(controller: Arc<Controller>, timeouts: FailureTimeouts)
                 .check_nodes(timeouts, &mut observations, &set_replied)
                 .await;
         }
-        *cluster.lost_nodes.lock() = observations.lost(timeouts.replicas, Instant::now());
+        cluster.set_lost_nodes(observations.lost(timeouts.replicas, Instant::now()));
     }
 }
 
@@ -149,11 +149,11 @@ impl Controller {
         let ages = self.cluster.topology_group().last_contact().members;
         for node in &nodes {
             let age = ages.get(&node.id).copied().flatten();
-            let at = match node.id == self.cluster.pipe.node {
+            let at = match node.id == self.cluster.pipe().node {
                 true => Some(now),
                 false => age.and_then(|age| now.checked_sub(age)),
             };
-            let at = at.max(self.cluster.presence.last_check_in(node.id));
+            let at = at.max(self.cluster.presence().last_check_in(node.id));
             let known = observations.last_heard.entry(node.id).or_insert(now);
             *known = at.unwrap_or(*known).max(*known);
         }
@@ -207,7 +207,7 @@ impl Controller {
                 Some(Closing::Pending(reply)) if reply.is_finished() => match reply.await {
                     Ok(Some(Some(Reply::Returned(returns)))) => Some(Closing::Renewed {
                         returns,
-                        until: now + self.cluster.presence.validity(),
+                        until: now + self.cluster.presence().validity(),
                     }),
                     Ok(Some(Some(_))) => Some(Closing::Done),
                     // The outcome is unknown, so the command is sent again.
@@ -235,7 +235,7 @@ impl Controller {
             let set_replied = Arc::clone(set_replied);
             let reply = self
                 .cluster
-                .supervisor
+                .supervisor()
                 .spawn_cancellable("close node", async move {
                     let reply = pending.reply_without_retry().await.ok();
                     set_replied.notify_one();

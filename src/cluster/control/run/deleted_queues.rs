@@ -38,7 +38,7 @@ pub async fn run(cluster: Arc<Cluster>) {
 /// Returns the deleted queues of which `set` has nothing left.
 async fn finished_queues(cluster: &Cluster, set: SetId, handle: &SetHandle) -> Vec<QueueId> {
     let mut queues: Vec<QueueId> = cluster
-        .topology
+        .topology()
         .read(|topology| topology.deleted_queues_in(set).collect());
     if queues.is_empty() {
         return queues;

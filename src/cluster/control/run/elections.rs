@@ -13,7 +13,6 @@ use tokio::time::Instant;
 
 use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
-use leveret_raft::Group;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest time for which changes are collected while more keep coming.
@@ -111,50 +110,39 @@ pub async fn run(cluster: Arc<Cluster>) {
     let mut tracker = LeaderTracker::default();
     loop {
         let to_log = tracker.observe(Instant::now(), &cluster.leaders());
-        cluster.log_elections(&to_log);
+        log_elections(&cluster, &to_log);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-impl Cluster {
-    /// Returns the leader of each broker set with a replica here. This node counts as the leader only while it has a quorum.
-    pub(super) fn leaders(&self) -> BTreeMap<SetId, Option<NodeId>> {
-        let leader = |group: &Group| {
-            let leader = group.leader();
-            leader.filter(|leader| *leader != self.pipe.node || group.is_leader())
-        };
-        let sets = self
-            .broker_groups()
-            .map(|(set, group)| (set, leader(&group)));
-        sets.chain([(SetId::TOPOLOGY, leader(self.topology_group()))])
-            .collect()
+fn log_elections(cluster: &Cluster, to_log: &LeaderChanges) {
+    if !to_log.new_leaders.is_empty() {
+        let new_leaders = to_log.new_leaders.iter();
+        let new_leaders: Vec<String> = new_leaders
+            .map(|(node, sets)| {
+                format!(
+                    "{} leads sets {}",
+                    cluster.name_of(*node),
+                    format_sets(sets)
+                )
+            })
+            .collect();
+        tracing::info!("new leaders: {}", new_leaders.join("; "));
     }
-
-    fn log_elections(&self, to_log: &LeaderChanges) {
-        if !to_log.new_leaders.is_empty() {
-            let new_leaders = to_log.new_leaders.iter();
-            let new_leaders: Vec<String> = new_leaders
-                .map(|(node, sets)| {
-                    format!("{} leads sets {}", self.name_of(*node), format_sets(sets))
-                })
-                .collect();
-            tracing::info!("new leaders: {}", new_leaders.join("; "));
-        }
-        if !to_log.leaderless.is_empty() {
-            let members: BTreeSet<NodeId> = self.topology.read(|topology| {
-                let sets = to_log
-                    .leaderless
-                    .iter()
-                    .filter_map(|set| topology.members().set(*set));
-                sets.flat_map(|set| set.members.clone()).collect()
-            });
-            tracing::warn!(
-                "sets {} have no leader and are unavailable until a majority of their members can reach each other ({}){}",
-                format_sets(&to_log.leaderless),
-                self.names_of(&members),
-                self.neighbours.unreachable_suffix()
-            );
-        }
+    if !to_log.leaderless.is_empty() {
+        let members: BTreeSet<NodeId> = cluster.topology().read(|topology| {
+            let sets = to_log
+                .leaderless
+                .iter()
+                .filter_map(|set| topology.members().set(*set));
+            sets.flat_map(|set| set.members.clone()).collect()
+        });
+        tracing::warn!(
+            "sets {} have no leader and are unavailable until a majority of their members can reach each other ({}){}",
+            format_sets(&to_log.leaderless),
+            cluster.names_of(&members),
+            cluster.neighbours().unreachable_suffix()
+        );
     }
 }
 

@@ -47,9 +47,9 @@ impl Default for UpgradeOptions {
 pub async fn run(levels: Arc<FeatureLevels>) {
     let cluster = &levels.cluster;
     let mut since = None;
-    let supported = cluster.options.upgrades.supported;
+    let supported = cluster.options().upgrades.supported;
     loop {
-        let level = cluster.topology.read(|topology| topology.level());
+        let level = cluster.topology().read(|topology| topology.level());
         if level >= supported || !cluster.topology_group().is_leader() {
             since = None;
         } else {
@@ -101,10 +101,10 @@ impl FeatureLevels {
     pub(super) async fn raise_new_cluster(&self) -> Result<(), SetUnavailable> {
         let deadline = Instant::now() + FORMATION_TIMEOUT;
         let is_first =
-            || self.cluster.topology.read(|topology| topology.level()) == ClusterLevel::FIRST;
+            || self.cluster.topology().read(|topology| topology.level()) == ClusterLevel::FIRST;
         while is_first()
             && self.cluster.is_new()
-            && self.cluster.options.upgrades.supported > ClusterLevel::FIRST
+            && self.cluster.options().upgrades.supported > ClusterLevel::FIRST
         {
             match self.lowest_supported_level(&self.members()).await {
                 Ok((ClusterLevel::FIRST, _)) => break,
@@ -140,7 +140,7 @@ impl FeatureLevels {
         if self.cluster.is_new() {
             // A new cluster starts at this level, so there is no upgrade to log.
             let _stopping = self.raise_to(next).await;
-        } else if supported_since.elapsed() >= self.cluster.options.upgrades.delay
+        } else if supported_since.elapsed() >= self.cluster.options().upgrades.delay
             && self.raise_to(next).await.is_ok()
         {
             log_level_raised(next);
@@ -152,7 +152,7 @@ impl FeatureLevels {
     /// # Errors
     /// Fails if a member is unreachable or runs an older release, or if this node is stopping.
     pub async fn raise_now(&self, level: ClusterLevel) -> Result<(), LevelError> {
-        if self.cluster.topology.read(|topology| topology.level()) >= level {
+        if self.cluster.topology().read(|topology| topology.level()) >= level {
             return Ok(());
         }
         let (supported, node) = self.lowest_supported_level(&self.members()).await?;
@@ -179,8 +179,8 @@ impl FeatureLevels {
         members: &[NodeRecord],
     ) -> Result<(ClusterLevel, String), LevelError> {
         let supported = members.iter().map(|node| async {
-            let supported = match node.id == self.cluster.pipe.node {
-                true => Some(self.cluster.options.upgrades.supported),
+            let supported = match node.id == self.cluster.pipe().node {
+                true => Some(self.cluster.options().upgrades.supported),
                 false => self.cluster.level_at(&node.address).await,
             };
             let unreachable = || LevelError::Unreachable(node.name.clone());
@@ -195,7 +195,7 @@ impl FeatureLevels {
 
     /// Raises the sets that this node leads to the topology's feature level.
     fn raise_sets(&self) {
-        let level = self.cluster.topology.read(|topology| topology.level());
+        let level = self.cluster.topology().read(|topology| topology.level());
         for (_, handle) in self.cluster.sets() {
             // The local set has no group.
             let leads = handle.group().is_none_or(|group| group.is_leader());

@@ -18,11 +18,14 @@ use tokio::time::{Instant, timeout};
 
 use self::history::{LoadHistory, REPORT_VALID};
 use self::sampler::Sampler;
-use crate::run::balance::BalanceMode;
-use crate::run::sets::Cluster;
+use crate::run::balance::{BalanceMode, BalanceOptions};
+use crate::run::sets::{Cluster, ClusterOptions};
 use leveret_base::{Clock, ClusterLevel, Millis, NodeId, QueueId, SetId, WallClock};
+use leveret_raft::Group;
 use leveret_replication::load_report::{ClusterLoad, Decision, LoadReport, NodeResources};
+use leveret_replication::peer::PeerLinks;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::topology_replica::SharedTopology;
 use leveret_topology::QueueRecord;
 
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -49,8 +52,13 @@ pub struct PlannerInput {
 }
 
 /// This node's part in load reporting.
-#[derive(Default)]
-pub(super) struct LoadState {
+pub struct LoadMonitor {
+    node: NodeId,
+    topology: Arc<SharedTopology>,
+    topology_group: Group,
+    links: PeerLinks,
+    balance: BalanceOptions,
+    supported_level: ClusterLevel,
     resources: Mutex<NodeResources>,
     alarms_changed: Notify,
     /// The last summary, and the time at which it arrived.
@@ -61,7 +69,28 @@ pub(super) struct LoadState {
     history: Mutex<Option<LoadHistory>>,
 }
 
-impl LoadState {
+impl LoadMonitor {
+    pub(super) fn new(
+        options: &ClusterOptions,
+        topology: Arc<SharedTopology>,
+        topology_group: Group,
+    ) -> Self {
+        Self {
+            node: options.pipe.node,
+            topology,
+            topology_group,
+            links: options.links.clone(),
+            balance: options.balance,
+            supported_level: options.upgrades.supported,
+            resources: Mutex::default(),
+            alarms_changed: Notify::new(),
+            summary: watch::Sender::default(),
+            decisions: Mutex::default(),
+            decisions_made: AtomicU64::new(0),
+            history: Mutex::default(),
+        }
+    }
+
     fn last_decision(&self) -> Millis {
         self.decisions
             .lock()
@@ -82,82 +111,74 @@ impl LoadState {
 
 /// Reports to the controller until the node stops.
 pub async fn run(cluster: Arc<Cluster>) {
+    let monitor = cluster.load();
     let mut sampler = Sampler::new(Instant::now());
-    let sample_interval = cluster.options.balance.window / SAMPLES_PER_WINDOW;
+    let sample_interval = cluster.options().balance.window / SAMPLES_PER_WINDOW;
     loop {
-        let next = Instant::now() + cluster.report_interval();
-        cluster.advance_history();
-        if cluster.topology.read(|topology| topology.level()) >= ClusterLevel::SIXTH {
+        let next = Instant::now() + monitor.report_interval();
+        monitor.advance_history();
+        if cluster.topology().read(|topology| topology.level()) >= ClusterLevel::SIXTH {
             let report = LoadReport {
                 node: cluster.node(),
-                resources: *cluster.load.resources.lock(),
+                resources: *monitor.resources.lock(),
                 leads: cluster.led_sets(),
                 sample: sampler.sample_if_due(&cluster, sample_interval),
-                last_decision: cluster.load.last_decision(),
+                last_decision: monitor.last_decision(),
             };
-            cluster.send_report(report).await;
+            monitor.send_report(report).await;
         }
-        drop(tokio::time::timeout_at(next, cluster.load.alarms_changed.notified()).await);
+        drop(tokio::time::timeout_at(next, monitor.alarms_changed.notified()).await);
     }
 }
 
-impl Cluster {
+impl LoadMonitor {
     /// Sets the resources that this node reports. A change of an alarm is reported at once.
     pub fn set_resources(&self, now: NodeResources) {
-        let before = std::mem::replace(&mut *self.load.resources.lock(), now);
+        let before = std::mem::replace(&mut *self.resources.lock(), now);
         if (before.memory_alarm, before.disk_alarm) != (now.memory_alarm, now.disk_alarm) {
-            self.load.alarms_changed.notify_one();
+            self.alarms_changed.notify_one();
         }
     }
 
     /// Returns the controller's view of the cluster, unless the controller has not responded recently.
     #[must_use]
-    pub fn load(&self) -> Option<Arc<ClusterLoad>> {
-        let (at, summary) = self.load.summary.borrow().clone()?;
+    pub fn summary(&self) -> Option<Arc<ClusterLoad>> {
+        let (at, summary) = self.summary.borrow().clone()?;
         (at.elapsed() < REPORT_VALID).then_some(summary)
     }
 
     /// Completes when the next summary has arrived.
-    pub async fn load_updated(&self) {
+    pub async fn summary_updated(&self) {
         // The sender lives as long as `self`.
-        drop(self.load.summary.subscribe().changed().await);
+        drop(self.summary.subscribe().changed().await);
     }
 
     /// Returns the controller's recent decisions, oldest first.
     #[must_use]
     pub fn decisions(&self) -> Vec<Decision> {
-        self.load.decisions.lock().iter().cloned().collect()
-    }
-
-    /// Returns the broker sets that this node leads.
-    #[must_use]
-    pub fn led_sets(&self) -> Vec<SetId> {
-        let led = self
-            .sets()
-            .filter(|(_, handle)| handle.group().is_some_and(|group| group.is_leader()));
-        led.map(|(set, _)| set).collect()
+        self.decisions.lock().iter().cloned().collect()
     }
 
     /// Remembers a decision of this node's controller for `leveret cluster status` and the API. The caller logs it.
     pub(super) fn record_decision(&self, text: String) {
-        let at = WallClock.now().max(Millis(self.load.last_decision().0 + 1));
-        self.load.remember(Decision { at, text });
-        self.load.decisions_made.fetch_add(1, Ordering::Relaxed);
+        let at = WallClock.now().max(Millis(self.last_decision().0 + 1));
+        self.remember(Decision { at, text });
+        self.decisions_made.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the number of decisions that this node has made as the controller since it started.
     #[must_use]
     pub fn decisions_made(&self) -> u64 {
-        self.load.decisions_made.load(Ordering::Relaxed)
+        self.decisions_made.load(Ordering::Relaxed)
     }
 
     pub(super) fn report_interval(&self) -> Duration {
-        (self.options.balance.window / SAMPLES_PER_WINDOW).min(REPORT_INTERVAL_MAX)
+        (self.balance.window / SAMPLES_PER_WINDOW).min(REPORT_INTERVAL_MAX)
     }
 
     /// Reads the reports. Returns `None` unless this node is the controller.
     pub(super) fn with_history<T>(&self, read: impl FnOnce(&LoadHistory) -> T) -> Option<T> {
-        self.load.history.lock().as_ref().map(read)
+        self.history.lock().as_ref().map(read)
     }
 
     /// Returns the load figures for the planner. They are empty unless this node is the controller.
@@ -166,8 +187,7 @@ impl Cluster {
             let summary = self.summarise(history);
             let mut input = PlannerInput {
                 sent: history.sent(),
-                may_balance: summary.waiting.is_empty()
-                    && self.options.balance.mode == BalanceMode::On,
+                may_balance: summary.waiting.is_empty() && self.balance.mode == BalanceMode::On,
                 ..PlannerInput::default()
             };
             for (node, resources) in &summary.nodes {
@@ -192,12 +212,12 @@ impl Cluster {
             .topology
             .read(|topology| topology.members().sets().map(|set| set.id).collect());
         let supported = self.topology.read(|topology| topology.level()) >= ClusterLevel::SIXTH;
-        let (mut history, now) = (self.load.history.lock(), Instant::now());
+        let (mut history, now) = (self.history.lock(), Instant::now());
         if !supported || !self.topology_group.is_leader() {
             *history = None;
             return;
         }
-        let window = self.options.balance.window;
+        let window = self.balance.window;
         history
             .get_or_insert_with(|| LoadHistory::new(now, window))
             .advance(&sets, now);
@@ -210,9 +230,9 @@ impl Cluster {
             (members.count(), topology.level())
         });
         let missing = members.saturating_sub(nodes.len());
-        let waiting = if history.since.elapsed() < self.options.balance.window {
+        let waiting = if history.since.elapsed() < self.balance.window {
             "the controller is collecting its first load reports".to_owned()
-        } else if level < self.options.upgrades.supported {
+        } else if level < self.supported_level {
             "an upgrade is in progress".to_owned()
         } else if missing * 10 > members {
             format!("{missing} of {members} nodes send no load reports")
@@ -220,7 +240,7 @@ impl Cluster {
             String::new()
         };
         ClusterLoad {
-            mode: self.options.balance.mode.name().to_owned(),
+            mode: self.balance.mode.name().to_owned(),
             waiting,
             nodes,
             sets: history.sets().map(|set| set.load).collect(),
@@ -229,10 +249,10 @@ impl Cluster {
 
     async fn send_report(&self, report: LoadReport) -> Option<()> {
         let leader = self.topology_group.leader()?;
-        let response = if leader == self.node() {
+        let response = if leader == self.node {
             self.handle_load_report(report)
         } else {
-            let links = &self.options.links;
+            let links = &self.links;
             let address = links.address(leader)?;
             let request = links.control(&address, PeerRequest::Load(Box::new(report)).encode());
             PeerResponse::decode(&timeout(REPORT_INTERVAL_MAX, request).await.ok()?.ok()?).ok()?
@@ -240,9 +260,8 @@ impl Cluster {
         if let PeerResponse::Load(summary, decisions) = response {
             decisions
                 .into_iter()
-                .for_each(|decision| self.load.remember(decision));
-            self.load
-                .summary
+                .for_each(|decision| self.remember(decision));
+            self.summary
                 .send_replace(Some((Instant::now(), Arc::new(*summary))));
         }
         Some(())
@@ -250,7 +269,7 @@ impl Cluster {
 
     /// Handles [`PeerRequest::Load`]. A new controller sends no summary until all nodes have had time to report their alarms.
     pub(super) fn handle_load_report(&self, report: LoadReport) -> PeerResponse {
-        let mut history = self.load.history.lock();
+        let mut history = self.history.lock();
         let Some(history) = history.as_mut() else {
             return PeerResponse::Refused("this node does not lead the topology".to_owned());
         };
@@ -265,9 +284,7 @@ impl Cluster {
         }
         PeerResponse::Load(Box::new(self.summarise(history)), decisions)
     }
-}
 
-impl Cluster {
     /// Logs and remembers a decision. The text follows "the controller".
     pub(super) fn log_decision(&self, text: String) {
         // A queue's name may contain line breaks and tabs.

@@ -36,7 +36,7 @@ impl MemberRegistry {
     }
 
     pub(super) fn formation(&self) -> Formation {
-        self.cluster.topology.read(|topology| Formation {
+        self.cluster.topology().read(|topology| Formation {
             cluster: topology.members().cluster(),
             nodes: topology.members().nodes().cloned().collect(),
         })
@@ -58,7 +58,7 @@ impl MemberRegistry {
         loop {
             let request = self
                 .cluster
-                .options
+                .options()
                 .links
                 .control(address, PeerRequest::Hello.encode());
             let reason = match tokio::time::timeout(HELLO_TIMEOUT, request).await {
@@ -77,7 +77,7 @@ impl MemberRegistry {
                 Err(_) => "timed out".to_owned(),
             };
             if Instant::now() >= end {
-                let own = &self.cluster.options.name;
+                let own = &self.cluster.options().name;
                 return Err(format!("{own} cannot reach it at {address}: {reason}"));
             }
             tokio::time::sleep(REACHABILITY_RETRY_DELAY).await;
@@ -91,7 +91,7 @@ impl MemberRegistry {
         token: u64,
     ) -> Result<PeerResponse, SetUnavailable> {
         let mut admissible = self.check_reachable(&address, token).await;
-        let level = self.cluster.topology.read(|topology| topology.level());
+        let level = self.cluster.topology().read(|topology| topology.level());
         if admissible.is_ok() && level > ClusterLevel::FIRST {
             let theirs = self.cluster.level_at(&address).await;
             if theirs.is_none_or(|theirs| theirs < level) {
@@ -124,7 +124,7 @@ impl MemberRegistry {
         name: &str,
         state: NodeState,
     ) -> Result<PeerResponse, SetUnavailable> {
-        let node = self.cluster.topology.read(|topology| {
+        let node = self.cluster.topology().read(|topology| {
             let named = topology.members().nodes().filter(|node| node.name == name);
             named.map(|node| node.id).last()
         });
@@ -155,7 +155,7 @@ impl MemberRegistry {
         let (nodes, _) = self.cluster.records();
         let layout = self
             .cluster
-            .topology
+            .topology()
             .read(|topology| topology.members().layout().clone());
         let storage = layout.storage_nodes(&nodes);
         let active = nodes.iter().filter(|node| node.state == NodeState::Active);

@@ -3,6 +3,7 @@
 //! | Type | Job |
 //! | --- | --- |
 //! | [`sets::Cluster`] | A node's sets and its copy of the topology. Every other type uses it |
+//! | [`load::LoadMonitor`] | Sends this node's load reports, and on the controller collects them |
 //! | [`membership::MemberRegistry`] | Adds nodes, and changes their states |
 //! | [`controller::Controller`] | Changes the records as the [`planner`] decides |
 //! | [`reconcile::Reconciler`] | Makes this node's replicas match the records |

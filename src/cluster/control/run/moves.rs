@@ -60,13 +60,13 @@ impl MoveLocks {
 /// Wakes the connections that have consumers whenever a queue's partitions change, so that the consumers attach to new ones.
 pub async fn wake_consumers_on_placement_change(mover: Arc<Mover>) {
     let cluster = &mover.cluster;
-    let topology = &cluster.topology;
+    let topology = cluster.topology();
     let mut changed = topology.changes();
     let mut known = topology.parts_version();
     while changed.changed().await.is_ok() {
         let now = topology.parts_version();
         if std::mem::replace(&mut known, now) != now {
-            for mailbox in cluster.registry.mailboxes() {
+            for mailbox in cluster.registry().mailboxes() {
                 mailbox.notify();
             }
         }
@@ -112,13 +112,13 @@ impl Mover {
 
     /// Returns whether the feature level supports sealing and holding partitions.
     fn supports_ordered_moves(&self) -> bool {
-        self.cluster.topology.read(|topology| topology.level()) >= ClusterLevel::SIXTH
+        self.cluster.topology().read(|topology| topology.level()) >= ClusterLevel::SIXTH
     }
 
     fn queue_snapshot(&self, queue: QueueId) -> Result<QueueSnapshot, MoveError> {
         let (record, epoch) = self
             .cluster
-            .topology
+            .topology()
             .read_with_epoch(|topology| topology.queue_by_id(queue).cloned());
         let record = record.ok_or(MoveError::Deleted)?;
         Ok(QueueSnapshot { record, epoch })
@@ -136,7 +136,7 @@ impl Mover {
         let handle = self.cluster.set(set).ok_or(MoveError::NoSuchSet(set))?;
         let reply = tokio::select! {
             biased;
-            () = self.cluster.topology.until(|topology| topology.is_unavailable(set)) => None,
+            () = self.cluster.topology().until(|topology| topology.is_unavailable(set)) => None,
             reply = tokio::time::timeout(STEP_TIMEOUT, handle.request(command)) => reply.ok().and_then(Result::ok),
         };
         reply.ok_or(MoveError::SetUnavailable(set))
@@ -167,7 +167,7 @@ impl Mover {
     ) -> Result<PartStatus, MoveError> {
         if self
             .cluster
-            .topology
+            .topology()
             .read(|topology| topology.is_unavailable(set))
         {
             return Err(MoveError::SetUnavailable(set));

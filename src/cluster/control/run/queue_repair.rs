@@ -72,10 +72,10 @@ pub async fn run(cluster: Arc<Cluster>) {
             if !before.is_empty() && !cluster.try_sync_topology().await {
                 continue;
             }
-            let (found, epoch) = cluster.find_repairs(set, &queues_of(handle));
+            let (found, epoch) = find_repairs(&cluster, set, &queues_of(handle));
             for (queue, repair) in found.intersection(&before) {
                 tracing::info!(%set, %queue, ?repair, "completing an interrupted queue declaration, deletion or move");
-                handle.push(&cluster.repair_command(*queue, *repair, epoch));
+                handle.push(&repair_command(&cluster, *queue, *repair, epoch));
                 handle.kick();
             }
             suspected.insert(set, &found - &before);
@@ -83,39 +83,38 @@ pub async fn run(cluster: Arc<Cluster>) {
     }
 }
 
-impl Cluster {
-    /// Returns the repairs that `set` needs, and the epoch for them. `queues` must have been read before the topology.
-    pub(super) fn find_repairs(&self, set: SetId, queues: &Queues) -> (Repairs, u64) {
-        self.topology
-            .read_with_epoch(|topology| differences(topology, set, queues))
-    }
+/// Returns the repairs that `set` needs, and the epoch for them. `queues` must have been read before the topology.
+pub(super) fn find_repairs(cluster: &Cluster, set: SetId, queues: &Queues) -> (Repairs, u64) {
+    cluster
+        .topology()
+        .read_with_epoch(|topology| differences(topology, set, queues))
+}
 
-    pub(super) fn repair_command(
-        &self,
-        queue: QueueId,
-        repair: QueueRepair,
-        epoch: u64,
-    ) -> Command {
-        let record = self
-            .topology
-            .read(|topology| topology.queue_by_id(queue).cloned());
-        let change = |change| Command::ChangePart {
+pub(super) fn repair_command(
+    cluster: &Cluster,
+    queue: QueueId,
+    repair: QueueRepair,
+    epoch: u64,
+) -> Command {
+    let record = cluster
+        .topology()
+        .read(|topology| topology.queue_by_id(queue).cloned());
+    let change = |change| Command::ChangePart {
+        queue,
+        epoch,
+        change,
+    };
+    match (repair, &record) {
+        (QueueRepair::Create, Some(record)) => Command::Create {
             queue,
-            epoch,
-            change,
-        };
-        match (repair, &record) {
-            (QueueRepair::Create, Some(record)) => Command::Create {
-                queue,
-                config: Box::new(self.config_of(record)),
-            },
-            (QueueRepair::Open, _) => change(PartChange::Open),
-            (QueueRepair::Release, _) => change(PartChange::Release { active: None }),
-            (QueueRepair::Delete | QueueRepair::Create, _) => Command::Delete {
-                queue,
-                if_unused: false,
-                if_empty: false,
-            },
-        }
+            config: Box::new(cluster.config_of(record)),
+        },
+        (QueueRepair::Open, _) => change(PartChange::Open),
+        (QueueRepair::Release, _) => change(PartChange::Release { active: None }),
+        (QueueRepair::Delete | QueueRepair::Create, _) => Command::Delete {
+            queue,
+            if_unused: false,
+            if_empty: false,
+        },
     }
 }

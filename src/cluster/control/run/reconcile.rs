@@ -23,6 +23,7 @@ use leveret_topology::{NodeRecord, SetRecord, Topology};
 
 use crate::run::reconcile::leftovers::Leftovers;
 use crate::run::reconcile::release::Releases;
+use crate::run::sets::lifecycle::LeaveReason;
 use crate::run::sets::{Cluster, StartError};
 use crate::run::voter_changes::{
     DesiredMembership, LEARNER_SILENCE_MAX, LeadingSince, VoterChanges,
@@ -52,17 +53,17 @@ impl FollowRequests {
 /// Runs until the node stops.
 pub async fn run(reconciler: Arc<Reconciler>, supervisor: Supervisor) {
     let cluster = &reconciler.cluster;
-    let mut changed = cluster.topology.changes();
+    let mut changed = cluster.topology().changes();
     let mut leading = LeadingSince::default();
     let mut leftovers = Leftovers::find(cluster);
     let mut releases = Releases::default();
     loop {
         if cluster
-            .topology
+            .topology()
             .read(|topology| topology.members().has_left(cluster.node()))
         {
             tracing::error!("{}", StartError::Removed);
-            return cluster.removed.cancel();
+            return cluster.lifecycle().leave(LeaveReason::Removed);
         }
         reconciler.reconcile(&mut leading).await;
         reconciler
@@ -81,18 +82,18 @@ pub async fn run(reconciler: Arc<Reconciler>, supervisor: Supervisor) {
 pub async fn follow_reassigned(reconciler: Arc<Reconciler>) {
     let cluster = &reconciler.cluster;
     let node = cluster.node();
-    while cluster.topology.read(Topology::level) < ClusterLevel::SIXTH {
+    while cluster.topology().read(Topology::level) < ClusterLevel::SIXTH {
         tokio::time::sleep(FOLLOW_INTERVAL).await;
         let mut requests = Vec::new();
         for (set, group) in cluster.broker_groups() {
             if group.leader().is_some() {
                 continue;
             }
-            let members = cluster.topology.read(|topology| {
+            let members = cluster.topology().read(|topology| {
                 let record = topology.members().set(set)?;
                 (!record.members.contains(&node)).then(|| record.members.clone())
             });
-            let links = &cluster.options.links;
+            let links = &cluster.options().links;
             let addresses = members.into_iter().flatten();
             for address in addresses.filter_map(|member| links.address(member)) {
                 let request = PeerRequest::Follow { set, node }.encode();
@@ -124,7 +125,7 @@ impl Reconciler {
     pub(super) fn handle_follow(&self, set: SetId, node: NodeId) -> PeerResponse {
         let is_member = self
             .cluster
-            .topology
+            .topology()
             .read(|topology| topology.members().node(node).is_some());
         if is_member
             && self
@@ -141,7 +142,7 @@ impl Reconciler {
     async fn reconcile(&self, leading: &mut LeadingSince) {
         let (nodes, sets) = self.cluster.records();
         for set in &sets {
-            if set.members.contains(&self.cluster.pipe.node) {
+            if set.members.contains(&self.cluster.pipe().node) {
                 self.start_replica(set).await;
             }
             self.serve_from_replica(set.id).await;
@@ -151,7 +152,7 @@ impl Reconciler {
         }
         for set in &sets {
             let (Some(remote), Some(group)) = (
-                self.cluster.table.remote(set.id),
+                self.cluster.table().remote(set.id),
                 self.cluster.group_of(set.id),
             ) else {
                 continue;
@@ -174,12 +175,12 @@ impl Reconciler {
             group: Some(group),
             ring,
             ..
-        }) = self.cluster.options.hub.hosted(set.id)
+        }) = self.cluster.options().hub.hosted(set.id)
         else {
             return;
         };
         let was_watcher =
-            |node: &NodeId| *node != self.cluster.pipe.node && ring.buffers_for(*node);
+            |node: &NodeId| *node != self.cluster.pipe().node && ring.buffers_for(*node);
         if set.members.iter().any(was_watcher) {
             ring.announce_progress();
         }
@@ -212,10 +213,10 @@ impl Reconciler {
 
     /// Lets a new replica take over the node's pipe to its set, once it has caught up.
     async fn serve_from_replica(&self, set: SetId) {
-        if let Some(remote) = self.cluster.table.remote(set)
+        if let Some(remote) = self.cluster.table().remote(set)
             && remote.take_over().await
         {
-            self.cluster.table.mark_hosted(set);
+            self.cluster.table().mark_hosted(set);
             tracing::info!(%set, "the new replica now serves this node's clients");
         }
     }

@@ -96,7 +96,7 @@ impl RunnerAssignments {
                 topology.parameter_table().runner_of(parameter) == Some(self.cluster.node())
                     && self.is_valid()
             }
-            false => self.cluster.topology_group.is_leader(),
+            false => self.cluster.topology_group().is_leader(),
         }
     }
 
@@ -119,7 +119,7 @@ impl RunnerAssignments {
 
     /// Returns each parameter with its node. Returns none below feature level 6.
     fn current(&self) -> Vec<(ParameterKey, Option<NodeId>)> {
-        self.cluster.topology.read(|topology| {
+        self.cluster.topology().read(|topology| {
             let is_supported = topology.level() >= ClusterLevel::SIXTH;
             let keys = topology
                 .parameter_table()
@@ -132,7 +132,7 @@ impl RunnerAssignments {
 
     async fn confirm_own(&self) {
         let cluster = &self.cluster;
-        let mut changes = cluster.topology.changes();
+        let mut changes = cluster.topology().changes();
         loop {
             let has_work = self
                 .current()
@@ -163,12 +163,12 @@ impl RunnerAssignments {
 
     async fn assign_as_leader(&self) {
         let cluster = &self.cluster;
-        let mut changes = cluster.topology.changes();
+        let mut changes = cluster.topology().changes();
         let mut first_seen = BTreeMap::new();
         let (mut last_round, mut steady_since) = (Instant::now(), Instant::now());
         loop {
             drop(timeout(CHECK_INTERVAL, changes.changed()).await);
-            let (group, now) = (&cluster.topology_group, Instant::now());
+            let (group, now) = (cluster.topology_group(), Instant::now());
             let was_paused = now - std::mem::replace(&mut last_round, now) > ROUND_DURATION_MAX;
             let current = group.is_leader().then(|| self.current());
             let Some(current) = current.filter(|current| !current.is_empty()) else {
@@ -208,11 +208,11 @@ impl RunnerAssignments {
     ) -> BTreeMap<NodeId, Availability> {
         let cluster = &self.cluster;
         let nodes: Vec<NodeRecord> = cluster
-            .topology
+            .topology()
             .read(|topology| topology.members().nodes().cloned().collect());
         let (unreachable, now) = (cluster.node_health(&nodes).unreachable, Instant::now());
         let before = std::mem::take(first_seen);
-        let ages = cluster.topology_group.last_contact().members;
+        let ages = cluster.topology_group().last_contact().members;
         let mut availability = BTreeMap::new();
         for node in &nodes {
             let is_reachable = !unreachable.contains(&node.id);
@@ -221,7 +221,7 @@ impl RunnerAssignments {
             let age = ages.get(&node.id).copied().flatten();
             let heard = age.and_then(|age| now.checked_sub(age));
             let heard = heard
-                .max(cluster.presence.last_check_in(node.id))
+                .max(cluster.presence().last_check_in(node.id))
                 .max(is_reachable.then_some(now));
             let heard = heard.map_or(seen, |at| at.max(seen));
             let is_active = node.state == NodeState::Active && !node.is_leaving();

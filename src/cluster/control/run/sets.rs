@@ -6,6 +6,7 @@ pub(crate) mod conditions;
 pub(crate) mod flush;
 pub(crate) mod handles;
 pub(crate) mod keys;
+pub(crate) mod lifecycle;
 pub(crate) mod pause;
 pub(crate) mod placement;
 pub(crate) mod policies;
@@ -16,15 +17,13 @@ pub(crate) mod report;
 pub(crate) mod stats;
 pub(crate) mod stop;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
-use tokio_util::sync::CancellationToken;
 
 use leveret_base::{ClusterLevel, NodeId, PipeId, SetId};
 use leveret_log::LogError;
@@ -36,15 +35,18 @@ use leveret_topology::{
 };
 
 use crate::run::balance::BalanceOptions;
+use crate::run::control::UNSUPPORTED;
 use crate::run::controller::FailureTimeouts;
 use crate::run::level::UpgradeOptions;
-use crate::run::load::LoadState;
+use crate::run::load::LoadMonitor;
 use crate::run::membership::formation::Membership;
 use crate::run::neighbours::Neighbours;
+use crate::run::sets::lifecycle::Lifecycle;
 use crate::run::sets::placement::Placement;
 use crate::run::sets::presence::Presence;
 use crate::run::sets::stats::StatsService;
 use leveret_replication::outbox::{Outbox, Reroutes, SetUnavailable};
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::peer::{PeerHub, PeerLinks};
 use leveret_replication::registry::Registry;
 use leveret_replication::replica::SetEffects;
@@ -120,37 +122,144 @@ pub struct ClusterOptions {
 
 /// The sets of this node, and the topology.
 pub struct Cluster {
-    /// This node and incarnation.
-    pub pipe: PipeId,
-    /// The registry of consumers, which also generates IDs.
-    pub registry: Arc<Registry>,
-    /// This node's readable copy of the topology.
-    pub topology: Arc<SharedTopology>,
-    /// The channel of leader effects for the node's worker.
-    pub effects: SetEffects,
-    /// Serves this node's statistics to its peers.
-    pub stats_service: StatsService,
-    /// The reachability of the other members.
-    pub neighbours: Arc<Neighbours>,
-    pub(crate) presence: Presence,
-    pub(crate) options: ClusterOptions,
-    pub(crate) topology_outbox: Arc<Outbox<TopologyReply>>,
-    pub(crate) topology_group: Group,
-    pub(crate) table: SetTable,
-    pub(crate) supervisor: Supervisor,
-    pub(crate) removed: CancellationToken,
-    pub(crate) seeded: AtomicBool,
-    /// Set once the replicas that this node had at startup are running.
-    pub(crate) is_serving: AtomicBool,
-    pub(crate) placement: Placement,
-    pub(in crate::run) load: LoadState,
-    pub(crate) reroutes: Reroutes,
+    pipe: PipeId,
+    options: ClusterOptions,
+    supervisor: Supervisor,
+    lifecycle: Lifecycle,
+    topology: Arc<SharedTopology>,
+    topology_outbox: Arc<Outbox<TopologyReply>>,
+    topology_group: Group,
+    table: SetTable,
+    registry: Arc<Registry>,
+    effects: SetEffects,
+    reroutes: Reroutes,
+    placement: Placement,
+    neighbours: Arc<Neighbours>,
+    presence: Presence,
+    load: LoadMonitor,
+    stats_service: StatsService,
     /// The nodes that the controller may replace. Empty unless this node leads the topology.
-    pub(crate) lost_nodes: Mutex<BTreeSet<NodeId>>,
-    pub(crate) joining_other: CancellationToken,
+    lost_nodes: Mutex<BTreeSet<NodeId>>,
+}
+
+/// A running replica of the topology.
+pub(crate) struct TopologyParts {
+    pub shared: Arc<SharedTopology>,
+    pub outbox: Arc<Outbox<TopologyReply>>,
+    pub group: Group,
 }
 
 impl Cluster {
+    /// Creates a cluster without any sets.
+    pub(crate) fn new(
+        options: ClusterOptions,
+        topology: TopologyParts,
+        neighbours: Arc<Neighbours>,
+        effects: SetEffects,
+        supervisor: Supervisor,
+    ) -> Self {
+        let pipe = options.pipe;
+        Self {
+            pipe,
+            supervisor,
+            lifecycle: Lifecycle::default(),
+            load: LoadMonitor::new(
+                &options,
+                Arc::clone(&topology.shared),
+                topology.group.clone(),
+            ),
+            topology: topology.shared,
+            topology_outbox: topology.outbox,
+            topology_group: topology.group,
+            table: SetTable::default(),
+            registry: Arc::new(Registry::new(pipe)),
+            effects,
+            reroutes: Reroutes::default(),
+            placement: Placement::new(pipe.node),
+            neighbours,
+            presence: Presence::new(options.timeouts.leases),
+            stats_service: StatsService::default(),
+            lost_nodes: Mutex::default(),
+            options,
+        }
+    }
+
+    /// This node and incarnation.
+    #[must_use]
+    #[inline]
+    pub fn pipe(&self) -> PipeId {
+        self.pipe
+    }
+
+    /// The registry of consumers, which also generates IDs.
+    #[must_use]
+    #[inline]
+    pub fn registry(&self) -> &Arc<Registry> {
+        &self.registry
+    }
+
+    /// This node's readable copy of the topology.
+    #[must_use]
+    #[inline]
+    pub fn topology(&self) -> &Arc<SharedTopology> {
+        &self.topology
+    }
+
+    /// The channel of leader effects for the node's worker.
+    #[must_use]
+    #[inline]
+    pub fn effects(&self) -> &SetEffects {
+        &self.effects
+    }
+
+    /// Serves this node's statistics to its peers.
+    #[must_use]
+    #[inline]
+    pub fn stats_service(&self) -> &StatsService {
+        &self.stats_service
+    }
+
+    /// The reachability of the other members.
+    #[must_use]
+    #[inline]
+    pub fn neighbours(&self) -> &Arc<Neighbours> {
+        &self.neighbours
+    }
+
+    /// The load reports, and the controller's decisions.
+    #[must_use]
+    #[inline]
+    pub fn load(&self) -> &LoadMonitor {
+        &self.load
+    }
+
+    /// Whether this node has started, and whether it must leave its cluster.
+    #[must_use]
+    #[inline]
+    pub fn lifecycle(&self) -> &Lifecycle {
+        &self.lifecycle
+    }
+
+    pub(crate) fn presence(&self) -> &Presence {
+        &self.presence
+    }
+
+    pub(crate) fn options(&self) -> &ClusterOptions {
+        &self.options
+    }
+
+    pub(crate) fn topology_outbox(&self) -> &Arc<Outbox<TopologyReply>> {
+        &self.topology_outbox
+    }
+
+    pub(crate) fn table(&self) -> &SetTable {
+        &self.table
+    }
+
+    pub(crate) fn supervisor(&self) -> &Supervisor {
+        &self.supervisor
+    }
+
     /// This node's name.
     #[must_use]
     pub fn node_name(&self) -> &str {
@@ -161,13 +270,6 @@ impl Cluster {
     #[must_use]
     pub fn seal(&self, bytes: &[u8]) -> [u8; 16] {
         self.options.links.seal(bytes)
-    }
-
-    /// Returns whether this start found an empty topology and had defaults to seed it with. Several nodes that start at the same time may
-    /// all return true.
-    #[must_use]
-    pub fn seeded(&self) -> bool {
-        self.seeded.load(Ordering::Acquire)
     }
 
     /// Creates this node's pipe to a set. Its first commands open it and raise the set to the topology's feature level,
@@ -186,6 +288,37 @@ impl Cluster {
     /// Returns the broker sets with a replica on this node, and its local set.
     pub fn sets(&self) -> impl Iterator<Item = (SetId, &SetHandle)> {
         self.table.iter()
+    }
+
+    /// Returns the broker sets that this node leads.
+    #[must_use]
+    pub fn led_sets(&self) -> Vec<SetId> {
+        let led = self
+            .sets()
+            .filter(|(_, handle)| handle.group().is_some_and(|group| group.is_leader()));
+        led.map(|(set, _)| set).collect()
+    }
+
+    /// Returns the leader of each broker set with a replica here. This node counts as the leader only while it has a quorum.
+    pub(crate) fn leaders(&self) -> BTreeMap<SetId, Option<NodeId>> {
+        let leader = |group: &Group| {
+            let leader = group.leader();
+            leader.filter(|leader| *leader != self.pipe.node || group.is_leader())
+        };
+        let sets = self
+            .broker_groups()
+            .map(|(set, group)| (set, leader(&group)));
+        sets.chain([(SetId::TOPOLOGY, leader(self.topology_group()))])
+            .collect()
+    }
+
+    /// Handles a control request from an operator, as if a peer had sent it.
+    pub async fn handle_request(&self, request: PeerRequest) -> PeerResponse {
+        let Some(handler) = self.options.hub.control() else {
+            return PeerResponse::Refused("this node is starting".to_owned());
+        };
+        let response = PeerResponse::decode(&handler(request.encode()).await);
+        response.unwrap_or_else(|_| PeerResponse::Refused(UNSUPPORTED.to_owned()))
     }
 
     /// Returns the ID of this node's local set.

@@ -6,12 +6,10 @@
 pub(crate) mod recovery;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
 use leveret_base::SetId;
 use leveret_base::limits::SET_EFFECTS_MAX;
@@ -25,154 +23,137 @@ use crate::run::controller::departed;
 use crate::run::controller::{self, Controller};
 use crate::run::elections;
 use crate::run::level::{self, FeatureLevels};
-use crate::run::load::{self, LoadState};
+use crate::run::load;
 use crate::run::membership::formation::{self};
 use crate::run::moves::{self, Mover};
 use crate::run::neighbours::Neighbours;
 use crate::run::reconcile::{self, Reconciler};
 use crate::run::sets::addresses;
 use crate::run::sets::keys;
-use crate::run::sets::placement::Placement;
 use crate::run::sets::policies;
-use crate::run::sets::presence::{self, Presence};
-use crate::run::sets::stats::StatsService;
+use crate::run::sets::presence::{self};
 use crate::run::start::recovery::Startup;
-use leveret_replication::outbox::{Outbox, Reroutes};
+use leveret_replication::outbox::Outbox;
 use leveret_replication::peer::HostedSet;
 use leveret_replication::proposer::Proposer;
-use leveret_replication::registry::Registry;
 use leveret_replication::replica::{SetEffect, SetEffects};
 use leveret_replication::ring::EventRing;
-use leveret_replication::table::SetTable;
 use leveret_replication::topology_replica::{SharedTopology, TopologyReplica};
 use leveret_replication::waits;
 
-use crate::run::sets::{Cluster, ClusterOptions, StartError};
+use crate::run::sets::{Cluster, ClusterOptions, StartError, TopologyParts};
 
-impl Cluster {
-    /// Starts the topology, the sets and the local set, and opens this incarnation's pipes.
-    ///
-    /// The future is boxed, so that this crate compiles it at its own optimisation level.
-    ///
-    /// # Errors
-    /// [`StartError`].
-    pub fn start(
-        options: ClusterOptions,
-        supervisor: &Supervisor,
-    ) -> BoxFuture<'_, Result<(Arc<Self>, mpsc::Receiver<SetEffect>), StartError>> {
-        Box::pin(Self::start_groups(options, supervisor))
-    }
+/// Starts the topology, the sets and the local set, and opens this incarnation's pipes.
+///
+/// The future is boxed, so that this crate compiles it at its own optimisation level.
+///
+/// # Errors
+/// [`StartError`].
+pub fn start(
+    options: ClusterOptions,
+    supervisor: &Supervisor,
+) -> BoxFuture<'_, Result<(Arc<Cluster>, mpsc::Receiver<SetEffect>), StartError>> {
+    Box::pin(start_groups(options, supervisor))
+}
 
-    async fn start_groups(
-        options: ClusterOptions,
-        supervisor: &Supervisor,
-    ) -> Result<(Arc<Self>, mpsc::Receiver<SetEffect>), StartError> {
-        let pipe = options.pipe;
-        for node in &options.membership.formation.nodes {
-            options.links.set_address(node.id, &node.address);
-        }
-        let registry = Arc::new(Registry::new(pipe));
-        let (effects, receiver) = SetEffects::channel(SET_EFFECTS_MAX);
-        let topology = Arc::new(SharedTopology::default());
-        let outbox = Outbox::new(SetId::TOPOLOGY, pipe);
-        let topology_outbox = Arc::new(outbox);
-        let neighbours = Neighbours::new(&options, Arc::clone(&topology));
-        let run = Arc::clone(&neighbours).run(supervisor.clone());
-        supervisor.spawn("neighbours", run);
-        let topology_group = start_topology(
-            &options,
-            &topology,
-            &topology_outbox,
-            &neighbours,
-            supervisor,
-        )
-        .await?;
-        let cluster = Arc::new(Self {
-            pipe,
-            registry,
-            topology,
-            effects,
-            stats_service: StatsService::default(),
-            neighbours,
-            presence: Presence::new(options.timeouts.leases),
-            options,
-            topology_outbox,
-            topology_group,
-            table: SetTable::default(),
-            supervisor: supervisor.clone(),
-            removed: CancellationToken::new(),
-            seeded: AtomicBool::new(false),
-            is_serving: AtomicBool::new(false),
-            placement: Placement::new(pipe.node),
-            load: LoadState::default(),
-            reroutes: Reroutes::default(),
-            lost_nodes: Mutex::default(),
-            joining_other: CancellationToken::new(),
-        });
-        let (mover, reconciler) = (
-            Arc::new(Mover::new(&cluster)),
-            Arc::new(Reconciler::new(&cluster)),
-        );
-        let (startup, levels) = (
-            Startup::new(&cluster),
-            Arc::new(FeatureLevels::new(&cluster)),
-        );
-        ControlPlane::install(&cluster, &mover, &reconciler);
-        let topology = || startup.topology_status();
-        waits::log_slow_wait(topology, startup.register()).await?;
-        waits::log_slow_wait(topology, levels.raise_new_cluster()).await?;
-        waits::log_slow_wait(topology, crate::run::membership::profile::store(&cluster)).await?;
-        startup.start_local().await?;
-        let sets: Vec<SetRecord> = cluster.topology.read(|topology| {
-            let own = |set: &&SetRecord| set.members.contains(&pipe.node);
-            topology.members().sets().filter(own).cloned().collect()
-        });
-        for set in &sets {
-            let replica = || format!("the replica of set {} is being opened", set.id);
-            waits::log_slow_wait(replica, cluster.host(set)).await?;
-        }
-        let (timeouts, shared) = (cluster.options.timeouts, || Arc::clone(&cluster));
-        // These run before the wait below: other nodes may need this one to add them to a set before they can start.
-        supervisor.spawn(
-            "reconcile",
-            reconcile::run(Arc::clone(&reconciler), supervisor.clone()),
-        );
-        supervisor.spawn_cancellable("follow", reconcile::follow_reassigned(reconciler));
-        let sets = sets.iter().map(|set| set.id).collect();
-        startup.recover(sets).await?;
-        cluster.is_serving.store(true, Ordering::Release);
-        let (balancer, controller) = (
-            Balancer::new(&cluster, &mover),
-            Arc::new(Controller::new(&cluster)),
-        );
-        let controller = || Arc::clone(&controller);
-        supervisor.spawn_cancellable("moves", moves::run(Arc::clone(&mover)));
-        supervisor.spawn_cancellable(
-            "notify queue moves",
-            moves::wake_consumers_on_placement_change(mover),
-        );
-        supervisor.spawn_cancellable("queue repair", crate::run::queue_repair::run(shared()));
-        supervisor.spawn_cancellable("deleted queues", crate::run::deleted_queues::run(shared()));
-        supervisor.spawn_cancellable("policies", policies::run(shared()));
-        supervisor.spawn_cancellable("access keys", keys::reseal(shared()));
-        supervisor.spawn_cancellable(
-            "watch nodes",
-            controller::watch_nodes(controller(), timeouts),
-        );
-        supervisor.spawn_cancellable("controller", controller::change_records(controller()));
-        supervisor.spawn_cancellable("load reports", load::run(shared()));
-        supervisor.spawn_cancellable("balance", balance::run(Arc::new(balancer)));
-        supervisor.spawn_cancellable("presence", presence::run(shared()));
-        supervisor.spawn_cancellable("confirm leases", presence::renew_in_sets(shared()));
-        supervisor.spawn_cancellable("elections", elections::run(shared()));
-        supervisor.spawn_cancellable("departed", departed::run(controller(), timeouts.leases));
-        supervisor.spawn_cancellable(
-            "surplus sets",
-            crate::run::controller::surplus_sets::run(controller()),
-        );
-        supervisor.spawn_cancellable("level", level::run(levels));
-        Ok((cluster, receiver))
+async fn start_groups(
+    options: ClusterOptions,
+    supervisor: &Supervisor,
+) -> Result<(Arc<Cluster>, mpsc::Receiver<SetEffect>), StartError> {
+    let pipe = options.pipe;
+    for node in &options.membership.formation.nodes {
+        options.links.set_address(node.id, &node.address);
     }
+    let (effects, receiver) = SetEffects::channel(SET_EFFECTS_MAX);
+    let topology = Arc::new(SharedTopology::default());
+    let outbox = Outbox::new(SetId::TOPOLOGY, pipe);
+    let topology_outbox = Arc::new(outbox);
+    let neighbours = Neighbours::new(&options, Arc::clone(&topology));
+    let run = Arc::clone(&neighbours).run(supervisor.clone());
+    supervisor.spawn("neighbours", run);
+    let topology_group = start_topology(
+        &options,
+        &topology,
+        &topology_outbox,
+        &neighbours,
+        supervisor,
+    )
+    .await?;
+    let replica = TopologyParts {
+        shared: topology,
+        outbox: topology_outbox,
+        group: topology_group,
+    };
+    let cluster = Arc::new(Cluster::new(
+        options,
+        replica,
+        neighbours,
+        effects,
+        supervisor.clone(),
+    ));
+    let (mover, reconciler) = (
+        Arc::new(Mover::new(&cluster)),
+        Arc::new(Reconciler::new(&cluster)),
+    );
+    let (startup, levels) = (
+        Startup::new(&cluster),
+        Arc::new(FeatureLevels::new(&cluster)),
+    );
+    ControlPlane::install(&cluster, &mover, &reconciler);
+    let topology = || startup.topology_status();
+    waits::log_slow_wait(topology, startup.register()).await?;
+    waits::log_slow_wait(topology, levels.raise_new_cluster()).await?;
+    waits::log_slow_wait(topology, crate::run::membership::profile::store(&cluster)).await?;
+    startup.start_local().await?;
+    let sets: Vec<SetRecord> = cluster.topology().read(|topology| {
+        let own = |set: &&SetRecord| set.members.contains(&pipe.node);
+        topology.members().sets().filter(own).cloned().collect()
+    });
+    for set in &sets {
+        let replica = || format!("the replica of set {} is being opened", set.id);
+        waits::log_slow_wait(replica, cluster.host(set)).await?;
+    }
+    let (timeouts, shared) = (cluster.options().timeouts, || Arc::clone(&cluster));
+    // These run before the wait below: other nodes may need this one to add them to a set before they can start.
+    supervisor.spawn(
+        "reconcile",
+        reconcile::run(Arc::clone(&reconciler), supervisor.clone()),
+    );
+    supervisor.spawn_cancellable("follow", reconcile::follow_reassigned(reconciler));
+    let sets = sets.iter().map(|set| set.id).collect();
+    startup.recover(sets).await?;
+    cluster.lifecycle().mark_serving();
+    let (balancer, controller) = (
+        Balancer::new(&cluster, &mover),
+        Arc::new(Controller::new(&cluster)),
+    );
+    let controller = || Arc::clone(&controller);
+    supervisor.spawn_cancellable("moves", moves::run(Arc::clone(&mover)));
+    supervisor.spawn_cancellable(
+        "notify queue moves",
+        moves::wake_consumers_on_placement_change(mover),
+    );
+    supervisor.spawn_cancellable("queue repair", crate::run::queue_repair::run(shared()));
+    supervisor.spawn_cancellable("deleted queues", crate::run::deleted_queues::run(shared()));
+    supervisor.spawn_cancellable("policies", policies::run(shared()));
+    supervisor.spawn_cancellable("access keys", keys::reseal(shared()));
+    supervisor.spawn_cancellable(
+        "watch nodes",
+        controller::watch_nodes(controller(), timeouts),
+    );
+    supervisor.spawn_cancellable("controller", controller::change_records(controller()));
+    supervisor.spawn_cancellable("load reports", load::run(shared()));
+    supervisor.spawn_cancellable("balance", balance::run(Arc::new(balancer)));
+    supervisor.spawn_cancellable("presence", presence::run(shared()));
+    supervisor.spawn_cancellable("confirm leases", presence::renew_in_sets(shared()));
+    supervisor.spawn_cancellable("elections", elections::run(shared()));
+    supervisor.spawn_cancellable("departed", departed::run(controller(), timeouts.leases));
+    supervisor.spawn_cancellable(
+        "surplus sets",
+        crate::run::controller::surplus_sets::run(controller()),
+    );
+    supervisor.spawn_cancellable("level", level::run(levels));
+    Ok((cluster, receiver))
 }
 
 async fn start_topology(

@@ -52,7 +52,7 @@ impl VoterChanges {
         let desired = |led_for| self.desired_topology_membership(nodes, led_for);
         self.align(
             SetId::TOPOLOGY,
-            &self.cluster.topology_group,
+            self.cluster.topology_group(),
             desired,
             leading,
         )
@@ -68,7 +68,7 @@ impl VoterChanges {
         let health = self.cluster.node_health(nodes);
         let current: BTreeSet<NodeId> = self
             .cluster
-            .topology_group
+            .topology_group()
             .members()
             .voters
             .into_keys()
@@ -86,7 +86,7 @@ impl VoterChanges {
         };
         let leaders = nodes.iter().filter(may_lead).map(|node| node.id);
         DesiredMembership {
-            leader: leaders.min_by_key(|node| *node != self.cluster.pipe.node),
+            leader: leaders.min_by_key(|node| *node != self.cluster.pipe().node),
             learners: nodes.iter().map(|node| node.id).collect(),
             voters,
         }
@@ -111,7 +111,7 @@ impl VoterChanges {
         }
         let step = tokio::select! {
             step = timeout(STEP_TIMEOUT, self.step(group, &desired, led_for)) => step,
-            () = self.cluster.supervisor.stopping() => return,
+            () = self.cluster.supervisor().stopping() => return,
         };
         if let Err(error) = step.unwrap_or(Err(RaftError::OutcomeUnknown)) {
             tracing::debug!(%set, %error, "a membership change is not complete and will be retried");
@@ -125,13 +125,13 @@ impl VoterChanges {
         desired: &DesiredMembership,
         led_for: Duration,
     ) -> Result<(), RaftError> {
-        let (own, now) = (self.cluster.pipe.node, group.members());
+        let (own, now) = (self.cluster.pipe().node, group.members());
         let mut members = desired.voters.union(&desired.learners);
         let unknown_or_moved = members.find_map(|node| {
             let known = now.voters.get(node).or_else(|| now.learners.get(node));
             // The group must store current addresses: its members need them when the whole cluster restarts.
             let at = |topology: &Topology| Some(topology.members().node(*node)?.address.clone());
-            let address = self.cluster.topology.read(at)?;
+            let address = self.cluster.topology().read(at)?;
             let moved = !address.is_empty() && known != Some(&address);
             (moved || known.is_none()).then_some((*node, address))
         });
@@ -173,7 +173,7 @@ impl VoterChanges {
             // A new leader has heard from no node yet.
             let unreachable = age(node).unwrap_or(led_for) >= LEARNER_SILENCE_MAX;
             let named = desired.voters.contains(node) || desired.learners.contains(node);
-            **node != own && !named && (unreachable || !self.cluster.topology.read(is_member))
+            **node != own && !named && (unreachable || !self.cluster.topology().read(is_member))
         };
         match now.learners.keys().find(is_obsolete) {
             Some(node) => group.remove_learner(*node).await,

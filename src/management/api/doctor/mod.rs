@@ -110,7 +110,7 @@ impl Doctor {
 pub async fn run_periodic_checks(api: &Arc<Api>) {
     let (mut next, mut unreachable_before) = (tokio::time::Instant::now(), Vec::new());
     loop {
-        let unreachable = api.node.cluster.neighbours.unreachable_names();
+        let unreachable = api.node.cluster.neighbours().unreachable_names();
         if next <= tokio::time::Instant::now() || unreachable != unreachable_before {
             let report = examine(api, DEFAULT_STALL_THRESHOLD).await;
             next = tokio::time::Instant::now();
@@ -175,7 +175,7 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
         Some(list.iter().filter_map(Value::as_u64).map(NodeId).collect())
     };
     let voters = cluster.topology_group().members().voters;
-    let (nodes, layout) = cluster.topology.read(|topology| {
+    let (nodes, layout) = cluster.topology().read(|topology| {
         let nodes: Vec<_> = topology.members().nodes().cloned().collect();
         (nodes, topology.members().layout().clone())
     });
@@ -186,7 +186,7 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
         members: voters.into_keys().collect(),
         queues: 0,
     };
-    let mut facts = cluster.topology.read(|topology| ClusterFacts {
+    let mut facts = cluster.topology().read(|topology| ClusterFacts {
         nodes: topology
             .members()
             .nodes()
@@ -364,7 +364,7 @@ async fn stuck_channels(api: &Api, threshold: Duration) -> Vec<StuckChannel> {
             let mut channels = described.channels.iter();
             let channel = channels.find(|channel| channel.state.number == number);
             let consumers = channel.into_iter().flat_map(|channel| &channel.consumers);
-            let topology = &api.node.cluster.topology;
+            let topology = api.node.cluster.topology();
             let consumers = consumers.take(FINDINGS_PER_KIND_MAX).map(|one| {
                 let title =
                     topology.read(|topology| Some(topology.queue_by_id(one.queue)?.title()));
@@ -397,7 +397,7 @@ fn growing_queues(api: &Api, threshold: Duration) -> Vec<GrowingQueue> {
             if !handle.group().is_none_or(|group| group.is_leader()) {
                 return None;
             }
-            let (title, paused) = cluster.topology.read(|topology| {
+            let (title, paused) = cluster.topology().read(|topology| {
                 let record = topology.queue_by_id(queue)?;
                 (record.kind != QueueKind::Stream).then(|| (record.title(), record.is_paused()))
             })?;

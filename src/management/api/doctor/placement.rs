@@ -70,7 +70,11 @@ impl PlacementWatch {
     fn unmet_requests(&self, cluster: &Cluster, replicas: usize) -> Vec<UnmetRequest> {
         let mut last = self.scan.lock();
         let leads = cluster.topology_group().is_leader();
-        let version = Some((cluster.topology.read(|one| one.version()), replicas, leads));
+        let version = Some((
+            cluster.topology().read(|one| one.version()),
+            replicas,
+            leads,
+        ));
         if last.version == version {
             return last.examples.clone();
         }
@@ -81,7 +85,7 @@ impl PlacementWatch {
         let mut next = Some(QueueId(0));
         while let Some(first) = next {
             let mut unmet = Vec::new();
-            next = cluster.topology.read(|topology| {
+            next = cluster.topology().read(|topology| {
                 let mut queues = topology.queues_from(first);
                 unmet.extend(queues.by_ref().take(CHUNK_SIZE).filter_map(|queue| {
                     let requested = queue.requested_replicas()?;

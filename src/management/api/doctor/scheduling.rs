@@ -39,7 +39,7 @@ impl SchedulingWatch {
             .filter_map(|report| report["held"].as_array());
         let held: BTreeSet<u64> = held.flatten().filter_map(Value::as_u64).collect();
         for queue in held {
-            cluster.topology.read(|topology| {
+            cluster.topology().read(|topology| {
                 let Some(record) = topology.queue_by_id(QueueId(queue)) else {
                     return;
                 };
@@ -62,7 +62,7 @@ impl SchedulingWatch {
 
     fn scan(&self, cluster: &Cluster) -> QueueScan {
         let mut last = self.0.lock();
-        let (version, unavailable) = cluster.topology.read(|topology| {
+        let (version, unavailable) = cluster.topology().read(|topology| {
             (
                 Some(topology.version()),
                 topology.unavailable_sets().clone(),
@@ -79,7 +79,7 @@ impl SchedulingWatch {
             };
             let mut next = Some(QueueId(0));
             while let Some(first) = next {
-                next = cluster.topology.read(|topology| {
+                next = cluster.topology().read(|topology| {
                     let mut queues = topology.queues_from(first);
                     for record in queues.by_ref().take(CHUNK_SIZE) {
                         last.add(cluster, topology, record);
@@ -136,7 +136,7 @@ impl QueueScan {
 
 /// Returns the IDs of the queues that have a partition in an unavailable set, and a held partition with a replica on this node.
 pub(super) fn held_queues(cluster: &Cluster) -> Vec<u64> {
-    let parts: Vec<(QueueId, SetId)> = cluster.topology.read(|topology| {
+    let parts: Vec<(QueueId, SetId)> = cluster.topology().read(|topology| {
         if topology.unavailable_sets().is_empty() {
             return Vec::new();
         }
@@ -154,7 +154,10 @@ pub(super) fn held_queues(cluster: &Cluster) -> Vec<u64> {
 
 /// Returns the disks that put their node's broker sets at a disadvantage. If all sets are alike, the nodes' own findings say enough.
 fn full_disks(cluster: &Cluster) -> Vec<FullDisk> {
-    let (load, sets) = (cluster.load().unwrap_or_default(), cluster.set_conditions());
+    let (load, sets) = (
+        cluster.load().summary().unwrap_or_default(),
+        cluster.set_conditions(),
+    );
     let normal = sets.iter().filter(|set| set.state == SetState::Normal);
     let emptiest = normal.filter_map(|set| set.disk_used).min();
     let has_room_for = |used: u8| emptiest.is_some_and(|other| other + DISK_MARGIN <= used);
@@ -163,7 +166,7 @@ fn full_disks(cluster: &Cluster) -> Vec<FullDisk> {
         true => has_writable,
         false => node.disk_used > Cluster::DISK_FULL && has_room_for(node.disk_used),
     });
-    cluster.topology.read(|topology| {
+    cluster.topology().read(|topology| {
         let disks = full.filter_map(|(id, node)| {
             let sets = topology
                 .members()

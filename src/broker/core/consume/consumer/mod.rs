@@ -382,7 +382,7 @@ impl LocalConsumer {
         let config = &self.settings.config;
         (config.until_sent || (self.settings.is_settled_on_send && !config.read_only))
             // This node's own local set does not outlast a crash.
-            && self.leases.set().local_node() != Some(io.node.cluster.pipe.node)
+            && self.leases.set().local_node() != Some(io.node.cluster.pipe().node)
             && self.leases.queue_type() != QueueType::Stream
             && self.stage != ConsumerStage::Cancelled
             && io.node.level() >= ClusterLevel::SEVENTH

@@ -105,7 +105,7 @@ impl Consumers {
     /// Attaches every open consumer to the new partitions of its queue, if queue placement has changed.
     #[inline]
     pub fn follow_placement(&mut self, io: &mut ClientIo) {
-        let version = io.node.cluster.topology.parts_version();
+        let version = io.node.cluster.topology().parts_version();
         if std::mem::replace(&mut self.parts_version, version) != version {
             for (consumer, _) in self.queues().collect::<Vec<_>>() {
                 self.attach_to_parts(io, consumer, |_| true);
@@ -362,7 +362,7 @@ fn cancel_if_part_missing(io: &ClientIo, set: SetId, queue: QueueId, part: Consu
     ) else {
         return;
     };
-    let mut changed = io.node.cluster.topology.changes();
+    let mut changed = io.node.cluster.topology().changes();
     let mailbox = Arc::clone(&io.context.mailbox);
     let supervisor = io.node.supervisor.clone();
     io.node.supervisor.spawn("expect part", async move {

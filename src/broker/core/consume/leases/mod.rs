@@ -51,7 +51,7 @@ impl HeldLeases {
             id: io
                 .node
                 .cluster
-                .registry
+                .registry()
                 .register_consumer(&io.context.mailbox),
             channel,
             set,
@@ -68,7 +68,7 @@ impl HeldLeases {
         if let Some(mut trace) = self.trace.filter(|_| !keeps_leases) {
             trace.record_ended(io, (0, u64::MAX), Kind::Released);
         }
-        io.node.cluster.registry.unregister(self.id);
+        io.node.cluster.registry().unregister(self.id);
     }
 
     pub fn id(&self) -> ConsumerId {

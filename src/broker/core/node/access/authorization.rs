@@ -17,7 +17,7 @@ impl Broker {
         check: impl Fn(&Topology) -> Result<T, E>,
     ) -> Result<T, E> {
         user.with_decisions(
-            || std::future::ready(self.cluster.topology.read(&check)),
+            || std::future::ready(self.cluster.topology().read(&check)),
             Result::is_err,
         )
         .await
@@ -42,7 +42,7 @@ impl Broker {
         };
         if user.remote().is_some() {
             user.with_decisions(
-                || std::future::ready(self.cluster.topology.read(check)),
+                || std::future::ready(self.cluster.topology().read(check)),
                 |_| true,
             )
             .await;

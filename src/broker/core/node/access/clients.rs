@@ -440,7 +440,7 @@ impl Clients {
 
 /// Closes the connections of deleted users and vhosts, until the node stops.
 pub async fn watch_access(node: Arc<Broker>) {
-    let topology = &node.cluster.topology;
+    let topology = node.cluster.topology();
     let mut changed = topology.changes();
     let mut seen = topology.access_version();
     loop {

@@ -139,7 +139,7 @@ impl Authenticator for InternalAuthenticator {
         broker: &'a Broker,
         claim: &'a ClaimedIdentity,
     ) -> BoxFuture<'a, Result<Principal, LoginError>> {
-        let principal = broker.cluster.topology.read(|topology| {
+        let principal = broker.cluster.topology().read(|topology| {
             let user = match &claim.password {
                 _ if claim.is_token => None,
                 Some(password) => topology.user_table().authenticate(&claim.user, password),
@@ -288,7 +288,7 @@ impl Broker {
     /// Returns the user that owns an access key. Only the topology's users can own keys.
     #[must_use]
     pub fn access_key_user(&self, name: &str) -> Principal {
-        let topology = &self.cluster.topology;
+        let topology = self.cluster.topology();
         let tags = topology.read(|topology| Some(topology.user_table().user(name)?.tags.clone()));
         Principal::internal(name, tags.unwrap_or_default())
     }

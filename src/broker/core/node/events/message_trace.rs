@@ -33,7 +33,7 @@ pub(crate) fn client_fields(
 impl Broker {
     pub(crate) fn encode_queue_fields(&self, queues: impl Iterator<Item = QueueId>) -> Box<[u8]> {
         let defaults = &self.options.queue_defaults;
-        self.cluster.topology.read(|topology| {
+        self.cluster.topology().read(|topology| {
             let records = queues.filter_map(|queue| topology.queue_by_id(queue));
             fields(|fields| {
                 for record in records.filter(|record| !record.is_history_queue()) {

@@ -13,11 +13,11 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 pub async fn follow_cluster(cluster: Arc<Cluster>, alarms: Arc<Alarms>) {
     let (mut measured, mut version) = (alarms.subscribe_to_resources(), None);
     loop {
-        cluster.set_resources(*measured.borrow_and_update());
-        if version.replace(cluster.topology.version()) != version {
+        cluster.load().set_resources(*measured.borrow_and_update());
+        if version.replace(cluster.topology().version()) != version {
             alarms.set_members(set_members(&cluster));
         }
-        if let Some(load) = cluster.load() {
+        if let Some(load) = cluster.load().summary() {
             let others = cluster
                 .other_nodes()
                 .into_iter()
@@ -30,13 +30,13 @@ pub async fn follow_cluster(cluster: Arc<Cluster>, alarms: Arc<Alarms>) {
         }
         tokio::select! {
             _ = measured.changed() => {}
-            _ = tokio::time::timeout(REFRESH_INTERVAL * 2, cluster.load_updated()) => {}
+            _ = tokio::time::timeout(REFRESH_INTERVAL * 2, cluster.load().summary_updated()) => {}
         }
     }
 }
 
 fn set_members(cluster: &Cluster) -> SetMembers {
-    cluster.topology.read(|topology| {
+    cluster.topology().read(|topology| {
         let name = |node| {
             (node != cluster.node()).then(|| {
                 topology

@@ -42,7 +42,7 @@ struct FirehoseMessage<'a> {
 
 impl ClientContext {
     pub(crate) fn firehose_enabled(&mut self) -> bool {
-        let topology = &self.caller.node.cluster.topology;
+        let topology = self.caller.node.cluster.topology();
         let version = topology.version();
         if self.firehose.version != version {
             let enabled = topology.read(|topology| {
@@ -64,7 +64,7 @@ impl ClientContext {
         let mut headers = self.origin_headers(channel);
         let unpartitioned = route.sets.iter().flat_map(|(_, queues)| queues);
         let parts = route.partitioned.iter().map(|(queue, _)| queue);
-        let names = self.caller.node.cluster.topology.read(|topology| {
+        let names = self.caller.node.cluster.topology().read(|topology| {
             let records = unpartitioned
                 .chain(parts)
                 .filter_map(|id| topology.queue_by_id(*id));
@@ -93,7 +93,7 @@ impl ClientContext {
         redelivered: bool,
         message: &Message,
     ) {
-        let topology = &self.caller.node.cluster.topology;
+        let topology = self.caller.node.cluster.topology();
         let name = topology.read(|topology| Some(topology.queue_by_id(queue)?.name.clone()));
         let Some(name) = name else { return };
         let mut headers = self.origin_headers(channel);
@@ -161,7 +161,7 @@ impl ClientContext {
         properties: &RawProperties,
         body: &[&[u8]],
     ) {
-        let topology = &self.caller.node.cluster.topology;
+        let topology = self.caller.node.cluster.topology();
         let targets = topology.read(|topology| {
             let input = RouteInput {
                 vhost: &self.caller.vhost,

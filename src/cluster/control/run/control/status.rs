@@ -103,7 +103,7 @@ impl StatusReport {
     pub(super) async fn status(&self) -> String {
         let nodes: Vec<_> = self
             .cluster
-            .topology
+            .topology()
             .read(|topology| topology.members().nodes().cloned().collect());
         let reports = nodes.iter().map(|node| self.cluster.report_of(node.id));
         let reports = futures_util::future::join_all(reports).await;
@@ -117,7 +117,7 @@ impl StatusReport {
             );
         }
         text += &self.zone_lines();
-        text += &self.cluster.topology.read(placement_lines);
+        text += &self.cluster.topology().read(placement_lines);
         text += &self.scheduling_lines();
         text.extend(reports.into_iter().flatten());
         text
@@ -128,13 +128,13 @@ impl StatusReport {
         let (mode, waiting) = (mode.unwrap_or_default(), waiting.unwrap_or_default());
         let mut text = format!("balance\t{mode}\t{waiting}\n");
         text.extend(self.cluster.set_conditions().iter().map(load_line));
-        for (node, used) in &self.cluster.load().unwrap_or_default().nodes {
+        for (node, used) in &self.cluster.load().summary().unwrap_or_default().nodes {
             text += &format!(
                 "resource\t{node}\t{}\t{}\t{}\n",
                 used.cpu, used.disk_used, used.disk_free
             );
         }
-        for decision in self.cluster.decisions() {
+        for decision in self.cluster.load().decisions() {
             text += &format!("decision\t{}\t{}\n", decision.at.0, escape(&decision.text));
         }
         text
@@ -144,7 +144,7 @@ impl StatusReport {
 impl StatusReport {
     /// Returns a line of `leveret cluster status` with each node's zone and role, if any node has a zone or is an access node.
     pub(super) fn zone_lines(&self) -> String {
-        self.cluster.topology.read(|topology| {
+        self.cluster.topology().read(|topology| {
             let profiles = &topology.members().layout().profiles;
             let is_plain = |one: &NodeProfile| one.zone.is_none() && one.role == NodeRole::Storage;
             if profiles.values().all(is_plain) {

@@ -59,7 +59,7 @@ impl Controller {
             });
             let is_unknown = |queue: &QueueId| {
                 let exists = |topology: &Topology| topology.queue_by_id(*queue).is_some();
-                !self.cluster.topology.read(exists)
+                !self.cluster.topology().read(exists)
             };
             let mut unknown = moved.unwrap_or_default();
             unknown.retain(is_unknown);
@@ -79,10 +79,10 @@ impl Controller {
 
     /// Drops what this node keeps in memory for former members.
     fn drop_departed_buffers(&self) {
-        let local = self.cluster.options.hub.hosted(self.cluster.local());
-        self.cluster.topology.read(|topology| {
+        let local = self.cluster.options().hub.hosted(self.cluster.local());
+        self.cluster.topology().read(|topology| {
             let has_not_left = |node| !topology.members().has_left(node);
-            self.cluster.presence.retain_check_ins(has_not_left);
+            self.cluster.presence().retain_check_ins(has_not_left);
             if let Some(local) = &local {
                 local.ring.retain(has_not_left);
             }
@@ -99,7 +99,7 @@ impl Controller {
         let (holders, known) = found.unwrap_or_default();
         let has_left = |node: &NodeId| {
             self.cluster
-                .topology
+                .topology()
                 .read(|topology| topology.members().has_left(*node))
         };
         let former = known.into_iter().flatten().filter(has_left);
@@ -110,13 +110,13 @@ impl Controller {
     fn end_departed_leases(&self, departed: &mut DepartedHolders, lease_timeout: Duration) {
         let mut current = Vec::new();
         for (set, handle) in self.cluster.sets() {
-            let leads = set == SetId::local(self.cluster.pipe.node)
+            let leads = set == SetId::local(self.cluster.pipe().node)
                 || handle.group().is_some_and(|group| group.is_leader());
             if !leads || self.cluster.set_level_lags(handle) {
                 continue;
             }
             for (node, incarnation) in self.nodes_to_check(handle) {
-                let (gone, restarted) = self.cluster.topology.read(|topology| {
+                let (gone, restarted) = self.cluster.topology().read(|topology| {
                     let restarted = topology
                         .members()
                         .node(node)

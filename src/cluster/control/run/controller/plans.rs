@@ -27,7 +27,7 @@ pub async fn change_records(controller: Arc<Controller>) {
             // A new leader has heard from no node yet.
             (true, None) => {
                 damping = Some(PlanHistory::new(
-                    cluster.options.balance.window,
+                    cluster.options().balance.window,
                     Instant::now(),
                 ))
             }
@@ -46,17 +46,17 @@ fn as_recorded(sets: &[SetRecord]) -> BTreeMap<SetId, GroupStatus> {
 impl Controller {
     /// Returns the number of broker sets that the cluster should have for each active storage node.
     pub(in crate::run) fn sets_per_node(&self) -> usize {
-        self.cluster.topology.read(|topology| {
+        self.cluster.topology().read(|topology| {
             let layout = topology.members().layout();
             // Below feature level 6, a node knows only its own setting.
-            let own = self.cluster.options.profile.sets_per_node;
+            let own = self.cluster.options().profile.sets_per_node;
             let own = own.filter(|_| layout.profiles.is_empty());
             own.unwrap_or_else(|| layout.sets_per_node())
         })
     }
 
     fn cluster_state(&self, damping: &mut PlanHistory) -> ClusterState {
-        let mut state = self.cluster.topology.read(|topology| {
+        let mut state = self.cluster.topology().read(|topology| {
             let sets = topology.members().sets().map(|set| set.id);
             ClusterState {
                 nodes: topology.members().nodes().cloned().collect(),
@@ -67,8 +67,8 @@ impl Controller {
             }
         });
         state.health = self.cluster.node_health(&state.nodes);
-        state.load = self.cluster.planner_input();
-        if self.cluster.options.balance.mode != BalanceMode::On {
+        state.load = self.cluster.load().planner_input();
+        if self.cluster.options().balance.mode != BalanceMode::On {
             // Traffic does not hold a leader in its zone either.
             state.load.sent.clear();
         }
@@ -81,12 +81,13 @@ impl Controller {
     fn advise(&self, damping: &mut PlanHistory) {
         let is_ready = self
             .cluster
-            .with_history(|history| self.cluster.summarise(history).waiting.is_empty());
+            .load()
+            .with_history(|history| self.cluster.load().summarise(history).waiting.is_empty());
         if is_ready != Some(true) {
             return;
         }
         let mut state = self.cluster_state(damping);
-        state.load = self.cluster.planner_input();
+        state.load = self.cluster.load().planner_input();
         state.load.may_balance = true;
         for change in planner::plan(&state, &as_recorded(&state.sets)) {
             if let MembersCommand::PutSet(set) = &change.command
@@ -96,13 +97,14 @@ impl Controller {
                 let (set, step) = (set.id, self.describe(&change, &state.sets));
                 let reason = &change.reason;
                 self.cluster
+                    .load()
                     .log_decision(format!("advises that set {set} {step}, because {reason}"));
             }
         }
     }
 
     async fn apply_plan(&self, damping: &mut PlanHistory) {
-        if self.cluster.options.balance.mode == BalanceMode::Advise {
+        if self.cluster.options().balance.mode == BalanceMode::Advise {
             self.advise(damping);
         }
         let state = self.cluster_state(damping);
@@ -117,7 +119,7 @@ impl Controller {
         damping.observe_moves(&self.cluster.records().1, &groups, Instant::now());
         let state = self.cluster_state(damping);
         for change in planner::plan(&state, &groups) {
-            if !self.cluster.topology_group.is_leader() {
+            if !self.cluster.topology_group().is_leader() {
                 return;
             }
             // A node's name is unknown once the node is removed.
@@ -132,7 +134,7 @@ impl Controller {
                 Ok(_) => {}
             }
             let reason = change.reason;
-            self.cluster.log_decision(format!(
+            self.cluster.load().log_decision(format!(
                 "is changing the cluster: {decision}, because {reason}"
             ));
         }

@@ -100,7 +100,7 @@ pub async fn run(controller: Arc<Controller>) {
             waiting = Waiting::default();
             continue;
         };
-        let delay = cluster.options.timeouts.replicas;
+        let delay = cluster.options().timeouts.replicas;
         for request in plan(&sets, keep, &mut waiting, Instant::now(), delay) {
             let command = TopologyCommand::Members(MembersCommand::RetireSet(request));
             // A removal fails if a queue was declared in the set just now.
@@ -130,10 +130,10 @@ pub async fn run(controller: Arc<Controller>) {
 impl Controller {
     /// Returns the sets and the number to keep, if this node is to decide on them.
     fn set_usage(&self) -> Option<(Vec<SetUsage>, usize)> {
-        if !self.cluster.topology_group.is_leader() {
+        if !self.cluster.topology_group().is_leader() {
             return None;
         }
-        self.cluster.topology.read(|topology| {
+        self.cluster.topology().read(|topology| {
             let nodes: Vec<NodeRecord> = topology.members().nodes().cloned().collect();
             let keep = sets_to_keep(&nodes, topology.members().layout())
                 .filter(|_| topology.level() >= ClusterLevel::SIXTH)?;

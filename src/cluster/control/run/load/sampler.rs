@@ -64,9 +64,9 @@ impl Sampler {
         }
         self.at += elapsed;
         let (mut sample, mut before) = (LoadSample::default(), std::mem::take(&mut self.led));
-        let capacity = cluster.options.balance.set_capacity;
+        let capacity = cluster.options().balance.set_capacity;
         for set in cluster.led_sets() {
-            let Some(handle) = cluster.table.get(set) else {
+            let Some(handle) = cluster.table().get(set) else {
                 continue;
             };
             let is_known = before.contains_key(&set);
@@ -76,7 +76,7 @@ impl Sampler {
             self.led.insert(set, counters);
         }
         let before = std::mem::take(&mut self.sent);
-        for (set, outbox) in cluster.table.outboxes() {
+        for (set, outbox) in cluster.table().outboxes() {
             let total = outbox.sent_bytes();
             self.sent.insert(set, total);
             let sent = total.saturating_sub(before.get(&set).copied().unwrap_or(0));

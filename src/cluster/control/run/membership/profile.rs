@@ -10,15 +10,15 @@ use leveret_replication::outbox::SetUnavailable;
 
 /// Stores this node's profile. Below feature level 6, leaves that to a task that waits for the level.
 pub(crate) async fn store(cluster: &Arc<Cluster>) -> Result<(), SetUnavailable> {
-    if cluster.supports_profiles() {
-        return cluster.store_profile().await;
+    if supports_profiles(cluster) {
+        return store_profile(cluster).await;
     }
     let NodeProfile {
         zone,
         role,
         replicas,
         ..
-    } = &cluster.options.profile;
+    } = &cluster.options().profile;
     if zone.is_some() || *role != NodeRole::Storage || *replicas != SetRecord::REPLICAS {
         tracing::warn!(
             "node_tags.zone, leveret.cluster.role and leveret.cluster.replicas affect placement only from feature level 6 on; \
@@ -26,39 +26,40 @@ pub(crate) async fn store(cluster: &Arc<Cluster>) -> Result<(), SetUnavailable> 
         );
     }
     let shared = Arc::clone(cluster);
-    cluster.supervisor.spawn_cancellable("profile", async move {
-        let mut changes = shared.topology.changes();
-        while !shared.supports_profiles() {
-            if changes.changed().await.is_err() {
-                return;
+    cluster
+        .supervisor()
+        .spawn_cancellable("profile", async move {
+            let mut changes = shared.topology().changes();
+            while !supports_profiles(&shared) {
+                if changes.changed().await.is_err() {
+                    return;
+                }
             }
-        }
-        let _stopping = shared.store_profile().await;
-    });
+            let _stopping = store_profile(&shared).await;
+        });
     Ok(())
 }
 
-impl Cluster {
-    fn supports_profiles(&self) -> bool {
-        self.topology.read(|topology| topology.level()) >= ClusterLevel::SIXTH
-    }
+fn supports_profiles(cluster: &Cluster) -> bool {
+    cluster.topology().read(|topology| topology.level()) >= ClusterLevel::SIXTH
+}
 
-    async fn store_profile(&self) -> Result<(), SetUnavailable> {
-        let (node, profile) = (self.node(), self.options.profile.clone());
-        let layout = || {
-            self.topology
-                .read(|topology| topology.members().layout().clone())
-        };
-        if layout().profiles.get(&node) != Some(&profile) {
-            let command = TopologyCommand::Members(MembersCommand::SetProfile { node, profile });
-            self.submit_topology_command(&command).await?;
-        }
-        let (layout, (nodes, _)) = (layout(), self.records());
-        if layout.role(node) == NodeRole::Access && layout.storage_nodes(&nodes).contains(&node) {
-            tracing::warn!(
-                "the cluster has only access nodes, so they hold the replicas until a node with leveret.cluster.role = storage joins"
-            );
-        }
-        Ok(())
+async fn store_profile(cluster: &Cluster) -> Result<(), SetUnavailable> {
+    let (node, profile) = (cluster.node(), cluster.options().profile.clone());
+    let layout = || {
+        cluster
+            .topology()
+            .read(|topology| topology.members().layout().clone())
+    };
+    if layout().profiles.get(&node) != Some(&profile) {
+        let command = TopologyCommand::Members(MembersCommand::SetProfile { node, profile });
+        cluster.submit_topology_command(&command).await?;
     }
+    let (layout, (nodes, _)) = (layout(), cluster.records());
+    if layout.role(node) == NodeRole::Access && layout.storage_nodes(&nodes).contains(&node) {
+        tracing::warn!(
+            "the cluster has only access nodes, so they hold the replicas until a node with leveret.cluster.role = storage joins"
+        );
+    }
+    Ok(())
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::run::membership::MemberRegistry;
-use crate::run::sets::Cluster;
+use crate::run::sets::lifecycle::LeaveReason;
 use leveret_log::directory;
 use leveret_replication::peer::PeerLinks;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
@@ -26,15 +26,6 @@ use leveret_topology::Formation;
 /// The longest wait for a member's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-
-/// The reason that a node shuts down without having been stopped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaveReason {
-    /// The cluster has removed or replaced it.
-    Removed,
-    /// It is joining another cluster, and must restart.
-    JoiningOther,
-}
 
 /// A node's state when it last ran, which determines whether it may leave. The default describes a new node.
 #[derive(Clone, Debug, Default)]
@@ -242,43 +233,14 @@ pub async fn leave(
     }
 }
 
-impl Cluster {
-    /// Returns this node's current membership status.
-    #[must_use]
-    pub fn membership_status(&self) -> MembershipStatus {
-        let options = &self.options;
-        self.topology.read(|topology| {
-            let others = topology
-                .members()
-                .nodes()
-                .filter(|node| node.id != self.pipe.node);
-            MembershipStatus {
-                name: options.name.clone(),
-                token: options.token,
-                cluster: topology.members().cluster(),
-                others: others.map(|node| node.address.clone()).collect(),
-                queues: topology.queue_count(),
-            }
-        })
-    }
-
-    /// Completes when this node is no member of its cluster any more, or is about to join another.
-    pub async fn leaving(&self) -> LeaveReason {
-        tokio::select! {
-            () = self.removed.cancelled() => LeaveReason::Removed,
-            () = self.joining_other.cancelled() => LeaveReason::JoiningOther,
-        }
-    }
-}
-
 impl MemberRegistry {
     /// Handles [`PeerRequest::JoinOther`].
     pub(crate) async fn join_other(&self, member: String) -> PeerResponse {
-        let links = self.cluster.options.links.without_identity();
+        let links = self.cluster.options().links.without_identity();
         let saved = request_join(
             &links,
             &self.cluster.membership_status(),
-            &self.cluster.options.data_dir,
+            &self.cluster.options().data_dir,
             member,
         )
         .await;
@@ -290,8 +252,8 @@ impl MemberRegistry {
             member = join_request.member,
             "this node is restarting to join another cluster"
         );
-        self.cluster.joining_other.cancel();
-        let (name, member) = (&self.cluster.options.name, join_request.member);
+        self.cluster.lifecycle().leave(LeaveReason::JoiningOther);
+        let (name, member) = (&self.cluster.options().name, join_request.member);
         PeerResponse::Text(format!(
             "{name} is restarting to join the cluster of {member}"
         ))

@@ -83,13 +83,13 @@ impl MemberRegistry {
     pub(crate) fn last_seen(&self, node: NodeId) -> PeerResponse {
         let record = self
             .cluster
-            .topology
+            .topology()
             .read(|topology| topology.members().node(node).cloned());
         let sets = self
             .cluster
             .sets()
             .filter_map(|(set, handle)| Some((set, handle.group()?)));
-        let groups = sets.chain([(SetId::TOPOLOGY, self.cluster.topology_group.clone())]);
+        let groups = sets.chain([(SetId::TOPOLOGY, self.cluster.topology_group().clone())]);
         let led = groups.filter(|(_, group)| group.is_leader());
         let held = led.filter_map(|(set, group)| {
             let held = group.replication().get(&node).copied().flatten()?;

@@ -33,11 +33,11 @@ pub(super) async fn run(mover: &Mover) {
     let mut reported_waiting = 0;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        if !cluster.topology_group.is_leader() {
+        if !cluster.topology_group().is_leader() {
             continue;
         }
         mover.mark_sets().await;
-        let version = Some(cluster.topology.version());
+        let version = Some(cluster.topology().version());
         if complete_at != version && mover.fail_over_queues(&mut reported_waiting).await {
             complete_at = version;
         }
@@ -47,14 +47,14 @@ pub(super) async fn run(mover: &Mover) {
 /// Reroutes this node's waiting publishes after each change of placement, even if its clients publish nothing more.
 pub(super) async fn reroute(mover: &Arc<Mover>) {
     let cluster = &mover.cluster;
-    let mut changes = cluster.topology.changes();
+    let mut changes = cluster.topology().changes();
     while changes.changed().await.is_ok() {
         // A publish that was routed with the old placement may not be in its outbox yet.
         if cluster
-            .topology
+            .topology()
             .read(|topology| !topology.unavailable_sets().is_empty())
         {
-            cluster.topology.publishers_flushed().await;
+            cluster.topology().publishers_flushed().await;
             cluster.reroute_publishes();
         }
     }
@@ -66,10 +66,10 @@ impl Mover {
         let ((nodes, sets), now) = (self.cluster.records(), Instant::now());
         let marked = self
             .cluster
-            .topology
+            .topology()
             .read(|topology| topology.unavailable_sets().clone());
-        let limit = self.cluster.options.balance.failover_after;
-        let due = self.cluster.with_history(|history| {
+        let limit = self.cluster.options().balance.failover_after;
+        let due = self.cluster.load().with_history(|history| {
             let due = sets.iter().filter(|set| {
                 let leaderless = history.leaderless_for(set.id, now);
                 match marked.contains(&set.id) {
@@ -88,7 +88,7 @@ impl Mover {
         };
         let (groups, unreachable) = (
             self.cluster.group_statuses().await,
-            self.cluster.neighbours.unreachable_ids(),
+            self.cluster.neighbours().unreachable_ids(),
         );
         for record in due {
             let (set, unavailable) = (record.id, !marked.contains(&record.id));
@@ -128,14 +128,14 @@ impl Mover {
             } else {
                 format!("marked set {set} as available: it has a leader again")
             };
-            self.cluster.log_decision(text);
+            self.cluster.load().log_decision(text);
         }
     }
 
     /// Gives new partitions to the queues of unavailable sets. Returns whether no queue is left that could get one.
     async fn fail_over_queues(&self, reported_waiting: &mut usize) -> bool {
         let (mut queues, mut waiting) = (Vec::new(), Vec::new());
-        self.cluster.topology.read(|topology| {
+        self.cluster.topology().read(|topology| {
             if topology.unavailable_sets().is_empty() {
                 return;
             }
@@ -150,9 +150,9 @@ impl Mover {
             }
         });
         if waiting.len() > std::mem::replace(reported_waiting, waiting.len()) {
-            self.cluster.log_decision(format!(
+            self.cluster.load().log_decision(format!(
                 "cannot fail over {}; publishers wait until the set returns",
-                self.cluster.describe_queues(&waiting)
+                self.cluster.load().describe_queues(&waiting)
             ));
         }
         if queues.is_empty() {
@@ -176,23 +176,23 @@ impl Mover {
             }
         }
         for (set, queues) in &moved {
-            self.cluster.log_decision(format!(
+            self.cluster.load().log_decision(format!(
                 "failed over {} to set {set}",
-                self.cluster.describe_queues(queues)
+                self.cluster.load().describe_queues(queues)
             ));
         }
         results.iter().all(|(_, result)| result.is_ok())
     }
 
     pub(super) fn failover_mode(&self, topology: &Topology, record: &QueueRecord) -> FailoverMode {
-        let config = record.config(&self.cluster.options.queue_defaults, topology.level());
+        let config = record.config(&self.cluster.options().queue_defaults, topology.level());
         QueueRules::of(record, &config).failover(record.active_sets().count())
     }
 
     /// Returns the sets that can take new partitions, the best first.
     fn healthy_sets(&self) -> Vec<SetId> {
         let (ranked, now) = (self.cluster.place(usize::MAX), Instant::now());
-        let led = self.cluster.with_history(|history| {
+        let led = self.cluster.load().with_history(|history| {
             let led = ranked
                 .iter()
                 .filter(|set| history.leaderless_for(**set, now) < UNREACHABLE_AFTER);
@@ -213,7 +213,7 @@ impl Mover {
         drop(self.switch(id).await);
         let queue = self.queue_snapshot(id)?;
         let record = &queue.record;
-        let (mode, unavailable): (_, BTreeSet<SetId>) = self.cluster.topology.read(|topology| {
+        let (mode, unavailable): (_, BTreeSet<SetId>) = self.cluster.topology().read(|topology| {
             (
                 self.failover_mode(topology, record),
                 topology.unavailable_sets().clone(),

@@ -1,7 +1,6 @@
 //! A request of an operator or the scheduler to move, spread or gather a queue.
 //! A change that would break one of the queue's guarantees is refused.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -89,7 +88,7 @@ impl Mover {
         let title = format!("queue '{name}' in vhost '{vhost}'");
         let found = self
             .cluster
-            .topology
+            .topology()
             .read(|topology| Some(topology.queue(vhost, name)?.id));
         let Some(queue) = found else {
             return Ok(PeerResponse::Refused(format!(
@@ -113,12 +112,12 @@ impl Mover {
 
     /// Returns the response of the topology's leader, or `None` if that is this node or cannot be reached.
     async fn forward_to_leader(&self, request: &PeerRequest) -> Option<PeerResponse> {
-        let leader = self.cluster.topology_group.leader();
-        let leader = leader.filter(|leader| *leader != self.cluster.pipe.node)?;
-        let address = self.cluster.options.links.address(leader)?;
+        let leader = self.cluster.topology_group().leader();
+        let leader = leader.filter(|leader| *leader != self.cluster.pipe().node)?;
+        let address = self.cluster.options().links.address(leader)?;
         let response = self
             .cluster
-            .options
+            .options()
             .links
             .control(&address, request.encode())
             .await;
@@ -133,13 +132,13 @@ impl Mover {
         mut sets: Vec<SetId>,
         count: usize,
     ) -> Result<Vec<SetId>, MoveError> {
-        if !self.cluster.is_serving.load(Ordering::Acquire) {
+        if !self.cluster.lifecycle().is_serving() {
             return Err(MoveError::Starting);
         }
         self.catch_up_topology().await?;
         let queue = self
             .cluster
-            .topology
+            .topology()
             .read(|topology| Some(topology.queue(vhost, name)?.id));
         let queue = queue.ok_or(MoveError::NoSuchQueue)?;
         let _lock = self.locks.begin(queue).await;
@@ -167,7 +166,7 @@ impl Mover {
         if record.incoming().is_some()
             || self
                 .cluster
-                .topology
+                .topology()
                 .read(|topology| topology.is_pinned(queue))
         {
             return Err(MoveError::Superseded);
@@ -184,7 +183,7 @@ impl Mover {
         }
         let is_unknown = |set: &&SetId| {
             self.cluster
-                .topology
+                .topology()
                 .read(|topology| topology.members().set(**set).is_none())
         };
         if let Some(set) = sets.iter().find(is_unknown) {

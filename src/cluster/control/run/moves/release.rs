@@ -29,23 +29,23 @@ pub(super) async fn run(mover: &Arc<Mover>) {
     let cluster = &mover.cluster;
     // Each queue's task, and the placement version when it started.
     let mut tasks: HashMap<QueueId, (u64, JoinHandle<Option<()>>)> = HashMap::default();
-    let mut changes = cluster.topology.changes();
+    let mut changes = cluster.topology().changes();
     loop {
-        let coordinates = cluster.topology_group.is_leader() && mover.supports_ordered_moves();
-        let version = cluster.topology.parts_version();
+        let coordinates = cluster.topology_group().is_leader() && mover.supports_ordered_moves();
+        let version = cluster.topology().parts_version();
         tasks.retain(|_, (started, task)| {
             !task.is_finished() || (coordinates && *started == version)
         });
         if coordinates {
             let moving: Vec<QueueId> = cluster
-                .topology
+                .topology()
                 .read(|topology| topology.draining().map(|record| record.id).collect());
             for queue in moving {
                 tasks.entry(queue).or_insert_with(|| {
                     let task = release_all(Arc::clone(mover), queue);
                     (
                         version,
-                        cluster.supervisor.spawn_cancellable("queue move", task),
+                        cluster.supervisor().spawn_cancellable("queue move", task),
                     )
                 });
             }
@@ -58,17 +58,17 @@ pub(super) async fn run(mover: &Arc<Mover>) {
 async fn release_all(mover: Arc<Mover>, queue: QueueId) {
     let cluster = &mover.cluster;
     let (mut pause, mut only_leases_since) = (POLL_MIN, None);
-    while cluster.topology_group.is_leader() {
+    while cluster.topology_group().is_leader() {
         match mover.release_next(queue, &mut only_leases_since).await {
             Ok(true) | Err(MoveError::Deleted) => return,
             Ok(false) => {}
             Err(MoveError::SetUnavailable(set))
                 if cluster
-                    .topology
+                    .topology()
                     .read(|topology| topology.is_unavailable(set)) =>
             {
                 let returned = cluster
-                    .topology
+                    .topology()
                     .until(|topology| !topology.skips_part(queue, set));
                 drop(tokio::time::timeout(UNAVAILABLE_RECHECK, returned).await);
             }
@@ -93,7 +93,7 @@ impl Mover {
         let queue = self.queue_snapshot(id)?;
         let mut older: Vec<(SetId, PartStatus)> = Vec::new();
         // An operator can stop waiting for an unavailable set by changing the policy.
-        let sets: Vec<SetId> = self.cluster.topology.read(|topology| {
+        let sets: Vec<SetId> = self.cluster.topology().read(|topology| {
             let skips = self.failover_mode(topology, &queue.record) == FailoverMode::Available;
             queue
                 .record

@@ -52,7 +52,7 @@ impl Mover {
         self: &Arc<Self>,
         drains: &mut HashMap<(QueueId, SetId), Drain>,
     ) {
-        let found: Vec<(QueueId, SetId)> = self.cluster.topology.read(|topology| {
+        let found: Vec<(QueueId, SetId)> = self.cluster.topology().read(|topology| {
             let parts = topology.draining().flat_map(|record| {
                 let draining = record
                     .sets()
@@ -79,16 +79,16 @@ impl Mover {
             }
             let leads_set = handle.group().is_some_and(|group| group.is_leader());
             let overdue = leads_set && drain.empty_since.elapsed() >= EMPTY_MAX;
-            let coordinates = self.cluster.topology_group.is_leader() || overdue;
+            let coordinates = self.cluster.topology_group().is_leader() || overdue;
             if !coordinates || drain.since.elapsed() < DRAIN_MIN {
                 continue;
             }
-            let applied = || self.cluster.topology_group.metrics().applied.unwrap_or(0);
+            let applied = || self.cluster.topology_group().metrics().applied.unwrap_or(0);
             let announced = *drain.announced.get_or_insert_with(applied);
             if indexes.is_none() {
                 indexes = Some(self.topology_indexes().await);
             }
-            let waited_out = drain.since.elapsed() >= self.cluster.options.timeouts.leases;
+            let waited_out = drain.since.elapsed() >= self.cluster.options().timeouts.leases;
             let behind = indexes.iter().flatten().find(|(node, index)| {
                 let has_no_clients =
                     *index == 0 && (waited_out || self.cluster.is_presumed_lost(*node));
@@ -102,7 +102,7 @@ impl Mover {
                 continue;
             };
             let cluster = Arc::clone(self);
-            self.cluster.supervisor.spawn_cancellable("retire part", async move {
+            self.cluster.supervisor().spawn_cancellable("retire part", async move {
                 let _lock = lock;
                 match cluster.retire_part(queue, set).await {
                     Ok(()) | Err(MoveError::Deleted) => {}
@@ -142,17 +142,17 @@ impl Mover {
 
     /// The topology index that each other node has applied; 0 if it does not respond.
     async fn topology_indexes(&self) -> Vec<(NodeId, u64)> {
-        let nodes: Vec<(NodeId, String)> = self.cluster.topology.read(|topology| {
+        let nodes: Vec<(NodeId, String)> = self.cluster.topology().read(|topology| {
             let others = topology
                 .members()
                 .nodes()
-                .filter(|node| node.id != self.cluster.pipe.node);
+                .filter(|node| node.id != self.cluster.pipe().node);
             others.map(|node| (node.id, node.address.clone())).collect()
         });
         let requests = nodes.into_iter().map(|(node, address)| async move {
             let request = self
                 .cluster
-                .options
+                .options()
                 .links
                 .control(&address, PeerRequest::Report.encode());
             let response = tokio::time::timeout(REPORT_TIMEOUT, request).await;

@@ -45,7 +45,7 @@ fn choose_action(group: Option<&GroupStatus>, own: NodeId) -> LeftoverAction {
 impl Leftovers {
     /// Lists the directories in `sets` whose replica does not run.
     pub(crate) fn find(cluster: &Cluster) -> Self {
-        let entries = std::fs::read_dir(cluster.options.data_dir.join("sets"));
+        let entries = std::fs::read_dir(cluster.options().data_dir.join("sets"));
         let names = entries.into_iter().flatten().flatten();
         let sets = names.filter_map(|entry| entry.file_name().to_str()?.parse().ok().map(SetId));
         let sets = sets.filter(|set| *set != SetId::TOPOLOGY && cluster.group_of(*set).is_none());
@@ -70,18 +70,18 @@ impl Reconciler {
         }
         let groups = self.cluster.group_statuses().await;
         leftovers.checked = Some(Instant::now());
-        let own = self.cluster.pipe.node;
+        let own = self.cluster.pipe().node;
         for (set, before) in leftovers.sets.clone() {
             if self
                 .cluster
-                .topology
+                .topology()
                 .read(|topology| topology.members().is_removed(set))
             {
                 self.delete_replica(set, leftovers).await;
             }
             let record = self
                 .cluster
-                .topology
+                .topology()
                 .read(|topology| topology.members().set(set).cloned());
             let Some(record) = record.filter(|record| !record.members.contains(&own)) else {
                 continue;
@@ -102,11 +102,11 @@ impl Reconciler {
 
     /// Deletes the files of a replica that does not run. If that fails, [`Self::check_leftovers`] tries again.
     pub(crate) async fn delete_replica(&self, set: SetId, leftovers: &mut Leftovers) {
-        let path = self.cluster.options.set_dir(set);
+        let path = self.cluster.options().set_dir(set);
         let directory = path.display();
         let cause = match self
             .cluster
-            .topology
+            .topology()
             .read(|topology| topology.members().is_removed(set))
         {
             true => "of a set that was removed",

@@ -42,14 +42,14 @@ impl Reconciler {
         releases: &mut Releases,
         leftovers: &mut Leftovers,
     ) {
-        if self.cluster.topology.read(Topology::level) < ClusterLevel::SIXTH {
+        if self.cluster.topology().read(Topology::level) < ClusterLevel::SIXTH {
             return;
         }
         let before = std::mem::take(&mut releases.0);
-        for set in self.cluster.table.used() {
+        for set in self.cluster.table().used() {
             if self
                 .cluster
-                .topology
+                .topology()
                 .read(|topology| topology.members().is_removed(set))
             {
                 self.drop_removed_set(set, leftovers).await;
@@ -63,14 +63,18 @@ impl Reconciler {
             };
             let since = before.get(&set).copied().unwrap_or_else(Instant::now);
             let since = releases.0.entry(set).or_insert(since);
-            if group.members().voters.contains_key(&self.cluster.pipe.node) {
+            if group
+                .members()
+                .voters
+                .contains_key(&self.cluster.pipe().node)
+            {
                 if since.elapsed() < VOTER_REQUEST_INTERVAL {
                     continue;
                 }
                 *since = Instant::now();
             }
             let may_wait = since.elapsed() < CATCH_UP_TIMEOUT;
-            if !self.cluster.supervisor.is_stopping()
+            if !self.cluster.supervisor().is_stopping()
                 && self.request_release(&record, may_wait).await
             {
                 self.stop_replica(set).await;
@@ -84,14 +88,14 @@ impl Reconciler {
     }
 
     fn record_without_this_node(&self, set: SetId) -> Option<SetRecord> {
-        self.cluster.topology.read(|topology| {
+        self.cluster.topology().read(|topology| {
             let record = topology.members().set(set)?;
-            (!record.members.contains(&self.cluster.pipe.node)).then(|| record.clone())
+            (!record.members.contains(&self.cluster.pipe().node)).then(|| record.clone())
         })
     }
 
     async fn drop_removed_set(&self, set: SetId, leftovers: &mut Leftovers) {
-        let Some(remote) = self.cluster.table.remote(set) else {
+        let Some(remote) = self.cluster.table().remote(set) else {
             return;
         };
         if remote.has_replica() {
@@ -99,17 +103,17 @@ impl Reconciler {
             self.delete_replica(set, leftovers).await;
         }
         remote.mark_removed();
-        self.cluster.table.mark_removed(set);
+        self.cluster.table().mark_removed(set);
     }
 
     /// Switches this node's clients to a watch, and stops the replica.
     async fn stop_replica(&self, set: SetId) {
-        let Some(remote) = self.cluster.table.remote(set) else {
+        let Some(remote) = self.cluster.table().remote(set) else {
             return;
         };
-        self.cluster.table.mark_not_hosted(set);
+        self.cluster.table().mark_not_hosted(set);
         let group = remote.detach_replica().await;
-        self.cluster.options.hub.remove(set);
+        self.cluster.options().hub.remove(set);
         if let Some(group) = group
             && let Err(error) = group.shutdown().await
         {
@@ -119,19 +123,19 @@ impl Reconciler {
 
     /// Asks the set's members to release the replica here. Returns true if the leader has done so.
     async fn request_release(&self, record: &SetRecord, may_wait: bool) -> bool {
-        let handle = self.cluster.table.get(record.id);
+        let handle = self.cluster.table().get(record.id);
         // This is `None` for a replica that does not serve the clients, because they still use their watch.
         let applied =
             handle.and_then(|handle| handle.with(|replica| replica.machine().applied_index()));
         let request = PeerRequest::ReleaseReplica(ReleaseRequest {
             set: record.id,
-            node: self.cluster.pipe.node,
+            node: self.cluster.pipe().node,
             generation: record.generation,
             applied: applied.unwrap_or(0),
             needs_results: may_wait && applied.is_some(),
         });
-        let (links, request) = (&self.cluster.options.links, &request.encode());
-        let unreachable = self.cluster.neighbours.unreachable_ids();
+        let (links, request) = (&self.cluster.options().links, &request.encode());
+        let unreachable = self.cluster.neighbours().unreachable_ids();
         let members = record
             .members
             .iter()
@@ -165,12 +169,12 @@ impl Reconciler {
         let ReleaseRequest { set, node, .. } = request;
         let remote = self
             .cluster
-            .table
+            .table()
             .remote(set)
             .ok_or("this node has no replica of the set")?;
         let lock = timeout(REQUEST_TIMEOUT, remote.membership_change.lock()).await;
         let _lock = lock.map_err(|_| "another membership change is under way")?;
-        let hosted = self.cluster.options.hub.hosted(set);
+        let hosted = self.cluster.options().hub.hosted(set);
         let leading = hosted.filter(|hosted| hosted.group.as_ref().is_some_and(Group::is_leader));
         let Some(HostedSet {
             group: Some(group),
@@ -180,7 +184,7 @@ impl Reconciler {
         else {
             return Err("this node does not lead the set");
         };
-        let is_reassigned = self.cluster.topology.read(|topology| {
+        let is_reassigned = self.cluster.topology().read(|topology| {
             let record = topology.members().set(set);
             record.is_some_and(|record| {
                 record.generation == request.generation && !record.members.contains(&node)

@@ -68,7 +68,7 @@ impl Cluster {
     /// Returns the condition of every broker set, ordered by ID.
     #[must_use]
     pub fn set_conditions(&self) -> Vec<SetCondition> {
-        let load = self.load().unwrap_or_default();
+        let load = self.load().summary().unwrap_or_default();
         let unreachable = self.neighbours.unreachable_ids();
         self.topology.read(|topology| {
             let conditions = topology.members().sets().map(|set| {
@@ -117,7 +117,7 @@ impl Cluster {
     /// Returns the controller's balance mode if it is known, and the reason why the controller makes no load decisions if there is one.
     #[must_use]
     pub fn balance_status(&self) -> (Option<String>, Option<String>) {
-        let Some(load) = self.load() else {
+        let Some(load) = self.load().summary() else {
             let level = self.topology.read(|topology| topology.level());
             let reason = match level < leveret_base::ClusterLevel::SIXTH {
                 true => "scheduling needs feature level 6",

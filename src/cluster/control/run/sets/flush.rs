@@ -1,6 +1,5 @@
 //! Waits until a broker set has applied the publishes that the nodes routed with an older topology.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -76,7 +75,8 @@ impl Cluster {
             .flatten();
         // A node that went away before this controller was elected has never responded to it.
         let never_heard = || {
-            self.with_history(|history| history.since.elapsed())
+            self.load()
+                .with_history(|history| history.since.elapsed())
                 .filter(|_| node != self.pipe.node)
         };
         silence
@@ -87,7 +87,7 @@ impl Cluster {
     /// Completes when this node has the current topology, `set` has applied every publish that the node routed with an older one, and the
     /// node's consumers have received everything that `set` has leased to them so far.
     pub(in crate::run) async fn flush(&self, set: SetId) -> Result<(), SetUnavailable> {
-        if !self.is_serving.load(Ordering::Acquire) {
+        if !self.lifecycle().is_serving() {
             // It has no clients yet, and catches up with the topology before it accepts any.
             return Ok(());
         }

@@ -1,7 +1,6 @@
 //! Finds the handle of a broker set, and opens the pipe to it on first use.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use leveret_base::SetId;
 use leveret_queue::set::Reply;
@@ -23,7 +22,7 @@ impl Cluster {
     }
 
     fn open_remote(&self, set: SetId) -> Option<&SetHandle> {
-        let (own, serves) = (self.pipe.node, self.is_serving.load(Ordering::Acquire));
+        let (own, serves) = (self.pipe.node, self.lifecycle().is_serving());
         let exists = match set.local_node() {
             Some(node) => node != own,
             None => self.topology.read(|topology| {

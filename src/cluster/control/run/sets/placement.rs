@@ -60,7 +60,7 @@ impl Cluster {
     #[must_use]
     pub fn place(&self, parts: usize) -> Vec<SetId> {
         let unreachable = self.neighbours.unreachable_ids();
-        let load = self.load().unwrap_or_default();
+        let load = self.load().summary().unwrap_or_default();
         let uses_load = load.waiting.is_empty() && self.options.balance.mode != BalanceMode::Off;
         let sets = self.topology.read(|topology| {
             let sets = topology.members().sets().map(|set| {

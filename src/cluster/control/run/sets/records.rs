@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::run::controller::UNREACHABLE_AFTER;
+use crate::run::membership::rejoin::MembershipStatus;
 use crate::run::planner::{self, ClusterState, NodeHealth};
 use crate::run::sets::Cluster;
 use leveret_base::{ClusterLevel, NodeId, QueueId, SetId};
@@ -15,6 +16,29 @@ use leveret_topology::{NodeRecord, SetRecord};
 const RESPONSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 impl Cluster {
+    /// Returns this node's current membership status.
+    #[must_use]
+    pub fn membership_status(&self) -> MembershipStatus {
+        let options = &self.options;
+        self.topology.read(|topology| {
+            let others = topology
+                .members()
+                .nodes()
+                .filter(|node| node.id != self.pipe.node);
+            MembershipStatus {
+                name: options.name.clone(),
+                token: options.token,
+                cluster: topology.members().cluster(),
+                others: others.map(|node| node.address.clone()).collect(),
+                queues: topology.queue_count(),
+            }
+        })
+    }
+
+    pub(crate) fn set_lost_nodes(&self, lost: BTreeSet<NodeId>) {
+        *self.lost_nodes.lock() = lost;
+    }
+
     /// Returns copies of the node records and the set records.
     pub(crate) fn records(&self) -> (Vec<NodeRecord>, Vec<SetRecord>) {
         self.topology.read(|topology| {

@@ -12,7 +12,7 @@ use futures_util::future::{join_all, select_all};
 use tokio::time::timeout;
 
 use crate::run::elections;
-use crate::run::queue_repair::queues_of;
+use crate::run::queue_repair::{self, queues_of};
 use crate::run::sets::{Cluster, StartError};
 use futures_util::future::try_join_all;
 use leveret_base::PipeId;
@@ -26,7 +26,6 @@ use leveret_replication::ring::EventRing;
 use leveret_replication::set_handle::SetHandle;
 use leveret_replication::waits;
 use leveret_topology::{MembersCommand, NodeRecord, TopologyCommand};
-use std::sync::atomic::Ordering;
 
 /// A start stops waiting for a set that has had no leader for this long.
 const LEADERLESS_MAX: Duration = Duration::from_secs(10);
@@ -58,19 +57,19 @@ impl Startup {
             tracing::warn!(
                 "this node starts without waiting for sets {}, which have no leader; their queues are unavailable{}",
                 elections::format_sets(&late),
-                self.cluster.neighbours.unreachable_suffix()
+                self.cluster.neighbours().unreachable_suffix()
             );
         }
         for set in late {
             let (startup, cluster) = (Self::new(&self.cluster), Arc::clone(&self.cluster));
             self.cluster
-                .supervisor
+                .supervisor()
                 .spawn_cancellable("recover a set", async move {
                     while cluster.round_trip(set).await.is_err()
                         || startup.match_records(&[set]).await.is_err()
                     {
                         if cluster
-                            .topology
+                            .topology()
                             .read(|topology| topology.members().is_removed(set))
                         {
                             return;
@@ -136,10 +135,14 @@ impl Startup {
         self.cluster.topology_barrier().await?;
         let mut pending = Vec::new();
         for (set, handle, queues) in hosted {
-            let (repairs, epoch) = self.cluster.find_repairs(set, &queues);
+            let (repairs, epoch) = queue_repair::find_repairs(&self.cluster, set, &queues);
             for (queue, repair) in repairs {
-                pending
-                    .push(handle.send_request(&self.cluster.repair_command(queue, repair, epoch)));
+                pending.push(handle.send_request(&queue_repair::repair_command(
+                    &self.cluster,
+                    queue,
+                    repair,
+                    epoch,
+                )));
             }
         }
         for reply in pending {
@@ -150,7 +153,7 @@ impl Startup {
 
     /// Describes the state of a set for the log.
     fn set_status(&self, set: SetId) -> String {
-        match self.cluster.table.get(set) {
+        match self.cluster.table().get(set) {
             Some(handle) => waits::describe_set(handle.group().as_ref(), handle.outbox()),
             None => format!("set {set} is unknown"),
         }
@@ -159,23 +162,23 @@ impl Startup {
     /// Describes the state of the topology for the log.
     pub(crate) fn topology_status(&self) -> String {
         let state = waits::describe_set(
-            Some(&self.cluster.topology_group),
-            &self.cluster.topology_outbox,
+            Some(self.cluster.topology_group()),
+            self.cluster.topology_outbox(),
         );
-        state + &self.cluster.neighbours.unreachable_suffix()
+        state + &self.cluster.neighbours().unreachable_suffix()
     }
 }
 
 impl Startup {
     /// Registers this incarnation and its address in the topology.
     pub(crate) async fn register(&self) -> Result<(), StartError> {
-        let PipeId { node, incarnation } = self.cluster.pipe;
-        let options = &self.cluster.options;
+        let PipeId { node, incarnation } = self.cluster.pipe();
+        let options = self.cluster.options();
         let form = MembersCommand::Form(options.membership.formation.clone());
         self.cluster
             .submit_topology_command(&TopologyCommand::Members(form))
             .await?;
-        let (has_left, record) = self.cluster.topology.read(|topology| {
+        let (has_left, record) = self.cluster.topology().read(|topology| {
             (
                 topology.members().has_left(node),
                 topology.members().node(node).cloned(),
@@ -197,19 +200,19 @@ impl Startup {
         }
         let empty = self
             .cluster
-            .topology
+            .topology()
             .read(|topology| topology.vhosts().count() == 0);
         let seeded = empty && options.seed.is_some();
-        self.cluster.seeded.store(seeded, Ordering::Release);
+        self.cluster.lifecycle().set_seeded(seeded);
         let open = TopologyCommand::OpenNode {
             node,
             incarnation,
             first: options.seed.clone(),
         };
-        self.cluster.neighbours.mark_announced();
+        self.cluster.neighbours().mark_announced();
         let redeclarations = self
             .cluster
-            .topology
+            .topology()
             .read(|topology| topology.redeclarations_after_restart(node));
         // The commands are sent together, so that other nodes do not route without the exchanges.
         let commands = std::iter::once(&open).chain(&redeclarations);
@@ -218,29 +221,29 @@ impl Startup {
     }
 
     pub(crate) async fn start_local(&self) -> Result<(), SetUnavailable> {
-        let own = SetId::local(self.cluster.pipe.node);
+        let own = SetId::local(self.cluster.pipe().node);
         let outbox = self.cluster.open_pipe(own);
-        let ring = Arc::new(EventRing::for_all(self.cluster.pipe.node));
+        let ring = Arc::new(EventRing::for_all(self.cluster.pipe().node));
         let replica = SetReplica::new(
             SetMachine::local(),
             Arc::clone(&outbox),
-            Arc::clone(&self.cluster.registry),
-            self.cluster.effects.clone(),
+            Arc::clone(self.cluster.registry()),
+            self.cluster.effects().clone(),
             Arc::clone(&ring),
         );
         let set = Arc::new(LocalSet::new(Arc::clone(&outbox), replica));
-        let run = Arc::clone(&set).run(self.cluster.supervisor.clone());
-        self.cluster.supervisor.spawn("local set", run);
+        let run = Arc::clone(&set).run(self.cluster.supervisor().clone());
+        self.cluster.supervisor().spawn("local set", run);
         let handle = SetHandle::Local { outbox, set };
         let hosted = HostedSet {
-            own_node: self.cluster.pipe.node,
+            own_node: self.cluster.pipe().node,
             handle: Some(handle.clone()),
             group: None,
             clock: Arc::default(),
             ring,
         };
-        self.cluster.options.hub.host(own, hosted);
-        self.cluster.table.insert(own, handle);
+        self.cluster.options().hub.host(own, hosted);
+        self.cluster.table().insert(own, handle);
         self.cluster.round_trip(own).await
     }
 }

@@ -1,0 +1,80 @@
+//! The stages of a node's life in its cluster: its start, and its departure.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio_util::sync::CancellationToken;
+
+/// The reason that a node shuts down without having been stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaveReason {
+    /// The cluster has removed or replaced it.
+    Removed,
+    /// It is joining another cluster, and must restart.
+    JoiningOther,
+}
+
+/// Flags that are each set at most once while a node runs.
+#[derive(Default)]
+pub struct Lifecycle {
+    seeded: AtomicBool,
+    is_serving: AtomicBool,
+    removed: CancellationToken,
+    joining_other: CancellationToken,
+}
+
+impl Lifecycle {
+    /// Returns whether this start found an empty topology and had defaults to seed it with. Several nodes that start at the same time may
+    /// all return true.
+    #[must_use]
+    pub fn seeded(&self) -> bool {
+        self.seeded.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_seeded(&self, seeded: bool) {
+        self.seeded.store(seeded, Ordering::Release);
+    }
+
+    /// Returns whether the replicas that this node had at startup are running.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.is_serving.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn mark_serving(&self) {
+        self.is_serving.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn leave(&self, reason: LeaveReason) {
+        match reason {
+            LeaveReason::Removed => self.removed.cancel(),
+            LeaveReason::JoiningOther => self.joining_other.cancel(),
+        }
+    }
+
+    /// Completes when this node is no member of its cluster any more, or is about to join another.
+    pub async fn leaving(&self) -> LeaveReason {
+        tokio::select! {
+            () = self.removed.cancelled() => LeaveReason::Removed,
+            () = self.joining_other.cancelled() => LeaveReason::JoiningOther,
+        }
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn every_later_waiter_learns_why_the_node_leaves() {
+        for reason in [LeaveReason::Removed, LeaveReason::JoiningOther] {
+            let lifecycle = Lifecycle::default();
+            assert_eq!(lifecycle.leaving().now_or_never(), None);
+            lifecycle.leave(reason);
+            assert_eq!(
+                [(); 2].map(|()| lifecycle.leaving().now_or_never()),
+                [Some(reason); 2]
+            );
+        }
+    }
+}
