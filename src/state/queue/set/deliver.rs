@@ -1,7 +1,7 @@
 //! Delivery: choosing the next consumer, leasing messages to it, and dropping messages from a full queue.
 //!
 //! After [`Queue::dispatch`], no consumer that is eligible for a ready message has spare capacity, unless more messages have expired at the
-//! head than one step may drop. The order of messages is kept in queue.rs.
+//! head than one step may drop. The order of messages is kept in [`super::backlog`].
 
 use super::command::{Credit, Overflow};
 use super::effect::{DeathReason, Delivery, Effect, Effects};
@@ -88,7 +88,7 @@ impl Queue {
         if self
             .pool
             .as_ref()
-            .is_some_and(|pool| pool.recalled.is_some())
+            .is_some_and(|pool| pool.recalled().is_some())
         {
             // The node may have claimed the last message instead of closing the pool.
             self.recall_pool(context, effects);
@@ -288,10 +288,7 @@ impl Queue {
             channel.unsettled += count;
         }
         self.backlog.lock_group(&piece);
-        self.unsettled += count;
-        self.unsettled_bytes += piece.run.bytes();
-        context.totals.unsettled += count;
-        context.totals.unsettled_bytes += piece.run.bytes();
+        self.unsettled.add(&piece, &mut context.totals);
         if !self.holders.contains(&id) {
             self.holders.insert(id);
         }
@@ -336,16 +333,7 @@ impl Queue {
 
     /// Updates the counters for a lease that has ended.
     pub(super) fn end_lease(&mut self, piece: &Piece, context: &mut QueueContext) {
-        let count = u64::from(piece.run.count);
-        assert!(
-            self.unsettled >= count,
-            "{} unsettled, {count} end",
-            self.unsettled
-        );
         self.backlog.unlock_group(piece);
-        self.unsettled -= count;
-        self.unsettled_bytes -= piece.run.bytes();
-        context.totals.unsettled -= count;
-        context.totals.unsettled_bytes -= piece.run.bytes();
+        self.unsettled.remove(piece, &mut context.totals);
     }
 }

@@ -79,7 +79,7 @@ impl SetMachine {
                 (ready, ready_bytes),
                 "queue {id}"
             );
-            let pooled = || queue.pool.iter().flat_map(|pool| &pool.messages);
+            let pooled = || queue.pool.iter().flat_map(|pool| pool.messages());
             pooled().for_each(|piece| add(piece.run.first, piece.run.count));
             assert_eq!(
                 pooled()
@@ -130,9 +130,9 @@ impl SetMachine {
             locking.extend(queue.retries());
             queue.backlog.check_groups(&locking);
             let unsettled = leased.iter().map(|p| u64::from(p.run.count)).sum::<u64>();
-            assert_eq!(queue.unsettled, unsettled, "queue {id}");
+            assert_eq!(queue.unsettled.count(), unsettled, "queue {id}");
             assert_eq!(
-                queue.unsettled_bytes,
+                queue.unsettled.bytes(),
                 leased.iter().map(|p| p.run.bytes()).sum::<u64>()
             );
             live += seen.len() as u64;

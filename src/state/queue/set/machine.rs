@@ -359,7 +359,7 @@ impl SetMachine {
                         .visit(from_index, to_index, store, &mut add);
                 }
             }
-            let pooled = queue.pool.iter().flat_map(|pool| &pool.messages);
+            let pooled = queue.pool.iter().flat_map(|pool| pool.messages());
             pooled.for_each(|piece| add(piece.run.first, piece.run.count));
             let delayed = queue.delayed.runs().iter();
             delayed.for_each(|(_, p)| add(p.run.first, p.run.count));

@@ -167,7 +167,7 @@ impl Queue {
             sealed: self.part.sealed,
             held: self.part.held,
             undelivered: self.backlog.len() + self.pooled() + ahead,
-            leased: self.unsettled + unwritten,
+            leased: self.unsettled.count() + unwritten,
             delayed: self.delayed.count(),
             dead_letters: self.dead_letters.count(),
             retained: self.backlog.retained_count(),

@@ -20,26 +20,51 @@ use super::lease::{Consumer, Piece, Timer};
 use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::queue::{Queue, QueueContext};
+use super::stored::{In, Out, Stored, fields};
+use leveret_base::coding::Truncated;
 use leveret_base::{ConsumerId, Millis, PipeId, QueueId, limits};
 
 /// The messages of a queue that are reserved for one node.
 #[derive(Clone, Debug)]
 pub(super) struct Pool {
     /// Identifies the pool in commands and effects, like a consumer.
-    pub id: ConsumerId,
-    pub pipe: PipeId,
+    id: ConsumerId,
+    pipe: PipeId,
     /// The most messages that it may hold.
-    pub size: u32,
+    size: u32,
     /// The number of the queue's next delivery. The pooled messages have the numbers just before it.
-    pub next_no: u64,
-    pub messages: VecDeque<Piece>,
-    pub count: u64,
-    pub bytes: u64,
-    /// Once the node has been asked to close the pool: the time until which the queue waits for that.
-    pub recalled: Option<Millis>,
+    next_no: u64,
+    messages: VecDeque<Piece>,
+    count: u64,
+    bytes: u64,
+    recalled: Option<Millis>,
 }
 
+fields!(Pool {
+    id,
+    pipe,
+    size,
+    next_no,
+    messages,
+    count,
+    bytes,
+    recalled
+});
+
 impl Pool {
+    pub fn messages(&self) -> &VecDeque<Piece> {
+        &self.messages
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Once the node has been asked to close the pool: the time until which the queue waits for that.
+    pub fn recalled(&self) -> Option<Millis> {
+        self.recalled
+    }
+
     /// Removes up to `max` messages from the front.
     fn take(&mut self, max: u32, context: &mut QueueContext) -> Option<Piece> {
         let front = self.messages.front_mut()?;

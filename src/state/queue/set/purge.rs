@@ -39,7 +39,8 @@ impl SetMachine {
         let Some(queue) = queue.filter(|queue| !queue.is_stream()) else {
             return self.purge_ready(id, effects);
         };
-        let count = queue.backlog.len() + queue.pooled() + queue.delayed.count() + queue.unsettled;
+        let count =
+            queue.backlog.len() + queue.pooled() + queue.delayed.count() + queue.unsettled.count();
         queue.purge_delayed(&mut self.context);
         queue.discard_history(&mut self.context);
         let holders = queue.holders.clone();

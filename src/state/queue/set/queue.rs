@@ -6,6 +6,7 @@
 mod delays;
 mod subscribers;
 mod timers;
+mod unsettled;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use delays::{Delays, PickedDelays};
 use leveret_base::{ConsumerId, Millis, NodeId, Position, QueueId, SessionId, limits};
 use subscribers::Subscribers;
 use timers::QueueTimers;
+use unsettled::Unsettled;
 
 pub(super) use timers::QueueTimer;
 
@@ -101,8 +103,7 @@ pub(super) struct Queue {
     pub backlog: Backlog,
     /// The messages of a stream, which has no priority levels.
     pub stream: Option<Box<StreamIndex>>,
-    pub unsettled: u64,
-    pub unsettled_bytes: u64,
+    pub unsettled: Unsettled,
     pub delayed: Delays,
     pub dead_letters: DeadLetters,
     pub subscribers: Subscribers,
@@ -124,7 +125,7 @@ pub(super) struct Queue {
     pub part: PartFlags,
     /// The consumer that had messages leased ahead when a competitor arrived, and the end of the wait for them ([`super::read_ahead`]).
     pub contended: Option<(ConsumerId, Millis)>,
-    /// The messages that are reserved for one node. `ready` does not count them.
+    /// The messages that are reserved for one node. `backlog` does not count them.
     pub pool: Option<Box<Pool>>,
     pub tracking: Option<Box<super::tracking::StreamTracking>>,
 }
@@ -136,8 +137,7 @@ impl Queue {
             backlog: Backlog::new(&config),
             stream: config.stream.map(|_| Box::default()),
             config,
-            unsettled: 0,
-            unsettled_bytes: 0,
+            unsettled: Unsettled::default(),
             delayed: Delays::default(),
             dead_letters: DeadLetters::default(),
             subscribers: Subscribers::default(),
@@ -161,9 +161,9 @@ impl Queue {
     pub fn stats(&self) -> QueueStats {
         QueueStats {
             ready: self.backlog.len() + self.pooled(),
-            ready_bytes: self.backlog.bytes() + self.pool.as_ref().map_or(0, |pool| pool.bytes),
-            unsettled: self.unsettled,
-            unsettled_bytes: self.unsettled_bytes,
+            ready_bytes: self.backlog.bytes() + self.pool.as_deref().map_or(0, Pool::bytes),
+            unsettled: self.unsettled.count(),
+            unsettled_bytes: self.unsettled.bytes(),
             delayed: self.delayed.count(),
             dead_letters: self.dead_letters.count(),
             consumers: u32::try_from(self.subscribers.attached().len()).unwrap_or(u32::MAX),

@@ -316,7 +316,7 @@ impl SetMachine {
         let windows = self
             .queues
             .values()
-            .filter_map(|queue| Some((queue.id, &queue.deduplication.as_ref()?.originals)));
+            .filter_map(|queue| Some((queue.id, queue.deduplication.as_ref()?.originals())));
         let windows: Vec<_> = windows
             .filter(|(_, originals)| !originals.is_empty())
             .collect();
@@ -348,7 +348,7 @@ impl SetMachine {
                 .ok_or(Truncated)?
                 .deduplication
                 .get_or_insert_default()
-                .originals = Stored::get(from)?;
+                .get_originals(from)?;
         }
         Ok(())
     }
@@ -390,7 +390,7 @@ impl SetMachine {
         let gaps = self
             .queues
             .values()
-            .filter_map(|queue| Some((queue.id, &queue.deduplication.as_ref()?.gaps)));
+            .filter_map(|queue| Some((queue.id, queue.deduplication.as_ref()?.gaps())));
         let gaps: Vec<_> = gaps.filter(|(_, gaps)| !gaps.is_empty()).collect();
         gaps.len().put_len(out);
         for (queue, gaps) in gaps {
@@ -473,7 +473,7 @@ impl SetMachine {
         }
         for _ in 0..from.varint()? {
             let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
-            queue.deduplication.get_or_insert_default().gaps = Stored::get(from)?;
+            queue.deduplication.get_or_insert_default().get_gaps(from)?;
         }
         for _ in 0..from.varint()? {
             let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
@@ -509,7 +509,7 @@ impl SetMachine {
         for (id, queue) in &self.queues {
             timers.extend(queue.timers.deadlines(*id));
             timers.extend(queue.contended.map(|(_, at)| (at, Timer::Recall(*id))));
-            let recalled = queue.pool.as_ref().and_then(|pool| pool.recalled);
+            let recalled = queue.pool.as_ref().and_then(|pool| pool.recalled());
             timers.extend(recalled.map(|at| (at, Timer::PoolRecall(*id))));
         }
         timers.extend(self.context.garbage_armed.map(|at| (at, Timer::Garbage)));

@@ -14,14 +14,12 @@ use super::command::{
     Credit, DelayedRetry, OriginalPublish, Overflow, QueueConfig, RetainConfig, StreamRules,
     TimeoutAction,
 };
-use super::deduplication::DeduplicationWindow;
 use super::effect::DeathReason;
 use super::lease::{ChannelLimit, Consumer, InFlightRuns, LeasedRun, Leases, Piece};
 use super::machine::Pipe;
 use super::pages::{Run, get_run, put_run};
 use super::part::PartFlags;
 use super::pause::PauseState;
-use super::pool::Pool;
 use super::queue::Queue;
 use super::reader::HistoryReaders;
 use super::receive::ReturnedReceipt;
@@ -143,20 +141,6 @@ impl Stored for u128 {
     fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
         let (low, high) = (from.u64()?, from.u64()?);
         Ok(Self::from(high) << 64 | Self::from(low))
-    }
-}
-impl Stored for DeduplicationWindow {
-    fn put(&self, out: &mut Out) {
-        self.keys.put(out);
-    }
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        let keys: BTreeMap<u128, (Millis, u64)> = Stored::get(from)?;
-        let ages = keys.iter().map(|(name, (at, _))| (*at, *name)).collect();
-        Ok(Self {
-            keys,
-            ages,
-            ..Self::default()
-        })
     }
 }
 fields!(PipeId { node, incarnation });
@@ -465,16 +449,6 @@ impl Stored for ReadyIndex {
         Ok(index)
     }
 }
-fields!(Pool {
-    id,
-    pipe,
-    size,
-    next_no,
-    messages,
-    count,
-    bytes,
-    recalled
-});
 fields!(PriorityLevel { returned, ready } + { history });
 fields!(Leases {
     plain,
@@ -510,7 +484,7 @@ impl Stored for Queue {
         self.id.put(out);
         self.config.put(out);
         self.backlog.put_around(&self.stream, out);
-        (self.unsettled, self.unsettled_bytes).put(out);
+        self.unsettled.put(out);
         self.delayed.put(out);
         self.dead_letters.put(out);
         self.subscribers.put(out);
@@ -526,7 +500,6 @@ impl Stored for Queue {
             backlog,
             stream,
             unsettled: Stored::get(from)?,
-            unsettled_bytes: Stored::get(from)?,
             delayed: Stored::get(from)?,
             dead_letters: Stored::get(from)?,
             subscribers: Stored::get(from)?,

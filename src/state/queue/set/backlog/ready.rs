@@ -8,7 +8,7 @@
 //!
 //! `head` precedes `middle`, which precedes `tail`. `head` is empty only until the next page is loaded. The first message never has a
 //! tombstone ([`ReadyIndex::trim`]). `head` holds at most one page, and `tail` less than two. Returned messages are delivered first and are
-//! kept separately (queue.rs).
+//! kept separately ([`super::level`]).
 
 use std::collections::{BTreeSet, VecDeque};
 

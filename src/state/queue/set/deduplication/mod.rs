@@ -104,7 +104,7 @@ impl SetMachine {
             seen_keys.expire(window, self.context.now);
             if seen_keys.is_duplicate(key) {
                 queue.counters.duplicates += 1;
-                let first = key.first.and(seen_keys.originals.get(&key.name));
+                let first = key.first.and(seen_keys.originals().get(&key.name));
                 effects.extend(first.map(|first| Effect::Duplicate(source, *first)));
                 return;
             }

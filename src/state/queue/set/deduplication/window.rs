@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use crate::set::command::{DeduplicationKey, OriginalPublish};
+use crate::set::stored::{In, Out, Stored};
+use leveret_base::coding::Truncated;
 use leveret_base::{Millis, limits};
 
 /// Gaps remembered per publisher. Beyond this the two lowest are merged.
@@ -51,16 +53,50 @@ pub(in crate::set) enum PublishOutcome {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::set) struct DeduplicationWindow {
     /// For each key, the time of its last use and its highest number.
-    pub keys: BTreeMap<u128, (Millis, u64)>,
+    keys: BTreeMap<u128, (Millis, u64)>,
     /// The same keys, ordered by age.
-    pub ages: BTreeSet<(Millis, u128)>,
+    ages: BTreeSet<(Millis, u128)>,
     /// The id and sequence number of the first publish, which SQS and SNS report for a duplicate.
-    pub originals: BTreeMap<u128, OriginalPublish>,
+    originals: BTreeMap<u128, OriginalPublish>,
     /// Gaps of the publishers that have any.
-    pub gaps: BTreeMap<u128, Gaps>,
+    gaps: BTreeMap<u128, Gaps>,
+}
+
+/// The originals and the gaps are stored in later sections.
+impl Stored for DeduplicationWindow {
+    fn put(&self, out: &mut Out) {
+        self.keys.put(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let keys: BTreeMap<u128, (Millis, u64)> = Stored::get(from)?;
+        let ages = keys.iter().map(|(name, (at, _))| (*at, *name)).collect();
+        Ok(Self {
+            keys,
+            ages,
+            ..Self::default()
+        })
+    }
 }
 
 impl DeduplicationWindow {
+    pub fn originals(&self) -> &BTreeMap<u128, OriginalPublish> {
+        &self.originals
+    }
+
+    pub fn gaps(&self) -> &BTreeMap<u128, Gaps> {
+        &self.gaps
+    }
+
+    pub fn get_originals(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        self.originals = Stored::get(from)?;
+        Ok(())
+    }
+
+    pub fn get_gaps(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        self.gaps = Stored::get(from)?;
+        Ok(())
+    }
+
     /// Drops the keys that are older than `window`.
     pub fn expire(&mut self, window: Millis, now: Millis) {
         while let Some(&(since, old)) = self.ages.first()
