@@ -243,7 +243,7 @@ fn live_queues(world: &World) -> impl Iterator<Item = (usize, &Queue)> {
 
 fn sets(world: &World) -> Vec<SetRecord> {
     let sets = controller(world).map(|one| {
-        one.topology
+        one.topology()
             .read(|topology| topology.members().sets().cloned().collect())
     });
     sets.unwrap_or_default()
