@@ -3,7 +3,8 @@
 //!
 //! The caller of `kick` applies the pending commands itself, under one lock, so an RPC costs no task switch. An entry stays in memory while
 //! it has a live message, and for one more sweep, because a consumer without acknowledgements may still have to read the body. Pending
-//! deliveries hold a reference to their entry. The memory alarm bounds the total.
+//! deliveries hold a reference to their entry, and another node's get keeps its entry until the reply has been sent. The memory alarm
+//! bounds the total.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -134,6 +135,7 @@ impl LocalSet {
     fn sweep(&self, inner: &mut Inner) {
         let live = inner.replica.machine().live();
         let dead_at_last_sweep = std::mem::take(&mut inner.dead_at_last_sweep);
+        let unsent = inner.replica.ring().entries_of_unsent_gets();
         let (mut entries, mut bytes) = (0, 0);
         self.store.0.lock().retain(|index, payload| {
             if live.any(*index, *index) {
@@ -141,7 +143,7 @@ impl LocalSet {
                 bytes += payload.len();
                 return true;
             }
-            let newly_dead = !dead_at_last_sweep.contains(index);
+            let newly_dead = !dead_at_last_sweep.contains(index) || unsent.contains(index);
             if newly_dead {
                 inner.dead_at_last_sweep.insert(*index);
             } else {
@@ -214,7 +216,7 @@ impl LocalSet {
 
 #[cfg(test)]
 mod test {
-    use leveret_base::{NodeId, PipeId, QueueId, SetId};
+    use leveret_base::{ConsumerId, NodeId, PipeId, QueueId, SessionId, SetId};
     use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
     use leveret_queue::set::SetMachine;
 
@@ -224,7 +226,7 @@ mod test {
     use crate::ring::EventRing;
 
     #[tokio::test(start_paused = true)]
-    async fn memory_of_a_purged_backlog_is_freed_without_further_entries() {
+    async fn purged_backlog_is_freed_without_further_entries_except_what_a_peer_has_yet_to_get() {
         let (node, queue) = (NodeId(1), QueueId(1));
         let pipe = PipeId {
             node,
@@ -241,7 +243,7 @@ mod test {
             Arc::clone(&outbox),
             registry,
             effects,
-            ring,
+            Arc::clone(&ring),
         );
         let set = Arc::new(LocalSet::new(Arc::clone(&outbox), replica));
         tokio::spawn(Arc::clone(&set).run(Supervisor::default()));
@@ -265,8 +267,29 @@ mod test {
         let held = || set.store.0.lock().values().map(Bytes::len).sum::<usize>();
         tokio::time::sleep(TIMED_SWEEP_PAUSE_MIN * 3).await;
         assert!(held() > 20 * SWEEP_BYTES);
+        let peer = PipeId {
+            node: NodeId(2),
+            ..pipe
+        };
+        let peer_outbox = Outbox::<Reply>::new(SetId::local(node), peer);
+        peer_outbox.push(&Command::OpenPipe);
+        for _ in 0..5 {
+            peer_outbox.push(&Command::Get {
+                queue,
+                holder: ConsumerId(2),
+                session: SessionId(2),
+                channel: 1,
+                no_ack: true,
+            });
+        }
+        set.apply_peer_batch(peer_outbox.seal(Millis(0)).unwrap().to_vec());
         outbox.push(&Command::Purge { queue });
         set.kick();
+        tokio::time::sleep(TIMED_SWEEP_PAUSE_MIN * 5).await;
+        assert_eq!(held() / SWEEP_BYTES, 5);
+
+        let (_, sent) = ring.read(peer, 0, usize::MAX).unwrap();
+        assert!(ring.read(peer, sent, usize::MAX).unwrap().0.is_empty());
         tokio::time::sleep(TIMED_SWEEP_PAUSE_MIN * 3).await;
         assert_eq!(held(), 0);
     }

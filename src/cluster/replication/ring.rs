@@ -6,7 +6,7 @@
 //!
 //! [`super::peer`] adds the message bodies and sends the events.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -63,6 +63,8 @@ struct NodeBuffer {
     events: VecDeque<BufferedEvent>,
     /// Events of entries up to this index may be missing.
     dropped_through: u64,
+    /// The node's watch has sent the events of entries up to this index.
+    sent_through: u64,
     /// The index up to which the node may read: the last applied entry that produced an event or was announced.
     last: watch::Sender<u64>,
 }
@@ -253,10 +255,11 @@ impl EventRing {
     /// `limit` events. Returns `None` if some of the events have been dropped.
     #[must_use]
     pub fn read(&self, pipe: PipeId, after: u64, limit: usize) -> Option<(Vec<PipeEvent>, u64)> {
-        let nodes = self.nodes.lock();
-        let Some(buffer) = nodes.get(&pipe.node) else {
+        let mut nodes = self.nodes.lock();
+        let Some(buffer) = nodes.get_mut(&pipe.node) else {
             return Some((Vec::new(), after));
         };
+        buffer.sent_through = after;
         if after < buffer.dropped_through {
             return None;
         }
@@ -279,6 +282,25 @@ impl EventRing {
         Some((events, end.max(done)))
     }
 
+    /// Returns the entries with the messages of gets whose replies have not been sent. A get without acknowledgement leaves its message
+    /// dead.
+    #[must_use]
+    pub fn entries_of_unsent_gets(&self) -> BTreeSet<u64> {
+        let mut entries = BTreeSet::new();
+        for buffer in self.nodes.lock().values() {
+            let unsent = buffer
+                .events
+                .iter()
+                .rev()
+                .take_while(|(index, ..)| *index > buffer.sent_through);
+            entries.extend(unsent.filter_map(|(_, _, event)| match event {
+                PipeEvent::Reply(_, Reply::Got { delivery, .. }) => Some(delivery.first.index()),
+                _ => None,
+            }));
+        }
+        entries
+    }
+
     /// Returns a receiver that is notified of new events for `node`.
     #[must_use]
     pub fn watch(&self, node: NodeId) -> watch::Receiver<u64> {
@@ -293,6 +315,7 @@ impl NodeBuffer {
         Self {
             events: VecDeque::new(),
             dropped_through,
+            sent_through: dropped_through,
             last: watch::Sender::new(dropped_through),
         }
     }
