@@ -302,10 +302,6 @@ impl SetReplica {
         }
     }
 
-    pub(crate) fn ring(&self) -> &EventRing {
-        &self.ring
-    }
-
     /// Returns a receiver that is closed when the stream next receives a message.
     pub fn watch_stream(&self, stream: QueueId) -> tokio::sync::watch::Receiver<()> {
         let mut watched = self.watched_streams.lock();

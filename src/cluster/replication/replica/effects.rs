@@ -5,6 +5,11 @@ use leveret_queue::set::PageError;
 use super::*;
 
 impl SetReplica {
+    /// Returns the results that wait for nodes without a replica.
+    pub(crate) fn ring(&self) -> &crate::ring::EventRing {
+        &self.ring
+    }
+
     /// Posts an event to a consumer's connection on this node, or else buffers it for the consumer's node.
     fn notify_consumer(
         &mut self,

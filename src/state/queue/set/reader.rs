@@ -1,8 +1,8 @@
 //! Read-only consumers of a queue's retained messages (`x-rewind-to`), alongside its ordinary consumers.
 //!
 //! A reader can review an hour of a work queue without affecting its workers. It has an offset in each priority level's history
-//! ([`super::backlog::history`]), and gets the unread run that became visible first. At the end it waits for new messages. Its leases have no
-//! deadline: they only count against its credit and keep their log entries alive.
+//! ([`super::backlog::history`]), and gets the unread run that became visible first. At the end it waits for new messages. Its leases have
+//! no deadline: they only count against its credit and keep their log entries alive.
 //!
 //! After every command, no reader with capacity has unread messages, unless the queue is paused. Readers do not affect the queue's counts,
 //! rotation, expiry or exclusive consumer. Retention is in [`super::backlog::history`].

@@ -1,7 +1,8 @@
 //! A queue's ready messages, and the order in which they are delivered.
 //!
 //! Messages wait in [priority levels](level), each with a paged [index](ready). [Message groups](groups) and [fair queuing](fair) change
-//! which message is next, and a [history] keeps messages for a [rewind]. A backlog knows nothing of consumers, leases or its queue's limits.
+//! which message is next, and a [history] keeps messages for a [rewind]. A backlog knows nothing of consumers, leases or its queue's
+//! limits.
 
 pub(super) mod fair;
 pub(super) mod groups;

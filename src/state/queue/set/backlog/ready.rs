@@ -1,8 +1,8 @@
 //! The ready index of one priority level: runs in the order in which they became visible.
 //!
 //! The head, which is being consumed, and the tail, which is being filled, are decoded. The middle is in immutable external pages
-//! ([`crate::set::Pages`]), each holding up to [`pages::RUNS_MAX`] runs and costing 40 bytes here. Memory use therefore does not grow with the
-//! backlog.
+//! ([`crate::set::Pages`]), each holding up to [`pages::RUNS_MAX`] runs and costing 40 bytes here. Memory use therefore does not grow with
+//! the backlog.
 //!
 //! A message that is removed from the middle stays in its run and gets a tombstone, until it reaches the front and is skipped.
 //!
