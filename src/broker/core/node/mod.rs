@@ -256,7 +256,7 @@ impl Broker {
     #[must_use]
     #[inline]
     pub fn topology(&self) -> &SharedTopology {
-        &self.cluster.topology()
+        self.cluster.topology()
     }
 
     /// Returns the settings in effect for a queue, from its arguments, its policies and the configuration.
