@@ -69,9 +69,20 @@ impl Applier {
 
     /// Reads an entry whose payload the [store](super::store) has left out. `cursor` serves the entries that follow it.
     async fn read_again(&self, id: LogId, cursor: &mut Option<EntryCursor>) -> io::Result<Entry> {
+        cursor.take_if(|cursor| cursor.is_at_end());
         let cursor = cursor.get_or_insert_with(|| {
-            let end = self.shared.log.last().map_or(0, |(last, _)| last + 1);
-            EntryCursor::new(LogStore::new(Arc::clone(&self.shared)), id.index, end)
+            // It must not read ahead into entries that a new leader may truncate.
+            let committed = self.shared.committed.lock().map_or(0, |id| id.index);
+            let last = self
+                .shared
+                .log
+                .last()
+                .map_or(0, |(last, _)| last.min(committed));
+            EntryCursor::new(
+                LogStore::new(Arc::clone(&self.shared)),
+                id.index,
+                last.max(id.index) + 1,
+            )
         });
         let entry = cursor.next().await.transpose()?;
         let entry = entry.filter(|entry| entry.log_id == id);

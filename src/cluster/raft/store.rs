@@ -169,10 +169,14 @@ impl EntryCursor {
         }
     }
 
+    pub fn is_at_end(&self) -> bool {
+        self.ready.as_slice().is_empty() && self.next >= self.end
+    }
+
     /// Returns `None` at the end, and after an error.
     pub async fn next(&mut self) -> Option<io::Result<Entry>> {
         if self.ready.as_slice().is_empty() && self.next < self.end {
-            let error = match self.store.read_available(self.next, self.end).await {
+            let error = match self.store.read_chunk(self.next, self.end).await {
                 Ok(chunk) if chunk.is_empty() => {
                     io::Error::other(format!("entry {} is not in the log", self.next))
                 }

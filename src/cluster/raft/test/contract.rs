@@ -90,6 +90,8 @@ async fn long_committed_range_is_applied_whole_but_not_held_in_memory() {
     };
     let mut store = LogStore::new(Arc::clone(&shared));
     store.blocking_append((10..40).map(large)).await.unwrap();
+    // The applier reads ahead only up to here.
+    store.save_committed(Some(log_id(1, 25))).await.unwrap();
     let collected: Vec<_> = store
         .entries_stream(10..40)
         .await
