@@ -223,10 +223,19 @@ mod test {
     use super::*;
     use crate::registry::Registry;
     use crate::replica::SetEffects;
-    use crate::ring::EventRing;
+    use crate::ring::{EventRing, UNWATCHED_MAX};
 
     #[tokio::test(start_paused = true)]
     async fn purged_backlog_is_freed_without_further_entries_except_what_a_peer_has_yet_to_get() {
+        purge_after_the_gets_of_a_peer(true).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn gets_of_a_dead_peer_do_not_keep_their_messages_for_ever() {
+        purge_after_the_gets_of_a_peer(false).await;
+    }
+
+    async fn purge_after_the_gets_of_a_peer(peer_reads: bool) {
         let (node, queue) = (NodeId(1), QueueId(1));
         let pipe = PipeId {
             node,
@@ -288,8 +297,12 @@ mod test {
         tokio::time::sleep(TIMED_SWEEP_PAUSE_MIN * 5).await;
         assert_eq!(held() / SWEEP_BYTES, 5);
 
-        let (_, sent) = ring.read(peer, 0, usize::MAX).unwrap();
-        assert!(ring.read(peer, sent, usize::MAX).unwrap().0.is_empty());
+        if peer_reads {
+            let (_, sent) = ring.read(peer, 0, usize::MAX).unwrap();
+            assert!(ring.read(peer, sent, usize::MAX).unwrap().0.is_empty());
+        } else {
+            tokio::time::sleep(UNWATCHED_MAX).await;
+        }
         tokio::time::sleep(TIMED_SWEEP_PAUSE_MIN * 3).await;
         assert_eq!(held(), 0);
     }

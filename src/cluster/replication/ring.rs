@@ -9,16 +9,20 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use leveret_base::{ConsumerId, HashSet, NodeId, PipeId, QueueId};
 use leveret_queue::set::{Delivery, OriginalPublish, Reply, TimedOut};
 
 /// Events kept for one node.
 const EVENTS_MAX: usize = 64 * 1024;
+/// A node that has had no watch for this long no longer keeps the messages of its gets in memory.
+pub(crate) const UNWATCHED_MAX: Duration = Duration::from_secs(60);
 
 /// A result of a set for one node's pipe or consumers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,8 +67,10 @@ struct NodeBuffer {
     events: VecDeque<BufferedEvent>,
     /// Events of entries up to this index may be missing.
     dropped_through: u64,
-    /// The node's watch has sent the events of entries up to this index.
+    /// The node's watch has passed the events of entries up to this index to the transport.
     sent_through: u64,
+    /// The time at which the node was first found to have no watch.
+    unwatched_since: Option<Instant>,
     /// The index up to which the node may read: the last applied entry that produced an event or was announced.
     last: watch::Sender<u64>,
 }
@@ -260,6 +266,7 @@ impl EventRing {
             return Some((Vec::new(), after));
         };
         buffer.sent_through = after;
+        buffer.unwatched_since = None;
         if after < buffer.dropped_through {
             return None;
         }
@@ -287,7 +294,17 @@ impl EventRing {
     #[must_use]
     pub fn entries_of_unsent_gets(&self) -> BTreeSet<u64> {
         let mut entries = BTreeSet::new();
-        for buffer in self.nodes.lock().values() {
+        for buffer in self.nodes.lock().values_mut() {
+            if buffer.last.receiver_count() > 0 {
+                buffer.unwatched_since = None;
+            } else if buffer
+                .unwatched_since
+                .get_or_insert_with(Instant::now)
+                .elapsed()
+                > UNWATCHED_MAX
+            {
+                continue;
+            }
             let unsent = buffer
                 .events
                 .iter()
@@ -316,6 +333,7 @@ impl NodeBuffer {
             events: VecDeque::new(),
             dropped_through,
             sent_through: dropped_through,
+            unwatched_since: None,
             last: watch::Sender::new(dropped_through),
         }
     }
