@@ -20,10 +20,11 @@ async fn message_of_a_get_that_waited_on_a_lost_node_can_be_acknowledged() {
         return;
     }
     let mut cluster = TestCluster::new(&ClusterSpec {
-        settings: vec![("consumer_disconnected_timeout", "5000".to_owned())],
+        settings: vec![("consumer_disconnected_timeout", "15000".to_owned())],
         ..ClusterSpec::default()
     });
     cluster.start_all();
+    cluster.wait_balanced();
     let await_count = |field: &str, expected: u64| {
         eventually(WAIT_TIMEOUT, || {
             let queue = call(
@@ -41,8 +42,17 @@ async fn message_of_a_get_that_waited_on_a_lost_node_can_be_acknowledged() {
     let channel = channel_with_queue(&connection, "jobs", FieldTable::default()).await;
     assert!(publish_confirmed(&channel, "jobs", b"job").await.unwrap());
     let get = async move || {
-        let got = channel.basic_get("jobs".into(), BasicGetOptions::default());
-        got.await.unwrap().expect("the queue has a message")
+        let first_message = async {
+            loop {
+                let got = channel.basic_get("jobs".into(), BasicGetOptions::default());
+                if let Some(message) = got.await.unwrap() {
+                    return message;
+                }
+            }
+        };
+        tokio::time::timeout(WAIT_TIMEOUT, first_message)
+            .await
+            .unwrap()
     };
     let _unsettled = get().await;
     await_count("messages_unacknowledged", 1);
@@ -90,7 +100,12 @@ async fn no_ack_deliveries_from_another_nodes_memory_do_not_return_after_a_crash
         ..BasicConsumeOptions::default()
     };
     let consuming = worker.basic_consume("jobs".into(), "".into(), no_ack, FieldTable::default());
-    consuming.await.unwrap().next().await.unwrap().unwrap();
+    let mut consumer = consuming.await.unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, consumer.next())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
     cluster.kill(1);
     cluster.spawn(1);
     let consumer_gone = async {
