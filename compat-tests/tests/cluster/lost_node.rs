@@ -1,4 +1,4 @@
-//! What happens to the leases of a node that is paused or killed, and then returns.
+//! Tests of the leases of a node that is paused or killed, and then returns.
 
 use std::time::Duration;
 

@@ -33,7 +33,7 @@ use leveret_runtime::inline::run_woken;
 /// Payload bytes one read returns at most, but always at least one entry.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Payload bytes that a stream of committed entries holds at most.
+/// A stream of committed entries leaves out further payloads once it has yielded this many bytes.
 const APPLY_BYTES_MAX: usize = 2 * READ_BYTES_MAX;
 
 /// openraft's log store and log reader, which are both handles to the same log.

@@ -233,8 +233,8 @@ impl Topology {
         self.parts_version
     }
 
-    /// Raises the versions that snapshots do not store above those of the topology that this one replaces. Whoever remembers one of them
-    /// then sees a change, because the skipped entries may have made one.
+    /// Raises the versions that snapshots do not store above those of the topology that this one replaces. A task that compares such a
+    /// version with its last value then sees a change. That is necessary, because the skipped entries may have changed the topology.
     pub fn continue_versions_of(&mut self, replaced: &Self) {
         self.parts_version = replaced.parts_version + 1;
         self.policies_version = replaced.policies_version + 1;
