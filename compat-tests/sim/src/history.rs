@@ -208,6 +208,13 @@ impl History {
         record.queue = record.queue.min(queue);
     }
 
+    /// Records that the node which confirms a message knows of a failover, so that it may have sent the message to the new partition.
+    pub fn confirmed_after_failover(&mut self, id: MessageId) {
+        if let Some(record) = self.records.get_mut(&id) {
+            record.failover = FailoverView::Known;
+        }
+    }
+
     /// Records a confirm, and checks that the node which sent it also delivers, unless the queue `holds` new messages back.
     pub fn confirmed(
         &mut self,

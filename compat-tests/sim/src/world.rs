@@ -468,6 +468,9 @@ impl World {
     pub fn confirmed(&self, at: usize, id: MessageId) {
         self.note(&format!("confirm {id}"));
         let holds = self.holds_messages(at, id.queue) == Some(true);
+        if self.failover_view(at, id.queue) == FailoverView::Known {
+            self.with(|state| state.history.confirmed_after_failover(id));
+        }
         let checked = self.with(|state| {
             state.counts.confirmed += 1;
             state.history.confirmed(at, id, holds, state.now)
