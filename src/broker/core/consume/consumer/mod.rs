@@ -70,6 +70,8 @@ pub(super) struct LocalConsumer {
     stage: ConsumerStage,
     /// Whether its client is cancelling it.
     is_cancelling: bool,
+    /// Whether its broker set has ended it and its leases. A main consumer then stays for the sake of the other partitions.
+    is_revoked: bool,
     /// For a further partition, the sequence number of the command that attached it.
     attach_seq: u64,
     flow: Flow,
@@ -110,6 +112,7 @@ impl LocalConsumer {
             leases,
             settings,
             is_cancelling: false,
+            is_revoked: false,
             attach_seq: 0,
             flow,
             unsettled: 0,
@@ -135,6 +138,15 @@ impl LocalConsumer {
 
     pub fn is_cancelling(&self) -> bool {
         self.is_cancelling
+    }
+
+    pub fn is_revoked(&self) -> bool {
+        self.is_revoked
+    }
+
+    /// Notes that its broker set has ended it. Messages that were consumed without acknowledgement are still sent.
+    pub fn revoke(&mut self) {
+        self.is_revoked = !self.settings.config.no_ack;
     }
 
     pub fn has_cursor(&self) -> bool {
@@ -519,7 +531,9 @@ impl LocalConsumer {
         let Flow::Prefetch(flow) = &mut self.flow else {
             return false;
         };
-        let may_claim = may_claim && self.stage == ConsumerStage::Open && !self.is_cancelling;
+        let may_claim = may_claim
+            && self.stage == ConsumerStage::Open
+            && !(self.is_cancelling || self.is_revoked);
         let room = if may_claim {
             flow.room(self.unsettled)
         } else {

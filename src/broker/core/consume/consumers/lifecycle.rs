@@ -253,9 +253,10 @@ impl Consumers {
 
     /// Handles the loss of one partition of a consumer's queue. The client gets `basic.cancel` only if no other remains.
     pub(in crate::consume) fn on_cancelled(&mut self, io: &mut ClientIo, id: ConsumerId) {
-        let Some(consumer) = self.all.get(&id) else {
+        let Some(consumer) = self.all.get_mut(&id) else {
             return;
         };
+        consumer.revoke();
         let (channel, queue, main) = (
             consumer.leases().channel(),
             consumer.leases().queue(),

@@ -145,7 +145,8 @@ impl Consumers {
         delivery: Delivery,
         body: Option<&Bytes>,
     ) -> Option<Delivery> {
-        let Some(consumer) = self.all.get_mut(&delivery.consumer) else {
+        let consumer = self.all.get_mut(&delivery.consumer);
+        let Some(consumer) = consumer.filter(|one| !one.is_revoked()) else {
             io.requeue(set, &delivery);
             return None;
         };
