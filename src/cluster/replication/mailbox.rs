@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 use super::outbox::ReroutedPublish;
 use leveret_base::{ConsumerId, QueueId, SessionId, SetId};
-use leveret_queue::set::{Delivery, HeldMessages, OriginalPublish, TimedOut};
+use leveret_queue::set::{Delivery, HeldMessages, OriginalPublish, Refusal, TimedOut};
 
 /// The state after the replica skipped entries without reporting their results to this node's connections.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ pub enum Event {
     /// entry that holds them.
     Deliver(SetId, Delivery, Option<Bytes>),
     /// The broker set rejected the publish with this sequence number.
-    Refused(SetId, u64),
+    Refused(SetId, u64, Refusal),
     /// The publish with this sequence number was a duplicate of the given original.
     Duplicate(SetId, u64, OriginalPublish),
     /// Every command up to this sequence number of the pipe to the set is applied.

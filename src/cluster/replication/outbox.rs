@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use leveret_base::limits;
 use leveret_base::{Millis, PipeId, QueueId, SetId};
 use leveret_queue::batch::{BatchBuilder, MessageParts, PublishOptions, restamped};
-use leveret_queue::set::{Command, OriginalPublish};
+use leveret_queue::set::{Command, OriginalPublish, Refusal};
 
 use self::batches::{Batches, SentBatch};
 pub use self::reroute::ReroutedPublish;
@@ -363,8 +363,8 @@ impl<R> Outbox<R> {
     }
 
     /// Notifies every connection in the batch that the publish `seq` was rejected.
-    pub fn report_rejected(&self, seq: u64) {
-        self.notify_contributors(seq, || Event::Refused(self.set, seq));
+    pub fn report_rejected(&self, seq: u64, why: Refusal) {
+        self.notify_contributors(seq, || Event::Refused(self.set, seq, why));
     }
 
     /// Notifies every connection in the batch that the publish `seq` was a duplicate.

@@ -1,6 +1,7 @@
 use super::*;
 use leveret_base::NodeId;
 use leveret_queue::batch::{Batch, MessageFlags, stamp};
+use leveret_queue::set::Refusal;
 
 const PIPE: PipeId = PipeId {
     node: NodeId(1),
@@ -106,12 +107,12 @@ fn a_refusal_reaches_every_connection_of_the_batch() {
     publish(&outbox, &two, 1);
     publish(&outbox, &one, 1);
     drop(outbox.seal(Millis(1)));
-    outbox.report_rejected(2);
+    outbox.report_rejected(2, Refusal::ByQueue);
     for mailbox in [one, two] {
         let mut events = Vec::new();
         mailbox.take(&mut events);
         assert!(
-            matches!(events[..], [Event::Refused(SetId(1), 2)]),
+            matches!(events[..], [Event::Refused(SetId(1), 2, Refusal::ByQueue)]),
             "{events:?}"
         );
     }

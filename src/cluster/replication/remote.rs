@@ -348,7 +348,7 @@ impl RemoteSet {
                 }
             }
             PipeEvent::Fenced(epoch) => self.outbox.fenced(epoch),
-            PipeEvent::Refused(seq) => self.outbox.report_rejected(seq),
+            PipeEvent::Refused(seq, why) => self.outbox.report_rejected(seq, why),
             PipeEvent::Duplicate(seq, first) => self.outbox.report_duplicate(seq, first),
             PipeEvent::Reply(seq, reply) => {
                 if let Some(body) = body.filter(|_| self.outbox.is_awaited(seq)) {

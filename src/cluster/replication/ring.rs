@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use leveret_base::{ConsumerId, HashSet, NodeId, PipeId, QueueId};
-use leveret_queue::set::{Delivery, OriginalPublish, Reply, TimedOut};
+use leveret_queue::set::{Delivery, OriginalPublish, Refusal, Reply, TimedOut};
 
 /// Events kept for one node.
 const EVENTS_MAX: usize = 64 * 1024;
@@ -34,7 +34,7 @@ pub enum PipeEvent {
     /// A batch was not applied, because it was sent before the pipe reached this epoch.
     Fenced(u64),
     /// The publish at this sequence number was refused.
-    Refused(u64),
+    Refused(u64, Refusal),
     /// The publish with this sequence number was a duplicate of the given original.
     Duplicate(u64, OriginalPublish),
     /// The reply to the command with this sequence number.
@@ -366,9 +366,9 @@ mod test {
     #[test]
     fn late_event_for_a_node_with_a_new_replica_is_dropped() {
         let ring = ring();
-        ring.push(NodeId(9), 11, PipeEvent::Refused(1));
+        ring.push(NodeId(9), 11, PipeEvent::Refused(1, Refusal::ByQueue));
         ring.set_remote_nodes(HashSet::default(), 11);
-        ring.push(NodeId(9), 12, PipeEvent::Refused(2));
+        ring.push(NodeId(9), 12, PipeEvent::Refused(2, Refusal::ByQueue));
         ring.applied(12);
         assert_eq!(ring.read(PIPE, 10, 9), Some((vec![], 10)));
     }
@@ -377,7 +377,7 @@ mod test {
     fn events_are_read_per_entry_after_it_is_applied() {
         let ring = ring();
         for seq in 1..=3 {
-            ring.push(NodeId(9), 11, PipeEvent::Refused(seq));
+            ring.push(NodeId(9), 11, PipeEvent::Refused(seq, Refusal::ByQueue));
         }
         assert_eq!(ring.read(PIPE, 10, 2), Some((vec![], 10)));
         ring.applied(11);
@@ -413,7 +413,7 @@ mod test {
         let ring = ring();
         ring.applied(15);
         assert_eq!(ring.read(PIPE, 10, 9), Some((vec![], 10)));
-        ring.push(NodeId(9), 16, PipeEvent::Refused(1));
+        ring.push(NodeId(9), 16, PipeEvent::Refused(1, Refusal::ByQueue));
         ring.announce_progress();
         assert_eq!(ring.read(PIPE, 10, 9), Some((vec![], 15)));
         assert!(ring.has_events_after(NodeId(9), 10) && !ring.has_events_after(NodeId(9), 9));
@@ -425,13 +425,17 @@ mod test {
         let ring = ring();
         assert_eq!(ring.read(PIPE, 9, 1), None, "before keeping began");
         for index in 11..=(11 + EVENTS_MAX as u64) {
-            ring.push(NodeId(9), index, PipeEvent::Refused(index));
+            ring.push(
+                NodeId(9),
+                index,
+                PipeEvent::Refused(index, Refusal::ByQueue),
+            );
             ring.applied(index);
         }
         assert_eq!(ring.read(PIPE, 10, 1), None);
         assert_eq!(
             ring.read(PIPE, 11, 1),
-            Some((vec![PipeEvent::Refused(12)], 12))
+            Some((vec![PipeEvent::Refused(12, Refusal::ByQueue)], 12))
         );
     }
 }

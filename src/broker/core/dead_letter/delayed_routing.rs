@@ -129,10 +129,7 @@ impl DelayedRouter {
             return false;
         };
         let config = node.queue_config(&target);
-        if config.overflow == Overflow::RejectPublishDlx
-            && config.dead_letters
-            && !target.is_moving()
-        {
+        if config.overflow == Overflow::RejectPublishDlx && config.dead_letters {
             return true;
         }
         if let Some(refusals) = self.refused_logged.count(Instant::now()) {

@@ -48,7 +48,7 @@ const IN_FLIGHT_PER_QUEUE_MAX: usize = 512;
 /// The maximum number of dead-letter publishes in flight to one set. Further ones wait.
 const IN_FLIGHT_PER_SET_MAX: usize = 1024;
 
-/// A retained dead letter that was unroutable or rejected is retried after this delay.
+/// The delay before the retry of a dead letter that was misrouted, or of a retained one that was unroutable or rejected.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// An unreadable dead letter is retried after this delay, because the replicas with an intact copy may be down for a while.
@@ -104,8 +104,8 @@ struct InFlightLetter {
     letter: DeadLetter,
     retains: bool,
     remaining: usize,
-    refused: bool,
-    outcome_unknown: bool,
+    /// The worst result so far.
+    result: PublishResult,
 }
 
 struct Worker {
@@ -285,14 +285,13 @@ impl Worker {
             letter,
             retains,
             remaining: 0,
-            refused: false,
-            outcome_unknown: false,
+            result: PublishResult::Stored,
         };
         match prepared {
             Prepared::Discard => {}
             Prepared::Unproven => return self.unproven.hold(set, letter),
             Prepared::Unroutable => {
-                flight.refused = true;
+                flight.result = PublishResult::Refused;
                 if let Some(record) = record.filter(|_| flight.retains) {
                     warn_of_missing_target(&self.missing_logged, &record);
                 }
@@ -360,16 +359,21 @@ impl Worker {
     fn finish_letter(&mut self, key: DeadLetterKey, flight: &InFlightLetter) {
         let (set, queue, id) = key;
         let is_delayed = |record: QueueRecord| record.is_delayed_queue();
-        if flight.refused && self.node.record_of(queue).is_some_and(is_delayed) {
-            return self.set_aside(key);
-        }
         // The state machine may have a newer policy than this node's copy of the topology.
         let retains = || flight.retains || self.is_at_least_once(set, queue);
-        if (flight.refused || flight.outcome_unknown) && retains() {
-            return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
-        }
-        if flight.outcome_unknown {
-            return self.ready.push_back((set, flight.letter));
+        match flight.result {
+            PublishResult::Stored => {}
+            PublishResult::Refused if self.node.record_of(queue).is_some_and(is_delayed) => {
+                return self.set_aside(key);
+            }
+            // Only a queue's own refusal proves that the dead letter cannot be delivered.
+            PublishResult::Refused if !retains() => {}
+            PublishResult::Unknown if !retains() => {
+                return self.ready.push_back((set, flight.letter));
+            }
+            PublishResult::Refused | PublishResult::Misrouted | PublishResult::Unknown => {
+                return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
+            }
         }
         let command = self.node.cluster.set(set).map_or(0, |handle| {
             let command = handle.push(&Command::DeadLettered { queue, id });
@@ -463,8 +467,7 @@ impl Worker {
             return;
         };
         flight.remaining -= 1;
-        flight.refused |= result == PublishResult::Refused;
-        flight.outcome_unknown |= result == PublishResult::Unknown;
+        flight.result = flight.result.max(result);
         if flight.retains && result == PublishResult::Stored {
             for queue in sent.to {
                 self.retained.mark_accepted(sent.key, queue);

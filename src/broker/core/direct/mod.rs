@@ -69,7 +69,7 @@ pub enum PublishFailure {
     Error(BrokerError),
     /// A queue refused it.
     Nack,
-    /// No confirm came in time. The text names the cause.
+    /// No confirm came in time, or a queue could not be reached. The text names the cause.
     Timeout(String),
 }
 

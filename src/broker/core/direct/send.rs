@@ -25,6 +25,8 @@ use crate::publish::publisher::ConfirmTicket;
 const CHANNEL: ChannelId = ChannelId(0);
 
 const OUTCOME_UNKNOWN: &str = "The message may or may not have been published, because its broker set lost its quorum or its reply.";
+const MISROUTED: &str =
+    "A queue did not take the message, because it is being moved or created. Try again.";
 
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -103,6 +105,7 @@ impl PendingPublishes {
                     let failure = match outcome.result {
                         PublishResult::Stored => return,
                         PublishResult::Refused => PublishFailure::Nack,
+                        PublishResult::Misrouted => PublishFailure::Timeout(MISROUTED.to_owned()),
                         PublishResult::Unknown => {
                             PublishFailure::Timeout(OUTCOME_UNKNOWN.to_owned())
                         }

@@ -9,12 +9,16 @@ use std::ops::RangeInclusive;
 
 use leveret_base::{ChannelId, HashMap, SetId};
 use leveret_cluster::{Cluster, Event, Pushed, ReroutedPublish};
+use leveret_queue::set::Refusal;
 
 /// The result of a publish. For one that went to several broker sets, the greatest value counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PublishResult {
     Stored,
+    /// A queue has refused it.
     Refused,
+    /// It was not stored, because it was routed to a partition that takes no publishes.
+    Misrouted,
     /// The reply was lost, or the broker set lost its quorum. The message may have been stored.
     Unknown,
 }
@@ -83,7 +87,7 @@ impl PendingConfirms {
     pub fn handle(&mut self, cluster: &Cluster, event: &Event, report: impl FnMut(ConfirmOutcome)) {
         match *event {
             Event::Applied(set, seq) => self.applied(set, seq, report),
-            Event::Refused(set, seq) => self.refused(set, seq),
+            Event::Refused(set, seq, why) => self.refused(set, seq, why),
             Event::OutcomeUnknown(set, seq) => self.fail_up_to(set, seq),
             Event::Rerouted(set, ref publishes) => {
                 let unknown = self.reroute(set, publishes, report);
@@ -161,9 +165,15 @@ impl PendingConfirms {
     }
 
     /// Marks the publish at `seq` as rejected. [`Self::applied`] reports its outcome.
-    fn refused(&mut self, set: SetId, seq: u64) {
+    fn refused(&mut self, set: SetId, seq: u64, why: Refusal) {
+        let result = match why {
+            Refusal::ByQueue => PublishResult::Refused,
+            Refusal::Misrouted => PublishResult::Misrouted,
+        };
         if let Some(waiting) = self.pending_in(set) {
-            waiting.failed.insert(seq, PublishResult::Refused);
+            // A publish to several queues of the set may be refused for both reasons.
+            let worst = waiting.failed.entry(seq).or_insert(result);
+            *worst = result.max(*worst);
         }
     }
 
@@ -427,7 +437,7 @@ mod test {
         for number in 1..=3 {
             confirms.add(SET, pushed(number, 1), ONE, number, false, false);
         }
-        confirms.refused(SET, 2);
+        confirms.refused(SET, 2, Refusal::ByQueue);
         assert_eq!(
             settle(&mut confirms, SET, 3),
             [(1, true), (2, false), (3, true)]
@@ -441,7 +451,7 @@ mod test {
         confirms.expect_sets(ONE, 1, 2);
         confirms.add(SET, pushed(1, 1), ONE, 1, true, false);
         confirms.add(OTHER, pushed(9, 4), ONE, 1, true, false);
-        confirms.refused(OTHER, 9);
+        confirms.refused(OTHER, 9, Refusal::ByQueue);
         assert_eq!(settle(&mut confirms, OTHER, 9), []);
         assert_eq!(settle(&mut confirms, SET, 1), [(1, false)]);
     }
@@ -453,9 +463,19 @@ mod test {
             confirms.add(SET, pushed(number, number), ONE, number, false, false);
         }
         confirms.fail_up_to(SET, 1);
-        confirms.refused(SET, 2);
+        confirms.refused(SET, 2, Refusal::ByQueue);
         confirms.applied(SET, 2, |outcome| results.push(outcome.result));
         assert_eq!(results, [PublishResult::Unknown, PublishResult::Refused]);
+    }
+
+    #[test]
+    fn a_full_queue_does_not_hide_that_another_one_has_moved() {
+        let (mut confirms, mut results) = (PendingConfirms::default(), Vec::new());
+        confirms.add(SET, pushed(1, 1), ONE, 1, false, false);
+        confirms.refused(SET, 1, Refusal::Misrouted);
+        confirms.refused(SET, 1, Refusal::ByQueue);
+        confirms.applied(SET, 1, |outcome| results.push(outcome.result));
+        assert_eq!(results, [PublishResult::Misrouted]);
     }
 
     #[test]

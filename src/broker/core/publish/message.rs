@@ -263,7 +263,7 @@ impl ClientContext {
         mut report: impl FnMut(&mut Tally, ConfirmOutcome),
     ) {
         match *event {
-            Event::Refused(set, seq) => self.record_refused(set, seq),
+            Event::Refused(set, seq, _) => self.record_refused(set, seq),
             Event::Applied(set, seq) => self.forget_applied_publishes(set, seq),
             _ => {}
         }

@@ -12,7 +12,7 @@ use crate::ring::PipeEvent;
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId};
 use leveret_queue::batch::{get_annotations, put_annotations};
-use leveret_queue::set::{OriginalPublish, TimedOut};
+use leveret_queue::set::{OriginalPublish, Refusal, TimedOut};
 use leveret_raft::PeerFrame;
 
 use super::replies::{get_delivery, get_reply, put_delivery, put_reply};
@@ -138,6 +138,7 @@ const DUPLICATE: u8 = 10;
 const RECALLED: u8 = 11;
 const FENCED: u8 = 12;
 const ANNOTATIONS: u8 = 13;
+const MISROUTED: u8 = 14;
 
 impl PipeEvents {
     /// Encodes the events as a frame: the fields, followed by the bodies, which are not copied.
@@ -222,8 +223,11 @@ fn put_event(out: &mut Vec<u8>, event: &PipeEvent) {
             out.put_u8(FENCED);
             out.put_varint(*epoch);
         }
-        PipeEvent::Refused(seq) => {
-            out.put_u8(REFUSED);
+        PipeEvent::Refused(seq, why) => {
+            out.put_u8(match why {
+                Refusal::ByQueue => REFUSED,
+                Refusal::Misrouted => MISROUTED,
+            });
             out.put_varint(*seq);
         }
         PipeEvent::Duplicate(seq, first) => {
@@ -278,7 +282,8 @@ fn get_event(reader: &mut Reader<'_>) -> Result<PipeEvent, Truncated> {
         APPLIED => PipeEvent::Applied(reader.varint()?),
         GAP => PipeEvent::Gap(reader.varint()?),
         FENCED => PipeEvent::Fenced(reader.varint()?),
-        REFUSED => PipeEvent::Refused(reader.varint()?),
+        REFUSED => PipeEvent::Refused(reader.varint()?, Refusal::ByQueue),
+        MISROUTED => PipeEvent::Refused(reader.varint()?, Refusal::Misrouted),
         DUPLICATE => {
             let seq = reader.varint()?;
             let (low, high) = (reader.u64()?, reader.u64()?);
@@ -392,7 +397,8 @@ mod test {
             (PipeEvent::Applied(9), Bytes::new()),
             (PipeEvent::Gap(7), Bytes::new()),
             (PipeEvent::Fenced(2), Bytes::new()),
-            (PipeEvent::Refused(8), Bytes::new()),
+            (PipeEvent::Refused(8, Refusal::ByQueue), Bytes::new()),
+            (PipeEvent::Refused(9, Refusal::Misrouted), Bytes::new()),
             (
                 PipeEvent::Duplicate(
                     8,

@@ -1,6 +1,7 @@
 //! Runs the effects of an entry: posts them to this node's connections, or buffers them for the nodes that they concern.
 
-use leveret_queue::set::PageError;
+use leveret_base::ClusterLevel;
+use leveret_queue::set::{PageError, Refusal};
 
 use super::*;
 
@@ -56,8 +57,8 @@ impl SetReplica {
         for effect in effects.drain(..) {
             match effect {
                 Effect::Deliver(delivery) => self.deliver(index, delivery),
-                Effect::Refused(source) if self.reports_to(source.pipe) => {
-                    self.outbox.report_rejected(source.seq)
+                Effect::Refused(source, why) if self.reports_to(source.pipe) => {
+                    self.outbox.report_rejected(source.seq, why)
                 }
                 Effect::Reply(source, reply) if self.reports_to(source.pipe) => {
                     self.outbox.reply(source.seq, reply);
@@ -69,8 +70,11 @@ impl SetReplica {
                     let duplicate = PipeEvent::Duplicate(source.seq, first);
                     self.buffer_for_pipe(source.pipe, index, duplicate);
                 }
-                Effect::Refused(source) => {
-                    self.buffer_for_pipe(source.pipe, index, PipeEvent::Refused(source.seq));
+                Effect::Refused(source, why) => {
+                    // Nodes of earlier releases know only one reason.
+                    let is_known = self.machine.level() >= ClusterLevel::SEVENTH;
+                    let why = if is_known { why } else { Refusal::ByQueue };
+                    self.buffer_for_pipe(source.pipe, index, PipeEvent::Refused(source.seq, why));
                 }
                 Effect::Reply(source, reply) => {
                     self.buffer_for_pipe(source.pipe, index, PipeEvent::Reply(source.seq, reply));

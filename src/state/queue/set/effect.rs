@@ -9,13 +9,23 @@ use super::command::{OriginalPublish, Source};
 use super::deduplication::WindowEntry;
 use super::part::PartStatus;
 
+/// The reason why a broker set has refused a publish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// The queue itself has refused it, for example because it is full.
+    ByQueue,
+    /// The broker set has no partition of the queue that takes publishes. The queue has moved or is still being created, so it may well
+    /// accept the message.
+    Misrouted,
+}
+
 /// An action that follows from a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Pipe: send messages to a consumer.
     Deliver(Delivery),
-    /// Pipe: the publish at this sequence number was refused by a queue (basic.nack).
-    Refused(Source),
+    /// Pipe: the publish at this sequence number was refused (basic.nack).
+    Refused(Source, Refusal),
     /// Pipe: the publish at this sequence number was a duplicate of this original.
     Duplicate(Source, OriginalPublish),
     /// Pipe: the reply to a command.

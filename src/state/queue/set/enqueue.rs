@@ -4,7 +4,7 @@
 
 use super::Source;
 use super::command::{Enqueue, Overflow};
-use super::effect::{DeathReason, Effect, Effects};
+use super::effect::{DeathReason, Effect, Effects, Refusal};
 use super::lease::Piece;
 use super::legacy::OldRule;
 use super::machine::SetMachine;
@@ -34,7 +34,8 @@ impl SetMachine {
             if sealed || self.moved.contains(&run.queue) || may_exist {
                 // The queue has moved or is still being created, so the publish must not be confirmed.
                 let seqs = (skip..run.count).map(|slot| source.seq + u64::from(slot));
-                effects.extend(seqs.map(|seq| Effect::Refused(Source { seq, ..source })));
+                let sources = seqs.map(|seq| Source { seq, ..source });
+                effects.extend(sources.map(|source| Effect::Refused(source, Refusal::Misrouted)));
             }
             return;
         };
@@ -168,7 +169,7 @@ fn refuse(
     context.totals.refused += u64::from(count);
     for slot in 0..count {
         let seq = source.seq + u64::from(slot);
-        effects.push(Effect::Refused(Source { seq, ..source }));
+        effects.push(Effect::Refused(Source { seq, ..source }, Refusal::ByQueue));
     }
     if queue.config.overflow == Overflow::RejectPublishDlx && queue.config.dead_letters {
         context.live.add(piece.run.first, u64::from(count));

@@ -55,8 +55,8 @@ pub use command::{
 };
 pub use deduplication::WindowEntry;
 pub use effect::{
-    DeadLetter, DeathReason, Delivery, Effect, Effects, EndedLease, ReceivedRun, Reply, Rewound,
-    TimedOut,
+    DeadLetter, DeathReason, Delivery, Effect, Effects, EndedLease, ReceivedRun, Refusal, Reply,
+    Rewound, TimedOut,
 };
 pub use held::HeldMessages;
 pub use live::LiveMap;

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::command::QueueConfig;
-use super::effect::{Effect, Effects, Reply};
+use super::effect::{Effect, Effects, Refusal, Reply};
 use super::lease::TakenLeases;
 use super::lease::{Consumer, InFlightRuns, Leases, Timer};
 use super::legacy::OldRule;
@@ -59,7 +59,7 @@ impl SetMachine {
                 let reply = self.settle_by_receipt(consumer, no, outcome, claim, effects);
                 if reply != Reply::Done {
                     // A client that settles by publishing a receipt waits for a confirm, so it must get a nack.
-                    effects.push(Effect::Refused(source));
+                    effects.push(Effect::Refused(source, Refusal::ByQueue));
                 }
                 reply
             }

@@ -39,7 +39,7 @@ impl SetMachine {
             Some(key) => self.enqueue_with_key(source, run, key, effects),
             None => self.enqueue(source, 0, run, effects),
         }
-        let is_refusal = |effect: &Effect| matches!(effect, Effect::Refused(_));
+        let is_refusal = |effect: &Effect| matches!(effect, Effect::Refused(..));
         if let Some(sequence) = identity.sequence
             && !effects[before..].iter().any(is_refusal)
         {

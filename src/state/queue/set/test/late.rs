@@ -159,7 +159,9 @@ fn at_least_once_dead_letters_count_towards_the_limit_until_forwarded() {
     set.publish(2);
     assert_eq!(dead(&set.settle(1, 1, 2, Outcome::Reject)).len(), 2);
     let refused = |effects: Vec<Effect>| {
-        let refusals = effects.iter().filter(|e| matches!(e, Effect::Refused(_)));
+        let refusals = effects
+            .iter()
+            .filter(|e| matches!(e, Effect::Refused(_, Refusal::ByQueue)));
         refusals.count()
     };
     set.run(Command::Unsubscribe {

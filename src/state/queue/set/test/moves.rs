@@ -25,7 +25,9 @@ pub(super) fn reply(effects: &[Effect]) -> Reply {
 }
 
 fn is_refused(effects: &[Effect]) -> bool {
-    effects.iter().any(|one| matches!(one, Effect::Refused(_)))
+    effects
+        .iter()
+        .any(|one| matches!(one, Effect::Refused(_, Refusal::Misrouted)))
 }
 
 pub(super) fn change(set: &mut TestSet, epoch: u64, change: PartChange) -> Vec<Effect> {

@@ -149,7 +149,10 @@ fn publish_is_confirmed_without_a_queue_only_if_that_was_deleted() {
     assert_eq!(set.publish(1), []);
     // To this broker set, the queue now looks like one whose declaration has not arrived yet.
     set.machine.deleted.clear();
-    assert!(matches!(set.publish(1)[..], [Effect::Refused(_)]));
+    assert!(matches!(
+        set.publish(1)[..],
+        [Effect::Refused(_, Refusal::Misrouted)]
+    ));
 }
 
 fn with_one_dead_letter(level: ClusterLevel, at_least_once: bool) -> TestSet {

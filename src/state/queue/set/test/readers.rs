@@ -118,7 +118,7 @@ fn lease_that_outlives_its_consumer_ends_by_receipt_or_timeout() {
     );
     let again = settle_by_receipt(&mut set, 1, 2, Outcome::Ack);
     assert_eq!(first_reply(&again), &Reply::Late);
-    assert!(matches!(again[0], Effect::Refused(_)), "{again:?}");
+    assert!(matches!(again[0], Effect::Refused(..)), "{again:?}");
     let longer = Outcome::Extend {
         visibility: Millis(500),
     };

@@ -425,7 +425,9 @@ impl ReferenceModel {
                 let may_exist = self.seventh && !self.deleted.contains(&run.queue);
                 if sealed || self.moved.contains(&run.queue) || may_exist {
                     let seq = source.seq + u64::from(slot);
-                    self.seen.refused.push(Source { seq, ..source });
+                    self.seen
+                        .refused
+                        .push((Source { seq, ..source }, Refusal::Misrouted));
                 }
                 continue;
             };
@@ -455,10 +457,10 @@ impl ReferenceModel {
             let refuses = q.config.overflow != Overflow::DropHead && !q.is_stream();
             if refuses && q.refuses(run.size) {
                 let dlx = q.config.overflow == Overflow::RejectPublishDlx;
-                self.seen.refused.push(Source {
-                    seq: source.seq + u64::from(slot),
-                    ..source
-                });
+                let seq = source.seq + u64::from(slot);
+                self.seen
+                    .refused
+                    .push((Source { seq, ..source }, Refusal::ByQueue));
                 if dlx {
                     self.dead_letter(run.queue, message, DeathReason::MaxLen);
                 }

@@ -56,7 +56,7 @@ impl ReferenceModel {
                             self.settle_expired_receipt(consumer, no, outcome, claim.position)
                         });
                         if reply != Reply::Done {
-                            self.seen.refused.push(source);
+                            self.seen.refused.push((source, Refusal::ByQueue));
                         }
                         reply
                     }

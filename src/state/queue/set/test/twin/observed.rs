@@ -7,7 +7,7 @@ use super::*;
 pub struct ObservedEffects {
     pub deliveries: BTreeMap<ConsumerId, Vec<Delivery>>,
     pub replies: Vec<(Source, Reply)>,
-    pub refused: Vec<Source>,
+    pub refused: Vec<(Source, Refusal)>,
     pub cancelled: BTreeSet<ConsumerId>,
     pub timed_out: Vec<TimedOut>,
     pub settled_by_receipt: Vec<(ConsumerId, u64)>,
@@ -35,7 +35,7 @@ impl ObservedEffects {
                         seen.deliveries.entry(d.consumer).or_default().push(one);
                     }
                 }
-                Effect::Refused(source) => seen.refused.push(source),
+                Effect::Refused(source, why) => seen.refused.push((source, why)),
                 Effect::Reply(source, reply) => seen.replies.push((source, split_runs(reply))),
                 Effect::Available(pipe, queue) => {
                     let notified = (pipe.node, pipe.incarnation, queue);
