@@ -7,16 +7,18 @@
 //! or not the user exists. User tags and loopback users are checked elsewhere.
 
 pub(crate) mod keys;
+pub(crate) mod password;
+pub(crate) mod principal;
 pub(crate) mod users;
 
 use std::collections::BTreeMap;
 
 use super::Topology;
-use super::exchange_record::{Exchange, ExchangeKind};
-use super::password::Hashing;
 use super::pattern::Pattern;
-use super::principal::{Principal, TopicKey};
-use super::record::{exchange_title, queue_title};
+use crate::access::password::Hashing;
+use crate::access::principal::{Principal, TopicKey};
+use crate::queue::record::{exchange_title, queue_title};
+use crate::vhost::exchange_record::{Exchange, ExchangeKind};
 use leveret_base::{BrokerError, ErrorCode};
 
 /// The internal user for the operator's commands and the broker's own actions. It has all permissions in every vhost. No real user can have

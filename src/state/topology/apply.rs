@@ -4,9 +4,9 @@
 
 use super::access::Permissions;
 use super::command::{InitialDefinitions, Removed, TopologyCommand, TopologyReply};
-use super::password::Hashing;
-use super::settings::VhostSettings;
 use super::{Topology, Vhost, no_vhost};
+use crate::access::password::Hashing;
+use crate::command::settings::VhostSettings;
 use crate::legacy::TopologyRule;
 use leveret_base::{BrokerError, Millis, NodeId, QueueId};
 use leveret_queue::Meta;

@@ -1,15 +1,17 @@
 //! The topology's commands and replies. The commands are implemented in [`super::apply`].
 
 mod codec;
+pub(crate) mod settings;
+pub(crate) mod settings_codec;
 
 pub(super) use self::codec::{get_texts, put_texts};
 use super::members::MembersCommand;
-use super::pause::PauseQueue;
-use super::queue_settings::UpdateQueue;
-use super::record::{ExchangeName, QueueRecord};
 use super::scheduling::SchedulingCommand;
-use super::settings::SettingsCommand;
 use crate::access::keys::KeyCommand;
+use crate::command::settings::SettingsCommand;
+use crate::queue::pause::PauseQueue;
+use crate::queue::record::{ExchangeName, QueueRecord};
+use crate::queue::settings::UpdateQueue;
 use leveret_amqp::FieldTable;
 use leveret_base::coding::Truncated;
 use leveret_base::{BrokerError, NodeId, QueueId, SessionId, SetId};

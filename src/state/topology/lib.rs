@@ -9,77 +9,43 @@
 //! Queue placement, the loopback user rule and connection counts are handled elsewhere.
 
 mod access;
-mod accounts;
 mod apply;
-mod arguments;
 mod automaton;
-mod binding;
 mod command;
-mod consumer_arguments;
-mod declare;
-#[cfg(test)]
-mod declare_test;
 mod delayed;
-mod deleted;
-mod exchange;
-mod exchange_record;
-mod federation;
 mod graph;
-mod groups;
-mod lease_timeout;
 mod legacy;
 mod members;
-#[cfg(test)]
-mod members_test;
 mod migration;
 mod mqtt;
 mod parameters;
-mod parts;
-mod password;
 mod pattern;
-mod pause;
 mod policy;
-mod policy_keys;
-mod principal;
-mod queue_settings;
-#[cfg(test)]
-mod queue_settings_test;
-mod queue_table;
-mod record;
+mod queue;
 mod restore;
 pub mod route;
 mod scheduling;
-mod settings;
-mod settings_codec;
-#[cfg(test)]
-mod settings_test;
 mod snapshot;
-#[cfg(test)]
-mod stream_test;
 pub(crate) mod table;
 #[cfg(test)]
 mod test;
-mod traces;
+mod vhost;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use access::keys::{AccessKey, KeyCommand};
+pub use access::password::{Hashing, hash_password};
+pub use access::principal::{Authorizer, Principal, RemoteDecisions, TopicKey};
 pub use access::users::UserTable;
 pub use access::{
     OPERATOR, Permission, Permissions, Resource, TopicPermissions, User, display_user_name,
 };
-pub use accounts::{ACCOUNT_DIGITS, default_account, format_account, parse_account};
 pub use command::{
     Bind, CodecError, DeclareExchange, DeclareQueue, Destination, InitialDefinitions, Removed,
     TopologyCommand, TopologyReply,
 };
-pub use consumer_arguments::{ConsumerArguments, StreamFilter};
 pub use delayed::{delayed_queue, delayed_queue_arguments};
-pub use exchange_record::{EVENT_EXCHANGE, Exchange, ExchangeKind, history_queue};
-pub use federation::{HopLimit, RECEIVED_FROM, names_site};
-pub use groups::GroupUsage;
-pub use lease_timeout::UNLIMITED_LEASE;
 pub use members::layout::{
     Layout, NodeProfile, NodeRole, TOPOLOGY_VOTERS, ZONES_MIN, without_even_voter,
 };
@@ -93,27 +59,31 @@ pub use mqtt::{
 };
 pub use parameters::ParameterTable;
 pub use parameters::runners::{ParameterKey, Runners};
-pub use password::{Hashing, hash_password};
 pub use pattern::{Pattern, PatternError};
-pub use pause::PauseQueue;
 pub use policy::internal::{SUBSCRIPTIONS, subscription_queue_name};
+pub use policy::keys::{format_erlang_term, max_age_s};
 pub use policy::{ApplyTo, EffectivePolicy, Policy, PolicyError, PolicyScope, validate_policy};
-pub use policy_keys::{format_erlang_term, max_age_s};
-pub use principal::{Authorizer, Principal, RemoteDecisions, TopicKey};
-pub use queue_settings::{QueueSettings, UpdateQueue};
-pub use record::{
+pub use queue::consumer_arguments::{ConsumerArguments, StreamFilter};
+pub use queue::groups::GroupUsage;
+pub use queue::lease_timeout::UNLIMITED_LEASE;
+pub use queue::pause::PauseQueue;
+pub use queue::record::{
     BindingRef, DeadLetterTarget, ExchangeName, Part, PartState, QueueDefaults, QueueKind,
     QueueRecord,
 };
+pub use queue::settings::{QueueSettings, UpdateQueue};
+pub use route::federation::{HopLimit, RECEIVED_FROM, names_site};
+pub use vhost::accounts::{ACCOUNT_DIGITS, default_account, format_account, parse_account};
+pub use vhost::exchange_record::{EVENT_EXCHANGE, Exchange, ExchangeKind, history_queue};
 
+pub use command::settings::{LimitKind, Parameter, SettingsCommand, VhostSettings};
+pub use queue::traces::TraceMode;
 pub use scheduling::{FailoverMode, SchedulingCommand};
-pub use settings::{LimitKind, Parameter, SettingsCommand, VhostSettings};
-pub use traces::TraceMode;
 
 use crate::graph::{ExchangeGraph, ExchangeState};
 use crate::route::{QueueTarget, Target};
 use leveret_base::{BrokerError, ClusterLevel, ErrorCode, HashMap, QueueId, SessionId, SetId};
-use record::{exchange_title, queue_title};
+use queue::record::{exchange_title, queue_title};
 
 /// See [`Topology::version`].
 #[derive(Debug, Default)]
@@ -139,14 +109,14 @@ pub struct Topology {
     vhosts: BTreeMap<String, Vhost>,
     /// Vhosts by account number.
     accounts: BTreeMap<u64, String>,
-    queues: queue_table::QueueTable,
-    deleted: deleted::DeletedQueues,
+    queues: queue::table::QueueTable,
+    deleted: queue::deleted::DeletedQueues,
     /// Increases whenever a queue's partitions change.
     parts_version: u64,
     /// Increases when the effective policies of existing queues may have changed.
     policies_version: u64,
     /// Queues whose settings changed recently.
-    settings_changes: queue_settings::RecentChanges,
+    settings_changes: queue::settings::RecentChanges,
     /// Increases when a user or a vhost is deleted.
     access_version: u64,
 }
@@ -182,11 +152,11 @@ impl Topology {
             scheduling: scheduling::Scheduling::default(),
             vhosts: BTreeMap::new(),
             accounts: BTreeMap::new(),
-            queues: queue_table::QueueTable::default(),
-            deleted: deleted::DeletedQueues::default(),
+            queues: queue::table::QueueTable::default(),
+            deleted: queue::deleted::DeletedQueues::default(),
             parts_version: 0,
             policies_version: 0,
-            settings_changes: queue_settings::RecentChanges::default(),
+            settings_changes: queue::settings::RecentChanges::default(),
             access_version: 0,
         }
     }
@@ -271,7 +241,7 @@ impl Topology {
     #[must_use]
     pub fn any_deduplicates(&self, targets: &[QueueTarget]) -> bool {
         self.queues
-            .any_has(queue_table::QueueFeature::Deduplication, targets)
+            .any_has(queue::table::QueueFeature::Deduplication, targets)
     }
 
     /// Whether a queue has more than one partition, because it is spread or moving.

@@ -13,11 +13,11 @@ pub(crate) mod table;
 use bytes::BufMut;
 
 use super::command::{CodecError, Removed, TopologyReply};
-use super::parts::{get_parts, put_parts};
-use super::record::{Part, QueueRecord};
 use super::{RetireSet, Runners, Topology};
 use crate::legacy::TopologyRule;
 use crate::members::layout::NodeProfile;
+use crate::queue::parts::{get_parts, put_parts};
+use crate::queue::record::{Part, QueueRecord};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, ClusterLevel, NodeId, QueueId, SetId};
 

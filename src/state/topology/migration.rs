@@ -1,9 +1,9 @@
 //! The parameters in which a migration keeps its state. The management API neither lists nor changes them.
 
 use super::Topology;
-use super::record::QueueRecord;
 use super::route::QueueTarget;
 use super::table::{lookup, text};
+use crate::queue::record::QueueRecord;
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::{long_string, table};
 use leveret_base::QueueId;

@@ -6,18 +6,19 @@
 //! [`super::record`] combines policy keys with declared arguments. `internal` names the queues to which no policy applies.
 
 pub(crate) mod internal;
+pub(crate) mod keys;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::pattern::Pattern;
 use super::pattern::PatternError;
-use super::policy_keys::{
-    CLASSIC, MergeRule, QUORUM, STREAM, format_erlang_term, is_valid_value, key_row,
-};
-use super::record::{QueueKind, QueueRecord};
 use super::table::integer;
 use crate::legacy::{TopologyRule, policy_key_level};
+use crate::policy::keys::{
+    CLASSIC, MergeRule, QUORUM, STREAM, format_erlang_term, is_valid_value, key_row,
+};
+use crate::queue::record::{QueueKind, QueueRecord};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::ClusterLevel;
 

@@ -6,8 +6,8 @@ use bytes::BufMut;
 
 use super::Topology;
 use super::command::{CodecError, TopologyReply};
-use super::record::QueueRecord;
 use super::table::{integer, lookup, text};
+use crate::queue::record::QueueRecord;
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{QueueId, SetId};
 

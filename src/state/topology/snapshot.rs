@@ -17,19 +17,19 @@ use bytes::BufMut;
 
 use super::access::{Permission, Permissions, TopicPermissions, User};
 use super::command::{CodecError, get_texts, put_texts};
-use super::deleted::DeletedQueues;
-use super::exchange_record::{Exchange, ExchangeKind};
-use super::parts::{get_parts, put_parts};
-use super::password::Hashing;
 use super::pattern::Pattern;
 use super::policy::{Policy, PolicyScope};
-use super::queue_settings::QueueSettings;
-use super::record::{DeadLetterTarget, QueueKind, QueueRecord};
-use super::settings::VhostSettings;
-use super::settings_codec::{get_int, get_optional, put_int, put_optional};
 use super::table::{get_table, put_table};
-use super::traces::traced;
 use super::{ExchangeState, Target, Topology, Vhost};
+use crate::access::password::Hashing;
+use crate::command::settings::VhostSettings;
+use crate::command::settings_codec::{get_int, get_optional, put_int, put_optional};
+use crate::queue::deleted::DeletedQueues;
+use crate::queue::parts::{get_parts, put_parts};
+use crate::queue::record::{DeadLetterTarget, QueueKind, QueueRecord};
+use crate::queue::settings::QueueSettings;
+use crate::queue::traces::traced;
+use crate::vhost::exchange_record::{Exchange, ExchangeKind};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{ClusterLevel, Digest, NodeId, QueueId, SessionId};
 

@@ -15,7 +15,7 @@ use bytes::BufMut;
 use crate::Topology;
 use crate::command::CodecError;
 use crate::members::{NodeRecord, SetRecord};
-use crate::record::{QueueKind, QueueRecord};
+use crate::queue::record::{QueueKind, QueueRecord};
 use crate::table::{integer, lookup};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{NodeId, QueueId, SetId};

@@ -8,7 +8,7 @@
 
 use crate::delayed::DELAYED_PREFIX;
 use crate::migration::HOLDING_PREFIX;
-use crate::record::{HISTORY_PREFIX, QueueRecord};
+use crate::queue::record::{HISTORY_PREFIX, QueueRecord};
 use crate::{Permission, Principal, Resource, Topology};
 use leveret_base::{BrokerError, Digest, ErrorCode};
 

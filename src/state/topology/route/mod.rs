@@ -6,6 +6,7 @@
 //!
 //! The caller checks permissions and `internal`, and handles unroutable messages.
 
+pub(crate) mod federation;
 mod headers;
 mod spread;
 mod topic;

@@ -7,12 +7,12 @@
 
 use std::collections::BTreeMap;
 
-use super::command::CodecError;
-use super::record::QueueRecord;
-use super::snapshot::{get_queue, put_queue};
-use super::table::{get_table, put_table};
-use super::{QueueSettings, Topology};
+use crate::command::CodecError;
 use crate::legacy::TopologyRule;
+use crate::queue::record::QueueRecord;
+use crate::snapshot::{get_queue, put_queue};
+use crate::table::{get_table, put_table};
+use crate::{QueueSettings, Topology};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{Millis, QueueId, SetId};
 
@@ -21,7 +21,7 @@ const DELETED_FIRST: Millis = Millis(u64::MAX);
 
 /// The kept records. Their `parts` are those in the broker sets that have not reported yet.
 #[derive(Debug, Default)]
-pub(super) struct DeletedQueues {
+pub(crate) struct DeletedQueues {
     records: BTreeMap<QueueId, QueueRecord>,
     /// The same partitions by broker set, each with the time after which an expiry no longer counts.
     by_set: BTreeMap<(SetId, QueueId), Millis>,
@@ -110,7 +110,7 @@ impl Topology {
 
     /// Keeps the record of a queue that is about to be removed, if the queue has a dead-letter target. The dead letters of a delayed
     /// exchange's queue are its waiting messages, which the deletion is meant to remove.
-    pub(super) fn keep_for_dead_letters(&mut self, id: QueueId) {
+    pub(crate) fn keep_for_dead_letters(&mut self, id: QueueId) {
         let (Some(queue), Some(governing)) = (self.queue_by_id(id), self.governing_queue(id))
         else {
             return;

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
 
-use super::record::QueueRecord;
-use super::route::QueueTarget;
+use crate::queue::record::QueueRecord;
+use crate::route::QueueTarget;
 use leveret_base::{HashMap, HashSet, QueueId, SetId};
 
 /// A feature that a publisher must prepare its messages for.

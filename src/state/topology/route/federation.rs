@@ -2,11 +2,11 @@
 
 use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
 
-use super::table::{integer, lookup, text};
+use crate::table::{integer, lookup, text};
 
 /// The header to which each link prepends a table that describes its upstream.
 pub const RECEIVED_FROM: &str = "x-received-from";
-pub(super) const MAX_HOPS: &str = "x-max-hops";
+pub(crate) const MAX_HOPS: &str = "x-max-hops";
 
 /// Decides whether a message may cross one more link, to a downstream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct HopLimit {
 
 impl HopLimit {
     /// Reads the arguments of an `x-federation-upstream` exchange.
-    pub(super) fn from_arguments(arguments: &FieldTable) -> Self {
+    pub(crate) fn from_arguments(arguments: &FieldTable) -> Self {
         let name = |key| {
             lookup(arguments, key)
                 .and_then(text)

@@ -2,11 +2,11 @@
 //!
 //! Invalid arguments are refused as RabbitMQ refuses them, with the same texts.
 
-use super::UNLIMITED_LEASE;
-use super::arguments::{integer_of, invalid, max_age, range, unacceptable, visibility};
-use super::precondition;
-use super::record::{QueueKind, QueueRecord};
-use super::table::{Value, erlang_binary, format_value, integer, lookup, text, view};
+use crate::UNLIMITED_LEASE;
+use crate::precondition;
+use crate::queue::arguments::{integer_of, invalid, max_age, range, unacceptable, visibility};
+use crate::queue::record::{QueueKind, QueueRecord};
+use crate::table::{Value, erlang_binary, format_value, integer, lookup, text, view};
 use leveret_amqp::value::type_name;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::TIME_SECONDS_FROM;

@@ -1,7 +1,7 @@
 //! Tests of stream declarations: invalid arguments, retention from arguments and policies, and consumer start offsets.
 
-use super::test::{args, declare, long, open, queue, run};
-use super::*;
+use crate::test::{args, declare, long, open, queue, run};
+use crate::*;
 use leveret_amqp::{AMQPValue, FieldArray, FieldTable};
 use leveret_base::Millis;
 use leveret_queue::set::{StreamRules, StreamStart};

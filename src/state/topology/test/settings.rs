@@ -1,7 +1,7 @@
 use bytes::BufMut;
 
-use super::test::{META, args, declare, exchange, long, none, open, queue, run};
-use super::*;
+use crate::test::{META, args, declare, exchange, long, none, open, queue, run};
+use crate::*;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::Millis;
 use leveret_base::coding::{Reader, Writer};

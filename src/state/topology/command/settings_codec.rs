@@ -5,19 +5,19 @@
 
 use bytes::BufMut;
 
-use super::command::{CodecError, get_texts, put_texts};
-use super::password::Hashing;
-use super::pattern::Pattern;
-use super::policy::{ApplyTo, Policy, PolicyScope};
-use super::settings::{LimitKind, SettingsCommand, VhostSettings};
-use super::table::{get_table, get_value, put_table, put_value};
+use crate::access::password::Hashing;
+use crate::command::settings::{LimitKind, SettingsCommand, VhostSettings};
+use crate::command::{CodecError, get_texts, put_texts};
+use crate::pattern::Pattern;
+use crate::policy::{ApplyTo, Policy, PolicyScope};
+use crate::table::{get_table, get_value, put_table, put_value};
 use leveret_base::coding::{Reader, Writer};
 
 fn put_text(out: &mut impl BufMut, text: &str) {
     out.put_blob(text.as_bytes());
 }
 
-pub(super) fn put_optional<T>(
+pub(crate) fn put_optional<T>(
     out: &mut Vec<u8>,
     value: Option<&T>,
     put: impl Fn(&mut Vec<u8>, &T),
@@ -28,7 +28,7 @@ pub(super) fn put_optional<T>(
     }
 }
 
-pub(super) fn get_optional<'a, T>(
+pub(crate) fn get_optional<'a, T>(
     reader: &mut Reader<'a>,
     get: impl Fn(&mut Reader<'a>) -> Result<T, CodecError>,
 ) -> Result<Option<T>, CodecError> {
@@ -38,11 +38,11 @@ pub(super) fn get_optional<'a, T>(
     }
 }
 
-pub(super) fn put_int(out: &mut Vec<u8>, value: &i64) {
+pub(crate) fn put_int(out: &mut Vec<u8>, value: &i64) {
     out.put_i64_le(*value);
 }
 
-pub(super) fn get_int(reader: &mut Reader<'_>) -> Result<i64, CodecError> {
+pub(crate) fn get_int(reader: &mut Reader<'_>) -> Result<i64, CodecError> {
     Ok(reader.i64()?)
 }
 
@@ -83,7 +83,7 @@ fn get_limit(reader: &mut Reader<'_>) -> Result<LimitKind, CodecError> {
 }
 
 impl Policy {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         for text in [&self.vhost, &self.name, self.pattern.source()] {
             put_text(out, text);
         }
@@ -92,7 +92,7 @@ impl Policy {
         put_table(out, &self.definition);
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         Ok(Self {
             vhost: reader.text()?,
             name: reader.text()?,
@@ -122,7 +122,7 @@ impl SettingsCommand {
         }
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u8(self.tag());
         match self {
             Self::PutUser {
@@ -219,7 +219,7 @@ impl SettingsCommand {
         }
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         Ok(match reader.u8()? {
             1 => Self::PutUser {
                 name: reader.text()?,
@@ -290,7 +290,7 @@ impl SettingsCommand {
 }
 
 impl VhostSettings {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put_text(out, &self.description);
         put_texts(out, &self.tags);
         put_text(out, &self.default_queue_type);
@@ -301,7 +301,7 @@ impl VhostSettings {
         out.put_varint(self.created_version);
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         Ok(Self {
             description: reader.text()?,
             tags: get_texts(reader)?,

@@ -83,7 +83,7 @@ impl Hashing {
     }
 
     /// Whether `password` matches the hash. Empty passwords and malformed hashes never match, and take the same time.
-    pub(super) fn verify(self, stored: Option<&str>, password: &str) -> bool {
+    pub(crate) fn verify(self, stored: Option<&str>, password: &str) -> bool {
         let bytes = stored.and_then(|stored| STANDARD.decode(stored).ok());
         let bytes = bytes.filter(|bytes| bytes.len() == SALT_BYTES + self.len());
         let known = bytes.is_some();

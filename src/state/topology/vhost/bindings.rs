@@ -2,15 +2,15 @@
 //!
 //! Permissions are checked before existence, so the caller checks them with [`Topology::check_bind`].
 
-use super::command::{Bind, Destination, Removed, TopologyReply};
-use super::exchange_record::ExchangeKind;
-use super::principal::Principal;
-use super::record::BindingRef;
-use super::{
+use crate::access::principal::Principal;
+use crate::command::{Bind, Destination, Removed, TopologyReply};
+use crate::queue::record::BindingRef;
+use crate::route::{check_headers_binding, consistent_hash_weight};
+use crate::vhost::exchange_record::ExchangeKind;
+use crate::{
     ExchangeState, Permission, Resource, Target, Topology, Vhost, check_owner, default_refused,
     no_exchange, no_queue, no_vhost, precondition, refused,
 };
-use crate::route::{check_headers_binding, consistent_hash_weight};
 use leveret_amqp::FieldTable;
 use leveret_base::BrokerError;
 
@@ -54,7 +54,7 @@ impl Topology {
         })
     }
 
-    pub(super) fn bindings_in<'a>(
+    pub(crate) fn bindings_in<'a>(
         &'a self,
         source: &'a ExchangeState,
     ) -> impl Iterator<Item = BindingRef<'a>> {
@@ -142,7 +142,7 @@ impl Topology {
         }
     }
 
-    pub(super) fn bind(&mut self, bind: Bind) -> Result<TopologyReply, BrokerError> {
+    pub(crate) fn bind(&mut self, bind: Bind) -> Result<TopologyReply, BrokerError> {
         let vhost = self
             .vhosts
             .get(&bind.vhost)
@@ -183,7 +183,7 @@ impl Topology {
         }
     }
 
-    pub(super) fn unbind(&mut self, bind: &Bind) -> Result<TopologyReply, BrokerError> {
+    pub(crate) fn unbind(&mut self, bind: &Bind) -> Result<TopologyReply, BrokerError> {
         let vhost = self
             .vhosts
             .get(&bind.vhost)

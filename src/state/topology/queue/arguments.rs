@@ -6,11 +6,11 @@
 
 use std::sync::LazyLock;
 
-use super::groups::check_fair_queuing;
-use super::policy_keys::{SEGMENT_BYTES_MAX, max_age_s};
-use super::precondition;
-use super::record::{QueueKind, QueueRecord, queue_title};
-use super::table::{format_value, integer, lookup, text, view};
+use crate::policy::keys::{SEGMENT_BYTES_MAX, max_age_s};
+use crate::precondition;
+use crate::queue::groups::check_fair_queuing;
+use crate::queue::record::{QueueKind, QueueRecord, queue_title};
+use crate::table::{format_value, integer, lookup, text, view};
 use leveret_amqp::value::type_name;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::{
@@ -198,12 +198,12 @@ fn bit(kind: QueueKind) -> u8 {
     }
 }
 
-pub(super) fn invalid(key: &str, title: &str, reason: &str) -> BrokerError {
+pub(crate) fn invalid(key: &str, title: &str, reason: &str) -> BrokerError {
     precondition(format!("invalid arg '{key}' for {title}: {reason}"))
 }
 
 /// Checks the arguments of a new queue.
-pub(super) fn validate(
+pub(crate) fn validate(
     vhost: &str,
     name: &str,
     kind: QueueKind,
@@ -233,7 +233,7 @@ pub(super) fn validate(
 }
 
 /// The error for an unknown queue type.
-pub(super) fn unsupported_type(
+pub(crate) fn unsupported_type(
     vhost: &str,
     name: &str,
     arguments: &FieldTable,
@@ -299,7 +299,7 @@ fn check(rule: ArgumentRule, value: &AMQPValue, arguments: &FieldTable) -> Resul
     }
 }
 
-pub(super) fn unacceptable(value: &AMQPValue) -> String {
+pub(crate) fn unacceptable(value: &AMQPValue) -> String {
     format!("{{unacceptable_type,{}}}", type_name(value))
 }
 
@@ -307,11 +307,11 @@ fn expect_text(value: &AMQPValue) -> Result<&[u8], String> {
     text(value).ok_or_else(|| unacceptable(value))
 }
 
-pub(super) fn integer_of(value: &AMQPValue) -> Result<i64, String> {
+pub(crate) fn integer_of(value: &AMQPValue) -> Result<i64, String> {
     integer(value).ok_or_else(|| format!("\"expected integer, got {}\"", type_name(value)))
 }
 
-pub(super) fn range(value: &AMQPValue, min: u64, max: u64, above: &str) -> Result<(), String> {
+pub(crate) fn range(value: &AMQPValue, min: u64, max: u64, above: &str) -> Result<(), String> {
     let signed = integer_of(value)?;
     let number = u64::try_from(signed).map_err(|_| format!("{{value_negative,{signed}}}"))?;
     if number < min {
@@ -323,7 +323,7 @@ pub(super) fn range(value: &AMQPValue, min: u64, max: u64, above: &str) -> Resul
     Ok(())
 }
 
-pub(super) fn visibility(value: &AMQPValue) -> Result<Millis, String> {
+pub(crate) fn visibility(value: &AMQPValue) -> Result<Millis, String> {
     between(value, VISIBILITY_TIMEOUT_MS_MIN, VISIBILITY_TIMEOUT_MS_MAX).map(Millis)
 }
 
@@ -340,7 +340,7 @@ fn between(value: &AMQPValue, min: u64, max: u64) -> Result<u64, String> {
 }
 
 /// Parses a duration such as `7D`.
-pub(super) fn max_age(value: &AMQPValue) -> Result<Millis, String> {
+pub(crate) fn max_age(value: &AMQPValue) -> Result<Millis, String> {
     let span = std::str::from_utf8(expect_text(value)?).ok();
     let span = span
         .and_then(max_age_s)
@@ -349,7 +349,7 @@ pub(super) fn max_age(value: &AMQPValue) -> Result<Millis, String> {
 }
 
 /// The final checks that RabbitMQ makes when a stream is declared.
-pub(super) fn check_stream(arguments: &FieldTable) -> Result<(), BrokerError> {
+pub(crate) fn check_stream(arguments: &FieldTable) -> Result<(), BrokerError> {
     let value = |key| lookup(arguments, key).and_then(integer);
     let key = "x-stream-max-segment-size-bytes";
     if value(key).is_some_and(|bytes| bytes > SEGMENT_BYTES_MAX) {
@@ -363,7 +363,7 @@ pub(super) fn check_stream(arguments: &FieldTable) -> Result<(), BrokerError> {
 }
 
 /// Checks that a redeclaration's arguments are equivalent to the queue's. Unknown arguments are ignored.
-pub(super) fn check_equivalent(
+pub(crate) fn check_equivalent(
     queue: &QueueRecord,
     arguments: &FieldTable,
     level: ClusterLevel,
@@ -396,7 +396,7 @@ const RELAXED_COMPARED: &[&str] = &[
 ];
 
 /// Checks that a classic declaration is equivalent to this queue of another type, under relaxed checks.
-pub(super) fn check_relaxed_equivalent(
+pub(crate) fn check_relaxed_equivalent(
     queue: &QueueRecord,
     arguments: &FieldTable,
 ) -> Result<(), BrokerError> {
@@ -408,7 +408,7 @@ pub(super) fn check_relaxed_equivalent(
 }
 
 /// Checks that two optional values of an argument are equivalent.
-pub(super) fn equivalent_value(
+pub(crate) fn equivalent_value(
     key: &str,
     title: &str,
     received: Option<&AMQPValue>,
@@ -446,7 +446,7 @@ fn described(value: Option<&AMQPValue>) -> String {
 }
 
 /// The error for an inequivalent redeclaration.
-pub(super) fn inequivalent(key: &str, title: &str, received: &str, current: &str) -> BrokerError {
+pub(crate) fn inequivalent(key: &str, title: &str, received: &str, current: &str) -> BrokerError {
     precondition(format!(
         "inequivalent arg '{key}' for {title}: received {received} but current is {current}"
     ))

@@ -2,15 +2,15 @@
 
 use bytes::BufMut;
 
-use super::command::{CodecError, TopologyReply};
-use super::record::{Part, PartState};
-use super::{Topology, precondition};
+use crate::command::{CodecError, TopologyReply};
+use crate::queue::record::{Part, PartState};
+use crate::{Topology, precondition};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, QueueId, SetId};
 
 impl Topology {
     /// Replaces a queue's partitions, if it has the `expected` ones. Repeating the command succeeds.
-    pub(super) fn set_parts(
+    pub(crate) fn set_parts(
         &mut self,
         queue: QueueId,
         expected: Option<&[Part]>,
@@ -43,7 +43,7 @@ impl Topology {
     }
 }
 
-pub(super) fn put_parts(out: &mut impl BufMut, parts: &[Part]) {
+pub(crate) fn put_parts(out: &mut impl BufMut, parts: &[Part]) {
     out.put_varint(parts.len() as u64);
     for part in parts {
         out.put_u32_le(part.set.0);
@@ -55,7 +55,7 @@ pub(super) fn put_parts(out: &mut impl BufMut, parts: &[Part]) {
     }
 }
 
-pub(super) fn get_parts(reader: &mut Reader<'_>) -> Result<Vec<Part>, CodecError> {
+pub(crate) fn get_parts(reader: &mut Reader<'_>) -> Result<Vec<Part>, CodecError> {
     let mut parts = Vec::new();
     for _ in 0..reader.varint()? {
         let set = SetId(reader.u32()?);

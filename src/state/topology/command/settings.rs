@@ -1,17 +1,17 @@
 //! Topology commands for settings: users, vhost settings, limits, topic permissions, policies and parameters.
 //!
-//! Every change that the management API makes is a topology command. These commands extend [`super::command`], and
-//! [`super::settings_codec`] encodes them. A failed command changes nothing. A policy change reaches every queue and exchange of its vhost
+//! Every change that the management API makes is a topology command. These commands extend [`crate::command`], and
+//! [`crate::command::settings_codec`] encodes them. A failed command changes nothing. A policy change reaches every queue and exchange of its vhost
 //! in the same step. Authorisation and JSON are handled by the callers.
 
-use super::Topology;
-use super::access::TopicPermissions;
-use super::command::TopologyReply;
-use super::password::Hashing;
-use super::pattern::Pattern;
-use super::policy::{Policy, PolicyMatcher, PolicyScope, PolicySubject, validate_policy};
-use super::table::text;
-use super::{no_vhost, precondition};
+use crate::Topology;
+use crate::access::TopicPermissions;
+use crate::access::password::Hashing;
+use crate::command::TopologyReply;
+use crate::pattern::Pattern;
+use crate::policy::{Policy, PolicyMatcher, PolicyScope, PolicySubject, validate_policy};
+use crate::table::text;
+use crate::{no_vhost, precondition};
 use leveret_amqp::AMQPValue;
 use leveret_base::BrokerError;
 
@@ -125,7 +125,7 @@ pub enum SettingsCommand {
 }
 
 impl Topology {
-    pub(super) fn change_settings(
+    pub(crate) fn change_settings(
         &mut self,
         command: SettingsCommand,
     ) -> Result<TopologyReply, BrokerError> {
@@ -268,7 +268,7 @@ impl Topology {
     }
 
     /// Matches every policy against every queue and exchange of its vhost.
-    pub(super) fn match_all_policies(&mut self) {
+    pub(crate) fn match_all_policies(&mut self) {
         let with_policies = self
             .vhosts
             .iter()

@@ -4,9 +4,9 @@
 
 use bytes::BufMut;
 
-use super::Topology;
-use super::command::{CodecError, TopologyReply};
-use super::record::QueueRecord;
+use crate::Topology;
+use crate::command::{CodecError, TopologyReply};
+use crate::queue::record::QueueRecord;
 use leveret_base::QueueId;
 use leveret_base::coding::{Reader, Writer};
 use leveret_queue::set::PauseState;
@@ -21,12 +21,12 @@ pub struct PauseQueue {
 }
 
 impl PauseQueue {
-    pub(super) fn encode(self, out: &mut impl BufMut) {
+    pub(crate) fn encode(self, out: &mut impl BufMut) {
         out.put_varint(self.queue.0);
         out.put_flag(self.paused);
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         Ok(Self {
             queue: QueueId(reader.varint()?),
             paused: reader.flag()?,
@@ -43,7 +43,7 @@ impl QueueRecord {
 }
 
 impl Topology {
-    pub(super) fn pause_queue(&mut self, request: PauseQueue) -> TopologyReply {
+    pub(crate) fn pause_queue(&mut self, request: PauseQueue) -> TopologyReply {
         let pause =
             |record: &mut QueueRecord| record.pause = record.pause.after_request(request.paused);
         let Some(record) = self.queues.change(request.queue, pause) else {
@@ -59,7 +59,7 @@ impl Topology {
     }
 
     /// Encodes the state of all queues that have ever been paused, for a snapshot.
-    pub(super) fn put_pauses(&self, out: &mut Vec<u8>) {
+    pub(crate) fn put_pauses(&self, out: &mut Vec<u8>) {
         let was_paused = |queue: &&QueueRecord| queue.pause != PauseState::INITIAL;
         out.put_varint(self.queues().filter(was_paused).count() as u64);
         for queue in self.queues().filter(was_paused) {
@@ -68,7 +68,7 @@ impl Topology {
         }
     }
 
-    pub(super) fn get_pauses(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
+    pub(crate) fn get_pauses(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
         for _ in 0..reader.varint()? {
             let queue = QueueId(reader.varint()?);
             let pause = PauseState(reader.varint()?);

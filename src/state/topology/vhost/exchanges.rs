@@ -5,23 +5,23 @@
 
 use std::sync::Arc;
 
-use super::arguments::{equivalent_value, inequivalent};
-use super::command::{DeclareExchange, Removed, TopologyReply};
-use super::exchange_record::{
+use crate::access::principal::Principal;
+use crate::command::settings::VhostSettings;
+use crate::command::{DeclareExchange, Removed, TopologyReply};
+use crate::legacy::TopologyRule;
+use crate::policy::{Policies, PolicySubject};
+use crate::queue::arguments::{equivalent_value, inequivalent};
+use crate::queue::record::exchange_title;
+use crate::route::HashSource;
+use crate::route::federation::MAX_HOPS;
+use crate::table::{integer, lookup, text};
+use crate::vhost::exchange_record::{
     EVENT_EXCHANGE, Exchange, ExchangeKind, HISTORY_LENGTH, delayed_kind,
 };
-use super::federation::MAX_HOPS;
-use super::policy::{Policies, PolicySubject};
-use super::principal::Principal;
-use super::record::exchange_title;
-use super::settings::VhostSettings;
-use super::table::{integer, lookup, text};
-use super::{
+use crate::{
     ExchangeGraph, Permission, Resource, Topology, Vhost, default_refused, no_vhost, precondition,
     refused,
 };
-use crate::legacy::TopologyRule;
-use crate::route::HashSource;
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::type_name;
 use leveret_base::{BrokerError, ClusterLevel, NodeId};
@@ -41,7 +41,7 @@ const PREDECLARED: [(&str, ExchangeKind, bool); 7] = [
 
 impl Vhost {
     /// An empty vhost, without even the default exchange.
-    pub(super) fn bare(name: &str) -> Self {
+    pub(crate) fn bare(name: &str) -> Self {
         Self {
             name: Arc::from(name),
             settings: VhostSettings::default(),
@@ -52,7 +52,7 @@ impl Vhost {
     }
 
     /// A vhost with the predeclared exchanges.
-    pub(super) fn new(name: &str, settings: VhostSettings) -> Self {
+    pub(crate) fn new(name: &str, settings: VhostSettings) -> Self {
         let mut vhost = Self::bare(name);
         vhost.settings = settings;
         for (exchange, kind, internal) in PREDECLARED {
@@ -174,7 +174,7 @@ impl Topology {
         self.check_permission(user, vhost, Resource::Exchange(name), Permission::Configure)
     }
 
-    pub(super) fn declare_exchange(
+    pub(crate) fn declare_exchange(
         &mut self,
         declare: DeclareExchange,
     ) -> Result<TopologyReply, BrokerError> {
@@ -280,7 +280,7 @@ impl Topology {
         )
     }
 
-    pub(super) fn delete_exchange(
+    pub(crate) fn delete_exchange(
         &mut self,
         vhost_name: &str,
         name: &str,

@@ -1,12 +1,12 @@
 //! Selects the queues and exchanges whose messages are traced, by the argument `x-trace` or else the policy key `trace`.
 //! `leveret_core::message_trace` records the events, and handles messages that request tracing themselves.
 
-use super::policy::EffectivePolicy;
-use super::record::QueueRecord;
-use super::table::lookup;
-use super::{QueueTarget, Topology};
 use crate::legacy::TopologyRule;
-use crate::queue_table::QueueFeature;
+use crate::policy::EffectivePolicy;
+use crate::queue::record::QueueRecord;
+use crate::queue::table::QueueFeature;
+use crate::table::lookup;
+use crate::{QueueTarget, Topology};
 use leveret_amqp::{AMQPValue, FieldTable};
 
 /// Specifies which publishes are traced.
@@ -22,7 +22,7 @@ pub enum TraceMode {
 }
 
 /// Returns whether tracing is enabled by the argument, or else by the policy.
-pub(super) fn traced(arguments: &FieldTable, effective: Option<&EffectivePolicy>) -> bool {
+pub(crate) fn traced(arguments: &FieldTable, effective: Option<&EffectivePolicy>) -> bool {
     let policy = || lookup(&effective?.definition, "trace");
     lookup(arguments, "x-trace").or_else(policy) == Some(&AMQPValue::Boolean(true))
 }

@@ -3,9 +3,9 @@
 //! Each vhost has a unique twelve-digit number, from feature level 4 on. Unless one is set explicitly, `/` has 0 and any other
 //! vhost derives its number from its name, so it is the same in every cluster.
 
-use super::command::TopologyReply;
-use super::{Topology, no_vhost, precondition};
+use crate::command::TopologyReply;
 use crate::legacy::TopologyRule;
+use crate::{Topology, no_vhost, precondition};
 use leveret_base::{BrokerError, Digest};
 
 /// Number of digits in an account number.
@@ -22,7 +22,7 @@ impl Topology {
 
     /// Sets a vhost's account number. Fails with 530 if the vhost does not exist, and with 406 if the number is too long or belongs to
     /// another vhost.
-    pub(super) fn set_account(
+    pub(crate) fn set_account(
         &mut self,
         vhost: String,
         account: u64,
@@ -47,19 +47,19 @@ impl Topology {
         Ok(TopologyReply::Done)
     }
 
-    pub(super) fn assign_account(&mut self, vhost: &str, account: u64) {
+    pub(crate) fn assign_account(&mut self, vhost: &str, account: u64) {
         if let Some(known) = self.vhosts.get_mut(vhost) {
             known.settings.account = Some(account);
             self.accounts.insert(account, vhost.to_owned());
         }
     }
 
-    pub(super) fn release_account(&mut self, vhost: &str) {
+    pub(crate) fn release_account(&mut self, vhost: &str) {
         self.accounts.retain(|_, known| known.as_str() != vhost);
     }
 
     /// Gives a number to each vhost that has none.
-    pub(super) fn assign_missing_accounts(&mut self) {
+    pub(crate) fn assign_missing_accounts(&mut self) {
         if !self.follows(TopologyRule::Accounts) {
             return;
         }

@@ -1,13 +1,13 @@
 //! Exchange records: their types, and the meaning of their arguments and policies.
 //!
-//! Declaration is in [`super::exchange`].
+//! Declaration is in [`crate::vhost::exchanges`].
 
 use std::sync::Arc;
 
-use super::policy::EffectivePolicy;
-use super::record::HISTORY_PREFIX;
-use super::table::{integer, lookup, text};
-use super::traces::traced;
+use crate::policy::EffectivePolicy;
+use crate::queue::record::HISTORY_PREFIX;
+use crate::queue::traces::traced;
+use crate::table::{integer, lookup, text};
 use leveret_amqp::FieldTable;
 use leveret_base::NodeId;
 
@@ -60,7 +60,7 @@ impl ExchangeKind {
         }
     }
 
-    pub(super) fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         match name {
             "x-consistent-hash" => Some(Self::ConsistentHash),
             "x-modulus-hash" => Some(Self::ModulusHash),
@@ -132,7 +132,7 @@ impl Exchange {
     }
 
     /// Applies the current effective policy.
-    pub(super) fn set_effective(&mut self, effective: Option<Arc<EffectivePolicy>>) {
+    pub(crate) fn set_effective(&mut self, effective: Option<Arc<EffectivePolicy>>) {
         const KEY: &str = "alternate-exchange";
         let policy = effective
             .as_ref()
@@ -146,7 +146,7 @@ impl Exchange {
 }
 
 /// The argument of `x-recent-history` that sets the number of messages kept.
-pub(super) const HISTORY_LENGTH: &str = "x-recent-history-length";
+pub(crate) const HISTORY_LENGTH: &str = "x-recent-history-length";
 /// RabbitMQ's default.
 const HISTORY_LENGTH_DEFAULT: u64 = 20;
 
@@ -156,7 +156,7 @@ pub fn history_queue(exchange: &str) -> String {
 }
 
 /// The type named by `x-delayed-type`, if it is valid for an `x-delayed-message` exchange.
-pub(super) fn delayed_kind(arguments: &FieldTable) -> Option<ExchangeKind> {
+pub(crate) fn delayed_kind(arguments: &FieldTable) -> Option<ExchangeKind> {
     let name = lookup(arguments, "x-delayed-type").and_then(text)?;
     let kind = ExchangeKind::from_name(std::str::from_utf8(name).ok()?)?;
     (!matches!(

@@ -5,22 +5,22 @@
 
 use std::sync::Arc;
 
-use super::arguments::{
+use crate::access::principal::Principal;
+use crate::command::{DeclareQueue, Removed, TopologyReply};
+use crate::delayed::DELAYED_PREFIX;
+use crate::legacy::TopologyRule;
+use crate::policy::PolicySubject;
+use crate::queue::arguments::{
     check_equivalent, check_relaxed_equivalent, check_stream, inequivalent, unsupported_type,
     validate,
 };
-use super::command::{DeclareQueue, Removed, TopologyReply};
-use super::delayed::DELAYED_PREFIX;
-use super::policy::PolicySubject;
-use super::principal::Principal;
-use super::queue_settings::QueueSettings;
-use super::record::{Part, PartState, QueueKind, QueueRecord, queue_title};
-use super::table::{format_value, lookup, text};
-use super::{
+use crate::queue::record::{Part, PartState, QueueKind, QueueRecord, queue_title};
+use crate::queue::settings::QueueSettings;
+use crate::table::{format_value, lookup, text};
+use crate::{
     Permission, QueueTarget, Resource, Target, Topology, Vhost, locked, no_vhost, precondition,
     refused,
 };
-use crate::legacy::TopologyRule;
 use leveret_amqp::value::type_name;
 use leveret_amqp::{AMQPValue, FieldTable, LongString, ShortString};
 use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, QueueId, SetId};
@@ -40,7 +40,7 @@ fn check_dead_letter_type(declare: &DeclareQueue) -> Result<(), BrokerError> {
 }
 
 impl Topology {
-    pub(super) fn declare_queue(
+    pub(crate) fn declare_queue(
         &mut self,
         now: Millis,
         mut declare: DeclareQueue,
@@ -191,7 +191,7 @@ impl Topology {
         )
     }
 
-    pub(super) fn insert_queue(&mut self, mut record: QueueRecord) {
+    pub(crate) fn insert_queue(&mut self, mut record: QueueRecord) {
         // Share equal arguments: most queues have only their type, and even that table is larger than the rest of the record.
         // Floats can be equal and yet be encoded differently.
         let is_exact =
@@ -212,7 +212,7 @@ impl Topology {
         self.queues.insert(record);
     }
 
-    pub(super) fn remove_queue(&mut self, id: QueueId, removed: &mut Removed) {
+    pub(crate) fn remove_queue(&mut self, id: QueueId, removed: &mut Removed) {
         self.keep_for_dead_letters(id);
         let Some(record) = self.queues.remove(id).map(Arc::unwrap_or_clone) else {
             return;

@@ -7,9 +7,9 @@ use leveret_base::Millis;
 use leveret_base::limits::VISIBILITY_TIMEOUT_MS_MIN;
 use leveret_queue::set::TimeoutAction;
 
-use super::{ConsumerArguments, QueueDefaults, QueueKind, QueueRecord};
+use crate::{ConsumerArguments, QueueDefaults, QueueKind, QueueRecord};
 
-pub(super) const CONSUMER_TIMEOUT_DEFAULT: Millis = Millis(1_800_000);
+pub(crate) const CONSUMER_TIMEOUT_DEFAULT: Millis = Millis(1_800_000);
 /// The length of a lease that ends only with its connection: a century, so that adding it to a time cannot overflow.
 pub const UNLIMITED_LEASE: Millis = Millis(3_155_760_000_000);
 
@@ -34,7 +34,7 @@ impl QueueRecord {
     }
 
     /// Returns the lease length of the queue's consumers, and the action at its end.
-    pub(super) fn lease_timeout(&self, defaults: &QueueDefaults) -> (Millis, TimeoutAction) {
+    pub(crate) fn lease_timeout(&self, defaults: &QueueDefaults) -> (Millis, TimeoutAction) {
         let length = self.visibility_timeout(defaults);
         let has_own_timeout = self
             .min_of_argument_and_policy("consumer-timeout")

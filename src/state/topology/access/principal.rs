@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use leveret_base::Millis;
 
-use super::Topology;
-use super::access::{OPERATOR, Permission, Resource};
+use crate::Topology;
+use crate::access::{OPERATOR, Permission, Resource};
 
 /// Decides what a [`Principal`] may do. Each authentication backend has its own implementation.
 ///
@@ -122,7 +122,7 @@ impl Principal {
         self
     }
 
-    pub(super) fn client_id(&self) -> &str {
+    pub(crate) fn client_id(&self) -> &str {
         &self.0.client_id
     }
 
@@ -149,7 +149,7 @@ impl Principal {
     }
 
     /// Returns the user that a log entry of an earlier release names.
-    pub(super) fn of_old_entry(name: &str) -> Self {
+    pub(crate) fn of_old_entry(name: &str) -> Self {
         if name == OPERATOR {
             Self::operator()
         } else {
@@ -236,7 +236,7 @@ impl Principal {
         }
     }
 
-    pub(super) fn authorizer(&self) -> &dyn Authorizer {
+    pub(crate) fn authorizer(&self) -> &dyn Authorizer {
         &*self.0.authorizer
     }
 }
@@ -250,7 +250,7 @@ impl Default for Principal {
 
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(super::display_user_name(self.name()))
+        f.write_str(crate::display_user_name(self.name()))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests of the rules for cluster members.
 
-use super::{Formation, MembersCommand, NodeRecord, NodeState, Topology, TopologyCommand};
+use crate::{Formation, MembersCommand, NodeRecord, NodeState, Topology, TopologyCommand};
 use leveret_base::{ClusterLevel, Millis, NodeId};
 use leveret_queue::Meta;
 

@@ -1,12 +1,12 @@
 //! The table of policy keys. Each row has the queue types that support the key, its valid values, and the rule for merging an operator
 //! policy's value with a user policy's.
 
-use super::table::{Value, erlang_binary, integer, text, view};
+use crate::table::{Value, erlang_binary, integer, text, view};
 use leveret_amqp::AMQPValue;
 use leveret_base::limits::{PARTS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN};
 
 #[derive(Clone, Copy)]
-pub(super) enum ValueRule {
+pub(crate) enum ValueRule {
     Text,
     Integer,
     AtLeast(i64),
@@ -19,7 +19,7 @@ pub(super) enum ValueRule {
 
 /// The rule for merging an operator policy's value with a user policy's. `UserOnly` keys are invalid in operator policies.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum MergeRule {
+pub(crate) enum MergeRule {
     UserOnly,
     Min,
     Max,
@@ -28,15 +28,15 @@ pub(super) enum MergeRule {
     Operator,
 }
 
-pub(super) const CLASSIC: u8 = 1;
-pub(super) const QUORUM: u8 = 2;
-pub(super) const STREAM: u8 = 4;
+pub(crate) const CLASSIC: u8 = 1;
+pub(crate) const QUORUM: u8 = 2;
+pub(crate) const STREAM: u8 = 4;
 const ALL: u8 = CLASSIC | QUORUM | STREAM;
 const LOCATORS: &[&str] = &["client-local", "balanced", "random", "least-leaders"];
 const OVERFLOWS: &[&str] = &["drop-head", "reject-publish", "reject-publish-dlx"];
 const STRATEGIES: &[&str] = &["at-most-once", "at-least-once"];
 const RETRIES: &[&str] = &["disabled", "all", "failed", "returned"];
-pub(super) const SEGMENT_BYTES_MAX: i64 = 3_000_000_000;
+pub(crate) const SEGMENT_BYTES_MAX: i64 = 3_000_000_000;
 
 /// The known keys. Keys that only affect exchanges list all queue types, so that they do not stop a policy from matching a queue.
 const KEYS: &[(&str, u8, ValueRule, MergeRule, &str)] = {
@@ -288,13 +288,13 @@ const KEYS: &[(&str, u8, ValueRule, MergeRule, &str)] = {
     ]
 };
 
-pub(super) fn key_row(
+pub(crate) fn key_row(
     key: &str,
 ) -> Option<&'static (&'static str, u8, ValueRule, MergeRule, &'static str)> {
     KEYS.iter().find(|key_row| key_row.0 == key)
 }
 
-pub(super) fn is_valid_value(rule: ValueRule, value: &AMQPValue) -> bool {
+pub(crate) fn is_valid_value(rule: ValueRule, value: &AMQPValue) -> bool {
     let word = text(value).map(String::from_utf8_lossy);
     let number = integer(value);
     match rule {

@@ -1,11 +1,11 @@
 //! Determines which queues use the group of a message: those with `x-message-groups`, and those with fair queuing, which the argument
 //! `x-fair-queuing` or else the policy key `fair-queuing` enables.
 
-use super::record::QueueRecord;
-use super::table::{integer, lookup};
-use super::{QueueTarget, Topology};
 use crate::legacy::TopologyRule;
-use crate::queue_table::QueueFeature;
+use crate::queue::record::QueueRecord;
+use crate::queue::table::QueueFeature;
+use crate::table::{integer, lookup};
+use crate::{QueueTarget, Topology};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::FAIR_PRIORITY_MAX;
 
@@ -21,7 +21,7 @@ pub struct GroupUsage {
 }
 
 /// Checks that fair queuing can be combined with the other arguments of a queue.
-pub(super) fn check_fair_queuing(arguments: &FieldTable) -> Result<(), String> {
+pub(crate) fn check_fair_queuing(arguments: &FieldTable) -> Result<(), String> {
     let max_priority = lookup(arguments, "x-max-priority").and_then(integer);
     if QueueRecord::requests_groups(arguments) {
         Err("\"not together with x-message-groups\"".to_owned())
@@ -36,7 +36,7 @@ pub(super) fn check_fair_queuing(arguments: &FieldTable) -> Result<(), String> {
 
 impl QueueRecord {
     /// Returns whether the queue's argument, or else its policy, enables fair queuing.
-    pub(super) fn requests_fair_queuing(&self) -> bool {
+    pub(crate) fn requests_fair_queuing(&self) -> bool {
         let declared = lookup(&self.arguments, "x-fair-queuing");
         declared.or_else(|| self.policy("fair-queuing")) == Some(&AMQPValue::Boolean(true))
     }

@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
-use super::arguments::max_age;
-use super::lease_timeout::CONSUMER_TIMEOUT_DEFAULT;
-use super::policy::{EffectivePolicy, stricter_limit};
-use super::queue_settings::QueueSettings;
-use super::table::{integer, lookup, text};
+use crate::policy::{EffectivePolicy, stricter_limit};
+use crate::queue::arguments::max_age;
+use crate::queue::lease_timeout::CONSUMER_TIMEOUT_DEFAULT;
+use crate::queue::settings::QueueSettings;
+use crate::table::{integer, lookup, text};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::{ClusterLevel, Millis, NodeId, QueueId, SessionId, SetId};
 use leveret_queue::set::{
@@ -48,7 +48,7 @@ impl QueueKind {
         }
     }
 
-    pub(super) fn from_name(name: &[u8]) -> Option<Self> {
+    pub(crate) fn from_name(name: &[u8]) -> Option<Self> {
         match name {
             b"classic" => Some(Self::Classic),
             b"quorum" => Some(Self::Quorum),
@@ -88,7 +88,7 @@ pub struct DeadLetterTarget {
 }
 
 /// The name prefix of the queues that hold the history of `x-recent-history` exchanges. Clients cannot use it.
-pub(super) const HISTORY_PREFIX: &str = "amq.recent-history.";
+pub(crate) const HISTORY_PREFIX: &str = "amq.recent-history.";
 
 /// Queue defaults from the configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -225,7 +225,7 @@ impl QueueRecord {
         queue_title(&self.vhost, &self.name)
     }
 
-    pub(super) fn number_argument(&self, name: &str) -> Option<u64> {
+    pub(crate) fn number_argument(&self, name: &str) -> Option<u64> {
         self.declared(name)
             .and_then(integer)
             .and_then(|value| u64::try_from(value).ok())
@@ -235,12 +235,12 @@ impl QueueRecord {
         self.declared(name).and_then(text)
     }
 
-    pub(super) fn policy(&self, key: &str) -> Option<&AMQPValue> {
+    pub(crate) fn policy(&self, key: &str) -> Option<&AMQPValue> {
         lookup(&self.effective.as_ref()?.definition, key)
     }
 
     /// Returns the smaller of the argument `x-{key}` and the policy value for `key`.
-    pub(super) fn min_of_argument_and_policy(&self, key: &str) -> Option<u64> {
+    pub(crate) fn min_of_argument_and_policy(&self, key: &str) -> Option<u64> {
         let declared = self.number_argument(&format!("x-{key}"));
         let policy = self.policy(key).and_then(integer);
         let policy = policy.and_then(|value| u64::try_from(value).ok());
@@ -251,7 +251,7 @@ impl QueueRecord {
     }
 
     /// Stores a new effective policy and recomputes the dead-letter target.
-    pub(super) fn set_effective(&mut self, effective: Option<Arc<EffectivePolicy>>) {
+    pub(crate) fn set_effective(&mut self, effective: Option<Arc<EffectivePolicy>>) {
         self.effective = effective;
         let setting = |argument: &str, key: &str| {
             let value = self.declared(argument).or_else(|| self.policy(key));
@@ -400,7 +400,7 @@ impl QueueRecord {
     }
 
     /// `x-strict-lease`, if it was declared.
-    pub(super) fn strict_lease(&self) -> Option<bool> {
+    pub(crate) fn strict_lease(&self) -> Option<bool> {
         match lookup(&self.arguments, "x-strict-lease") {
             Some(AMQPValue::Boolean(strict)) => Some(*strict),
             _ => None,

@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::BufMut;
 
-use super::command::{CodecError, TopologyReply};
-use super::record::{DeadLetterTarget, QueueKind, QueueRecord};
-use super::table::{format_value, get_table, integer, lookup, put_table, text};
-use super::{Topology, precondition};
+use crate::command::{CodecError, TopologyReply};
+use crate::queue::record::{DeadLetterTarget, QueueKind, QueueRecord};
+use crate::table::{format_value, get_table, integer, lookup, put_table, text};
+use crate::{Topology, precondition};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::limits::{
@@ -105,13 +105,13 @@ pub struct UpdateQueue {
 
 /// The queues whose settings changed recently, and the number of the last change.
 #[derive(Debug, Default)]
-pub(super) struct RecentChanges {
+pub(crate) struct RecentChanges {
     last: u64,
     queues: VecDeque<QueueId>,
 }
 
 impl RecentChanges {
-    pub(super) fn push(&mut self, queue: QueueId) {
+    pub(crate) fn push(&mut self, queue: QueueId) {
         self.last += 1;
         self.queues.push_back(queue);
         if self.queues.len() > CHANGES_MAX {
@@ -212,7 +212,7 @@ impl QueueSettings {
     }
 
     /// The dead-letter target, if a setting defines one.
-    pub(super) fn dead_letter(&self) -> Option<DeadLetterTarget> {
+    pub(crate) fn dead_letter(&self) -> Option<DeadLetterTarget> {
         let routing_key = Some(self.string(DEAD_LETTER_QUEUE)?);
         let exchange = String::new();
         Some(DeadLetterTarget {
@@ -222,7 +222,7 @@ impl QueueSettings {
     }
 
     /// The age at which messages are dead-lettered.
-    pub(super) fn dead_letter_after(&self) -> Option<Millis> {
+    pub(crate) fn dead_letter_after(&self) -> Option<Millis> {
         self.number(DEAD_LETTER_AFTER).map(Millis)
     }
 }
@@ -241,7 +241,7 @@ impl QueueRecord {
     }
 
     /// Returns the setting that overrides an `x-` argument, or else the argument.
-    pub(super) fn declared(&self, argument: &str) -> Option<&AMQPValue> {
+    pub(crate) fn declared(&self, argument: &str) -> Option<&AMQPValue> {
         let own = argument.strip_prefix("x-");
         let own = own.and_then(|name| lookup(&self.settings.values, name));
         own.or_else(|| lookup(&self.arguments, argument))
@@ -259,7 +259,7 @@ impl QueueRecord {
 }
 
 impl Topology {
-    pub(super) fn update_queue(
+    pub(crate) fn update_queue(
         &mut self,
         now: Millis,
         change: UpdateQueue,
@@ -312,7 +312,7 @@ impl Topology {
     }
 
     /// Encodes the settings of all queues that have any, for a snapshot.
-    pub(super) fn put_all_queue_settings(&self, out: &mut Vec<u8>) {
+    pub(crate) fn put_all_queue_settings(&self, out: &mut Vec<u8>) {
         let queue_settings = |queue: &&QueueRecord| queue.settings != QueueSettings::default();
         out.put_varint(self.queues().filter(queue_settings).count() as u64);
         for queue in self.queues().filter(queue_settings) {
@@ -329,7 +329,7 @@ impl Topology {
         }
     }
 
-    pub(super) fn get_all_queue_settings(
+    pub(crate) fn get_all_queue_settings(
         &mut self,
         reader: &mut Reader<'_>,
     ) -> Result<(), CodecError> {
@@ -352,7 +352,7 @@ impl Topology {
 }
 
 impl UpdateQueue {
-    pub(super) fn encode(&self, out: &mut impl BufMut) {
+    pub(crate) fn encode(&self, out: &mut impl BufMut) {
         out.put_varint(self.queue.0);
         put_table(out, &self.values);
         out.put_varint(self.tags.len() as u64);
@@ -365,7 +365,7 @@ impl UpdateQueue {
         }
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         let queue = QueueId(reader.varint()?);
         let values = get_table(reader)?;
         let mut tags = BTreeMap::new();

@@ -1,8 +1,8 @@
 //! Regression tests for declarations and bindings, from the differential test against RabbitMQ.
 
-use super::Topology;
-use super::command::{Removed, TopologyCommand};
-use super::test::{args, binding, declare, long, none, open, queue, run, to_queue};
+use crate::Topology;
+use crate::command::{Removed, TopologyCommand};
+use crate::test::{args, binding, declare, long, none, open, queue, run, to_queue};
 use leveret_amqp::AMQPValue;
 use leveret_base::SessionId;
 
