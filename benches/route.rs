@@ -80,7 +80,7 @@ pub fn bench(c: &mut Criterion) {
                     properties: &properties,
                     random: 0,
                 };
-                assert!(topology.route(black_box(&input), &mut out).is_ok());
+                assert!(topology.router().route(black_box(&input), &mut out).is_ok());
                 assert_eq!(out.len(), 1);
             });
         });

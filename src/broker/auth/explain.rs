@@ -43,7 +43,7 @@ impl Authentication {
                 expires_at_ms: user.expires_at().map(|at| at.0),
                 grants: broker
                     .topology()
-                    .read(|topology| topology.describe_permissions(&user)),
+                    .read(|topology| topology.access(&user).describe()),
                 checks: user.with_decisions(checks, |_| true).await,
             });
         }
@@ -80,7 +80,8 @@ fn tested_permissions(
     let vhosts: Vec<String> = match &test.vhost {
         Some(vhost) => vec![vhost.clone()],
         None => topology
-            .vhosts()
+            .vhost_table()
+            .names()
             .take(VHOSTS_MAX)
             .map(ToString::to_string)
             .collect(),
@@ -95,7 +96,7 @@ fn tested_permissions(
                 allowed,
             });
         };
-        let has_access = topology.vhost_access(user, &vhost);
+        let has_access = topology.access(user).allows_vhost(&vhost);
         add("vhost".to_owned(), "access", has_access);
         let queue = test
             .queue
@@ -111,7 +112,8 @@ fn tested_permissions(
                     object.clone(),
                     permission.name(),
                     topology
-                        .check_permission(user, &vhost, resource, permission)
+                        .access(user)
+                        .check_permission(&vhost, resource, permission)
                         .is_ok(),
                 );
             }
@@ -119,7 +121,8 @@ fn tested_permissions(
         if let (Some(exchange), Some(key), true) = (&test.exchange, &test.routing_key, has_access) {
             for permission in [Permission::Write, Permission::Read] {
                 let allowed = topology
-                    .check_topic(user, &vhost, exchange, permission, [key.as_bytes()])
+                    .access(user)
+                    .check_topic(&vhost, exchange, permission, [key.as_bytes()])
                     .is_ok();
                 add(
                     format!("topic '{key}' in exchange '{exchange}'"),

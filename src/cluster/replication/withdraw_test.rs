@@ -196,5 +196,10 @@ fn an_abandoned_change_of_the_topology_is_fenced_and_withdrawn() {
     replica.apply(3, 1, &own.unapplied()[0]);
 
     awaited.now_or_never().unwrap().unwrap();
-    shared.read(|topology| assert_eq!(topology.vhosts().collect::<Vec<_>>(), ["awaited"]));
+    shared.read(|topology| {
+        assert_eq!(
+            topology.vhost_table().names().collect::<Vec<_>>(),
+            ["awaited"]
+        )
+    });
 }

@@ -400,7 +400,9 @@ async fn unknown_users_and_unopened_connections_are_denied_everything() {
     node.node().cluster.topology().read(|topology| {
         for permission in [Permission::Read, Permission::Write] {
             let checked =
-                topology.check_topic(&unknown, "/", "amq.topic", permission, [&b"key"[..]]);
+                topology
+                    .access(&unknown)
+                    .check_topic("/", "amq.topic", permission, [&b"key"[..]]);
             assert_eq!(checked.unwrap_err().code, ErrorCode::AccessRefused);
         }
     });

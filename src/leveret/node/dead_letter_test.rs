@@ -26,7 +26,7 @@ async fn deleted_queue_is_forgotten_although_its_dead_letter_has_no_target() {
         let id = topology.read(|topology| topology.queue("/", queue).unwrap().id);
         assert_eq!(node.api("DELETE", &path, &json!({})).await.0, 204);
         let forgotten = async {
-            while topology.read(|topology| topology.deleted_queue(id).is_some()) {
+            while topology.read(|topology| topology.deleted_queues().get(id).is_some()) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };

@@ -367,7 +367,7 @@ impl Running {
         let probe = self.core.spawn("liveness probe", async move {
             node.cluster
                 .topology()
-                .read(|topology| topology.vhosts().count())
+                .read(|topology| topology.vhost_table().names().count())
         });
         // A probe that panicked or was cancelled must not count as success.
         if probe.await.is_err() {

@@ -280,7 +280,7 @@ impl ExchangeLink {
         let key = &worker.definition.key;
         let wanted = worker.node.topology().read(|topology| {
             self.propagation
-                .upstream_bindings(topology.bindings_from(&key.vhost, &key.name))
+                .upstream_bindings(topology.bindings().with_source(&key.vhost, &key.name))
         });
         let missing = |from: &UpstreamBindings,
                        all: &UpstreamBindings,

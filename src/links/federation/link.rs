@@ -217,6 +217,7 @@ pub fn defined_links(topology: &Topology) -> BTreeMap<LinkKey, Arc<LinkDefinitio
             }
         };
     for exchange in topology
+        .vhost_table()
         .exchanges()
         .filter(|exchange| !exchange.name.is_empty() && !exchange.internal)
     {
@@ -251,7 +252,7 @@ fn any_set(topology: &Topology, key: &LinkKey) -> SetId {
     let rank = |set: &SetId| {
         let mut digest = digest;
         digest.word(set.0.into());
-        (!topology.is_unavailable(*set), digest.value())
+        (!topology.scheduling().is_unavailable(*set), digest.value())
     };
     topology
         .members()

@@ -162,7 +162,7 @@ fn may_overwrite(node: &Broker, section: &str, row: &Value) -> bool {
         "exchanges" | "queues" | "bindings" => false,
         "vhosts" => node
             .topology()
-            .read(|topology| topology.vhost_settings(text(row, "name")).is_some()),
+            .read(|topology| topology.vhost_table().settings(text(row, "name")).is_some()),
         _ => true,
     }
 }

@@ -38,10 +38,11 @@ async fn set_hold(
         holding_queue: queue.holding_queue(),
         blocks,
     });
-    if node
-        .topology()
-        .read(|topology| topology.publish_hold(&queue.vhost, &queue.name))
-        == hold
+    if node.topology().read(|topology| {
+        topology
+            .parameter_table()
+            .publish_hold(&queue.vhost, &queue.name)
+    }) == hold
     {
         return Ok(());
     }
@@ -79,7 +80,7 @@ pub(crate) async fn unblock_all(node: &Arc<Broker>) -> Result<(), String> {
         if let Some((_, queue)) = DirectClient::operator(node, &vhost).queue(&name)
             && node
                 .topology()
-                .read(|topology| topology.publish_hold(&vhost, &name))
+                .read(|topology| topology.parameter_table().publish_hold(&vhost, &name))
                 .is_some_and(|hold| hold.blocks)
         {
             set_hold(node, &queue, Some(false)).await?;
@@ -161,9 +162,12 @@ impl Hold {
     /// Returns whether publishes go straight to the queue.
     pub fn is_released(&self, node: &Broker, queue: &QueueRecord) -> bool {
         self.bridge.is_some()
-            && node
-                .topology()
-                .read(|topology| topology.publish_hold(&queue.vhost, &queue.name).is_none())
+            && node.topology().read(|topology| {
+                topology
+                    .parameter_table()
+                    .publish_hold(&queue.vhost, &queue.name)
+                    .is_none()
+            })
     }
 
     pub async fn begin(&mut self, node: &Arc<Broker>, queue: &QueueRecord) -> Result<(), String> {

@@ -27,7 +27,11 @@ pub async fn get_report(context: &Context) -> HandlerResult {
                 disk_headroom: resources.disk_free,
             })
         });
-        let pinned = topology.pinned_queues().map(|queue| PinnedQueue {
+        let pinned = topology
+            .scheduling()
+            .pinned()
+            .filter_map(|id| topology.queue_by_id(id));
+        let pinned = pinned.map(|queue| PinnedQueue {
             vhost: queue.vhost.to_string(),
             name: queue.name.clone(),
             sets: queue.active_sets().map(|set| set.0).collect(),
@@ -111,7 +115,7 @@ pub fn add_to_queue_row(
     let cluster = &context.node().cluster;
     let (pinned, scheduling) = cluster.topology().read(|topology| {
         (
-            topology.is_pinned(record.id),
+            topology.scheduling().is_pinned(record.id),
             cluster.queue_scheduling(topology, record),
         )
     });

@@ -54,7 +54,7 @@ fn row(binding: &BindingRef<'_>) -> Value {
 fn rows(context: &Context, keep: impl Fn(&BindingRef<'_>) -> bool) -> Vec<Value> {
     let topology = &context.node().cluster.topology();
     topology.read(|topology| {
-        let bindings = topology.bindings().filter(|binding| keep(binding));
+        let bindings = topology.bindings().all().filter(|binding| keep(binding));
         bindings.map(|binding| row(&binding)).collect()
     })
 }
@@ -62,7 +62,7 @@ fn rows(context: &Context, keep: impl Fn(&BindingRef<'_>) -> bool) -> Vec<Value>
 /// Checks that the vhost exists. RabbitMQ checks nothing else, so a missing queue or exchange simply has no bindings.
 fn require_vhost(context: &Context, vhost: &str) -> Result<(), ApiError> {
     let topology = &context.node().cluster.topology();
-    match topology.read(|topology| topology.vhost_settings(vhost).is_some()) {
+    match topology.read(|topology| topology.vhost_table().settings(vhost).is_some()) {
         true => Ok(()),
         false => Err(ApiError::not_found()),
     }
@@ -226,7 +226,10 @@ impl<'a> BindingEndpoints<'a> {
     fn find(&self, context: &Context, key: &str) -> Result<(String, FieldTable, Value), ApiError> {
         let topology = &context.node().cluster.topology();
         let found = topology.read(|topology| {
-            let mut bindings = topology.bindings().filter(|binding| self.matches(binding));
+            let mut bindings = topology
+                .bindings()
+                .all()
+                .filter(|binding| self.matches(binding));
             let none = FieldTable::default();
             let binding = bindings.find(|binding| {
                 let arguments = binding.arguments.unwrap_or(&none);

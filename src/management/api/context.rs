@@ -87,7 +87,7 @@ impl Context {
 
     pub(super) fn has_vhost_access(&self, vhost: &str) -> bool {
         let topology = &self.node().cluster.topology();
-        topology.read(|topology| topology.vhost_access(&self.caller.principal, vhost))
+        topology.read(|topology| topology.access(&self.caller.principal).allows_vhost(vhost))
     }
 
     pub(super) fn has_vhost(&self, vhost: &str) -> bool {

@@ -56,8 +56,12 @@ fn cluster_definitions(topology: &Topology, names: &NodeDescription) -> Map<Stri
         topic_permission_rows
             .extend(own.map(|(key, own)| permissions::topic_row(&user.name, key, own)));
     }
-    let vhost_rows = topology.vhosts().map(|name| {
-        let settings = topology.vhost_settings(name).cloned().unwrap_or_default();
+    let vhost_rows = topology.vhost_table().names().map(|name| {
+        let settings = topology
+            .vhost_table()
+            .settings(name)
+            .cloned()
+            .unwrap_or_default();
         let mut row = json!({
             "name": name,
             "description": settings.description,
@@ -83,7 +87,11 @@ fn cluster_definitions(topology: &Topology, names: &NodeDescription) -> Map<Stri
 
 fn vhost_definitions(topology: &Topology, vhost: &str) -> Map<String, Value> {
     let mut document = objects(topology, Some(vhost));
-    let settings = topology.vhost_settings(vhost).cloned().unwrap_or_default();
+    let settings = topology
+        .vhost_table()
+        .settings(vhost)
+        .cloned()
+        .unwrap_or_default();
     let explanation = format!("Definitions of virtual host '{vhost}'");
     document.insert("explanation".to_owned(), json!(explanation));
     document.insert("original_vhost_name".to_owned(), json!(vhost));
@@ -116,7 +124,7 @@ fn objects(topology: &Topology, vhost: Option<&str>) -> Map<String, Value> {
         row
     });
     let declared = |name: &str| !name.is_empty() && !name.starts_with("amq.");
-    let exchanges = topology.exchanges();
+    let exchanges = topology.vhost_table().exchanges();
     let exchanges =
         exchanges.filter(|exchange| in_scope(&exchange.vhost) && declared(&exchange.name));
     let exchanges = exchanges.map(exchanges::definition);
@@ -124,15 +132,17 @@ fn objects(topology: &Topology, vhost: Option<&str>) -> Map<String, Value> {
         let queue = to_queue.then(|| topology.queue(vhost, name)).flatten();
         queue.is_none_or(|queue| queue.exclusive.is_none())
     };
-    let bindings = topology.bindings().filter(|binding| {
+    let bindings = topology.bindings().all().filter(|binding| {
         let exported = is_not_exclusive(binding.vhost, binding.to_queue, binding.destination);
         in_scope(binding.vhost) && !binding.source.is_empty() && exported
     });
     let bindings = bindings.map(|binding| bindings::definition(&binding));
     let user_policies = topology
+        .vhost_table()
         .policies(PolicyScope::User)
         .filter(|policy| in_scope(&policy.vhost));
     let operator = topology
+        .vhost_table()
         .policies(PolicyScope::Operator)
         .filter(|policy| in_scope(&policy.vhost));
     let operator = operator.map(|policy| {

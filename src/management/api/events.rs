@@ -222,7 +222,7 @@ fn policies(api: &Api) -> BTreeMap<PolicyKey, String> {
     ];
     api.node.cluster.topology().read(|topology| {
         let all = scopes.into_iter().flat_map(|(scope, title)| {
-            topology.policies(scope).map(move |policy| {
+            topology.vhost_table().policies(scope).map(move |policy| {
                 let key = (title, policy.vhost.clone(), policy.name.clone());
                 let (pattern, definition) = (policy.pattern.source(), &policy.definition);
                 let (apply_to, priority) = (policy.apply_to, policy.priority);

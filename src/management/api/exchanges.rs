@@ -118,7 +118,7 @@ pub async fn list_all(context: &Context) -> HandlerResult {
     let wanted = context.vhost_filter();
     let topology = &context.node().cluster.topology();
     let mut rows: Vec<Exchange> = topology.read(|topology| {
-        let exchanges = topology.exchanges();
+        let exchanges = topology.vhost_table().exchanges();
         let exchanges = exchanges.filter(|exchange| {
             wanted
                 .as_ref()

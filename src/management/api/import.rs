@@ -307,7 +307,7 @@ impl Import<'_> {
         let topology = &self.context.node().cluster.topology();
         topology.read(|topology| {
             for (vhost, names) in &queues_by_vhost {
-                let settings = topology.vhost_settings(vhost);
+                let settings = topology.vhost_table().settings(vhost);
                 let limit = settings.and_then(|settings| settings.max_queues);
                 let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else {
                     continue;

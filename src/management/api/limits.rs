@@ -96,10 +96,10 @@ pub async fn list_vhost_limits(context: &Context) -> HandlerResult {
     let wanted = context.vhost();
     let topology = &context.node().cluster.topology();
     let rows: Vec<(String, Map<String, Value>)> = topology.read(|topology| {
-        let names = topology.vhosts();
+        let names = topology.vhost_table().names();
         let names = names.filter(|name| wanted.is_none_or(|wanted| wanted == *name));
         let limits = names.filter_map(|name| {
-            let limits = vhost_limits(topology.vhost_settings(name)?);
+            let limits = vhost_limits(topology.vhost_table().settings(name)?);
             (!limits.is_empty()).then(|| (name.to_owned(), limits))
         });
         limits.collect()

@@ -92,6 +92,7 @@ pub fn parameter_warnings(
     let stored = values::to_amqp(value).unwrap_or(AMQPValue::Void);
     let policies = || {
         topology
+            .vhost_table()
             .policies(PolicyScope::User)
             .filter(|policy| policy.vhost == vhost)
     };
@@ -187,8 +188,9 @@ pub fn parameter_warnings(
 /// Returns the warnings about all policies and parameters.
 pub fn all_warnings(topology: &Topology) -> Vec<String> {
     let policies = topology
+        .vhost_table()
         .policies(PolicyScope::User)
-        .chain(topology.policies(PolicyScope::Operator));
+        .chain(topology.vhost_table().policies(PolicyScope::Operator));
     let mut warnings: Vec<_> = policies
         .flat_map(|policy| policy_warnings(topology, policy))
         .collect();

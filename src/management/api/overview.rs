@@ -13,7 +13,7 @@ use super::node_query::NodeQuery;
 use super::{Api, ApiResponse, Context, HandlerResult, Listener, peers};
 use leveret_amqp::{AMQPValue, LongString};
 use leveret_base::ClusterLevel;
-use leveret_topology::{SettingsCommand, Topology, TopologyCommand, hash_password};
+use leveret_topology::{ParameterTable, SettingsCommand, Topology, TopologyCommand, hash_password};
 
 /// RabbitMQ feature flags that tools check for. All are reported as enabled and required.
 const FEATURES: [&str; 17] = [
@@ -113,7 +113,7 @@ pub async fn rename(context: &Context) -> HandlerResult {
     body.require(&["name"])?;
     let name = body.text("name")?.unwrap_or_default();
     let set = SettingsCommand::PutGlobal {
-        name: Topology::CLUSTER_NAME.to_owned(),
+        name: ParameterTable::CLUSTER_NAME.to_owned(),
         value: AMQPValue::LongString(LongString::from(name)),
     };
     context
@@ -395,8 +395,8 @@ pub async fn overview(context: &Context) -> HandlerResult {
     let node = context.node();
     let without_stats = context.request.is_set("disable_stats");
     let (queues, exchanges) = node.cluster.topology().read(|topology| {
-        let exchanges = topology.exchanges().count();
-        (topology.queue_count(), exchanges)
+        let exchanges = topology.vhost_table().exchanges().count();
+        (topology.queue_table().count(), exchanges)
     });
     let request = NodeQuery::Overview {
         ranges: context.ranges,

@@ -55,7 +55,7 @@ pub fn row(policy: &Policy) -> Value {
 pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     let topology = &context.node().cluster.topology();
     let scope = scope(context);
-    let row = topology.read(|topology| topology.policy(scope, vhost, name).map(row));
+    let row = topology.read(|topology| topology.vhost_table().policy(scope, vhost, name).map(row));
     context.object_response(row.ok_or_else(ApiError::not_found)?)
 }
 
@@ -63,7 +63,7 @@ pub async fn list_all(context: &Context) -> HandlerResult {
     let topology = &context.node().cluster.topology();
     let wanted = context.vhost_filter();
     let mut rows: Vec<Policy> = topology.read(|topology| {
-        let policies = topology.policies(scope(context));
+        let policies = topology.vhost_table().policies(scope(context));
         let policies =
             policies.filter(|policy| wanted.as_ref().is_none_or(|vhost| *vhost == policy.vhost));
         policies.cloned().collect()
@@ -128,7 +128,12 @@ pub fn as_validation_error(error: ApiError) -> ApiError {
 
 fn exists(context: &Context, vhost: &str, name: &str) -> bool {
     let topology = &context.node().cluster.topology();
-    topology.read(|topology| topology.policy(scope(context), vhost, name).is_some())
+    topology.read(|topology| {
+        topology
+            .vhost_table()
+            .policy(scope(context), vhost, name)
+            .is_some()
+    })
 }
 
 pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult {
@@ -215,8 +220,8 @@ pub fn parameter_rows(topology: &Topology) -> Vec<Value> {
                 "value": values::from_amqp(value),
             })
         });
-    let limits = topology.vhosts().filter_map(|vhost| {
-        let limits = limits::vhost_limits(topology.vhost_settings(vhost)?);
+    let limits = topology.vhost_table().names().filter_map(|vhost| {
+        let limits = limits::vhost_limits(topology.vhost_table().settings(vhost)?);
         (!limits.is_empty()).then(|| {
             json!({
                 "component": "vhost-limits",

@@ -21,7 +21,11 @@ async fn set_paused(context: &Context, vhost: &str, name: &str, paused: bool) ->
         let record = topology
             .queue(vhost, name)
             .ok_or_else(ApiError::not_found)?;
-        topology.check_permission(user, vhost, Resource::Queue(name), Permission::Configure)?;
+        topology.access(user).check_permission(
+            vhost,
+            Resource::Queue(name),
+            Permission::Configure,
+        )?;
         record.check_not_delayed_queue()?;
         Ok::<_, ApiError>((record.id, record.title()))
     })?;

@@ -152,7 +152,7 @@ pub fn check_account(context: &Context, command: &TopologyCommand) -> Result<(),
     };
     let topology = &context.node().cluster.topology();
     let other = topology.read(|topology| {
-        let owner = topology.vhost_of_account(*account);
+        let owner = topology.vhost_table().of_account(*account);
         owner.filter(|owner| owner != vhost).map(str::to_owned)
     });
     match other {

@@ -130,7 +130,7 @@ pub async fn collect(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSu
     let mut all = vec![QueueSummary::default(); queues.len()];
     let mut by_set: BTreeMap<SetId, Vec<usize>> = BTreeMap::new();
     let topology = api.node.cluster.topology();
-    let unavailable = topology.read(|topology| topology.unavailable_sets().clone());
+    let unavailable = topology.read(|topology| topology.scheduling().unavailable_sets().clone());
     for (at, queue) in queues.iter().enumerate() {
         for set in &queue.sets {
             if unavailable.contains(set) {
@@ -201,7 +201,7 @@ fn pick_host(context: &Context, set: SetId) -> Option<NodeId> {
         let record = topology
             .members()
             .set(set)
-            .filter(|_| !topology.is_unavailable(set))?;
+            .filter(|_| !topology.scheduling().is_unavailable(set))?;
         let members = record.members.iter().copied().filter(|node| *node != own);
         members.min_by_key(|node| (unreachable.contains_key(node), *node != record.leader))
     })
@@ -262,7 +262,11 @@ pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Valu
     let row = |&(queue, set): &(u64, u32)| -> Option<Value> {
         let (queue, set) = (QueueId(queue), SetId(set));
         let (stats, flow, capacity) = read_local(api, set, &[queue])?.pop()?;
-        let partitioned = api.node.cluster.topology().read(|all| all.has_parts(queue));
+        let partitioned = api
+            .node
+            .cluster
+            .topology()
+            .read(|all| all.queue_table().has_parts(queue));
         let object = if partitioned {
             SampledObject::Part(queue, set)
         } else {

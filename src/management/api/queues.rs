@@ -273,7 +273,7 @@ impl Placements {
         let (records, unavailable): (Vec<_>, _) = cluster.topology().read(|topology| {
             (
                 topology.members().sets().cloned().collect(),
-                topology.unavailable_sets().clone(),
+                topology.scheduling().unavailable_sets().clone(),
             )
         });
         let sets = records.into_iter().map(|record| {

@@ -272,7 +272,7 @@ impl Samples {
                     }
                     let batch = batch.iter();
                     batch
-                        .map(|(queue, ..)| topology.has_parts(*queue))
+                        .map(|(queue, ..)| topology.queue_table().has_parts(*queue))
                         .collect()
                 });
                 let mut state = self.0.lock();

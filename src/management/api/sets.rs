@@ -69,7 +69,7 @@ pub async fn set_status(context: &Context) -> HandlerResult {
             id: set.id,
             members: set.members.clone(),
             leader: Some(set.leader),
-            queues: topology.queues_in(set.id),
+            queues: topology.queue_table().partitions_in(set.id),
             is_retiring: topology.members().is_retiring(set.id),
         });
         (names.collect::<BTreeMap<_, _>>(), sets.collect::<Vec<_>>())

@@ -21,7 +21,8 @@ const ROWS_PER_CHUNK: usize = 500;
 fn visible_vhosts(context: &Context) -> Vec<String> {
     let wanted = context.vhost_filter();
     let topology = &context.node().cluster.topology();
-    let mut vhosts: Vec<String> = topology.read(|all| all.vhosts().map(str::to_owned).collect());
+    let mut vhosts: Vec<String> =
+        topology.read(|all| all.vhost_table().names().map(str::to_owned).collect());
     vhosts.retain(|vhost| wanted.as_ref().is_none_or(|wanted| wanted == vhost));
     vhosts.retain(|vhost| context.can_see_objects_in(vhost));
     vhosts
@@ -235,7 +236,9 @@ fn subscription_row(
 pub fn add_to_queue_row(context: &Context, row: &mut Value, queue: &QueueRecord) {
     let topology = &context.node().cluster.topology();
     topology.read(|topology| {
-        let owner = topology.subscription_of_queue(&queue.vhost, &queue.name);
+        let owner = topology
+            .parameter_table()
+            .subscription_of_queue(&queue.vhost, &queue.name);
         if let Some((topic, name)) = owner {
             row["subscription"] = json!({"topic": topic, "name": name});
         }

@@ -19,7 +19,7 @@ const QUEUE_TYPES: [&str; 3] = ["classic", "quorum", "stream"];
 
 pub async fn get(context: &Context, name: &str) -> HandlerResult {
     let topology = &context.node().cluster.topology();
-    let known = topology.read(|topology| topology.vhost_settings(name).cloned());
+    let known = topology.read(|topology| topology.vhost_table().settings(name).cloned());
     let settings = known.ok_or_else(ApiError::not_found)?;
     let stats = cluster_stats(context, Some(name)).await;
     context.object_response(row(context, name, &settings, &stats))
@@ -67,8 +67,14 @@ pub async fn start(context: &Context, name: &str, node: &str) -> HandlerResult {
 pub async fn list_all(context: &Context) -> HandlerResult {
     let topology = &context.node().cluster.topology();
     let known: Vec<(String, VhostSettings)> = topology.read(|topology| {
-        let names = topology.vhosts();
-        let settings = |name: &str| topology.vhost_settings(name).cloned().unwrap_or_default();
+        let names = topology.vhost_table().names();
+        let settings = |name: &str| {
+            topology
+                .vhost_table()
+                .settings(name)
+                .cloned()
+                .unwrap_or_default()
+        };
         names
             .map(|name| (name.to_owned(), settings(name)))
             .collect()
@@ -128,7 +134,7 @@ async fn cluster_stats(context: &Context, vhost: Option<&str>) -> Value {
 pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Value {
     let wanted = |name: &str| vhost.is_none_or(|vhost| vhost == name);
     let names: Vec<Arc<str>> = api.node.cluster.topology().read(|topology| {
-        let names = topology.vhosts().filter(|name| wanted(name));
+        let names = topology.vhost_table().names().filter(|name| wanted(name));
         names.map(Arc::from).collect()
     });
     let lengths = samples::lengths_by_vhost(api, vhost);
@@ -240,7 +246,7 @@ pub fn check_vhost_limit(context: &Context, name: &str) -> Result<(), ApiError> 
     let topology = &context.node().cluster.topology();
     let count = topology.read(|topology| match topology.has_vhost(name) {
         true => 0,
-        false => topology.vhosts().count(),
+        false => topology.vhost_table().names().count(),
     });
     match u32::try_from(count).is_ok_and(|count| count < max) || count == 0 {
         true => Ok(()),
@@ -265,7 +271,7 @@ async fn grant_full_permissions(context: &Context, name: &str) -> Result<(), Api
 
 pub async fn delete(context: &Context, name: &str) -> HandlerResult {
     let topology = &context.node().cluster.topology();
-    let known = topology.read(|topology: &Topology| topology.vhost_settings(name).cloned());
+    let known = topology.read(|topology: &Topology| topology.vhost_table().settings(name).cloned());
     let settings = known.ok_or_else(ApiError::not_found)?;
     if settings.protected {
         let reason = format!(

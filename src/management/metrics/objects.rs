@@ -254,7 +254,7 @@ fn cluster(text: &mut MetricsWriter, state: &MetricsState, family: &str, scope: 
         let help = "Whether a given vhost is running";
         text.raw_family("rabbitmq_cluster_vhost_status", FamilyKind::Gauge, help);
         let names: Vec<String> =
-            topology.read(|topology| topology.vhosts().map(str::to_owned).collect());
+            topology.read(|topology| topology.vhost_table().names().map(str::to_owned).collect());
         for name in names.iter().filter(|name| scope.has_vhost(name)) {
             text.sample(&labels(&[("vhost", name)]), 1);
         }
@@ -274,7 +274,7 @@ fn cluster(text: &mut MetricsWriter, state: &MetricsState, family: &str, scope: 
     let counts = match family {
         "exchange_bindings" => Some(topology.read(|topology| {
             let mut counts = leveret_base::HashMap::<(String, String), u64>::default();
-            for binding in topology.bindings() {
+            for binding in topology.bindings().all() {
                 let key = (binding.vhost.to_owned(), binding.source.to_owned());
                 *counts.entry(key).or_default() += 1;
             }
@@ -283,7 +283,7 @@ fn cluster(text: &mut MetricsWriter, state: &MetricsState, family: &str, scope: 
         _ => None,
     };
     let rows: Vec<(String, u64)> = topology.read(|topology| {
-        let exchanges = topology.exchanges();
+        let exchanges = topology.vhost_table().exchanges();
         let exchanges = exchanges.filter(|exchange| scope.has_vhost(&exchange.vhost));
         exchanges
             .map(|exchange| {

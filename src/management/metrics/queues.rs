@@ -58,7 +58,10 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
     for (set, handle) in state.node.cluster.sets() {
         let is_leader = handle.group().is_none_or(|group| group.is_leader());
         let counted_elsewhere: Vec<QueueId> = state.node.cluster.topology().read(|topology| {
-            let others = topology.partitioned().filter(|queue| queue.set() != set);
+            let others = topology
+                .queue_table()
+                .partitioned()
+                .filter(|queue| queue.set() != set);
             others.map(|queue| queue.id).collect()
         });
         handle.with(|replica| {
@@ -149,7 +152,7 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                         record.filter(|record| scope.has_queue(&record.vhost, &record.name));
                     let Some(record) = record else { continue };
                     let leads_first = is_leader && record.set() == set;
-                    if topology.has_parts(id)
+                    if topology.queue_table().has_parts(id)
                         && let Some(row) = partitioned.get(&id).and_then(|at| rows.get_mut(*at))
                     {
                         add_part(row, is_leader, &stats, &flow);
@@ -158,7 +161,12 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                         row.oldest_ready = row.oldest_ready.into_iter().chain(oldest_ready).min();
                         continue;
                     }
-                    partitioned.extend(topology.has_parts(id).then_some((id, rows.len())));
+                    partitioned.extend(
+                        topology
+                            .queue_table()
+                            .has_parts(id)
+                            .then_some((id, rows.len())),
+                    );
                     rows.push(QueueMetricsRow {
                         labels: labels(&[("vhost", &record.vhost), ("queue", &record.name)]),
                         kind: record.kind,

@@ -336,12 +336,12 @@ fn controller(text: &mut MetricsWriter, state: &MetricsState) {
     let (sets, nodes, draining) = cluster.topology().read(|topology| {
         let sets = topology.members().sets();
         let sets: Vec<_> = sets
-            .map(|set| (label(set.id), topology.queues_in(set.id)))
+            .map(|set| (label(set.id), topology.queue_table().partitions_in(set.id)))
             .collect();
         (
             sets,
             topology.members().nodes().count(),
-            topology.draining().count(),
+            topology.queue_table().draining().count(),
         )
     });
     for (label, queues) in &sets {

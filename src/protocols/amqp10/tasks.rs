@@ -147,8 +147,7 @@ pub(crate) fn start_task(
             Amqp10Task::CheckTarget(address) => {
                 let check = |topology: &Topology| {
                     let (exchange, _) = address.route();
-                    topology.check_permission(
-                        &user,
+                    topology.access(&user).check_permission(
                         &vhost,
                         Resource::Exchange(exchange),
                         Permission::Write,
@@ -168,7 +167,7 @@ pub(crate) fn start_task(
             }
             Amqp10Task::FindBindings((source, to_queue, destination, key)) => {
                 broker.topology().read(|topology| {
-                    let all = topology.bindings_from(&vhost, &source);
+                    let all = topology.bindings().with_source(&vhost, &source);
                     let found = all.filter(|one| {
                         (one.to_queue, one.destination, one.routing_key)
                             == (to_queue, &destination, &key)

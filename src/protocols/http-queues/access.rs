@@ -90,7 +90,7 @@ impl QueueApi {
     /// Returns a virtual host's account ID.
     pub(super) fn account(&self, vhost: &str) -> String {
         let topology = self.node.topology();
-        let account = topology.read(|topology| topology.vhost_settings(vhost)?.account);
+        let account = topology.read(|topology| topology.vhost_table().settings(vhost)?.account);
         format_account(account.unwrap_or_default())
     }
 
@@ -106,7 +106,12 @@ impl QueueApi {
     pub(super) fn vhost_of_account(&self, account: &str) -> Option<String> {
         let account = parse_account(account)?;
         let topology = self.node.topology();
-        topology.read(|topology| topology.vhost_of_account(account).map(str::to_owned))
+        topology.read(|topology| {
+            topology
+                .vhost_table()
+                .of_account(account)
+                .map(str::to_owned)
+        })
     }
 
     /// Returns the base of the URLs in responses: the configured public URL, or else the address that the client used.

@@ -17,7 +17,8 @@ pub fn may_see(topology: &Topology, user: &Principal, queue: &QueueRecord) -> bo
     let resource = Resource::Queue(&queue.name);
     is_exposed(queue)
         && topology
-            .check_any_permission(user, &queue.vhost, resource)
+            .access(user)
+            .check_any_permission(&queue.vhost, resource)
             .is_ok()
 }
 
@@ -33,7 +34,9 @@ impl QueueApi {
         name: &str,
     ) -> Result<Option<Arc<QueueRecord>>, BrokerError> {
         self.node.topology().read(|topology| {
-            topology.check_any_permission(user, vhost, Resource::Queue(name))?;
+            topology
+                .access(user)
+                .check_any_permission(vhost, Resource::Queue(name))?;
             let queue = topology
                 .shared_queue(vhost, name)
                 .filter(|queue| is_exposed(queue));

@@ -121,21 +121,21 @@ impl SessionOwner {
         name: &str,
         permission: Permission,
     ) -> Result<(), BrokerError> {
-        topology.check_permission(&self.user, &self.key.0, Resource::Queue(name), permission)
+        topology
+            .access(&self.user)
+            .check_permission(&self.key.0, Resource::Queue(name), permission)
     }
 
     async fn check_publish(&self, routing_key: &[u8]) -> Result<(), BrokerError> {
         let (vhost, exchange) = (&self.key.0, self.server.settings.exchange_name());
         let check = |topology: &Topology| {
-            topology.check_permission(
-                &self.user,
+            topology.access(&self.user).check_permission(
                 vhost,
                 Resource::Exchange(&exchange),
                 Permission::Write,
             )?;
             topology.check_publish(vhost, exchange.as_bytes())?;
-            topology.check_topic(
-                &self.user,
+            topology.access(&self.user).check_topic(
                 vhost,
                 &exchange,
                 Permission::Write,
@@ -287,7 +287,7 @@ impl SessionOwner {
             .filter_map(|(index, queue)| Some((index, (*queue)?)))
         {
             let exchange = settings.exchange_name();
-            let bindings = topology.bindings_between(vhost, &exchange, queue);
+            let bindings = topology.bindings().between(vhost, &exchange, queue);
             subscriptions.extend(bindings.map(|(key, arguments)| {
                 MqttSubscription::from_binding(index, key, arguments, settings.mapping)
             }));

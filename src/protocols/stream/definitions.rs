@@ -81,7 +81,8 @@ impl SuperStream {
         let order =
             |arguments: Option<&FieldTable>| as_int(arguments?.inner().get(PARTITION_ORDER)?);
         let mut bindings: Vec<_> = topology
-            .bindings_from(vhost, name)
+            .bindings()
+            .with_source(vhost, name)
             .filter(|binding| binding.to_queue)
             .collect();
         bindings.sort_by_key(|binding| (order(binding.arguments), binding.destination));

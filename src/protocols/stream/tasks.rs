@@ -78,9 +78,13 @@ async fn find(
 ) -> FoundStream {
     let check = |topology: &Topology| match permission {
         Some(permission) => {
-            topology.check_permission(user, vhost, Resource::Queue(name), permission)
+            topology
+                .access(user)
+                .check_permission(vhost, Resource::Queue(name), permission)
         }
-        None => topology.check_any_permission(user, vhost, Resource::Queue(name)),
+        None => topology
+            .access(user)
+            .check_any_permission(vhost, Resource::Queue(name)),
     };
     broker
         .authorized(user, check)

@@ -4,10 +4,11 @@
 
 use super::access::Permissions;
 use super::command::{InitialDefinitions, Removed, TopologyCommand, TopologyReply};
-use super::{Topology, Vhost, no_vhost};
+use super::{Topology, Vhost, precondition};
 use crate::access::password::Hashing;
-use crate::command::settings::VhostSettings;
 use crate::legacy::TopologyRule;
+use crate::vhost::exchanges::check_alternate_type;
+use crate::{DeclareExchange, MqttCommand, Principal, VhostSettings};
 use leveret_base::{BrokerError, Millis, NodeId, QueueId};
 use leveret_queue::Meta;
 
@@ -35,9 +36,27 @@ impl Topology {
                 vhost,
                 name,
                 if_unused,
-            } => self.delete_exchange(&vhost, &name, if_unused),
-            TopologyCommand::Bind(bind) => self.bind(bind),
-            TopologyCommand::Unbind(bind) => self.unbind(&bind),
+            } => {
+                let (vhost, mut removed) = (self.vhosts.require_mut(&vhost)?, Removed::default());
+                let existed = vhost.delete_exchange(&name, if_unused, self.level, &mut removed)?;
+                self.bump_version_if(existed);
+                Ok(TopologyReply::Removed(removed))
+            }
+            TopologyCommand::Bind(bind) => {
+                let is_new = self
+                    .vhosts
+                    .require_mut(&bind.vhost)?
+                    .bind(bind, &self.queues)?;
+                self.bump_version_if(is_new);
+                Ok(TopologyReply::Done)
+            }
+            TopologyCommand::Unbind(bind) => {
+                let (vhost, mut removed) =
+                    (self.vhosts.require_mut(&bind.vhost)?, Removed::default());
+                let existed = vhost.unbind(&bind, &self.queues, &mut removed)?;
+                self.bump_version_if(existed);
+                Ok(TopologyReply::Removed(removed))
+            }
             TopologyCommand::DeclareQueue(declare) => self.declare_queue(now, declare),
             TopologyCommand::DeleteQueue { id } => {
                 if let Some(queue) = self.queue_by_id(id) {
@@ -64,30 +83,47 @@ impl Topology {
                 password_hash,
                 tags,
             } => {
-                self.users
-                    .put_user(name, password_hash, Hashing::Sha256, tags, self.version.0);
-                self.bump_version();
+                self.users.put_user(
+                    name,
+                    password_hash,
+                    Hashing::Sha256,
+                    tags,
+                    self.version.all(),
+                );
+                self.version.bump();
                 Ok(TopologyReply::Done)
             }
             TopologyCommand::DeleteUser { name } => {
                 if self.users.delete_user(&name) {
-                    self.access_version = self.access_version.wrapping_add(1);
-                    self.bump_version();
+                    self.version.bump_access();
+                    self.version.bump();
                 }
                 Ok(TopologyReply::Done)
             }
             TopologyCommand::Settings(command) => self.change_settings(command),
             TopologyCommand::Keys(command) => {
                 self.users
-                    .change_keys(now, command, |vhost| self.vhosts.contains_key(vhost))?;
-                self.bump_version();
+                    .change_keys(now, command, |vhost| self.vhosts.get(vhost).is_some())?;
+                self.version.bump();
                 Ok(TopologyReply::Done)
             }
-            TopologyCommand::UpdateQueue(command) => self.update_queue(now, command),
-            TopologyCommand::PauseQueue(command) => Ok(self.pause_queue(command)),
-            TopologyCommand::Scheduling(command) => Ok(self.change_scheduling(command)),
+            TopologyCommand::UpdateQueue(command) => {
+                self.queues.update(&mut self.version, now, command)
+            }
+            TopologyCommand::PauseQueue(command) => {
+                Ok(self.queues.pause(&mut self.version, command))
+            }
+            TopologyCommand::Scheduling(command) => {
+                Ok(self
+                    .scheduling
+                    .change(&mut self.version, &self.members, &self.queues, command))
+            }
             TopologyCommand::Mqtt(command) => self.change_mqtt(command),
-            TopologyCommand::SetAccount { vhost, account } => self.set_account(vhost, account),
+            TopologyCommand::SetAccount { vhost, account } => {
+                let has_changed = self.vhosts.set_account(&vhost, account)?;
+                self.bump_version_if(has_changed);
+                Ok(TopologyReply::Done)
+            }
             TopologyCommand::SetPermissions {
                 user,
                 vhost,
@@ -105,7 +141,7 @@ impl Topology {
             TopologyCommand::ClearPermissions { user, vhost } => {
                 let user = self.users.user_mut(&user);
                 if user.is_ok_and(|user| user.permissions.remove(&vhost).is_some()) {
-                    self.bump_version();
+                    self.version.bump();
                 }
                 Ok(TopologyReply::Done)
             }
@@ -122,7 +158,7 @@ impl Topology {
             return TopologyReply::Removed(Removed::default());
         }
         if let Some(seed) =
-            first.filter(|_| self.vhosts.is_empty() && self.users.users().len() == 0)
+            first.filter(|_| self.vhosts.all().len() == 0 && self.users.users().len() == 0)
         {
             self.seed(seed);
         }
@@ -130,7 +166,7 @@ impl Topology {
             return TopologyReply::Removed(Removed::default());
         }
         let removed = self.close_node(node, incarnation - 1);
-        self.bump_version();
+        self.version.bump();
         TopologyReply::Removed(removed)
     }
 
@@ -142,56 +178,47 @@ impl Topology {
             seed.password_hash,
             Hashing::Sha256,
             seed.tags,
-            self.version.0,
+            self.version.all(),
         );
         let [configure, write, read] = seed.permissions;
         if let Ok(user) = self.users.user_mut(&name) {
             let permissions = Permissions::new(configure, write, read);
             user.permissions.insert(seed.vhost, permissions);
         }
-        self.bump_version();
+        self.version.bump();
     }
 
     pub(super) fn add_vhost(&mut self, name: &str, default_queue_type: String) {
         if let Some(vhost) = self.vhosts.get_mut(name) {
-            vhost.settings.default_queue_type = default_queue_type;
+            vhost.settings_mut().default_queue_type = default_queue_type;
         } else {
             let settings = VhostSettings {
                 default_queue_type,
-                created_version: self.version.0,
+                created_version: self.version.all(),
                 ..VhostSettings::default()
             };
-            let vhost = Vhost::new(name, settings);
-            self.vhosts.insert(name.to_owned(), vhost);
+            self.vhosts.insert(Vhost::new(name, settings));
             self.assign_missing_accounts();
         }
-        self.bump_version();
+        self.version.bump();
     }
 
     fn delete_vhost(&mut self, name: &str) -> Result<TopologyReply, BrokerError> {
-        let vhost = self.vhosts.get(name).ok_or_else(|| no_vhost(name))?;
-        let vhost_name = vhost.name.clone();
+        let vhost_name = self.vhosts.require(name)?.name().clone();
         let mut removed = Removed::default();
-        let queues = self
-            .queues
-            .values()
-            .filter(|queue| queue.vhost == vhost_name);
+        let queues = self.queues.all().filter(|queue| queue.vhost == vhost_name);
         let queues: Vec<QueueId> = queues.map(|queue| queue.id).collect();
         for id in queues {
             self.remove_queue(id, &mut removed);
         }
         self.deleted.remove_where(|queue| queue.vhost == vhost_name);
-        if let Some(mut vhost) = self.vhosts.remove(name) {
-            for exchange in vhost.exchanges.names_where(|_| true) {
-                vhost.exchanges.remove(&exchange, &mut removed.exchanges);
-            }
-        }
+        self.vhosts.remove(name, &mut removed);
         self.users.forget_vhost(name);
         self.parameters.forget_vhost(name);
         self.mqtt.remove_vhost(name);
-        self.release_account(name);
-        self.access_version = self.access_version.wrapping_add(1);
-        self.bump_version();
+
+        self.version.bump_access();
+        self.version.bump();
         Ok(TopologyReply::Removed(removed))
     }
 
@@ -201,12 +228,75 @@ impl Topology {
         vhost: String,
         permissions: Permissions,
     ) -> Result<TopologyReply, BrokerError> {
-        if !self.vhosts.contains_key(&vhost) {
-            return Err(no_vhost(&vhost));
-        }
+        self.vhosts.require(&vhost)?;
         let user = self.users.user_mut(user)?;
         user.permissions.insert(vhost, permissions);
-        self.bump_version();
+        self.version.bump();
         Ok(TopologyReply::Done)
+    }
+
+    fn bump_version_if(&mut self, has_changed: bool) {
+        if has_changed {
+            self.version.bump();
+        }
+    }
+
+    fn declare_exchange(&mut self, declare: DeclareExchange) -> Result<TopologyReply, BrokerError> {
+        if self
+            .vhosts
+            .require(&declare.vhost)?
+            .has_equivalent_exchange(&declare, self.level)?
+        {
+            return Ok(TopologyReply::Done);
+        }
+        check_alternate_type(&declare)?;
+        // Only entries of releases before 0.3.0 name a user. Later ones are authorized before they are proposed.
+        if !declare.user.is_empty() {
+            self.access(&Principal::of_old_entry(&declare.user))
+                .check_alternate_permissions(&declare)?;
+        }
+        self.vhosts
+            .require_mut(&declare.vhost)?
+            .add_exchange(declare, self.level)?;
+        self.version.bump();
+        Ok(TopologyReply::Done)
+    }
+
+    fn change_mqtt(&mut self, command: MqttCommand) -> Result<TopologyReply, BrokerError> {
+        if !self.follows(TopologyRule::Mqtt) {
+            return Err(precondition("MQTT needs feature level 6".to_owned()));
+        }
+        let mut removed = Removed::default();
+        for (vhost, name) in self.mqtt.change(command, &self.vhosts)? {
+            if let Some(id) = self.queue(&vhost, &name).map(|record| record.id) {
+                self.remove_queue(id, &mut removed);
+            }
+        }
+        Ok(TopologyReply::Removed(removed))
+    }
+
+    /// Restarts the timers of the MQTT sessions without an owner. It is called for a [`resumption`](leveret_queue::batch::resumption).
+    pub fn resume(&mut self, now: Millis) {
+        if self.follows(TopologyRule::OutageIsNoAbsence) {
+            self.mqtt.resume(now);
+        }
+    }
+
+    pub(super) fn assign_missing_accounts(&mut self) {
+        if self.follows(TopologyRule::Accounts) {
+            self.vhosts.assign_missing_accounts();
+        }
+    }
+
+    /// Matches every policy against every queue and exchange of its vhost.
+    pub(super) fn match_all_policies(&mut self) {
+        for vhost in self
+            .vhosts
+            .all_mut()
+            .filter(|vhost| !vhost.policies().is_empty())
+        {
+            vhost.match_policies(None, self.level, &mut self.queues);
+            self.version.bump_policies();
+        }
     }
 }

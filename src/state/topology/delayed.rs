@@ -8,8 +8,8 @@
 
 use std::collections::BTreeMap;
 
-use super::route::QueueTarget;
-use super::{Exchange, ExchangeKind, QueueRecord, Topology, UpdateQueue, precondition};
+use super::route::{QueueTarget, Router};
+use super::{Exchange, ExchangeKind, QueueRecord, Topology, UpdateQueue, Vhost, precondition};
 use crate::legacy::TopologyRule;
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
@@ -82,15 +82,22 @@ impl QueueRecord {
     }
 }
 
-impl Topology {
+impl Router<'_> {
     /// Returns the holding queue of a delayed exchange, if it is open.
     pub(crate) fn open_delayed_queue(&self, exchange: &Exchange) -> Option<QueueTarget> {
         if exchange.kind != ExchangeKind::Delayed {
             return None;
         }
-        let queue = self.queue(&exchange.vhost, &delayed_queue(&exchange.name))?;
-        let is_open = queue.settings.tags.contains_key(OPEN_TAG);
-        self.queue_target(queue.id).filter(|_| is_open)
+        let target = self
+            .vhosts()
+            .get(&exchange.vhost)?
+            .queue_named(delayed_queue(&exchange.name).as_bytes())?;
+        self.queues()
+            .get(target.queue)?
+            .settings
+            .tags
+            .contains_key(OPEN_TAG)
+            .then_some(target)
     }
 
     /// Returns whether the exchange needs a holding queue, and has none that is open.
@@ -100,7 +107,9 @@ impl Topology {
             && exchange.kind == ExchangeKind::Delayed
             && self.open_delayed_queue(exchange).is_none()
     }
+}
 
+impl Topology {
     /// Checks that no exchange needs the queue.
     ///
     /// # Errors
@@ -129,8 +138,9 @@ impl Topology {
         cluster_limit: Option<u64>,
     ) -> Result<(), BrokerError> {
         let vhost_limit = self
-            .vhost(vhost)
-            .and_then(|vhost| vhost.settings.max_queues);
+            .vhosts
+            .settings(vhost)
+            .and_then(|settings| settings.max_queues);
         let vhost_limit = vhost_limit.and_then(|limit| u64::try_from(limit).ok());
         if self.queue(vhost, &delayed_queue(exchange)).is_some() {
             return Ok(());
@@ -156,13 +166,13 @@ impl Topology {
     #[must_use]
     pub fn has_reached_queue_limit(&self, vhost: Option<&str>, limit: u64) -> bool {
         let all = match vhost {
-            Some(name) => self.vhost(name).map_or(0, |vhost| vhost.names.len()),
-            None => self.queues.len(),
+            Some(name) => self.vhosts.get(name).map_or(0, Vhost::queue_count),
+            None => self.queues.count(),
         };
         let counts = |queue: &&QueueRecord| {
             !queue.is_delayed_queue() && vhost.is_none_or(|name| *queue.vhost == *name)
         };
-        all as u64 >= limit && self.queues().filter(counts).count() as u64 >= limit
+        all >= limit && self.queues().filter(counts).count() as u64 >= limit
     }
 }
 

@@ -29,9 +29,9 @@ mod snapshot;
 pub(crate) mod table;
 #[cfg(test)]
 mod test;
+mod version;
 mod vhost;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use access::keys::{AccessKey, KeyCommand};
@@ -76,24 +76,21 @@ pub use route::federation::{HopLimit, RECEIVED_FROM, names_site};
 pub use vhost::accounts::{ACCOUNT_DIGITS, default_account, format_account, parse_account};
 pub use vhost::exchange_record::{EVENT_EXCHANGE, Exchange, ExchangeKind, history_queue};
 
-pub use command::settings::{LimitKind, Parameter, SettingsCommand, VhostSettings};
+pub use access::checks::UserAccess;
+pub use command::settings::{LimitKind, Parameter, SettingsCommand};
+pub use queue::deleted::DeletedQueues;
+pub use queue::table::QueueTable;
 pub use queue::traces::TraceMode;
-pub use scheduling::{FailoverMode, SchedulingCommand};
+pub use scheduling::{FailoverMode, Scheduling, SchedulingCommand};
+pub use vhost::VhostSettings;
+pub use vhost::binding_list::BindingList;
+pub use vhost::table::VhostTable;
 
-use crate::graph::{ExchangeGraph, ExchangeState};
-use crate::route::{QueueTarget, Target};
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, HashMap, QueueId, SessionId, SetId};
+use crate::route::{Router, Target};
+use crate::version::Version;
+use crate::vhost::Vhost;
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId, SessionId, SetId};
 use queue::record::{exchange_title, queue_title};
-
-/// See [`Topology::version`].
-#[derive(Debug, Default)]
-pub(crate) struct Version(u64);
-
-impl Version {
-    fn bump(&mut self) {
-        self.0 = self.0.wrapping_add(1);
-    }
-}
 
 /// All definitions and members of the cluster.
 #[derive(Debug)]
@@ -103,32 +100,11 @@ pub struct Topology {
     members: MemberTable,
     users: UserTable,
     parameters: ParameterTable,
-    next_queue: u64,
+    vhosts: VhostTable,
+    queues: QueueTable,
+    deleted: DeletedQueues,
+    scheduling: Scheduling,
     mqtt: MqttState,
-    scheduling: scheduling::Scheduling,
-    vhosts: BTreeMap<String, Vhost>,
-    /// Vhosts by account number.
-    accounts: BTreeMap<u64, String>,
-    queues: queue::table::QueueTable,
-    deleted: queue::deleted::DeletedQueues,
-    /// Increases whenever a queue's partitions change.
-    parts_version: u64,
-    /// Increases when the effective policies of existing queues may have changed.
-    policies_version: u64,
-    /// Queues whose settings changed recently.
-    settings_changes: queue::settings::RecentChanges,
-    /// Increases when a user or a vhost is deleted.
-    access_version: u64,
-}
-
-#[derive(Debug)]
-pub(crate) struct Vhost {
-    name: Arc<str>,
-    settings: VhostSettings,
-    policies: policy::Policies,
-    exchanges: ExchangeGraph,
-    /// Queues by name: the default exchange. Lookup only.
-    names: HashMap<Box<[u8]>, QueueTarget>,
 }
 
 impl Default for Topology {
@@ -147,17 +123,11 @@ impl Topology {
             members: MemberTable::default(),
             users: UserTable::default(),
             parameters: ParameterTable::default(),
-            next_queue: 1,
+            vhosts: VhostTable::default(),
+            queues: QueueTable::default(),
+            deleted: DeletedQueues::default(),
+            scheduling: Scheduling::default(),
             mqtt: MqttState::default(),
-            scheduling: scheduling::Scheduling::default(),
-            vhosts: BTreeMap::new(),
-            accounts: BTreeMap::new(),
-            queues: queue::table::QueueTable::default(),
-            deleted: queue::deleted::DeletedQueues::default(),
-            parts_version: 0,
-            policies_version: 0,
-            settings_changes: queue::settings::RecentChanges::default(),
-            access_version: 0,
         }
     }
 
@@ -179,99 +149,94 @@ impl Topology {
         &self.parameters
     }
 
+    /// The vhosts, with their exchanges and policies.
+    #[must_use]
+    pub fn vhost_table(&self) -> &VhostTable {
+        &self.vhosts
+    }
+
+    /// The records of all queues.
+    #[must_use]
+    pub fn queue_table(&self) -> &QueueTable {
+        &self.queues
+    }
+
+    /// The deleted queues that may still have dead letters.
+    #[must_use]
+    pub fn deleted_queues(&self) -> &DeletedQueues {
+        &self.deleted
+    }
+
+    /// The unavailable broker sets and the pinned queues.
+    #[must_use]
+    pub fn scheduling(&self) -> &Scheduling {
+        &self.scheduling
+    }
+
+    /// Returns the state of MQTT.
+    #[must_use]
+    pub fn mqtt(&self) -> &MqttState {
+        &self.mqtt
+    }
+
+    /// The cluster's feature level, which all members support.
+    #[must_use]
+    pub fn level(&self) -> ClusterLevel {
+        self.level
+    }
+
+    /// Routes messages by the current bindings.
+    #[must_use]
+    pub fn router(&self) -> Router<'_> {
+        Router::new(self.level, &self.vhosts, &self.queues)
+    }
+
+    /// Lists and looks up bindings.
+    #[must_use]
+    pub fn bindings(&self) -> BindingList<'_> {
+        BindingList::new(&self.vhosts, &self.queues)
+    }
+
+    /// Checks what a user may do.
+    #[must_use]
+    pub fn access<'u>(&self, user: &'u Principal) -> UserAccess<'_, 'u> {
+        UserAccess::new(self, user)
+    }
+
     /// Increases when the effective policies of existing queues may have changed. Not stored in snapshots.
     #[must_use]
     pub fn policies_version(&self) -> u64 {
-        self.policies_version
+        self.version.policies()
     }
 
     /// Increases when a user or a vhost is deleted. Not stored in snapshots.
     #[must_use]
     pub fn access_version(&self) -> u64 {
-        self.access_version
+        self.version.access()
     }
 
     /// Increases with every change. Anything cached at another version may be stale.
     #[must_use]
     pub fn version(&self) -> u64 {
-        self.version.0
+        self.version.all()
     }
 
     /// Increases whenever an existing queue's partitions change. Not stored in snapshots.
     #[must_use]
     pub fn parts_version(&self) -> u64 {
-        self.parts_version
+        self.version.parts()
     }
 
     /// Raises the versions that snapshots do not store above those of the topology that this one replaces. A task that compares such a
     /// version with its last value then sees a change. That is necessary, because the skipped entries may have changed the topology.
     pub fn continue_versions_of(&mut self, replaced: &Self) {
-        self.parts_version = replaced.parts_version + 1;
-        self.policies_version = replaced.policies_version + 1;
-        self.access_version = replaced.access_version + 1;
-    }
-
-    /// Number of queues with a partition in a broker set.
-    #[must_use]
-    pub fn queues_in(&self, set: SetId) -> u64 {
-        self.queues.partitions_in(set)
-    }
-
-    /// Whether publishers to a queue must wait, because it is being switched to another broker set.
-    #[must_use]
-    pub fn is_switching(&self, queue: QueueId) -> bool {
-        self.queues.is_moving(queue)
-            && self
-                .queue_by_id(queue)
-                .is_some_and(|record| record.incoming().is_some())
-    }
-
-    /// Queues with a draining or incoming partition.
-    pub fn draining(&self) -> impl Iterator<Item = &QueueRecord> {
-        self.queues.moving().filter_map(|id| self.queue_by_id(id))
-    }
-
-    /// The broker sets that accept a queue's messages, if there are several.
-    #[must_use]
-    pub fn spread(&self, queue: QueueId) -> Option<&[SetId]> {
-        self.queues.spread(queue)
-    }
-
-    /// Whether any of these queues deduplicates publishes.
-    #[must_use]
-    pub fn any_deduplicates(&self, targets: &[QueueTarget]) -> bool {
-        self.queues
-            .any_has(queue::table::QueueFeature::Deduplication, targets)
-    }
-
-    /// Whether a queue has more than one partition, because it is spread or moving.
-    #[must_use]
-    pub fn has_parts(&self, queue: QueueId) -> bool {
-        self.spread(queue).is_some() || self.queues.is_moving(queue)
-    }
-
-    /// The queues that have more than one partition.
-    pub fn partitioned(&self) -> impl Iterator<Item = &QueueRecord> {
-        self.queues
-            .partitioned()
-            .filter_map(|id| self.queue_by_id(id))
+        self.version.continue_after(&replaced.version);
     }
 
     /// Whether the vhost exists.
     #[must_use]
     pub fn has_vhost(&self, vhost: &str) -> bool {
-        self.vhosts.contains_key(vhost)
-    }
-
-    /// Vhost names in byte order.
-    pub fn vhosts(&self) -> impl Iterator<Item = &str> {
-        self.vhosts.keys().map(String::as_str)
-    }
-
-    /// Queues in all vhosts.
-    #[must_use]
-    pub fn queue_count(&self) -> u64 {
-        self.queues.len() as u64
+        self.vhosts.get(vhost).is_some()
     }
 
     /// A queue by name.
@@ -283,59 +248,25 @@ impl Topology {
     /// Like [`Self::queue`], for callers that keep the current record.
     #[must_use]
     pub fn shared_queue(&self, vhost: &str, name: &str) -> Option<&Arc<QueueRecord>> {
-        let target = self.vhosts.get(vhost)?.names.get(name.as_bytes())?;
-        self.queues.get(&target.queue)
+        let target = self.vhosts.get(vhost)?.queue_named(name.as_bytes())?;
+        self.queues.shared(target.queue)
     }
 
     /// A queue by id.
     #[must_use]
     pub fn queue_by_id(&self, id: QueueId) -> Option<&QueueRecord> {
-        self.queues.get(&id).map(Arc::as_ref)
+        self.queues.get(id)
     }
 
     /// An exchange by name.
     #[must_use]
     pub fn exchange(&self, vhost: &str, name: &str) -> Option<&Exchange> {
-        let state = self.vhosts.get(vhost)?.exchanges.get(name)?;
-        Some(state.record())
-    }
-
-    /// Number of exchanges in all vhosts, including the predeclared ones.
-    #[must_use]
-    pub fn exchange_count(&self) -> u64 {
-        let all = self.vhosts.values();
-        all.map(|vhost| vhost.exchanges.len() as u64).sum()
+        self.vhosts.exchange(vhost, name)
     }
 
     /// All queues, by id.
     pub fn queues(&self) -> impl Iterator<Item = &QueueRecord> {
-        self.queues.values().map(Arc::as_ref)
-    }
-
-    /// All exchanges, by vhost and name.
-    pub fn exchanges(&self) -> impl Iterator<Item = &Exchange> {
-        let states = self
-            .vhosts
-            .values()
-            .flat_map(|vhost| vhost.exchanges.iter());
-        states.map(ExchangeState::record)
-    }
-
-    /// All bindings: those of the default exchange first (one per queue), then by vhost and source.
-    pub fn bindings(&self) -> impl Iterator<Item = BindingRef<'_>> {
-        let implicit = self.queues.values().map(|queue| BindingRef {
-            vhost: &queue.vhost,
-            source: "",
-            to_queue: true,
-            destination: &queue.name,
-            routing_key: &queue.name,
-            arguments: None,
-        });
-        let states = self
-            .vhosts
-            .values()
-            .flat_map(|vhost| vhost.exchanges.iter());
-        implicit.chain(states.flat_map(move |state| self.bindings_in(state)))
+        self.queues.all()
     }
 
     /// queue.declare passive, and every other use of a queue by name.
@@ -391,23 +322,15 @@ impl Topology {
         }
     }
 
-    pub(crate) fn vhost(&self, vhost: &str) -> Option<&Vhost> {
-        self.vhosts.get(vhost)
-    }
-
-    pub fn queue_target(&self, queue: QueueId) -> Option<QueueTarget> {
-        self.queues.target(queue)
-    }
-
-    fn bump_version(&mut self) {
-        self.version.bump();
-    }
-}
-
-impl Vhost {
-    /// The queue of this name.
-    pub(crate) fn queue_named(&self, name: &[u8]) -> Option<QueueTarget> {
-        self.names.get(name).copied()
+    /// Returns whether clients go on without the partition of `queue` in `set`: that set is unavailable, and another partition is not.
+    #[must_use]
+    pub fn skips_part(&self, queue: QueueId, set: SetId) -> bool {
+        let has_other = |record: &QueueRecord| {
+            record
+                .sets()
+                .any(|set| !self.scheduling.is_unavailable(set))
+        };
+        self.scheduling.is_unavailable(set) && self.queue_by_id(queue).is_none_or(has_other)
     }
 }
 

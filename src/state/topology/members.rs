@@ -14,6 +14,7 @@ use bytes::BufMut;
 
 use super::command::{CodecError, Removed, TopologyReply};
 use super::{RetireSet, Runners, Topology};
+use crate::Exchange;
 use crate::legacy::TopologyRule;
 use crate::members::layout::NodeProfile;
 use crate::queue::parts::{get_parts, put_parts};
@@ -93,24 +94,18 @@ impl Formation {
 }
 
 impl Topology {
-    /// The cluster's feature level, which all members support.
-    #[must_use]
-    pub fn level(&self) -> ClusterLevel {
-        self.level
-    }
-
     pub(super) fn remove_node(&mut self, node: NodeId) -> Result<TopologyReply, BrokerError> {
         let was_member = self.members.remove_node(node)?;
         let removed = self.close_node(node, u64::MAX);
         if was_member {
-            self.bump_version();
+            self.version.bump();
         }
         Ok(TopologyReply::Removed(removed))
     }
 
     /// Deletes the queues owned by the incarnations of `node` up to `incarnation`, and below feature level 7 their non-durable exchanges.
     pub(super) fn close_node(&mut self, node: NodeId, incarnation: u64) -> Removed {
-        self.release_mqtt_sessions(Some(node), incarnation);
+        self.mqtt.release_sessions(Some(node), incarnation);
         let mut removed = Removed::default();
         let is_owned = |queue: &QueueRecord| {
             queue.node == node && queue.incarnation <= incarnation && queue.is_local()
@@ -124,13 +119,11 @@ impl Topology {
         if self.follows(TopologyRule::ExchangesOutliveTheirNode) {
             return removed;
         }
-        for vhost in self.vhosts.values_mut() {
-            let owned = vhost.exchanges.names_where(|exchange| {
-                !exchange.durable && exchange.node == node && exchange.incarnation <= incarnation
-            });
-            for name in owned {
-                vhost.exchanges.remove(&name, &mut removed.exchanges);
-            }
+        let is_owned = |exchange: &Exchange| {
+            !exchange.durable && exchange.node == node && exchange.incarnation <= incarnation
+        };
+        for vhost in self.vhosts.all_mut() {
+            vhost.remove_exchanges_where(is_owned, &mut removed);
         }
         removed
     }

@@ -1,8 +1,8 @@
 //! The parameters in which a migration keeps its state. The management API neither lists nor changes them.
 
-use super::Topology;
 use super::route::QueueTarget;
 use super::table::{lookup, text};
+use super::{ParameterTable, Topology};
 use crate::queue::record::QueueRecord;
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::{long_string, table};
@@ -54,22 +54,17 @@ impl PublishHold {
     }
 }
 
-impl Topology {
+impl ParameterTable {
     /// Returns whether any queue has a [`PublishHold`].
     #[must_use]
     pub fn has_publish_holds(&self) -> bool {
-        self.parameters
-            .parameters_of(MIGRATION_HOLDS)
-            .next()
-            .is_some()
+        self.parameters_of(MIGRATION_HOLDS).next().is_some()
     }
 
     /// Returns the hold on a queue's publishes.
     #[must_use]
     pub fn publish_hold(&self, vhost: &str, queue: &str) -> Option<PublishHold> {
-        let AMQPValue::FieldTable(hold) =
-            self.parameters.parameter(MIGRATION_HOLDS, vhost, queue)?
-        else {
+        let AMQPValue::FieldTable(hold) = self.parameter(MIGRATION_HOLDS, vhost, queue)? else {
             return None;
         };
         Some(PublishHold {
@@ -77,17 +72,9 @@ impl Topology {
             blocks: lookup(hold, "blocks") == Some(&AMQPValue::Boolean(true)),
         })
     }
+}
 
-    /// Returns the queue whose settings apply to the messages in `queue`. For a holding queue that is the held queue, if it still exists.
-    #[must_use]
-    pub fn governing_queue(&self, queue: QueueId) -> Option<&QueueRecord> {
-        let record = self.queue_by_id(queue)?;
-        record
-            .held_queue()
-            .and_then(|held| self.queue_by_id(held))
-            .or(Some(record))
-    }
-
+impl Topology {
     /// Replaces each held queue among `targets` with its holding queue. Returns whether the publisher must wait instead.
     pub fn apply_publish_holds(&self, targets: &mut [QueueTarget]) -> bool {
         let mut blocks = false;
@@ -95,12 +82,12 @@ impl Topology {
             let Some(queue) = self.queue_by_id(target.queue) else {
                 continue;
             };
-            if let Some(hold) = self.publish_hold(&queue.vhost, &queue.name)
+            if let Some(hold) = self.parameters.publish_hold(&queue.vhost, &queue.name)
                 && let Some(holding) = self
                     .queue(&queue.vhost, &hold.holding_queue)
                     // The hold may be that of an earlier queue with the same name.
                     .filter(|holding| holding.held_queue() == Some(queue.id))
-                    .and_then(|holding| self.queue_target(holding.id))
+                    .and_then(|holding| self.queues.target(holding.id))
             {
                 blocks |= hold.blocks;
                 *target = holding;

@@ -139,6 +139,16 @@ impl ParameterTable {
         self.runners = Runners::decode(reader)?;
         Ok(())
     }
+
+    /// The global parameter that names the cluster.
+    pub const CLUSTER_NAME: &'static str = "cluster_name";
+
+    /// The cluster's name, if it was set.
+    #[must_use]
+    pub fn cluster_name(&self) -> Option<String> {
+        let name = crate::table::text(self.global(Self::CLUSTER_NAME)?)?;
+        Some(String::from_utf8_lossy(name).into_owned())
+    }
 }
 
 #[cfg(test)]

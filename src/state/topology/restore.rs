@@ -23,7 +23,7 @@ impl Topology {
         let level = ClusterLevel::NEWEST;
         let raise = TopologyCommand::Members(MembersCommand::EnableLevel { level });
         self.apply(Meta { index: 0, now }, raise);
-        self.release_mqtt_sessions(None, u64::MAX);
+        self.mqtt.release_sessions(None, u64::MAX);
         let others: Vec<NodeId> = self.members.nodes().map(|node| node.id).collect();
         self.members.add_node(
             &mut self.version,
@@ -37,7 +37,7 @@ impl Topology {
             self.remove_node(node)?;
         }
         self.members.update_layout();
-        self.bump_version();
+        self.version.bump();
         Ok(founder)
     }
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use bytes::BufMut;
 
-use super::Topology;
 use super::command::{CodecError, TopologyReply};
 use super::table::{integer, lookup, text};
+use super::{MemberTable, QueueTable, Version};
 use crate::queue::record::QueueRecord;
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{QueueId, SetId};
@@ -31,10 +31,11 @@ pub enum FailoverMode {
     Wait,
 }
 
+/// The controller's view of the broker sets, and the choices of operators.
 #[derive(Debug, Default)]
-pub(super) struct Scheduling {
-    pub unavailable: BTreeSet<SetId>,
-    pub pinned: BTreeSet<QueueId>,
+pub struct Scheduling {
+    unavailable: BTreeSet<SetId>,
+    pinned: BTreeSet<QueueId>,
 }
 
 impl SchedulingCommand {
@@ -104,83 +105,88 @@ impl QueueRecord {
     }
 }
 
-impl Topology {
+impl Scheduling {
     /// Returns whether the controller has found that a broker set has no quorum.
     #[must_use]
     pub fn is_unavailable(&self, set: SetId) -> bool {
-        self.scheduling.unavailable.contains(&set)
+        self.unavailable.contains(&set)
     }
 
     /// Returns the broker sets that have no quorum, in the controller's view.
     #[must_use]
     pub fn unavailable_sets(&self) -> &BTreeSet<SetId> {
-        &self.scheduling.unavailable
-    }
-
-    /// Returns whether clients go on without the partition of `queue` in `set`: that set is unavailable, and another partition is not.
-    #[must_use]
-    pub fn skips_part(&self, queue: QueueId, set: SetId) -> bool {
-        let has_other = |record: &QueueRecord| record.sets().any(|set| !self.is_unavailable(set));
-        self.is_unavailable(set) && self.queue_by_id(queue).is_none_or(has_other)
+        &self.unavailable
     }
 
     /// Returns whether an operator has placed the queue.
     #[must_use]
     pub fn is_pinned(&self, queue: QueueId) -> bool {
-        self.scheduling.pinned.contains(&queue)
+        self.pinned.contains(&queue)
     }
 
-    /// Returns the queues that an operator has placed.
-    pub fn pinned_queues(&self) -> impl Iterator<Item = &QueueRecord> {
-        let pinned = self.scheduling.pinned.iter();
-        pinned.filter_map(|id| self.queue_by_id(*id))
-    }
-
-    pub(super) fn change_scheduling(&mut self, command: SchedulingCommand) -> TopologyReply {
+    pub(super) fn change(
+        &mut self,
+        version: &mut Version,
+        members: &MemberTable,
+        queues: &QueueTable,
+        command: SchedulingCommand,
+    ) -> TopologyReply {
         let changed = match command {
             SchedulingCommand::MarkUnavailable { set, unavailable } => {
-                let unavailable = unavailable && self.members.set(set).is_some();
-                let changed = set_membership(&mut self.scheduling.unavailable, set, unavailable);
-                // Consumers attach to the partitions that they skipped.
-                self.parts_version += u64::from(changed);
+                let unavailable = unavailable && members.set(set).is_some();
+                let changed = set_membership(&mut self.unavailable, set, unavailable);
+                if changed {
+                    // Consumers attach to the partitions that they skipped.
+                    version.bump_parts();
+                }
                 changed
             }
             SchedulingCommand::Pin { queue, pinned } => {
-                let pinned = pinned && self.queues.contains_key(&queue);
-                set_membership(&mut self.scheduling.pinned, queue, pinned)
+                let pinned = pinned && queues.get(queue).is_some();
+                set_membership(&mut self.pinned, queue, pinned)
             }
         };
         if changed {
-            self.bump_version();
+            version.bump();
         }
         TopologyReply::Done
     }
 
     /// Pins the queues that an operator spread below feature level 6, so that the controller does not gather them.
-    pub(super) fn pin_spread_queues(&mut self) {
-        let spread = self.queues.values();
-        let spread = spread.filter(|queue| queue.active_sets().count() > queue.max_parts());
-        self.scheduling.pinned.extend(spread.map(|queue| queue.id));
+    pub(super) fn pin_spread_queues(&mut self, queues: &QueueTable) {
+        let spread = queues
+            .all()
+            .filter(|queue| queue.active_sets().count() > queue.max_parts());
+        self.pinned.extend(spread.map(|queue| queue.id));
     }
 
-    pub(super) fn put_scheduling(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.scheduling.unavailable.len() as u64);
-        for set in &self.scheduling.unavailable {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_varint(self.unavailable.len() as u64);
+        for set in &self.unavailable {
             out.put_varint(u64::from(set.0));
         }
-        out.put_varint(self.scheduling.pinned.len() as u64);
-        for queue in &self.scheduling.pinned {
+        out.put_varint(self.pinned.len() as u64);
+        for queue in &self.pinned {
             out.put_varint(queue.0);
         }
     }
 
-    pub(super) fn get_scheduling(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
+    pub(super) fn decode(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
         for _ in 0..reader.varint()? {
-            self.scheduling.unavailable.insert(get_set(reader)?);
+            self.unavailable.insert(get_set(reader)?);
         }
         for _ in 0..reader.varint()? {
-            self.scheduling.pinned.insert(QueueId(reader.varint()?));
+            self.pinned.insert(QueueId(reader.varint()?));
         }
         Ok(())
+    }
+
+    /// Returns the queues that an operator has placed.
+    pub fn pinned(&self) -> impl Iterator<Item = QueueId> + '_ {
+        self.pinned.iter().copied()
+    }
+
+    pub(super) fn forget_queue(&mut self, queue: QueueId) {
+        self.pinned.remove(&queue);
     }
 }

@@ -11,25 +11,20 @@
 //!   shovels, the layout of the nodes, the scheduling state, and the state of MQTT if there is any.
 //! - Version 7 is written from feature level 7 on, and has the records of deleted queues before the state of MQTT.
 
-use std::sync::Arc;
-
 use bytes::BufMut;
 
 use super::access::{Permission, Permissions, TopicPermissions, User};
 use super::command::{CodecError, get_texts, put_texts};
 use super::pattern::Pattern;
-use super::policy::{Policy, PolicyScope};
 use super::table::{get_table, put_table};
-use super::{ExchangeState, Target, Topology, Vhost};
+use super::{QueueTable, Topology, Version, Vhost};
 use crate::access::password::Hashing;
-use crate::command::settings::VhostSettings;
+
 use crate::command::settings_codec::{get_int, get_optional, put_int, put_optional};
 use crate::queue::deleted::DeletedQueues;
 use crate::queue::parts::{get_parts, put_parts};
 use crate::queue::record::{DeadLetterTarget, QueueKind, QueueRecord};
 use crate::queue::settings::QueueSettings;
-use crate::queue::traces::traced;
-use crate::vhost::exchange_record::{Exchange, ExchangeKind};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{ClusterLevel, Digest, NodeId, QueueId, SessionId};
 
@@ -58,53 +53,37 @@ impl Topology {
             ClusterLevel::SIXTH => VERSION_WITH_LAYOUT,
             _ => VERSION,
         });
-        out.put_varint(self.version.0);
-        out.put_varint(self.next_queue);
+        out.put_varint(self.version.all());
+        out.put_varint(self.queues.next_id().0);
         self.members.encode(&mut out);
-        out.put_varint(self.vhosts.len() as u64);
-        for vhost in self.vhosts.values() {
-            out.put_blob(vhost.name.as_bytes());
-            vhost.settings.encode(&mut out);
-            put_policies(&mut out, vhost);
-            out.put_varint(vhost.exchanges.len() as u64);
-            for state in vhost.exchanges.iter() {
-                put_exchange(&mut out, state.record());
-            }
-        }
+        out.put_varint(self.vhosts.all().len() as u64);
+        self.vhosts.all().for_each(|vhost| vhost.encode(&mut out));
         out.put_varint(self.users.users().len() as u64);
         for user in self.users.users() {
             put_user(&mut out, user);
         }
-        out.put_varint(self.queues.len() as u64);
-        for queue in self.queues.values() {
+        out.put_varint(self.queues.count());
+        for queue in self.queues.all() {
             put_queue(&mut out, queue);
         }
-        for state in self
-            .vhosts
-            .values()
-            .flat_map(|vhost| vhost.exchanges.iter())
-        {
-            put_bindings(&mut out, state);
-        }
+        self.vhosts
+            .all()
+            .for_each(|vhost| vhost.encode_bindings(&mut out));
         self.parameters.encode(&mut out);
         if !is_first_level {
             out.put_u8(self.level.0);
         }
         if self.level >= ClusterLevel::FOURTH {
             self.users.encode_keys(&mut out);
-            self.put_all_queue_settings(&mut out);
-            out.put_varint(self.accounts.len() as u64);
-            for (account, vhost) in &self.accounts {
-                out.put_varint(*account);
-                out.put_blob(vhost.as_bytes());
-            }
+            self.queues.encode_settings(&mut out);
+            self.vhosts.encode_accounts(&mut out);
         }
         if self.level >= ClusterLevel::SIXTH {
             self.members.layout().encode(&mut out);
-            self.put_pauses(&mut out);
+            self.queues.encode_pauses(&mut out);
             self.members.encode_retirements(&mut out);
             self.parameters.encode_runners(&mut out);
-            self.put_scheduling(&mut out);
+            self.scheduling.encode(&mut out);
             if self.level >= ClusterLevel::SEVENTH {
                 self.deleted.encode(&mut out);
             }
@@ -142,23 +121,11 @@ impl Topology {
         }
         let has_settings = version != VERSION_WITHOUT_SETTINGS;
         let mut topology = Self::new();
-        topology.version.0 = reader.varint()?;
-        topology.next_queue = reader.varint()?;
+        topology.version = Version::restored(reader.varint()?);
+        topology.queues = QueueTable::restored(QueueId(reader.varint()?));
         topology.members = crate::MemberTable::decode(reader)?;
         for _ in 0..reader.varint()? {
-            let name = reader.text()?;
-            let mut vhost = Vhost::bare(&name);
-            if has_settings {
-                vhost.settings = VhostSettings::decode(reader)?;
-                get_policies(reader, &mut vhost)?;
-            } else {
-                vhost.settings.default_queue_type = reader.text()?;
-            }
-            for _ in 0..reader.varint()? {
-                let exchange = get_exchange(reader, vhost.name.clone())?;
-                vhost.exchanges.insert(exchange);
-            }
-            topology.vhosts.insert(name, vhost);
+            topology.vhosts.insert(Vhost::decode(reader, has_settings)?);
         }
         let users = (0..reader.varint()?).map(|_| get_user(reader, has_settings));
         topology.users = users.collect::<Result<_, _>>()?;
@@ -166,7 +133,9 @@ impl Topology {
             let queue = get_queue(reader, &topology)?;
             topology.insert_queue(queue);
         }
-        topology.read_bindings(reader)?;
+        for vhost in topology.vhosts.all_mut() {
+            vhost.decode_bindings(reader, &topology.queues)?;
+        }
         if has_settings {
             topology.parameters = crate::ParameterTable::decode(reader)?;
         }
@@ -175,18 +144,15 @@ impl Topology {
         }
         if version >= VERSION_WITH_KEYS {
             topology.users.decode_keys(reader)?;
-            topology.get_all_queue_settings(reader)?;
-            for _ in 0..reader.varint()? {
-                let account = reader.varint()?;
-                topology.assign_account(&reader.text()?, account);
-            }
+            topology.queues.decode_settings(reader)?;
+            topology.vhosts.decode_accounts(reader)?;
         }
         if version >= VERSION_WITH_LAYOUT {
             topology.members.decode_layout(reader)?;
-            topology.get_pauses(reader)?;
+            topology.queues.decode_pauses(reader)?;
             topology.members.decode_retirements(reader)?;
             topology.parameters.decode_runners(reader)?;
-            topology.get_scheduling(reader)?;
+            topology.scheduling.decode(reader)?;
             if version == VERSION {
                 topology.deleted = DeletedQueues::decode(reader, &topology)?;
             }
@@ -196,113 +162,16 @@ impl Topology {
         topology.match_all_policies();
         Ok(topology)
     }
-
-    fn read_bindings(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
-        let queues = &self.queues;
-        for vhost in self.vhosts.values_mut() {
-            for source in vhost.exchanges.names_where(|_| true) {
-                for _ in 0..reader.varint()? {
-                    let target = match reader.u8()? {
-                        0 => {
-                            let id = QueueId(reader.varint()?);
-                            let queue = queues.get(&id).filter(|queue| queue.vhost == vhost.name);
-                            queue.map(|queue| Target::Queue(queue.id))
-                        }
-                        1 => {
-                            let state = vhost.exchanges.get(&reader.text()?);
-                            state.map(|state| Target::Exchange(state.record().name.clone()))
-                        }
-                        other => return Err(CodecError::UnknownTag(other)),
-                    };
-                    let target = target.ok_or(CodecError::Inconsistent)?;
-                    let key = reader.text()?;
-                    let arguments = get_table(reader)?;
-                    vhost.exchanges.bind(&source, target, key, arguments);
-                }
-            }
-        }
-        Ok(())
-    }
 }
 
-fn put_policies(out: &mut Vec<u8>, vhost: &Vhost) {
-    for scope in [PolicyScope::User, PolicyScope::Operator] {
-        let policies = vhost.policies.in_scope(scope);
-        out.put_varint(policies.len() as u64);
-        for policy in policies.values() {
-            policy.encode(out);
-        }
-    }
-}
-
-fn get_policies(reader: &mut Reader<'_>, vhost: &mut Vhost) -> Result<(), CodecError> {
-    for scope in [PolicyScope::User, PolicyScope::Operator] {
-        for _ in 0..reader.varint()? {
-            let policy = Policy::decode(reader)?;
-            let policies = vhost.policies.in_scope_mut(scope);
-            policies.insert(policy.name.clone(), Arc::new(policy));
-        }
-    }
-    Ok(())
-}
-
-fn put_bindings(out: &mut Vec<u8>, state: &ExchangeState) {
-    out.put_varint(state.bindings().len() as u64);
-    for (target, key, arguments) in state.bindings() {
-        match target {
-            Target::Queue(id) => {
-                out.put_u8(0);
-                out.put_varint(id.0);
-            }
-            Target::Exchange(name) => {
-                out.put_u8(1);
-                out.put_blob(name.as_bytes());
-            }
-        }
-        out.put_blob(key.as_bytes());
-        put_table(out, arguments);
-    }
-}
-
-fn put_exchange(out: &mut Vec<u8>, exchange: &Exchange) {
-    out.put_blob(exchange.name.as_bytes());
-    out.put_blob(exchange.kind.name().as_bytes());
-    out.put_flag(exchange.durable);
-    out.put_flag(exchange.auto_delete);
-    out.put_flag(exchange.internal);
-    put_table(out, &exchange.arguments);
-    put_option(out, exchange.alternate.as_deref());
-    out.put_varint(exchange.node.0);
-    out.put_varint(exchange.incarnation);
-}
-
-fn get_exchange(reader: &mut Reader<'_>, vhost: Arc<str>) -> Result<Exchange, CodecError> {
-    let mut exchange = Exchange {
-        vhost,
-        name: Arc::from(reader.text()?),
-        kind: ExchangeKind::from_name(&reader.text()?).ok_or(CodecError::Inconsistent)?,
-        durable: reader.flag()?,
-        auto_delete: reader.flag()?,
-        internal: reader.flag()?,
-        arguments: get_table(reader)?,
-        alternate: get_option(reader)?,
-        traced: false,
-        effective: None,
-        node: NodeId(reader.varint()?),
-        incarnation: reader.varint()?,
-    };
-    exchange.traced = traced(&exchange.arguments, None);
-    Ok(exchange)
-}
-
-fn put_option(out: &mut Vec<u8>, text: Option<&str>) {
+pub(super) fn put_option(out: &mut Vec<u8>, text: Option<&str>) {
     out.put_flag(text.is_some());
     if let Some(text) = text {
         out.put_blob(text.as_bytes());
     }
 }
 
-fn get_option(reader: &mut Reader<'_>) -> Result<Option<String>, CodecError> {
+pub(super) fn get_option(reader: &mut Reader<'_>) -> Result<Option<String>, CodecError> {
     Ok(if reader.flag()? {
         Some(reader.text()?)
     } else {
@@ -415,12 +284,12 @@ pub(super) fn get_queue(
     } else {
         None
     };
-    if id.0 >= topology.next_queue || parts.is_empty() {
+    if id >= topology.queues.next_id() || parts.is_empty() {
         return Err(CodecError::Inconsistent);
     }
     Ok(QueueRecord {
         id,
-        vhost: vhost.name.clone(),
+        vhost: vhost.name().clone(),
         name,
         durable,
         exclusive: exclusive.then_some(owner),

@@ -150,7 +150,7 @@ pub(super) fn routed(
         random: 0,
     };
     let mut out = Vec::new();
-    topology.route(&input, &mut out).unwrap();
+    topology.router().route(&input, &mut out).unwrap();
     out.iter().map(|target| target.queue.0).collect()
 }
 
@@ -403,7 +403,7 @@ fn removing_the_last_binding_cascades_through_auto_delete_exchanges() {
         .collect();
     assert_eq!(names, ["down", "up"]);
     assert_eq!(removed.queues.len(), 1);
-    assert_eq!(topology.bindings().count(), 0);
+    assert_eq!(topology.bindings().all().count(), 0);
 }
 
 #[test]

@@ -117,10 +117,11 @@ impl ConsumedQueues {
         let has_access = caller.node.topology().read(|topology| {
             self.0.retain(|(_, queue)| {
                 topology
-                    .check_permission(user, vhost, Resource::Queue(queue), Permission::Read)
+                    .access(user)
+                    .check_permission(vhost, Resource::Queue(queue), Permission::Read)
                     .is_err()
             });
-            topology.vhost_access(user, vhost)
+            topology.access(user).allows_vhost(vhost)
         });
         if !has_access {
             let text = format!("access to vhost '{vhost}' refused for user '{user}'");

@@ -190,7 +190,7 @@ impl LetterRouter<'_> {
     /// Handles a dead letter without an intact copy. An operator gets rid of it by deleting its queue.
     fn damaged(&self, set: SetId, record: &QueueRecord, error: &dyn std::fmt::Display) -> Prepared {
         let topology = self.node.topology();
-        if topology.read(|topology| topology.deleted_queue(record.id).is_none()) {
+        if topology.read(|topology| topology.deleted_queues().get(record.id).is_none()) {
             return self.unreadable(set, record, error);
         }
         tracing::error!(%set, queue = record.name, %error, "a damaged dead letter of a deleted queue was dropped");
@@ -238,8 +238,10 @@ impl LetterRouter<'_> {
                     may_cycle(record, reason) || !death_headers.would_cycle(name, reason)
                 })
             });
-            let traces = topology.trace_mode(&record.vhost, exchange, &targets);
-            let groups = topology.group_usage(&targets);
+            let traces = topology
+                .router()
+                .trace_mode(&record.vhost, exchange, &targets);
+            let groups = topology.router().group_usage(&targets);
             choose_partitions(self.node, topology, &mut targets, letter.id);
             Some((found, group_by_set(&targets), traces, groups))
         })

@@ -166,7 +166,8 @@ fn find_route(
         random: rand::random(),
     };
     let mut targets = progress.advance(topology, &input)?;
-    let blocked = topology.has_publish_holds() && topology.apply_publish_holds(&mut targets);
+    let blocked = topology.parameter_table().has_publish_holds()
+        && topology.apply_publish_holds(&mut targets);
     let size = message.body.len();
     let limits = QueueLimits::apply(topology, &mut targets, size);
     // A queue that refuses when it is full gets a publish of its own, so that a retry does not repeat the message in other queues.
@@ -178,8 +179,8 @@ fn find_route(
     };
     let options = options_after_delay(
         &properties,
-        topology.any_deduplicates(&targets),
-        topology.group_usage(&targets),
+        topology.queue_table().any_deduplicates(&targets),
+        topology.router().group_usage(&targets),
     );
     let selector = partition_selector(&options.identity).unwrap_or(letter.id);
     choose_partitions(node, topology, &mut targets, selector);
@@ -189,7 +190,7 @@ fn find_route(
     Some(DueRoute {
         publishes,
         options,
-        traces: topology.trace_mode(vhost, exchange, &targets),
+        traces: topology.router().trace_mode(vhost, exchange, &targets),
         switching: switching_version(topology, targets.iter().map(|to| to.queue)).is_some(),
         blocked,
         too_large: limits.size_error(size).map(|error| error.text),

@@ -63,13 +63,13 @@ impl LetterRoute {
         match &mut self.stage {
             RouteStage::New => {
                 self.stage = RouteStage::Costly;
-                topology.route_within(input, SLICE_STEPS)
+                topology.router().route_within(input, SLICE_STEPS)
             }
             RouteStage::Sliced(begun_with, route) if *begun_with == summary() => {
-                topology.route_slice(input, route, SLICE_STEPS)
+                topology.router().route_slice(input, route, SLICE_STEPS)
             }
             RouteStage::Costly | RouteStage::Sliced(..) => {
-                let route = Box::new(topology.begin_sliced_route(input.vhost));
+                let route = Box::new(topology.router().begin_sliced_route(input.vhost));
                 self.stage = RouteStage::Sliced(summary(), route);
                 None
             }
@@ -173,7 +173,7 @@ mod test {
         while let Some((message @ (vhost, queue, name), mut route)) = routes.pop() {
             // Each message takes two slices.
             if !served.contains(&name) {
-                let sliced = Box::new(topology.begin_sliced_route(vhost));
+                let sliced = Box::new(topology.router().begin_sliced_route(vhost));
                 route.stage = RouteStage::Sliced(InputSummary::default(), sliced);
                 routes.push(&vhost.into(), QueueId(queue), message, route);
             }

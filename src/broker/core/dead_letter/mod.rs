@@ -258,11 +258,14 @@ impl Worker {
     async fn send(&mut self, set: SetId, letter: DeadLetter, mut route: LetterRoute) {
         let key = (set, letter.queue, letter.id);
         let (record, retains) = self.node.topology().read(|topology| {
-            match topology.governing_queue(letter.queue) {
+            match topology.queue_table().governing_queue(letter.queue) {
                 Some(record) => (Some(record.clone()), retains(record)),
                 // Nobody could purge the dead letters of a deleted queue, so they do not wait for a missing or full target.
                 None => {
-                    let deleted = topology.deleted_source(letter.queue, set, letter.expired_at);
+                    let deleted =
+                        topology
+                            .deleted_queues()
+                            .source_of(letter.queue, set, letter.expired_at);
                     (deleted.cloned(), false)
                 }
             }

@@ -33,7 +33,7 @@ impl Caller {
     pub(super) async fn create_delayed_queue(&self, exchange: &str) -> Result<(), BrokerError> {
         let is_missing = self.node.topology().read(|topology| {
             let exchange = topology.exchange(&self.vhost, exchange);
-            exchange.is_some_and(|exchange| topology.lacks_delayed_queue(exchange))
+            exchange.is_some_and(|exchange| topology.router().lacks_delayed_queue(exchange))
         });
         if !is_missing {
             return Ok(());
@@ -104,8 +104,9 @@ pub(crate) async fn maintain_delayed_queues(node: Arc<Broker>) {
 /// Creates the missing holding queues, and returns whether it succeeded.
 async fn create_missing(node: &Arc<Broker>) -> bool {
     let missing: Vec<_> = node.topology().read(|topology| {
-        let exchanges = topology.exchanges();
-        let exchanges = exchanges.filter(|exchange| topology.lacks_delayed_queue(exchange));
+        let exchanges = topology.vhost_table().exchanges();
+        let exchanges =
+            exchanges.filter(|exchange| topology.router().lacks_delayed_queue(exchange));
         exchanges.cloned().collect()
     });
     let mut is_complete = true;

@@ -67,7 +67,11 @@ impl Caller {
         queue: &str,
         permission: Permission,
     ) -> Result<Arc<QueueRecord>, BrokerError> {
-        topology.check_permission(&self.user, &self.vhost, Resource::Queue(queue), permission)?;
+        topology.access(&self.user).check_permission(
+            &self.vhost,
+            Resource::Queue(queue),
+            permission,
+        )?;
         let record = topology
             .shared_queue(&self.vhost, queue)
             .ok_or_else(|| no_queue(queue, &self.vhost))?;
@@ -87,7 +91,9 @@ impl Caller {
             let record = self
                 .authorized(|topology| {
                     let (vhost, queue) = (&self.vhost, &request.queue);
-                    topology.check_any_permission(&self.user, vhost, Resource::Queue(queue))?;
+                    topology
+                        .access(&self.user)
+                        .check_any_permission(vhost, Resource::Queue(queue))?;
                     topology
                         .check_queue_passive(vhost, queue, self.session)
                         .cloned()
@@ -170,7 +176,11 @@ impl Caller {
         };
         self.authorized(|topology| {
             let resource = Resource::Queue(&name);
-            topology.check_permission(&self.user, &self.vhost, resource, Permission::Configure)?;
+            topology.access(&self.user).check_permission(
+                &self.vhost,
+                resource,
+                Permission::Configure,
+            )?;
             let limit = self.node.options.objects.queues;
             match limit.filter(|_| topology.queue(&self.vhost, &name).is_none()) {
                 Some(limit) if topology.has_reached_queue_limit(None, limit.into()) => {
@@ -210,7 +220,9 @@ impl Caller {
         };
         self.node.stats.queues_declared.inc();
         let existing = self.authorized(|topology| {
-            let existing = topology.authorize_queue_declaration(&self.user, &declare);
+            let existing = topology
+                .access(&self.user)
+                .authorize_queue_declaration(&declare);
             existing.map(Option::<&QueueRecord>::cloned)
         });
         if let Some(record) = existing.await? {

@@ -24,7 +24,8 @@ impl Caller {
             self.authorized(|t| {
                 let name = &request.exchange;
                 if !name.is_empty() {
-                    t.check_any_permission(&self.user, &self.vhost, Resource::Exchange(name))?;
+                    t.access(&self.user)
+                        .check_any_permission(&self.vhost, Resource::Exchange(name))?;
                 }
                 t.check_exchange_passive(&self.vhost, name).map(drop)
             })
@@ -33,12 +34,12 @@ impl Caller {
         }
         self.authorized(|t| {
             let (name, limit) = (&request.exchange, self.node.options.objects.exchanges);
-            t.check_declare_exchange(&self.user, &self.vhost, &request.kind, name)?;
+            t.access(&self.user).check_declare_exchange( &self.vhost, &request.kind, name)?;
             if request.kind == "x-delayed-message" {
                 let queue_limit = self.node.options.objects.queues.map(u64::from);
                 t.check_room_for_delayed_exchange(&self.vhost, name, queue_limit)?;
             }
-            match limit.filter(|limit| t.exchange_count() >= u64::from(*limit)) {
+            match limit.filter(|limit| t.vhost_table().exchange_count() >= u64::from(*limit)) {
                 Some(limit) if t.check_exchange_passive(&self.vhost, name).is_err() => {
                     let text = format!(
                         "cannot declare exchange '{name}' in vhost '{}': exchange limit of {limit} is reached",
@@ -64,7 +65,10 @@ impl Caller {
             incarnation: pipe.incarnation,
         };
         if self
-            .authorized(|t| t.authorize_exchange_declaration(&self.user, &declare))
+            .authorized(|t| {
+                t.access(&self.user)
+                    .authorize_exchange_declaration(&declare)
+            })
             .await?
         {
             return Ok(ChannelAnswer::Done);
@@ -80,8 +84,11 @@ impl Caller {
         name: String,
         if_unused: bool,
     ) -> Result<ChannelAnswer, BrokerError> {
-        self.authorized(|t| t.check_delete_exchange(&self.user, &self.vhost, &name))
-            .await?;
+        self.authorized(|t| {
+            t.access(&self.user)
+                .check_delete_exchange(&self.vhost, &name)
+        })
+        .await?;
         let vhost = self.vhost.to_string();
         self.change_topology(TopologyCommand::DeleteExchange {
             vhost,

@@ -38,7 +38,7 @@ impl Caller {
             let source = topology.exchange(&self.vhost, &binding.source);
             let has_history =
                 source.is_some_and(|source| source.kind == ExchangeKind::RecentHistory);
-            has_history && !topology.is_bound(&binding)
+            has_history && !topology.bindings().contains(&binding)
         });
         let (source, destination) = (binding.source.clone(), binding.destination.clone());
         self.change_topology(TopologyCommand::Bind(binding)).await?;
@@ -132,7 +132,7 @@ impl Caller {
             arguments: request.arguments,
             session: self.session,
         };
-        self.authorized(|t| t.check_bind(&self.user, &command))
+        self.authorized(|t| t.access(&self.user).check_bind(&command))
             .await?;
         self.change_binding(command, bind).await?;
         Ok(ChannelAnswer::Done)

@@ -210,7 +210,7 @@ impl DirectClient {
             session: self.0.session,
         };
         let topology = self.0.node.cluster.topology();
-        topology.read(|topology| topology.check_bind(&self.0.user, &command))?;
+        topology.read(|topology| topology.access(&self.0.user).check_bind(&command))?;
         self.0.change_binding(command, bind).await
     }
 

@@ -32,7 +32,9 @@ impl DirectClient {
             dead_letter_queue.map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
         let id = caller.node.cluster.topology().read(|topology| {
             let check = |queue: &str, permission| {
-                topology.check_permission(user, vhost, Resource::Queue(queue), permission)
+                topology
+                    .access(user)
+                    .check_permission(vhost, Resource::Queue(queue), permission)
             };
             check(queue, Permission::Configure)?;
             if let Some(other) = &dead_letter_queue {

@@ -320,7 +320,7 @@ impl WithheldRetry {
                 .queue_by_id(queue)
                 .into_iter()
                 .flat_map(QueueRecord::sets);
-            sets.any(|set| topology.is_unavailable(set))
+            sets.any(|set| topology.scheduling().is_unavailable(set))
         });
         if has_failed_over {
             return false;

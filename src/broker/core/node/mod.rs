@@ -337,7 +337,11 @@ impl Broker {
         let configured = || self.options.cluster_name.clone();
         self.cluster.topology().read(|topology| {
             let first = || Some(topology.members().nodes().next()?.name.clone());
-            let name = topology.cluster_name().or_else(configured).or_else(first);
+            let name = topology
+                .parameter_table()
+                .cluster_name()
+                .or_else(configured)
+                .or_else(first);
             name.unwrap_or_else(|| self.options.name.clone())
         })
     }

@@ -34,7 +34,10 @@ pub async fn trace_queue_moves(node: Arc<Broker>) {
         let version = topology.parts_version();
         if last_version.replace(version) != Some(version) {
             let draining: Vec<QueueRecord> = topology.read(|topology| {
-                let records = topology.draining().filter(|record| record.is_traced());
+                let records = topology
+                    .queue_table()
+                    .draining()
+                    .filter(|record| record.is_traced());
                 records.cloned().collect()
             });
             moving.retain(|queue, _| draining.iter().any(|record| record.id == *queue));

@@ -173,7 +173,8 @@ pub(crate) fn receipt_command(
             };
             let queue = Resource::Queue(&record.name);
             topology
-                .check_permission(user, &record.vhost, queue, Permission::Read)
+                .access(user)
+                .check_permission(&record.vhost, queue, Permission::Read)
                 .map(|()| true)
         })?;
     let command = Command::SettleByReceipt {

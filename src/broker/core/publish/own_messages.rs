@@ -34,7 +34,10 @@ pub(crate) fn choose_partitions(
 /// Routes an unconfirmed copy of a message, or an event. If its exchange does not exist, it has no targets.
 pub(crate) fn route_copy(topology: &Topology, input: &RouteInput<'_>) -> Vec<QueueTarget> {
     // One key costs no more than the size of the bindings allows, so it is routed at once.
-    topology.route_within(input, usize::MAX).unwrap_or_default()
+    topology
+        .router()
+        .route_within(input, usize::MAX)
+        .unwrap_or_default()
 }
 
 impl ClientContext {

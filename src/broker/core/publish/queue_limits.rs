@@ -29,7 +29,7 @@ impl QueueLimits {
     pub fn apply(topology: &Topology, targets: &mut Vec<QueueTarget>, size: usize) -> Self {
         let mut limits = Self::default();
         targets.retain(|target| {
-            let Some(queue) = topology.governing_queue(target.queue) else {
+            let Some(queue) = topology.queue_table().governing_queue(target.queue) else {
                 return true;
             };
             if let Some(size_max) = number_setting(queue, "max-message-size") {

@@ -105,7 +105,7 @@ impl Route {
         let mut partitioned = Vec::new();
         let mut switching = None;
         topology.read(|topology| {
-            targets.extend(queues.filter_map(|queue| topology.queue_target(queue)));
+            targets.extend(queues.filter_map(|queue| topology.queue_table().target(queue)));
             let is_held = !self.held.is_empty() && topology.apply_publish_holds(&mut targets);
             switching = switching_version(topology, targets.iter().map(|to| to.queue))
                 .or(is_held.then(|| topology.version()));
@@ -192,7 +192,7 @@ pub(crate) fn switching_version(
     mut queues: impl Iterator<Item = QueueId>,
 ) -> Option<u64> {
     queues
-        .any(|queue| topology.is_switching(queue))
+        .any(|queue| topology.queue_table().is_switching(queue))
         .then(|| topology.version())
 }
 
@@ -247,7 +247,7 @@ pub(crate) fn extract_partitioned(
 ) -> Vec<(QueueId, Vec<SetId>)> {
     let mut partitioned = Vec::new();
     targets.retain(|target| {
-        let parts = topology.spread(target.queue);
+        let parts = topology.queue_table().spread(target.queue);
         partitioned.extend(parts.map(|parts| (target.queue, parts.to_vec())));
         parts.is_none()
     });
@@ -371,23 +371,20 @@ impl RouteCache {
         let result = topology.read(|topology| {
             if self.checks_queues {
                 let queue = String::from_utf8_lossy(publish.routing_key);
-                topology.check_permission(
-                    publish.user,
+                topology.access(publish.user).check_permission(
                     publish.vhost,
                     Resource::Queue(&queue),
                     Permission::Write,
                 )?;
             } else if !allowed {
-                topology.check_permission(
-                    publish.user,
+                topology.access(publish.user).check_permission(
                     publish.vhost,
                     Resource::Exchange(&name),
                     Permission::Write,
                 )?;
                 topology.check_publish(publish.vhost, publish.exchange)?;
             }
-            topology.check_topic(
-                publish.user,
+            topology.access(publish.user).check_topic(
                 publish.vhost,
                 &name,
                 Permission::Write,
@@ -401,30 +398,32 @@ impl RouteCache {
                 random: self.random,
             };
             let routed = match is_delayed {
-                true => topology.route_delayed(&input, &mut self.targets),
-                false => topology.route(&input, &mut self.targets),
+                true => topology.router().route_delayed(&input, &mut self.targets),
+                false => topology.router().route(&input, &mut self.targets),
             };
-            groups = topology.group_usage(&self.targets);
+            groups = topology.router().group_usage(&self.targets);
             let has_holds = *self
                 .has_holds
-                .get_or_insert_with(|| topology.has_publish_holds());
+                .get_or_insert_with(|| topology.parameter_table().has_publish_holds());
             let is_held = has_holds
                 && !publish.ignores_holds
                 && topology.apply_publish_holds(&mut self.targets);
             limits = QueueLimits::apply(topology, &mut self.targets, publish.size);
             found = self.targets.len();
-            deduplicates = topology.any_deduplicates(&self.targets);
+            deduplicates = topology.queue_table().any_deduplicates(&self.targets);
             if has_holds {
                 let with_owner = |to: &QueueTarget| {
                     Some((to.queue, topology.queue_by_id(to.queue)?.held_queue()?))
                 };
                 held.extend(self.targets.iter().filter_map(with_owner));
             }
-            traces = topology.trace_mode(publish.vhost, &name, &self.targets);
+            traces = topology
+                .router()
+                .trace_mode(publish.vhost, &name, &self.targets);
             switching = switching_version(topology, self.targets.iter().map(|to| to.queue))
                 .or(is_held.then(|| topology.version()));
             partitioned = extract_partitioned(topology, &mut self.targets);
-            has_failover = !topology.unavailable_sets().is_empty();
+            has_failover = !topology.scheduling().unavailable_sets().is_empty();
             routed
         })?;
         if has_failover {

@@ -215,7 +215,7 @@ impl PushService {
         let subscription = Subscription::read(key, &records.0)?;
         let topic = Topic::read(&subscription.topic, &records.1)?;
         let account = self.node.topology().read(|topology| {
-            let settings = topology.vhost_settings(vhost);
+            let settings = topology.vhost_table().settings(vhost);
             settings.and_then(|settings| settings.account)
         });
         let account = format_account(account.unwrap_or_default());

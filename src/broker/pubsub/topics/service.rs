@@ -63,7 +63,9 @@ impl TopicService {
     ) -> Result<(), BrokerError> {
         let exchange = Resource::Exchange(topic);
         self.read(|topology| {
-            topology.check_permission(&self.user, &self.vhost, exchange, permission)
+            topology
+                .access(&self.user)
+                .check_permission(&self.vhost, exchange, permission)
         })
     }
 
@@ -131,7 +133,9 @@ impl TopicService {
     pub fn topic(&self, name: &str) -> Result<Topic, TopicError> {
         let exchange = Resource::Exchange(name);
         let found = self.read(|topology| {
-            topology.check_any_permission(&self.user, &self.vhost, exchange)?;
+            topology
+                .access(&self.user)
+                .check_any_permission(&self.vhost, exchange)?;
             let value = topology
                 .parameter_table()
                 .parameter(TOPICS, &self.vhost, name);
@@ -150,7 +154,8 @@ impl TopicService {
             let visible = all.filter(|(name, _)| {
                 let exchange = Resource::Exchange(name);
                 topology
-                    .check_any_permission(&self.user, &self.vhost, exchange)
+                    .access(&self.user)
+                    .check_any_permission(&self.vhost, exchange)
                     .is_ok()
             });
             visible

@@ -23,7 +23,11 @@ impl TopicService {
         for queue in endpoint.into_iter().chain(&subscription.dead_letter_queue) {
             let exists = self.read(|topology| {
                 let resource = Resource::Queue(queue);
-                topology.check_permission(&self.user, &self.vhost, resource, Permission::Write)?;
+                topology.access(&self.user).check_permission(
+                    &self.vhost,
+                    resource,
+                    Permission::Write,
+                )?;
                 let record = topology.queue(&self.vhost, queue);
                 Ok::<_, BrokerError>(record.is_some_and(|record| record.exclusive.is_none()))
             })?;

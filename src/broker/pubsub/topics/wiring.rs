@@ -235,7 +235,7 @@ fn has_resources(
         return true;
     }
     let is_bound = |(queue, routing_key): QueueBinding| {
-        topology.is_bound(&Bind {
+        topology.bindings().contains(&Bind {
             vhost: vhost.to_owned(),
             source: topic.name.clone(),
             destination: Destination::Queue(queue),
@@ -294,7 +294,9 @@ fn is_orphan(topology: &Topology, queue: &QueueRecord) -> bool {
     if !is_subscription_queue(&queue.name) {
         return false;
     }
-    let bindings = topology.bindings_of(&queue.vhost, Resource::Queue(&queue.name));
+    let bindings = topology
+        .bindings()
+        .of(&queue.vhost, Resource::Queue(&queue.name));
     bindings.iter().any(|binding| {
         let arguments = binding.arguments.map(FieldTable::inner);
         let name = arguments.and_then(|table| as_text(table.get(SUBSCRIPTION_ARGUMENT)?));

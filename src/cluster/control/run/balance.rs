@@ -101,12 +101,15 @@ impl Balancer {
             ..View::default()
         };
         self.cluster.topology().read(|topology| {
-            for set in sets.iter().filter(|set| !topology.is_unavailable(set.id)) {
+            for set in sets
+                .iter()
+                .filter(|set| !topology.scheduling().is_unavailable(set.id))
+            {
                 view.sets
                     .extend(averages.remove(&set.id).map(|average| SetView {
                         id: set.id,
                         replicas: set.members.len(),
-                        queue_count: topology.queues_in(set.id),
+                        queue_count: topology.queue_table().partitions_in(set.id),
                         disk_used: summary.disk_used(&set.members),
                         is_retiring: topology.members().is_retiring(set.id),
                         average,
@@ -127,7 +130,7 @@ impl Balancer {
     ) {
         let busiest = view.sets.iter().flat_map(|set| &set.average.queues);
         let busiest = busiest.filter_map(|load| topology.queue_by_id(load.queue));
-        for record in busiest.chain(topology.partitioned()) {
+        for record in busiest.chain(topology.queue_table().partitioned()) {
             view.queues.extend(self.queue_view(topology, record));
         }
         let must_empty = |set: &SetView| set.is_retiring || set.disk_used == DISK_ALARM;
@@ -152,7 +155,7 @@ impl Balancer {
         topology: &Topology,
         record: &QueueRecord,
     ) -> Option<(QueueId, QueueView)> {
-        if topology.is_pinned(record.id) || record.incoming().is_some() {
+        if topology.scheduling().is_pinned(record.id) || record.incoming().is_some() {
             return None;
         }
         let rules = QueueRules::of(

@@ -39,7 +39,7 @@ pub async fn run(cluster: Arc<Cluster>) {
 async fn finished_queues(cluster: &Cluster, set: SetId, handle: &SetHandle) -> Vec<QueueId> {
     let mut queues: Vec<QueueId> = cluster
         .topology()
-        .read(|topology| topology.deleted_queues_in(set).collect());
+        .read(|topology| topology.deleted_queues().in_set(set).collect());
     if queues.is_empty() {
         return queues;
     }

@@ -136,7 +136,7 @@ impl Mover {
         let handle = self.cluster.set(set).ok_or(MoveError::NoSuchSet(set))?;
         let reply = tokio::select! {
             biased;
-            () = self.cluster.topology().until(|topology| topology.is_unavailable(set)) => None,
+            () = self.cluster.topology().until(|topology| topology.scheduling().is_unavailable(set)) => None,
             reply = tokio::time::timeout(STEP_TIMEOUT, handle.request(command)) => reply.ok().and_then(Result::ok),
         };
         reply.ok_or(MoveError::SetUnavailable(set))
@@ -168,7 +168,7 @@ impl Mover {
         if self
             .cluster
             .topology()
-            .read(|topology| topology.is_unavailable(set))
+            .read(|topology| topology.scheduling().is_unavailable(set))
         {
             return Err(MoveError::SetUnavailable(set));
         }

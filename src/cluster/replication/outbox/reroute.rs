@@ -47,7 +47,8 @@ type OpenSet<'a, 'h> = &'a dyn Fn(SetId) -> Option<&'h SetHandle>;
 impl Reroutes {
     /// Reroutes the publishes in the outboxes of unavailable sets whose queues have failed over.
     pub fn reroute(&self, topology: &SharedTopology, table: &SetTable, open: OpenSet<'_, '_>) {
-        let unavailable = topology.read(|topology| topology.unavailable_sets().clone());
+        let unavailable =
+            topology.read(|topology| topology.scheduling().unavailable_sets().clone());
         if unavailable.is_empty() {
             return;
         }

@@ -203,7 +203,7 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
                 id: set.id,
                 members: voters_from_leader(set.id).unwrap_or_else(|| set.members.clone()),
                 voters_needed: layout.voters_needed(set.id, &storage),
-                queues: topology.queues_in(set.id),
+                queues: topology.queue_table().partitions_in(set.id),
             })
             .collect(),
         level: topology.level(),

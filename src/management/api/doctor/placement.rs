@@ -86,7 +86,7 @@ impl PlacementWatch {
         while let Some(first) = next {
             let mut unmet = Vec::new();
             next = cluster.topology().read(|topology| {
-                let mut queues = topology.queues_from(first);
+                let mut queues = topology.queue_table().starting_at(first);
                 unmet.extend(queues.by_ref().take(CHUNK_SIZE).filter_map(|queue| {
                     let requested = queue.requested_replicas()?;
                     (requested > replicas).then(|| (queue.id, queue.title(), requested))

@@ -65,7 +65,7 @@ impl SchedulingWatch {
         let (version, unavailable) = cluster.topology().read(|topology| {
             (
                 Some(topology.version()),
-                topology.unavailable_sets().clone(),
+                topology.scheduling().unavailable_sets().clone(),
             )
         });
         if last.version != version {
@@ -80,7 +80,7 @@ impl SchedulingWatch {
             let mut next = Some(QueueId(0));
             while let Some(first) = next {
                 next = cluster.topology().read(|topology| {
-                    let mut queues = topology.queues_from(first);
+                    let mut queues = topology.queue_table().starting_at(first);
                     for record in queues.by_ref().take(CHUNK_SIZE) {
                         last.add(cluster, topology, record);
                     }
@@ -137,12 +137,15 @@ impl QueueScan {
 /// Returns the IDs of the queues that have a partition in an unavailable set, and a held partition with a replica on this node.
 pub(super) fn held_queues(cluster: &Cluster) -> Vec<u64> {
     let parts: Vec<(QueueId, SetId)> = cluster.topology().read(|topology| {
-        if topology.unavailable_sets().is_empty() {
+        if topology.scheduling().unavailable_sets().is_empty() {
             return Vec::new();
         }
-        let affected = topology.partitioned();
-        let affected =
-            affected.filter(|record| record.sets().any(|set| topology.is_unavailable(set)));
+        let affected = topology.queue_table().partitioned();
+        let affected = affected.filter(|record| {
+            record
+                .sets()
+                .any(|set| topology.scheduling().is_unavailable(set))
+        });
         let parts = affected.flat_map(|record| record.active_sets().map(|set| (record.id, set)));
         parts.collect()
     });

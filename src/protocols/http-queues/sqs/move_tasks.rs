@@ -72,10 +72,11 @@ impl SqsCall {
         let topology = self.queues.node.topology();
         topology.read(|topology| {
             let source = Resource::Queue(&queue.name);
-            topology.check_permission(&self.user, &queue.vhost, source, Permission::Read)?;
+            topology
+                .access(&self.user)
+                .check_permission(&queue.vhost, source, Permission::Read)?;
             let default_exchange = Resource::Exchange("");
-            topology.check_permission(
-                &self.user,
+            topology.access(&self.user).check_permission(
                 &queue.vhost,
                 default_exchange,
                 Permission::Write,

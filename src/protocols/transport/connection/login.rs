@@ -176,7 +176,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 let failure = match broker.topology().read(|topology| {
                     (
                         topology.has_vhost(vhost),
-                        topology.vhost_access(user, vhost),
+                        topology.access(user).allows_vhost(vhost),
                     )
                 }) {
                     (false, _) => LoginFailure::UnknownVhost,

@@ -5,8 +5,9 @@
 
 use bytes::BufMut;
 
+use crate::VhostSettings;
 use crate::access::password::Hashing;
-use crate::command::settings::{LimitKind, SettingsCommand, VhostSettings};
+use crate::command::settings::{LimitKind, SettingsCommand};
 use crate::command::{CodecError, get_texts, put_texts};
 use crate::pattern::Pattern;
 use crate::policy::{ApplyTo, Policy, PolicyScope};

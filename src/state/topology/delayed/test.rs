@@ -51,12 +51,14 @@ fn routed_with_delay(topology: &Topology, exchange: &str, key: &str) -> Vec<u64>
         random: 0,
     };
     let mut out = Vec::new();
-    topology.route_delayed(&input, &mut out).unwrap();
+    topology.router().route_delayed(&input, &mut out).unwrap();
     out.iter().map(|target| target.queue.0).collect()
 }
 
 fn lacks_queue(topology: &Topology) -> bool {
-    topology.lacks_delayed_queue(topology.exchange("/", "later").unwrap())
+    topology
+        .router()
+        .lacks_delayed_queue(topology.exchange("/", "later").unwrap())
 }
 
 #[test]
@@ -113,7 +115,12 @@ fn holding_queue_can_be_deleted_only_after_its_exchange() {
 fn holding_queues_are_exempt_from_queue_limits() {
     let mut topology = with_delayed_exchange(ClusterLevel::SEVENTH);
     let set_limit = |topology: &mut Topology, limit| {
-        topology.vhosts.get_mut("/").unwrap().settings.max_queues = Some(limit);
+        topology
+            .vhosts
+            .get_mut("/")
+            .unwrap()
+            .settings_mut()
+            .max_queues = Some(limit);
     };
     set_limit(&mut topology, 2);
     open_holding_queue(&mut topology);
@@ -141,7 +148,12 @@ fn holding_queues_of_deleted_exchanges_limit_new_delayed_exchanges() {
     run(&mut topology, delete).unwrap();
     assert!(has_room(&topology, "other", Some(2)));
     assert!(!has_room(&topology, "other", Some(1)));
-    topology.vhosts.get_mut("/").unwrap().settings.max_queues = Some(1);
+    topology
+        .vhosts
+        .get_mut("/")
+        .unwrap()
+        .settings_mut()
+        .max_queues = Some(1);
     assert!(!has_room(&topology, "other", None));
     assert!(has_room(&topology, "later", None));
 }

@@ -79,7 +79,7 @@ impl Topology {
             self.match_all_policies();
         }
         self.assign_missing_accounts();
-        self.bump_version();
+        self.version.bump();
     }
 
     /// Completes a change from the level `before`. The layout must be up to date.
@@ -87,7 +87,7 @@ impl Topology {
         if before < ClusterLevel::SIXTH && self.level >= ClusterLevel::SIXTH {
             // Patterns that needed too many steps match from this level on, as they do on a replica that loads a snapshot.
             self.match_all_policies();
-            self.pin_spread_queues();
+            self.scheduling.pin_spread_queues(&self.queues);
         }
     }
 }

@@ -18,11 +18,16 @@ impl Topology {
             return Vec::new();
         }
         let owned = || {
-            self.exchanges()
+            self.vhosts
+                .exchanges()
                 .filter(|exchange| !exchange.durable && exchange.node == node)
         };
-        let bindings =
-            || owned().flat_map(|one| self.bindings_of(&one.vhost, Resource::Exchange(&one.name)));
+        let bindings = || {
+            owned().flat_map(|one| {
+                self.bindings()
+                    .of(&one.vhost, Resource::Exchange(&one.name))
+            })
+        };
         // An auto-delete exchange goes with its last binding.
         let sources = bindings()
             .filter_map(|binding| self.exchange(binding.vhost, binding.source))
@@ -125,7 +130,7 @@ mod test {
                 for command in [restart].into_iter().chain(after) {
                     topology.apply(meta, command);
                 }
-                let bindings = topology.bindings_from("/", "events");
+                let bindings = topology.bindings().with_source("/", "events");
                 let bindings: Vec<_> = bindings.map(|one| one.routing_key).collect();
                 assert_eq!(bindings, ["a.#"]);
             }

@@ -8,17 +8,15 @@
 //! - The default is fixed once. It follows the core count in a new cluster, and is 1 in a cluster that was upgraded.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::BufMut;
 
-use crate::Topology;
 use crate::command::CodecError;
 use crate::members::{NodeRecord, SetRecord};
 use crate::queue::record::{QueueKind, QueueRecord};
 use crate::table::{integer, lookup};
 use leveret_base::coding::{Reader, Writer};
-use leveret_base::{NodeId, QueueId, SetId};
+use leveret_base::{NodeId, SetId};
 
 /// The number of voters in the topology, if there are enough nodes and the broker sets are no larger. Further nodes are learners.
 pub const TOPOLOGY_VOTERS: usize = 5;
@@ -243,15 +241,6 @@ impl Layout {
             layout.profiles.insert(node, NodeProfile::decode(reader)?);
         }
         Ok(layout)
-    }
-}
-
-impl Topology {
-    /// Returns the queues from this id on, for a scan that must not hold the topology for long.
-    pub fn queues_from(&self, first: QueueId) -> impl Iterator<Item = &QueueRecord> {
-        self.queues
-            .range(first..)
-            .map(|(_, queue)| Arc::as_ref(queue))
     }
 }
 

@@ -56,7 +56,7 @@ impl RetireSet {
 
 impl Topology {
     pub(crate) fn retire_set(&mut self, request: RetireSet) -> Result<TopologyReply, BrokerError> {
-        let contents = if self.queues_in(request.set) > 0 {
+        let contents = if self.queues.partitions_in(request.set) > 0 {
             Some("still has queues")
         } else {
             let deleted = self.deleted.in_set(request.set).next();
@@ -74,7 +74,7 @@ impl Topology {
             sets.extend(
                 self.members
                     .open_sets()
-                    .min_by_key(|set| self.queues_in(*set)),
+                    .min_by_key(|set| self.queues.partitions_in(*set)),
             );
         }
     }

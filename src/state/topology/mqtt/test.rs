@@ -1,8 +1,10 @@
 use super::*;
 use crate::{DeclareQueue, MembersCommand, TopologyCommand};
+use crate::{Topology, TopologyReply};
 use leveret_base::ClusterLevel;
 use leveret_base::SetId;
 use leveret_base::coding::Reader;
+use leveret_base::{ErrorCode, NodeId};
 use leveret_queue::Meta;
 
 const NODE: PipeId = PipeId {

@@ -6,11 +6,11 @@
 //! The queues of MQTT sessions and STOMP subscriptions, and the upstream queues of federation links, are not internal. Operators set
 //! policies on them, as they do in RabbitMQ.
 
+use crate::ParameterTable;
 use crate::delayed::DELAYED_PREFIX;
 use crate::migration::HOLDING_PREFIX;
 use crate::queue::record::{HISTORY_PREFIX, QueueRecord};
-use crate::{Permission, Principal, Resource, Topology};
-use leveret_base::{BrokerError, Digest, ErrorCode};
+use leveret_base::Digest;
 
 /// The parameter component for the subscriptions of topics. Each parameter is named `TOPIC/SUBSCRIPTION`.
 pub const SUBSCRIPTIONS: &str = "topic-subscription";
@@ -54,7 +54,7 @@ impl QueueRecord {
     }
 }
 
-impl Topology {
+impl ParameterTable {
     /// Returns the topic and name of the subscription whose backlog this queue holds.
     #[must_use]
     pub fn subscription_of_queue<'a>(
@@ -65,70 +65,16 @@ impl Topology {
         let key = queue.strip_prefix(QueueRecord::SUBSCRIPTION_PREFIX)?;
         // A shortened name ends with `~` and a digest.
         let prefix = key.rsplit_once('~').map_or(key, |(prefix, _)| prefix);
-        let mut candidates = self
-            .parameters
-            .parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
+        let mut candidates = self.parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
         let (key, _) = candidates.find(|(key, _)| subscription_queue_name(key) == queue)?;
         key.split_once('/')
-    }
-
-    /// Checks the further permission that `permission` on an internal queue needs: one on the resource whose messages the queue stores.
-    /// The broker chose the queue's name, so a permission pattern may match it by accident.
-    pub(crate) fn check_owner_permission(
-        &self,
-        user: &Principal,
-        vhost: &str,
-        queue: &str,
-        permission: Permission,
-    ) -> Result<(), BrokerError> {
-        if !QueueRecord::is_internal_name(queue) {
-            return Ok(());
-        }
-        if let Some((owner, permission)) = self.owner_permission(vhost, queue, permission) {
-            return self.check_permission(user, vhost, owner, permission);
-        }
-        match self
-            .queue(vhost, queue)
-            .filter(|_| !user.is_administrator())
-        {
-            Some(record) => Err(BrokerError::new(
-                ErrorCode::AccessRefused,
-                format!(
-                    "{} holds the messages of a deleted queue or subscription, so only an administrator may use it",
-                    record.title()
-                ),
-            )),
-            None => Ok(()),
-        }
-    }
-
-    fn owner_permission<'a>(
-        &'a self,
-        vhost: &'a str,
-        queue: &'a str,
-        permission: Permission,
-    ) -> Option<(Resource<'a>, Permission)> {
-        if let Some(key) = queue.strip_prefix(QueueRecord::SUBSCRIPTION_PREFIX) {
-            // A shortened name may lack the end of the topic's name.
-            let owner = || self.subscription_of_queue(vhost, queue);
-            let (topic, _) = key.split_once('/').or_else(owner)?;
-            return Some((Resource::Exchange(topic), Permission::Read));
-        }
-        let prefixes = [HISTORY_PREFIX, DELAYED_PREFIX];
-        if let Some(exchange) = prefixes
-            .iter()
-            .find_map(|prefix| queue.strip_prefix(prefix))
-        {
-            return Some((Resource::Exchange(exchange), permission));
-        }
-        let held = self.queue_by_id(self.queue(vhost, queue)?.held_queue()?)?;
-        Some((Resource::Queue(&held.name), permission))
     }
 }
 
 #[cfg(test)]
 mod test {
     use super::*;
+    use crate::{Permission, Principal, Resource};
     use leveret_amqp::{AMQPValue, FieldTable};
     use leveret_base::ClusterLevel;
 
@@ -234,15 +180,19 @@ mod test {
                 format!("subscription:{owner}/mail"),
             ] {
                 let resource = crate::Resource::Queue(&name);
-                let checked =
-                    topology.check_permission(&client, "/", resource, crate::Permission::Read);
+                let checked = topology.access(&client).check_permission(
+                    "/",
+                    resource,
+                    crate::Permission::Read,
+                );
                 assert_eq!(checked.is_ok(), is_allowed, "{name}");
             }
             run(&mut topology, TopologyCommand::DeleteQueue { id }).unwrap();
             let administrator = Principal::internal("guest", vec!["administrator".into()]);
             let may_read = |user| {
                 topology
-                    .check_permission(user, "/", Resource::Queue(&holding), Permission::Read)
+                    .access(user)
+                    .check_permission("/", Resource::Queue(&holding), Permission::Read)
                     .is_ok()
             };
             assert_eq!([&client, &administrator].map(may_read), [false, true]);
@@ -273,8 +223,11 @@ mod test {
                 value: AMQPValue::Void,
             };
             run(&mut topology, TopologyCommand::Settings(subscribe)).unwrap();
-            let checked =
-                topology.check_permission(&client, "/", Resource::Queue(&name), Permission::Read);
+            let checked = topology.access(&client).check_permission(
+                "/",
+                Resource::Queue(&name),
+                Permission::Read,
+            );
             assert_eq!(checked.is_ok(), is_allowed, "{end}");
         }
     }
@@ -285,7 +238,9 @@ mod test {
         let client = crate::Principal::internal("guest", Vec::new());
         for (name, is_allowed) in [("subscription:a/b", false), ("subscription:a", true)] {
             let declare = queue(name, FieldTable::default());
-            let authorized = topology.authorize_queue_declaration(&client, &declare);
+            let authorized = topology
+                .access(&client)
+                .authorize_queue_declaration(&declare);
             assert_eq!(authorized.is_ok(), is_allowed, "{name}");
         }
     }
@@ -297,9 +252,9 @@ mod test {
         declare_all(&mut topology);
         limit_all(&mut topology, PolicyScope::User);
         assert_eq!(limited(&topology), [&INTERNAL[..], &ORDINARY[..]].concat());
-        let version = topology.policies_version;
+        let version = topology.policies_version();
         enable(&mut topology, ClusterLevel::SEVENTH);
         assert_eq!(limited(&topology), ORDINARY);
-        assert_ne!(topology.policies_version, version);
+        assert_ne!(topology.policies_version(), version);
     }
 }

@@ -17,15 +17,12 @@ use crate::queue::arguments::{
 use crate::queue::record::{Part, PartState, QueueKind, QueueRecord, queue_title};
 use crate::queue::settings::QueueSettings;
 use crate::table::{format_value, lookup, text};
-use crate::{
-    Permission, QueueTarget, Resource, Target, Topology, Vhost, locked, no_vhost, precondition,
-    refused,
-};
+use crate::{Topology, Vhost, locked, precondition, refused};
 use leveret_amqp::value::type_name;
 use leveret_amqp::{AMQPValue, FieldTable, LongString, ShortString};
 use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, QueueId, SetId};
 
-const DEAD_LETTER_EXCHANGE: &str = "x-dead-letter-exchange";
+pub(crate) const DEAD_LETTER_EXCHANGE: &str = "x-dead-letter-exchange";
 
 fn check_dead_letter_type(declare: &DeclareQueue) -> Result<(), BrokerError> {
     match lookup(&declare.arguments, DEAD_LETTER_EXCHANGE) {
@@ -45,12 +42,9 @@ impl Topology {
         now: Millis,
         mut declare: DeclareQueue,
     ) -> Result<TopologyReply, BrokerError> {
-        let vhost = self
-            .vhosts
-            .get(&declare.vhost)
-            .ok_or_else(|| no_vhost(&declare.vhost))?;
-        let vhost_name = vhost.name.clone();
-        let type_name = effective_type(&declare, &vhost.settings.default_queue_type);
+        let vhost = self.vhosts.require(&declare.vhost)?;
+        let vhost_name = vhost.name().clone();
+        let type_name = effective_type(&declare, &vhost.settings().default_queue_type);
         let kind = QueueKind::from_name(type_name.as_bytes());
         if let Some(queue) = self.equivalent_queue(&declare)? {
             return Ok(TopologyReply::Queue {
@@ -61,13 +55,14 @@ impl Topology {
         let arguments = with_type(&declare.arguments, &type_name);
         let effective = kind.and_then(|kind| {
             vhost
-                .policies
+                .policies()
                 .effective(self.level, PolicySubject::Queue(kind), &declare.name)
         });
         check_dead_letter_type(&declare)?;
         // Only entries of releases before 0.3.0 name a user. Later ones are authorized before they are proposed.
         if !declare.user.is_empty() {
-            self.check_dead_letter_permissions(&Principal::of_old_entry(&declare.user), &declare)?;
+            self.access(&Principal::of_old_entry(&declare.user))
+                .check_dead_letter_permissions(&declare)?;
         }
         let title = queue_title(&declare.vhost, &declare.name);
         let Some(kind) = kind else {
@@ -89,7 +84,7 @@ impl Topology {
         self.replace_retired(&mut declare.sets);
         let parts = parts_of(&declare);
         let mut record = QueueRecord {
-            id: QueueId(self.next_queue),
+            id: self.queues.allocate_id(),
             vhost: vhost_name,
             name: declare.name,
             durable: declare.durable && !declare.exclusive,
@@ -109,9 +104,9 @@ impl Topology {
             (record.settings.created, record.settings.modified) = (now, now);
         }
         record.set_effective(effective);
-        self.next_queue = self.next_queue.saturating_add(1);
+
         self.insert_queue(record.clone());
-        self.bump_version();
+        self.version.bump();
         Ok(TopologyReply::Queue {
             record: Box::new(record),
             created: true,
@@ -119,13 +114,12 @@ impl Topology {
     }
 
     /// Returns the queue if it exists with an equivalent definition, or `None` if it may be created.
-    fn equivalent_queue(
+    pub(crate) fn equivalent_queue(
         &self,
         declare: &DeclareQueue,
     ) -> Result<Option<&QueueRecord>, BrokerError> {
-        let vhost = self.vhosts.get(&declare.vhost);
-        let vhost = vhost.ok_or_else(|| no_vhost(&declare.vhost))?;
-        let type_name = effective_type(declare, &vhost.settings.default_queue_type);
+        let vhost = self.vhosts.require(&declare.vhost)?;
+        let type_name = effective_type(declare, &vhost.settings().default_queue_type);
         let kind = QueueKind::from_name(type_name.as_bytes());
         if let Some(kind) = kind.filter(|kind| declare.server_named && *kind != QueueKind::Classic)
         {
@@ -150,102 +144,39 @@ impl Topology {
         Ok(Some(queue))
     }
 
-    /// Checks the permissions that a dead-letter exchange needs. As in RabbitMQ, only creating the queue needs them. For a user who lacks
-    /// them, this returns the queue if an equivalent one exists. The declaration must then not be proposed, because the queue could be
-    /// deleted before it is applied.
-    ///
-    /// # Errors
-    /// 403 if a permission is missing or the name is reserved, or the error that the declaration would fail with before that.
-    pub fn authorize_queue_declaration(
-        &self,
-        user: &Principal,
-        declare: &DeclareQueue,
-    ) -> Result<Option<&QueueRecord>, BrokerError> {
-        let allowed = check_not_internal(user, &declare.name);
-        match allowed.and_then(|()| self.check_dead_letter_permissions(user, declare)) {
-            Ok(()) => Ok(None),
-            Err(denied) => self.equivalent_queue(declare)?.ok_or(denied).map(Some),
-        }
-    }
-
-    fn check_dead_letter_permissions(
-        &self,
-        user: &Principal,
-        declare: &DeclareQueue,
-    ) -> Result<(), BrokerError> {
-        let Some(exchange) = lookup(&declare.arguments, DEAD_LETTER_EXCHANGE).and_then(text) else {
-            return Ok(());
-        };
-        let (vhost, exchange) = (&declare.vhost, String::from_utf8_lossy(exchange));
-        self.check_permission(
-            user,
-            vhost,
-            Resource::Queue(&declare.name),
-            Permission::Read,
-        )?;
-        self.check_permission(
-            user,
-            vhost,
-            Resource::Exchange(&exchange),
-            Permission::Write,
-        )
-    }
-
-    pub(crate) fn insert_queue(&mut self, mut record: QueueRecord) {
-        // Share equal arguments: most queues have only their type, and even that table is larger than the rest of the record.
-        // Floats can be equal and yet be encoded differently.
-        let is_exact =
-            |value| text(value).is_some() || leveret_amqp::value::as_int(value).is_some();
-        if let Some((_, last)) = self.queues.last_key_value()
-            && record.arguments.inner().values().all(is_exact)
-            && record.arguments == last.arguments
-        {
-            record.arguments = Arc::clone(&last.arguments);
-        }
-        let target = QueueTarget {
-            queue: record.id,
-            set: record.set(),
-        };
-        if let Some(vhost) = self.vhosts.get_mut(&*record.vhost) {
-            vhost.names.insert(record.name.as_bytes().into(), target);
+    /// Adds a queue, or replaces its record.
+    pub(crate) fn insert_queue(&mut self, record: QueueRecord) {
+        if let Some(vhost) = self.vhosts.get_mut(&record.vhost) {
+            vhost.put_queue(&record);
         }
         self.queues.insert(record);
     }
 
     pub(crate) fn remove_queue(&mut self, id: QueueId, removed: &mut Removed) {
-        self.keep_for_dead_letters(id);
+        if self.follows(TopologyRule::DeadLettersOutliveTheirQueue) {
+            self.deleted
+                .keep(id, &self.queues, &self.scheduling, self.mqtt.now);
+        }
         let Some(record) = self.queues.remove(id).map(Arc::unwrap_or_clone) else {
             return;
         };
-        self.scheduling.pinned.remove(&id);
-        if let Some(vhost) = self.vhosts.get_mut(&*record.vhost) {
-            vhost.names.remove(record.name.as_bytes());
-            vhost
-                .exchanges
-                .unbind_destination(&Target::Queue(id), &mut removed.exchanges);
+        self.scheduling.forget_queue(id);
+        if let Some(vhost) = self.vhosts.get_mut(&record.vhost) {
+            vhost.remove_queue(&record, removed);
         }
         removed.queues.push(record);
-        self.bump_version();
+        self.version.bump();
     }
-}
-
-/// Policies do not apply to internal queues, so a client must not create a queue with such a name. `amq.` is reserved elsewhere.
-fn check_not_internal(user: &Principal, name: &str) -> Result<(), BrokerError> {
-    if user.is_operator() || name.starts_with("amq.") || !QueueRecord::is_internal_name(name) {
-        return Ok(());
-    }
-    let text = format!("queue name '{name}' is reserved for the broker's internal queues");
-    Err(refused(text))
 }
 
 fn check_queue_limit(topology: &Topology, vhost: &Vhost, name: &str) -> Result<(), BrokerError> {
-    let limit = vhost.settings.max_queues;
+    let limit = vhost.settings().max_queues;
     let limit = limit.and_then(|limit| u64::try_from(limit).ok());
     let limit = limit.filter(|_| !name.starts_with(DELAYED_PREFIX));
-    match limit.filter(|limit| topology.has_reached_queue_limit(Some(&vhost.name), *limit)) {
+    match limit.filter(|limit| topology.has_reached_queue_limit(Some(vhost.name()), *limit)) {
         Some(limit) => Err(precondition(format!(
             "cannot declare queue '{name}': queue limit in vhost '{}' ({limit}) is reached",
-            vhost.name
+            vhost.name()
         ))),
         None => Ok(()),
     }

@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 
 use crate::command::CodecError;
-use crate::legacy::TopologyRule;
+
 use crate::queue::record::QueueRecord;
 use crate::snapshot::{get_queue, put_queue};
 use crate::table::{get_table, put_table};
-use crate::{QueueSettings, Topology};
+use crate::{QueueSettings, QueueTable, Scheduling, Topology};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{Millis, QueueId, SetId};
 
@@ -21,7 +21,7 @@ const DELETED_FIRST: Millis = Millis(u64::MAX);
 
 /// The kept records. Their `parts` are those in the broker sets that have not reported yet.
 #[derive(Debug, Default)]
-pub(crate) struct DeletedQueues {
+pub struct DeletedQueues {
     records: BTreeMap<QueueId, QueueRecord>,
     /// The same partitions by broker set, each with the time after which an expiry no longer counts.
     by_set: BTreeMap<(SetId, QueueId), Millis>,
@@ -33,14 +33,14 @@ impl DeletedQueues {
         self.by_set.extend(parts.zip(ends));
         self.records.insert(record.id, record);
     }
-
+    /// Returns the deleted queues of which `set` may still have dead letters.
     pub fn in_set(&self, set: SetId) -> impl Iterator<Item = QueueId> + '_ {
         let range = (set, QueueId(0))..=(set, QueueId(u64::MAX));
         self.by_set.range(range).map(|((_, queue), _)| *queue)
     }
 
     /// Records that `set` has nothing left of these queues.
-    pub fn forget(&mut self, set: SetId, queues: &[QueueId]) {
+    pub(crate) fn forget(&mut self, set: SetId, queues: &[QueueId]) {
         for queue in queues {
             self.by_set.remove(&(set, *queue));
             if let Some(record) = self.records.get_mut(queue) {
@@ -53,13 +53,13 @@ impl DeletedQueues {
     }
 
     /// Drops the records that `is_selected` selects, whatever their broker sets still have.
-    pub fn remove_where(&mut self, is_selected: impl Fn(&QueueRecord) -> bool) {
+    pub(crate) fn remove_where(&mut self, is_selected: impl Fn(&QueueRecord) -> bool) {
         self.records.retain(|_, record| !is_selected(record));
         self.by_set
             .retain(|(_, queue), _| self.records.contains_key(queue));
     }
 
-    pub fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_varint(self.records.len() as u64);
         for record in self.records.values() {
             put_queue(out, record);
@@ -70,7 +70,7 @@ impl DeletedQueues {
         }
     }
 
-    pub fn decode(reader: &mut Reader<'_>, topology: &Topology) -> Result<Self, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>, topology: &Topology) -> Result<Self, CodecError> {
         let mut deleted = Self::default();
         for _ in 0..reader.varint()? {
             let mut record = get_queue(reader, topology)?;
@@ -81,49 +81,44 @@ impl DeletedQueues {
         }
         Ok(deleted)
     }
-}
 
-impl Topology {
     /// Returns the record by which the dead letters of a deleted queue are routed. It has no policy, only the policy's dead-letter target.
     #[must_use]
-    pub fn deleted_queue(&self, queue: QueueId) -> Option<&QueueRecord> {
-        self.deleted.records.get(&queue)
+    pub fn get(&self, queue: QueueId) -> Option<&QueueRecord> {
+        self.records.get(&queue)
     }
 
-    /// Like [`Self::deleted_queue`], for a dead letter in `set`. Returns `None` if its TTL ended only after the deletion. An unavailable
+    /// Like [`Self::get`], for a dead letter in `set`. Returns `None` if its TTL ended only after the deletion. An unavailable
     /// broker set learns of a deletion when it returns, and may expire such messages first.
     #[must_use]
-    pub fn deleted_source(
+    pub fn source_of(
         &self,
         queue: QueueId,
         set: SetId,
         expired_at: Millis,
     ) -> Option<&QueueRecord> {
-        let end = self.deleted.by_set.get(&(set, queue))?;
-        self.deleted_queue(queue).filter(|_| expired_at <= *end)
-    }
-
-    /// Returns the deleted queues of which `set` may still have dead letters.
-    pub fn deleted_queues_in(&self, set: SetId) -> impl Iterator<Item = QueueId> + '_ {
-        self.deleted.in_set(set)
+        let end = self.by_set.get(&(set, queue))?;
+        self.get(queue).filter(|_| expired_at <= *end)
     }
 
     /// Keeps the record of a queue that is about to be removed, if the queue has a dead-letter target. The dead letters of a delayed
     /// exchange's queue are its waiting messages, which the deletion is meant to remove.
-    pub(crate) fn keep_for_dead_letters(&mut self, id: QueueId) {
-        let (Some(queue), Some(governing)) = (self.queue_by_id(id), self.governing_queue(id))
-        else {
+    pub(crate) fn keep(
+        &mut self,
+        id: QueueId,
+        queues: &QueueTable,
+        scheduling: &Scheduling,
+        now: Millis,
+    ) {
+        let (Some(queue), Some(governing)) = (queues.get(id), queues.governing_queue(id)) else {
             return;
         };
-        if !self.follows(TopologyRule::DeadLettersOutliveTheirQueue)
-            || governing.dead_letter.is_none()
-            || governing.is_delayed_queue()
-        {
+        if governing.dead_letter.is_none() || governing.is_delayed_queue() {
             return;
         }
         let end = |set| {
-            if self.is_unavailable(set) {
-                self.mqtt.now
+            if scheduling.is_unavailable(set) {
+                now
             } else {
                 DELETED_FIRST
             }
@@ -141,7 +136,7 @@ impl Topology {
             },
             ..governing.clone()
         };
-        self.deleted.insert(record, ends);
+        self.insert(record, ends);
     }
 }
 
@@ -152,6 +147,7 @@ mod test {
     use super::*;
     use crate::test::{args, declare, long, none, open, queue, run};
     use crate::{DeclareQueue, TopologyCommand};
+    use crate::{Formation, MembersCommand, NodeRecord, NodeState, SchedulingCommand, SetRecord};
 
     fn at_level(level: ClusterLevel) -> Topology {
         let mut topology = open();
@@ -175,19 +171,22 @@ mod test {
         let id = declare_and_delete(&mut topology, with_target("jobs"));
         let mut restored = Topology::new();
         restored.restore(&topology.snapshot()).unwrap();
-        assert_eq!(restored.deleted_queue(id), topology.deleted_queue(id));
-        let record = restored.deleted_queue(id).unwrap();
+        assert_eq!(
+            restored.deleted_queues().get(id),
+            topology.deleted_queues().get(id)
+        );
+        let record = restored.deleted_queues().get(id).unwrap();
         assert_eq!(record.dead_letter.as_ref().unwrap().exchange, "dlx");
         let set = record.set();
-        assert!(restored.deleted_queues_in(set).eq([id]));
+        assert!(restored.deleted_queues().in_set(set).eq([id]));
         assert_ne!(declare(&mut restored, with_target("jobs")), Ok(id));
         for (set, is_kept) in [(SetId(set.0 + 1), true), (set, false)] {
             let queues = vec![id];
             let forget = TopologyCommand::ForgetDeletedQueues { set, queues };
             run(&mut restored, forget).unwrap();
-            assert_eq!(restored.deleted_queue(id).is_some(), is_kept);
+            assert_eq!(restored.deleted_queues().get(id).is_some(), is_kept);
         }
-        assert_eq!(restored.deleted_queues_in(set).count(), 0);
+        assert_eq!(restored.deleted_queues().in_set(set).count(), 0);
     }
 
     #[test]
@@ -198,7 +197,7 @@ mod test {
         ] {
             let mut topology = at_level(level);
             let id = declare_and_delete(&mut topology, queue);
-            assert_eq!(topology.deleted_queue(id), None);
+            assert_eq!(topology.deleted_queues().get(id), None);
         }
     }
 
@@ -208,14 +207,34 @@ mod test {
             let mut topology = at_level(ClusterLevel::SEVENTH);
             let id = declare(&mut topology, with_target("jobs")).unwrap();
             let set = topology.queue_by_id(id).unwrap().set();
-            topology
-                .scheduling
-                .unavailable
-                .extend(is_unavailable.then_some(set));
+            let node = NodeId(1);
+            let nodes = vec![NodeRecord {
+                id: node,
+                name: "one".into(),
+                address: "one:1".into(),
+                token: 1,
+                incarnation: 0,
+                state: NodeState::Active,
+            }];
+            let record = SetRecord {
+                id: set,
+                members: vec![node],
+                leader: node,
+                generation: 0,
+            };
+            let form = MembersCommand::Form(Formation { cluster: 1, nodes });
+            for command in [form, MembersCommand::PutSet(record)] {
+                topology.change_members(command).unwrap();
+            }
+            let mark = SchedulingCommand::MarkUnavailable {
+                set,
+                unavailable: is_unavailable,
+            };
+            run(&mut topology, TopologyCommand::Scheduling(mark)).unwrap();
             run(&mut topology, TopologyCommand::DeleteQueue { id }).unwrap();
             let deleted_at = topology.mqtt.now;
             topology.restore(&topology.snapshot()).unwrap();
-            let counts = |at| topology.deleted_source(id, set, at).is_some();
+            let counts = |at| topology.deleted_queues().source_of(id, set, at).is_some();
             assert!(counts(deleted_at));
             assert_eq!(counts(Millis(deleted_at.0 + 1)), !is_unavailable);
         }
@@ -228,8 +247,8 @@ mod test {
         let existing = declare(&mut topology, with_target("existing")).unwrap();
         let name = "/".to_owned();
         run(&mut topology, TopologyCommand::DeleteVhost { name }).unwrap();
-        assert_eq!(topology.deleted_queue(deleted), None);
-        assert_eq!(topology.deleted_queue(existing), None);
+        assert_eq!(topology.deleted_queues().get(deleted), None);
+        assert_eq!(topology.deleted_queues().get(existing), None);
         assert_eq!(topology.deleted.by_set.len(), 0);
     }
 
@@ -243,9 +262,9 @@ mod test {
         };
         let non_durable = declare_and_delete(&mut topology, non_durable);
         let durable = declare_and_delete(&mut topology, with_target("durable"));
-        assert!(topology.deleted_queue(non_durable).is_some());
+        assert!(topology.deleted_queues().get(non_durable).is_some());
         topology.close_node(node, 1);
-        assert_eq!(topology.deleted_queue(non_durable), None);
-        assert!(topology.deleted_queue(durable).is_some());
+        assert_eq!(topology.deleted_queues().get(non_durable), None);
+        assert!(topology.deleted_queues().get(durable).is_some());
     }
 }

@@ -4,8 +4,8 @@
 use crate::legacy::TopologyRule;
 use crate::queue::record::QueueRecord;
 use crate::queue::table::QueueFeature;
+use crate::route::{QueueTarget, Router};
 use crate::table::{integer, lookup};
-use crate::{QueueTarget, Topology};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::FAIR_PRIORITY_MAX;
 
@@ -42,15 +42,15 @@ impl QueueRecord {
     }
 }
 
-impl Topology {
+impl Router<'_> {
     /// Returns how these queues use a message's group.
     #[must_use]
     pub fn group_usage(&self, targets: &[QueueTarget]) -> GroupUsage {
         let fair_on_request = self.follows(TopologyRule::FairQueuing);
         GroupUsage {
             ordered: self.follows(TopologyRule::MessageGroups)
-                && self.queues.any_has(QueueFeature::MessageGroups, targets),
-            fair: fair_on_request && self.queues.any_has(QueueFeature::FairQueuing, targets),
+                && self.queues().any_has(QueueFeature::MessageGroups, targets),
+            fair: fair_on_request && self.queues().any_has(QueueFeature::FairQueuing, targets),
             fair_on_request,
         }
     }

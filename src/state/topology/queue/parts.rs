@@ -33,9 +33,9 @@ impl Topology {
         record.parts = parts;
         self.insert_queue(record.clone());
         // A new partition may have been created before the latest pause or change of settings.
-        self.settings_changes.push(queue);
-        self.parts_version += 1;
-        self.bump_version();
+        self.queues.note_settings_change(queue);
+        self.version.bump_parts();
+        self.version.bump();
         Ok(TopologyReply::Queue {
             record: Box::new(record),
             created: false,

@@ -4,9 +4,9 @@
 
 use bytes::BufMut;
 
-use crate::Topology;
 use crate::command::{CodecError, TopologyReply};
 use crate::queue::record::QueueRecord;
+use crate::{QueueTable, Version};
 use leveret_base::QueueId;
 use leveret_base::coding::{Reader, Writer};
 use leveret_queue::set::PauseState;
@@ -42,16 +42,16 @@ impl QueueRecord {
     }
 }
 
-impl Topology {
-    pub(crate) fn pause_queue(&mut self, request: PauseQueue) -> TopologyReply {
+impl QueueTable {
+    pub(crate) fn pause(&mut self, version: &mut Version, request: PauseQueue) -> TopologyReply {
         let pause =
             |record: &mut QueueRecord| record.pause = record.pause.after_request(request.paused);
-        let Some(record) = self.queues.change(request.queue, pause) else {
+        let Some(record) = self.change(request.queue, pause) else {
             return TopologyReply::Done;
         };
         let record = Box::new(record.clone());
-        self.settings_changes.push(request.queue);
-        self.bump_version();
+        self.note_settings_change(request.queue);
+        version.bump();
         TopologyReply::Queue {
             record,
             created: false,
@@ -59,20 +59,20 @@ impl Topology {
     }
 
     /// Encodes the state of all queues that have ever been paused, for a snapshot.
-    pub(crate) fn put_pauses(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode_pauses(&self, out: &mut Vec<u8>) {
         let was_paused = |queue: &&QueueRecord| queue.pause != PauseState::INITIAL;
-        out.put_varint(self.queues().filter(was_paused).count() as u64);
-        for queue in self.queues().filter(was_paused) {
+        out.put_varint(self.all().filter(was_paused).count() as u64);
+        for queue in self.all().filter(was_paused) {
             out.put_varint(queue.id.0);
             out.put_varint(queue.pause.0);
         }
     }
 
-    pub(crate) fn get_pauses(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
+    pub(crate) fn decode_pauses(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
         for _ in 0..reader.varint()? {
             let queue = QueueId(reader.varint()?);
             let pause = PauseState(reader.varint()?);
-            let record = self.queues.change(queue, |record| record.pause = pause);
+            let record = self.change(queue, |record| record.pause = pause);
             record.ok_or(CodecError::Inconsistent)?;
         }
         Ok(())
@@ -83,7 +83,7 @@ impl Topology {
 mod test {
     use super::*;
     use crate::test::{declare, none, open, queue, run};
-    use crate::{MembersCommand, QueueDefaults, TopologyCommand};
+    use crate::{MembersCommand, QueueDefaults, Topology, TopologyCommand};
     use leveret_base::ClusterLevel;
 
     #[test]
@@ -98,9 +98,12 @@ mod test {
             let mut bytes = Vec::new();
             command.encode(&mut bytes);
             let decoded = TopologyCommand::decode(&mut Reader::new(&bytes)).unwrap();
-            let (before, _) = topology.settings_changed_since(0);
+            let (before, _) = topology.queue_table().settings_changed_since(0);
             run(&mut topology, decoded).unwrap();
-            assert_eq!(topology.settings_changed_since(before).1, Some(vec![queue]));
+            assert_eq!(
+                topology.queue_table().settings_changed_since(before).1,
+                Some(vec![queue])
+            );
 
             let mut restored = Topology::new();
             restored.restore(&topology.snapshot()).unwrap();

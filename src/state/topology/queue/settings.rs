@@ -14,7 +14,7 @@ use bytes::BufMut;
 use crate::command::{CodecError, TopologyReply};
 use crate::queue::record::{DeadLetterTarget, QueueKind, QueueRecord};
 use crate::table::{format_value, get_table, integer, lookup, put_table, text};
-use crate::{Topology, precondition};
+use crate::{QueueTable, Version, precondition};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::limits::{
@@ -117,6 +117,15 @@ impl RecentChanges {
         if self.queues.len() > CHANGES_MAX {
             self.queues.pop_front();
         }
+    }
+
+    pub(crate) fn since(&self, number: u64) -> (u64, Option<Vec<QueueId>>) {
+        let Self { last, queues } = self;
+        let missed = last.checked_sub(number);
+        let missed = missed.and_then(|missed| usize::try_from(missed).ok());
+        let first = missed.and_then(|missed| queues.len().checked_sub(missed));
+        let changed = first.map(|first| queues.range(first..).copied().collect());
+        (*last, changed)
     }
 }
 
@@ -258,15 +267,16 @@ impl QueueRecord {
     }
 }
 
-impl Topology {
-    pub(crate) fn update_queue(
+impl QueueTable {
+    pub(crate) fn update(
         &mut self,
+        version: &mut Version,
         now: Millis,
         change: UpdateQueue,
     ) -> Result<TopologyReply, BrokerError> {
         let id = change.queue;
         let deleted = || BrokerError::new(ErrorCode::NotFound, "the queue has been deleted");
-        let record = self.queues.get(&id).ok_or_else(deleted)?;
+        let record = self.get(id).ok_or_else(deleted)?;
         if record.kind == QueueKind::Stream && !change.values.inner().is_empty() {
             return Err(precondition("a stream has no settings".to_owned()));
         }
@@ -275,11 +285,9 @@ impl Topology {
             .change(&record.name, change)
             .map_err(precondition)?;
         queue_settings.modified = now;
-        let record = self
-            .set_queue_settings(id, queue_settings)
-            .ok_or_else(deleted)?;
-        self.settings_changes.push(id);
-        self.bump_version();
+        let record = self.set_settings(id, queue_settings).ok_or_else(deleted)?;
+        self.note_settings_change(id);
+        version.bump();
         Ok(TopologyReply::Queue {
             record: Box::new(record),
             created: false,
@@ -287,35 +295,19 @@ impl Topology {
     }
 
     /// Replaces a queue's settings, and returns its updated record.
-    fn set_queue_settings(
-        &mut self,
-        id: QueueId,
-        queue_settings: QueueSettings,
-    ) -> Option<QueueRecord> {
-        let queue = self.queues.change(id, |queue| {
+    fn set_settings(&mut self, id: QueueId, queue_settings: QueueSettings) -> Option<QueueRecord> {
+        let queue = self.change(id, |queue| {
             queue.settings = queue_settings;
             queue.set_effective(queue.effective.clone());
         })?;
         Some(queue.clone())
     }
 
-    /// Returns the number of the last change, and the queues whose settings changed after change `number`. The list is `None` if more
-    /// changes happened than are remembered. Not stored in snapshots.
-    #[must_use]
-    pub fn settings_changed_since(&self, number: u64) -> (u64, Option<Vec<QueueId>>) {
-        let RecentChanges { last, queues } = &self.settings_changes;
-        let missed = last.checked_sub(number);
-        let missed = missed.and_then(|missed| usize::try_from(missed).ok());
-        let first = missed.and_then(|missed| queues.len().checked_sub(missed));
-        let changed = first.map(|first| queues.range(first..).copied().collect());
-        (*last, changed)
-    }
-
     /// Encodes the settings of all queues that have any, for a snapshot.
-    pub(crate) fn put_all_queue_settings(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode_settings(&self, out: &mut Vec<u8>) {
         let queue_settings = |queue: &&QueueRecord| queue.settings != QueueSettings::default();
-        out.put_varint(self.queues().filter(queue_settings).count() as u64);
-        for queue in self.queues().filter(queue_settings) {
+        out.put_varint(self.all().filter(queue_settings).count() as u64);
+        for queue in self.all().filter(queue_settings) {
             let queue_settings = &queue.settings;
             out.put_varint(queue.id.0);
             put_table(out, &queue_settings.values);
@@ -329,10 +321,7 @@ impl Topology {
         }
     }
 
-    pub(crate) fn get_all_queue_settings(
-        &mut self,
-        reader: &mut Reader<'_>,
-    ) -> Result<(), CodecError> {
+    pub(crate) fn decode_settings(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
         for _ in 0..reader.varint()? {
             let id = QueueId(reader.varint()?);
             let mut queue_settings = QueueSettings {
@@ -344,7 +333,7 @@ impl Topology {
             }
             queue_settings.created = Millis(reader.varint()?);
             queue_settings.modified = Millis(reader.varint()?);
-            self.set_queue_settings(id, queue_settings)
+            self.set_settings(id, queue_settings)
                 .ok_or(CodecError::Inconsistent)?;
         }
         Ok(())

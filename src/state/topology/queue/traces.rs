@@ -5,8 +5,8 @@ use crate::legacy::TopologyRule;
 use crate::policy::EffectivePolicy;
 use crate::queue::record::QueueRecord;
 use crate::queue::table::QueueFeature;
+use crate::route::{QueueTarget, Router};
 use crate::table::lookup;
-use crate::{QueueTarget, Topology};
 use leveret_amqp::{AMQPValue, FieldTable};
 
 /// Specifies which publishes are traced.
@@ -35,15 +35,15 @@ impl QueueRecord {
     }
 }
 
-impl Topology {
+impl Router<'_> {
     /// Returns the trace mode for publishes to `exchange` that are routed to `targets`.
     #[must_use]
     pub fn trace_mode(&self, vhost: &str, exchange: &str, targets: &[QueueTarget]) -> TraceMode {
         if !self.follows(TopologyRule::Tracing) {
             return TraceMode::Never;
         }
-        let queue = self.queues.any_has(QueueFeature::Tracing, targets);
-        let exchange = || self.exchange(vhost, exchange);
+        let queue = self.queues().any_has(QueueFeature::Tracing, targets);
+        let exchange = || self.vhosts().exchange(vhost, exchange);
         match queue || exchange().is_some_and(|exchange| exchange.traced) {
             true => TraceMode::Always,
             false => TraceMode::OnRequest,

@@ -1,5 +1,6 @@
 use proptest::prelude::*;
 
+use super::topic::STEPS_MAX;
 use super::topic::Trie;
 use super::*;
 use leveret_base::ErrorCode;
@@ -73,7 +74,7 @@ fn message_that_takes_too_many_steps_is_refused() {
             properties: &RawProperties::default(),
             random: 0,
         };
-        let routed = topology.route(&input, &mut Vec::new());
+        let routed = topology.router().route(&input, &mut Vec::new());
         assert_eq!(routed.err().map(|error| error.code), expected);
     }
 }
@@ -122,12 +123,15 @@ fn routing_in_slices_finds_the_same_queues_as_routing_at_once() {
             properties: &RawProperties::default(),
             random: 0,
         };
-        let (mut expected, mut route) = (Vec::new(), topology.begin_sliced_route("/"));
-        topology.route(&input, &mut expected).unwrap();
+        let (mut expected, mut route) = (Vec::new(), topology.router().begin_sliced_route("/"));
+        topology.router().route(&input, &mut expected).unwrap();
         assert_eq!(expected.len(), count, "{keys:?}");
-        assert_eq!(topology.route_within(&input, 1), None);
-        assert_eq!(topology.route_within(&input, 100).as_ref(), Some(&expected));
-        let sliced = (0..30).find_map(|_| topology.route_slice(&input, &mut route, 1));
+        assert_eq!(topology.router().route_within(&input, 1), None);
+        assert_eq!(
+            topology.router().route_within(&input, 100).as_ref(),
+            Some(&expected)
+        );
+        let sliced = (0..30).find_map(|_| topology.router().route_slice(&input, &mut route, 1));
         assert_eq!(sliced, Some(expected), "{keys:?}");
     }
 }
@@ -150,11 +154,11 @@ fn queue_that_replaces_its_binding_between_slices_is_found() {
         properties: &RawProperties::default(),
         random: 0,
     };
-    let mut route = topology.begin_sliced_route("/");
-    assert_eq!(topology.route_slice(&input, &mut route, 1), None);
+    let mut route = topology.router().begin_sliced_route("/");
+    assert_eq!(topology.router().route_slice(&input, &mut route, 1), None);
     run(&mut topology, Bind(bound("rebound", "*.b.c"))).unwrap();
     run(&mut topology, Unbind(bound("rebound", "a.b.c"))).unwrap();
-    let routed = topology.route_slice(&input, &mut route, 100);
+    let routed = topology.router().route_slice(&input, &mut route, 100);
     assert_eq!(routed.map(|queues| queues.len()), Some(2));
 }
 
@@ -174,10 +178,10 @@ fn new_bindings_do_not_prolong_a_route_that_finds_nothing() {
         properties: &RawProperties::default(),
         random: 0,
     };
-    let mut route = topology.begin_sliced_route("/");
+    let mut route = topology.router().begin_sliced_route("/");
     let routed = (0..10).find_map(|round| {
         run(&mut topology, bind(&format!("new.{round}"))).unwrap();
-        topology.route_slice(&input, &mut route, 1)
+        topology.router().route_slice(&input, &mut route, 1)
     });
     assert_eq!(routed, Some(Vec::new()));
 }
@@ -192,7 +196,7 @@ fn keys_that_match_nothing_count_as_steps() {
         properties: &RawProperties::default(),
         random: 0,
     };
-    assert!(topology.route(&input, &mut Vec::new()).is_err());
+    assert!(topology.router().route(&input, &mut Vec::new()).is_err());
 }
 
 fn naive(pattern: &[&str], key: &[&str]) -> bool {

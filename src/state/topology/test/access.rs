@@ -23,12 +23,18 @@ fn permission_patterns_and_passwords_are_checked() {
             },
         )
         .unwrap();
-        let check =
-            topology.check_permission(&user("guest"), "/", Resource::Queue(name), Permission::Read);
+        let check = topology.access(&user("guest")).check_permission(
+            "/",
+            Resource::Queue(name),
+            Permission::Read,
+        );
         assert_eq!(check.is_ok(), allowed, "{pattern:?} on {name:?}");
     }
-    let denied =
-        topology.check_permission(&user("u"), "/", Resource::Exchange(""), Permission::Write);
+    let denied = topology.access(&user("u")).check_permission(
+        "/",
+        Resource::Exchange(""),
+        Permission::Write,
+    );
     let text = "write access to exchange 'amq.default' in vhost '/' refused for user 'u'";
     assert_eq!(denied.unwrap_err().text, text);
     assert!(
@@ -65,8 +71,16 @@ fn permission_patterns_and_passwords_are_checked() {
 fn forbidden_exchange_operations_are_reported_before_missing_permissions() {
     let topology = open();
     let default = "operation not permitted on the default exchange";
-    let declare = |kind, name| topology.check_declare_exchange(&user("unknown"), "/", kind, name);
-    let delete = |name| topology.check_delete_exchange(&user("unknown"), "/", name);
+    let declare = |kind, name| {
+        topology
+            .access(&user("unknown"))
+            .check_declare_exchange("/", kind, name)
+    };
+    let delete = |name| {
+        topology
+            .access(&user("unknown"))
+            .check_delete_exchange("/", name)
+    };
     let unpermitted = "configure access to exchange 'x' in vhost '/' refused for user 'unknown'";
     let system = "deletion of system exchange 'amq.topic' in vhost '/' not allowed";
     for (checked, text) in [
@@ -88,7 +102,7 @@ fn forbidden_exchange_operations_are_reported_before_missing_permissions() {
             arguments: none(),
             session: SessionId(7),
         };
-        topology.check_bind(&user(name), &bind)
+        topology.access(&user(name)).check_bind(&bind)
     };
     let write = "write access to queue 'q' in vhost '/' refused for user 'unknown'";
     assert_eq!(bind("unknown", "").unwrap_err().text, write);

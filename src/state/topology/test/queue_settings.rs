@@ -109,7 +109,7 @@ fn commands_round_trip_and_their_results_survive_a_snapshot() {
         (&b"resealed"[..], NOON.now)
     );
     assert!(copy.user_table().key("AKID2").is_none());
-    assert_eq!(copy.vhost_of_account(123_456_789_012), Some("/"));
+    assert_eq!(copy.vhost_table().of_account(123_456_789_012), Some("/"));
     let queue_settings = &copy.queue("/", "q").unwrap().settings;
     assert_eq!(queue_settings.values.inner().len(), 3);
     assert_eq!(
@@ -131,14 +131,17 @@ fn state_and_snapshot_format_are_unchanged_below_level_four() {
         topology.queue("/", "q").unwrap().settings,
         QueueSettings::default()
     );
-    assert_eq!(topology.vhost_settings("/").unwrap().account, None);
+    assert_eq!(topology.vhost_table().settings("/").unwrap().account, None);
     assert_eq!(restored(&topology).digest(), topology.digest());
     let level = ClusterLevel::THIRD;
     let raise = |level| TopologyCommand::Members(MembersCommand::EnableLevel { level });
     run(&mut topology, raise(level)).unwrap();
     assert_eq!(topology.snapshot()[0], 4);
     run(&mut topology, raise(ClusterLevel::FOURTH)).unwrap();
-    assert_eq!(topology.vhost_settings("/").unwrap().account, Some(0));
+    assert_eq!(
+        topology.vhost_table().settings("/").unwrap().account,
+        Some(0)
+    );
     assert_eq!(restored(&topology).digest(), topology.digest());
 }
 
@@ -306,17 +309,29 @@ fn invalid_settings_are_refused_and_change_nothing() {
 #[test]
 fn change_log_lists_changed_queues_or_reports_a_gap() {
     let (mut topology, id) = at_fourth_level();
-    assert_eq!(topology.settings_changed_since(0), (0, Some(Vec::new())));
+    assert_eq!(
+        topology.queue_table().settings_changed_since(0),
+        (0, Some(Vec::new()))
+    );
     for _ in 0..3 {
         run(&mut topology, update(id, none(), &[])).unwrap();
     }
-    assert_eq!(topology.settings_changed_since(1), (3, Some(vec![id, id])));
-    assert_eq!(topology.settings_changed_since(3), (3, Some(Vec::new())));
-    assert_eq!(topology.settings_changed_since(7), (3, None));
+    assert_eq!(
+        topology.queue_table().settings_changed_since(1),
+        (3, Some(vec![id, id]))
+    );
+    assert_eq!(
+        topology.queue_table().settings_changed_since(3),
+        (3, Some(Vec::new()))
+    );
+    assert_eq!(topology.queue_table().settings_changed_since(7), (3, None));
     for _ in 0..2_000 {
         run(&mut topology, update(id, none(), &[])).unwrap();
     }
-    assert_eq!(topology.settings_changed_since(3), (2_003, None));
+    assert_eq!(
+        topology.queue_table().settings_changed_since(3),
+        (2_003, None)
+    );
 }
 
 #[test]
@@ -331,9 +346,14 @@ fn each_vhost_has_a_unique_account_id() {
         account,
     };
     run(&mut topology, make("shop")).unwrap();
-    let derived = topology.vhost_settings("shop").unwrap().account.unwrap();
+    let derived = topology
+        .vhost_table()
+        .settings("shop")
+        .unwrap()
+        .account
+        .unwrap();
     assert!(derived > 0 && derived < 1_000_000_000_000);
-    assert_eq!(topology.vhost_of_account(derived), Some("shop"));
+    assert_eq!(topology.vhost_table().of_account(derived), Some("shop"));
     let refused = run(&mut topology, set("shop", 0)).unwrap_err();
     assert_eq!(
         refused,
@@ -342,7 +362,7 @@ fn each_vhost_has_a_unique_account_id() {
     assert!(run(&mut topology, set("shop", 1_000_000_000_000)).is_err());
     assert!(run(&mut topology, set("nowhere", 1)).is_err());
     run(&mut topology, set("shop", 12)).unwrap();
-    assert_eq!(topology.vhost_of_account(derived), None);
+    assert_eq!(topology.vhost_table().of_account(derived), None);
     // Another vhost takes the freed number before a vhost of the same name is created again.
     run(&mut topology, set("/", derived)).unwrap();
     run(
@@ -352,7 +372,7 @@ fn each_vhost_has_a_unique_account_id() {
         },
     )
     .unwrap();
-    assert_eq!(topology.vhost_of_account(12), None);
+    assert_eq!(topology.vhost_table().of_account(12), None);
     run(&mut topology, make("shop")).unwrap();
-    assert_eq!(topology.vhost_of_account(derived + 1), Some("shop"));
+    assert_eq!(topology.vhost_table().of_account(derived + 1), Some("shop"));
 }

@@ -134,7 +134,11 @@ fn settings_commands_and_their_effects_round_trip() {
         assert_eq!(restored_copy(&topology).digest(), topology.digest());
     }
     assert_eq!(
-        topology.vhost_settings("ü").unwrap().default_queue_type,
+        topology
+            .vhost_table()
+            .settings("ü")
+            .unwrap()
+            .default_queue_type,
         "quorum"
     );
     assert_eq!(
@@ -174,7 +178,11 @@ fn version_2_snapshot_is_still_readable() {
     let mut topology = Topology::new();
     topology.restore(&old_snapshot()).unwrap();
     assert_eq!(
-        topology.vhost_settings("/").unwrap().default_queue_type,
+        topology
+            .vhost_table()
+            .settings("/")
+            .unwrap()
+            .default_queue_type,
         "quorum"
     );
     let user = topology
@@ -397,7 +405,10 @@ fn invalid_policy_is_rejected_with_rabbitmq_error_text() {
     let broken = policy("p", "(", 0, args(&[("max-length", int(1))]));
     let refused = put(&mut topology, PolicyScope::User, broken).unwrap_err();
     assert!(refused.contains("regular expression"), "{refused}");
-    assert_eq!(topology.policies(PolicyScope::User).count(), 0);
+    assert_eq!(
+        topology.vhost_table().policies(PolicyScope::User).count(),
+        0
+    );
 }
 
 #[test]
@@ -516,13 +527,9 @@ fn topic_permissions_apply_only_to_their_exchange() {
     set(&mut topology, permissions).unwrap();
     let check = |exchange, permission, key: &str| {
         let keys = [key.as_bytes()];
-        let checked = topology.check_topic(
-            &Principal::internal("guest", Vec::new()),
-            "/",
-            exchange,
-            permission,
-            keys,
-        );
+        let checked = topology
+            .access(&Principal::internal("guest", Vec::new()))
+            .check_topic("/", exchange, permission, keys);
         checked.map_err(|error| error.text.to_string())
     };
     assert_eq!(check("amq.topic", Permission::Write, "guest.a"), Ok(()));

@@ -5,11 +5,10 @@
 
 use std::sync::Arc;
 
-use crate::access::principal::Principal;
-use crate::command::settings::VhostSettings;
-use crate::command::{DeclareExchange, Removed, TopologyReply};
+use crate::VhostSettings;
+use crate::command::{DeclareExchange, Removed};
 use crate::legacy::TopologyRule;
-use crate::policy::{Policies, PolicySubject};
+use crate::policy::PolicySubject;
 use crate::queue::arguments::{equivalent_value, inequivalent};
 use crate::queue::record::exchange_title;
 use crate::route::HashSource;
@@ -18,15 +17,12 @@ use crate::table::{integer, lookup, text};
 use crate::vhost::exchange_record::{
     EVENT_EXCHANGE, Exchange, ExchangeKind, HISTORY_LENGTH, delayed_kind,
 };
-use crate::{
-    ExchangeGraph, Permission, Resource, Topology, Vhost, default_refused, no_vhost, precondition,
-    refused,
-};
+use crate::{Vhost, default_refused, precondition, refused};
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::type_name;
 use leveret_base::{BrokerError, ClusterLevel, NodeId};
 
-const ALTERNATE: &str = "alternate-exchange";
+pub(crate) const ALTERNATE: &str = "alternate-exchange";
 
 /// Name, type, internal.
 const PREDECLARED: [(&str, ExchangeKind, bool); 7] = [
@@ -40,19 +36,8 @@ const PREDECLARED: [(&str, ExchangeKind, bool); 7] = [
 ];
 
 impl Vhost {
-    /// An empty vhost, without even the default exchange.
-    pub(crate) fn bare(name: &str) -> Self {
-        Self {
-            name: Arc::from(name),
-            settings: VhostSettings::default(),
-            policies: Policies::default(),
-            exchanges: ExchangeGraph::default(),
-            names: leveret_base::HashMap::default(),
-        }
-    }
-
     /// A vhost with the predeclared exchanges.
-    pub(crate) fn new(name: &str, settings: VhostSettings) -> Self {
+    pub fn new(name: &str, settings: VhostSettings) -> Self {
         let mut vhost = Self::bare(name);
         vhost.settings = settings;
         for (exchange, kind, internal) in PREDECLARED {
@@ -74,9 +59,94 @@ impl Vhost {
         }
         vhost
     }
+
+    /// Returns whether the exchange exists with the same definition, or `false` if it may be created.
+    pub fn has_equivalent_exchange(
+        &self,
+        declare: &DeclareExchange,
+        level: ClusterLevel,
+    ) -> Result<bool, BrokerError> {
+        known_kind(&declare.kind, level)?;
+        if declare.name.is_empty() {
+            return Err(default_refused());
+        }
+        if let Some(state) = self.exchanges.get(&declare.name) {
+            check_same(state.record(), declare)?;
+            return Ok(true);
+        }
+        if declare.name.starts_with("amq.") && !is_event_exchange(&declare.name, level) {
+            return Err(reserved_prefix(&declare.name));
+        }
+        Ok(false)
+    }
+
+    /// Creates an exchange for which [`Self::has_equivalent_exchange`] has returned `false`.
+    pub fn add_exchange(
+        &mut self,
+        declare: DeclareExchange,
+        level: ClusterLevel,
+    ) -> Result<(), BrokerError> {
+        let kind = known_kind(&declare.kind, level)?;
+        check_kind(kind, &declare.arguments)?;
+        let effective = self
+            .policies
+            .effective(level, PolicySubject::Exchange, &declare.name);
+        let name: Arc<str> = Arc::from(declare.name.as_str());
+        let mut record = Exchange {
+            vhost: self.name.clone(),
+            name,
+            kind,
+            durable: declare.durable,
+            auto_delete: declare.auto_delete,
+            internal: declare.internal,
+            arguments: declare.arguments,
+            alternate: None,
+            traced: false,
+            effective: None,
+            node: declare.node,
+            incarnation: declare.incarnation,
+        };
+        record.set_effective(effective);
+        self.exchanges.insert(record);
+        Ok(())
+    }
+
+    /// Returns whether the exchange existed.
+    pub fn delete_exchange(
+        &mut self,
+        name: &str,
+        if_unused: bool,
+        level: ClusterLevel,
+        removed: &mut Removed,
+    ) -> Result<bool, BrokerError> {
+        if !is_event_exchange(name, level) {
+            check_deletable(&self.name, name)?;
+        }
+        let Some(state) = self.exchanges.get(name) else {
+            return Ok(false);
+        };
+        if if_unused && state.bindings().len() > 0 {
+            return Err(precondition(format!(
+                "{} in use",
+                exchange_title(&self.name, name)
+            )));
+        }
+        self.exchanges.remove(name, &mut removed.exchanges);
+        Ok(true)
+    }
+
+    pub fn remove_exchanges_where(
+        &mut self,
+        is_selected: impl Fn(&Exchange) -> bool,
+        removed: &mut Removed,
+    ) {
+        for name in self.exchanges.names_where(is_selected) {
+            self.exchanges.remove(&name, &mut removed.exchanges);
+        }
+    }
 }
 
-fn known_kind(kind: &str, level: ClusterLevel) -> Result<ExchangeKind, BrokerError> {
+pub(crate) fn known_kind(kind: &str, level: ClusterLevel) -> Result<ExchangeKind, BrokerError> {
     ExchangeKind::from_name(kind)
         .filter(|kind| {
             *kind != ExchangeKind::FederationUpstream
@@ -116,7 +186,7 @@ fn check_kind(kind: ExchangeKind, arguments: &FieldTable) -> Result<(), BrokerEr
     }
 }
 
-fn reserved_prefix(name: &str) -> BrokerError {
+pub(crate) fn reserved_prefix(name: &str) -> BrokerError {
     refused(format!(
         "exchange name '{name}' contains reserved prefix 'amq.*'"
     ))
@@ -126,7 +196,7 @@ fn is_event_exchange(name: &str, level: ClusterLevel) -> bool {
     name == EVENT_EXCHANGE && TopologyRule::EventExchange.holds_at(level)
 }
 
-fn check_deletable(vhost: &str, name: &str) -> Result<(), BrokerError> {
+pub(crate) fn check_deletable(vhost: &str, name: &str) -> Result<(), BrokerError> {
     if name.is_empty() {
         return Err(default_refused());
     }
@@ -135,175 +205,6 @@ fn check_deletable(vhost: &str, name: &str) -> Result<(), BrokerError> {
         return Err(refused(format!("deletion of system {title} not allowed")));
     }
     Ok(())
-}
-
-impl Topology {
-    /// Checks that the user may declare an exchange of this type and name.
-    ///
-    /// # Errors
-    /// In this order: 406 for an unknown type, and 403 for the default exchange or a missing permission.
-    pub fn check_declare_exchange(
-        &self,
-        user: &Principal,
-        vhost: &str,
-        kind: &str,
-        name: &str,
-    ) -> Result<(), BrokerError> {
-        known_kind(kind, self.level)?;
-        if name.is_empty() {
-            return Err(default_refused());
-        }
-        self.check_permission(user, vhost, Resource::Exchange(name), Permission::Configure)?;
-        match name == EVENT_EXCHANGE && self.exchange(vhost, name).is_none() {
-            true => Err(reserved_prefix(name)),
-            false => Ok(()),
-        }
-    }
-
-    /// Checks that the user may delete an exchange of this name.
-    ///
-    /// # Errors
-    /// 403, first for a predeclared exchange and then for a missing permission.
-    pub fn check_delete_exchange(
-        &self,
-        user: &Principal,
-        vhost: &str,
-        name: &str,
-    ) -> Result<(), BrokerError> {
-        check_deletable(vhost, name)?;
-        self.check_permission(user, vhost, Resource::Exchange(name), Permission::Configure)
-    }
-
-    pub(crate) fn declare_exchange(
-        &mut self,
-        declare: DeclareExchange,
-    ) -> Result<TopologyReply, BrokerError> {
-        if self.has_equivalent_exchange(&declare)? {
-            return Ok(TopologyReply::Done);
-        }
-        let vhost = self
-            .vhosts
-            .get(&declare.vhost)
-            .ok_or_else(|| no_vhost(&declare.vhost))?;
-        let kind = known_kind(&declare.kind, self.level)?;
-        check_alternate_type(&declare)?;
-        // Only entries of releases before 0.3.0 name a user. Later ones are authorized before they are proposed.
-        if !declare.user.is_empty() {
-            self.check_alternate_permissions(&Principal::of_old_entry(&declare.user), &declare)?;
-        }
-        check_kind(kind, &declare.arguments)?;
-        let effective =
-            vhost
-                .policies
-                .effective(self.level, PolicySubject::Exchange, &declare.name);
-        let name: Arc<str> = Arc::from(declare.name.as_str());
-        let mut record = Exchange {
-            vhost: vhost.name.clone(),
-            name,
-            kind,
-            durable: declare.durable,
-            auto_delete: declare.auto_delete,
-            internal: declare.internal,
-            arguments: declare.arguments,
-            alternate: None,
-            traced: false,
-            effective: None,
-            node: declare.node,
-            incarnation: declare.incarnation,
-        };
-        record.set_effective(effective);
-        if let Some(vhost) = self.vhosts.get_mut(&declare.vhost) {
-            vhost.exchanges.insert(record);
-        }
-        self.bump_version();
-        Ok(TopologyReply::Done)
-    }
-
-    /// Returns whether the exchange exists with the same definition, or `false` if it may be created.
-    fn has_equivalent_exchange(&self, declare: &DeclareExchange) -> Result<bool, BrokerError> {
-        let vhost = self
-            .vhosts
-            .get(&declare.vhost)
-            .ok_or_else(|| no_vhost(&declare.vhost))?;
-        known_kind(&declare.kind, self.level)?;
-        if declare.name.is_empty() {
-            return Err(default_refused());
-        }
-        if let Some(state) = vhost.exchanges.get(&declare.name) {
-            check_same(state.record(), declare)?;
-            return Ok(true);
-        }
-        if declare.name.starts_with("amq.") && !is_event_exchange(&declare.name, self.level) {
-            return Err(reserved_prefix(&declare.name));
-        }
-        Ok(false)
-    }
-
-    /// Checks the permissions that an alternate exchange needs. As in RabbitMQ, only creating the exchange needs them. For a user who lacks
-    /// them, this returns `true` if an equivalent exchange exists. The declaration must then not be proposed, because the exchange could be
-    /// deleted before it is applied.
-    ///
-    /// # Errors
-    /// 403 if a permission is missing, or the error that the declaration would fail with before that.
-    pub fn authorize_exchange_declaration(
-        &self,
-        user: &Principal,
-        declare: &DeclareExchange,
-    ) -> Result<bool, BrokerError> {
-        match self.check_alternate_permissions(user, declare) {
-            Ok(()) => Ok(false),
-            Err(_) if self.has_equivalent_exchange(declare)? => Ok(true),
-            Err(denied) => Err(denied),
-        }
-    }
-
-    fn check_alternate_permissions(
-        &self,
-        user: &Principal,
-        declare: &DeclareExchange,
-    ) -> Result<(), BrokerError> {
-        let Some(alternate) = lookup(&declare.arguments, ALTERNATE).and_then(text) else {
-            return Ok(());
-        };
-        let (vhost, alternate) = (&declare.vhost, String::from_utf8_lossy(alternate));
-        self.check_permission(
-            user,
-            vhost,
-            Resource::Exchange(&declare.name),
-            Permission::Read,
-        )?;
-        self.check_permission(
-            user,
-            vhost,
-            Resource::Exchange(&alternate),
-            Permission::Write,
-        )
-    }
-
-    pub(crate) fn delete_exchange(
-        &mut self,
-        vhost_name: &str,
-        name: &str,
-        if_unused: bool,
-    ) -> Result<TopologyReply, BrokerError> {
-        let vhost = self
-            .vhosts
-            .get_mut(vhost_name)
-            .ok_or_else(|| no_vhost(vhost_name))?;
-        if !is_event_exchange(name, self.level) {
-            check_deletable(vhost_name, name)?;
-        }
-        let title = exchange_title(vhost_name, name);
-        let mut removed = Removed::default();
-        if let Some(state) = vhost.exchanges.get(name) {
-            if if_unused && state.bindings().len() > 0 {
-                return Err(precondition(format!("{title} in use")));
-            }
-            vhost.exchanges.remove(name, &mut removed.exchanges);
-            self.bump_version();
-        }
-        Ok(TopologyReply::Removed(removed))
-    }
 }
 
 fn check_same(exchange: &Exchange, declare: &DeclareExchange) -> Result<(), BrokerError> {
@@ -338,7 +239,7 @@ fn check_same(exchange: &Exchange, declare: &DeclareExchange) -> Result<(), Brok
     compare(ALTERNATE)
 }
 
-fn check_alternate_type(declare: &DeclareExchange) -> Result<(), BrokerError> {
+pub(crate) fn check_alternate_type(declare: &DeclareExchange) -> Result<(), BrokerError> {
     match lookup(&declare.arguments, ALTERNATE) {
         Some(value) if text(value).is_none() => {
             let (title, kind) = (

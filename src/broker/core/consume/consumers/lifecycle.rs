@@ -232,7 +232,7 @@ impl Consumers {
                 && !io
                     .node
                     .topology()
-                    .read(|topology| topology.is_unavailable(set))
+                    .read(|topology| topology.scheduling().is_unavailable(set))
             {
                 self.forget(io, id);
             }

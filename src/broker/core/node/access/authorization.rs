@@ -32,11 +32,12 @@ impl Broker {
         let check = |topology: &Topology| {
             let readable = |queue: &&String| {
                 topology
-                    .check_permission(user, vhost, Resource::Queue(queue), Permission::Read)
+                    .access(user)
+                    .check_permission(vhost, Resource::Queue(queue), Permission::Read)
                     .is_ok()
             };
             (
-                topology.vhost_access(user, vhost),
+                topology.access(user).allows_vhost(vhost),
                 queues.iter().filter(readable).count(),
             )
         };

@@ -187,7 +187,7 @@ impl Client {
     }
 
     fn revocation_reason(&self, topology: &Topology) -> Option<String> {
-        let vhost = topology.vhost_settings(&self.vhost);
+        let vhost = topology.vhost_table().settings(&self.vhost);
         if vhost.is_none_or(|vhost| vhost.created_version != self.created_versions.1) {
             return Some(format!("vhost '{}' is deleted", self.vhost));
         }
@@ -249,7 +249,7 @@ impl Broker {
         (published, command): (Arc<crate::PublishedQueues>, InboxSender<ConnectionCommand>),
     ) -> Result<Arc<Client>, String> {
         self.topology().read(|topology| {
-            let Some(settings) = topology.vhost_settings(vhost) else {
+            let Some(settings) = topology.vhost_table().settings(vhost) else {
                 return Err(format!("vhost {vhost} not found"));
             };
             let user_version = topology
@@ -361,7 +361,7 @@ impl Clients {
         topology: &Topology,
     ) -> Result<(), String> {
         let (user, vhost) = (&client.user, &client.vhost);
-        let of_vhost = topology.vhost_settings(vhost);
+        let of_vhost = topology.vhost_table().settings(vhost);
         let of_user = topology
             .user_table()
             .user(user)
@@ -379,7 +379,7 @@ impl Clients {
                 "connection refused for user '{user}': user connection limit ({limit}) is reached"
             ));
         }
-        if !topology.vhost_access(principal, vhost) {
+        if !topology.access(principal).allows_vhost(vhost) {
             return Err(format!(
                 "access to vhost '{vhost}' refused for user '{user}'"
             ));

@@ -125,7 +125,7 @@ fn requested_binding(bind: &Bind) -> BindingRef<'_> {
 /// Returns the events that `command` causes if it succeeds, apart from those that follow from its reply.
 fn command_events(topology: &Topology, command: &TopologyCommand) -> Vec<BrokerEvent> {
     let unbound = |vhost: &str, resource: Resource<'_>| -> Vec<BrokerEvent> {
-        let bindings = topology.bindings_of(vhost, resource).into_iter();
+        let bindings = topology.bindings().of(vhost, resource).into_iter();
         bindings
             .map(|binding| binding_event("binding.deleted", binding))
             .collect()
@@ -156,10 +156,10 @@ fn command_events(topology: &Topology, command: &TopologyCommand) -> Vec<BrokerE
                 .map(|queue| unbound(&queue.vhost, Resource::Queue(&queue.name)))
                 .unwrap_or_default();
         }
-        TopologyCommand::Bind(bind) if !topology.is_bound(bind) => {
+        TopologyCommand::Bind(bind) if !topology.bindings().contains(bind) => {
             binding_event("binding.created", requested_binding(bind))
         }
-        TopologyCommand::Unbind(bind) if topology.is_bound(bind) => {
+        TopologyCommand::Unbind(bind) if topology.bindings().contains(bind) => {
             binding_event("binding.deleted", requested_binding(bind))
         }
         TopologyCommand::DeleteVhost { name } => {
@@ -351,7 +351,11 @@ fn queue_policy_events(topology: &Topology, before: &QueuePolicies) -> Vec<Broke
             .effective
             .as_ref()
             .and_then(|effective| effective.policy.as_deref());
-        match name.and_then(|name| topology.policy(PolicyScope::User, &queue.vhost, name)) {
+        match name.and_then(|name| {
+            topology
+                .vhost_table()
+                .policy(PolicyScope::User, &queue.vhost, name)
+        }) {
             Some(policy) => with_policy(queue_event("queue.policy.updated", queue), policy),
             None => queue_event("queue.policy.cleared", queue),
         }

@@ -46,7 +46,7 @@ impl ClientContext {
         let version = topology.version();
         if self.firehose.version != version {
             let enabled = topology.read(|topology| {
-                let settings = topology.vhost_settings(&self.caller.vhost);
+                let settings = topology.vhost_table().settings(&self.caller.vhost);
                 settings.is_some_and(|settings| settings.tracing)
             });
             self.firehose = FirehoseState { version, enabled };

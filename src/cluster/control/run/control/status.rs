@@ -58,14 +58,19 @@ fn queue_line(kind: &str, queue: &QueueRecord) -> String {
 fn placement_lines(topology: &Topology) -> String {
     let sets = topology.members().sets().map(|set| {
         let members: Vec<String> = set.members.iter().map(NodeId::to_string).collect();
-        let (members, queues) = (members.join(","), topology.queues_in(set.id));
+        let (members, queues) = (
+            members.join(","),
+            topology.queue_table().partitions_in(set.id),
+        );
         format!("set\t{}\t{members}\t{}\t{queues}\n", set.id, set.leader)
     });
     let spread = topology.queues().filter(|queue| queue.parts.len() > 1);
     sets.chain(spread.map(|queue| queue_line("queue", queue)))
         .chain(
             topology
-                .pinned_queues()
+                .scheduling()
+                .pinned()
+                .filter_map(|id| topology.queue_by_id(id))
                 .map(|queue| queue_line("pin", queue)),
         )
         .collect()

@@ -62,7 +62,9 @@ impl Controller {
                 nodes: topology.members().nodes().cloned().collect(),
                 sets: topology.members().sets().cloned().collect(),
                 layout: topology.members().layout().clone(),
-                empty_sets: sets.filter(|set| topology.queues_in(*set) == 0).collect(),
+                empty_sets: sets
+                    .filter(|set| topology.queue_table().partitions_in(*set) == 0)
+                    .collect(),
                 ..ClusterState::default()
             }
         });

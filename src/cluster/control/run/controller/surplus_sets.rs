@@ -139,7 +139,7 @@ impl Controller {
                 .filter(|_| topology.level() >= ClusterLevel::SIXTH)?;
             let sets = topology.members().sets().map(|record| SetUsage {
                 set: record.id,
-                queues: topology.queues_in(record.id),
+                queues: topology.queue_table().partitions_in(record.id),
                 is_retiring: topology.members().is_retiring(record.id),
             });
             Some((sets.collect(), keep))

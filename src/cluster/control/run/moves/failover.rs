@@ -52,7 +52,7 @@ pub(super) async fn reroute(mover: &Arc<Mover>) {
         // A publish that was routed with the old placement may not be in its outbox yet.
         if cluster
             .topology()
-            .read(|topology| !topology.unavailable_sets().is_empty())
+            .read(|topology| !topology.scheduling().unavailable_sets().is_empty())
         {
             cluster.topology().publishers_flushed().await;
             cluster.reroute_publishes();
@@ -67,7 +67,7 @@ impl Mover {
         let marked = self
             .cluster
             .topology()
-            .read(|topology| topology.unavailable_sets().clone());
+            .read(|topology| topology.scheduling().unavailable_sets().clone());
         let limit = self.cluster.options().balance.failover_after;
         let due = self.cluster.load().with_history(|history| {
             let due = sets.iter().filter(|set| {
@@ -136,13 +136,14 @@ impl Mover {
     async fn fail_over_queues(&self, reported_waiting: &mut usize) -> bool {
         let (mut queues, mut waiting) = (Vec::new(), Vec::new());
         self.cluster.topology().read(|topology| {
-            if topology.unavailable_sets().is_empty() {
+            if topology.scheduling().unavailable_sets().is_empty() {
                 return;
             }
-            for record in topology
-                .queues()
-                .filter(|record| record.active_sets().any(|set| topology.is_unavailable(set)))
-            {
+            for record in topology.queues().filter(|record| {
+                record
+                    .active_sets()
+                    .any(|set| topology.scheduling().is_unavailable(set))
+            }) {
                 match self.failover_mode(topology, record) {
                     FailoverMode::Wait => waiting.push(record.id),
                     _ => queues.push(record.id),
@@ -216,7 +217,7 @@ impl Mover {
         let (mode, unavailable): (_, BTreeSet<SetId>) = self.cluster.topology().read(|topology| {
             (
                 self.failover_mode(topology, record),
-                topology.unavailable_sets().clone(),
+                topology.scheduling().unavailable_sets().clone(),
             )
         });
         let mut active: Vec<SetId> = record

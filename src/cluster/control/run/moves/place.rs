@@ -167,7 +167,7 @@ impl Mover {
             || self
                 .cluster
                 .topology()
-                .read(|topology| topology.is_pinned(queue))
+                .read(|topology| topology.scheduling().is_pinned(queue))
         {
             return Err(MoveError::Superseded);
         }

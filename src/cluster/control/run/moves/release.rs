@@ -37,9 +37,13 @@ pub(super) async fn run(mover: &Arc<Mover>) {
             !task.is_finished() || (coordinates && *started == version)
         });
         if coordinates {
-            let moving: Vec<QueueId> = cluster
-                .topology()
-                .read(|topology| topology.draining().map(|record| record.id).collect());
+            let moving: Vec<QueueId> = cluster.topology().read(|topology| {
+                topology
+                    .queue_table()
+                    .draining()
+                    .map(|record| record.id)
+                    .collect()
+            });
             for queue in moving {
                 tasks.entry(queue).or_insert_with(|| {
                     let task = release_all(Arc::clone(mover), queue);
@@ -65,7 +69,7 @@ async fn release_all(mover: Arc<Mover>, queue: QueueId) {
             Err(MoveError::SetUnavailable(set))
                 if cluster
                     .topology()
-                    .read(|topology| topology.is_unavailable(set)) =>
+                    .read(|topology| topology.scheduling().is_unavailable(set)) =>
             {
                 let returned = cluster
                     .topology()
@@ -98,7 +102,7 @@ impl Mover {
             queue
                 .record
                 .sets()
-                .filter(|set| !(skips && topology.is_unavailable(*set)))
+                .filter(|set| !(skips && topology.scheduling().is_unavailable(*set)))
                 .collect()
         });
         for set in sets {

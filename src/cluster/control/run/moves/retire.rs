@@ -53,10 +53,10 @@ impl Mover {
         drains: &mut HashMap<(QueueId, SetId), Drain>,
     ) {
         let found: Vec<(QueueId, SetId)> = self.cluster.topology().read(|topology| {
-            let parts = topology.draining().flat_map(|record| {
-                let draining = record
-                    .sets()
-                    .filter(|set| drains_in(record, *set) && !topology.is_unavailable(*set));
+            let parts = topology.queue_table().draining().flat_map(|record| {
+                let draining = record.sets().filter(|set| {
+                    drains_in(record, *set) && !topology.scheduling().is_unavailable(*set)
+                });
                 draining.map(|set| (record.id, set))
             });
             parts.collect()

@@ -74,7 +74,7 @@ impl Cluster {
             let conditions = topology.members().sets().map(|set| {
                 let disk_used = load.disk_used(&set.members);
                 let state = match disk_used {
-                    _ if topology.is_unavailable(set.id) => SetState::Unavailable,
+                    _ if topology.scheduling().is_unavailable(set.id) => SetState::Unavailable,
                     _ if !has_quorum(&set.members, &unreachable) => SetState::NoQuorum,
                     DISK_ALARM.. => SetState::DiskAlarm,
                     _ if topology.members().is_retiring(set.id) => SetState::Retiring,

@@ -57,7 +57,11 @@ impl Cluster {
                 })
             };
             // The caller's next command to an unavailable set fails.
-            if flushed || self.topology.read(|topology| topology.is_unavailable(set)) {
+            if flushed
+                || self
+                    .topology
+                    .read(|topology| topology.scheduling().is_unavailable(set))
+            {
                 return;
             }
             tokio::time::sleep_until(retry_at).await;
@@ -96,7 +100,7 @@ impl Cluster {
         if self.table.get(set).is_some() {
             tokio::select! {
                 biased;
-                () = self.topology.until(|topology| topology.is_unavailable(set)) => return Err(SetUnavailable),
+                () = self.topology.until(|topology| topology.scheduling().is_unavailable(set)) => return Err(SetUnavailable),
                 flushed = self.round_trip(set) => flushed?,
             }
         }

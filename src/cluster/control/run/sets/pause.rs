@@ -56,7 +56,9 @@ impl Cluster {
         let state = record.pause;
         let partitions = record.sets().map(|set| async move {
             let reached = tokio::time::timeout(STEP_TIMEOUT, self.await_pause(set, queue, state));
-            let unavailable = self.topology.until(|topology| topology.is_unavailable(set));
+            let unavailable = self
+                .topology
+                .until(|topology| topology.scheduling().is_unavailable(set));
             tokio::select! {
                 reached = reached => reached.ok().flatten().ok_or(PauseError::SetUnavailable(set)),
                 () = unavailable => Err(PauseError::SetUnavailable(set)),

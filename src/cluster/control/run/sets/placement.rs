@@ -64,7 +64,7 @@ impl Cluster {
         let uses_load = load.waiting.is_empty() && self.options.balance.mode != BalanceMode::Off;
         let sets = self.topology.read(|topology| {
             let sets = topology.members().sets().map(|set| {
-                let is_down = topology.is_unavailable(set.id)
+                let is_down = topology.scheduling().is_unavailable(set.id)
                     || !has_quorum(&set.members, &unreachable)
                     || self.placement.probed_within(set.id, AVOID_FOR, false);
                 let obstacle = match load.disk_used(&set.members) {
@@ -81,7 +81,7 @@ impl Cluster {
                         .set(set.id)
                         .filter(|_| uses_load)
                         .map_or(0, |load| load.utilisation),
-                    queues: topology.queues_in(set.id),
+                    queues: topology.queue_table().partitions_in(set.id),
                 }
             });
             sets.collect()

@@ -48,9 +48,11 @@ pub async fn run(cluster: Arc<Cluster>) {
             }
             let level = handle.with(|replica| replica.machine().level());
             let version = (version, level.unwrap_or_default());
-            let settings_version = cluster
-                .topology
-                .read(|topology| topology.settings_changed_since(entry.settings_version));
+            let settings_version = cluster.topology.read(|topology| {
+                topology
+                    .queue_table()
+                    .settings_changed_since(entry.settings_version)
+            });
             let (settings_version, changed) = settings_version;
             let changed = changed.filter(|_| entry.version == Some(version));
             if changed.as_ref().is_some_and(Vec::is_empty) {

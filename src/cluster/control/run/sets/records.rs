@@ -30,7 +30,7 @@ impl Cluster {
                 token: options.token,
                 cluster: topology.members().cluster(),
                 others: others.map(|node| node.address.clone()).collect(),
-                queues: topology.queue_count(),
+                queues: topology.queue_table().count(),
             }
         })
     }

@@ -201,7 +201,7 @@ impl Startup {
         let empty = self
             .cluster
             .topology()
-            .read(|topology| topology.vhosts().count() == 0);
+            .read(|topology| topology.vhost_table().names().count() == 0);
         let seeded = empty && options.seed.is_some();
         self.cluster.lifecycle().set_seeded(seeded);
         let open = TopologyCommand::OpenNode {

@@ -1,6 +1,7 @@
 //! Tests of the values that the cluster derives from the profiles of its nodes.
 
 use super::*;
+use crate::Topology;
 use crate::{Formation, MembersCommand, NodeState, TopologyCommand};
 use leveret_base::{ClusterLevel, Millis};
 use leveret_queue::Meta;

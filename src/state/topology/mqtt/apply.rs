@@ -1,0 +1,208 @@
+//! Applies the commands of MQTT, and the events that affect its sessions.
+
+use super::{
+    DEADLINES_PER_COMMAND_MAX, MqttCommand, MqttSessionChange, MqttSessionKey, MqttSessionRecord,
+    MqttState, mqtt_queue_names,
+};
+use crate::{Vhost, VhostTable, no_vhost};
+use leveret_base::{BrokerError, ErrorCode, Millis, NodeId, PipeId, SessionId};
+
+/// The vhosts and names of queues that are no longer needed.
+type EndedQueues = Vec<(String, String)>;
+
+impl MqttState {
+    /// Restarts the expiry and the will delay of each session without an owner, because no client could connect during an outage. O(sessions).
+    pub(crate) fn resume(&mut self, now: Millis) {
+        for (_, key) in std::mem::take(&mut self.deadlines) {
+            if let Some(mut record) = self.sessions.remove(&key) {
+                record.offline_since = now;
+                self.put(key, record);
+            }
+        }
+    }
+
+    /// Applies a command. The caller must then delete the queues of the sessions and shared subscriptions that have ended.
+    pub(crate) fn change(
+        &mut self,
+        command: MqttCommand,
+        vhosts: &VhostTable,
+    ) -> Result<EndedQueues, BrokerError> {
+        let mut ended = EndedQueues::new();
+        match command {
+            MqttCommand::Session((vhost, _), ..) | MqttCommand::Retain(vhost, ..)
+                if vhosts.get(&vhost).is_none() =>
+            {
+                return Err(no_vhost(&vhost));
+            }
+            MqttCommand::Session(key, session, MqttSessionChange::AskOwnerToLeave) => {
+                if let Some((owner, _)) = self
+                    .session(&key)
+                    .and_then(|record| record.owner)
+                    .filter(|(owner, _)| *owner != session)
+                {
+                    self.displace(owner);
+                }
+            }
+            MqttCommand::Session(key, session, change) => {
+                let vhost = vhosts.require(&key.0)?;
+                self.change_session(key, session, change, vhost, &mut ended)?
+            }
+            MqttCommand::Retain(vhost, message, limits) => {
+                self.retained.put(vhost, message, limits, self.now)?
+            }
+            MqttCommand::Expire => {
+                self.retained.expire(self.now, DEADLINES_PER_COMMAND_MAX);
+                let due = self
+                    .deadlines
+                    .iter()
+                    .take_while(|(at, _)| *at <= self.now)
+                    .take(DEADLINES_PER_COMMAND_MAX);
+                for key in due.map(|(_, key)| key.clone()).collect::<Vec<_>>() {
+                    if let Some(record) = self.take(&key) {
+                        self.keep_or_end_session(key, record, &mut ended);
+                    }
+                }
+            }
+            MqttCommand::WillsPublished(numbers) => numbers
+                .iter()
+                .for_each(|number| drop(self.due_wills.remove(number))),
+        }
+        Ok(ended)
+    }
+
+    fn change_session(
+        &mut self,
+        key: MqttSessionKey,
+        session: SessionId,
+        change: MqttSessionChange,
+        vhost: &Vhost,
+        ended: &mut EndedQueues,
+    ) -> Result<(), BrokerError> {
+        match (
+            self.is_owner(&key, session),
+            matches!(change, MqttSessionChange::Connect { .. }),
+        ) {
+            // A command is sent again if its reply was lost.
+            (true, true) => return Ok(()),
+            (false, false) => {
+                return Err(BrokerError::new(
+                    ErrorCode::ResourceLocked,
+                    "another connection has taken the session over",
+                ));
+            }
+            _ => {}
+        }
+        let existing = self.take(&key);
+        let (exists, mut record) = (existing.is_some(), existing.unwrap_or_default());
+        match change {
+            MqttSessionChange::Connect {
+                node,
+                clean_start,
+                expiry,
+                will,
+            } => {
+                self.release(&mut record, true);
+                let has_ended = clean_start || record.ends_at().is_some_and(|end| end <= self.now);
+                if record.deadline().is_some_and(|at| at <= self.now) {
+                    self.make_will_due(&key.0, &mut record);
+                }
+                if has_ended {
+                    self.end_session(&key, std::mem::take(&mut record), ended);
+                }
+                // Queues without a record come from RabbitMQ's definitions.
+
+                let has_queue = mqtt_queue_names(&key.1)
+                    .iter()
+                    .any(|name| vhost.queue_named(name.as_bytes()).is_some());
+                record.is_resumed = !has_ended && (exists || has_queue);
+                (record.owner, record.expiry, record.will) = (Some((session, node)), expiry, will);
+            }
+            MqttSessionChange::Disconnect {
+                expiry,
+                discards_will,
+                flows,
+            } => {
+                self.release(&mut record, false);
+                (record.expiry, record.flows) = (expiry, flows.unwrap_or(record.flows));
+                record.will.take_if(|_| discards_will);
+            }
+            MqttSessionChange::AskOwnerToLeave => {}
+            MqttSessionChange::SaveFlows(flows) => record.flows = flows,
+            MqttSessionChange::Share {
+                queue,
+                subscription: Some(subscription),
+            } => {
+                if record.shared.insert(queue.clone(), subscription).is_none() {
+                    *self.members.entry((key.0.clone(), queue)).or_default() += 1;
+                }
+            }
+            MqttSessionChange::Share {
+                queue,
+                subscription: None,
+            } => {
+                if record.shared.remove(&queue).is_some() {
+                    self.leave_shared_subscription(&key.0, queue, ended);
+                }
+            }
+        }
+        self.keep_or_end_session(key, record, ended);
+        Ok(())
+    }
+
+    /// Applies a session's deadlines that have passed, and stores what is left of it.
+    fn keep_or_end_session(
+        &mut self,
+        key: MqttSessionKey,
+        mut record: MqttSessionRecord,
+        ended: &mut EndedQueues,
+    ) {
+        if record.deadline().is_some_and(|at| at <= self.now) {
+            self.make_will_due(&key.0, &mut record);
+        }
+        match record.deadline().is_some_and(|at| at <= self.now) {
+            true => self.end_session(&key, record, ended),
+            false => self.put(key, record),
+        }
+    }
+
+    fn end_session(
+        &mut self,
+        (vhost, client_id): &MqttSessionKey,
+        mut record: MqttSessionRecord,
+        ended: &mut EndedQueues,
+    ) {
+        self.make_will_due(vhost, &mut record);
+        for name in mqtt_queue_names(client_id) {
+            ended.push((vhost.clone(), name));
+        }
+        for queue in record.shared.into_keys() {
+            self.leave_shared_subscription(vhost, queue, ended);
+        }
+    }
+
+    fn leave_shared_subscription(&mut self, vhost: &str, queue: String, ended: &mut EndedQueues) {
+        let key = (vhost.to_owned(), queue);
+        match self.members.remove(&key) {
+            Some(members @ 2..) => drop(self.members.insert(key, members - 1)),
+            _ => ended.push(key),
+        }
+    }
+
+    /// Takes the sessions from the connections of a node's incarnations up to `incarnation`, or of every node.
+    pub(crate) fn release_sessions(&mut self, node: Option<NodeId>, incarnation: u64) {
+        let is_lost = |(_, owner): (SessionId, PipeId)| {
+            node.is_none_or(|node| owner.node == node) && owner.incarnation <= incarnation
+        };
+        let lost = self
+            .sessions
+            .iter()
+            .filter(|(_, record)| record.owner.is_some_and(is_lost));
+        for key in lost.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            if let Some(mut record) = self.take(&key) {
+                // The next `Expire` handles its deadlines, and its sender deletes the messages of the queues that go.
+                self.release(&mut record, true);
+                self.put(key, record);
+            }
+        }
+    }
+}

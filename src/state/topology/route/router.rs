@@ -1,0 +1,435 @@
+//! The traversal of a vhost's exchanges, at once or in slices.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::spread::{HashSource, hash};
+use super::topic::{self, STEPS_MAX};
+use super::{BindingIndex, QueueTarget, RouteInput, RouteResult, Target, Targets};
+use crate::delayed::DELAYED_PREFIX;
+use crate::graph::{ExchangeGraph, ExchangeState};
+use crate::legacy::TopologyRule;
+use crate::{
+    Exchange, ExchangeKind, QueueTable, Vhost, VhostTable, history_queue, no_exchange, precondition,
+};
+use leveret_amqp::{AMQPValue, RawProperties};
+use leveret_base::{BrokerError, ClusterLevel, QueueId};
+
+/// The routing of one message in several slices.
+///
+/// All slices use the bindings that existed at the first one. A queue that replaces one binding with another meanwhile could otherwise be
+/// missed by both.
+#[derive(Debug)]
+pub struct SlicedRoute {
+    exchanges: ExchangeGraph,
+    progress: RouteProgress,
+    /// The queues that earlier slices have found.
+    queues: Vec<QueueId>,
+}
+
+/// How far a traversal has come.
+#[derive(Debug, Default)]
+struct RouteProgress {
+    /// The exchanges reached so far, in order, excluding the first.
+    exchanges: Vec<Arc<str>>,
+    /// The number of exchanges that are done, including the first.
+    done: usize,
+    /// The number of keys that are done at the current exchange.
+    keys_done: usize,
+    /// How far the next key has been matched.
+    paused: Option<topic::PausedMatch>,
+    /// Whether the current exchange has found a destination.
+    found: bool,
+}
+
+impl RouteProgress {
+    fn finish_exchange(&mut self) {
+        self.done += 1;
+        self.keys_done = 0;
+        self.paused = None;
+        self.found = false;
+    }
+}
+
+/// The steps that a traversal may still take. A step is a visit of a trie's node, or of an exchange by one key.
+struct StepBudget {
+    left: usize,
+    /// Whether an exchange that uses up the budget is finished all the same, so that every slice makes progress.
+    may_overdraw: bool,
+}
+
+impl StepBudget {
+    /// Returns whether the steps may be taken.
+    fn spend(&mut self, steps: usize) -> bool {
+        let suffices = self.left >= steps || (self.may_overdraw && self.left > 0);
+        self.left = self.left.saturating_sub(steps);
+        suffices
+    }
+}
+
+/// The reason why a traversal has no result.
+enum NoRoute<'a> {
+    NoExchange,
+    /// The budget ran out at this exchange.
+    OutOfSteps(&'a Exchange),
+}
+
+/// The state of one traversal of the exchange graph.
+struct Traversal<'a, 'o> {
+    queues: &'a QueueTable,
+    out: &'o mut Vec<QueueTarget>,
+    progress: &'o mut RouteProgress,
+    /// The addresses of the lists that were added, if the message has several keys. Thousands of `CC` keys may select the same list.
+    added: Option<BTreeSet<usize>>,
+}
+
+impl<'a> Traversal<'a, '_> {
+    fn add_targets(&mut self, targets: &'a Targets) {
+        if let Some(added) = &mut self.added
+            && !added.insert(std::ptr::from_ref(targets).addr())
+        {
+            self.progress.found |= !targets.is_empty();
+            return;
+        }
+        for (target, _) in &targets.0 {
+            self.add_target(target);
+        }
+    }
+
+    fn add_target(&mut self, target: &'a Target) {
+        self.progress.found = true;
+        match target {
+            Target::Queue(id) => self.out.extend(self.queues.target(*id)),
+            Target::Exchange(name) => self.visit(name),
+        }
+    }
+
+    /// Returns the first exchange that is not done. The message's own exchange is not in the list, because that would allocate.
+    fn current_exchange(
+        &mut self,
+        exchanges: &'a ExchangeGraph,
+        first: &'a ExchangeState,
+    ) -> Option<&'a ExchangeState> {
+        while let Some(index) = self.progress.done.checked_sub(1) {
+            let name = self.progress.exchanges.get(index)?;
+            match exchanges.get(name) {
+                Some(state) if *name != first.record().name => return Some(state),
+                _ => self.progress.finish_exchange(),
+            }
+        }
+        Some(first)
+    }
+
+    fn visit(&mut self, name: &str) {
+        if !self.progress.exchanges.iter().any(|known| **known == *name) {
+            self.progress.exchanges.push(name.into());
+        }
+    }
+}
+
+/// Finds the queues that a message goes to, and what they need of it.
+#[derive(Clone, Copy, Debug)]
+pub struct Router<'t> {
+    level: ClusterLevel,
+    vhosts: &'t VhostTable,
+    queues: &'t QueueTable,
+}
+
+impl<'t> Router<'t> {
+    pub(crate) fn new(level: ClusterLevel, vhosts: &'t VhostTable, queues: &'t QueueTable) -> Self {
+        Self {
+            level,
+            vhosts,
+            queues,
+        }
+    }
+
+    pub(crate) fn follows(&self, rule: TopologyRule) -> bool {
+        rule.holds_at(self.level)
+    }
+
+    pub(crate) fn vhosts(&self) -> &'t VhostTable {
+        self.vhosts
+    }
+
+    pub(crate) fn queues(&self) -> &'t QueueTable {
+        self.queues
+    }
+
+    /// Clears `out`, and fills it with the queues that `input` routes to, sorted by ID and without duplicates.
+    ///
+    /// # Errors
+    /// 404 if the exchange does not exist, and 406 if matching the keys against the bindings takes too many steps.
+    pub fn route(
+        &self,
+        input: &RouteInput<'_>,
+        out: &mut Vec<QueueTarget>,
+    ) -> Result<RouteResult, BrokerError> {
+        self.route_within_limit(input, false, out)
+    }
+
+    /// Like [`Self::route`], for a message whose delay has not ended. A delayed exchange routes it to its holding queue only.
+    ///
+    /// # Errors
+    /// 404 if the exchange does not exist, and 406 if matching the keys against the bindings takes too many steps.
+    pub fn route_delayed(
+        &self,
+        input: &RouteInput<'_>,
+        out: &mut Vec<QueueTarget>,
+    ) -> Result<RouteResult, BrokerError> {
+        self.route_within_limit(input, true, out)
+    }
+
+    fn route_within_limit(
+        &self,
+        input: &RouteInput<'_>,
+        is_delayed: bool,
+        out: &mut Vec<QueueTarget>,
+    ) -> Result<RouteResult, BrokerError> {
+        out.clear();
+        let budget = StepBudget {
+            left: STEPS_MAX,
+            may_overdraw: false,
+        };
+        let routed = self.traverse(
+            input,
+            is_delayed,
+            None,
+            out,
+            &mut RouteProgress::default(),
+            budget,
+        );
+        routed.map_err(|reason| match reason {
+            NoRoute::NoExchange => {
+                no_exchange(input.vhost, &String::from_utf8_lossy(input.exchange))
+            }
+            NoRoute::OutOfSteps(exchange) => too_many_steps(exchange),
+        })
+    }
+
+    /// Routes a message that the broker has already accepted, if about `steps` steps suffice. Otherwise the caller must route it in
+    /// slices. A missing exchange routes to no queue.
+    #[must_use]
+    pub fn route_within(&self, input: &RouteInput<'_>, steps: usize) -> Option<Vec<QueueTarget>> {
+        let mut targets = Vec::new();
+        self.take_slice(
+            input,
+            None,
+            &mut targets,
+            &mut RouteProgress::default(),
+            steps,
+        )
+        .then_some(targets)
+    }
+
+    /// Begins to route a message in slices, by the current bindings of its vhost.
+    #[must_use]
+    pub fn begin_sliced_route(&self, vhost: &str) -> SlicedRoute {
+        let exchanges = self
+            .vhosts
+            .get(vhost)
+            .map(|vhost| vhost.exchanges().copy_for_routing());
+        SlicedRoute {
+            exchanges: exchanges.unwrap_or_default(),
+            progress: RouteProgress::default(),
+            queues: Vec::new(),
+        }
+    }
+
+    /// Takes about `steps` more steps. Returns the queues after the last slice, except those that have been deleted meanwhile.
+    pub fn route_slice(
+        &self,
+        input: &RouteInput<'_>,
+        route: &mut SlicedRoute,
+        steps: usize,
+    ) -> Option<Vec<QueueTarget>> {
+        let earlier = route.queues.drain(..);
+        let mut targets: Vec<_> = earlier
+            .filter_map(|queue| self.queues.target(queue))
+            .collect();
+        if self.take_slice(
+            input,
+            Some(&route.exchanges),
+            &mut targets,
+            &mut route.progress,
+            steps,
+        ) {
+            return Some(targets);
+        }
+        sort_and_dedup(&mut targets);
+        route.queues.extend(targets.iter().map(|to| to.queue));
+        None
+    }
+
+    /// Returns whether the traversal is complete.
+    fn take_slice(
+        &self,
+        input: &RouteInput<'_>,
+        exchanges: Option<&ExchangeGraph>,
+        out: &mut Vec<QueueTarget>,
+        progress: &mut RouteProgress,
+        steps: usize,
+    ) -> bool {
+        let budget = StepBudget {
+            left: steps,
+            may_overdraw: true,
+        };
+        let routed = self.traverse(input, false, exchanges, out, progress, budget);
+        !matches!(routed, Err(NoRoute::OutOfSteps(_)))
+    }
+
+    /// Routes by `exchanges`, or else by the vhost's current ones.
+    fn traverse<'a>(
+        &'a self,
+        input: &RouteInput<'_>,
+        is_delayed: bool,
+        exchanges: Option<&'a ExchangeGraph>,
+        out: &mut Vec<QueueTarget>,
+        progress: &mut RouteProgress,
+        mut budget: StepBudget,
+    ) -> Result<RouteResult, NoRoute<'a>> {
+        let vhost = self.vhosts.get(input.vhost).ok_or(NoRoute::NoExchange)?;
+        let mut result = RouteResult {
+            cacheable: true,
+            histories: 0,
+            counts_hops: false,
+            reaches_delayed: false,
+        };
+        if input.exchange.is_empty() {
+            out.extend(queues_named(vhost, input.keys));
+            sort_and_dedup(out);
+            return Ok(result);
+        }
+        let exchanges = exchanges.unwrap_or(vhost.exchanges());
+        let name = std::str::from_utf8(input.exchange).ok();
+        let first = name
+            .and_then(|name| exchanges.get(name))
+            .ok_or(NoRoute::NoExchange)?;
+        let mut walk = Traversal {
+            queues: self.queues,
+            out,
+            progress,
+            added: (input.keys.len() > 1).then(BTreeSet::new),
+        };
+        while let Some(state) = walk.current_exchange(exchanges, first) {
+            let is_topic = matches!(state.index(), BindingIndex::Topic(_));
+            if !is_topic && !budget.spend(input.keys.len()) {
+                return Err(NoRoute::OutOfSteps(state.record()));
+            }
+            let holding = self.open_delayed_queue(state.record());
+            result.reaches_delayed |= holding.is_some();
+            match state.index() {
+                _ if is_delayed && holding.is_some() => {
+                    walk.out.extend(holding);
+                    walk.progress.found = true;
+                }
+                BindingIndex::Direct(_) if state.record().name.is_empty() => {
+                    let found = queues_named(vhost, input.keys);
+                    let before = walk.out.len();
+                    walk.out.extend(found);
+                    walk.progress.found = walk.out.len() > before;
+                }
+                BindingIndex::Direct(keys) => {
+                    for targets in input.keys.iter().filter_map(|key| keys.get(*key)) {
+                        walk.add_targets(targets);
+                    }
+                }
+                BindingIndex::Fanout(targets) => {
+                    walk.add_targets(targets);
+                    if state.record().kind == ExchangeKind::RecentHistory {
+                        result.cacheable = false;
+                        let history =
+                            vhost.queue_named(history_queue(&state.record().name).as_bytes());
+                        if let Some(history) =
+                            history.filter(|_| should_store_in_history(input.properties))
+                        {
+                            walk.out.push(history);
+                            result.histories += 1;
+                        }
+                    }
+                }
+                BindingIndex::Federation(targets, limit) => {
+                    result.counts_hops = true;
+                    if limit.allows(input.properties) {
+                        walk.add_targets(targets);
+                    }
+                }
+                BindingIndex::Topic(trie) => {
+                    for key in input.keys.iter().skip(walk.progress.keys_done) {
+                        let mut paused = walk.progress.paused.take();
+                        let found = &mut |targets| walk.add_targets(targets);
+                        let steps = budget.left.checked_sub(1);
+                        let left =
+                            steps.and_then(|steps| trie.matches(key, steps, &mut paused, found));
+                        walk.progress.paused = paused;
+                        budget.left = left.ok_or(NoRoute::OutOfSteps(state.record()))?;
+                        walk.progress.keys_done += 1;
+                    }
+                }
+                BindingIndex::Headers(bindings) => {
+                    result.cacheable = false;
+                    bindings.matches(input.properties, &mut |target| walk.add_target(target));
+                }
+                BindingIndex::ConsistentHash(weighted) => {
+                    result.cacheable &= weighted.of == HashSource::Key;
+                    let key = input.keys.first().copied().unwrap_or_default();
+                    let number = weighted.of.hash_message(key, input.properties);
+                    weighted
+                        .pick(number)
+                        .into_iter()
+                        .for_each(|target| walk.add_target(target));
+                }
+                BindingIndex::Modulus(targets) => {
+                    let chosen = targets.nth(hash(input.keys));
+                    chosen
+                        .into_iter()
+                        .for_each(|target| walk.add_target(target));
+                }
+                BindingIndex::Random(targets) => {
+                    result.cacheable = false;
+                    let chosen = targets.nth(input.random);
+                    chosen
+                        .into_iter()
+                        .for_each(|target| walk.add_target(target));
+                }
+            }
+            let alternate = state
+                .record()
+                .alternate
+                .as_deref()
+                .filter(|_| !walk.progress.found);
+            if let Some(alternate) = alternate {
+                walk.visit(alternate);
+            }
+            walk.progress.finish_exchange();
+        }
+        sort_and_dedup(walk.out);
+        Ok(result)
+    }
+}
+
+fn too_many_steps(exchange: &Exchange) -> BrokerError {
+    precondition(format!(
+        "matching the routing keys against the bindings of exchange '{}' takes more than {STEPS_MAX} steps",
+        exchange.name
+    ))
+}
+
+/// Routes as the default exchange. A holding queue is left out, because its exchange's permissions would not be checked.
+fn queues_named(vhost: &Vhost, keys: &[&[u8]]) -> impl Iterator<Item = QueueTarget> {
+    let keys = keys.iter();
+    keys.filter(|key| !key.starts_with(DELAYED_PREFIX.as_bytes()))
+        .filter_map(|key| vhost.queue_named(key))
+}
+
+/// Whether an `x-recent-history` exchange stores this message.
+fn should_store_in_history(properties: &RawProperties) -> bool {
+    properties.header(b"x-recent-history-no-store") != Some(AMQPValue::Boolean(true))
+}
+
+fn sort_and_dedup(out: &mut Vec<QueueTarget>) {
+    if out.len() > 1 {
+        out.sort_unstable();
+        out.dedup();
+    }
+}
