@@ -127,7 +127,7 @@ impl Queue {
         self.arm_expiry_timer(context);
         self.dispatch_to_readers(context, effects);
         if !self.waiting_nodes.is_empty() && self.deliverable(context) > 0 {
-            self.notify_waiting_nodes(effects);
+            self.waiting_nodes.notify(self.id, effects);
         }
     }
 
@@ -242,8 +242,8 @@ impl Queue {
         }
         let read_only = consumer.read_only;
         match consumer.no_ack {
-            true => self.untrack(&piece),
-            false => self.invalidate_receipts(&piece),
+            true => self.tracked.forget(&piece),
+            false => self.tracked.invalidate_receipts(&piece),
         }
         let deadline = match (self.config.stream.is_some() || read_only, consumer.no_ack) {
             (true, true) => return delivery,
@@ -316,7 +316,7 @@ impl Queue {
 
     /// Counts deliveries to a consumer that acknowledges.
     pub(super) fn count_acknowledged_deliveries(&mut self, count: u64, context: &mut QueueContext) {
-        let count = self.count_new_deliveries(count);
+        let count = self.recalls.count_new_deliveries(count);
         context.totals.delivered_manual += count;
         self.counters.delivered += count;
     }

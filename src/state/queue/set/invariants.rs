@@ -204,7 +204,7 @@ impl SetMachine {
             let leases = leases.filter(|lease| lease.queue == queue.id);
             leases.for_each(|lease| add(&lease.piece, 1 + own));
         }
-        let known: BTreeSet<_> = queue.tracked.keys().copied().collect();
+        let known: BTreeSet<_> = queue.tracked.receipts().keys().copied().collect();
         assert_eq!(known, tracked, "queue {}", queue.id);
     }
 
@@ -298,7 +298,7 @@ impl SetMachine {
             let next = queue
                 .backlog
                 .next_level(&queue.config)
-                .filter(|_| waiting && queue.contended.is_none() && queue.pool.is_none());
+                .filter(|_| waiting && queue.recalls.awaited().is_none() && queue.pool.is_none());
             if next.is_some_and(|level| queue.config.allows_read_ahead(level)) {
                 assert!(
                     queue.sole_consumer() != Some(*id) || consumer.read_ahead_capacity() == 0,

@@ -394,7 +394,10 @@ impl SetMachine {
                 .live
                 .remove(piece.run.first, u64::from(piece.run.count));
         }
-        let recall = queue.contended.map(|(_, until)| (until, Timer::Recall(id)));
+        let recall = queue
+            .recalls
+            .awaited()
+            .map(|(_, until)| (until, Timer::Recall(id)));
         for deadline in queue.timers.deadlines(id).chain(recall) {
             context.timers.remove(&deadline);
         }
@@ -408,7 +411,7 @@ impl SetMachine {
         {
             effects.push(Effect::Cancelled(*consumer));
         }
-        queue.notify_waiting_nodes(effects);
+        queue.waiting_nodes.notify(queue.id, effects);
         let mut touched = Vec::new();
         for holder in std::mem::take(&mut queue.holders) {
             self.drop_holder(holder, &mut queue, &mut touched);

@@ -217,7 +217,7 @@ impl Queue {
                 if piece.acquired > 0 {
                     self.backlog.unlock_group(piece);
                 }
-                self.picked_delayed.insert(position, due);
+                self.tracked.mark_picked(position, due);
             }
             Location::Returned => _ = self.backlog.remove_returned(position, context),
             Location::Replay => self.backlog.remove_replayed(piece, context),

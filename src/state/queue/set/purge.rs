@@ -65,7 +65,7 @@ impl SetMachine {
             holder.leases.take_queue(queue, &mut taken);
         }
         self.end_leases(holder, &taken, effects, |queue, piece, context, _| {
-            queue.untrack(&piece);
+            queue.tracked.forget(&piece);
             context.release_entries(&piece);
         });
     }
@@ -82,7 +82,7 @@ impl Queue {
             });
         }
         for piece in self.backlog.purge(context) {
-            self.untrack(&piece);
+            self.tracked.forget(&piece);
         }
         count
     }
@@ -93,7 +93,7 @@ impl Queue {
             if piece.acquired > 0 {
                 self.backlog.unlock_group(&piece);
             }
-            self.untrack(&piece);
+            self.tracked.forget(&piece);
             context.release_entries(&piece);
         }
         self.timers

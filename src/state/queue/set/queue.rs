@@ -4,9 +4,12 @@
 //! machine.rs.
 
 mod delays;
+mod recalls;
 mod subscribers;
 mod timers;
+mod tracked;
 mod unsettled;
+mod waiting_nodes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,14 +25,17 @@ use super::pages::NEVER;
 use super::part::PartFlags;
 use super::pool::Pool;
 use super::reader::HistoryReaders;
-use super::receive::ReturnedReceipt;
+
 use super::stream::StreamIndex;
 use super::{LiveMap, QueueCounters, QueueStats, SetTotals};
-use delays::{Delays, PickedDelays};
-use leveret_base::{ConsumerId, Millis, NodeId, Position, QueueId, SessionId, limits};
+use delays::Delays;
+use leveret_base::{ConsumerId, Millis, QueueId, SessionId, limits};
+use recalls::Recalls;
 use subscribers::Subscribers;
 use timers::QueueTimers;
+use tracked::TrackedMessages;
 use unsettled::Unsettled;
+use waiting_nodes::WaitingNodes;
 
 pub(super) use timers::QueueTimer;
 
@@ -114,17 +120,11 @@ pub(super) struct Queue {
     pub timers: QueueTimers,
     pub deduplication: Option<Box<DeduplicationWindow>>,
     pub readers: HistoryReaders,
-    /// Nodes to notify when a message is ready, with their incarnation.
-    pub waiting_nodes: BTreeMap<NodeId, u64>,
-    /// Messages that were received over HTTP and returned ([`super::receive`]).
-    pub tracked: BTreeMap<Position, ReturnedReceipt>,
-    pub picked_delayed: PickedDelays,
-    /// Number of messages that were counted as delivered, but were recalled before being sent.
-    pub unsent: u64,
+    pub waiting_nodes: WaitingNodes,
+    pub tracked: TrackedMessages,
+    pub recalls: Recalls,
     /// Whether a move has sealed or is holding this partition.
     pub part: PartFlags,
-    /// The consumer that had messages leased ahead when a competitor arrived, and the end of the wait for them ([`super::read_ahead`]).
-    pub contended: Option<(ConsumerId, Millis)>,
     /// The messages that are reserved for one node. `backlog` does not count them.
     pub pool: Option<Box<Pool>>,
     pub tracking: Option<Box<super::tracking::StreamTracking>>,
@@ -147,12 +147,11 @@ impl Queue {
             timers: QueueTimers::default(),
             deduplication: None,
             readers: HistoryReaders::default(),
-            waiting_nodes: BTreeMap::new(),
-            tracked: BTreeMap::new(),
-            picked_delayed: BTreeMap::new(),
-            unsent: 0,
+            waiting_nodes: WaitingNodes::default(),
+            tracked: TrackedMessages::default(),
+            recalls: Recalls::default(),
             part: PartFlags::default(),
-            contended: None,
+
             pool: None,
             tracking: None,
         }
@@ -192,7 +191,7 @@ impl Queue {
 
     /// Puts a previously delivered run back at its original position.
     pub fn put_back(&mut self, piece: Piece, context: &mut QueueContext) {
-        self.track_waiting(&piece, Millis(0));
+        self.tracked.mark_waiting(&piece, Millis(0));
         self.backlog.put_back(piece, context);
     }
 
@@ -254,7 +253,7 @@ impl Queue {
             context.live.remove(piece.run.first, count);
             return;
         }
-        self.untrack(&piece);
+        self.tracked.forget(&piece);
         *match reason {
             DeathReason::Rejected => &mut context.totals.died_rejected,
             DeathReason::Expired => &mut context.totals.died_expired,
@@ -312,7 +311,7 @@ impl Queue {
             self.dead_letter(piece, DeathReason::DeliveryLimit, context, effects);
             return;
         }
-        while !self.picked_delayed.is_empty() && piece.run.count > 1 {
+        while self.tracked.has_picked() && piece.run.count > 1 {
             let one = piece.split(1);
             self.delay_or_put_back(one, failed, context);
         }
@@ -321,7 +320,7 @@ impl Queue {
 
     /// The last step of [`Self::requeue`]. A message that was picked before its due time is delayed again.
     fn delay_or_put_back(&mut self, piece: Piece, failed: bool, context: &mut QueueContext) {
-        if let Some(due) = self.picked_delayed.remove(&piece.run.first)
+        if let Some(due) = self.tracked.take_picked(piece.run.first)
             && due > context.now
         {
             self.delay(piece, due, context);
@@ -346,7 +345,7 @@ impl Queue {
     }
 
     pub fn delay(&mut self, piece: Piece, due: Millis, context: &mut QueueContext) {
-        self.track_waiting(&piece, due);
+        self.tracked.mark_waiting(&piece, due);
         if piece.acquired > 0 {
             self.backlog.lock_group(&piece);
         }

@@ -75,7 +75,10 @@ impl SetMachine {
             .and_then(|queue| self.queues.get(&queue))
             .is_some_and(|queue| {
                 queue.awaits_recall(&self.context)
-                    && queue.contended.is_some_and(|(holder, _)| holder == id)
+                    && queue
+                        .recalls
+                        .awaited()
+                        .is_some_and(|(holder, _)| holder == id)
             });
         let Some(consumer) = self.read_ahead_consumer(id) else {
             return;
@@ -96,7 +99,7 @@ impl SetMachine {
                 // Another consumer may have received later messages, so these are out of order.
                 return queue.requeue(piece, false, context, effects);
             }
-            queue.unsent += u64::from(piece.run.count);
+            queue.recalls.add_unsent(piece.run.count.into());
             queue.put_back(piece, context);
         });
     }
@@ -106,7 +109,7 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
-        if let Some((consumer, _)) = queue.contended.take()
+        if let Some(consumer) = queue.recalls.end_wait()
             && let Some(consumer) = self.context.consumers.get_mut(&consumer)
             && consumer.leased_ahead() > 0
         {
@@ -124,11 +127,11 @@ impl Queue {
             let consumer = context.consumers.get(id);
             consumer.is_some_and(|consumer| consumer.read_ahead > 0 && consumer.leased_ahead() > 0)
         };
-        if self.contended.is_none()
+        if self.recalls.awaited().is_none()
             && let Some(id) = self.sole_consumer().filter(is_ahead)
         {
             let until = context.now.plus(Millis(limits::RECALL_WAIT_MS));
-            self.contended = Some((id, until));
+            self.recalls.wait_for(id, until);
             context.timers.insert((until, Timer::Recall(self.id)));
         }
     }
@@ -136,7 +139,8 @@ impl Queue {
     /// Whether the queue is contended and the messages leased ahead are still out.
     pub(super) fn awaits_recall(&self, context: &QueueContext) -> bool {
         let consumer = self
-            .contended
+            .recalls
+            .awaited()
             .and_then(|(id, _)| context.consumers.get(&id));
         consumer.is_some_and(|consumer| consumer.leased_ahead() > 0)
     }
@@ -153,7 +157,7 @@ impl Queue {
         effects: &mut Effects,
     ) {
         while !self.backlog.is_empty()
-            && self.contended.is_none()
+            && self.recalls.awaited().is_none()
             && !self.is_paused_or_held()
             && let Some(id) = self.sole_consumer()
             && let capacity = context
@@ -169,12 +173,5 @@ impl Queue {
         {
             self.deliver(id, piece, None, context, effects);
         }
-    }
-
-    /// Returns how many of `count` deliveries are new, rather than repeats of recalled ones that were already counted.
-    pub(super) fn count_new_deliveries(&mut self, count: u64) -> u64 {
-        let already_counted = self.unsent.min(count);
-        self.unsent -= already_counted;
-        count - already_counted
     }
 }

@@ -4,16 +4,12 @@
 //! owns it, so only a receipt or the deadline ends them. A receive that finds nothing can register its node, which is notified once when
 //! messages arrive and then retries for its waiting requests.
 //!
-//! A receipt whose lease has ended still deletes its message, if the message has not been delivered since. So a received message that
-//! returns is tracked until it leaves the queue, with the lease from which it returned and where it is waiting. The tracked messages are
-//! exactly those that have returned since their first receive, and are in the queue or leased.
-//!
-//! A node is registered at most once per queue. One step drops at most `limits::DEADLINES_PER_APPLY_MAX` runs that have reached the receive
+//! One step drops at most `limits::DEADLINES_PER_APPLY_MAX` runs that have reached the receive
 //! limit. Receipts and waiting requests are in `leveret_core`.
 
 use super::command::{Credit, Outcome, ReceiptClaim, ReceiveOptions, TimeoutAction};
 use super::effect::{DeathReason, Effect, Effects, EndedLease, ReceivedRun, Reply};
-use super::lease::{Consumer, InFlightRuns, LeasedRun, Leases, Piece};
+use super::lease::{Consumer, InFlightRuns, LeasedRun, Leases};
 use super::machine::SetMachine;
 use super::queue::{Queue, QueueContext};
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId, limits};
@@ -31,20 +27,6 @@ pub fn receiver_of(queue: QueueId) -> ConsumerId {
 pub(super) fn queue_of(receiver: ConsumerId) -> Option<QueueId> {
     let queue = receiver.0 ^ RECEIVER_BIT;
     (queue < RECEIVER_BIT).then_some(QueueId(queue))
-}
-
-/// The state of a message that was received and has returned to the queue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct ReturnedReceipt {
-    /// The delivery number of the lease from which it returned, or 0 if it has been delivered since.
-    pub no: u64,
-    /// Its due time, if it is delayed.
-    pub due: Millis,
-}
-
-fn positions(piece: &Piece) -> impl Iterator<Item = (u64, Position)> + use<> {
-    let run = piece.run;
-    (0..run.count).map(move |slot| (u64::from(slot), run.first.plus(slot)))
 }
 
 fn new_receiver(queue: QueueId) -> Consumer {
@@ -108,7 +90,7 @@ impl SetMachine {
             // Make the waiting node retry.
             effects.push(Effect::Available(pipe, id));
         } else if options.wait && (remaining == 0 || runs.is_empty()) {
-            queue.waiting_nodes.insert(pipe.node, pipe.incarnation);
+            queue.waiting_nodes.register(pipe);
         }
         if runs.is_empty() {
             context.totals.got_nothing += 1;
@@ -133,7 +115,7 @@ impl SetMachine {
         let Some(queue) = queue else {
             return Reply::EndedLease(EndedLease::Removed);
         };
-        match queue.tracked.get(&claim.position) {
+        match queue.tracked.receipts().get(&claim.position) {
             None => Reply::EndedLease(EndedLease::Removed),
             Some(track) if track.no != no => Reply::EndedLease(EndedLease::Redelivered),
             Some(_) if outcome != Outcome::Delete => Reply::EndedLease(EndedLease::Requeued),
@@ -151,10 +133,7 @@ impl SetMachine {
         let queue = queue_of(holder).and_then(|queue| self.queues.get_mut(&queue));
         let Some(queue) = queue else { return };
         for (first, lease) in ended {
-            for (slot, position) in positions(&lease.piece) {
-                let no = first + slot;
-                queue.tracked.entry(position).or_default().no = no;
-            }
+            queue.tracked.mark_returned(&lease.piece, *first);
         }
     }
 
@@ -167,14 +146,7 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         for (id, queue) in &mut self.queues {
-            if let Some(&waiting_incarnation) = queue.waiting_nodes.get(&node)
-                && waiting_incarnation <= incarnation
-            {
-                queue.waiting_nodes.remove(&node);
-                let pipe = PipeId {
-                    node,
-                    incarnation: waiting_incarnation,
-                };
+            if let Some(pipe) = queue.waiting_nodes.unregister(node, incarnation) {
                 effects.extend(notify.then_some(Effect::Available(pipe, *id)));
             }
         }
@@ -248,48 +220,6 @@ impl Queue {
         (runs, false)
     }
 
-    /// Notifies and unregisters the nodes that are waiting for messages of this queue.
-    pub(super) fn notify_waiting_nodes(&mut self, effects: &mut Effects) {
-        for (node, incarnation) in std::mem::take(&mut self.waiting_nodes) {
-            let pipe = PipeId { node, incarnation };
-            effects.push(Effect::Available(pipe, self.id));
-        }
-    }
-
-    /// Records that a previously received message is back in the queue, delayed until `due` unless that is 0.
-    pub(super) fn track_waiting(&mut self, piece: &Piece, due: Millis) {
-        if piece.receives > 0 {
-            for (_, position) in positions(piece) {
-                self.tracked.entry(position).or_default().due = due;
-            }
-        }
-    }
-
-    /// Records that the messages were delivered again, so that earlier receipts no longer apply.
-    pub(super) fn invalidate_receipts(&mut self, piece: &Piece) {
-        if piece.receives > 0 && !self.tracked.is_empty() {
-            for (_, position) in positions(piece) {
-                if let Some(track) = self.tracked.get_mut(&position) {
-                    *track = ReturnedReceipt::default();
-                }
-            }
-        }
-    }
-
-    /// Stops tracking messages that have left the queue.
-    pub(super) fn untrack(&mut self, piece: &Piece) {
-        if !self.picked_delayed.is_empty() {
-            for (_, position) in positions(piece) {
-                self.picked_delayed.remove(&position);
-            }
-        }
-        if piece.receives > 0 && !self.tracked.is_empty() {
-            for (_, position) in positions(piece) {
-                self.tracked.remove(&position);
-            }
-        }
-    }
-
     /// Deletes a returned message, whether it is ready or delayed.
     fn delete_waiting(&mut self, position: Position, due: Millis, context: &mut QueueContext) {
         let piece = match due {
@@ -300,7 +230,7 @@ impl Queue {
                 .inspect(|piece| self.backlog.unlock_group(piece)),
         };
         let Some(piece) = piece else { return };
-        self.untrack(&piece);
+        self.tracked.forget(&piece);
         context.totals.acked += 1;
         self.counters.acked += 1;
         context.live.remove(position, 1);

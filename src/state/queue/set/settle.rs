@@ -66,7 +66,7 @@ impl SetMachine {
                 }
                 Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } => {
                     let count = u64::from(piece.run.count);
-                    queue.untrack(&piece);
+                    queue.tracked.forget(&piece);
                     context
                         .annotations
                         .remove(queue.id, piece.run.first, piece.run.count);

@@ -275,9 +275,9 @@ impl SetMachine {
 
     fn put_received(&self, out: &mut Out) {
         let more = |queue: &&Queue| {
-            let entries =
-                queue.waiting_nodes.len() + queue.tracked.len() + queue.picked_delayed.len();
-            queue.config.receive_limit.is_some() || entries + queue.backlog.tombstone_count() > 0
+            queue.config.receive_limit.is_some()
+                || queue.backlog.tombstone_count() > 0
+                || !(queue.waiting_nodes.is_empty() && queue.tracked.is_empty())
         };
         let queues: Vec<_> = self.queues.values().map(Box::as_ref).filter(more).collect();
         queues.len().put_len(out);
@@ -286,7 +286,7 @@ impl SetMachine {
             queue.config.receive_limit.put(out);
             queue.waiting_nodes.put(out);
             queue.tracked.put(out);
-            queue.picked_delayed.put(out);
+
             queue.backlog.put_tombstones(out);
         }
     }
@@ -298,7 +298,7 @@ impl SetMachine {
             Arc::make_mut(&mut queue.config).receive_limit = Stored::get(from)?;
             queue.waiting_nodes = Stored::get(from)?;
             queue.tracked = Stored::get(from)?;
-            queue.picked_delayed = Stored::get(from)?;
+
             queue.backlog.get_tombstones(from)?;
         }
         Ok(())
@@ -360,8 +360,13 @@ impl SetMachine {
             .map(|(id, one)| (*id, one.read_ahead))
             .collect();
         read_ahead_consumers.put(out);
-        let queues = self.queues.values().filter(|queue| queue.unsent > 0);
-        let unsent: Vec<_> = queues.map(|queue| (queue.id, queue.unsent)).collect();
+        let queues = self
+            .queues
+            .values()
+            .filter(|queue| queue.recalls.unsent() > 0);
+        let unsent: Vec<_> = queues
+            .map(|queue| (queue.id, queue.recalls.unsent()))
+            .collect();
         unsent.put(out);
     }
 
@@ -373,7 +378,11 @@ impl SetMachine {
         }
         let unsent: Vec<(QueueId, u64)> = Stored::get(from)?;
         for (id, count) in unsent {
-            self.queues.get_mut(&id).ok_or(Truncated)?.unsent = count;
+            self.queues
+                .get_mut(&id)
+                .ok_or(Truncated)?
+                .recalls
+                .add_unsent(count);
         }
         Ok(())
     }
@@ -383,7 +392,7 @@ impl SetMachine {
         let flagged = self
             .queues
             .values()
-            .map(|queue| (queue.id, queue.part, queue.contended));
+            .map(|queue| (queue.id, queue.part, queue.recalls.awaited()));
         let flagged = flagged
             .filter(|(_, part, contended)| *part != PartFlags::default() || contended.is_some());
         flagged.collect::<Vec<_>>().put(out);
@@ -469,7 +478,10 @@ impl SetMachine {
         self.epochs = Stored::get(from)?;
         for _ in 0..from.varint()? {
             let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
-            (queue.part, queue.contended) = Stored::get(from)?;
+            queue.part = Stored::get(from)?;
+            if let Some((consumer, until)) = Stored::get(from)? {
+                queue.recalls.wait_for(consumer, until);
+            }
         }
         for _ in 0..from.varint()? {
             let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
@@ -508,7 +520,12 @@ impl SetMachine {
         }
         for (id, queue) in &self.queues {
             timers.extend(queue.timers.deadlines(*id));
-            timers.extend(queue.contended.map(|(_, at)| (at, Timer::Recall(*id))));
+            timers.extend(
+                queue
+                    .recalls
+                    .awaited()
+                    .map(|(_, at)| (at, Timer::Recall(*id))),
+            );
             let recalled = queue.pool.as_ref().and_then(|pool| pool.recalled());
             timers.extend(recalled.map(|at| (at, Timer::PoolRecall(*id))));
         }

@@ -22,7 +22,7 @@ use super::part::PartFlags;
 use super::pause::PauseState;
 use super::queue::Queue;
 use super::reader::HistoryReaders;
-use super::receive::ReturnedReceipt;
+
 use super::stream::{OffsetRun, StreamIndex, StreamPage};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId};
@@ -188,7 +188,7 @@ fields!(QueueConfig {
     delayed_retry,
     stream
 } + { retain, deduplication, receive_limit, groups, pause, fair });
-fields!(ReturnedReceipt { no, due });
+
 fields!(PartFlags {
     epoch,
     sealed,

@@ -1,7 +1,5 @@
 //! A queue's delayed messages, with their number and size.
 
-use std::collections::BTreeMap;
-
 use crate::set::delayed::DelayedMessages;
 use crate::set::lease::Piece;
 use crate::set::stored::{In, Out, Stored, fields};
@@ -17,9 +15,6 @@ pub(in crate::set) struct Delays {
 }
 
 fields!(Delays { runs, count, bytes });
-
-/// Delayed messages that were picked ([`crate::set::pick`]), with the due time that applies if they are requeued.
-pub(in crate::set) type PickedDelays = BTreeMap<Position, Millis>;
 
 impl Delays {
     pub fn runs(&self) -> &DelayedMessages {
