@@ -1,11 +1,12 @@
 //! A connection's entry in the node's [registry](crate::node::access::clients): its limits, its statistics and its events.
 
 mod events;
+mod limits;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use leveret_base::{BrokerError, ChannelId, ErrorCode};
+use leveret_base::{BrokerError, ChannelId};
 use leveret_topology::Principal;
 
 use crate::node::Broker;
@@ -14,6 +15,7 @@ use crate::node::inbox::InboxSender;
 use crate::observe::protocol_counters::ProtocolLabel;
 use crate::work::ClientIo;
 use events::{emit_channel, emit_connection};
+use limits::refused;
 
 const PLUGIN_DISABLED: &str = "the plugin was disabled";
 
@@ -38,10 +40,6 @@ pub(super) struct Registration {
     endpoints: Endpoints,
     /// Set while the connection is open.
     client: Option<Arc<Client>>,
-}
-
-fn refused(text: String) -> BrokerError {
-    BrokerError::new(ErrorCode::NotAllowed, text)
 }
 
 impl Registration {
@@ -73,11 +71,7 @@ impl Registration {
     ) -> Result<(), BrokerError> {
         let (node, context) = (&io.node, &mut io.context);
         let limit = node.access.load().connections_max;
-        if let Some(limit) = limit.filter(|limit| node.clients.accepted() > *limit) {
-            return Err(refused(format!(
-                "connection refused: node connection limit ({limit}) is reached"
-            )));
-        }
+        limits::check_node_connections(limit, node.clients.accepted())?;
         let is_disabled = |name: &&str| info.protocol.starts_with(name);
         if node
             .clients
@@ -131,22 +125,12 @@ impl Registration {
         let limit = node
             .topology()
             .read(|topology| topology.user_table().user(user.name())?.max_channels);
-        if let Some(limit) = limit.filter(|limit| *limit >= 0)
-            && node.clients.channels_of(user.name()) > limit
-        {
-            return Err(refused(format!(
-                "number of channels opened for user '{user}' has reached the maximum allowed user limit of ({limit})"
-            )));
-        }
-        if let Some(limit) = node.options.objects.channels
-            && node.stats.channels.get() > i64::from(limit)
-        {
-            let node = node.cluster.node_name();
-            return Err(refused(format!(
-                "number of channels opened on node '{node}' has reached the maximum allowed limit of ({limit})"
-            )));
-        }
-        Ok(())
+        limits::check_user_channels(user, limit, || node.clients.channels_of(user.name()))?;
+        limits::check_node_channels(
+            node.cluster.node_name(),
+            node.options.objects.channels,
+            node.stats.channels.get(),
+        )
     }
 
     pub fn close_channel(&self, io: &mut ClientIo, channel: ChannelId) {
