@@ -39,7 +39,7 @@ pub struct ClusterConfig {
     pub former_secret: String,
     /// CA certificate, certificate and key files for mutual TLS between nodes; all or none.
     pub tls: [Option<PathBuf>; 3],
-    /// Interval and timeout of Raft heartbeats, in milliseconds. Default 100.
+    /// Interval between Raft heartbeats, in milliseconds. Default 100.
     pub heartbeat_ms: u64,
     /// Broker sets per node. The controller creates missing sets for this number. Default 1.
     pub sets_per_node: usize,
@@ -208,7 +208,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "leveret.cluster.heartbeat",
         "milliseconds",
         "100",
-        "interval and timeout of Raft heartbeats, 20 to 2000; must be the same on all nodes",
+        "interval between Raft heartbeats, 20 to 2000; must be the same on all nodes",
         |d, _, v| {
             d.cluster.config.heartbeat_ms = value::number(v, 20, 2_000)?;
             Ok(None)
