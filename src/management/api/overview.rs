@@ -331,7 +331,7 @@ pub fn exchange_types() -> Value {
             "x-random",
             "Picks one random binding (queue) to route via (to).",
         ),
-        ("x-recent-history", "Recent SampleHistory Exchange."),
+        ("x-recent-history", "Recent History Exchange."),
     ];
     kinds
         .iter()

@@ -1,7 +1,6 @@
 //! Access control: users, permissions, topic permissions and user limits.
 //!
-//! Permissions are stored with their user: one entry per vhost,
-//! and one topic permission per exchange.
+//! Permissions are stored with their user: one entry per vhost, and one topic permission per exchange.
 //!
 //! An empty pattern matches only the empty name, and an invalid pattern matches nothing. Verifying a password takes the same steps whether
 //! or not the user exists. User tags and loopback users are checked elsewhere.

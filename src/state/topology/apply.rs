@@ -37,22 +37,21 @@ impl Topology {
                 name,
                 if_unused,
             } => {
-                let (vhost, mut removed) = (self.vhosts.require_mut(&vhost)?, Removed::default());
+                let vhost = self.vhosts.require_mut(&vhost)?;
+                let mut removed = Removed::default();
                 let existed = vhost.delete_exchange(&name, if_unused, self.level, &mut removed)?;
                 self.bump_version_if(existed);
                 Ok(TopologyReply::Removed(removed))
             }
             TopologyCommand::Bind(bind) => {
-                let is_new = self
-                    .vhosts
-                    .require_mut(&bind.vhost)?
-                    .bind(bind, &self.queues)?;
+                let vhost = self.vhosts.require_mut(&bind.vhost)?;
+                let is_new = vhost.bind(bind, &self.queues)?;
                 self.bump_version_if(is_new);
                 Ok(TopologyReply::Done)
             }
             TopologyCommand::Unbind(bind) => {
-                let (vhost, mut removed) =
-                    (self.vhosts.require_mut(&bind.vhost)?, Removed::default());
+                let vhost = self.vhosts.require_mut(&bind.vhost)?;
+                let mut removed = Removed::default();
                 let existed = vhost.unbind(&bind, &self.queues, &mut removed)?;
                 self.bump_version_if(existed);
                 Ok(TopologyReply::Removed(removed))
@@ -216,7 +215,6 @@ impl Topology {
         self.users.forget_vhost(name);
         self.parameters.forget_vhost(name);
         self.mqtt.remove_vhost(name);
-
         self.version.bump_access();
         self.version.bump();
         Ok(TopologyReply::Removed(removed))

@@ -4,7 +4,7 @@ pub(crate) mod runners;
 
 use std::collections::BTreeMap;
 
-use crate::table::{get_value, put_value};
+use crate::table::{get_value, put_value, text};
 use crate::{CodecError, Parameter, ParameterKey, Runners};
 use leveret_amqp::AMQPValue;
 use leveret_base::NodeId;
@@ -20,6 +20,9 @@ pub struct ParameterTable {
 }
 
 impl ParameterTable {
+    /// The global parameter that names the cluster.
+    pub const CLUSTER_NAME: &'static str = "cluster_name";
+
     /// Runtime parameters: (component, vhost, name), value.
     pub fn parameters(&self) -> impl Iterator<Item = (&(String, String, String), &Parameter)> {
         self.parameters.iter()
@@ -140,13 +143,10 @@ impl ParameterTable {
         Ok(())
     }
 
-    /// The global parameter that names the cluster.
-    pub const CLUSTER_NAME: &'static str = "cluster_name";
-
     /// The cluster's name, if it was set.
     #[must_use]
     pub fn cluster_name(&self) -> Option<String> {
-        let name = crate::table::text(self.global(Self::CLUSTER_NAME)?)?;
+        let name = text(self.global(Self::CLUSTER_NAME)?)?;
         Some(String::from_utf8_lossy(name).into_owned())
     }
 }

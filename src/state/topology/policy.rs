@@ -3,7 +3,7 @@
 //! At most one policy of each scope applies to a queue or exchange: the matching one with the highest priority, with ties going to the
 //! first by name. A policy does not match a queue whose type does not support one of its keys.
 //!
-//! [`super::record`] combines policy keys with declared arguments. `internal` names the queues to which no policy applies.
+//! [`crate::queue::record`] combines policy keys with declared arguments. `internal` names the queues to which no policy applies.
 
 pub(crate) mod internal;
 pub(crate) mod keys;

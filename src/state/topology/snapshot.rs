@@ -19,7 +19,6 @@ use super::pattern::Pattern;
 use super::table::{get_table, put_table};
 use super::{QueueTable, Topology, Version, Vhost};
 use crate::access::password::Hashing;
-
 use crate::command::settings_codec::{get_int, get_optional, put_int, put_optional};
 use crate::queue::deleted::DeletedQueues;
 use crate::queue::parts::{get_parts, put_parts};

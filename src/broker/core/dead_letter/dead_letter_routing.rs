@@ -59,7 +59,7 @@ pub(crate) enum Prepared {
     Postponed,
     /// Its [`LetterRoute`] needs another slice.
     Unfinished,
-    OutgoingLetter(Box<OutgoingLetter>),
+    Routed(Box<OutgoingLetter>),
 }
 
 /// Prepares dead letters for the worker in [`crate::dead_letter`].
@@ -173,7 +173,7 @@ impl LetterRouter<'_> {
         let switching = cluster
             .topology()
             .read(|topology| switching_version(topology, targets));
-        Prepared::OutgoingLetter(Box::new(OutgoingLetter {
+        Prepared::Routed(Box::new(OutgoingLetter {
             switching: switching.is_some(),
             after_delay: None,
             rekeyed: message.flags.rekeyed,

@@ -91,7 +91,7 @@ impl DelayedRouter {
             return Prepared::Discard;
         }
         let options = route.options;
-        Prepared::OutgoingLetter(Box::new(OutgoingLetter {
+        Prepared::Routed(Box::new(OutgoingLetter {
             exchange: message.exchange.clone(),
             routing_key: message.routing_key.clone(),
             rekeyed: message.flags.rekeyed,

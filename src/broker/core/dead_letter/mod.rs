@@ -311,7 +311,7 @@ impl Worker {
                     .retained
                     .retry_at(key, Instant::now() + READ_RETRY_AFTER);
             }
-            Prepared::OutgoingLetter(ready) => {
+            Prepared::Routed(ready) => {
                 let topology = Arc::clone(self.node.cluster.topology());
                 let _publishing = topology.publishing();
                 if ready.switching || topology.parts_version() != self.parts_version {

@@ -34,7 +34,8 @@ impl Caller {
         }
         self.authorized(|t| {
             let (name, limit) = (&request.exchange, self.node.options.objects.exchanges);
-            t.access(&self.user).check_declare_exchange( &self.vhost, &request.kind, name)?;
+            t.access(&self.user)
+                .check_declare_exchange(&self.vhost, &request.kind, name)?;
             if request.kind == "x-delayed-message" {
                 let queue_limit = self.node.options.objects.queues.map(u64::from);
                 t.check_room_for_delayed_exchange(&self.vhost, name, queue_limit)?;

@@ -129,11 +129,11 @@ impl DeliveryPlan {
         let schedule = match subscription.retry {
             _ if to_queue => RetrySchedule::Queue,
             _ if subscription.protocol == SubscriptionProtocol::Mail => {
-                RetrySchedule::RetryPhases(RetryPhases::MAIL)
+                RetrySchedule::Phases(RetryPhases::MAIL)
             }
             RetryStrategy::Backoff => RetrySchedule::Backoff,
             RetryStrategy::Decay => RetrySchedule::Decay,
-            RetryStrategy::Policy => RetrySchedule::RetryPhases(policy.retries.unwrap_or_default()),
+            RetryStrategy::Policy => RetrySchedule::Phases(policy.retries.unwrap_or_default()),
         };
         let filter = subscription.filter_policy.as_deref();
         let filter = filter.map(|text| FilterPolicy::read(text, subscription.filters_body));

@@ -19,7 +19,7 @@ pub enum RetrySchedule {
     /// After 1, 2, 4 … 512 s and then every 512 s, for 176 retries in total, which is about a day.
     Decay,
     /// As specified by an SNS delivery policy.
-    RetryPhases(RetryPhases),
+    Phases(RetryPhases),
     /// For queue endpoints: retries for 23 days.
     Queue,
 }
@@ -195,7 +195,7 @@ impl RetrySchedule {
                 (retry < 3).then_some(wait)
             }
             Self::Decay => (retry < 176).then(|| Duration::from_secs(1 << retry.min(9))),
-            Self::RetryPhases(phases) => phases.delay(retry),
+            Self::Phases(phases) => phases.delay(retry),
             Self::Queue => match retry {
                 0..3 => Some(Duration::ZERO),
                 3..5 => Some(Duration::from_secs(1)),
@@ -219,7 +219,7 @@ mod test {
     }
 
     fn read(policy: Value) -> Result<RetrySchedule, RetryPolicyError> {
-        RetryPhases::read(policy.as_object().unwrap()).map(RetrySchedule::RetryPhases)
+        RetryPhases::read(policy.as_object().unwrap()).map(RetrySchedule::Phases)
     }
 
     #[test]

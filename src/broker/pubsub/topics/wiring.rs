@@ -296,7 +296,7 @@ fn is_orphan(topology: &Topology, queue: &QueueRecord) -> bool {
     }
     let bindings = topology
         .bindings()
-        .of(&queue.vhost, Resource::Queue(&queue.name));
+        .deleted_with(&queue.vhost, Resource::Queue(&queue.name));
     bindings.iter().any(|binding| {
         let arguments = binding.arguments.map(FieldTable::inner);
         let name = arguments.and_then(|table| as_text(table.get(SUBSCRIPTION_ARGUMENT)?));

@@ -25,7 +25,6 @@ use super::pages::NEVER;
 use super::part::PartFlags;
 use super::pool::Pool;
 use super::reader::HistoryReaders;
-
 use super::stream::StreamIndex;
 use super::{LiveMap, QueueCounters, QueueStats, SetTotals};
 use delays::Delays;
@@ -151,7 +150,6 @@ impl Queue {
             tracked: TrackedMessages::default(),
             recalls: Recalls::default(),
             part: PartFlags::default(),
-
             pool: None,
             tracking: None,
         }

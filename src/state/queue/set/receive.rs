@@ -4,8 +4,8 @@
 //! owns it, so only a receipt or the deadline ends them. A receive that finds nothing can register its node, which is notified once when
 //! messages arrive and then retries for its waiting requests.
 //!
-//! One step drops at most `limits::DEADLINES_PER_APPLY_MAX` runs that have reached the receive
-//! limit. Receipts and waiting requests are in `leveret_core`.
+//! One step drops at most `limits::DEADLINES_PER_APPLY_MAX` runs that have reached the receive limit. Receipts and waiting requests are in
+//! `leveret_core`.
 
 use super::command::{Credit, Outcome, ReceiptClaim, ReceiveOptions, TimeoutAction};
 use super::effect::{DeathReason, Effect, Effects, EndedLease, ReceivedRun, Reply};

@@ -286,7 +286,6 @@ impl SetMachine {
             queue.config.receive_limit.put(out);
             queue.waiting_nodes.put(out);
             queue.tracked.put(out);
-
             queue.backlog.put_tombstones(out);
         }
     }
@@ -298,7 +297,6 @@ impl SetMachine {
             Arc::make_mut(&mut queue.config).receive_limit = Stored::get(from)?;
             queue.waiting_nodes = Stored::get(from)?;
             queue.tracked = Stored::get(from)?;
-
             queue.backlog.get_tombstones(from)?;
         }
         Ok(())

@@ -22,7 +22,6 @@ use super::part::PartFlags;
 use super::pause::PauseState;
 use super::queue::Queue;
 use super::reader::HistoryReaders;
-
 use super::stream::{OffsetRun, StreamIndex, StreamPage};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId};

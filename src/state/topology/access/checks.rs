@@ -259,19 +259,12 @@ impl<'t, 'u> UserAccess<'t, 'u> {
         &self,
         declare: &DeclareExchange,
     ) -> Result<bool, BrokerError> {
-        match self.check_alternate_permissions(declare) {
-            Ok(()) => Ok(false),
-            Err(_)
-                if self
-                    .topology
-                    .vhost_table()
-                    .require(&declare.vhost)?
-                    .has_equivalent_exchange(declare, self.topology.level())? =>
-            {
-                Ok(true)
-            }
-            Err(denied) => Err(denied),
-        }
+        let Err(denied) = self.check_alternate_permissions(declare) else {
+            return Ok(false);
+        };
+        let vhost = self.topology.vhost_table().require(&declare.vhost)?;
+        let exists = vhost.has_equivalent_exchange(declare, self.topology.level())?;
+        if exists { Ok(true) } else { Err(denied) }
     }
 
     pub(crate) fn check_alternate_permissions(

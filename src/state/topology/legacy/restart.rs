@@ -25,7 +25,7 @@ impl Topology {
         let bindings = || {
             owned().flat_map(|one| {
                 self.bindings()
-                    .of(&one.vhost, Resource::Exchange(&one.name))
+                    .deleted_with(&one.vhost, Resource::Exchange(&one.name))
             })
         };
         // An auto-delete exchange goes with its last binding.

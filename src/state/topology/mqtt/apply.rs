@@ -4,7 +4,7 @@ use super::{
     DEADLINES_PER_COMMAND_MAX, MqttCommand, MqttSessionChange, MqttSessionKey, MqttSessionRecord,
     MqttState, mqtt_queue_names,
 };
-use crate::{Vhost, VhostTable, no_vhost};
+use crate::{Vhost, VhostTable};
 use leveret_base::{BrokerError, ErrorCode, Millis, NodeId, PipeId, SessionId};
 
 /// The vhosts and names of queues that are no longer needed.
@@ -29,12 +29,8 @@ impl MqttState {
     ) -> Result<EndedQueues, BrokerError> {
         let mut ended = EndedQueues::new();
         match command {
-            MqttCommand::Session((vhost, _), ..) | MqttCommand::Retain(vhost, ..)
-                if vhosts.get(&vhost).is_none() =>
-            {
-                return Err(no_vhost(&vhost));
-            }
             MqttCommand::Session(key, session, MqttSessionChange::AskOwnerToLeave) => {
+                vhosts.require(&key.0)?;
                 if let Some((owner, _)) = self
                     .session(&key)
                     .and_then(|record| record.owner)
@@ -48,6 +44,7 @@ impl MqttState {
                 self.change_session(key, session, change, vhost, &mut ended)?
             }
             MqttCommand::Retain(vhost, message, limits) => {
+                vhosts.require(&vhost)?;
                 self.retained.put(vhost, message, limits, self.now)?
             }
             MqttCommand::Expire => {
@@ -110,10 +107,10 @@ impl MqttState {
                     self.end_session(&key, std::mem::take(&mut record), ended);
                 }
                 // Queues without a record come from RabbitMQ's definitions.
-
                 let has_queue = mqtt_queue_names(&key.1)
                     .iter()
                     .any(|name| vhost.queue_named(name.as_bytes()).is_some());
+                // The queues of a session that has just ended are deleted only after this command.
                 record.is_resumed = !has_ended && (exists || has_queue);
                 (record.owner, record.expiry, record.will) = (Some((session, node)), expiry, will);
             }

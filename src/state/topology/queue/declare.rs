@@ -104,7 +104,6 @@ impl Topology {
             (record.settings.created, record.settings.modified) = (now, now);
         }
         record.set_effective(effective);
-
         self.insert_queue(record.clone());
         self.version.bump();
         Ok(TopologyReply::Queue {

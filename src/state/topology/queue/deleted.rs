@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 
 use crate::command::CodecError;
-
 use crate::queue::record::QueueRecord;
 use crate::snapshot::{get_queue, put_queue};
 use crate::table::{get_table, put_table};
@@ -33,6 +32,7 @@ impl DeletedQueues {
         self.by_set.extend(parts.zip(ends));
         self.records.insert(record.id, record);
     }
+
     /// Returns the deleted queues of which `set` may still have dead letters.
     pub fn in_set(&self, set: SetId) -> impl Iterator<Item = QueueId> + '_ {
         let range = (set, QueueId(0))..=(set, QueueId(u64::MAX));

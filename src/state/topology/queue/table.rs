@@ -4,7 +4,6 @@
 //! lookups only, so their order never affects replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
-
 use std::sync::Arc;
 
 use crate::queue::record::QueueRecord;

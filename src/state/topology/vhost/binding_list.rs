@@ -78,7 +78,7 @@ impl<'a> BindingList<'a> {
 
     /// Returns the bindings that are deleted with a queue or exchange.
     #[must_use]
-    pub fn of(self, vhost_name: &str, resource: Resource<'_>) -> Vec<BindingRef<'a>> {
+    pub fn deleted_with(self, vhost_name: &str, resource: Resource<'_>) -> Vec<BindingRef<'a>> {
         let (name, to_queue, destination) = match resource {
             Resource::Queue(name) => (name, true, Destination::Queue(name.to_owned())),
             Resource::Exchange(name) => (name, false, Destination::Exchange(name.to_owned())),

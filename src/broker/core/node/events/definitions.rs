@@ -125,7 +125,10 @@ fn requested_binding(bind: &Bind) -> BindingRef<'_> {
 /// Returns the events that `command` causes if it succeeds, apart from those that follow from its reply.
 fn command_events(topology: &Topology, command: &TopologyCommand) -> Vec<BrokerEvent> {
     let unbound = |vhost: &str, resource: Resource<'_>| -> Vec<BrokerEvent> {
-        let bindings = topology.bindings().of(vhost, resource).into_iter();
+        let bindings = topology
+            .bindings()
+            .deleted_with(vhost, resource)
+            .into_iter();
         bindings
             .map(|binding| binding_event("binding.deleted", binding))
             .collect()
