@@ -204,7 +204,7 @@ impl BrowsePage {
 
     fn stream(&mut self, stream: &StreamIndex, store: &mut PageContext) {
         let (first, none) = (stream.first(), std::collections::BTreeMap::new());
-        self.add_range(stream, first, stream.next, &none, store);
+        self.add_range(stream, first, stream.next_offset(), &none, store);
         self.runs.iter_mut().for_each(|run| run.acquired = 0);
     }
 }
@@ -242,16 +242,16 @@ impl SetMachine {
         };
         match state {
             MessageState::Ready => {
-                if let Some(stream) = &queue.stream {
+                if let Some(stream) = queue.stream() {
                     page.stream(stream, store);
                 }
-                for (at, level) in queue.backlog.levels_by_priority(&queue.config) {
+                for (at, level) in queue.backlog().levels_by_priority(queue.config()) {
                     page.level(at, level, store);
                 }
             }
             MessageState::Leased => self.browse_leased(queue, &mut page),
             MessageState::Delayed => {
-                for (due, piece) in queue.delayed.runs().iter() {
+                for (due, piece) in queue.delayed().runs().iter() {
                     if page.is_full() {
                         break;
                     }
@@ -259,7 +259,7 @@ impl SetMachine {
                 }
             }
             MessageState::Dead => {
-                for (position, reason, size) in queue.dead_letters.iter() {
+                for (position, reason, size) in queue.dead_letters().iter() {
                     let run = Run {
                         first: position,
                         count: 1,
@@ -275,7 +275,7 @@ impl SetMachine {
             }
             MessageState::Rewindable(time) => {
                 let mut outstanding = queue.outstanding(&self.context);
-                for (at, level) in queue.backlog.levels().iter().enumerate().rev() {
+                for (at, level) in queue.backlog().levels().iter().enumerate().rev() {
                     let Some(history) = &level.history else {
                         continue;
                     };
@@ -295,7 +295,7 @@ impl SetMachine {
             }
             MessageState::Retained(time) => {
                 let none = std::collections::BTreeMap::new();
-                for level in queue.backlog.levels().iter().rev() {
+                for level in queue.backlog().levels().iter().rev() {
                     let Some(history) = &level.history else {
                         continue;
                     };
@@ -306,7 +306,7 @@ impl SetMachine {
                     page.add_range(
                         retained,
                         from.max(history.first_undelivered),
-                        retained.next,
+                        retained.next_offset(),
                         &none,
                         store,
                     );
@@ -320,13 +320,13 @@ impl SetMachine {
     }
 
     fn browse_leased(&self, queue: &Queue, page: &mut BrowsePage) {
-        for id in &queue.holders {
+        for id in queue.holders() {
             let consumer = self.context.consumers.get(id);
             let Some(consumer) = consumer.filter(|one| !one.read_only) else {
                 continue;
             };
             for (no, lease) in consumer.leases.all() {
-                if lease.queue == queue.id {
+                if lease.queue == queue.id() {
                     page.add(BrowsedRun {
                         holder: Some((*id, *no)),
                         ..BrowsedRun::from_piece(&lease.piece, lease.deadline)

@@ -66,17 +66,18 @@ impl SetMachine {
     #[must_use]
     pub fn queue_demand(&self, queue: QueueId) -> Option<QueueDemand> {
         let queue = self.queues.get(&queue)?;
-        let consumers = queue.subscribers.serving(&queue.config);
+        let consumers = queue.subscribers().serving(queue.config());
         let mut consumers = consumers
             .iter()
             .filter_map(|id| self.context.consumers.get(id));
         let is_free =
             |consumer: &Consumer| consumer.priority >= 0 && self.context.capacity(consumer) > 0;
-        let is_empty = queue.backlog.len() + queue.pooled() == 0 && !queue.is_paused_or_held();
+        let is_empty = queue.backlog().len() + queue.pooled() == 0 && !queue.is_paused_or_held();
         Some(QueueDemand {
-            ready: queue.backlog.len() + queue.pooled() + queue.delayed.count(),
-            ready_bytes: Some(queue.backlog.bytes() + queue.delayed.bytes()),
-            wants_messages: is_empty && (!queue.waiting_nodes.is_empty() || consumers.any(is_free)),
+            ready: queue.backlog().len() + queue.pooled() + queue.delayed().count(),
+            ready_bytes: Some(queue.backlog().bytes() + queue.delayed().bytes()),
+            wants_messages: is_empty
+                && (!queue.waiting_nodes().is_empty() || consumers.any(is_free)),
         })
     }
 
@@ -87,7 +88,7 @@ impl SetMachine {
         let Some(queue) = self.queues.get(&queue) else {
             return capacity;
         };
-        let active = queue.subscribers.serving(&queue.config);
+        let active = queue.subscribers().serving(queue.config());
         for consumer in active
             .iter()
             .filter_map(|id| self.context.consumers.get(id))
@@ -95,7 +96,7 @@ impl SetMachine {
             let has_credit = self.context.capacity(consumer) > 0;
             capacity.active += 1;
             capacity.available +=
-                u64::from(has_credit && !consumer.is_stuck(queue.config.visibility, now));
+                u64::from(has_credit && !consumer.is_stuck(queue.config().visibility, now));
         }
         capacity
     }

@@ -134,12 +134,12 @@ impl SetMachine {
     #[must_use]
     pub fn pending_dead_letters(&self) -> Vec<DeadLetter> {
         let of_queues = self.queues.values().flat_map(|queue| {
-            let max = if queue.config.at_least_once {
+            let max = if queue.config().at_least_once {
                 limits::RETAINED_IN_FLIGHT_MAX
             } else {
                 usize::MAX
             };
-            queue.dead_letters.after(queue.id, 0).take(max)
+            queue.dead_letters().after(queue.id(), 0).take(max)
         });
         let orphaned = self.orphaned.iter();
         let orphaned = orphaned.flat_map(|(queue, letters)| letters.after(*queue, 0));
@@ -168,7 +168,7 @@ impl SetMachine {
     }
 
     fn dead_letters_of(&self, queue: QueueId) -> Option<&DeadLetters> {
-        let existing = self.queues.get(&queue).map(|queue| &queue.dead_letters);
+        let existing = self.queues.get(&queue).map(|queue| queue.dead_letters());
         existing.or_else(|| self.orphaned.get(&queue))
     }
 
@@ -177,7 +177,7 @@ impl SetMachine {
         let of_queues = self
             .queues
             .values()
-            .map(|queue| (queue.id, &queue.dead_letters));
+            .map(|queue| (queue.id(), queue.dead_letters()));
         let all = of_queues.chain(self.orphaned.iter().map(|(id, letters)| (*id, letters)));
         let timed = all.filter(|(_, letters)| !letters.times.is_empty());
         let timed = timed.map(|(id, letters)| (id, letters.times.clone()));
@@ -189,7 +189,7 @@ impl SetMachine {
             let existing = self
                 .queues
                 .get_mut(&id)
-                .map(|queue| &mut queue.dead_letters);
+                .map(|queue| queue.dead_letters_mut());
             existing
                 .or(self.orphaned.get_mut(&id))
                 .ok_or(Truncated)?
@@ -200,7 +200,7 @@ impl SetMachine {
 
     pub(super) fn forget_expiry_times(&mut self) {
         for queue in self.queues.values_mut() {
-            queue.dead_letters.times.clear();
+            queue.dead_letters_mut().times.clear();
         }
     }
 
@@ -208,7 +208,7 @@ impl SetMachine {
     pub(super) fn remove_dead_letter(&mut self, queue: QueueId, id: u64) {
         let live = &mut self.context.live;
         if let Some(queue) = self.queues.get_mut(&queue) {
-            queue.dead_letters.remove(id, live);
+            queue.dead_letters_mut().remove(id, live);
         } else if let Some(letters) = self.orphaned.get_mut(&queue) {
             letters.remove(id, live);
             if letters.is_empty() {

@@ -30,11 +30,11 @@ impl SetMachine {
             };
             let (mut ready, mut ready_bytes) = (0, 0);
             let (mut replay, mut retained) = (0, 0);
-            if let Some(stream) = &queue.stream {
+            if let Some(stream) = &queue.stream() {
                 (ready, ready_bytes) = check_stream(stream, &mut add);
-                live += stream.middle.iter().map(|page| page.messages).sum::<u64>();
+                live += stream.pages().iter().map(|page| page.messages).sum::<u64>();
             }
-            for level in queue.backlog.levels() {
+            for level in queue.backlog().levels() {
                 let mut runs: Vec<_> = level.returned.values().map(|p| p.run).collect();
                 assert_eq!(level.ready.messages, level.ready.count_messages());
                 let tombstones = &level.ready.tombstones;
@@ -62,7 +62,7 @@ impl SetMachine {
                 }
                 if let Some(history) = &level.history {
                     assert_eq!(
-                        history.retained.next - history.first_undelivered,
+                        history.retained.next_offset() - history.first_undelivered,
                         level.ready.messages
                     );
                     let (count, bytes) = check_replay(history);
@@ -72,14 +72,14 @@ impl SetMachine {
                     retained += history.retained.size().0;
                 }
             }
-            assert_eq!(queue.backlog.replay_len(), replay, "queue {id}");
+            assert_eq!(queue.backlog().replay_len(), replay, "queue {id}");
             live += retained;
             assert_eq!(
-                (queue.backlog.len(), queue.backlog.bytes()),
+                (queue.backlog().len(), queue.backlog().bytes()),
                 (ready, ready_bytes),
                 "queue {id}"
             );
-            let pooled = || queue.pool.iter().flat_map(|pool| pool.messages());
+            let pooled = || queue.pool().into_iter().flat_map(|pool| pool.messages());
             pooled().for_each(|piece| add(piece.run.first, piece.run.count));
             assert_eq!(
                 pooled()
@@ -88,35 +88,35 @@ impl SetMachine {
                 queue.pooled()
             );
             let mut delayed = 0;
-            for (_, piece) in queue.delayed.runs().iter() {
+            for (_, piece) in queue.delayed().runs().iter() {
                 add(piece.run.first, piece.run.count);
                 delayed += u64::from(piece.run.count);
             }
-            assert_eq!(queue.delayed.count(), delayed);
-            if !queue.backlog.has_discarded_history()
+            assert_eq!(queue.delayed().count(), delayed);
+            if !queue.backlog().has_discarded_history()
                 && queue
-                    .backlog
+                    .backlog()
                     .levels()
                     .iter()
                     .all(|level| level.history.is_none())
             {
-                let dead = queue.dead_letters.iter();
+                let dead = queue.dead_letters().iter();
                 dead.for_each(|(position, ..)| add(position, 1));
             } else {
                 // A rewind may have restored a message that is also a pending dead letter.
-                live += queue.dead_letters.count();
+                live += queue.dead_letters().count();
             }
             assert_eq!(
-                queue.dead_letters.bytes(),
+                queue.dead_letters().bytes(),
                 queue
-                    .dead_letters
+                    .dead_letters()
                     .iter()
                     .map(|o| u64::from(o.2))
                     .sum::<u64>()
             );
-            let readers_may_wait = queue.config.pause.is_paused();
+            let readers_may_wait = queue.config().pause.is_paused();
             assert!(
-                readers_may_wait || queue.readers.runnable.is_empty(),
+                readers_may_wait || !queue.readers().has_runnable(),
                 "queue {id}"
             );
             let leased: Vec<Piece> = self.leased(*id);
@@ -128,25 +128,25 @@ impl SetMachine {
             self.check_tracked(queue);
             let mut locking = leased.clone();
             locking.extend(queue.retries());
-            queue.backlog.check_groups(&locking);
+            queue.backlog().check_groups(&locking);
             let unsettled = leased.iter().map(|p| u64::from(p.run.count)).sum::<u64>();
-            assert_eq!(queue.unsettled.count(), unsettled, "queue {id}");
+            assert_eq!(queue.unsettled().count(), unsettled, "queue {id}");
             assert_eq!(
-                queue.unsettled.bytes(),
+                queue.unsettled().bytes(),
                 leased.iter().map(|p| p.run.bytes()).sum::<u64>()
             );
             live += seen.len() as u64;
             for (sum, part) in sums.iter_mut().zip([
                 ready + queue.pooled(),
                 unsettled,
-                queue.subscribers.attached().len() as u64,
+                queue.subscribers().attached().len() as u64,
                 1,
             ]) {
                 *sum += part;
             }
             if !queue.is_stream()
-                && queue.config.overflow == Overflow::DropHead
-                && let Some(max) = queue.config.max_length
+                && queue.config().overflow == Overflow::DropHead
+                && let Some(max) = queue.config().max_length
             {
                 let own = ready - replay;
                 assert!(own <= max, "{own} ready, at most {max}");
@@ -194,18 +194,18 @@ impl SetMachine {
                 tracked.extend((0..piece.run.count).map(|slot| piece.run.first.plus(slot)));
             }
         };
-        let levels = queue.backlog.levels().iter();
+        let levels = queue.backlog().levels().iter();
         let returned = levels.flat_map(|level| level.returned.values());
-        let waits = returned.chain(queue.delayed.runs().iter_full_runs());
+        let waits = returned.chain(queue.delayed().runs().iter_full_runs());
         waits.for_each(|piece| add(piece, 1));
         for (id, consumer) in &self.context.consumers {
-            let own = u32::from(*id == receiver_of(queue.id));
+            let own = u32::from(*id == receiver_of(queue.id()));
             let leases = consumer.leases.all().map(|(_, lease)| lease);
-            let leases = leases.filter(|lease| lease.queue == queue.id);
+            let leases = leases.filter(|lease| lease.queue == queue.id());
             leases.for_each(|lease| add(&lease.piece, 1 + own));
         }
-        let known: BTreeSet<_> = queue.tracked.receipts().keys().copied().collect();
-        assert_eq!(known, tracked, "queue {}", queue.id);
+        let known: BTreeSet<_> = queue.tracked().receipts().keys().copied().collect();
+        assert_eq!(known, tracked, "queue {}", queue.id());
     }
 
     fn leased(&self, queue: QueueId) -> Vec<Piece> {
@@ -224,10 +224,10 @@ impl SetMachine {
 
     /// Whether any ready message can be delivered.
     fn has_deliverable(&self, queue: &Queue) -> bool {
-        if !queue.backlog.has_groups() {
-            return !queue.backlog.is_empty();
+        if !queue.backlog().has_groups() {
+            return !queue.backlog().is_empty();
         }
-        let mut levels = queue.backlog.levels().iter();
+        let mut levels = queue.backlog().levels().iter();
         levels.any(|level| {
             let ready = &level.ready;
             let mut runs: Vec<_> = ready.head.iter().chain(&ready.tail).copied().collect();
@@ -237,7 +237,7 @@ impl SetMachine {
                 for_each_live_run(&ready.tombstones, run, &mut |run| own.push(run));
             }
             own.iter()
-                .any(|run| !queue.backlog.is_group_locked(run.group))
+                .any(|run| !queue.backlog().is_group_locked(run.group))
         })
     }
 
@@ -272,19 +272,19 @@ impl SetMachine {
             let Some(queue) = queue.filter(|_| consumer.attached) else {
                 continue;
             };
-            if queue.config.pause.is_paused() {
+            if queue.config().pause.is_paused() {
                 continue;
             }
             if consumer.read_only {
                 assert!(
-                    consumer.available_credit() == 0 || queue.readers.waiting.contains(id),
+                    consumer.available_credit() == 0 || queue.readers().is_waiting(*id),
                     "consumer {id} has capacity for more retained messages"
                 );
                 continue;
             }
-            if let Some(stream) = &queue.stream {
+            if let Some(stream) = &queue.stream() {
                 let at = consumer.cursor.map(|at| at.max(stream.first()));
-                let behind = at.is_some_and(|at| at < stream.next);
+                let behind = at.is_some_and(|at| at < stream.next_offset());
                 assert!(
                     !behind || consumer.available_credit() == 0,
                     "consumer {id} has capacity for more stream messages"
@@ -292,14 +292,13 @@ impl SetMachine {
                 continue;
             }
             let limited = consumer.limited && !consumer.no_ack;
-            let eligible = !queue.config.single_active || queue.sole_consumer() == Some(*id);
+            let eligible = !queue.config().single_active || queue.sole_consumer() == Some(*id);
             let delivers = !queue.withholds_deliveries(&self.context);
             let waiting = eligible && delivers && !limited && self.has_deliverable(queue);
-            let next = queue
-                .backlog
-                .next_level(&queue.config)
-                .filter(|_| waiting && queue.recalls.awaited().is_none() && queue.pool.is_none());
-            if next.is_some_and(|level| queue.config.allows_read_ahead(level)) {
+            let next = queue.backlog().next_level(queue.config()).filter(|_| {
+                waiting && queue.recalls().awaited().is_none() && queue.pool().is_none()
+            });
+            if next.is_some_and(|level| queue.config().allows_read_ahead(level)) {
                 assert!(
                     queue.sole_consumer() != Some(*id) || consumer.read_ahead_capacity() == 0,
                     "consumer {id} has read-ahead capacity left"
@@ -343,14 +342,14 @@ fn check_stream(stream: &StreamIndex, add: &mut dyn FnMut(Position, u32)) -> (u6
             add(span.run.first, span.run.count);
         }
     };
-    spans(&stream.head, &mut next);
+    spans(stream.head(), &mut next);
     let mut paged = 0;
-    for page in &stream.middle {
+    for page in stream.pages() {
         assert_eq!(page.offset, next);
         next += page.messages;
         paged += page.bytes;
     }
-    spans(&stream.tail, &mut next);
-    assert_eq!(next, stream.next);
-    (stream.next - stream.first(), bytes + paged)
+    spans(stream.tail(), &mut next);
+    assert_eq!(next, stream.next_offset());
+    (stream.next_offset() - stream.first(), bytes + paged)
 }

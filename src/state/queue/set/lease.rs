@@ -367,7 +367,7 @@ pub(super) struct Consumer {
     pub armed: Option<Millis>,
     /// Offset of the next message it gets, in a stream.
     pub cursor: Option<u64>,
-    /// It only reads its queue's retained messages ([`super::reader`]).
+    /// It only reads its queue's retained messages (`queue::readers`).
     pub read_only: bool,
     /// Its leases outlive it.
     pub keep_leases: bool,

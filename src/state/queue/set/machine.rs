@@ -29,9 +29,6 @@ use leveret_base::{
     ConsumerId, Digest, Millis, NodeId, PipeId, Position, QueueId, SessionId, limits,
 };
 
-/// An at-least-once queue that has dead letters when it would expire counts as used for this long.
-const DEAD_LETTER_GRACE: Millis = Millis(1_000);
-
 /// The result of applying a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applied {
@@ -172,7 +169,7 @@ impl SetMachine {
             Timer::Leases(id) => self.expire_leases(id, at, budget, effects),
             Timer::MessageExpiry(id) => {
                 if let Some(queue) = self.queues.get_mut(&id) {
-                    queue.timers.fired(QueueTimer::MessageExpiry);
+                    queue.timer_fired(QueueTimer::MessageExpiry);
                     if queue.is_stream() {
                         queue.drop_aged(at, budget, &mut self.context);
                     } else {
@@ -183,7 +180,7 @@ impl SetMachine {
             }
             Timer::Delayed(id) => {
                 if let Some(queue) = self.queues.get_mut(&id) {
-                    queue.timers.fired(QueueTimer::Delayed);
+                    queue.timer_fired(QueueTimer::Delayed);
                     queue.release_due(at, budget, &mut self.context);
                     queue.dispatch(&mut self.context, effects);
                 }
@@ -191,7 +188,7 @@ impl SetMachine {
             Timer::QueueExpiry(id) => self.expire_queue(id, at, effects),
             Timer::Retention(id) => {
                 if let Some(queue) = self.queues.get_mut(&id) {
-                    queue.timers.fired(QueueTimer::Retention);
+                    queue.timer_fired(QueueTimer::Retention);
                     queue.expire_history(budget, &mut self.context);
                     queue.dispatch(&mut self.context, effects);
                 }
@@ -206,23 +203,8 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
-        queue.timers.fired(QueueTimer::QueueExpiry);
-        let Some(expires) = queue.config.expires else {
-            return;
-        };
-        if !queue.subscribers.attached().is_empty() {
-            return;
-        }
-        // The dead letters of a deleted queue do not wait for a missing or full target.
-        let must_stay = queue.config.at_least_once
-            && queue.dead_letters.count() > 0
-            && !self.rules.include(OldRule::DeadLettersGoWithTheirQueue);
-        if must_stay && queue.last_used.plus(expires) <= at {
-            queue.last_used = self.context.now.plus(DEAD_LETTER_GRACE);
-        }
-        let due = queue.last_used.plus(expires);
-        if due > at {
-            queue.arm(QueueTimer::QueueExpiry, due, &mut self.context);
+        let keeps_dead_letters = !self.rules.include(OldRule::DeadLettersGoWithTheirQueue);
+        if !queue.has_expired(at, keeps_dead_letters, &mut self.context) {
             return;
         }
         self.delete(id, effects);
@@ -295,20 +277,17 @@ impl SetMachine {
         let levels = self
             .queues
             .values()
-            .flat_map(|queue| queue.backlog.levels());
+            .flat_map(|queue| queue.backlog().levels());
         let ready = levels.flat_map(|level| level.ready.middle.iter().map(|page| page.id));
-        let streams = self
-            .queues
-            .values()
-            .filter_map(|queue| queue.stream.as_deref());
+        let streams = self.queues.values().filter_map(|queue| queue.stream());
         let levels = self
             .queues
             .values()
-            .flat_map(|queue| queue.backlog.levels());
+            .flat_map(|queue| queue.backlog().levels());
         let retained =
             levels.filter_map(|level| level.history.as_ref().map(|history| &history.retained));
         let streams = streams.chain(retained).chain(&self.context.garbage);
-        ready.chain(streams.flat_map(|stream| stream.middle.iter().map(|page| page.id)))
+        ready.chain(streams.flat_map(|stream| stream.pages().iter().map(|page| page.id)))
     }
 
     /// Which entries still hold live messages.
@@ -344,10 +323,10 @@ impl SetMachine {
             }
         };
         for queue in self.queues.values() {
-            if let Some(stream) = &queue.stream {
+            if let Some(stream) = queue.stream() {
                 stream.visit(from_index, to_index, store, &mut add);
             }
-            for level in queue.backlog.levels() {
+            for level in queue.backlog().levels() {
                 level.ready.visit(from_index, to_index, store, &mut add);
                 level
                     .returned
@@ -359,12 +338,12 @@ impl SetMachine {
                         .visit(from_index, to_index, store, &mut add);
                 }
             }
-            let pooled = queue.pool.iter().flat_map(|pool| pool.messages());
+            let pooled = queue.pool().into_iter().flat_map(|pool| pool.messages());
             pooled.for_each(|piece| add(piece.run.first, piece.run.count));
-            let delayed = queue.delayed.runs().iter();
+            let delayed = queue.delayed().runs().iter();
             delayed.for_each(|(_, p)| add(p.run.first, p.run.count));
         }
-        let dead_letters = self.queues.values().map(|queue| &queue.dead_letters);
+        let dead_letters = self.queues.values().map(|queue| queue.dead_letters());
         for letters in dead_letters.chain(self.orphaned.values()) {
             letters.iter().for_each(|(position, ..)| add(position, 1));
         }
@@ -413,7 +392,7 @@ impl SetMachine {
     ) -> impl Iterator<Item = (QueueId, QueueStats, QueueCounters)> + '_ {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let queues = self.queues.range((from, Bound::Unbounded));
-        queues.map(|(id, queue)| (*id, queue.stats(), queue.counters))
+        queues.map(|(id, queue)| (*id, queue.stats(), queue.counters()))
     }
 
     /// The log index of the ready message that has waited longest in a queue. `None` for a stream.
@@ -421,7 +400,7 @@ impl SetMachine {
     pub fn oldest(&self, queue: QueueId) -> Option<u64> {
         self.queues
             .get(&queue)
-            .and_then(|queue| queue.backlog.oldest())
+            .and_then(|queue| queue.backlog().oldest())
     }
 
     /// The number of a consumer's unsettled messages, and the log index of the one delivered first. O(log).
@@ -434,13 +413,13 @@ impl SetMachine {
     /// A queue's message counters.
     #[must_use]
     pub fn queue_counters(&self, queue: QueueId) -> Option<QueueCounters> {
-        self.queues.get(&queue).map(|queue| queue.counters)
+        self.queues.get(&queue).map(|queue| queue.counters())
     }
 
     /// A queue's configuration.
     #[must_use]
     pub fn queue_config(&self, queue: QueueId) -> Option<&QueueConfig> {
-        self.queues.get(&queue).map(|queue| &*queue.config)
+        self.queues.get(&queue).map(|queue| &**queue.config())
     }
 
     /// Every queue with its statistics, in ID order.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::command::QueueConfig;
 use super::effect::{Effect, Effects, Refusal, Reply};
 use super::lease::TakenLeases;
-use super::lease::{Consumer, InFlightRuns, Leases, Timer};
+use super::lease::{Consumer, InFlightRuns, Leases};
 use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::queue::Queue;
@@ -214,10 +214,7 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id) else {
             return Reply::NoQueue;
         };
-        let outstanding = queue.outstanding(&self.context);
-        let reply = queue
-            .backlog
-            .rewind(to, dry_run, outstanding, &mut self.context);
+        let reply = queue.rewind(to, dry_run, &mut self.context);
         queue.dispatch(&mut self.context, effects);
         reply
     }
@@ -249,7 +246,7 @@ impl SetMachine {
     /// Shares the previous queue's configuration if it is equal, as it usually is for queues declared in a row.
     fn shared_config(&self, id: QueueId, config: QueueConfig) -> Arc<QueueConfig> {
         match self.queues.range(..id).next_back() {
-            Some((_, before)) if *before.config == config => Arc::clone(&before.config),
+            Some((_, before)) if **before.config() == config => Arc::clone(before.config()),
             _ => Arc::new(config),
         }
     }
@@ -260,7 +257,7 @@ impl SetMachine {
         if !self.queues.contains_key(&id) {
             let mut queue = Queue::new(id, self.shared_config(id, config), self.context.now);
             // A queue is created again if the topology never learned of its deletion.
-            queue.dead_letters = self.orphaned.remove(&id).unwrap_or_default();
+            *queue.dead_letters_mut() = self.orphaned.remove(&id).unwrap_or_default();
             queue.touch(&mut self.context);
             self.queues.insert(id, Box::new(queue));
             self.context.totals.queues += 1;
@@ -277,13 +274,13 @@ impl SetMachine {
         let config = config.normalized();
         let config = self.queues.get(&id).map(|queue| {
             let stream = queue.is_stream().then(|| config.stream.unwrap_or_default());
-            let groups = queue.config.groups;
+            let groups = queue.config().groups;
             self.shared_config(
                 id,
                 QueueConfig {
                     stream,
                     groups,
-                    pause: config.pause.max(queue.config.pause),
+                    pause: config.pause.max(queue.config().pause),
                     ..config
                 }
                 .normalized(),
@@ -292,17 +289,7 @@ impl SetMachine {
         let Some((queue, config)) = self.queues.get_mut(&id).zip(config) else {
             return Reply::NoQueue;
         };
-        queue.config = config;
-        if queue.config.retain.is_none() {
-            queue.discard_history(&mut self.context);
-        }
-        if queue.config.deduplication.is_none() {
-            queue.deduplication = None;
-        }
-        queue.arm_retention_timer(false, &mut self.context);
-        queue.elect_active(&self.context);
-        queue.touch(&mut self.context);
-        queue.dispatch(&mut self.context, effects);
+        queue.configure(config, &mut self.context, effects);
         Reply::Done
     }
 
@@ -337,11 +324,11 @@ impl SetMachine {
             return Reply::Count(0);
         };
         let has_waiting = !self.rules.include(OldRule::OnlyReadyMessagesCount)
-            && (queue.delayed.count() > 0 || !queue.dead_letters.is_empty());
-        if if_empty && (queue.backlog.len() + queue.pooled() > 0 || has_waiting) {
+            && (queue.delayed().count() > 0 || !queue.dead_letters().is_empty());
+        if if_empty && (queue.backlog().len() + queue.pooled() > 0 || has_waiting) {
             return Reply::NotEmpty;
         }
-        if if_unused && !queue.subscribers.attached().is_empty() {
+        if if_unused && !queue.subscribers().attached().is_empty() {
             return Reply::InUse;
         }
         Reply::Count(self.delete(id, effects))
@@ -357,11 +344,12 @@ impl SetMachine {
             consumer.is_some_and(|consumer| !consumer.in_flight.is_empty())
         };
         let any_in_flight = !self.rules.include(OldRule::UnsentMessagesAreLost)
-            && queue.holders.iter().any(has_in_flight);
+            && queue.holders().iter().any(has_in_flight);
         let held =
             stats.ready + stats.unsettled + stats.delayed + stats.dead_letters + stats.retained;
         // A late command must not retire a partition that has become active again.
-        let open = !queue.part.sealed && !self.rules.include(OldRule::UnsealedPartitionRetires);
+        let open =
+            !queue.part().is_sealed() && !self.rules.include(OldRule::UnsealedPartitionRetires);
         if held > 0 || any_in_flight || open {
             return Reply::NotEmpty;
         }
@@ -385,38 +373,12 @@ impl SetMachine {
             return 0;
         };
         self.remember_deleted(id);
-        let context = &mut self.context;
-        queue.close_pool(false, context, effects);
-        let count = queue.purge(context);
-        queue.discard_history(context);
-        for (_, piece) in queue.delayed.runs().iter() {
-            context
-                .live
-                .remove(piece.run.first, u64::from(piece.run.count));
-        }
-        let recall = queue
-            .recalls
-            .awaited()
-            .map(|(_, until)| (until, Timer::Recall(id)));
-        for deadline in queue.timers.deadlines(id).chain(recall) {
-            context.timers.remove(&deadline);
-        }
-        context.totals.queues -= 1;
-        context.totals.consumers -= queue.subscribers.attached().len() as u64;
-        for consumer in queue
-            .subscribers
-            .attached()
-            .iter()
-            .chain(queue.readers.offsets.keys())
-        {
-            effects.push(Effect::Cancelled(*consumer));
-        }
-        queue.waiting_nodes.notify(queue.id, effects);
+        let count = queue.close(&mut self.context, effects);
         let mut touched = Vec::new();
-        for holder in std::mem::take(&mut queue.holders) {
+        for holder in queue.holders().clone() {
             self.drop_holder(holder, &mut queue, &mut touched);
         }
-        self.orphan_dead_letters(id, queue.dead_letters);
+        self.orphan_dead_letters(id, std::mem::take(queue.dead_letters_mut()));
         for queue in touched {
             self.dispatch(queue, effects);
         }
@@ -434,7 +396,7 @@ impl SetMachine {
         };
         let mut taken = TakenLeases::new();
         let read_only = consumer.read_only;
-        consumer.leases.take_queue(queue.id, &mut taken);
+        consumer.leases.take_queue(queue.id(), &mut taken);
         if !consumer.is_get_holder {
             consumer.attached = false;
             consumer.purged_unsent = 0;
@@ -452,7 +414,7 @@ impl SetMachine {
             count += u64::from(lease.piece.run.count);
         }
         self.return_credit(id, count, touched);
-        match id == receiver_of(queue.id) {
+        match id == receiver_of(queue.id()) {
             true => self.remove_consumer(id),
             false => self.remove_if_idle(id),
         }
@@ -476,7 +438,7 @@ impl SetMachine {
             return Reply::NoQueue;
         };
         queue.touch(&mut self.context);
-        if queue.config.pause.is_paused() {
+        if queue.config().pause.is_paused() {
             self.context.totals.got_nothing += 1;
             return Reply::GotNothing;
         }
@@ -485,7 +447,7 @@ impl SetMachine {
         }
         if queue.awaits_recall(&self.context)
             || queue.pooled() > 0
-            || (queue.part.held && !queue.backlog.is_empty())
+            || (queue.part().is_held() && !queue.backlog().is_empty())
         {
             return Reply::Late;
         }
@@ -498,7 +460,7 @@ impl SetMachine {
         if let Some(delivery) = got {
             return Reply::Got {
                 delivery,
-                ready: queue.backlog.len(),
+                ready: queue.backlog().len(),
             };
         }
         self.context.totals.got_nothing += 1;

@@ -7,8 +7,6 @@
 use super::effect::{Effects, Reply};
 use super::lease::TakenLeases;
 use super::machine::SetMachine;
-use super::queue::QueueTimer;
-use super::queue::{Queue, QueueContext};
 use super::receiver_of;
 use leveret_base::{ConsumerId, QueueId};
 
@@ -21,12 +19,12 @@ impl SetMachine {
         if queue.is_stream() {
             return Reply::Count(0);
         }
-        if queue.config.at_least_once {
-            queue.dead_letters.clear(&mut self.context.live);
+        if queue.config().at_least_once {
+            queue.dead_letters_mut().clear(&mut self.context.live);
         }
         queue.close_pool(false, &mut self.context, effects);
         let count = queue.purge(&mut self.context);
-        if queue.backlog.has_groups() {
+        if queue.backlog().has_groups() {
             // Otherwise the groups would stay locked for an HTTP client that may have finished.
             self.purge_leases(receiver_of(id), id, effects);
         }
@@ -39,11 +37,13 @@ impl SetMachine {
         let Some(queue) = queue.filter(|queue| !queue.is_stream()) else {
             return self.purge_ready(id, effects);
         };
-        let count =
-            queue.backlog.len() + queue.pooled() + queue.delayed.count() + queue.unsettled.count();
+        let count = queue.backlog().len()
+            + queue.pooled()
+            + queue.delayed().count()
+            + queue.unsettled().count();
         queue.purge_delayed(&mut self.context);
         queue.discard_history(&mut self.context);
-        let holders = queue.holders.clone();
+        let holders = queue.holders().clone();
         self.purge_ready(id, effects);
         for holder in holders {
             let consumer = self.context.consumers.get_mut(&holder);
@@ -65,38 +65,7 @@ impl SetMachine {
             holder.leases.take_queue(queue, &mut taken);
         }
         self.end_leases(holder, &taken, effects, |queue, piece, context, _| {
-            queue.tracked.forget(&piece);
-            context.release_entries(&piece);
+            queue.discard(&piece, context);
         });
-    }
-}
-
-impl Queue {
-    /// Removes all ready messages. Reads every cold page.
-    pub fn purge(&mut self, context: &mut QueueContext) -> u64 {
-        let count = self.backlog.len();
-        if let Some(stream) = &mut self.stream {
-            let live = &mut context.live;
-            stream.drain(context.store.get_mut(), |run| {
-                live.remove(run.first, u64::from(run.count))
-            });
-        }
-        for piece in self.backlog.purge(context) {
-            self.tracked.forget(&piece);
-        }
-        count
-    }
-
-    /// Removes all delayed messages, including those that wait for a retry.
-    fn purge_delayed(&mut self, context: &mut QueueContext) {
-        for (_, piece) in std::mem::take(&mut self.delayed).runs().iter() {
-            if piece.acquired > 0 {
-                self.backlog.unlock_group(&piece);
-            }
-            self.tracked.forget(&piece);
-            context.release_entries(&piece);
-        }
-        self.timers
-            .disarm(&mut context.timers, self.id, QueueTimer::Delayed);
     }
 }

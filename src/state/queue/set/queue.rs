@@ -4,7 +4,22 @@
 //! machine.rs.
 
 mod delays;
+mod deliver;
+mod duplicates;
+mod enqueue;
+mod holders;
+mod lifecycle;
+pub(super) mod part;
+pub(super) mod pick;
+pub(super) mod pool;
+mod purge;
+mod read_ahead;
+mod readers;
 mod recalls;
+mod receive;
+mod retention;
+mod sections;
+mod stream_rules;
 mod subscribers;
 mod timers;
 mod tracked;
@@ -22,13 +37,14 @@ use super::effect::{DeadLetter, DeathReason, Effect, Effects};
 use super::lease::{ChannelLimit, Consumer, Piece, Timer};
 use super::page_access::PageAccess;
 use super::pages::NEVER;
-use super::part::PartFlags;
-use super::pool::Pool;
-use super::reader::HistoryReaders;
 use super::stream::StreamIndex;
+use super::tracking::StreamTracking;
 use super::{LiveMap, QueueCounters, QueueStats, SetTotals};
 use delays::Delays;
 use leveret_base::{ConsumerId, Millis, QueueId, SessionId, limits};
+use part::PartFlags;
+use pool::Pool;
+use readers::HistoryReaders;
 use recalls::Recalls;
 use subscribers::Subscribers;
 use timers::QueueTimers;
@@ -102,31 +118,31 @@ impl QueueContext {
 
 /// The replicated state of one queue.
 pub(super) struct Queue {
-    pub id: QueueId,
+    id: QueueId,
     /// Often shared with the previous queue.
-    pub config: Arc<QueueConfig>,
-    pub backlog: Backlog,
+    config: Arc<QueueConfig>,
+    backlog: Backlog,
     /// The messages of a stream, which has no priority levels.
-    pub stream: Option<Box<StreamIndex>>,
-    pub unsettled: Unsettled,
-    pub delayed: Delays,
-    pub dead_letters: DeadLetters,
-    pub subscribers: Subscribers,
+    stream: Option<Box<StreamIndex>>,
+    unsettled: Unsettled,
+    delayed: Delays,
+    dead_letters: DeadLetters,
+    subscribers: Subscribers,
     /// The consumers and holders that may have leases from this queue.
-    pub holders: BTreeSet<ConsumerId>,
-    pub last_used: Millis,
-    pub counters: QueueCounters,
-    pub timers: QueueTimers,
-    pub deduplication: Option<Box<DeduplicationWindow>>,
-    pub readers: HistoryReaders,
-    pub waiting_nodes: WaitingNodes,
-    pub tracked: TrackedMessages,
-    pub recalls: Recalls,
+    holders: BTreeSet<ConsumerId>,
+    last_used: Millis,
+    counters: QueueCounters,
+    timers: QueueTimers,
+    deduplication: Option<Box<DeduplicationWindow>>,
+    readers: HistoryReaders,
+    waiting_nodes: WaitingNodes,
+    tracked: TrackedMessages,
+    recalls: Recalls,
     /// Whether a move has sealed or is holding this partition.
-    pub part: PartFlags,
+    part: PartFlags,
     /// The messages that are reserved for one node. `backlog` does not count them.
-    pub pool: Option<Box<Pool>>,
-    pub tracking: Option<Box<super::tracking::StreamTracking>>,
+    pool: Option<Box<Pool>>,
+    tracking: Option<Box<StreamTracking>>,
 }
 
 impl Queue {
@@ -153,6 +169,83 @@ impl Queue {
             pool: None,
             tracking: None,
         }
+    }
+
+    pub fn id(&self) -> QueueId {
+        self.id
+    }
+
+    pub fn config(&self) -> &Arc<QueueConfig> {
+        &self.config
+    }
+
+    pub fn backlog(&self) -> &Backlog {
+        &self.backlog
+    }
+
+    pub fn stream(&self) -> Option<&StreamIndex> {
+        self.stream.as_deref()
+    }
+
+    pub fn unsettled(&self) -> &Unsettled {
+        &self.unsettled
+    }
+
+    pub fn delayed(&self) -> &Delays {
+        &self.delayed
+    }
+
+    pub fn dead_letters(&self) -> &DeadLetters {
+        &self.dead_letters
+    }
+
+    pub fn subscribers(&self) -> &Subscribers {
+        &self.subscribers
+    }
+
+    pub fn holders(&self) -> &BTreeSet<ConsumerId> {
+        &self.holders
+    }
+
+    pub fn counters(&self) -> QueueCounters {
+        self.counters
+    }
+
+    pub fn deduplication(&self) -> Option<&DeduplicationWindow> {
+        self.deduplication.as_deref()
+    }
+
+    #[cfg(test)]
+    pub fn readers(&self) -> &HistoryReaders {
+        &self.readers
+    }
+
+    pub fn waiting_nodes(&self) -> &WaitingNodes {
+        &self.waiting_nodes
+    }
+
+    pub fn tracked(&self) -> &TrackedMessages {
+        &self.tracked
+    }
+
+    pub fn recalls(&self) -> &Recalls {
+        &self.recalls
+    }
+
+    pub fn part(&self) -> PartFlags {
+        self.part
+    }
+
+    pub fn pool(&self) -> Option<&Pool> {
+        self.pool.as_deref()
+    }
+
+    pub fn tracking(&self) -> Option<&StreamTracking> {
+        self.tracking.as_deref()
+    }
+
+    pub fn dead_letters_mut(&mut self) -> &mut DeadLetters {
+        &mut self.dead_letters
     }
 
     pub fn stats(&self) -> QueueStats {
@@ -426,22 +519,5 @@ impl Queue {
     /// Makes sure that the timer fires at `at` or before.
     pub fn arm(&mut self, timer: QueueTimer, at: Millis, context: &mut QueueContext) {
         self.timers.arm(&mut context.timers, self.id, timer, at);
-    }
-
-    /// Selects the active consumer, after a consumer was added or removed.
-    pub fn elect_active(&mut self, context: &QueueContext) {
-        self.subscribers
-            .elect(&self.config, |id| context.priority_of(id));
-    }
-
-    /// Detaches a consumer. Its leases remain.
-    pub fn detach(&mut self, id: ConsumerId, context: &mut QueueContext) {
-        self.subscribers.detach(id);
-        if let Some(stream) = &mut self.stream {
-            stream.waiting.remove(&id);
-        }
-        self.elect_active(context);
-        context.totals.consumers -= 1;
-        self.touch(context);
     }
 }

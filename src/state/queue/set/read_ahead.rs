@@ -12,12 +12,11 @@
 
 use super::command::Credit;
 use super::effect::{Effect, Effects};
+use super::lease::Consumer;
 use super::lease::TakenLeases;
-use super::lease::{Consumer, Timer};
 use super::legacy::OldRule;
 use super::machine::SetMachine;
-use super::queue::{Queue, QueueContext};
-use leveret_base::{ConsumerId, Millis, QueueId, limits};
+use leveret_base::{ConsumerId, QueueId, limits};
 
 impl Consumer {
     /// The number of its leases that exceed its prefetch.
@@ -76,7 +75,7 @@ impl SetMachine {
             .is_some_and(|queue| {
                 queue.awaits_recall(&self.context)
                     && queue
-                        .recalls
+                        .recalls()
                         .awaited()
                         .is_some_and(|(holder, _)| holder == id)
             });
@@ -91,16 +90,15 @@ impl SetMachine {
         self.track_returned(id, &taken);
         self.end_leases(id, &taken, effects, |queue, piece, context, effects| {
             let competes = queue
-                .subscribers
+                .subscribers()
                 .attached()
                 .iter()
                 .any(|other| *other != id);
-            if is_overtaken || (competes && !queue.config.single_active && !awaited) {
+            if is_overtaken || (competes && !queue.config().single_active && !awaited) {
                 // Another consumer may have received later messages, so these are out of order.
                 return queue.requeue(piece, false, context, effects);
             }
-            queue.recalls.add_unsent(piece.run.count.into());
-            queue.put_back(piece, context);
+            queue.put_back_unsent(piece, context);
         });
     }
 
@@ -109,7 +107,7 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
-        if let Some(consumer) = queue.recalls.end_wait()
+        if let Some(consumer) = queue.end_contention()
             && let Some(consumer) = self.context.consumers.get_mut(&consumer)
             && consumer.leased_ahead() > 0
         {
@@ -117,61 +115,5 @@ impl SetMachine {
             consumer.is_overtaken = !self.rules.include(OldRule::GetsOvertakeUnmarked);
         }
         queue.dispatch(&mut self.context, effects);
-    }
-}
-
-impl Queue {
-    /// Starts the wait for messages leased ahead, if there are any. Called before a competitor takes messages.
-    pub(super) fn start_contention(&mut self, context: &mut QueueContext) {
-        let is_ahead = |id: &ConsumerId| {
-            let consumer = context.consumers.get(id);
-            consumer.is_some_and(|consumer| consumer.read_ahead > 0 && consumer.leased_ahead() > 0)
-        };
-        if self.recalls.awaited().is_none()
-            && let Some(id) = self.sole_consumer().filter(is_ahead)
-        {
-            let until = context.now.plus(Millis(limits::RECALL_WAIT_MS));
-            self.recalls.wait_for(id, until);
-            context.timers.insert((until, Timer::Recall(self.id)));
-        }
-    }
-
-    /// Whether the queue is contended and the messages leased ahead are still out.
-    pub(super) fn awaits_recall(&self, context: &QueueContext) -> bool {
-        let consumer = self
-            .recalls
-            .awaited()
-            .and_then(|(id, _)| context.consumers.get(&id));
-        consumer.is_some_and(|consumer| consumer.leased_ahead() > 0)
-    }
-
-    /// The only consumer that currently gets messages, if there is exactly one.
-    pub(super) fn sole_consumer(&self) -> Option<ConsumerId> {
-        self.subscribers.sole(&self.config)
-    }
-
-    /// Leases the remaining ready messages to the sole consumer, up to its read-ahead limit.
-    pub(super) fn dispatch_read_ahead(
-        &mut self,
-        context: &mut QueueContext,
-        effects: &mut Effects,
-    ) {
-        while !self.backlog.is_empty()
-            && self.recalls.awaited().is_none()
-            && !self.is_paused_or_held()
-            && let Some(id) = self.sole_consumer()
-            && let capacity = context
-                .consumers
-                .get(&id)
-                .map_or(0, Consumer::read_ahead_capacity)
-            && capacity > 0
-            && let Some(level) = self.next_priority(context, effects)
-            && self.config.allows_read_ahead(level)
-            && let Some(piece) = self
-                .backlog
-                .take_next(level, capacity, &self.config, context)
-        {
-            self.deliver(id, piece, None, context, effects);
-        }
     }
 }

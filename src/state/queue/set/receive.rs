@@ -8,11 +8,10 @@
 //! `leveret_core`.
 
 use super::command::{Credit, Outcome, ReceiptClaim, ReceiveOptions, TimeoutAction};
-use super::effect::{DeathReason, Effect, Effects, EndedLease, ReceivedRun, Reply};
+use super::effect::{Effect, Effects, EndedLease, Reply};
 use super::lease::{Consumer, InFlightRuns, LeasedRun, Leases};
 use super::machine::SetMachine;
-use super::queue::{Queue, QueueContext};
-use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId, limits};
+use leveret_base::{ConsumerId, Millis, NodeId, PipeId, QueueId, SessionId, limits};
 
 /// Marks the ID of a queue's own holder, whose lower bits are the queue ID. Nodes never generate such IDs.
 const RECEIVER_BIT: u64 = 1 << 53;
@@ -77,20 +76,19 @@ impl SetMachine {
         };
         let context = &mut self.context;
         queue.touch(context);
-        let visibility = options.visibility.unwrap_or(queue.config.visibility);
+        let visibility = options.visibility.unwrap_or(queue.config().visibility);
         let holder = receiver_of(id);
         let receiver_entry = context.consumers.entry(holder);
         let receiver_entry = receiver_entry.or_insert_with(|| new_receiver(id));
         receiver_entry.visibility = Some(visibility.min(Millis(limits::VISIBILITY_TIMEOUT_MS_MAX)));
         let (runs, unfinished) = queue.receive(holder, options, context, effects);
-        queue.backlog.set_receiving_group(None);
         queue.dispatch(context, effects);
         let remaining = queue.deliverable(context);
         if options.wait && unfinished {
             // Make the waiting node retry.
             effects.push(Effect::Available(pipe, id));
         } else if options.wait && (remaining == 0 || runs.is_empty()) {
-            queue.waiting_nodes.register(pipe);
+            queue.waiting_nodes_mut().register(pipe);
         }
         if runs.is_empty() {
             context.totals.got_nothing += 1;
@@ -115,7 +113,7 @@ impl SetMachine {
         let Some(queue) = queue else {
             return Reply::EndedLease(EndedLease::Removed);
         };
-        match queue.tracked.receipts().get(&claim.position) {
+        match queue.tracked().receipts().get(&claim.position) {
             None => Reply::EndedLease(EndedLease::Removed),
             Some(track) if track.no != no => Reply::EndedLease(EndedLease::Redelivered),
             Some(_) if outcome != Outcome::Delete => Reply::EndedLease(EndedLease::Requeued),
@@ -133,7 +131,7 @@ impl SetMachine {
         let queue = queue_of(holder).and_then(|queue| self.queues.get_mut(&queue));
         let Some(queue) = queue else { return };
         for (first, lease) in ended {
-            queue.tracked.mark_returned(&lease.piece, *first);
+            queue.mark_returned(&lease.piece, *first);
         }
     }
 
@@ -146,93 +144,9 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         for (id, queue) in &mut self.queues {
-            if let Some(pipe) = queue.waiting_nodes.unregister(node, incarnation) {
+            if let Some(pipe) = queue.waiting_nodes_mut().unregister(node, incarnation) {
                 effects.extend(notify.then_some(Effect::Available(pipe, *id)));
             }
         }
-    }
-}
-
-impl Queue {
-    /// Leases the next messages to `holder`. Also returns whether there were more messages to drop first than one step allows.
-    fn receive(
-        &mut self,
-        holder: ConsumerId,
-        options: ReceiveOptions,
-        context: &mut QueueContext,
-        effects: &mut Effects,
-    ) -> (Vec<ReceivedRun>, bool) {
-        let mut runs = Vec::new();
-        if self.is_paused_or_held() {
-            return (runs, false);
-        }
-        let credit = context
-            .consumers
-            .get(&holder)
-            .map_or(0, Consumer::available_credit);
-        let count_max = options.count.min(limits::RECEIVE_BATCH_MAX);
-        let (mut remaining, mut bytes) = (u64::from(count_max).min(credit), options.bytes);
-        let mut budget = limits::DEADLINES_PER_APPLY_MAX;
-        // This also runs after the last message, so that expired messages behind it do not count as ready.
-        while let Some(level) = self.next_priority(context, effects) {
-            let Some(head) = self.backlog.head(level, context.store.get_mut()) else {
-                break;
-            };
-            let limit = self.config.receive_limit;
-            if remaining > 0 && limit.is_some_and(|limit| head.receives >= limit) {
-                if budget == 0 {
-                    let unfinished = runs.is_empty();
-                    return (runs, unfinished);
-                }
-                budget -= 1;
-                if let Some(piece) = self.backlog.take(level, u64::MAX, context) {
-                    self.dead_letter(piece, DeathReason::DeliveryLimit, context, effects);
-                }
-                continue;
-            }
-            let fits = bytes.checked_div(u64::from(head.run.size));
-            let fits = fits.unwrap_or(u64::MAX).max(u64::from(runs.is_empty()));
-            if remaining.min(fits) == 0 {
-                break;
-            }
-            let Some(mut piece) =
-                self.backlog
-                    .take_next(level, remaining.min(fits), &self.config, context)
-            else {
-                break;
-            };
-            self.backlog.set_receiving_group(Some(piece.run.group));
-            remaining -= u64::from(piece.run.count);
-            bytes = bytes.saturating_sub(piece.run.bytes());
-            if piece.receives == 0 {
-                piece.received = context.now;
-            }
-            piece.receives = piece.receives.saturating_add(1);
-            let count = u64::from(piece.run.count);
-            context.totals.got_manual += count;
-            self.counters.got += count;
-            runs.push(ReceivedRun {
-                delivery: self.lease(holder, piece, context),
-                receives: piece.receives,
-                first: piece.received,
-            });
-        }
-        (runs, false)
-    }
-
-    /// Deletes a returned message, whether it is ready or delayed.
-    fn delete_waiting(&mut self, position: Position, due: Millis, context: &mut QueueContext) {
-        let piece = match due {
-            Millis(0) => self.backlog.remove_returned(position, context),
-            due => self
-                .delayed
-                .remove(due, position)
-                .inspect(|piece| self.backlog.unlock_group(piece)),
-        };
-        let Some(piece) = piece else { return };
-        self.tracked.forget(&piece);
-        context.totals.acked += 1;
-        self.counters.acked += 1;
-        context.live.remove(position, 1);
     }
 }

@@ -33,8 +33,8 @@ impl SetMachine {
             effects.push(reply(Reply::Subscribed));
             return;
         }
-        let alone = queue.subscribers.attached().is_empty() && !queue.config.single_active;
-        if !read_only && (queue.subscribers.has_exclusive() || (config.exclusive && !alone)) {
+        let alone = queue.subscribers().attached().is_empty() && !queue.config().single_active;
+        if !read_only && (queue.subscribers().has_exclusive() || (config.exclusive && !alone)) {
             effects.push(reply(Reply::ExclusiveUse));
             return;
         }
@@ -44,8 +44,7 @@ impl SetMachine {
             !queue.is_stream() && !read_only && self.context.channels.contains_key(&channel_key);
         let context = &mut self.context;
         let cursor = queue
-            .stream
-            .as_ref()
+            .stream()
             .map(|stream| stream.seek(config.start, context.now, context.store.get_mut()));
         let consumer = Consumer {
             queue: queue_id,
@@ -77,7 +76,7 @@ impl SetMachine {
             is_overtaken: false,
         };
         self.context.consumers.insert(id, consumer);
-        queue.holders.insert(id);
+        queue.add_holder(id);
         self.members.insert((config.session, config.channel, id));
         self.opened.insert((source.pipe, config.session));
         if read_only {
@@ -86,15 +85,12 @@ impl SetMachine {
             queue.dispatch(&mut self.context, effects);
             return;
         }
-        if !queue.config.single_active && !self.rules.include(OldRule::CompetitorsOvertakeReadAhead)
+        if !queue.config().single_active
+            && !self.rules.include(OldRule::CompetitorsOvertakeReadAhead)
         {
             queue.start_contention(&mut self.context);
         }
-        self.context.totals.consumers += 1;
-        queue
-            .subscribers
-            .attach(id, config.priority, config.exclusive);
-        queue.elect_active(&self.context);
+        queue.attach(id, &config, &mut self.context);
         effects.push(reply(Reply::Subscribed));
         queue.dispatch(&mut self.context, effects);
     }
@@ -108,11 +104,12 @@ impl SetMachine {
         consumer.attached = false;
         let queue = self.queues.get_mut(&consumer.queue)?;
         if consumer.read_only {
-            queue.readers.remove(id);
+            queue.remove_reader(id);
             return None;
         }
         queue.detach(id, &mut self.context);
-        (queue.config.auto_delete && queue.subscribers.attached().is_empty()).then_some(queue.id)
+        (queue.config().auto_delete && queue.subscribers().attached().is_empty())
+            .then_some(queue.id())
     }
 
     pub(super) fn unsubscribe(&mut self, id: ConsumerId, effects: &mut Effects) -> Reply {
@@ -242,7 +239,7 @@ impl SetMachine {
                 let failed = to_fail > 0;
                 to_fail = to_fail.saturating_sub(rest.run.count);
                 queue.requeue(rest, failed, &mut self.context, effects);
-                queue.holders.remove(&id);
+                queue.remove_holder(id);
             }
         }
         self.requeue_unsent(id, effects);

@@ -65,14 +65,7 @@ impl SetMachine {
                     queue.dead_letter(piece, DeathReason::Rejected, context, effects)
                 }
                 Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } => {
-                    let count = u64::from(piece.run.count);
-                    queue.tracked.forget(&piece);
-                    context
-                        .annotations
-                        .remove(queue.id, piece.run.first, piece.run.count);
-                    context.totals.acked += count;
-                    queue.counters.acked += count;
-                    context.live.remove(piece.run.first, count);
+                    queue.acknowledge(&piece, context)
                 }
             },
         );
@@ -141,8 +134,7 @@ impl SetMachine {
             self.time_out(id, effects)
         };
         self.end_leases(id, &taken, effects, |queue, piece, context, effects| {
-            queue.counters.leases_expired += u64::from(piece.run.count);
-            queue.requeue(piece, false, context, effects);
+            queue.expire_lease(piece, context, effects);
         });
         if let Some(deleted_queue) = deleted_queue {
             self.delete(deleted_queue, effects);
@@ -155,7 +147,7 @@ impl SetMachine {
     fn time_out(&mut self, id: ConsumerId, effects: &mut Effects) -> Option<QueueId> {
         let consumer = self.context.consumers.get(&id)?;
         let queue = self.queues.get(&consumer.queue)?;
-        let config = &queue.config;
+        let config = &queue.config();
         let close = match consumer.timeout_action.unwrap_or(config.timeout_action) {
             TimeoutAction::Nothing => return None,
             // A basic.get lease has no consumer to cancel, so its channel is closed.
@@ -171,7 +163,7 @@ impl SetMachine {
         }));
         // The lease may have ended during an outage. If the consumer's node is running, it cancels the consumer itself.
         if config.auto_delete
-            && queue.subscribers.attached() == [id]
+            && queue.subscribers().attached() == [id]
             && !self.rules.include(OldRule::OutageCountsAsDisuse)
         {
             return None;
@@ -262,7 +254,7 @@ impl SetMachine {
         }
         if consumer.read_only {
             if let Some(queue) = self.queues.get_mut(&consumer.queue) {
-                queue.readers.runnable.insert(id);
+                queue.resume_reader(id);
             }
             return;
         }
@@ -271,7 +263,7 @@ impl SetMachine {
         };
         if consumer.parked {
             consumer.parked = false;
-            queue.subscribers.resume(id, consumer.priority);
+            queue.resume_consumer(id, consumer.priority);
         }
     }
 
@@ -307,7 +299,7 @@ impl SetMachine {
         self.members
             .remove(&(consumer.session, consumer.channel, id));
         if let Some(queue) = self.queues.get_mut(&consumer.queue) {
-            queue.holders.remove(&id);
+            queue.remove_holder(id);
         }
     }
 }

@@ -6,7 +6,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::backlog::Backlog;
 use super::backlog::history::{History, Replay};
 use super::backlog::level::PriorityLevel;
 use super::backlog::ready::{PageRef, ReadyIndex};
@@ -18,11 +17,8 @@ use super::effect::DeathReason;
 use super::lease::{ChannelLimit, Consumer, InFlightRuns, LeasedRun, Leases, Piece};
 use super::machine::Pipe;
 use super::pages::{Run, get_run, put_run};
-use super::part::PartFlags;
 use super::pause::PauseState;
-use super::queue::Queue;
-use super::reader::HistoryReaders;
-use super::stream::{OffsetRun, StreamIndex, StreamPage};
+use super::stream::{OffsetRun, StreamPage};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId};
 
@@ -188,12 +184,6 @@ fields!(QueueConfig {
     stream
 } + { retain, deduplication, receive_limit, groups, pause, fair });
 
-fields!(PartFlags {
-    epoch,
-    sealed,
-    held,
-    moved_in
-});
 fields!(OriginalPublish { id, number });
 fields!(RetainConfig { rewind, retention });
 fields!(Replay {
@@ -209,11 +199,6 @@ fields!(History {
     replay,
     previous_replay
 });
-fields!(HistoryReaders {
-    offsets,
-    waiting,
-    runnable
-});
 fields!(StreamRules { max_age, max_bytes });
 fields!(OffsetRun { offset, run });
 fields!(StreamPage {
@@ -225,13 +210,6 @@ fields!(StreamPage {
     until,
     index_min,
     index_max
-});
-fields!(StreamIndex {
-    next,
-    head,
-    middle,
-    tail,
-    waiting
 });
 
 impl Stored for bool {
@@ -477,35 +455,3 @@ fields!(Consumer {
     armed,
     cursor
 } + { read_only, keep_leases, read_ahead, purged_unsent, announced, is_overtaken });
-/// The other fields are stored in later sections.
-impl Stored for Queue {
-    fn put(&self, out: &mut Out) {
-        self.id.put(out);
-        self.config.put(out);
-        self.backlog.put_around(&self.stream, out);
-        self.unsettled.put(out);
-        self.delayed.put(out);
-        self.dead_letters.put(out);
-        self.subscribers.put(out);
-        self.holders.put(out);
-        self.last_used.put(out);
-        self.timers.put(out);
-    }
-
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        let (id, config) = Stored::get(from)?;
-        let (backlog, stream) = Backlog::get_around(from)?;
-        Ok(Self {
-            backlog,
-            stream,
-            unsettled: Stored::get(from)?,
-            delayed: Stored::get(from)?,
-            dead_letters: Stored::get(from)?,
-            subscribers: Stored::get(from)?,
-            holders: Stored::get(from)?,
-            last_used: Stored::get(from)?,
-            timers: Stored::get(from)?,
-            ..Self::new(id, config, Millis(0))
-        })
-    }
-}

@@ -7,7 +7,7 @@
 //!
 //! Offsets and times increase through `head`, `middle` and `tail`, and offsets are contiguous. A run's `expires_at` holds its arrival time
 //! here, because only the stream's retention rules expire messages. `head` holds at most one page, `tail` less than two, and the cache
-//! [`limits::STREAM_PAGES_HOT_MAX`] per broker set. Consumers and retention are in stream_rules.rs.
+//! [`limits::STREAM_PAGES_HOT_MAX`] per broker set. Consumers and retention are in queue/stream_rules.rs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -15,6 +15,8 @@ use std::sync::Arc;
 use super::command::StreamStart;
 use super::page_access::PageContext;
 use super::pages::{self, RUNS_MAX, Run};
+use super::stored::{In, Out, Stored, fields};
+use leveret_base::coding::Truncated;
 use leveret_base::{ConsumerId, Millis, Position, limits};
 
 /// A run and the offset of its first message.
@@ -55,12 +57,12 @@ pub(super) struct StreamPage {
 #[derive(Default)]
 pub(super) struct StreamIndex {
     /// Offset of the next message.
-    pub next: u64,
-    pub head: VecDeque<OffsetRun>,
-    pub middle: VecDeque<StreamPage>,
-    pub tail: VecDeque<OffsetRun>,
+    next: u64,
+    head: VecDeque<OffsetRun>,
+    middle: VecDeque<StreamPage>,
+    tail: VecDeque<OffsetRun>,
     /// Consumers that have reached the end.
-    pub waiting: BTreeSet<ConsumerId>,
+    waiting: BTreeSet<ConsumerId>,
 }
 
 /// Decoded pages, with the most recently used last. This is not replicated state.
@@ -96,7 +98,54 @@ fn read_cached(page: &StreamPage, store: &mut PageContext) -> Arc<[OffsetRun]> {
     spans
 }
 
+fields!(StreamIndex {
+    next,
+    head,
+    middle,
+    tail,
+    waiting
+});
+
 impl StreamIndex {
+    pub fn starting_at(next: u64) -> Self {
+        Self {
+            next,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the offset of the next message.
+    pub fn next_offset(&self) -> u64 {
+        self.next
+    }
+
+    /// Returns the runs in memory that precede the pages.
+    pub fn head(&self) -> &VecDeque<OffsetRun> {
+        &self.head
+    }
+
+    pub fn pages(&self) -> &VecDeque<StreamPage> {
+        &self.middle
+    }
+
+    /// Returns the runs in memory that follow the pages.
+    pub fn tail(&self) -> &VecDeque<OffsetRun> {
+        &self.tail
+    }
+
+    /// Notes that a consumer has reached the end.
+    pub fn add_waiting(&mut self, id: ConsumerId) {
+        self.waiting.insert(id);
+    }
+
+    pub fn remove_waiting(&mut self, id: ConsumerId) {
+        self.waiting.remove(&id);
+    }
+
+    pub fn take_waiting(&mut self) -> BTreeSet<ConsumerId> {
+        std::mem::take(&mut self.waiting)
+    }
+
     /// Offset of the oldest message, [`Self::next`] if there is none.
     pub fn first(&self) -> u64 {
         let spans = [self.head.front(), self.tail.front()];

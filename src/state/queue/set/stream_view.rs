@@ -126,7 +126,7 @@ impl SetMachine {
 
     fn read_stream(&self, query: &StreamQuery, store: &mut PageContext) -> Option<StreamView> {
         let (queue, context) = (self.queues.get(&query.queue)?, &self.context);
-        let stream = queue.stream.as_ref()?;
+        let stream = queue.stream()?;
         let mut last_run = stream.seek(StreamStart::Last, context.now, store);
         // Messages that arrived together are in separate runs if their sizes differ.
         if query.from.map_or(query.member.is_none(), |from| {
@@ -146,7 +146,7 @@ impl SetMachine {
         let mut view = StreamView {
             first: stream.first(),
             last_run,
-            end: stream.next,
+            end: stream.next_offset(),
             ..StreamView::default()
         };
         if let Some(from) = query.from {
@@ -154,13 +154,15 @@ impl SetMachine {
                 ReadFrom::Subscription(consumer) => context.consumers.get(&consumer)?.cursor?,
                 ReadFrom::Offset(offset) => offset,
                 ReadFrom::Start(StreamStart::Last) => last_run,
-                ReadFrom::Start(start) => stream.seek(start, context.now, store).min(stream.next),
+                ReadFrom::Start(start) => stream
+                    .seek(start, context.now, store)
+                    .min(stream.next_offset()),
             };
             let start = start.max(view.first);
             view.next = start;
             while view.runs.len() < RUNS_MAX
                 && view.next - start < MESSAGES_MAX
-                && !queue.config.pause.is_paused()
+                && !queue.config().pause.is_paused()
             {
                 let Some(span) = stream.find(view.next, store) else {
                     break;
@@ -174,7 +176,7 @@ impl SetMachine {
                 view.next = span.end();
             }
         }
-        let Some(tracking) = &queue.tracking else {
+        let Some(tracking) = queue.tracking() else {
             return Some(view);
         };
         if let Some((group, member)) = query

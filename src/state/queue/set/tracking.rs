@@ -203,12 +203,7 @@ impl SetMachine {
             .get_mut(&queue)
             .filter(|queue| queue.is_stream())
         {
-            Some(queue) => {
-                queue
-                    .tracking
-                    .get_or_insert_default()
-                    .apply(name, action, &self.context)
-            }
+            Some(queue) => queue.tracking_mut().apply(name, action, &self.context),
             None => Reply::NoQueue,
         }
     }

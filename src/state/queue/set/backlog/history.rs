@@ -10,7 +10,7 @@
 //! are never reused within a queue.
 //!
 //! Cold runs are in external pages. A rewind costs O(leases), and reads at most two pages per priority level. The index is in stream.rs,
-//! and delivery in deliver.rs.
+//! and delivery in queue/deliver.rs.
 
 use std::collections::BTreeMap;
 
@@ -123,10 +123,7 @@ impl History {
     pub fn new(last: u64, ready: u64) -> Self {
         let first_undelivered = last + 1;
         Self {
-            retained: StreamIndex {
-                next: first_undelivered + ready,
-                ..StreamIndex::default()
-            },
+            retained: StreamIndex::starting_at(first_undelivered + ready),
             first_undelivered,
             ..Self::default()
         }

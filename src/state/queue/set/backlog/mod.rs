@@ -228,7 +228,7 @@ impl Backlog {
                 live.remove(run.first, u64::from(run.count))
             });
             if let Some(history) = &mut level.history {
-                history.first_undelivered = history.retained.next;
+                history.first_undelivered = history.retained.next_offset();
             }
         }
         returned

@@ -21,7 +21,7 @@ impl Backlog {
         let history = level
             .history
             .get_or_insert_with(|| Box::new(History::new(last, ready.messages)));
-        piece.history_offset = history.retained.next;
+        piece.history_offset = history.retained.next_offset();
         let run = Run {
             expires_at: context.now,
             ..piece.run
@@ -181,7 +181,7 @@ impl Backlog {
             .iter_mut()
             .filter_map(|level| level.history.take())
         {
-            self.last_history_offset = self.last_history_offset.max(history.retained.next);
+            self.last_history_offset = self.last_history_offset.max(history.retained.next_offset());
             context.add_garbage(history.retained);
         }
     }
@@ -193,7 +193,7 @@ impl Backlog {
             .iter()
             .filter_map(|level| level.history.as_ref());
         histories
-            .map(|history| history.retained.next - history.retained.first())
+            .map(|history| history.retained.next_offset() - history.retained.first())
             .sum()
     }
 }

@@ -8,16 +8,13 @@ mod sequences;
 mod window;
 
 pub(super) use sequences::ForwardedMessages;
-pub(super) use window::DeduplicationWindow;
 pub use window::WindowEntry;
+pub(super) use window::{DeduplicationWindow, PublishOutcome};
 
 use super::command::{DeduplicationKey, Enqueue, PublishIdentity, Source};
 use super::effect::{Effect, Effects, Reply};
-use super::legacy::OldRule;
 use super::machine::SetMachine;
-use super::tracking::is_stream_publisher;
 use leveret_base::{QueueId, SourceSequence};
-use window::PublishOutcome;
 
 impl SetMachine {
     /// Enqueues one message, unless its queue has already stored it.
@@ -52,29 +49,13 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id) else {
             return self.forwarded.contains(sequence, id);
         };
-        let is_duplicate = if queue.is_stream() && is_stream_publisher(sequence) {
-            queue
-                .tracking
-                .get_or_insert_default()
-                .has_stored(sequence, self.context.now)
-        } else {
-            self.forwarded.contains(sequence, id)
-        };
-        queue.counters.duplicates += u64::from(is_duplicate);
-        is_duplicate
+        queue.count_duplicate(sequence, &self.forwarded, self.context.now)
     }
 
     fn remember(&mut self, id: QueueId, sequence: SourceSequence) {
         let now = self.context.now;
-        match self.queues.get_mut(&id) {
-            Some(queue) if queue.is_stream() && is_stream_publisher(sequence) => {
-                queue
-                    .tracking
-                    .get_or_insert_default()
-                    .record_stored(sequence, now);
-            }
-            Some(_) => self.forwarded.insert(sequence, id, now),
-            None => {}
+        if let Some(queue) = self.queues.get_mut(&id) {
+            queue.remember(sequence, &mut self.forwarded, now);
         }
     }
 
@@ -87,28 +68,10 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         let queue = self.queues.get_mut(&run.queue);
-        if let Some(queue) = queue.filter(|queue| !queue.part.sealed)
-            && let Some(window) = queue.config.deduplication
-        {
-            let refuses = queue.refuses_when_full() && queue.remaining_capacity(run.size) == 0;
-            let outcome = if self.rules.include(OldRule::RefusedPublishIsRemembered) {
-                PublishOutcome::Unchecked
-            } else if refuses {
-                PublishOutcome::Refused
-            } else if queue.part.moved_in {
-                PublishOutcome::StoredAfterMove
-            } else {
-                PublishOutcome::Stored
-            };
-            let seen_keys = queue.deduplication.get_or_insert_default();
-            seen_keys.expire(window, self.context.now);
-            if seen_keys.is_duplicate(key) {
-                queue.counters.duplicates += 1;
-                let first = key.first.and(seen_keys.originals().get(&key.name));
-                effects.extend(first.map(|first| Effect::Duplicate(source, *first)));
-                return;
-            }
-            seen_keys.record(key, outcome, self.context.now);
+        if queue.is_some_and(|queue| {
+            queue.repeats_key((source, run), key, self.rules, self.context.now, effects)
+        }) {
+            return;
         }
         self.enqueue(source, 0, run, effects);
     }

@@ -221,16 +221,16 @@ fn long_history_is_paged_out_and_rewinds_in_one_step() {
         assert_eq!(applied, Applied::Done);
     }
     set.run(Command::Purge { queue: Q });
-    let history = set.machine.queues[&Q].backlog.levels()[0]
+    let history = set.machine.queues[&Q].backlog().levels()[0]
         .history
         .as_ref()
         .unwrap();
     assert!(
-        history.retained.middle.len() >= 10,
+        history.retained.pages().len() >= 10,
         "{}",
-        history.retained.middle.len()
+        history.retained.pages().len()
     );
-    assert!(history.retained.tail.len() < 2 * 4096 && history.retained.head.len() <= 4096);
+    assert!(history.retained.tail().len() < 2 * 4096 && history.retained.head().len() <= 4096);
     assert_eq!(set.rewind_to(4500), 25_000);
     let first = set.browse(MessageState::Ready, 0, 1)[0].0;
     assert_eq!(

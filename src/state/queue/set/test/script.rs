@@ -484,7 +484,7 @@ fn long_queue_is_paged_out_and_delivered_in_order() {
             .apply(source, Command::Enqueue(run), &mut Vec::new());
     }
     assert!(
-        set.machine.queues[&Q].backlog.levels()[0]
+        set.machine.queues[&Q].backlog().levels()[0]
             .ready
             .middle
             .len()

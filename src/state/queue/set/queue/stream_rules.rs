@@ -6,23 +6,23 @@
 //!
 //! One step of retention drops at most `limits::DEADLINES_PER_APPLY_MAX` runs, and the next entry continues. The index is in stream.rs.
 
-use super::command::StreamRules;
-use super::effect::Effects;
-use super::lease::Piece;
-use super::pages::{NEVER, Run};
-use super::queue::QueueTimer;
-use super::queue::{Queue, QueueContext};
-use super::stream::StreamIndex;
+use crate::set::command::StreamRules;
+use crate::set::effect::Effects;
+use crate::set::lease::Piece;
+use crate::set::pages::{NEVER, Run};
+use crate::set::queue::QueueTimer;
+use crate::set::queue::{Queue, QueueContext};
+use crate::set::stream::StreamIndex;
 use leveret_base::{ConsumerId, Millis, limits};
 
 /// How long a message may outlive its maximum age, so that retention on a busy stream does not run for every message.
-pub(super) fn retention_slack(age: Millis) -> Millis {
+pub(in crate::set) fn retention_slack(age: Millis) -> Millis {
     Millis((age.0 / 64).clamp(50, 10_000))
 }
 
 impl Queue {
     /// Checks the configuration, because the index is temporarily taken out of the queue by methods in this file.
-    pub(super) fn is_stream(&self) -> bool {
+    pub(in crate::set) fn is_stream(&self) -> bool {
         self.config.stream.is_some()
     }
 
@@ -31,7 +31,7 @@ impl Queue {
     }
 
     /// Appends a run, and puts the waiting consumers back into the rotation.
-    pub(super) fn append(&mut self, run: Run, context: &mut QueueContext) {
+    pub(in crate::set) fn append(&mut self, run: Run, context: &mut QueueContext) {
         let Some(stream) = &mut self.stream else {
             return;
         };
@@ -41,13 +41,17 @@ impl Queue {
         };
         stream.push(run, context.store.get_mut());
         context.appended_streams.insert(self.id);
-        for id in std::mem::take(&mut stream.waiting) {
+        for id in stream.take_waiting() {
             self.subscribers.resume(id, 0);
         }
     }
 
     /// Delivers to the consumers in the rotation, enforces the size limit and arms the age timer.
-    pub(super) fn dispatch_stream(&mut self, context: &mut QueueContext, effects: &mut Effects) {
+    pub(in crate::set) fn dispatch_stream(
+        &mut self,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
         let Some(mut stream) = self.stream.take() else {
             return;
         };
@@ -74,8 +78,8 @@ impl Queue {
             && let Some(cursor) = consumer.cursor
         {
             let at = cursor.max(stream.first());
-            if at >= stream.next {
-                stream.waiting.insert(id);
+            if at >= stream.next_offset() {
+                stream.add_waiting(id);
                 return;
             }
             let credit = context.capacity(consumer);
@@ -128,7 +132,12 @@ impl Queue {
     }
 
     /// Drops the messages older than `x-max-age`, once the oldest exceeds it by more than the slack.
-    pub(super) fn drop_aged(&mut self, at: Millis, budget: &mut usize, context: &mut QueueContext) {
+    pub(in crate::set) fn drop_aged(
+        &mut self,
+        at: Millis,
+        budget: &mut usize,
+        context: &mut QueueContext,
+    ) {
         let Some(age) = self.rules().max_age else {
             return;
         };
@@ -154,7 +163,7 @@ impl Queue {
 
     /// Drops up to `max` messages of the oldest run.
     fn drop_oldest(&mut self, stream: &mut StreamIndex, max: u64, context: &mut QueueContext) {
-        let Some(span) = stream.head.front() else {
+        let Some(span) = stream.head().front() else {
             return;
         };
         let count = u64::from(span.run.count).min(max) as u32;

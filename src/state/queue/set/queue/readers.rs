@@ -1,34 +1,56 @@
 //! Read-only consumers of a queue's retained messages (`x-rewind-to`), alongside its ordinary consumers.
 //!
 //! A reader can review an hour of a work queue without affecting its workers. It has an offset in each priority level's history
-//! ([`super::backlog::history`]), and gets the unread run that became visible first. At the end it waits for new messages. Its leases have
-//! no deadline: they only count against its credit and keep their log entries alive.
+//! ([`crate::set::backlog::history`]), and gets the unread run that became visible first. At the end it waits for new messages. Its leases
+//! have no deadline: they only count against its credit and keep their log entries alive.
 //!
 //! After every command, no reader with capacity has unread messages, unless the queue is paused. Readers do not affect the queue's counts,
-//! rotation, expiry or exclusive consumer. Retention is in [`super::backlog::history`].
+//! rotation, expiry or exclusive consumer. Retention is in [`crate::set::backlog::history`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::command::StreamStart;
-use super::effect::Effects;
-use super::lease::Piece;
-use super::pages::{NEVER, Run};
-use super::queue::{Queue, QueueContext};
-use super::stream::OffsetRun;
+use crate::set::command::StreamStart;
+use crate::set::effect::Effects;
+use crate::set::lease::Piece;
+use crate::set::pages::{NEVER, Run};
+use crate::set::queue::{Queue, QueueContext};
+use crate::set::stored::{In, Out, Stored, fields};
+use crate::set::stream::OffsetRun;
+use leveret_base::coding::Truncated;
 use leveret_base::{ConsumerId, Millis};
 
 /// The readers of one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct HistoryReaders {
+pub(in crate::set) struct HistoryReaders {
     /// Each reader's next offset, by priority level. A missing level was created later, and is read from its start.
-    pub offsets: BTreeMap<ConsumerId, BTreeMap<u8, u64>>,
+    offsets: BTreeMap<ConsumerId, BTreeMap<u8, u64>>,
     /// Readers that have reached the end.
-    pub waiting: BTreeSet<ConsumerId>,
+    waiting: BTreeSet<ConsumerId>,
     /// Readers that may be able to get more messages now.
-    pub runnable: BTreeSet<ConsumerId>,
+    runnable: BTreeSet<ConsumerId>,
 }
 
+fields!(HistoryReaders {
+    offsets,
+    waiting,
+    runnable
+});
+
 impl HistoryReaders {
+    pub fn ids(&self) -> impl ExactSizeIterator<Item = &ConsumerId> {
+        self.offsets.keys()
+    }
+
+    #[cfg(test)]
+    pub fn is_waiting(&self, id: ConsumerId) -> bool {
+        self.waiting.contains(&id)
+    }
+
+    #[cfg(test)]
+    pub fn has_runnable(&self) -> bool {
+        !self.runnable.is_empty()
+    }
+
     /// Wakes the waiting readers, because there are new messages.
     pub fn wake(&mut self) {
         self.runnable.append(&mut self.waiting);
@@ -43,8 +65,17 @@ impl HistoryReaders {
 }
 
 impl Queue {
+    pub(in crate::set) fn remove_reader(&mut self, id: ConsumerId) {
+        self.readers.remove(id);
+    }
+
+    /// Lets a reader go on after it has received credit.
+    pub(in crate::set) fn resume_reader(&mut self, id: ConsumerId) {
+        self.readers.runnable.insert(id);
+    }
+
     /// Adds a reader that begins at `start`.
-    pub(super) fn add_reader(
+    pub(in crate::set) fn add_reader(
         &mut self,
         id: ConsumerId,
         start: StreamStart,
@@ -64,7 +95,7 @@ impl Queue {
     }
 
     /// Delivers retained messages to the readers that have credit.
-    pub(super) fn dispatch_to_readers(
+    pub(in crate::set) fn dispatch_to_readers(
         &mut self,
         context: &mut QueueContext,
         effects: &mut Effects,
@@ -130,5 +161,20 @@ impl Queue {
             group: 0,
         };
         Some((offset, Piece::new(run, level)))
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn new_messages_wake_only_the_readers_that_still_exist() {
+        let (mut readers, ids) = (HistoryReaders::default(), [1, 2].map(ConsumerId));
+        readers.waiting.extend(ids);
+        readers.remove(ids[0]);
+        readers.wake();
+        assert_eq!(readers.runnable, [ids[1]].into());
+        assert!(!readers.is_waiting(ids[1]));
     }
 }

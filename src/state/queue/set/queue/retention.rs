@@ -1,17 +1,28 @@
-//! A queue's side of `x-rewind`: when its backlog [retains](super::backlog::history) messages, and the timers that release them.
+//! A queue's side of `x-rewind`: when its backlog [retains](crate::set::backlog::history) messages, and the timers that release them.
 
 use std::collections::BTreeMap;
 
-use super::lease::{Piece, Timer};
-use super::pages::Run;
-use super::queue::{Queue, QueueContext, QueueTimer};
-use super::stream::StreamIndex;
-use super::stream_rules::retention_slack;
+use crate::set::lease::{Piece, Timer};
+use crate::set::pages::Run;
+use crate::set::queue::stream_rules::retention_slack;
+use crate::set::queue::{Queue, QueueContext, QueueTimer};
+use crate::set::stream::StreamIndex;
+use crate::set::{Reply, Rewind};
 use leveret_base::Millis;
 
 impl Queue {
+    pub(in crate::set) fn rewind(
+        &mut self,
+        to: Rewind,
+        dry_run: bool,
+        context: &mut QueueContext,
+    ) -> Reply {
+        let outstanding = self.outstanding(context);
+        self.backlog.rewind(to, dry_run, outstanding, context)
+    }
+
     /// Retains a run that becomes visible for the first time.
-    pub(super) fn retain_run(&mut self, piece: &mut Piece, context: &mut QueueContext) {
+    pub(in crate::set) fn retain_run(&mut self, piece: &mut Piece, context: &mut QueueContext) {
         let Some(retain) = self.config.retain.filter(|_| !self.is_stream()) else {
             return;
         };
@@ -27,7 +38,7 @@ impl Queue {
     }
 
     /// Returns the history offsets of the leased, delayed and returned messages, by priority level. O(those messages).
-    pub(super) fn outstanding(
+    pub(in crate::set) fn outstanding(
         &self,
         context: &QueueContext,
     ) -> BTreeMap<u8, BTreeMap<u64, (u32, u32)>> {
@@ -57,7 +68,11 @@ impl Queue {
     }
 
     /// Drops up to `budget` retained runs that are older than `x-rewind`.
-    pub(super) fn expire_history(&mut self, budget: &mut usize, context: &mut QueueContext) {
+    pub(in crate::set) fn expire_history(
+        &mut self,
+        budget: &mut usize,
+        context: &mut QueueContext,
+    ) {
         if let Some(retain) = self.config.retain {
             self.backlog.expire_history(retain, budget, context);
             self.arm_retention_timer(*budget == 0, context);
@@ -65,7 +80,11 @@ impl Queue {
     }
 
     /// Arms the timer for the expiry of the oldest retained message.
-    pub(super) fn arm_retention_timer(&mut self, unfinished: bool, context: &mut QueueContext) {
+    pub(in crate::set) fn arm_retention_timer(
+        &mut self,
+        unfinished: bool,
+        context: &mut QueueContext,
+    ) {
         let Some((retain, oldest)) = self.config.retain.zip(self.backlog.retained_since()) else {
             return;
         };
@@ -82,7 +101,7 @@ impl Queue {
     }
 
     /// Stops retaining messages.
-    pub(super) fn discard_history(&mut self, context: &mut QueueContext) {
+    pub(in crate::set) fn discard_history(&mut self, context: &mut QueueContext) {
         self.backlog.discard_history(context);
         self.timers
             .disarm(&mut context.timers, self.id, QueueTimer::Retention);
@@ -91,7 +110,7 @@ impl Queue {
 
 impl QueueContext {
     /// Releases a retained run.
-    pub(super) fn release_retained(&mut self, run: &Run) {
+    pub(in crate::set) fn release_retained(&mut self, run: &Run) {
         let count = u64::from(run.count);
         self.live.remove(run.first, count);
         self.retained -= count;
@@ -99,7 +118,7 @@ impl QueueContext {
     }
 
     /// Schedules retained runs that are no longer needed for release in later steps.
-    pub(super) fn add_garbage(&mut self, retained: StreamIndex) {
+    pub(in crate::set) fn add_garbage(&mut self, retained: StreamIndex) {
         if retained.since().is_some() {
             self.garbage.push(retained);
             let at = self.now.plus(Millis(1));
@@ -113,7 +132,7 @@ impl QueueContext {
     }
 
     /// Releases up to `budget` runs of garbage.
-    pub(super) fn collect_garbage(&mut self, budget: &mut usize) {
+    pub(in crate::set) fn collect_garbage(&mut self, budget: &mut usize) {
         self.garbage_armed = None;
         while let Some(mut retained) = self.garbage.pop() {
             while *budget > 0

@@ -1,28 +1,28 @@
 //! Delivery: choosing the next consumer, leasing messages to it, and dropping messages from a full queue.
 //!
 //! After [`Queue::dispatch`], no consumer that is eligible for a ready message has spare capacity, unless more messages have expired at the
-//! head than one step may drop. The order of messages is kept in [`super::backlog`].
+//! head than one step may drop. The order of messages is kept in [`crate::set::backlog`].
 
-use super::command::{Credit, Overflow};
-use super::effect::{DeathReason, Delivery, Effect, Effects};
-use super::lease::{LeasedRun, Piece, Timer};
-use super::pages::NEVER;
-use super::queue::QueueTimer;
-use super::queue::{Queue, QueueContext};
+use crate::set::command::{Credit, Overflow};
+use crate::set::effect::{DeathReason, Delivery, Effect, Effects};
+use crate::set::lease::{LeasedRun, Piece, Timer};
+use crate::set::pages::NEVER;
+use crate::set::queue::QueueTimer;
+use crate::set::queue::{Queue, QueueContext};
 use leveret_base::ConsumerId;
 
 impl Queue {
     /// Whether the queue is paused, or this partition waits for the messages in the queue's previous broker set.
-    pub(super) fn is_paused_or_held(&self) -> bool {
-        self.config.pause.is_paused() || self.part.held
+    pub(in crate::set) fn is_paused_or_held(&self) -> bool {
+        self.config.pause.is_paused() || self.part.is_held()
     }
 
     /// Whether the queue is paused or held, or waits for messages that were leased ahead or pooled.
-    pub(super) fn withholds_deliveries(&self, context: &QueueContext) -> bool {
+    pub(in crate::set) fn withholds_deliveries(&self, context: &QueueContext) -> bool {
         self.is_paused_or_held() || self.awaits_recall(context) || self.pooled() > 0
     }
 
-    pub(super) fn next_consumer(
+    pub(in crate::set) fn next_consumer(
         &mut self,
         context: &mut QueueContext,
     ) -> Option<(ConsumerId, u64, bool)> {
@@ -47,7 +47,7 @@ impl Queue {
     }
 
     /// Delivers a run directly to consumers, when no other message is waiting. Returns the undelivered remainder.
-    pub(super) fn deliver_directly(
+    pub(in crate::set) fn deliver_directly(
         &mut self,
         mut piece: Piece,
         context: &mut QueueContext,
@@ -77,7 +77,7 @@ impl Queue {
 
     /// Delivers ready messages while a consumer has capacity. Then enforces the length limit, arms the expiry timer and serves the readers
     /// of retained messages.
-    pub(super) fn dispatch(&mut self, context: &mut QueueContext, effects: &mut Effects) {
+    pub(in crate::set) fn dispatch(&mut self, context: &mut QueueContext, effects: &mut Effects) {
         let is_idle = |id| {
             context
                 .consumers
@@ -131,7 +131,11 @@ impl Queue {
         }
     }
 
-    pub(super) fn drop_overflow(&mut self, context: &mut QueueContext, effects: &mut Effects) {
+    pub(in crate::set) fn drop_overflow(
+        &mut self,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
         let length_max = self.config.max_length.unwrap_or(u64::MAX);
         let bytes_max = self.config.max_length_bytes.unwrap_or(u64::MAX);
         while self.backlog.regular_size().0 > 0 {
@@ -154,7 +158,7 @@ impl Queue {
         }
     }
 
-    pub(super) fn arm_expiry_timer(&mut self, context: &mut QueueContext) {
+    pub(in crate::set) fn arm_expiry_timer(&mut self, context: &mut QueueContext) {
         for level in 0..self.backlog.levels().len() {
             if self.backlog.levels()[level].is_empty() {
                 continue;
@@ -167,7 +171,7 @@ impl Queue {
         }
     }
 
-    pub(super) fn deliver(
+    pub(in crate::set) fn deliver(
         &mut self,
         id: ConsumerId,
         piece: Piece,
@@ -220,7 +224,7 @@ impl Queue {
 
     /// Leases a run that has left the index to a consumer, or consumes it if the consumer does not acknowledge. Stream and retained
     /// messages stay in their index. Their lease has no deadline, and holds its own reference to the log entry.
-    pub(super) fn lease(
+    pub(in crate::set) fn lease(
         &mut self,
         id: ConsumerId,
         piece: Piece,
@@ -296,7 +300,7 @@ impl Queue {
     }
 
     /// Takes one message for basic.get.
-    pub(super) fn get(
+    pub(in crate::set) fn get(
         &mut self,
         id: ConsumerId,
         no_ack: bool,
@@ -315,13 +319,17 @@ impl Queue {
     }
 
     /// Counts deliveries to a consumer that acknowledges.
-    pub(super) fn count_acknowledged_deliveries(&mut self, count: u64, context: &mut QueueContext) {
+    pub(in crate::set) fn count_acknowledged_deliveries(
+        &mut self,
+        count: u64,
+        context: &mut QueueContext,
+    ) {
         let count = self.recalls.count_new_deliveries(count);
         context.totals.delivered_manual += count;
         self.counters.delivered += count;
     }
 
-    pub(super) fn count_get(&mut self, no_ack: bool, context: &mut QueueContext) {
+    pub(in crate::set) fn count_get(&mut self, no_ack: bool, context: &mut QueueContext) {
         if no_ack {
             context.totals.got_auto += 1;
             self.counters.got_auto += 1;
@@ -332,7 +340,7 @@ impl Queue {
     }
 
     /// Updates the counters for a lease that has ended.
-    pub(super) fn end_lease(&mut self, piece: &Piece, context: &mut QueueContext) {
+    pub(in crate::set) fn end_lease(&mut self, piece: &Piece, context: &mut QueueContext) {
         self.backlog.unlock_group(piece);
         self.unsettled.remove(piece, &mut context.totals);
     }

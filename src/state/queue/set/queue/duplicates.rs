@@ -1,0 +1,78 @@
+//! A queue's side of [deduplication](crate::set::deduplication).
+
+use crate::set::command::{DeduplicationKey, Enqueue, Source};
+use crate::set::deduplication::{ForwardedMessages, PublishOutcome};
+use crate::set::effect::{Effect, Effects};
+use crate::set::legacy::{OldRule, Rules};
+use crate::set::queue::Queue;
+use crate::set::tracking::{StreamTracking, is_stream_publisher};
+use leveret_base::{Millis, SourceSequence};
+
+impl Queue {
+    /// Returns a stream's stored offsets, publishers and groups.
+    pub fn tracking_mut(&mut self) -> &mut StreamTracking {
+        self.tracking.get_or_insert_default()
+    }
+
+    /// Returns whether the queue has stored the message with this number, and if so counts the duplicate.
+    pub fn count_duplicate(
+        &mut self,
+        sequence: SourceSequence,
+        forwarded: &ForwardedMessages,
+        now: Millis,
+    ) -> bool {
+        let is_duplicate = if self.is_stream() && is_stream_publisher(sequence) {
+            self.tracking_mut().has_stored(sequence, now)
+        } else {
+            forwarded.contains(sequence, self.id)
+        };
+        self.counters.duplicates += u64::from(is_duplicate);
+        is_duplicate
+    }
+
+    pub fn remember(
+        &mut self,
+        sequence: SourceSequence,
+        forwarded: &mut ForwardedMessages,
+        now: Millis,
+    ) {
+        if self.is_stream() && is_stream_publisher(sequence) {
+            self.tracking_mut().record_stored(sequence, now);
+        } else {
+            forwarded.insert(sequence, self.id, now);
+        }
+    }
+
+    /// Returns whether the queue's window contains the key of a publish, and otherwise adds it.
+    pub fn repeats_key(
+        &mut self,
+        (source, run): (Source, Enqueue),
+        key: DeduplicationKey,
+        rules: Rules,
+        now: Millis,
+        effects: &mut Effects,
+    ) -> bool {
+        let Some(window) = self.config.deduplication.filter(|_| !self.part.is_sealed()) else {
+            return false;
+        };
+        let outcome = if rules.include(OldRule::RefusedPublishIsRemembered) {
+            PublishOutcome::Unchecked
+        } else if self.refuses_when_full() && self.remaining_capacity(run.size) == 0 {
+            PublishOutcome::Refused
+        } else if self.part.has_moved_in() {
+            PublishOutcome::StoredAfterMove
+        } else {
+            PublishOutcome::Stored
+        };
+        let seen_keys = self.deduplication.get_or_insert_default();
+        seen_keys.expire(window, now);
+        if seen_keys.is_duplicate(key) {
+            self.counters.duplicates += 1;
+            let first = key.first.and(seen_keys.originals().get(&key.name));
+            effects.extend(first.map(|first| Effect::Duplicate(source, *first)));
+            return true;
+        }
+        seen_keys.record(key, outcome, now);
+        false
+    }
+}

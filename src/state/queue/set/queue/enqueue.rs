@@ -1,0 +1,149 @@
+//! A published message is appended to its priority level, delivered immediately, delayed or refused.
+//!
+//! A refused message has no effect other than the refusal and its dead letter. Dropping from a full queue is in deliver.rs.
+
+use crate::set::Source;
+use crate::set::command::{Enqueue, Overflow};
+use crate::set::effect::{DeathReason, Effect, Effects, Refusal};
+use crate::set::lease::Piece;
+use crate::set::pages::{NEVER, Run};
+use crate::set::queue::{Queue, QueueContext};
+use leveret_base::Millis;
+
+impl Queue {
+    /// Adds a run, without its first `skip` messages.
+    pub(in crate::set) fn enqueue(
+        &mut self,
+        source: Source,
+        skip: u32,
+        run: Enqueue,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
+        let ttl = match (self.config.message_ttl, run.ttl) {
+            _ if self.is_stream() => None,
+            (Some(a), Some(b)) => Some(a.min(b)),
+            (a, b) => a.or(b),
+        };
+        let delay = run.delay.filter(|delay| delay.0 > 0);
+        let visible_at = context.now.plus(delay.unwrap_or_default());
+        let level = self.config.level_of(run.priority);
+        let keeps_group = self.backlog.has_groups() || self.config.schedules_fairly(&run);
+        let fresh = Run {
+            first: run.first.plus(skip),
+            count: run.count - skip,
+            size: run.size,
+            expires_at: ttl.map_or(NEVER, |ttl| visible_at.plus(ttl)),
+            group: if keeps_group { run.group } else { 0 },
+        };
+        let mut piece = Piece::new(fresh, level);
+        if !self.refuses_when_full() {
+            let due = delay.map(|_| visible_at);
+            admit_drop_head(self, piece, due, ttl, context, effects);
+            return;
+        }
+        let mut seq = source.seq + u64::from(skip);
+        loop {
+            let room = self.remaining_capacity(piece.run.size);
+            let all = room >= u64::from(piece.run.count);
+            if room == 0 {
+                break;
+            }
+            let part = if all { piece } else { piece.split(room as u32) };
+            seq += u64::from(part.run.count);
+            admit(self, part, delay.map(|_| visible_at), ttl, context, effects);
+            self.dispatch(context, effects);
+            if all {
+                return;
+            }
+        }
+        refuse(self, Source { seq, ..source }, piece, context, effects);
+    }
+
+    pub(in crate::set) fn refuses_when_full(&self) -> bool {
+        !self.is_stream() && self.config.overflow != Overflow::DropHead
+    }
+}
+
+/// Adds a run to a queue that makes room by dropping its head.
+///
+/// With a TTL of 0, a message expires immediately only if it is at the head, and that depends on what the length limit drops before it.
+/// With fair queuing, each message can change which lane is the longest. In both cases the messages are added one at a time.
+fn admit_drop_head(
+    queue: &mut Queue,
+    mut piece: Piece,
+    due: Option<Millis>,
+    ttl: Option<Millis>,
+    context: &mut QueueContext,
+    effects: &mut Effects,
+) {
+    let limited = queue.config.max_length.is_some() || queue.config.max_length_bytes.is_some();
+    let parts = match limited
+        && (ttl == Some(Millis(0)) || queue.backlog.has_lanes() || queue.backlog.needs_lane(&piece))
+    {
+        true => piece.run.count,
+        false => 1,
+    };
+    for remaining in (1..=parts).rev() {
+        let part = if remaining > 1 { piece.split(1) } else { piece };
+        admit(queue, part, due, ttl, context, effects);
+        queue.dispatch(context, effects);
+    }
+}
+
+/// Adds a run: delays it, delivers it directly, or appends it to its priority level.
+fn admit(
+    queue: &mut Queue,
+    mut piece: Piece,
+    due: Option<Millis>,
+    ttl: Option<Millis>,
+    context: &mut QueueContext,
+    effects: &mut Effects,
+) {
+    let count = u64::from(piece.run.count);
+    context.live.add(piece.run.first, count);
+    context.totals.enqueued += count;
+    queue.counters.published += count;
+    if let Some(due) = due {
+        queue.delay(piece, due, context);
+        return;
+    }
+    queue.backlog.assign_lane(&mut piece);
+    queue.retain_run(&mut piece, context);
+    let rest = if queue.backlog.is_empty() && !queue.is_stream() {
+        queue.deliver_directly(piece, context, effects)
+    } else {
+        Some(piece)
+    };
+    // Behind another message, it stays until it reaches the head, like any expired message.
+    let expires = ttl == Some(Millis(0)) && queue.backlog.is_empty();
+    let stays = rest.filter(|_| !expires).map_or(0, |rest| rest.run.count);
+    queue
+        .backlog
+        .mark_delivered_directly(piece.level, piece.run.count - stays);
+    match rest {
+        Some(rest) if expires => queue.dead_letter(rest, DeathReason::Expired, context, effects),
+        Some(rest) => queue.push(rest, context),
+        None => {}
+    }
+}
+
+/// Refuses a run because the queue is full. `source` is that of its first message.
+fn refuse(
+    queue: &mut Queue,
+    source: Source,
+    piece: Piece,
+    context: &mut QueueContext,
+    effects: &mut Effects,
+) {
+    let count = piece.run.count;
+    context.totals.refused += u64::from(count);
+    for slot in 0..count {
+        let seq = source.seq + u64::from(slot);
+        effects.push(Effect::Refused(Source { seq, ..source }, Refusal::ByQueue));
+    }
+    if queue.config.overflow == Overflow::RejectPublishDlx && queue.config.dead_letters {
+        context.live.add(piece.run.first, u64::from(count));
+        queue.dead_letter(piece, DeathReason::MaxLen, context, effects);
+    }
+}

@@ -1,0 +1,93 @@
+//! A queue's reconfiguration, expiry and deletion.
+
+use std::sync::Arc;
+
+use crate::set::command::QueueConfig;
+use crate::set::effect::{Effect, Effects};
+use crate::set::lease::Timer;
+use crate::set::queue::{Queue, QueueContext, QueueTimer};
+use leveret_base::Millis;
+
+/// An at-least-once queue that has dead letters when it would expire counts as used for this long.
+const DEAD_LETTER_GRACE: Millis = Millis(1_000);
+
+impl Queue {
+    pub fn configure(
+        &mut self,
+        config: Arc<QueueConfig>,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
+        self.config = config;
+        if self.config.retain.is_none() {
+            self.discard_history(context);
+        }
+        if self.config.deduplication.is_none() {
+            self.deduplication = None;
+        }
+        self.arm_retention_timer(false, context);
+        self.elect_active(context);
+        self.touch(context);
+        self.dispatch(context, effects);
+    }
+
+    /// Handles the `x-expires` timer. Returns whether the queue must be deleted, and otherwise arms the timer again if that is needed.
+    pub fn has_expired(
+        &mut self,
+        at: Millis,
+        keeps_dead_letters: bool,
+        context: &mut QueueContext,
+    ) -> bool {
+        self.timers.fired(QueueTimer::QueueExpiry);
+        let is_unused = self.subscribers.attached().is_empty();
+        let Some(expires) = self.config.expires.filter(|_| is_unused) else {
+            return false;
+        };
+        // The dead letters of a deleted queue do not wait for a missing or full target.
+        let must_stay =
+            keeps_dead_letters && self.config.at_least_once && self.dead_letters.count() > 0;
+        if must_stay && self.last_used.plus(expires) <= at {
+            self.last_used = context.now.plus(DEAD_LETTER_GRACE);
+        }
+        let due = self.last_used.plus(expires);
+        if due > at {
+            self.arm(QueueTimer::QueueExpiry, due, context);
+        }
+        due <= at
+    }
+
+    /// Drops the waiting messages and the timers, and cancels the consumers. Returns the number of ready messages.
+    pub fn close(&mut self, context: &mut QueueContext, effects: &mut Effects) -> u64 {
+        self.close_pool(false, context, effects);
+        let count = self.purge(context);
+        self.discard_history(context);
+        for (_, piece) in self.delayed.runs().iter() {
+            context
+                .live
+                .remove(piece.run.first, u64::from(piece.run.count));
+        }
+        for deadline in self.deadlines() {
+            context.timers.remove(&deadline);
+        }
+        context.totals.queues -= 1;
+        context.totals.consumers -= self.subscribers.attached().len() as u64;
+        for consumer in self.subscribers.attached().iter().chain(self.readers.ids()) {
+            effects.push(Effect::Cancelled(*consumer));
+        }
+        self.waiting_nodes.notify(self.id, effects);
+        count
+    }
+
+    pub fn timer_fired(&mut self, timer: QueueTimer) {
+        self.timers.fired(timer);
+    }
+
+    /// Returns the armed timers, except that of its pool.
+    pub fn deadlines(&self) -> impl Iterator<Item = (Millis, Timer)> {
+        let recall = self
+            .recalls
+            .awaited()
+            .map(|(_, until)| (until, Timer::Recall(self.id)));
+        self.timers.deadlines(self.id).chain(recall)
+    }
+}

@@ -1,0 +1,123 @@
+//! A queue's state during a [move](crate::set::part).
+
+use crate::set::deduplication::ForwardedMessages;
+use crate::set::effect::{Effects, Reply};
+use crate::set::part::{ConsumerChannel, PartChange, PartStatus};
+use crate::set::queue::{Queue, QueueContext};
+use crate::set::stored::{In, Out, Stored, fields};
+use leveret_base::ConsumerId;
+use leveret_base::coding::Truncated;
+
+/// The replicated flags of a queue partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::set) struct PartFlags {
+    /// The epoch of the last change applied.
+    epoch: u64,
+    sealed: bool,
+    held: bool,
+    /// The queue was moved here from another broker set.
+    moved_in: bool,
+}
+
+fields!(PartFlags {
+    epoch,
+    sealed,
+    held,
+    moved_in
+});
+
+impl PartFlags {
+    pub fn is_sealed(self) -> bool {
+        self.sealed
+    }
+
+    pub fn is_held(self) -> bool {
+        self.held
+    }
+
+    pub fn has_moved_in(self) -> bool {
+        self.moved_in
+    }
+}
+
+impl Queue {
+    pub(in crate::set) fn change_part(
+        &mut self,
+        epoch: u64,
+        change: PartChange,
+        forwarded: &mut ForwardedMessages,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) -> Reply {
+        if epoch < self.part.epoch {
+            return Reply::Late;
+        }
+        match change {
+            PartChange::Hold => {
+                let status = self.part_status(context);
+                if status.undelivered + status.leased > 0 {
+                    return Reply::NotEmpty;
+                }
+                (self.part.sealed, self.part.held) = (false, true);
+                self.part.moved_in = true;
+            }
+            PartChange::Import(entries) if self.config.deduplication.is_some() => {
+                let window = self.deduplication.get_or_insert_default();
+                for entry in &entries {
+                    window.import(entry, context.now);
+                }
+            }
+            PartChange::Import(_) => {}
+            PartChange::ImportForwarded(entries) => {
+                forwarded.import(self.id, &entries, context.now)
+            }
+            PartChange::Release { active } => {
+                if std::mem::take(&mut self.part.held)
+                    && let Some(id) = active.and_then(|active| self.consumer_on(active, context))
+                {
+                    self.subscribers.activate(id);
+                    self.elect_active(context);
+                }
+            }
+            PartChange::Seal => self.part.sealed = true,
+            PartChange::Open => self.part.sealed = false,
+        }
+        self.part.epoch = epoch;
+        self.dispatch(context, effects);
+        Reply::Part(self.part_status(context))
+    }
+
+    pub(in crate::set) fn part_status(&self, context: &QueueContext) -> PartStatus {
+        let holders = self.holders.iter();
+        let holders = holders.filter_map(|id| context.consumers.get(id));
+        let (mut ahead, mut unwritten) = (0, 0);
+        for consumer in holders {
+            ahead += consumer.leased_ahead();
+            let runs = consumer.in_flight.iter();
+            unwritten += runs.map(|piece| u64::from(piece.run.count)).sum::<u64>();
+        }
+        let active = self
+            .subscribers
+            .active()
+            .filter(|_| self.config.single_active);
+        let active = active.and_then(|id| context.consumers.get(&id));
+        PartStatus {
+            sealed: self.part.sealed,
+            held: self.part.held,
+            undelivered: self.backlog.len() + self.pooled() + ahead,
+            leased: self.unsettled.count() + unwritten,
+            delayed: self.delayed.count(),
+            dead_letters: self.dead_letters.count(),
+            retained: self.backlog.retained_count(),
+            active: active.map(|consumer| (consumer.session, consumer.channel)),
+            pause: self.config.pause,
+        }
+    }
+
+    fn consumer_on(&self, channel: ConsumerChannel, context: &QueueContext) -> Option<ConsumerId> {
+        self.subscribers.attached().iter().copied().find(|id| {
+            let consumer = context.consumers.get(id);
+            consumer.is_some_and(|consumer| (consumer.session, consumer.channel) == channel)
+        })
+    }
+}

@@ -1,0 +1,226 @@
+//! Finds [picked](crate::set::pick) messages wherever they wait in their queue, and removes them from there.
+
+use std::collections::BTreeSet;
+
+use crate::set::backlog::history::History;
+use crate::set::backlog::ready::ReadyIndex;
+use crate::set::lease::Piece;
+use crate::set::page_access::PageContext;
+use crate::set::pages::{NEVER, Run};
+use crate::set::queue::{Queue, QueueContext};
+use leveret_base::{Millis, Position};
+
+/// Maximum index pages read for one command: a million runs.
+const PAGES_MAX: usize = 256;
+
+/// Where a message was found.
+#[derive(Clone, Copy)]
+pub(in crate::set) enum Location {
+    /// Among the returned messages.
+    Returned,
+    /// Among the messages restored by a rewind.
+    Replay,
+    /// Among the messages that were never delivered.
+    Undelivered,
+    /// Among the delayed messages, with this due time.
+    Delayed(Millis),
+}
+
+/// A search for messages.
+struct Search<'a> {
+    /// The positions that have not been found yet.
+    wanted: BTreeSet<Position>,
+    pages: usize,
+    store: &'a mut PageContext,
+    found: Vec<(Piece, Location)>,
+}
+
+impl Search<'_> {
+    /// Finds the wanted messages in a run. `piece` builds each result from a one-message run and its index in `run`.
+    fn run(&mut self, run: &Run, location: Location, piece: impl Fn(Run, u32) -> Piece) {
+        let end = run.first.plus(run.count);
+        while let Some(&first) = self.wanted.range(run.first..end).next() {
+            self.wanted.remove(&first);
+            let before = (first.0 - run.first.0) as u32;
+            let one = Run {
+                first,
+                count: 1,
+                ..*run
+            };
+            self.found.push((piece(one, before), location));
+        }
+    }
+
+    /// Whether a page covering these entries may hold a wanted message and is within the page budget, which is then charged.
+    fn should_read_page(&mut self, index_min: u64, index_max: u64) -> bool {
+        let ends = Position::new(index_min, 0)..Position::new(index_max + 1, 0);
+        let should_read_page = self.pages > 0 && self.wanted.range(ends).next().is_some();
+        self.pages -= usize::from(should_read_page);
+        should_read_page
+    }
+
+    /// Searches the ready index of a priority level. `offset` is the history offset of its first message, if messages are retained.
+    fn ready(&mut self, level: u8, ready: &ReadyIndex, mut offset: Option<u64>) {
+        // Tombstoned messages are somewhere else, or deleted.
+        let tombstoned = self.wanted.intersection(&ready.tombstones).copied();
+        let tombstoned: Vec<Position> = tombstoned.collect();
+        for offset in &tombstoned {
+            self.wanted.remove(offset);
+        }
+        for run in &ready.head {
+            self.search_undelivered(level, run, &mut offset);
+        }
+        for page in &ready.middle {
+            if self.should_read_page(page.index_min, page.index_max) {
+                for run in self.store.read(page.id) {
+                    self.search_undelivered(level, &run, &mut offset);
+                }
+            } else if let Some(offset) = &mut offset {
+                *offset += page.messages;
+            }
+        }
+        for run in &ready.tail {
+            self.search_undelivered(level, run, &mut offset);
+        }
+        self.wanted.extend(tombstoned);
+    }
+
+    fn search_undelivered(&mut self, level: u8, run: &Run, offset: &mut Option<u64>) {
+        let first = *offset;
+        self.run(run, Location::Undelivered, |one, before| Piece {
+            history_offset: first.map_or(0, |first| first + u64::from(before)),
+            ..Piece::new(one, level)
+        });
+        if let Some(offset) = offset {
+            *offset += u64::from(run.count);
+        }
+    }
+
+    /// Searches the messages of a priority level that a rewind restored.
+    fn replay(&mut self, level: u8, history: &History) {
+        let Some(replay) = &history.replay else {
+            return;
+        };
+        let retained = &history.retained;
+        let mut ranges = Vec::new();
+        let decoded = retained.head().iter().chain(retained.tail());
+        ranges.extend(decoded.map(|span| (span.offset, span.end())));
+        for page in retained.pages() {
+            if self.should_read_page(page.index_min, page.index_max) {
+                ranges.push((page.offset, page.offset + page.messages));
+            }
+        }
+        ranges.sort_unstable();
+        for (mut next, end) in ranges {
+            next = next.max(replay.next);
+            while next < end.min(replay.end)
+                && let Some(span) = retained.find(next, self.store)
+            {
+                next = span.end();
+                let wanted = self
+                    .wanted
+                    .range(span.run.first..span.run.first.plus(span.run.count));
+                let wanted: Vec<Position> = wanted.copied().collect();
+                for first in wanted {
+                    let offset = span.offset + (first.0 - span.run.first.0);
+                    if !replay.contains(offset) {
+                        continue;
+                    }
+                    self.wanted.remove(&first);
+                    let run = Run {
+                        first,
+                        count: 1,
+                        size: span.run.size,
+                        expires_at: NEVER,
+                        group: 0,
+                    };
+                    let piece = Piece {
+                        acquired: 1,
+                        history_offset: offset,
+                        ..Piece::new(run, level)
+                    };
+                    self.found.push((piece, Location::Replay));
+                }
+            }
+        }
+    }
+}
+
+impl Queue {
+    /// Finds the unleased messages among `wanted`, in queue order.
+    pub(in crate::set) fn find(
+        &self,
+        wanted: BTreeSet<Position>,
+        store: &mut PageContext,
+    ) -> Vec<(Piece, Location)> {
+        let mut search = Search {
+            wanted,
+            pages: PAGES_MAX,
+            store,
+            found: Vec::new(),
+        };
+        for (at, level) in self.backlog.levels().iter().enumerate().rev() {
+            let at = at as u8;
+            let wanted: Vec<Position> = match level.returned.is_empty() {
+                true => Vec::new(),
+                false => search.wanted.iter().copied().collect(),
+            };
+            for position in wanted {
+                let before = level.returned.range(..=position).next_back();
+                if let Some((_, piece)) = before {
+                    search.run(&piece.run, Location::Returned, |one, before| {
+                        piece.slice(one, before)
+                    });
+                }
+            }
+            if let Some(history) = &level.history {
+                search.replay(at, history);
+            }
+            let first_undelivered = level
+                .history
+                .as_ref()
+                .map(|history| history.first_undelivered);
+            search.ready(at, &level.ready, first_undelivered);
+        }
+        if !search.wanted.is_empty() {
+            for (due, piece) in self.delayed.runs().iter() {
+                let location = Location::Delayed(due);
+                search.run(&piece.run, location, |one, before| piece.slice(one, before));
+                if search.wanted.is_empty() {
+                    break;
+                }
+            }
+        }
+        let mut found = search.found;
+        if self.backlog.has_groups() {
+            // A queue with groups is in publish order, with the delayed messages last.
+            found.sort_by_key(|(piece, location)| match location {
+                Location::Delayed(_) => Position(u64::MAX),
+                _ => piece.run.first,
+            });
+        }
+        found
+    }
+
+    /// Removes a message from where it was found.
+    pub(in crate::set) fn remove_found(
+        &mut self,
+        piece: &Piece,
+        location: Location,
+        context: &mut QueueContext,
+    ) {
+        let position = piece.run.first;
+        match location {
+            Location::Delayed(due) => {
+                self.delayed.remove(due, position);
+                if piece.acquired > 0 {
+                    self.backlog.unlock_group(piece);
+                }
+                self.tracked.mark_picked(position, due);
+            }
+            Location::Returned => _ = self.backlog.remove_returned(position, context),
+            Location::Replay => self.backlog.remove_replayed(piece, context),
+            Location::Undelivered => self.backlog.remove_undelivered(piece, context),
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! A queue's side of [leasing ahead](crate::set::read_ahead).
+
+use crate::set::effect::Effects;
+use crate::set::lease::Piece;
+use crate::set::lease::{Consumer, Timer};
+use crate::set::queue::{Queue, QueueContext};
+use leveret_base::{ConsumerId, Millis, limits};
+
+impl Queue {
+    /// Takes back a recalled run that no client has seen.
+    pub(in crate::set) fn put_back_unsent(&mut self, piece: Piece, context: &mut QueueContext) {
+        self.recalls.add_unsent(piece.run.count.into());
+        self.put_back(piece, context);
+    }
+
+    /// Ends the wait for a recall, and returns the consumer that the queue waited for.
+    pub(in crate::set) fn end_contention(&mut self) -> Option<ConsumerId> {
+        self.recalls.end_wait()
+    }
+
+    /// Starts the wait for messages leased ahead, if there are any. Called before a competitor takes messages.
+    pub(in crate::set) fn start_contention(&mut self, context: &mut QueueContext) {
+        let is_ahead = |id: &ConsumerId| {
+            let consumer = context.consumers.get(id);
+            consumer.is_some_and(|consumer| consumer.read_ahead > 0 && consumer.leased_ahead() > 0)
+        };
+        if self.recalls.awaited().is_none()
+            && let Some(id) = self.sole_consumer().filter(is_ahead)
+        {
+            let until = context.now.plus(Millis(limits::RECALL_WAIT_MS));
+            self.recalls.wait_for(id, until);
+            context.timers.insert((until, Timer::Recall(self.id)));
+        }
+    }
+
+    /// Whether the queue is contended and the messages leased ahead are still out.
+    pub(in crate::set) fn awaits_recall(&self, context: &QueueContext) -> bool {
+        let consumer = self
+            .recalls
+            .awaited()
+            .and_then(|(id, _)| context.consumers.get(&id));
+        consumer.is_some_and(|consumer| consumer.leased_ahead() > 0)
+    }
+
+    /// The only consumer that currently gets messages, if there is exactly one.
+    pub(in crate::set) fn sole_consumer(&self) -> Option<ConsumerId> {
+        self.subscribers.sole(&self.config)
+    }
+
+    /// Leases the remaining ready messages to the sole consumer, up to its read-ahead limit.
+    pub(in crate::set) fn dispatch_read_ahead(
+        &mut self,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
+        while !self.backlog.is_empty()
+            && self.recalls.awaited().is_none()
+            && !self.is_paused_or_held()
+            && let Some(id) = self.sole_consumer()
+            && let capacity = context
+                .consumers
+                .get(&id)
+                .map_or(0, Consumer::read_ahead_capacity)
+            && capacity > 0
+            && let Some(level) = self.next_priority(context, effects)
+            && self.config.allows_read_ahead(level)
+            && let Some(piece) = self
+                .backlog
+                .take_next(level, capacity, &self.config, context)
+        {
+            self.deliver(id, piece, None, context, effects);
+        }
+    }
+}

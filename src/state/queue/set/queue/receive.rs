@@ -1,0 +1,118 @@
+//! A queue's side of [receiving over HTTP](crate::set::receive).
+
+use crate::set::command::ReceiveOptions;
+use crate::set::effect::{DeathReason, Effects, ReceivedRun};
+use crate::set::lease::Consumer;
+use crate::set::lease::Piece;
+use crate::set::queue::waiting_nodes::WaitingNodes;
+use crate::set::queue::{Queue, QueueContext};
+use leveret_base::{ConsumerId, Millis, Position, limits};
+
+impl Queue {
+    /// Leases the next messages to `holder`. Also returns whether there were more messages to drop first than one step allows.
+    pub(in crate::set) fn receive(
+        &mut self,
+        holder: ConsumerId,
+        options: ReceiveOptions,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) -> (Vec<ReceivedRun>, bool) {
+        let received = self.lease_next(holder, options, context, effects);
+        self.backlog.set_receiving_group(None);
+        received
+    }
+
+    pub(in crate::set) fn waiting_nodes_mut(&mut self) -> &mut WaitingNodes {
+        &mut self.waiting_nodes
+    }
+
+    pub(in crate::set) fn mark_returned(&mut self, piece: &Piece, first_no: u64) {
+        self.tracked.mark_returned(piece, first_no);
+    }
+
+    fn lease_next(
+        &mut self,
+        holder: ConsumerId,
+        options: ReceiveOptions,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) -> (Vec<ReceivedRun>, bool) {
+        let mut runs = Vec::new();
+        if self.is_paused_or_held() {
+            return (runs, false);
+        }
+        let credit = context
+            .consumers
+            .get(&holder)
+            .map_or(0, Consumer::available_credit);
+        let count_max = options.count.min(limits::RECEIVE_BATCH_MAX);
+        let (mut remaining, mut bytes) = (u64::from(count_max).min(credit), options.bytes);
+        let mut budget = limits::DEADLINES_PER_APPLY_MAX;
+        // This also runs after the last message, so that expired messages behind it do not count as ready.
+        while let Some(level) = self.next_priority(context, effects) {
+            let Some(head) = self.backlog.head(level, context.store.get_mut()) else {
+                break;
+            };
+            let limit = self.config.receive_limit;
+            if remaining > 0 && limit.is_some_and(|limit| head.receives >= limit) {
+                if budget == 0 {
+                    let unfinished = runs.is_empty();
+                    return (runs, unfinished);
+                }
+                budget -= 1;
+                if let Some(piece) = self.backlog.take(level, u64::MAX, context) {
+                    self.dead_letter(piece, DeathReason::DeliveryLimit, context, effects);
+                }
+                continue;
+            }
+            let fits = bytes.checked_div(u64::from(head.run.size));
+            let fits = fits.unwrap_or(u64::MAX).max(u64::from(runs.is_empty()));
+            if remaining.min(fits) == 0 {
+                break;
+            }
+            let Some(mut piece) =
+                self.backlog
+                    .take_next(level, remaining.min(fits), &self.config, context)
+            else {
+                break;
+            };
+            self.backlog.set_receiving_group(Some(piece.run.group));
+            remaining -= u64::from(piece.run.count);
+            bytes = bytes.saturating_sub(piece.run.bytes());
+            if piece.receives == 0 {
+                piece.received = context.now;
+            }
+            piece.receives = piece.receives.saturating_add(1);
+            let count = u64::from(piece.run.count);
+            context.totals.got_manual += count;
+            self.counters.got += count;
+            runs.push(ReceivedRun {
+                delivery: self.lease(holder, piece, context),
+                receives: piece.receives,
+                first: piece.received,
+            });
+        }
+        (runs, false)
+    }
+
+    /// Deletes a returned message, whether it is ready or delayed.
+    pub(in crate::set) fn delete_waiting(
+        &mut self,
+        position: Position,
+        due: Millis,
+        context: &mut QueueContext,
+    ) {
+        let piece = match due {
+            Millis(0) => self.backlog.remove_returned(position, context),
+            due => self
+                .delayed
+                .remove(due, position)
+                .inspect(|piece| self.backlog.unlock_group(piece)),
+        };
+        let Some(piece) = piece else { return };
+        self.tracked.forget(&piece);
+        context.totals.acked += 1;
+        self.counters.acked += 1;
+        context.live.remove(position, 1);
+    }
+}
