@@ -7,7 +7,7 @@ use compat_tests::cluster::{ClusterSpec, Sets, TestCluster};
 use compat_tests::{eventually, skip_on_external_broker};
 use futures_util::StreamExt;
 use lapin::message::Delivery;
-use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions};
+use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, QueuePurgeOptions};
 use lapin::types::FieldTable;
 use lapin::{Channel, Consumer};
 
@@ -26,6 +26,7 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_MESSAGES: usize = 600;
 const BODY_BYTES: usize = 1024 * 1024;
 const PREFETCH: u16 = 10;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const INSTALLED: &str = "a snapshot of the leader was installed";
 
 fn body(number: usize) -> Vec<u8> {
@@ -133,7 +134,7 @@ async fn consumers_get_each_message_once_after_their_node_catches_up_by_snapshot
         }
     }
     cluster.unpause(LAGGING);
-    eventually(Duration::from_secs(120), || {
+    eventually(WAIT_TIMEOUT, || {
         let installed = cluster.log(LAGGING).matches(INSTALLED).count();
         (installed >= queues.len()).then_some(())
     });
@@ -159,5 +160,80 @@ async fn consumers_get_each_message_once_after_their_node_catches_up_by_snapshot
                 "{queue} at {node}"
             );
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn subscription_that_waits_for_a_quorum_survives_a_snapshot() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = TestCluster::new(&ClusterSpec {
+        nodes: 5,
+        settings: vec![
+            ("leveret.segment_size", "4MiB".to_owned()),
+            ("leveret.snapshot_every", "4MiB".to_owned()),
+            ("consumer_disconnected_timeout", "900000".to_owned()),
+            ("leveret.cluster.balance", "off".to_owned()),
+            ("leveret.cluster.failover_after", "4".to_owned()),
+        ],
+        ..ClusterSpec::default()
+    });
+    cluster.start_all();
+    cluster.wait_balanced();
+    // Broker set 3 is on the lagging node and the two after it.
+    let (set, peers) = (3, [LAGGING + 1, LAGGING + 2]);
+    let elsewhere = connect(&cluster.url(0)).await;
+    let publisher = channel_with_queue(&elsewhere, "jobs", FieldTable::default()).await;
+    channel_with_queue(&elsewhere, "filler", FieldTable::default()).await;
+    for queue in ["jobs", "filler"] {
+        eventually(WAIT_TIMEOUT, || {
+            cluster.run_cluster_command(0, &["move", queue, "3"]).ok()
+        });
+    }
+    let connection = connect(&cluster.url(LAGGING)).await;
+    let channel = channel_with_queue(&connection, "jobs", FieldTable::default()).await;
+    for message in 0..MESSAGES_BEFORE_PAUSE {
+        assert!(
+            publish_confirmed(&channel, "jobs", &body(message))
+                .await
+                .unwrap()
+        );
+    }
+    let view = |node| eventually(WAIT_TIMEOUT, || cluster.sets(node)?.remove(&set));
+    // The node may find some more entries in its sockets when it resumes.
+    let reachable = view(LAGGING).applied + 20;
+    cluster.pause(LAGGING);
+    let mut count = 0;
+    while peers.iter().any(|peer| view(*peer).purged <= reachable) {
+        assert!(count < MAX_MESSAGES, "the logs were not purged");
+        assert!(
+            publish_confirmed(&publisher, "filler", &body(count))
+                .await
+                .unwrap()
+        );
+        publisher
+            .queue_purge("filler".into(), QueuePurgeOptions::default())
+            .await
+            .unwrap();
+        count += 1;
+        if count > MESSAGES_TO_PURGE {
+            tokio::time::sleep(PUBLISH_INTERVAL).await;
+        }
+    }
+    peers.into_iter().for_each(|peer| cluster.kill(peer));
+    cluster.unpause(LAGGING);
+
+    // The node answers when the queue has failed over.
+    let mut consumer = tokio::time::timeout(WAIT_TIMEOUT, consumer(&channel, "jobs", false))
+        .await
+        .unwrap();
+    peers.into_iter().for_each(|peer| cluster.spawn(peer));
+    eventually(WAIT_TIMEOUT, || {
+        cluster.log(LAGGING).contains(INSTALLED).then_some(())
+    });
+    for message in 0..MESSAGES_BEFORE_PAUSE {
+        let delivery = next(&mut consumer).await;
+        assert_eq!((number(&delivery), delivery.redelivered), (message, false));
     }
 }

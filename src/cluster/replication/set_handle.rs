@@ -87,6 +87,7 @@ pub enum SetHandle {
 pub struct PendingReply {
     handle: SetHandle,
     command: Command,
+    seq: u64,
     reply: oneshot::Receiver<Reply>,
     guard: Option<AbandonOnDrop<Reply>>,
 }
@@ -96,6 +97,12 @@ impl PendingReply {
     #[must_use]
     pub fn set(&self) -> SetId {
         self.handle.outbox().set()
+    }
+
+    /// Returns the sequence number with which the command was first sent.
+    #[must_use]
+    pub fn seq(&self) -> u64 {
+        self.seq
     }
 
     /// Waits for the reply. If the replica skipped the command's entry, the reply is lost and the command is sent again, so it must be
@@ -228,6 +235,7 @@ impl SetHandle {
         PendingReply {
             handle: self.clone(),
             command: command.clone(),
+            seq,
             reply,
             guard,
         }

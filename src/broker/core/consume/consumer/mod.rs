@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use leveret_base::{ClusterLevel, ConsumerId};
 use leveret_client::{CreditReport, Settlement};
-use leveret_cluster::ReadError;
+use leveret_cluster::{PendingReply, ReadError, SetHandle};
 use leveret_queue::set::{Command, Delivery, StreamStart, StreamView};
 
 use crate::consume::leases::HeldLeases;
@@ -72,7 +72,7 @@ pub(super) struct LocalConsumer {
     is_cancelling: bool,
     /// Whether its broker set has ended it and its leases. A main consumer then stays for the sake of the other partitions.
     is_revoked: bool,
-    /// For a further partition, the sequence number of the command that attached it.
+    /// The sequence number of the command that attaches it.
     attach_seq: u64,
     flow: Flow,
     /// The number of messages that were sent and not settled.
@@ -140,13 +140,20 @@ impl LocalConsumer {
         self.is_cancelling
     }
 
-    pub fn is_revoked(&self) -> bool {
-        self.is_revoked
+    /// Notes that its broker set has ended it.
+    pub fn revoke(&mut self) {
+        self.is_revoked = true;
     }
 
-    /// Notes that its broker set has ended it. Messages that were consumed without acknowledgement are still sent.
-    pub fn revoke(&mut self) {
-        self.is_revoked = !self.settings.config.no_ack;
+    /// Returns whether other consumers may have received these messages, because the broker set has taken them back. It does not take back
+    /// those that count as consumed before they are sent.
+    pub fn has_lost(&self, io: &ClientIo, delivery: &Delivery) -> bool {
+        self.is_revoked
+            && if self.must_announce(io) {
+                !self.announcements.covers(delivery)
+            } else {
+                !self.settings.config.no_ack
+            }
     }
 
     pub fn has_cursor(&self) -> bool {
@@ -163,7 +170,7 @@ impl LocalConsumer {
         self.stage == ConsumerStage::Open && self.attach_seq <= applied
     }
 
-    pub fn subscribe_command(&self) -> Command {
+    fn subscribe_command(&self) -> Command {
         Command::Subscribe {
             consumer: self.leases.id(),
             queue: self.leases.queue(),
@@ -171,15 +178,20 @@ impl LocalConsumer {
         }
     }
 
+    /// Subscribes. The consumer may be opened before the reply, if its queue has failed over.
+    pub fn subscribe(&mut self, handle: &SetHandle) -> PendingReply {
+        let reply = handle.send_request(&self.subscribe_command());
+        self.attach_seq = reply.seq();
+        reply
+    }
+
     /// Subscribes without waiting for a reply, and forgets the deliveries of an earlier subscription.
     pub fn attach(&mut self, io: &mut ClientIo) {
         self.held.clear();
-        let seq = io
+        self.is_revoked = false;
+        self.attach_seq = io
             .context
             .push(self.leases.set(), &self.subscribe_command());
-        if self.stage == ConsumerStage::Open {
-            self.attach_seq = seq;
-        }
     }
 
     /// Starts the deliveries after consume-ok.

@@ -38,8 +38,8 @@ impl Consumers {
         let handle = io.context.caller.set(set)?;
         let leases = HeldLeases::register(io, channel, &record, set, settings.has_receipts);
         let consumer = leases.id();
-        let main = LocalConsumer::new(io, leases, Arc::new(settings), None);
-        let reply = handle.send_request(&main.subscribe_command());
+        let mut main = LocalConsumer::new(io, leases, Arc::new(settings), None);
+        let reply = main.subscribe(handle);
         self.all.insert(consumer, Box::new(main));
         self.subscribers.insert(
             consumer,

@@ -146,7 +146,7 @@ impl Consumers {
         body: Option<&Bytes>,
     ) -> Option<Delivery> {
         let consumer = self.all.get_mut(&delivery.consumer);
-        let Some(consumer) = consumer.filter(|one| !one.is_revoked()) else {
+        let Some(consumer) = consumer.filter(|one| !one.has_lost(io, &delivery)) else {
             io.requeue(set, &delivery);
             return None;
         };
