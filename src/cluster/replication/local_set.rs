@@ -305,5 +305,6 @@ mod test {
         }
         tokio::time::sleep(TIMED_SWEEP_PAUSE_MIN * 3).await;
         assert_eq!(held(), 0);
+        assert_eq!(ring.read(peer, 0, usize::MAX).is_some(), peer_reads);
     }
 }

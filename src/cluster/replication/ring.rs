@@ -295,25 +295,33 @@ impl EventRing {
     pub fn entries_of_unsent_gets(&self) -> BTreeSet<u64> {
         let mut entries = BTreeSet::new();
         for buffer in self.nodes.lock().values_mut() {
-            if buffer.last.receiver_count() > 0 {
+            let is_given_up = if buffer.last.receiver_count() > 0 {
                 buffer.unwatched_since = None;
-            } else if buffer
-                .unwatched_since
-                .get_or_insert_with(Instant::now)
-                .elapsed()
-                > UNWATCHED_MAX
-            {
-                continue;
-            }
+                false
+            } else {
+                buffer
+                    .unwatched_since
+                    .get_or_insert_with(Instant::now)
+                    .elapsed()
+                    > UNWATCHED_MAX
+            };
             let unsent = buffer
                 .events
                 .iter()
                 .rev()
                 .take_while(|(index, ..)| *index > buffer.sent_through);
-            entries.extend(unsent.filter_map(|(_, _, event)| match event {
-                PipeEvent::Reply(_, Reply::Got { delivery, .. }) => Some(delivery.first.index()),
+            let mut gets = unsent.filter_map(|(index, _, event)| match event {
+                PipeEvent::Reply(_, Reply::Got { delivery, .. }) => {
+                    Some((*index, delivery.first.index()))
+                }
                 _ => None,
-            }));
+            });
+            if !is_given_up {
+                entries.extend(gets.map(|(_, entry)| entry));
+            } else if let Some((last, _)) = gets.next() {
+                // These replies can no longer be sent with their messages, so the watch must not resume before them.
+                buffer.dropped_through = buffer.dropped_through.max(last);
+            }
         }
         entries
     }
