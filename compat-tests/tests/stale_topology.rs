@@ -2,7 +2,9 @@
 
 use compat_tests::cluster::{ClusterSpec, Net, TestCluster};
 use compat_tests::{eventually_async, skip_on_external_broker};
+use lapin::options::QueueDeleteOptions;
 use lapin::types::{AMQPValue, FieldTable};
+use lapin::{Channel, Connection};
 
 use crate::common::load::depth;
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
@@ -19,82 +21,108 @@ fn expiring_into_work() -> FieldTable {
     arguments
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_keeps_the_dead_letters_of_a_queue_that_it_does_not_know_yet() {
+/// Returns a cluster, with the topology's leader and its two followers.
+fn start() -> Option<(TestCluster, [usize; 3])> {
     if skip_on_external_broker("starting a cluster") {
-        return;
+        return None;
     }
-    let Some(net) = Net::namespaces(3) else {
-        return;
+    let spec = ClusterSpec {
+        settings: vec![("consumer_disconnected_timeout", "5000".to_owned())],
+        ..ClusterSpec::default()
     };
-    let mut cluster = TestCluster::on(net, &ClusterSpec::default());
+    let mut cluster = TestCluster::on(Net::namespaces(3)?, &spec);
     cluster.start_all();
     cluster.wait_balanced();
     let leader = compat_tests::eventually(RESPONSE_TIMEOUT, || cluster.leader(0));
-    let (lagging, third) = ((leader + 1) % 3, (leader + 2) % 3);
-    let url = cluster.url(third);
-    let connection = connect(&url).await;
-    channel_with_queue(&connection, "work", FieldTable::default()).await;
+    Some((cluster, [0, 1, 2].map(|step| (leader + step) % 3)))
+}
 
-    cluster.net().cut(leader, lagging);
+async fn declare_sources(connection: &Connection) {
     for number in 0..QUEUES {
-        let queue = format!("retry{number}");
-        let channel = channel_with_queue(&connection, &queue, expiring_into_work()).await;
-        assert!(publish_confirmed(&channel, &queue, b"job").await.unwrap());
+        channel_with_queue(connection, &format!("retry{number}"), expiring_into_work()).await;
     }
+}
+
+async fn declare_all(connection: &Connection) -> Channel {
+    declare_sources(connection).await;
+    channel_with_queue(connection, "work", FieldTable::default()).await
+}
+
+fn move_work_to_set_of(cluster: &TestCluster, through: usize, node: usize) {
+    compat_tests::eventually(RESPONSE_TIMEOUT * 3, || {
+        let set = (1..=3).find(|set| cluster.leader(*set) == Some(node))?;
+        cluster
+            .run_cluster_command(through, &["move", "work", &set.to_string()])
+            .ok()
+    });
+}
+
+async fn publish_to_all(channel: &Channel) {
+    for number in 0..QUEUES {
+        assert!(
+            publish_confirmed(channel, &format!("retry{number}"), b"job")
+                .await
+                .unwrap()
+        );
+    }
+}
+
+async fn heal_and_await_all(cluster: &mut TestCluster, url: &str) {
     cluster.net().heal();
     eventually_async(RESPONSE_TIMEOUT * 2, || async {
-        (depth(&url, "work").await >= QUEUES).then_some(())
+        (depth(url, "work").await >= QUEUES).then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_keeps_the_dead_letters_for_a_queue_that_has_moved_without_its_knowledge() {
-    if skip_on_external_broker("starting a cluster") {
-        return;
-    }
-    let Some(net) = Net::namespaces(3) else {
+async fn leader_keeps_the_dead_letters_of_a_queue_that_it_does_not_know_yet() {
+    let Some((mut cluster, [leader, lagging, third])) = start() else {
         return;
     };
-    let spec = ClusterSpec {
-        settings: vec![("consumer_disconnected_timeout", "5000".to_owned())],
-        ..ClusterSpec::default()
-    };
-    let mut cluster = TestCluster::on(net, &spec);
-    cluster.start_all();
-    cluster.wait_balanced();
-    let leader = compat_tests::eventually(RESPONSE_TIMEOUT, || cluster.leader(0));
-    let (lagging, third) = ((leader + 1) % 3, (leader + 2) % 3);
     let url = cluster.url(third);
     let connection = connect(&url).await;
     let channel = channel_with_queue(&connection, "work", FieldTable::default()).await;
-    for number in 0..QUEUES {
-        channel_with_queue(&connection, &format!("retry{number}"), expiring_into_work()).await;
-    }
-    let move_to_set_of = |cluster: &TestCluster, node| {
-        compat_tests::eventually(RESPONSE_TIMEOUT * 3, || {
-            let set = (1..=3).find(|set| cluster.leader(*set) == Some(node))?;
-            cluster
-                .run_cluster_command(leader, &["move", "work", &set.to_string()])
-                .ok()
-        })
-    };
-    // The lagging node can reach the third one, and so the queue's old partition.
-    move_to_set_of(&cluster, third);
 
     cluster.net().cut(leader, lagging);
-    move_to_set_of(&cluster, leader);
-    for number in 0..QUEUES {
-        assert!(
-            publish_confirmed(&channel, &format!("retry{number}"), b"job")
-                .await
-                .unwrap()
-        );
-    }
-    cluster.net().heal();
-    eventually_async(RESPONSE_TIMEOUT * 2, || async {
-        (depth(&url, "work").await >= QUEUES).then_some(())
-    })
-    .await;
+    declare_sources(&connection).await;
+    publish_to_all(&channel).await;
+    heal_and_await_all(&mut cluster, &url).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_keeps_the_dead_letters_for_a_queue_that_has_moved_without_its_knowledge() {
+    let Some((mut cluster, [leader, lagging, third])) = start() else {
+        return;
+    };
+    let url = cluster.url(third);
+    let connection = connect(&url).await;
+    let channel = declare_all(&connection).await;
+    // The lagging node can reach the third one, and so the queue's old partition.
+    move_work_to_set_of(&cluster, leader, third);
+
+    cluster.net().cut(leader, lagging);
+    move_work_to_set_of(&cluster, leader, leader);
+    publish_to_all(&channel).await;
+    heal_and_await_all(&mut cluster, &url).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_sends_no_dead_letter_to_a_queue_that_was_declared_again_without_its_knowledge() {
+    let Some((mut cluster, [leader, lagging, third])) = start() else {
+        return;
+    };
+    let url = cluster.url(third);
+    let connection = connect(&url).await;
+    let channel = declare_all(&connection).await;
+    move_work_to_set_of(&cluster, leader, third);
+
+    cluster.net().cut(leader, lagging);
+    channel
+        .queue_delete("work".into(), QueueDeleteOptions::default())
+        .await
+        .unwrap();
+    channel_with_queue(&connection, "work", FieldTable::default()).await;
+    publish_to_all(&channel).await;
+    heal_and_await_all(&mut cluster, &url).await;
 }

@@ -172,7 +172,10 @@ impl MqttServer {
         }
         match failure {
             Some(PublishFailure::Timeout(_)) => false,
-            Some(PublishFailure::Error(error)) => error.code != ErrorCode::ResourceError,
+            Some(PublishFailure::Error(error)) => !matches!(
+                error.code,
+                ErrorCode::ResourceError | ErrorCode::ConnectionForced
+            ),
             Some(PublishFailure::Nack) | None => true,
         }
     }

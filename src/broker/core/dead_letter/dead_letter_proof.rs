@@ -1,7 +1,7 @@
-//! Keeps a dead letter that has no destination until this node's copy of the topology is known to be newer than the dead letter.
+//! Makes each dead letter wait until this node's copy of the topology is known to be newer than it.
 //!
-//! A copy that lags may lack the source queue, its policy, or the binding. One synchronisation with the topology's leader covers all dead
-//! letters that their queues had when it began, so a flood of unroutable dead letters costs few of them.
+//! A copy that lags may lack the source queue, its policy or a binding, or may name a target that has been moved or declared again. One
+//! synchronisation with the topology's leader covers all dead letters that their queues had when it began, so a flood of them costs few.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,36 +21,25 @@ const SYNC_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// The ID of the newest dead letter of some partitions.
 type NewestLetters = HashMap<(SetId, QueueId), u64>;
 
-/// The dead letters that may be dropped only after a synchronisation. The limit on each queue's dead letters in flight bounds them.
+/// The proof of which dead letters may be routed.
 #[derive(Default)]
-pub(crate) struct UnprovenLetters {
-    waiting: VecDeque<(SetId, DeadLetter)>,
+pub(crate) struct TopologyProof {
     /// The dead letters that the last synchronisation has covered.
     covered: NewestLetters,
     sync: Option<BoxedTask<NewestLetters>>,
     last_sync: Option<Instant>,
 }
 
-impl UnprovenLetters {
+impl TopologyProof {
     /// Returns whether this node's copy of the topology has every change that was made before the message was dead-lettered.
-    pub fn is_topology_newer(&self, node: &Broker, set: SetId, letter: &DeadLetter) -> bool {
+    pub fn covers(&self, node: &Broker, set: SetId, letter: &DeadLetter) -> bool {
         self.covered.get(&(set, letter.queue)) >= Some(&letter.id)
             || node.cluster.topology_group().is_up_to_date()
     }
 
-    pub fn hold(&mut self, set: SetId, letter: DeadLetter) {
-        self.waiting.push_back((set, letter));
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
-    }
-
-    /// Moves the waiting dead letters to the front of `ready`, because they are older than those.
-    pub fn release(&mut self, ready: &mut VecDeque<(SetId, DeadLetter)>) {
-        while let Some(letter) = self.waiting.pop_back() {
-            ready.push_front(letter);
-        }
+    /// Requires another synchronisation, because the topology may have changed since an earlier attempt.
+    pub fn expire(&mut self) {
+        self.covered.clear();
     }
 
     /// Forgets what has been covered. A queue that has moved numbers its dead letters from the start again.
@@ -58,18 +47,15 @@ impl UnprovenLetters {
         (self.covered, self.sync) = Default::default();
     }
 
-    /// Completes when a synchronisation has ended, whether it has succeeded or not. This is cancel-safe.
-    pub async fn synchronised(&mut self, node: &Arc<Broker>) {
+    /// Completes when a synchronisation for the `waiting` dead letters has ended, whether it has succeeded or not. This is cancel-safe.
+    pub async fn renew(&mut self, node: &Arc<Broker>, waiting: &VecDeque<(SetId, DeadLetter)>) {
         let sync = self.sync.get_or_insert_with(|| {
             let now = Instant::now();
             let start = self
                 .last_sync
                 .map_or(now, |at| now.max(at + SYNC_INTERVAL_MIN));
             self.last_sync = Some(start);
-            let queues = self
-                .waiting
-                .iter()
-                .map(|(set, one)| ((*set, one.queue), one.id));
+            let queues = waiting.iter().map(|(set, one)| ((*set, one.queue), one.id));
             Box::pin(synchronise(Arc::clone(node), queues.collect(), start))
         });
         self.covered = sync.await;

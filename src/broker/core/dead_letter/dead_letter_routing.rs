@@ -51,8 +51,6 @@ pub(crate) enum Prepared {
     Discard,
     /// There is no queue for it.
     Unroutable,
-    /// It has no destination in this node's copy of the topology, which may be out of date.
-    Unproven,
     /// It cannot be read now.
     Unreadable,
     /// A migration makes the publishers of a target queue wait.
@@ -78,14 +76,10 @@ impl LetterRouter<'_> {
         record: &QueueRecord,
         letter: &DeadLetter,
     ) -> Prepared {
-        let (cluster, may_drop) = (&self.node.cluster, self.route.may_drop());
+        let cluster = &self.node.cluster;
         let target = target_of(record, letter.reason);
         let (Some(target), Some(handle)) = (target, cluster.set(set)) else {
-            return if may_drop {
-                Prepared::Discard
-            } else {
-                Prepared::Unproven
-            };
+            return Prepared::Discard;
         };
         let position = letter.position;
         let payload = match handle.load(position).await {
@@ -147,9 +141,6 @@ impl LetterRouter<'_> {
             context.send_reply(&record.vhost, &reply);
             context.flush_commands();
             return Prepared::Discard;
-        }
-        if sets.is_empty() && !may_drop {
-            return Prepared::Unproven;
         }
         let trace = message_trace::TracedDeath::new(
             self.node,

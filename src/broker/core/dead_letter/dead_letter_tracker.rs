@@ -20,10 +20,16 @@ const RETRIED_ASIDE_MAX: usize = 256;
 /// Identifies a dead letter by its source broker set and queue, and its ID there.
 pub(crate) type DeadLetterKey = (SetId, QueueId, u64);
 
+/// What the earlier attempts to publish a dead letter have achieved.
+#[derive(Debug, Default)]
+struct Attempts {
+    accepted_by: Vec<QueueId>,
+    has_failed: bool,
+}
+
 #[derive(Debug, Default)]
 struct QueueProgress {
-    /// The dead letters in flight, each with the queues that have accepted it.
-    in_flight: BTreeMap<u64, Vec<QueueId>>,
+    in_flight: BTreeMap<u64, Attempts>,
     /// Those of `in_flight` that were set aside and are being retried.
     retried_aside: BTreeSet<u64>,
     /// Those of `in_flight` that were set aside and wait for their turn, each with the earliest time for its retry.
@@ -75,7 +81,7 @@ impl DeadLetterTracker {
         };
         progress
             .in_flight
-            .extend(ids.iter().map(|id| (*id, Vec::new())));
+            .extend(ids.iter().map(|id| (*id, Attempts::default())));
         progress.last = ids.last().copied().unwrap_or(progress.last);
         progress.more = ids.len() >= requested;
         if progress.is_idle() {
@@ -83,20 +89,31 @@ impl DeadLetterTracker {
         }
     }
 
+    fn attempts(&self, (set, queue, id): DeadLetterKey) -> Option<&Attempts> {
+        self.queues.get(&(set, queue))?.in_flight.get(&id)
+    }
+
+    fn attempts_mut(&mut self, (set, queue, id): DeadLetterKey) -> Option<&mut Attempts> {
+        self.queues.get_mut(&(set, queue))?.in_flight.get_mut(&id)
+    }
+
     /// Records that a target queue has accepted the dead letter.
-    pub fn mark_accepted(&mut self, (set, queue, id): DeadLetterKey, target: QueueId) {
-        let progress = self.queues.get_mut(&(set, queue));
-        if let Some(mark_accepted) = progress.and_then(|progress| progress.in_flight.get_mut(&id)) {
-            mark_accepted.push(target);
+    pub fn mark_accepted(&mut self, key: DeadLetterKey, target: QueueId) {
+        if let Some(attempts) = self.attempts_mut(key) {
+            attempts.accepted_by.push(target);
         }
     }
 
     /// Returns whether a target queue has accepted the dead letter.
-    pub fn was_accepted_by(&self, (set, queue, id): DeadLetterKey, target: QueueId) -> bool {
-        let progress = self.queues.get(&(set, queue));
-        progress
-            .and_then(|progress| progress.in_flight.get(&id))
-            .is_some_and(|accepted| accepted.contains(&target))
+    pub fn was_accepted_by(&self, key: DeadLetterKey, target: QueueId) -> bool {
+        self.attempts(key)
+            .is_some_and(|attempts| attempts.accepted_by.contains(&target))
+    }
+
+    /// Returns whether an earlier attempt has failed. Each queue must then get its own publish, so that further retries leave it out.
+    pub fn is_retry(&self, key: DeadLetterKey) -> bool {
+        self.attempts(key)
+            .is_some_and(|attempts| attempts.has_failed)
     }
 
     /// Records that the dead letter is finished. The command numbered `release_seq` releases it from the state machine.
@@ -135,6 +152,9 @@ impl DeadLetterTracker {
 
     /// Schedules a retry of the dead letter.
     pub fn retry_at(&mut self, key: DeadLetterKey, at: Instant) {
+        if let Some(attempts) = self.attempts_mut(key) {
+            attempts.has_failed = true;
+        }
         self.retries.entry(at).or_default().push(key);
     }
 

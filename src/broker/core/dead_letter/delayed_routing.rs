@@ -61,9 +61,6 @@ impl DelayedRouter {
         let Some(route) = found else {
             return Prepared::Unfinished;
         };
-        if route.publishes.is_empty() && !progress.may_drop() {
-            return Prepared::Unproven;
-        }
         if route.blocked {
             return Prepared::Postponed;
         }

@@ -19,7 +19,9 @@ const SLICE_STEPS: usize = 50_000;
 /// The exchange, the first key and the number of keys of a message. A policy can change them between two slices.
 type InputSummary = (Vec<u8>, Vec<u8>, usize);
 
+#[derive(Default)]
 enum RouteStage {
+    #[default]
     New,
     /// One slice did not suffice, and the message waits for its turn.
     Costly,
@@ -27,25 +29,12 @@ enum RouteStage {
 }
 
 /// The routing of one message.
+#[derive(Default)]
 pub(crate) struct LetterRoute {
     stage: RouteStage,
-    may_drop: bool,
 }
 
 impl LetterRoute {
-    pub fn new(may_drop: bool) -> Self {
-        Self {
-            stage: RouteStage::New,
-            may_drop,
-        }
-    }
-
-    /// Returns whether this node's copy of the topology was newer than the dead letter when the routing began. Only then does it prove that
-    /// the dead letter has no destination.
-    pub fn may_drop(&self) -> bool {
-        self.may_drop
-    }
-
     /// Takes the next slice. Returns the queues after the last one.
     pub fn advance(
         &mut self,
@@ -166,7 +155,7 @@ mod test {
                 &vhost.into(),
                 QueueId(queue),
                 message,
-                LetterRoute::new(true),
+                LetterRoute::default(),
             );
         }
         let mut served = Vec::new();

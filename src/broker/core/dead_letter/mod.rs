@@ -27,7 +27,7 @@ use leveret_queue::set::{Command, DeadLetter};
 use leveret_runtime::BoxedTask;
 use leveret_topology::{Principal, QueueRecord, TopologyCommand};
 
-use crate::dead_letter::dead_letter_proof::UnprovenLetters;
+use crate::dead_letter::dead_letter_proof::TopologyProof;
 use crate::dead_letter::dead_letter_routing::{LetterRouter, OutgoingLetter, Prepared};
 use crate::dead_letter::dead_letter_rules::{retains, warn_of_missing_target};
 use crate::dead_letter::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
@@ -80,7 +80,7 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
         held: BTreeMap::new(),
         paused: VecDeque::new(),
         unfinished: UnfinishedRoutes::new(),
-        unproven: UnprovenLetters::default(),
+        proof: TopologyProof::default(),
         version: 0,
         parts_version: 0,
         events: Vec::new(),
@@ -118,7 +118,7 @@ struct Worker {
     /// How many of them were sent to each set.
     sent_per_set: BTreeMap<SetId, usize>,
     retained: DeadLetterTracker,
-    /// To be sent now.
+    /// To be sent in this order, as soon as `proof` covers them.
     ready: VecDeque<(SetId, DeadLetter)>,
     /// Dead letters that wait for room in this target set.
     held: BTreeMap<SetId, VecDeque<(SetId, DeadLetter)>>,
@@ -126,7 +126,7 @@ struct Worker {
     paused: VecDeque<(SetId, DeadLetter)>,
     /// Those whose routing needs more slices. They count as in flight.
     unfinished: UnfinishedRoutes<(SetId, DeadLetter)>,
-    unproven: UnprovenLetters,
+    proof: TopologyProof,
     /// The topology's version when the last dead letter was routed.
     version: u64,
     /// The placement version with which dead letters are being routed.
@@ -140,13 +140,13 @@ impl Worker {
     async fn run(mut self, mut effects: mpsc::Receiver<SetEffect>) {
         loop {
             while let Some((set, letter)) = self.next_ready() {
-                let may_drop = self.unproven.is_topology_newer(&self.node, set, &letter);
-                self.send(set, letter, LetterRoute::new(may_drop)).await;
+                self.send(set, letter, LetterRoute::default()).await;
             }
             if let Some(((set, letter), route)) = self.unfinished.pop() {
                 self.send(set, letter, route).await;
             }
-            let has_work = !(self.unfinished.is_empty() && self.ready.is_empty());
+            let needs_proof = self.needs_proof();
+            let has_work = !self.unfinished.is_empty() || !(self.ready.is_empty() || needs_proof);
             let cluster = &self.node.cluster;
             let applied = |set| cluster.set(set).map_or(0, |set| set.outbox().applied_seq());
             self.retained.sweep(applied);
@@ -160,7 +160,7 @@ impl Worker {
                 () = self.context.mailbox.ready() => self.handle_events(),
                 () = tokio::task::yield_now(), if has_work => {}
                 () = until(due) => self.retry_due(),
-                () = self.unproven.synchronised(&self.node), if !self.unproven.is_empty() => self.unproven.release(&mut self.ready),
+                () = self.proof.renew(&self.node, &self.ready), if needs_proof => {}
                 () = self.node.cluster.topology().changed_since(self.version), if !self.paused.is_empty() => {}
             }
             if effects.is_empty() && self.node.cluster.effects().take_missed() {
@@ -169,19 +169,25 @@ impl Worker {
         }
     }
 
-    /// The next letter to send. After a change of the topology, those that waited for one come first.
+    /// The next letter to send. After a change of placement, those that waited for one come first.
     fn next_ready(&mut self) -> Option<(SetId, DeadLetter)> {
-        let version = self.node.cluster.topology().version();
-        if std::mem::replace(&mut self.version, version) != version {
-            self.unproven.release(&mut self.ready);
-        }
+        self.version = self.node.cluster.topology().version();
         let version = self.node.cluster.topology().parts_version();
         if std::mem::replace(&mut self.parts_version, version) != version {
             self.paused.append(&mut self.ready);
             std::mem::swap(&mut self.paused, &mut self.ready);
-            self.unproven.reset();
+            self.proof.reset();
+        }
+        if self.needs_proof() {
+            return None;
         }
         self.ready.pop_front()
+    }
+
+    /// Returns whether the next dead letter must wait for a synchronisation of the topology.
+    fn needs_proof(&self) -> bool {
+        let next = self.ready.front();
+        next.is_some_and(|(set, letter)| !self.proof.covers(&self.node, *set, letter))
     }
 
     /// Reads the pending dead letters from the state machines, after some effects did not fit in the channel.
@@ -281,8 +287,7 @@ impl Worker {
                     .prepare(&mut self.context, set, record, &letter)
                     .await
             }
-            None if route.may_drop() => Prepared::Discard,
-            None => Prepared::Unproven,
+            None => Prepared::Discard,
         };
         let mut flight = InFlightLetter {
             letter,
@@ -292,7 +297,6 @@ impl Worker {
         };
         match prepared {
             Prepared::Discard => {}
-            Prepared::Unproven => return self.unproven.hold(set, letter),
             Prepared::Unroutable => {
                 flight.result = PublishResult::Refused;
                 if let Some(record) = record.filter(|_| flight.retains) {
@@ -366,7 +370,9 @@ impl Worker {
         let retains = || flight.retains || self.is_at_least_once(set, queue);
         match flight.result {
             PublishResult::Stored => {}
-            PublishResult::Refused if self.node.record_of(queue).is_some_and(is_delayed) => {
+            PublishResult::Refused | PublishResult::Misrouted
+                if self.node.record_of(queue).is_some_and(is_delayed) =>
+            {
                 return self.set_aside(key);
             }
             // Only a queue's own refusal proves that the dead letter cannot be delivered.
@@ -405,7 +411,10 @@ impl Worker {
                 })
             });
             match found {
-                Some((Some(letter), true)) => self.ready.push_back((set, letter)),
+                Some((Some(letter), true)) => {
+                    self.proof.expire();
+                    self.ready.push_back((set, letter));
+                }
                 Some((Some(_), false)) => {
                     self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
                 }
@@ -471,7 +480,8 @@ impl Worker {
         };
         flight.remaining -= 1;
         flight.result = flight.result.max(result);
-        if flight.retains && result == PublishResult::Stored {
+        let may_be_retried = flight.remaining > 0 || flight.result != PublishResult::Stored;
+        if may_be_retried && result == PublishResult::Stored {
             for queue in sent.to {
                 self.retained.mark_accepted(sent.key, queue);
             }
@@ -507,9 +517,10 @@ impl Worker {
             .trace
             .iter()
             .for_each(|trace| trace.record(&self.node));
+        let is_separate = (retains && letter.after_delay.is_none()) || self.retained.is_retry(key);
         let mut count = 0;
         for (set, queues) in &letter.sets {
-            let each: Vec<&[QueueId]> = if retains && letter.after_delay.is_none() {
+            let each: Vec<&[QueueId]> = if is_separate {
                 queues.chunks(1).collect()
             } else {
                 vec![queues]
