@@ -30,7 +30,7 @@ impl SetMachine {
             };
             let (mut ready, mut ready_bytes) = (0, 0);
             let (mut replay, mut retained) = (0, 0);
-            if let Some(stream) = &queue.stream() {
+            if let Some(stream) = queue.stream() {
                 (ready, ready_bytes) = check_stream(stream, &mut add);
                 live += stream.pages().iter().map(|page| page.messages).sum::<u64>();
             }
@@ -282,7 +282,7 @@ impl SetMachine {
                 );
                 continue;
             }
-            if let Some(stream) = &queue.stream() {
+            if let Some(stream) = queue.stream() {
                 let at = consumer.cursor.map(|at| at.max(stream.first()));
                 let behind = at.is_some_and(|at| at < stream.next_offset());
                 assert!(

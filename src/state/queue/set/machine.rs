@@ -204,7 +204,7 @@ impl SetMachine {
             return;
         };
         let keeps_dead_letters = !self.rules.include(OldRule::DeadLettersGoWithTheirQueue);
-        if !queue.has_expired(at, keeps_dead_letters, &mut self.context) {
+        if !queue.on_expiry_timer(at, keeps_dead_letters, &mut self.context) {
             return;
         }
         self.delete(id, effects);
@@ -419,7 +419,7 @@ impl SetMachine {
     /// A queue's configuration.
     #[must_use]
     pub fn queue_config(&self, queue: QueueId) -> Option<&QueueConfig> {
-        self.queues.get(&queue).map(|queue| &**queue.config())
+        self.queues.get(&queue).map(|queue| queue.config())
     }
 
     /// Every queue with its statistics, in ID order.

@@ -246,7 +246,7 @@ impl SetMachine {
     /// Shares the previous queue's configuration if it is equal, as it usually is for queues declared in a row.
     fn shared_config(&self, id: QueueId, config: QueueConfig) -> Arc<QueueConfig> {
         match self.queues.range(..id).next_back() {
-            Some((_, before)) if **before.config() == config => Arc::clone(before.config()),
+            Some((_, before)) if *before.config() == config => Arc::clone(before.shared_config()),
             _ => Arc::new(config),
         }
     }

@@ -52,6 +52,7 @@ use tracked::TrackedMessages;
 use unsettled::Unsettled;
 use waiting_nodes::WaitingNodes;
 
+pub(super) use sections::QueueSection;
 pub(super) use timers::QueueTimer;
 
 /// The state shared by all queues of a broker set.
@@ -175,7 +176,11 @@ impl Queue {
         self.id
     }
 
-    pub fn config(&self) -> &Arc<QueueConfig> {
+    pub fn config(&self) -> &QueueConfig {
+        &self.config
+    }
+
+    pub fn shared_config(&self) -> &Arc<QueueConfig> {
         &self.config
     }
 
@@ -519,5 +524,18 @@ impl Queue {
     /// Makes sure that the timer fires at `at` or before.
     pub fn arm(&mut self, timer: QueueTimer, at: Millis, context: &mut QueueContext) {
         self.timers.arm(&mut context.timers, self.id, timer, at);
+    }
+
+    pub fn timer_fired(&mut self, timer: QueueTimer) {
+        self.timers.fired(timer);
+    }
+
+    /// Returns the armed timers, except that of its pool.
+    pub fn deadlines(&self) -> impl Iterator<Item = (Millis, Timer)> {
+        let recall = self
+            .recalls
+            .awaited()
+            .map(|(_, until)| (until, Timer::Recall(self.id)));
+        self.timers.deadlines(self.id).chain(recall)
     }
 }

@@ -12,8 +12,7 @@
 
 use super::command::Credit;
 use super::effect::{Effect, Effects};
-use super::lease::Consumer;
-use super::lease::TakenLeases;
+use super::lease::{Consumer, TakenLeases};
 use super::legacy::OldRule;
 use super::machine::SetMachine;
 use leveret_base::{ConsumerId, QueueId, limits};

@@ -147,7 +147,7 @@ impl SetMachine {
     fn time_out(&mut self, id: ConsumerId, effects: &mut Effects) -> Option<QueueId> {
         let consumer = self.context.consumers.get(&id)?;
         let queue = self.queues.get(&consumer.queue)?;
-        let config = &queue.config();
+        let config = queue.config();
         let close = match consumer.timeout_action.unwrap_or(config.timeout_action) {
             TimeoutAction::Nothing => return None,
             // A basic.get lease has no consumer to cancel, so its channel is closed.

@@ -18,13 +18,15 @@
 //! | CRC-32 | 4 | Covers everything before it |
 //!
 //! Version 9 ([`GROUPS`]) was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
-//! Values are encoded in stored.rs, and pages in pages.rs.
+//! Values are encoded in stored.rs, queues in queue/sections.rs, and pages in pages.rs.
 
 use super::LiveMap;
+use super::deduplication::ForwardedMessages;
 use super::lease::{InFlightRuns, Timer};
 use super::legacy::Rules;
 use super::machine::{SetMachine, SnapshotError};
 use super::pages::Pages;
+use super::queue::{Queue, QueueSection};
 use super::stored::{In, Out, PutLen, Stored};
 use super::stream::StreamIndex;
 use leveret_base::coding::{Reader, Truncated};
@@ -93,15 +95,7 @@ impl SetMachine {
                 id.put(&mut out);
                 consumer.in_flight.0.put(&mut out);
             }
-            let queues = self
-                .queues
-                .values()
-                .filter(|queue| queue.has_second_level_state());
-            let queues: Vec<_> = queues.collect();
-            queues.len().put_len(&mut out);
-            queues
-                .into_iter()
-                .for_each(|queue| queue.put_second(&mut out));
+            self.put_queues(QueueSection::RetentionAndDeduplication, &mut out);
             context.garbage.put(&mut out);
             context.garbage_armed.put(&mut out);
         }
@@ -109,7 +103,7 @@ impl SetMachine {
             self.put_readers(&mut out);
         }
         if self.level() >= ClusterLevel::FOURTH {
-            self.put_received(&mut out);
+            self.put_queues(QueueSection::Received, &mut out);
         }
         if self.level() >= ClusterLevel::FIFTH {
             self.put_grouped(&mut out);
@@ -152,7 +146,7 @@ impl SetMachine {
             readers.map_err(|_| SnapshotError::Damaged)?;
         }
         if version > THIRD {
-            let received = machine.get_received(&mut from);
+            let received = machine.get_queues(QueueSection::Received, &mut from);
             received.map_err(|_| SnapshotError::Damaged)?;
         }
         if version > FOURTH {
@@ -177,6 +171,16 @@ impl SetMachine {
             Ok(machine)
         } else {
             Err(SnapshotError::Damaged)
+        }
+    }
+
+    fn share_configs(&mut self) {
+        let mut before: Option<&Queue> = None;
+        for queue in self.queues.values_mut() {
+            if let Some(before) = before {
+                queue.share_config_of(before);
+            }
+            before = Some(queue);
         }
     }
 
@@ -207,10 +211,7 @@ impl SetMachine {
             let consumer = self.context.consumers.get_mut(&id).ok_or(Truncated)?;
             consumer.in_flight = InFlightRuns(Stored::get(from)?);
         }
-        for _ in 0..from.varint()? {
-            let queue = self.queues.get_mut(&QueueId::get(from)?);
-            queue.ok_or(Truncated)?.get_second(from)?;
-        }
+        self.get_queues(QueueSection::RetentionAndDeduplication, from)?;
         self.context.garbage = Stored::get(from)?;
         self.context.garbage_armed = Stored::get(from)?;
         let levels = self
@@ -223,6 +224,104 @@ impl SetMachine {
             self.context.retained += messages;
             self.context.retained_bytes += bytes;
         }
+        Ok(())
+    }
+
+    /// Encodes one section of each queue that has it.
+    fn put_queues(&self, section: QueueSection, out: &mut Out) {
+        let queues = || {
+            self.queues
+                .values()
+                .filter(|queue| queue.has_section(section))
+        };
+        queues().count().put_len(out);
+        for queue in queues() {
+            queue.id().put(out);
+            queue.put_section(section, out);
+        }
+    }
+
+    fn get_queues(&mut self, section: QueueSection, from: In<'_, '_>) -> Result<(), Truncated> {
+        for _ in 0..from.varint()? {
+            let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
+            queue.get_section(section, &self.context, from)?;
+        }
+        Ok(())
+    }
+
+    fn put_readers(&self, out: &mut Out) {
+        let consumers = self.context.consumers.iter();
+        let marked = consumers.filter(|(_, one)| one.read_only || one.keep_leases);
+        let marked = marked.map(|(id, one)| (*id, one.read_only, one.keep_leases));
+        marked.collect::<Vec<_>>().put(out);
+        self.put_queues(QueueSection::Readers, out);
+    }
+
+    fn get_readers(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        let marked: Vec<(ConsumerId, bool, bool)> = Stored::get(from)?;
+        for (id, read_only, keep_leases) in marked {
+            let consumer = self.context.consumers.get_mut(&id).ok_or(Truncated)?;
+            (consumer.read_only, consumer.keep_leases) = (read_only, keep_leases);
+        }
+        self.get_queues(QueueSection::Readers, from)
+    }
+
+    fn put_grouped(&self, out: &mut Out) {
+        self.put_queues(QueueSection::Groups, out);
+        self.put_queues(QueueSection::Originals, out);
+    }
+
+    fn get_grouped(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        self.get_queues(QueueSection::Groups, from)?;
+        self.get_queues(QueueSection::Originals, from)
+    }
+
+    fn put_read_ahead(&self, out: &mut Out) {
+        let consumers = self.context.consumers.iter();
+        let ahead = consumers.map(|(id, consumer)| (*id, consumer.read_ahead));
+        let ahead = ahead.filter(|(_, count)| *count > 0);
+        ahead.collect::<Vec<_>>().put(out);
+        self.put_queues(QueueSection::Unsent, out);
+    }
+
+    fn get_read_ahead(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        for (id, count) in Vec::<(ConsumerId, u32)>::get(from)? {
+            let consumer = self.context.consumers.get_mut(&id).ok_or(Truncated)?;
+            consumer.read_ahead = count;
+        }
+        self.get_queues(QueueSection::Unsent, from)
+    }
+
+    fn put_sixth(&self, out: &mut Out) {
+        self.epochs.put(out);
+        self.put_queues(QueueSection::Partition, out);
+        self.put_queues(QueueSection::DeduplicationGaps, out);
+        self.put_queues(QueueSection::Pause, out);
+        let consumers = self.context.consumers.iter();
+        let purged = consumers.map(|(id, consumer)| (*id, consumer.purged_unsent));
+        let purged = purged.filter(|(_, count)| *count > 0);
+        purged.collect::<Vec<_>>().put(out);
+        self.put_queues(QueueSection::FairQueuing, out);
+        self.put_queues(QueueSection::Pool, out);
+        self.forwarded.to_stored().put(out);
+        self.put_queues(QueueSection::StreamTracking, out);
+        self.context.annotations.put(out);
+    }
+
+    fn get_sixth(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        self.epochs = Stored::get(from)?;
+        self.get_queues(QueueSection::Partition, from)?;
+        self.get_queues(QueueSection::DeduplicationGaps, from)?;
+        self.get_queues(QueueSection::Pause, from)?;
+        for _ in 0..from.varint()? {
+            let consumer = self.context.consumers.get_mut(&ConsumerId::get(from)?);
+            consumer.ok_or(Truncated)?.purged_unsent = Stored::get(from)?;
+        }
+        self.get_queues(QueueSection::FairQueuing, from)?;
+        self.get_queues(QueueSection::Pool, from)?;
+        self.forwarded = ForwardedMessages::from_stored(Stored::get(from)?);
+        self.get_queues(QueueSection::StreamTracking, from)?;
+        self.context.annotations = Stored::get(from)?;
         Ok(())
     }
 

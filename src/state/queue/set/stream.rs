@@ -124,6 +124,7 @@ impl StreamIndex {
         &self.head
     }
 
+    /// Returns the middle, which is paged out.
     pub fn pages(&self) -> &VecDeque<StreamPage> {
         &self.middle
     }

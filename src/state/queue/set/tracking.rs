@@ -203,7 +203,9 @@ impl SetMachine {
             .get_mut(&queue)
             .filter(|queue| queue.is_stream())
         {
-            Some(queue) => queue.tracking_mut().apply(name, action, &self.context),
+            Some(queue) => queue
+                .tracking_or_default()
+                .apply(name, action, &self.context),
             None => Reply::NoQueue,
         }
     }

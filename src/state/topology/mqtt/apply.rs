@@ -110,7 +110,7 @@ impl MqttState {
                 let has_queue = mqtt_queue_names(&key.1)
                     .iter()
                     .any(|name| vhost.queue_named(name.as_bytes()).is_some());
-                // The queues of a session that has just ended are deleted only after this command.
+                // The caller deletes the queues of an ended session only after this returns.
                 record.is_resumed = !has_ended && (exists || has_queue);
                 (record.owner, record.expiry, record.will) = (Some((session, node)), expiry, will);
             }

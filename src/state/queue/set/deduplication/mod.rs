@@ -68,9 +68,9 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         let queue = self.queues.get_mut(&run.queue);
-        if queue.is_some_and(|queue| {
-            queue.repeats_key((source, run), key, self.rules, self.context.now, effects)
-        }) {
+        if let Some(queue) = queue
+            && queue.record_key(source, run, key, self.rules, self.context.now, effects)
+        {
             return;
         }
         self.enqueue(source, 0, run, effects);

@@ -7,25 +7,21 @@ use crate::set::command::{Credit, Overflow};
 use crate::set::effect::{DeathReason, Delivery, Effect, Effects};
 use crate::set::lease::{LeasedRun, Piece, Timer};
 use crate::set::pages::NEVER;
-use crate::set::queue::QueueTimer;
-use crate::set::queue::{Queue, QueueContext};
+use crate::set::queue::{Queue, QueueContext, QueueTimer};
 use leveret_base::ConsumerId;
 
 impl Queue {
     /// Whether the queue is paused, or this partition waits for the messages in the queue's previous broker set.
-    pub(in crate::set) fn is_paused_or_held(&self) -> bool {
+    pub fn is_paused_or_held(&self) -> bool {
         self.config.pause.is_paused() || self.part.is_held()
     }
 
     /// Whether the queue is paused or held, or waits for messages that were leased ahead or pooled.
-    pub(in crate::set) fn withholds_deliveries(&self, context: &QueueContext) -> bool {
+    pub fn withholds_deliveries(&self, context: &QueueContext) -> bool {
         self.is_paused_or_held() || self.awaits_recall(context) || self.pooled() > 0
     }
 
-    pub(in crate::set) fn next_consumer(
-        &mut self,
-        context: &mut QueueContext,
-    ) -> Option<(ConsumerId, u64, bool)> {
+    pub fn next_consumer(&mut self, context: &mut QueueContext) -> Option<(ConsumerId, u64, bool)> {
         if self.withholds_deliveries(context) {
             return None;
         }
@@ -47,7 +43,7 @@ impl Queue {
     }
 
     /// Delivers a run directly to consumers, when no other message is waiting. Returns the undelivered remainder.
-    pub(in crate::set) fn deliver_directly(
+    pub(super) fn deliver_directly(
         &mut self,
         mut piece: Piece,
         context: &mut QueueContext,
@@ -77,7 +73,7 @@ impl Queue {
 
     /// Delivers ready messages while a consumer has capacity. Then enforces the length limit, arms the expiry timer and serves the readers
     /// of retained messages.
-    pub(in crate::set) fn dispatch(&mut self, context: &mut QueueContext, effects: &mut Effects) {
+    pub fn dispatch(&mut self, context: &mut QueueContext, effects: &mut Effects) {
         let is_idle = |id| {
             context
                 .consumers
@@ -131,11 +127,7 @@ impl Queue {
         }
     }
 
-    pub(in crate::set) fn drop_overflow(
-        &mut self,
-        context: &mut QueueContext,
-        effects: &mut Effects,
-    ) {
+    pub(super) fn drop_overflow(&mut self, context: &mut QueueContext, effects: &mut Effects) {
         let length_max = self.config.max_length.unwrap_or(u64::MAX);
         let bytes_max = self.config.max_length_bytes.unwrap_or(u64::MAX);
         while self.backlog.regular_size().0 > 0 {
@@ -158,7 +150,7 @@ impl Queue {
         }
     }
 
-    pub(in crate::set) fn arm_expiry_timer(&mut self, context: &mut QueueContext) {
+    pub(super) fn arm_expiry_timer(&mut self, context: &mut QueueContext) {
         for level in 0..self.backlog.levels().len() {
             if self.backlog.levels()[level].is_empty() {
                 continue;
@@ -171,7 +163,7 @@ impl Queue {
         }
     }
 
-    pub(in crate::set) fn deliver(
+    pub fn deliver(
         &mut self,
         id: ConsumerId,
         piece: Piece,
@@ -224,12 +216,7 @@ impl Queue {
 
     /// Leases a run that has left the index to a consumer, or consumes it if the consumer does not acknowledge. Stream and retained
     /// messages stay in their index. Their lease has no deadline, and holds its own reference to the log entry.
-    pub(in crate::set) fn lease(
-        &mut self,
-        id: ConsumerId,
-        piece: Piece,
-        context: &mut QueueContext,
-    ) -> Delivery {
+    pub fn lease(&mut self, id: ConsumerId, piece: Piece, context: &mut QueueContext) -> Delivery {
         let count = u64::from(piece.run.count);
         let mut delivery = piece.delivery(id, 0);
         if piece.acquired > 0 {
@@ -300,7 +287,7 @@ impl Queue {
     }
 
     /// Takes one message for basic.get.
-    pub(in crate::set) fn get(
+    pub fn get(
         &mut self,
         id: ConsumerId,
         no_ack: bool,
@@ -319,17 +306,13 @@ impl Queue {
     }
 
     /// Counts deliveries to a consumer that acknowledges.
-    pub(in crate::set) fn count_acknowledged_deliveries(
-        &mut self,
-        count: u64,
-        context: &mut QueueContext,
-    ) {
+    pub(super) fn count_acknowledged_deliveries(&mut self, count: u64, context: &mut QueueContext) {
         let count = self.recalls.count_new_deliveries(count);
         context.totals.delivered_manual += count;
         self.counters.delivered += count;
     }
 
-    pub(in crate::set) fn count_get(&mut self, no_ack: bool, context: &mut QueueContext) {
+    pub(super) fn count_get(&mut self, no_ack: bool, context: &mut QueueContext) {
         if no_ack {
             context.totals.got_auto += 1;
             self.counters.got_auto += 1;
@@ -340,7 +323,7 @@ impl Queue {
     }
 
     /// Updates the counters for a lease that has ended.
-    pub(in crate::set) fn end_lease(&mut self, piece: &Piece, context: &mut QueueContext) {
+    pub fn end_lease(&mut self, piece: &Piece, context: &mut QueueContext) {
         self.backlog.unlock_group(piece);
         self.unsettled.remove(piece, &mut context.totals);
     }

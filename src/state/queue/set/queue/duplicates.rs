@@ -9,8 +9,8 @@ use crate::set::tracking::{StreamTracking, is_stream_publisher};
 use leveret_base::{Millis, SourceSequence};
 
 impl Queue {
-    /// Returns a stream's stored offsets, publishers and groups.
-    pub fn tracking_mut(&mut self) -> &mut StreamTracking {
+    /// Returns a stream's stored offsets, publishers and groups, and creates that state if it is missing.
+    pub fn tracking_or_default(&mut self) -> &mut StreamTracking {
         self.tracking.get_or_insert_default()
     }
 
@@ -22,7 +22,7 @@ impl Queue {
         now: Millis,
     ) -> bool {
         let is_duplicate = if self.is_stream() && is_stream_publisher(sequence) {
-            self.tracking_mut().has_stored(sequence, now)
+            self.tracking_or_default().has_stored(sequence, now)
         } else {
             forwarded.contains(sequence, self.id)
         };
@@ -37,16 +37,17 @@ impl Queue {
         now: Millis,
     ) {
         if self.is_stream() && is_stream_publisher(sequence) {
-            self.tracking_mut().record_stored(sequence, now);
+            self.tracking_or_default().record_stored(sequence, now);
         } else {
             forwarded.insert(sequence, self.id, now);
         }
     }
 
-    /// Returns whether the queue's window contains the key of a publish, and otherwise adds it.
-    pub fn repeats_key(
+    /// Adds the key of a publish to the queue's window. If it is already there, counts and reports the duplicate, and returns true.
+    pub fn record_key(
         &mut self,
-        (source, run): (Source, Enqueue),
+        source: Source,
+        run: Enqueue,
         key: DeduplicationKey,
         rules: Rules,
         now: Millis,

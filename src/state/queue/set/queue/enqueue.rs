@@ -12,7 +12,7 @@ use leveret_base::Millis;
 
 impl Queue {
     /// Adds a run, without its first `skip` messages.
-    pub(in crate::set) fn enqueue(
+    pub fn enqueue(
         &mut self,
         source: Source,
         skip: u32,
@@ -60,7 +60,7 @@ impl Queue {
         refuse(self, Source { seq, ..source }, piece, context, effects);
     }
 
-    pub(in crate::set) fn refuses_when_full(&self) -> bool {
+    pub(super) fn refuses_when_full(&self) -> bool {
         !self.is_stream() && self.config.overflow != Overflow::DropHead
     }
 }

@@ -23,7 +23,7 @@ impl Queue {
     }
 
     /// Selects the active consumer, after a consumer was added or removed.
-    pub fn elect_active(&mut self, context: &QueueContext) {
+    pub(super) fn elect_active(&mut self, context: &QueueContext) {
         self.subscribers
             .elect(&self.config, |id| context.priority_of(id));
     }

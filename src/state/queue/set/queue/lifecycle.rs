@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use crate::set::command::QueueConfig;
 use crate::set::effect::{Effect, Effects};
-use crate::set::lease::Timer;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
 use leveret_base::Millis;
 
@@ -32,7 +31,7 @@ impl Queue {
     }
 
     /// Handles the `x-expires` timer. Returns whether the queue must be deleted, and otherwise arms the timer again if that is needed.
-    pub fn has_expired(
+    pub fn on_expiry_timer(
         &mut self,
         at: Millis,
         keeps_dead_letters: bool,
@@ -76,18 +75,5 @@ impl Queue {
         }
         self.waiting_nodes.notify(self.id, effects);
         count
-    }
-
-    pub fn timer_fired(&mut self, timer: QueueTimer) {
-        self.timers.fired(timer);
-    }
-
-    /// Returns the armed timers, except that of its pool.
-    pub fn deadlines(&self) -> impl Iterator<Item = (Millis, Timer)> {
-        let recall = self
-            .recalls
-            .awaited()
-            .map(|(_, until)| (until, Timer::Recall(self.id)));
-        self.timers.deadlines(self.id).chain(recall)
     }
 }

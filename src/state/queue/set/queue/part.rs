@@ -41,7 +41,7 @@ impl PartFlags {
 }
 
 impl Queue {
-    pub(in crate::set) fn change_part(
+    pub fn change_part(
         &mut self,
         epoch: u64,
         change: PartChange,
@@ -87,7 +87,7 @@ impl Queue {
         Reply::Part(self.part_status(context))
     }
 
-    pub(in crate::set) fn part_status(&self, context: &QueueContext) -> PartStatus {
+    pub fn part_status(&self, context: &QueueContext) -> PartStatus {
         let holders = self.holders.iter();
         let holders = holders.filter_map(|id| context.consumers.get(id));
         let (mut ahead, mut unwritten) = (0, 0);

@@ -148,7 +148,7 @@ impl Search<'_> {
 
 impl Queue {
     /// Finds the unleased messages among `wanted`, in queue order.
-    pub(in crate::set) fn find(
+    pub fn find(
         &self,
         wanted: BTreeSet<Position>,
         store: &mut PageContext,
@@ -203,12 +203,7 @@ impl Queue {
     }
 
     /// Removes a message from where it was found.
-    pub(in crate::set) fn remove_found(
-        &mut self,
-        piece: &Piece,
-        location: Location,
-        context: &mut QueueContext,
-    ) {
+    pub fn remove_found(&mut self, piece: &Piece, location: Location, context: &mut QueueContext) {
         let position = piece.run.first;
         match location {
             Location::Delayed(due) => {

@@ -88,7 +88,7 @@ impl Pool {
 }
 
 impl Queue {
-    pub(in crate::set) fn open_pool(
+    pub fn open_pool(
         &mut self,
         pipe: PipeId,
         id: ConsumerId,
@@ -114,7 +114,7 @@ impl Queue {
         self.dispatch(context, effects);
     }
 
-    pub(in crate::set) fn resize_pool(
+    pub fn resize_pool(
         &mut self,
         id: ConsumerId,
         size: u32,
@@ -129,7 +129,7 @@ impl Queue {
         self.dispatch(context, effects);
     }
 
-    pub(in crate::set) fn claim(
+    pub fn claim(
         &mut self,
         pipe: PipeId,
         (id, no): (ConsumerId, u64),
@@ -172,12 +172,12 @@ impl Queue {
     }
 
     /// The number of messages in its pool.
-    pub(in crate::set) fn pooled(&self) -> u64 {
+    pub fn pooled(&self) -> u64 {
         self.pool.as_ref().map_or(0, |pool| pool.count)
     }
 
     /// A sole consumer uses [read-ahead](crate::set::read_ahead) instead. The excluded settings depend on which messages are in the index.
-    pub(in crate::set) fn accepts_pool(&self, pipe: PipeId, context: &QueueContext) -> bool {
+    pub fn accepts_pool(&self, pipe: PipeId, context: &QueueContext) -> bool {
         let config = &self.config;
         let is_plain = !(self.is_stream() || config.groups || config.fair || config.single_active)
             && config.retain.is_none()
@@ -208,7 +208,7 @@ impl Queue {
     }
 
     /// Moves ready messages into the pool while it has room and no consumer has capacity.
-    pub(in crate::set) fn fill_pool(&mut self, context: &mut QueueContext, effects: &mut Effects) {
+    pub(super) fn fill_pool(&mut self, context: &mut QueueContext, effects: &mut Effects) {
         while let Some(pool) = self.pool.as_deref().filter(|pool| pool.recalled.is_none())
             && let room = u64::from(pool.size).saturating_sub(pool.count)
             && room > 0
@@ -243,11 +243,7 @@ impl Queue {
     }
 
     /// Ends the pool, because someone else wants messages or the queue changes. If it holds messages, its node is asked to close it.
-    pub(in crate::set) fn recall_pool(
-        &mut self,
-        context: &mut QueueContext,
-        effects: &mut Effects,
-    ) {
+    pub fn recall_pool(&mut self, context: &mut QueueContext, effects: &mut Effects) {
         match self.pool.as_deref_mut() {
             Some(pool) if pool.count == 0 => self.close_pool(false, context, effects),
             Some(pool) if pool.recalled.is_none() => {
@@ -261,7 +257,7 @@ impl Queue {
     }
 
     /// Removes the pool and returns its messages to the queue, as redelivered if they `may_be_sent`.
-    pub(in crate::set) fn close_pool(
+    pub fn close_pool(
         &mut self,
         may_be_sent: bool,
         context: &mut QueueContext,
@@ -289,7 +285,7 @@ impl Queue {
     }
 
     /// Gives a consumer the next `count` numbers of the pool's sequence, if a pool is open.
-    pub(in crate::set) fn number_from_pool(
+    pub(super) fn number_from_pool(
         &mut self,
         id: ConsumerId,
         count: u32,

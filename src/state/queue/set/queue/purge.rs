@@ -1,7 +1,6 @@
 //! Removes a queue's waiting messages for a [purge](crate::set::purge) or a deletion.
 
-use crate::set::queue::QueueTimer;
-use crate::set::queue::{Queue, QueueContext};
+use crate::set::queue::{Queue, QueueContext, QueueTimer};
 
 impl Queue {
     /// Removes all ready messages. Reads every cold page.
@@ -20,7 +19,7 @@ impl Queue {
     }
 
     /// Removes all delayed messages, including those that wait for a retry.
-    pub(in crate::set) fn purge_delayed(&mut self, context: &mut QueueContext) {
+    pub fn purge_delayed(&mut self, context: &mut QueueContext) {
         for (_, piece) in std::mem::take(&mut self.delayed).runs().iter() {
             if piece.acquired > 0 {
                 self.backlog.unlock_group(&piece);

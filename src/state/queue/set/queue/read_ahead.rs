@@ -1,25 +1,24 @@
 //! A queue's side of [leasing ahead](crate::set::read_ahead).
 
 use crate::set::effect::Effects;
-use crate::set::lease::Piece;
-use crate::set::lease::{Consumer, Timer};
+use crate::set::lease::{Consumer, Piece, Timer};
 use crate::set::queue::{Queue, QueueContext};
 use leveret_base::{ConsumerId, Millis, limits};
 
 impl Queue {
     /// Takes back a recalled run that no client has seen.
-    pub(in crate::set) fn put_back_unsent(&mut self, piece: Piece, context: &mut QueueContext) {
+    pub fn put_back_unsent(&mut self, piece: Piece, context: &mut QueueContext) {
         self.recalls.add_unsent(piece.run.count.into());
         self.put_back(piece, context);
     }
 
     /// Ends the wait for a recall, and returns the consumer that the queue waited for.
-    pub(in crate::set) fn end_contention(&mut self) -> Option<ConsumerId> {
+    pub fn end_contention(&mut self) -> Option<ConsumerId> {
         self.recalls.end_wait()
     }
 
     /// Starts the wait for messages leased ahead, if there are any. Called before a competitor takes messages.
-    pub(in crate::set) fn start_contention(&mut self, context: &mut QueueContext) {
+    pub fn start_contention(&mut self, context: &mut QueueContext) {
         let is_ahead = |id: &ConsumerId| {
             let consumer = context.consumers.get(id);
             consumer.is_some_and(|consumer| consumer.read_ahead > 0 && consumer.leased_ahead() > 0)
@@ -34,7 +33,7 @@ impl Queue {
     }
 
     /// Whether the queue is contended and the messages leased ahead are still out.
-    pub(in crate::set) fn awaits_recall(&self, context: &QueueContext) -> bool {
+    pub fn awaits_recall(&self, context: &QueueContext) -> bool {
         let consumer = self
             .recalls
             .awaited()
@@ -43,12 +42,12 @@ impl Queue {
     }
 
     /// The only consumer that currently gets messages, if there is exactly one.
-    pub(in crate::set) fn sole_consumer(&self) -> Option<ConsumerId> {
+    pub fn sole_consumer(&self) -> Option<ConsumerId> {
         self.subscribers.sole(&self.config)
     }
 
     /// Leases the remaining ready messages to the sole consumer, up to its read-ahead limit.
-    pub(in crate::set) fn dispatch_read_ahead(
+    pub(super) fn dispatch_read_ahead(
         &mut self,
         context: &mut QueueContext,
         effects: &mut Effects,

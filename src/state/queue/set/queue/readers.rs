@@ -65,22 +65,17 @@ impl HistoryReaders {
 }
 
 impl Queue {
-    pub(in crate::set) fn remove_reader(&mut self, id: ConsumerId) {
+    pub fn remove_reader(&mut self, id: ConsumerId) {
         self.readers.remove(id);
     }
 
     /// Lets a reader go on after it has received credit.
-    pub(in crate::set) fn resume_reader(&mut self, id: ConsumerId) {
+    pub fn resume_reader(&mut self, id: ConsumerId) {
         self.readers.runnable.insert(id);
     }
 
     /// Adds a reader that begins at `start`.
-    pub(in crate::set) fn add_reader(
-        &mut self,
-        id: ConsumerId,
-        start: StreamStart,
-        context: &mut QueueContext,
-    ) {
+    pub fn add_reader(&mut self, id: ConsumerId, start: StreamStart, context: &mut QueueContext) {
         let mut offsets = BTreeMap::new();
         for (at, level) in self.backlog.levels().iter().enumerate() {
             if let Some(history) = &level.history {
@@ -95,7 +90,7 @@ impl Queue {
     }
 
     /// Delivers retained messages to the readers that have credit.
-    pub(in crate::set) fn dispatch_to_readers(
+    pub(super) fn dispatch_to_readers(
         &mut self,
         context: &mut QueueContext,
         effects: &mut Effects,

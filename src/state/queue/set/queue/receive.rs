@@ -2,15 +2,14 @@
 
 use crate::set::command::ReceiveOptions;
 use crate::set::effect::{DeathReason, Effects, ReceivedRun};
-use crate::set::lease::Consumer;
-use crate::set::lease::Piece;
+use crate::set::lease::{Consumer, Piece};
 use crate::set::queue::waiting_nodes::WaitingNodes;
 use crate::set::queue::{Queue, QueueContext};
 use leveret_base::{ConsumerId, Millis, Position, limits};
 
 impl Queue {
     /// Leases the next messages to `holder`. Also returns whether there were more messages to drop first than one step allows.
-    pub(in crate::set) fn receive(
+    pub fn receive(
         &mut self,
         holder: ConsumerId,
         options: ReceiveOptions,
@@ -22,11 +21,11 @@ impl Queue {
         received
     }
 
-    pub(in crate::set) fn waiting_nodes_mut(&mut self) -> &mut WaitingNodes {
+    pub fn waiting_nodes_mut(&mut self) -> &mut WaitingNodes {
         &mut self.waiting_nodes
     }
 
-    pub(in crate::set) fn mark_returned(&mut self, piece: &Piece, first_no: u64) {
+    pub fn mark_returned(&mut self, piece: &Piece, first_no: u64) {
         self.tracked.mark_returned(piece, first_no);
     }
 
@@ -96,12 +95,7 @@ impl Queue {
     }
 
     /// Deletes a returned message, whether it is ready or delayed.
-    pub(in crate::set) fn delete_waiting(
-        &mut self,
-        position: Position,
-        due: Millis,
-        context: &mut QueueContext,
-    ) {
+    pub fn delete_waiting(&mut self, position: Position, due: Millis, context: &mut QueueContext) {
         let piece = match due {
             Millis(0) => self.backlog.remove_returned(position, context),
             due => self

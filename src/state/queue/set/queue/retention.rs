@@ -11,18 +11,13 @@ use crate::set::{Reply, Rewind};
 use leveret_base::Millis;
 
 impl Queue {
-    pub(in crate::set) fn rewind(
-        &mut self,
-        to: Rewind,
-        dry_run: bool,
-        context: &mut QueueContext,
-    ) -> Reply {
+    pub fn rewind(&mut self, to: Rewind, dry_run: bool, context: &mut QueueContext) -> Reply {
         let outstanding = self.outstanding(context);
         self.backlog.rewind(to, dry_run, outstanding, context)
     }
 
     /// Retains a run that becomes visible for the first time.
-    pub(in crate::set) fn retain_run(&mut self, piece: &mut Piece, context: &mut QueueContext) {
+    pub(super) fn retain_run(&mut self, piece: &mut Piece, context: &mut QueueContext) {
         let Some(retain) = self.config.retain.filter(|_| !self.is_stream()) else {
             return;
         };
@@ -38,10 +33,7 @@ impl Queue {
     }
 
     /// Returns the history offsets of the leased, delayed and returned messages, by priority level. O(those messages).
-    pub(in crate::set) fn outstanding(
-        &self,
-        context: &QueueContext,
-    ) -> BTreeMap<u8, BTreeMap<u64, (u32, u32)>> {
+    pub fn outstanding(&self, context: &QueueContext) -> BTreeMap<u8, BTreeMap<u64, (u32, u32)>> {
         let mut outstanding: BTreeMap<u8, BTreeMap<u64, (u32, u32)>> = BTreeMap::new();
         let mut add = |piece: &Piece| {
             if piece.history_offset > 0 {
@@ -68,11 +60,7 @@ impl Queue {
     }
 
     /// Drops up to `budget` retained runs that are older than `x-rewind`.
-    pub(in crate::set) fn expire_history(
-        &mut self,
-        budget: &mut usize,
-        context: &mut QueueContext,
-    ) {
+    pub fn expire_history(&mut self, budget: &mut usize, context: &mut QueueContext) {
         if let Some(retain) = self.config.retain {
             self.backlog.expire_history(retain, budget, context);
             self.arm_retention_timer(*budget == 0, context);
@@ -80,11 +68,7 @@ impl Queue {
     }
 
     /// Arms the timer for the expiry of the oldest retained message.
-    pub(in crate::set) fn arm_retention_timer(
-        &mut self,
-        unfinished: bool,
-        context: &mut QueueContext,
-    ) {
+    pub(super) fn arm_retention_timer(&mut self, unfinished: bool, context: &mut QueueContext) {
         let Some((retain, oldest)) = self.config.retain.zip(self.backlog.retained_since()) else {
             return;
         };
@@ -101,7 +85,7 @@ impl Queue {
     }
 
     /// Stops retaining messages.
-    pub(in crate::set) fn discard_history(&mut self, context: &mut QueueContext) {
+    pub fn discard_history(&mut self, context: &mut QueueContext) {
         self.backlog.discard_history(context);
         self.timers
             .disarm(&mut context.timers, self.id, QueueTimer::Retention);
@@ -110,7 +94,7 @@ impl Queue {
 
 impl QueueContext {
     /// Releases a retained run.
-    pub(in crate::set) fn release_retained(&mut self, run: &Run) {
+    pub fn release_retained(&mut self, run: &Run) {
         let count = u64::from(run.count);
         self.live.remove(run.first, count);
         self.retained -= count;
@@ -118,7 +102,7 @@ impl QueueContext {
     }
 
     /// Schedules retained runs that are no longer needed for release in later steps.
-    pub(in crate::set) fn add_garbage(&mut self, retained: StreamIndex) {
+    pub fn add_garbage(&mut self, retained: StreamIndex) {
         if retained.since().is_some() {
             self.garbage.push(retained);
             let at = self.now.plus(Millis(1));
@@ -132,7 +116,7 @@ impl QueueContext {
     }
 
     /// Releases up to `budget` runs of garbage.
-    pub(in crate::set) fn collect_garbage(&mut self, budget: &mut usize) {
+    pub fn collect_garbage(&mut self, budget: &mut usize) {
         self.garbage_armed = None;
         while let Some(mut retained) = self.garbage.pop() {
             while *budget > 0

@@ -1,20 +1,38 @@
-//! A queue's encoding, and the sections of a [snapshot](crate::set::snapshot) that later feature levels have added to it.
+//! A queue's encoding. Its first feature level's state is one value, and each later feature adds a [`QueueSection`] to the
+//! [snapshot](crate::set::snapshot).
 
 use std::sync::Arc;
 
 use crate::set::backlog::Backlog;
+use crate::set::command::QueueConfig;
 use crate::set::deduplication::DeduplicationWindow;
-use crate::set::deduplication::ForwardedMessages;
 use crate::set::lease::Piece;
-use crate::set::machine::SetMachine;
 use crate::set::pause::PauseState;
-use crate::set::queue::Queue;
-use crate::set::queue::QueueTimer;
 use crate::set::queue::part::PartFlags;
-use crate::set::stored::{In, Out, PutLen, Stored};
+use crate::set::queue::{Queue, QueueContext, QueueTimer};
+use crate::set::stored::{In, Out, Stored};
 use leveret_base::Millis;
 use leveret_base::coding::Truncated;
-use leveret_base::{ConsumerId, Position, QueueId};
+
+/// State that a snapshot stores only for the queues that have it.
+#[derive(Clone, Copy)]
+pub(in crate::set) enum QueueSection {
+    RetentionAndDeduplication,
+    Readers,
+    Received,
+    Groups,
+    /// The first publishes of deduplicated messages.
+    Originals,
+    /// The number of recalled messages.
+    Unsent,
+    /// The partition's flags, and the recall that the queue waits for.
+    Partition,
+    DeduplicationGaps,
+    Pause,
+    FairQueuing,
+    Pool,
+    StreamTracking,
+}
 
 /// The other fields are stored in later sections.
 impl Stored for Queue {
@@ -49,283 +67,146 @@ impl Stored for Queue {
     }
 }
 
-/// The queue state added at feature level 2.
 impl Queue {
-    pub(in crate::set) fn has_second_level_state(&self) -> bool {
-        let config = &self.config;
-        config.retain.is_some()
-            || config.deduplication.is_some()
-            || self.backlog.has_discarded_history()
-    }
-
-    pub(in crate::set) fn put_second(&self, out: &mut Out) {
-        self.id.put(out);
-        self.config.retain.put(out);
-        self.config.deduplication.put(out);
-        let put_other = |out: &mut Out| {
-            self.timers.due(QueueTimer::Retention).put(out);
-            self.deduplication
-                .as_deref()
-                .unwrap_or(&DeduplicationWindow::default())
-                .put(out);
-        };
-        self.backlog.put_histories_around(put_other, out);
-    }
-
-    pub(in crate::set) fn get_second(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
-        Arc::make_mut(&mut self.config).retain = Stored::get(from)?;
-        Arc::make_mut(&mut self.config).deduplication = Stored::get(from)?;
-        let (retention, deduplication) = self.backlog.get_histories_around(from)?;
-        self.timers.restore_retention(retention);
-        self.deduplication = Some(deduplication);
-        Ok(())
-    }
-}
-
-impl SetMachine {
-    pub(in crate::set) fn share_configs(&mut self) {
-        let mut before: Option<&Arc<_>> = None;
-        for queue in self.queues.values_mut() {
-            match before {
-                Some(before) if *before == queue.config => queue.config = Arc::clone(before),
-                _ => before = Some(&queue.config),
+    pub fn has_section(&self, section: QueueSection) -> bool {
+        let (config, window) = (&self.config, self.deduplication());
+        match section {
+            QueueSection::RetentionAndDeduplication => {
+                config.retain.is_some()
+                    || config.deduplication.is_some()
+                    || self.backlog.has_discarded_history()
             }
+            QueueSection::Readers => self.readers.ids().next().is_some(),
+            QueueSection::Received => {
+                config.receive_limit.is_some()
+                    || self.backlog.tombstone_count() > 0
+                    || !(self.waiting_nodes.is_empty() && self.tracked.is_empty())
+            }
+            QueueSection::Groups => self.backlog.last_grouped().is_some(),
+            QueueSection::Originals => window.is_some_and(|window| !window.originals().is_empty()),
+            QueueSection::Unsent => self.recalls.unsent() > 0,
+            QueueSection::Partition => {
+                self.part != PartFlags::default() || self.recalls.awaited().is_some()
+            }
+            QueueSection::DeduplicationGaps => {
+                window.is_some_and(|window| !window.gaps().is_empty())
+            }
+            QueueSection::Pause => config.pause != PauseState::INITIAL,
+            QueueSection::FairQueuing => config.fair || self.backlog.has_lanes(),
+            QueueSection::Pool => self.pool.is_some(),
+            QueueSection::StreamTracking => self.tracking.is_some(),
         }
     }
 
-    pub(in crate::set) fn put_readers(&self, out: &mut Out) {
-        let consumers = self.context.consumers.iter();
-        let marked = consumers.filter(|(_, one)| one.read_only || one.keep_leases);
-        let marked: Vec<_> = marked
-            .map(|(id, one)| (*id, one.read_only, one.keep_leases))
-            .collect();
-        marked.put(out);
-        let read = self.queues.values();
-        let read: Vec<_> = read.filter(|one| one.readers.ids().len() > 0).collect();
-        read.len().put_len(out);
-        for queue in read {
-            queue.id.put(out);
-            queue.readers.put(out);
+    /// Encodes a section that the queue has.
+    pub fn put_section(&self, section: QueueSection, out: &mut Out) {
+        let no_window = DeduplicationWindow::default();
+        let window = self.deduplication().unwrap_or(&no_window);
+        match section {
+            QueueSection::RetentionAndDeduplication => {
+                self.config.retain.put(out);
+                self.config.deduplication.put(out);
+                let put_other = |out: &mut Out| {
+                    self.timers.due(QueueTimer::Retention).put(out);
+                    window.put(out);
+                };
+                self.backlog.put_histories_around(put_other, out);
+            }
+            QueueSection::Readers => self.readers.put(out),
+            QueueSection::Received => {
+                self.config.receive_limit.put(out);
+                self.waiting_nodes.put(out);
+                self.tracked.put(out);
+                self.backlog.put_tombstones(out);
+            }
+            QueueSection::Groups => self.backlog.last_grouped().unwrap_or_default().put(out),
+            QueueSection::Originals => window.originals().put(out),
+            QueueSection::Unsent => self.recalls.unsent().put(out),
+            QueueSection::Partition => (self.part, self.recalls.awaited()).put(out),
+            QueueSection::DeduplicationGaps => window.gaps().put(out),
+            QueueSection::Pause => self.config.pause.put(out),
+            QueueSection::FairQueuing => {
+                self.config.fair.put(out);
+                self.backlog.put_lanes(out);
+            }
+            QueueSection::Pool => self.pool.put(out),
+            QueueSection::StreamTracking => self.tracking.put(out),
         }
     }
 
-    pub(in crate::set) fn get_readers(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
-        let marked: Vec<(ConsumerId, bool, bool)> = Stored::get(from)?;
-        for (id, read_only, keep_leases) in marked {
-            let consumer = self.context.consumers.get_mut(&id).ok_or(Truncated)?;
-            (consumer.read_only, consumer.keep_leases) = (read_only, keep_leases);
-        }
-        for _ in 0..from.varint()? {
-            let queue = self.queues.get_mut(&QueueId::get(from)?);
-            queue.ok_or(Truncated)?.readers = Stored::get(from)?;
-        }
-        Ok(())
-    }
-
-    pub(in crate::set) fn put_received(&self, out: &mut Out) {
-        let more = |queue: &&Queue| {
-            queue.config.receive_limit.is_some()
-                || queue.backlog.tombstone_count() > 0
-                || !(queue.waiting_nodes.is_empty() && queue.tracked.is_empty())
-        };
-        let queues: Vec<_> = self.queues.values().map(Box::as_ref).filter(more).collect();
-        queues.len().put_len(out);
-        for queue in queues {
-            queue.id.put(out);
-            queue.config.receive_limit.put(out);
-            queue.waiting_nodes.put(out);
-            queue.tracked.put(out);
-            queue.backlog.put_tombstones(out);
-        }
-    }
-
-    pub(in crate::set) fn get_received(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
-        for _ in 0..from.varint()? {
-            let queue = self.queues.get_mut(&QueueId::get(from)?);
-            let queue = queue.ok_or(Truncated)?;
-            Arc::make_mut(&mut queue.config).receive_limit = Stored::get(from)?;
-            queue.waiting_nodes = Stored::get(from)?;
-            queue.tracked = Stored::get(from)?;
-            queue.backlog.get_tombstones(from)?;
-        }
-        Ok(())
-    }
-
-    pub(in crate::set) fn put_grouped(&self, out: &mut Out) {
-        let last = |queue: &Queue| Some((queue.id, queue.backlog.last_grouped()?));
-        let grouped: Vec<_> = self
-            .queues
-            .values()
-            .map(Box::as_ref)
-            .filter_map(last)
-            .collect();
-        grouped.put(out);
-        let windows = self
-            .queues
-            .values()
-            .filter_map(|queue| Some((queue.id, queue.deduplication.as_ref()?.originals())));
-        let windows: Vec<_> = windows
-            .filter(|(_, originals)| !originals.is_empty())
-            .collect();
-        windows.len().put_len(out);
-        for (queue, originals) in windows {
-            queue.put(out);
-            originals.put(out);
-        }
-    }
-
-    pub(in crate::set) fn get_grouped(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
-        let grouped: Vec<(QueueId, Position)> = Stored::get(from)?;
-        for (id, last) in grouped {
-            let queue = self.queues.get_mut(&id).ok_or(Truncated)?;
-            Arc::make_mut(&mut queue.config).groups = true;
-            let holders = queue.holders.iter();
-            let holders = holders.filter_map(|id| self.context.consumers.get(id));
-            let leases = holders
-                .filter(|one| !one.read_only)
-                .flat_map(|one| one.leases.all());
-            let leases = leases.filter(|(_, lease)| lease.queue == id);
-            let leased = leases.map(|(_, lease)| &lease.piece);
-            let locked: Vec<Piece> = leased.chain(queue.retries()).copied().collect();
-            queue.backlog.rebuild_groups(last, &locked);
-        }
-        for _ in 0..from.varint()? {
-            let queue = self.queues.get_mut(&QueueId::get(from)?);
-            queue
-                .ok_or(Truncated)?
+    pub fn get_section(
+        &mut self,
+        section: QueueSection,
+        context: &QueueContext,
+        from: In<'_, '_>,
+    ) -> Result<(), Truncated> {
+        match section {
+            QueueSection::RetentionAndDeduplication => {
+                self.config_mut().retain = Stored::get(from)?;
+                self.config_mut().deduplication = Stored::get(from)?;
+                let (retention, deduplication) = self.backlog.get_histories_around(from)?;
+                self.timers.restore_retention(retention);
+                self.deduplication = Some(deduplication);
+            }
+            QueueSection::Readers => self.readers = Stored::get(from)?,
+            QueueSection::Received => {
+                self.config_mut().receive_limit = Stored::get(from)?;
+                self.waiting_nodes = Stored::get(from)?;
+                self.tracked = Stored::get(from)?;
+                self.backlog.get_tombstones(from)?;
+            }
+            QueueSection::Groups => {
+                self.config_mut().groups = true;
+                let locking = self.locking_runs(context);
+                self.backlog.rebuild_groups(Stored::get(from)?, &locking);
+            }
+            QueueSection::Originals => self
                 .deduplication
                 .get_or_insert_default()
-                .get_originals(from)?;
-        }
-        Ok(())
-    }
-
-    pub(in crate::set) fn put_read_ahead(&self, out: &mut Out) {
-        let consumers = self.context.consumers.iter();
-        let read_ahead_consumers = consumers.filter(|(_, one)| one.read_ahead > 0);
-        let read_ahead_consumers: Vec<_> = read_ahead_consumers
-            .map(|(id, one)| (*id, one.read_ahead))
-            .collect();
-        read_ahead_consumers.put(out);
-        let queues = self
-            .queues
-            .values()
-            .filter(|queue| queue.recalls.unsent() > 0);
-        let unsent: Vec<_> = queues
-            .map(|queue| (queue.id, queue.recalls.unsent()))
-            .collect();
-        unsent.put(out);
-    }
-
-    pub(in crate::set) fn get_read_ahead(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
-        let read_ahead_consumers: Vec<(ConsumerId, u32)> = Stored::get(from)?;
-        for (id, ahead) in read_ahead_consumers {
-            let consumer = self.context.consumers.get_mut(&id).ok_or(Truncated)?;
-            consumer.read_ahead = ahead;
-        }
-        let unsent: Vec<(QueueId, u64)> = Stored::get(from)?;
-        for (id, count) in unsent {
-            self.queues
-                .get_mut(&id)
-                .ok_or(Truncated)?
-                .recalls
-                .add_unsent(count);
-        }
-        Ok(())
-    }
-
-    pub(in crate::set) fn put_sixth(&self, out: &mut Out) {
-        self.epochs.put(out);
-        let flagged = self
-            .queues
-            .values()
-            .map(|queue| (queue.id, queue.part, queue.recalls.awaited()));
-        let flagged = flagged
-            .filter(|(_, part, contended)| *part != PartFlags::default() || contended.is_some());
-        flagged.collect::<Vec<_>>().put(out);
-        let gaps = self
-            .queues
-            .values()
-            .filter_map(|queue| Some((queue.id, queue.deduplication.as_ref()?.gaps())));
-        let gaps: Vec<_> = gaps.filter(|(_, gaps)| !gaps.is_empty()).collect();
-        gaps.len().put_len(out);
-        for (queue, gaps) in gaps {
-            queue.put(out);
-            gaps.put(out);
-        }
-        let pauses = self
-            .queues
-            .values()
-            .map(|queue| (queue.id, queue.config.pause));
-        let pauses = pauses.filter(|(_, pause)| *pause != PauseState::INITIAL);
-        pauses.collect::<Vec<_>>().put(out);
-        let consumers = self.context.consumers.iter();
-        let purged = consumers.map(|(id, consumer)| (*id, consumer.purged_unsent));
-        let purged = purged.filter(|(_, count)| *count > 0);
-        purged.collect::<Vec<_>>().put(out);
-        let fair = self.queues.values();
-        let fair: Vec<_> = fair
-            .filter(|queue| queue.config.fair || queue.backlog.has_lanes())
-            .collect();
-        fair.len().put_len(out);
-        for queue in fair {
-            queue.id.put(out);
-            queue.config.fair.put(out);
-            queue.backlog.put_lanes(out);
-        }
-        let pools = self.queues.values().filter(|queue| queue.pool.is_some());
-        let pools: Vec<_> = pools.map(|queue| (queue.id, queue.pool.clone())).collect();
-        pools.put(out);
-        self.forwarded.to_stored().put(out);
-        let tracked: Vec<_> = self
-            .queues
-            .values()
-            .filter(|queue| queue.tracking.is_some())
-            .collect();
-        tracked.len().put_len(out);
-        for queue in tracked {
-            queue.id.put(out);
-            queue.tracking.put(out);
-        }
-        self.context.annotations.put(out);
-    }
-
-    pub(in crate::set) fn get_sixth(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
-        self.epochs = Stored::get(from)?;
-        for _ in 0..from.varint()? {
-            let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
-            queue.part = Stored::get(from)?;
-            if let Some((consumer, until)) = Stored::get(from)? {
-                queue.recalls.wait_for(consumer, until);
+                .get_originals(from)?,
+            QueueSection::Unsent => self.recalls.add_unsent(Stored::get(from)?),
+            QueueSection::Partition => {
+                self.part = Stored::get(from)?;
+                if let Some((consumer, until)) = Stored::get(from)? {
+                    self.recalls.wait_for(consumer, until);
+                }
             }
+            QueueSection::DeduplicationGaps => {
+                self.deduplication.get_or_insert_default().get_gaps(from)?
+            }
+            QueueSection::Pause => self.config_mut().pause = Stored::get(from)?,
+            QueueSection::FairQueuing => {
+                self.config_mut().fair = Stored::get(from)?;
+                self.backlog.get_lanes(from)?;
+            }
+            QueueSection::Pool => self.pool = Stored::get(from)?,
+            QueueSection::StreamTracking => self.tracking = Stored::get(from)?,
         }
-        for _ in 0..from.varint()? {
-            let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
-            queue.deduplication.get_or_insert_default().get_gaps(from)?;
-        }
-        for _ in 0..from.varint()? {
-            let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
-            Arc::make_mut(&mut queue.config).pause = Stored::get(from)?;
-        }
-        for _ in 0..from.varint()? {
-            let consumer = self.context.consumers.get_mut(&ConsumerId::get(from)?);
-            consumer.ok_or(Truncated)?.purged_unsent = Stored::get(from)?;
-        }
-        for _ in 0..from.varint()? {
-            let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
-            Arc::make_mut(&mut queue.config).fair = Stored::get(from)?;
-            queue.backlog.get_lanes(from)?;
-        }
-        for _ in 0..from.varint()? {
-            let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
-            queue.pool = Stored::get(from)?;
-        }
-        self.forwarded = ForwardedMessages::from_stored(Stored::get(from)?);
-        for _ in 0..from.varint()? {
-            let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
-            queue.tracking = Stored::get(from)?;
-        }
-        self.context.annotations = Stored::get(from)?;
         Ok(())
+    }
+
+    fn config_mut(&mut self) -> &mut QueueConfig {
+        Arc::make_mut(&mut self.config)
+    }
+
+    /// Returns the runs that lock their groups: the leased ones, and those that wait for a retry.
+    fn locking_runs(&self, context: &QueueContext) -> Vec<Piece> {
+        let holders = self
+            .holders
+            .iter()
+            .filter_map(|id| context.consumers.get(id));
+        let leases = holders
+            .filter(|one| !one.read_only)
+            .flat_map(|one| one.leases.all());
+        let leases = leases.filter(|(_, lease)| lease.queue == self.id);
+        let leased = leases.map(|(_, lease)| &lease.piece);
+        leased.chain(self.retries()).copied().collect()
+    }
+
+    /// Saves memory by sharing the other queue's configuration, if that is equal.
+    pub fn share_config_of(&mut self, other: &Self) {
+        if self.config == other.config {
+            self.config = Arc::clone(&other.config);
+        }
     }
 }

@@ -10,8 +10,7 @@ use crate::set::command::StreamRules;
 use crate::set::effect::Effects;
 use crate::set::lease::Piece;
 use crate::set::pages::{NEVER, Run};
-use crate::set::queue::QueueTimer;
-use crate::set::queue::{Queue, QueueContext};
+use crate::set::queue::{Queue, QueueContext, QueueTimer};
 use crate::set::stream::StreamIndex;
 use leveret_base::{ConsumerId, Millis, limits};
 
@@ -22,7 +21,7 @@ pub(in crate::set) fn retention_slack(age: Millis) -> Millis {
 
 impl Queue {
     /// Checks the configuration, because the index is temporarily taken out of the queue by methods in this file.
-    pub(in crate::set) fn is_stream(&self) -> bool {
+    pub fn is_stream(&self) -> bool {
         self.config.stream.is_some()
     }
 
@@ -31,7 +30,7 @@ impl Queue {
     }
 
     /// Appends a run, and puts the waiting consumers back into the rotation.
-    pub(in crate::set) fn append(&mut self, run: Run, context: &mut QueueContext) {
+    pub(super) fn append(&mut self, run: Run, context: &mut QueueContext) {
         let Some(stream) = &mut self.stream else {
             return;
         };
@@ -47,11 +46,7 @@ impl Queue {
     }
 
     /// Delivers to the consumers in the rotation, enforces the size limit and arms the age timer.
-    pub(in crate::set) fn dispatch_stream(
-        &mut self,
-        context: &mut QueueContext,
-        effects: &mut Effects,
-    ) {
+    pub(super) fn dispatch_stream(&mut self, context: &mut QueueContext, effects: &mut Effects) {
         let Some(mut stream) = self.stream.take() else {
             return;
         };
@@ -132,12 +127,7 @@ impl Queue {
     }
 
     /// Drops the messages older than `x-max-age`, once the oldest exceeds it by more than the slack.
-    pub(in crate::set) fn drop_aged(
-        &mut self,
-        at: Millis,
-        budget: &mut usize,
-        context: &mut QueueContext,
-    ) {
+    pub fn drop_aged(&mut self, at: Millis, budget: &mut usize, context: &mut QueueContext) {
         let Some(age) = self.rules().max_age else {
             return;
         };
