@@ -11,7 +11,8 @@ use leveret_base::{BrokerError, ErrorCode, Millis, NodeId, PipeId, SessionId};
 type EndedQueues = Vec<(String, String)>;
 
 impl MqttState {
-    /// Restarts the expiry and the will delay of each session without an owner, because no client could connect during an outage. O(sessions).
+    /// Restarts the expiry and the will delay of each session without an owner, because no client could connect during an outage.
+    /// O(sessions).
     pub(crate) fn resume(&mut self, now: Millis) {
         for (_, key) in std::mem::take(&mut self.deadlines) {
             if let Some(mut record) = self.sessions.remove(&key) {

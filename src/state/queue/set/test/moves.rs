@@ -24,12 +24,6 @@ pub(super) fn reply(effects: &[Effect]) -> Reply {
     replies.expect("a reply")
 }
 
-fn is_refused(effects: &[Effect]) -> bool {
-    effects
-        .iter()
-        .any(|one| matches!(one, Effect::Refused(_, Refusal::Misrouted)))
-}
-
 pub(super) fn change(set: &mut TestSet, epoch: u64, change: PartChange) -> Vec<Effect> {
     set.run(Command::ChangePart {
         queue: Q,
@@ -46,6 +40,13 @@ pub(super) fn get(set: &mut TestSet) -> Reply {
         channel: 1,
         no_ack: true,
     }))
+}
+
+fn refusal(effects: &[Effect]) -> Option<Refusal> {
+    effects.iter().find_map(|effect| match effect {
+        Effect::Refused(_, why) => Some(*why),
+        _ => None,
+    })
 }
 
 fn publish_with_id(set: &mut TestSet, name: u128) -> Vec<Effect> {
@@ -89,11 +90,14 @@ fn the_retry_of_a_refused_publish_is_stored_from_level_six_on() {
             ..deduplicating()
         };
         let mut set = at_level(level, config);
-        assert!(!is_refused(&publish_with_id(&mut set, 1)));
-        assert!(is_refused(&publish_with_id(&mut set, 2)));
-        assert!(!is_refused(&publish_with_id(&mut set, 1)), "a duplicate");
+        assert_eq!(refusal(&publish_with_id(&mut set, 1)), None);
+        assert_eq!(
+            refusal(&publish_with_id(&mut set, 2)),
+            Some(Refusal::ByQueue)
+        );
+        assert_eq!(refusal(&publish_with_id(&mut set, 1)), None, "a duplicate");
         get(&mut set);
-        assert!(!is_refused(&publish_with_id(&mut set, 2)));
+        assert_eq!(refusal(&publish_with_id(&mut set, 2)), None);
         assert_eq!(ready(&set), stored, "level {level}");
     }
 }
@@ -136,9 +140,13 @@ fn a_sealed_part_refuses_publishes_and_only_then_can_be_retired() {
     let retire = Command::Retire { queue: Q };
     assert_eq!(reply(&set.run(retire.clone())), Reply::NotEmpty);
     change(&mut set, 5, PartChange::Seal);
-    assert!(is_refused(&set.publish(1)));
+    assert_eq!(refusal(&set.publish(1)), Some(Refusal::Misrouted));
     assert_eq!(reply(&change(&mut set, 4, PartChange::Open)), Reply::Late);
-    assert!(is_refused(&set.publish(1)), "a stale change does nothing");
+    assert_eq!(
+        refusal(&set.publish(1)),
+        Some(Refusal::Misrouted),
+        "a stale change does nothing"
+    );
     assert_eq!(reply(&set.run(retire)), Reply::Count(0));
 }
 
