@@ -188,7 +188,7 @@ impl EventRing {
         if buffer.events.len() > EVENTS_MAX
             && let Some((dropped, ..)) = buffer.events.pop_front()
         {
-            buffer.dropped_through = dropped;
+            buffer.dropped_through = buffer.dropped_through.max(dropped);
         }
     }
 
