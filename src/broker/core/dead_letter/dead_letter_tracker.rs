@@ -74,6 +74,10 @@ impl DeadLetterTracker {
         (progress.more && active <= max / 2).then(|| (progress.last, max - active))
     }
 
+    pub fn is_in_progress(&self, set: SetId, queue: QueueId) -> bool {
+        self.queues.contains_key(&(set, queue))
+    }
+
     /// Marks the fetched dead letters as in flight. `requested` is the number that the fetch could have returned.
     pub fn start(&mut self, set: SetId, queue: QueueId, ids: &[u64], requested: usize) {
         let Some(progress) = self.queues.get_mut(&(set, queue)) else {

@@ -118,7 +118,7 @@ struct Worker {
     /// How many of them were sent to each set.
     sent_per_set: BTreeMap<SetId, usize>,
     retained: DeadLetterTracker,
-    /// To be sent in this order, as soon as `proof` covers them.
+    /// To be sent now, if `proof` admits them.
     ready: VecDeque<(SetId, DeadLetter)>,
     /// Dead letters that wait for room in this target set.
     held: BTreeMap<SetId, VecDeque<(SetId, DeadLetter)>>,
@@ -140,17 +140,23 @@ impl Worker {
     async fn run(mut self, mut effects: mpsc::Receiver<SetEffect>) {
         loop {
             while let Some((set, letter)) = self.next_ready() {
-                self.send(set, letter, LetterRoute::default()).await;
+                let is_up_to_date = || self.node.cluster.topology_group().is_up_to_date();
+                if self
+                    .proof
+                    .admit((set, letter.queue, letter.id), is_up_to_date)
+                {
+                    self.send(set, letter, LetterRoute::default()).await;
+                }
             }
             if let Some(((set, letter), route)) = self.unfinished.pop() {
                 self.send(set, letter, route).await;
             }
-            let needs_proof = self.needs_proof();
-            let has_work = !self.unfinished.is_empty() || !(self.ready.is_empty() || needs_proof);
+            let has_work = !(self.unfinished.is_empty() && self.ready.is_empty());
             let cluster = &self.node.cluster;
             let applied = |set| cluster.set(set).map_or(0, |set| set.outbox().applied_seq());
             self.retained.sweep(applied);
             let due = self.retained.next_retry();
+            let in_progress = |set, queue| self.retained.is_in_progress(set, queue);
             tokio::select! {
                 effect = effects.recv() => match effect {
                     Some(SetEffect::DeadLetter(set, letter)) => self.add_letter(set, &letter),
@@ -160,7 +166,7 @@ impl Worker {
                 () = self.context.mailbox.ready() => self.handle_events(),
                 () = tokio::task::yield_now(), if has_work => {}
                 () = until(due) => self.retry_due(),
-                () = self.proof.renew(&self.node, &self.ready), if needs_proof => {}
+                waited = self.proof.renew(&self.node, in_progress), if self.proof.has_waiting() => self.resume_first(waited),
                 () = self.node.cluster.topology().changed_since(self.version), if !self.paused.is_empty() => {}
             }
             if effects.is_empty() && self.node.cluster.effects().take_missed() {
@@ -178,16 +184,7 @@ impl Worker {
             std::mem::swap(&mut self.paused, &mut self.ready);
             self.proof.reset();
         }
-        if self.needs_proof() {
-            return None;
-        }
         self.ready.pop_front()
-    }
-
-    /// Returns whether the next dead letter must wait for a synchronisation of the topology.
-    fn needs_proof(&self) -> bool {
-        let next = self.ready.front();
-        next.is_some_and(|(set, letter)| !self.proof.covers(&self.node, *set, letter))
     }
 
     /// Reads the pending dead letters from the state machines, after some effects did not fit in the channel.
@@ -399,29 +396,36 @@ impl Worker {
         self.begin_next(key.0, key.1);
     }
 
-    /// Retries the dead letters that are due and still exist. If another node leads their set now, they are checked again later.
     fn retry_due(&mut self) {
         for key in self.retained.take_due(Instant::now()) {
-            let (set, queue, id) = key;
-            let found = self.node.cluster.set(set).and_then(|handle| {
-                handle.with(|replica| {
-                    let next = replica.machine().dead_letters_after(queue, id - 1, 1);
-                    let letter = next.first().copied().filter(|letter| letter.id == id);
-                    (letter, replica.is_leader())
-                })
-            });
-            match found {
-                Some((Some(letter), true)) => {
-                    self.proof.expire();
-                    self.ready.push_back((set, letter));
-                }
-                Some((Some(_), false)) => {
-                    self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
-                }
-                Some((None, _)) | None => {
-                    self.retained.finish(key, 0);
-                    self.begin_next(set, queue);
-                }
+            self.proof.expire(key.0, key.1);
+            self.resume(key);
+        }
+    }
+
+    /// Resumes dead letters before the ready ones, which are newer.
+    fn resume_first(&mut self, keys: Vec<DeadLetterKey>) {
+        let newer = std::mem::take(&mut self.ready);
+        keys.into_iter().for_each(|key| self.resume(key));
+        self.ready.extend(newer);
+    }
+
+    /// Makes a dead letter ready again after a wait, if it still exists. If another node leads its set now, it is checked again later.
+    fn resume(&mut self, key: DeadLetterKey) {
+        let (set, queue, id) = key;
+        let found = self.node.cluster.set(set).and_then(|handle| {
+            handle.with(|replica| {
+                let next = replica.machine().dead_letters_after(queue, id - 1, 1);
+                let letter = next.first().copied().filter(|letter| letter.id == id);
+                (letter, replica.is_leader())
+            })
+        });
+        match found {
+            Some((Some(letter), true)) => self.ready.push_back((set, letter)),
+            Some((Some(_), false)) => self.retained.retry_at(key, Instant::now() + RETRY_AFTER),
+            Some((None, _)) | None => {
+                self.retained.finish(key, 0);
+                self.begin_next(set, queue);
             }
         }
     }
