@@ -186,7 +186,11 @@ fn check_empty(world: &World, at: usize, cluster: &Cluster) -> Result<(), String
             .members()
             .sets()
             .filter(|set| set.members.contains(&own));
-        let drains = topology.queue_table().draining().next().map(|queue| queue.name.clone());
+        let drains = topology
+            .queue_table()
+            .draining()
+            .next()
+            .map(|queue| queue.name.clone());
         (sets.map(|set| set.id).collect::<Vec<_>>(), drains)
     });
     for (set, handle) in cluster.sets().filter(|(set, _)| members.contains(set)) {

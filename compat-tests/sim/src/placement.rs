@@ -121,7 +121,10 @@ pub fn settled(world: &World) -> Result<(), String> {
     let controller = controller(world).ok_or("the topology has no leader")?;
     let (sets, unavailable) = controller.topology().read(|topology| {
         let sets: Vec<SetRecord> = topology.members().sets().cloned().collect();
-        (sets, topology.scheduling().unavailable_sets().first().copied())
+        (
+            sets,
+            topology.scheduling().unavailable_sets().first().copied(),
+        )
     });
     if let Some(set) = unavailable {
         return Err(format!("set {set} is still marked as unavailable"));

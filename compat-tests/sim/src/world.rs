@@ -404,7 +404,10 @@ impl World {
             cluster.topology().read(|topology| {
                 let record = topology.queue("/", &self.plan.queues[queue].name);
                 record.is_some_and(|record| {
-                    record.parts.len() > 1 && record.sets().any(|set| topology.scheduling().is_unavailable(set))
+                    record.parts.len() > 1
+                        && record
+                            .sets()
+                            .any(|set| topology.scheduling().is_unavailable(set))
                 })
             })
         });
@@ -422,7 +425,9 @@ impl World {
         let queue = &self.plan.queues[queue];
         self.cluster(at)?.topology().read(|topology| {
             let record = topology.queue("/", &queue.name)?;
-            let lost = record.sets().filter(|set| topology.scheduling().is_unavailable(*set));
+            let lost = record
+                .sets()
+                .filter(|set| topology.scheduling().is_unavailable(*set));
             let failed_over_once = record.parts.len() == 2 && lost.count() == 1;
             Some(record.is_moving() && !(queue.stays_available() && failed_over_once))
         })
