@@ -3,7 +3,7 @@
 //! A copy that lags may lack the source queue, its policy or a binding, or may name a target that has been moved or declared again. One
 //! synchronisation with the topology's leader covers all dead letters that their queues had when it began, so a flood of them costs few.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,15 +26,15 @@ type NewestLetters = HashMap<(SetId, QueueId), u64>;
 #[derive(Default)]
 pub(crate) struct TopologyProof {
     covered: NewestLetters,
-    /// The IDs of each partition's waiting dead letters, in order.
-    waiting: BTreeMap<(SetId, QueueId), Vec<u64>>,
+    /// The IDs of each partition's waiting dead letters. Older ones may be added later, after they have waited for their target.
+    waiting: BTreeMap<(SetId, QueueId), BTreeSet<u64>>,
     sync: Option<BoxedTask<NewestLetters>>,
     last_sync: Option<Instant>,
 }
 
 impl TopologyProof {
-    /// Returns whether a dead letter may be routed now. Otherwise it waits until [`Self::renew`] returns it, and so do the later ones of its
-    /// queue.
+    /// Returns whether a dead letter may be routed now. Otherwise it waits until [`Self::renew`] returns it, and so do the later ones of
+    /// its queue.
     pub fn admit(
         &mut self,
         (set, queue, id): DeadLetterKey,
@@ -44,7 +44,7 @@ impl TopologyProof {
         let is_admitted = !self.waiting.contains_key(&source)
             && (self.covered.get(&source) >= Some(&id) || is_up_to_date());
         if !is_admitted {
-            self.waiting.entry(source).or_default().push(id);
+            self.waiting.entry(source).or_default().insert(id);
         }
         is_admitted
     }
@@ -79,7 +79,7 @@ impl TopologyProof {
             let newest = self
                 .waiting
                 .iter()
-                .filter_map(|(source, ids)| Some((*source, *ids.iter().max()?)));
+                .filter_map(|(source, ids)| Some((*source, *ids.last()?)));
             Box::pin(synchronise(Arc::clone(node), newest.collect(), start))
         });
         let newest = sync.await;
@@ -136,6 +136,19 @@ mod test {
         assert_eq!(
             [1, 2].map(|id| proof.admit((set, trickle, id), || false)),
             [true, false]
+        );
+    }
+
+    #[test]
+    fn dead_letters_are_released_oldest_first() {
+        let (mut proof, set, queue) = (TopologyProof::default(), SetId(1), QueueId(1));
+        assert_eq!(
+            [7, 3].map(|id| proof.admit((set, queue, id), || false)),
+            [false; 2]
+        );
+        assert_eq!(
+            proof.cover(NewestLetters::default()),
+            [(set, queue, 3), (set, queue, 7)]
         );
     }
 }

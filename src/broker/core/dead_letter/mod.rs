@@ -399,19 +399,25 @@ impl Worker {
     fn retry_due(&mut self) {
         for key in self.retained.take_due(Instant::now()) {
             self.proof.expire(key.0, key.1);
-            self.resume(key);
+            if !self.resume(key) {
+                self.begin_next(key.0, key.1);
+            }
         }
     }
 
     /// Resumes dead letters before the ready ones, which are newer.
     fn resume_first(&mut self, keys: Vec<DeadLetterKey>) {
         let newer = std::mem::take(&mut self.ready);
-        keys.into_iter().for_each(|key| self.resume(key));
+        let gone: Vec<_> = keys.into_iter().filter(|key| !self.resume(*key)).collect();
         self.ready.extend(newer);
+        for (set, queue, _) in gone {
+            self.begin_next(set, queue);
+        }
     }
 
-    /// Makes a dead letter ready again after a wait, if it still exists. If another node leads its set now, it is checked again later.
-    fn resume(&mut self, key: DeadLetterKey) {
+    /// Makes a dead letter ready again after a wait, and returns whether it still exists. If another node leads its set now, it is
+    /// checked again later.
+    fn resume(&mut self, key: DeadLetterKey) -> bool {
         let (set, queue, id) = key;
         let found = self.node.cluster.set(set).and_then(|handle| {
             handle.with(|replica| {
@@ -423,11 +429,9 @@ impl Worker {
         match found {
             Some((Some(letter), true)) => self.ready.push_back((set, letter)),
             Some((Some(_), false)) => self.retained.retry_at(key, Instant::now() + RETRY_AFTER),
-            Some((None, _)) | None => {
-                self.retained.finish(key, 0);
-                self.begin_next(set, queue);
-            }
+            Some((None, _)) | None => self.retained.finish(key, 0),
         }
+        matches!(found, Some((Some(_), _)))
     }
 
     fn handle_events(&mut self) {
