@@ -20,7 +20,7 @@ const RETRIED_ASIDE_MAX: usize = 256;
 /// Identifies a dead letter by its source broker set and queue, and its ID there.
 pub(crate) type DeadLetterKey = (SetId, QueueId, u64);
 
-/// What the earlier attempts to publish a dead letter have achieved.
+/// The results of the earlier attempts to publish a dead letter.
 #[derive(Debug, Default)]
 struct Attempts {
     accepted_by: Vec<QueueId>,

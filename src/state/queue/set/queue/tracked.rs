@@ -1,4 +1,4 @@
-//! What a queue remembers about single messages until they leave it.
+//! Tracks the receipts of returned messages and the due times of picked ones, until the messages leave their queue.
 //!
 //! A receipt whose lease has ended still deletes its message, if the message has not been delivered since. So a received message that
 //! returns is tracked, with the lease from which it returned and where it is waiting. The messages with a receipt are exactly those that
