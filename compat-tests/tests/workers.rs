@@ -281,8 +281,11 @@ async fn no_message_is_lost_when_the_node_of_the_workers_or_the_leader_dies() {
         };
         eventually_async(TIMEOUT, async || (distinct() == end as usize).then_some(())).await;
         for (connection, work) in workers {
-            drop(connection.close(200, "".into()).await);
-            work.await.unwrap();
+            // lapin may never complete a call that it has begun when its connection ends, so nothing here waits for one without a limit.
+            work.abort();
+            assert!(!work.await.is_err_and(|error| error.is_panic()));
+            let closing = connection.close(200, "".into());
+            drop(tokio::time::timeout(RESPONSE_TIMEOUT, closing).await);
         }
     }
     let mut first_deliveries = BTreeSet::new();
