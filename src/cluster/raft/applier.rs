@@ -15,8 +15,8 @@ use openraft::RaftSnapshotBuilder;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 
 use super::codec;
+use super::liveness::LiveCounts;
 use super::machine::SnapshotPages;
-use super::maintenance::SegmentLiveness;
 use super::receiving::ReceivedSnapshot;
 use super::repair::repair_segment;
 use super::shared::GroupShared;
@@ -181,7 +181,7 @@ impl RaftStateMachine<RaftTypes> for Applier {
         let state = machine.snapshot();
         let pages = machine.pages();
         let page_ids = machine.page_ids();
-        let live = SegmentLiveness::of(&*machine, &segments, horizon);
+        let live = LiveCounts::of(&*machine, &segments, horizon);
         drop(machine);
         let replayed = self.shared.replay_bytes.load(Ordering::Relaxed);
         SnapshotWriter {
@@ -221,13 +221,9 @@ impl RaftStateMachine<RaftTypes> for Applier {
             Some(arrived) => self.install_received(&durable, *arrived).await?,
             None => durable.write(&self.shared.log, bytes).await?,
         }
-        {
-            let mut machine = self.shared.machine.lock();
-            machine.restore(&state).map_err(io::Error::other)?;
-            durable.pages = machine.page_ids().into();
-        }
+        let restored = durable.restore(&shared.machine, &state, &shared.log);
+        restored.map_err(io::Error::other)?;
         *self.shared.snapshot.lock() = Some(durable);
-        *self.shared.live.lock() = None;
         self.applied = meta.last_log_id;
         self.members = meta.last_membership.clone();
         let index = self.applied.map_or(0, |id| id.index);
@@ -285,7 +281,7 @@ pub struct SnapshotWriter {
     state: Vec<u8>,
     pages: Option<Box<dyn SnapshotPages>>,
     page_ids: Vec<u64>,
-    live: SegmentLiveness,
+    live: LiveCounts,
     replayed: u64,
 }
 
@@ -316,11 +312,10 @@ impl RaftSnapshotBuilder<RaftTypes> for SnapshotWriter {
         self.state = Vec::new();
         let mut durable = DurableSnapshot::new(self.meta.clone());
         durable.pages = std::mem::take(&mut self.page_ids).into();
-        durable.live = Arc::new(self.live.unneeded_entries());
+        durable.live = Arc::new(std::mem::take(&mut self.live));
         durable.write(&self.shared.log, bytes).await?;
         let snapshot = durable.snapshot(&self.shared.log);
         *self.shared.snapshot.lock() = Some(durable);
-        *self.shared.live.lock() = Some(std::mem::take(&mut self.live));
         self.shared
             .replay_bytes
             .fetch_sub(self.replayed, Ordering::Relaxed);

@@ -31,7 +31,6 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::codec;
-use super::maintenance::SegmentLiveness;
 use super::receiving::stage_snapshot;
 use super::rescue::single_member;
 use super::shipping::{ShippingProgress, SnapshotPin, frames_with_state};
@@ -236,12 +235,10 @@ impl LeaderBackup {
             last_membership: StoredMembers::clone(&members),
         });
         let vote = (*shared.vote.lock()).ok_or("the replica has never voted")?;
-        let (installs, segments) = (shared.log.installs(), shared.log.segments());
+        let installs = shared.log.installs();
         let mut machine = shared.machine.lock();
         let state = machine.snapshot();
         snapshot.pages = machine.page_ids().into();
-        snapshot.live =
-            Arc::new(SegmentLiveness::of(&*machine, &segments, last.index).unneeded_entries());
         drop(machine);
         self.captured = Some(Captured {
             snapshot,

@@ -134,7 +134,7 @@ impl Group {
         options: GroupOptions,
         machine: Arc<Mutex<M>>,
     ) -> Result<Self, RaftError> {
-        start::start(options, machine, M::compact_payload).await
+        start::start(options, machine).await
     }
 
     pub(super) fn assemble(
@@ -295,15 +295,15 @@ impl Group {
         &self.inner.shared.log
     }
 
-    /// Takes a snapshot now, and waits until it is durable and the log is compacted.
+    /// Takes a snapshot now, and waits until it is durable and the segments without live entries are deleted.
     ///
     /// # Errors
-    /// [`RaftError::Stopped`] if the replica has stopped, [`RaftError::Log`] if a segment could not be deleted or compacted.
+    /// [`RaftError::Stopped`] if the replica has stopped, [`RaftError::Log`] if a segment could not be deleted.
     pub async fn snapshot_now(&self) -> Result<(), RaftError> {
         self.request_snapshot(false).await
     }
 
-    /// Like [`Self::snapshot_now`], but keeps no entries for unreachable members. Used when disk space is low.
+    /// Like [`Self::snapshot_now`], but keeps no entries for unreachable members, and hurries the cleaner. Used when disk space is low.
     ///
     /// # Errors
     /// As for [`Self::snapshot_now`].

@@ -4,20 +4,23 @@
 //! has them on disk.
 //!
 //! [`Group`] is a replica, [`Machine`] is the state machine that it replicates, and [`Transport`] connects the members. Internally, `store`
-//! implements openraft's log over [`leveret_log`], `applier` feeds the state machine, `network` turns openraft's RPCs into frames, and
-//! `maintenance` takes snapshots, purges and compacts. An idle set goes `quiet`, and [`NodeHeartbeats`] replace its Raft heartbeats.
+//! implements openraft's log over [`leveret_log`], `applier` feeds the state machine, `network` turns openraft's RPCs into frames,
+//! `maintenance` takes snapshots and purges, and `cleaner` frees the space of old entries. An idle set goes `quiet`, and [`NodeHeartbeats`]
+//! replace its Raft heartbeats.
 //!
 //! A proposal is encoded once and never copied here. A failed write stops the replica permanently. Higher layers interpret payloads, own
 //! the sockets and choose the members.
 
 mod applier;
 mod backup;
+mod cleaner;
 mod codec;
 mod direct_write;
 mod error;
 mod gate;
 mod group;
 mod leadership_monitor;
+mod liveness;
 mod machine;
 mod maintenance;
 mod members;
@@ -48,10 +51,12 @@ mod watch;
 mod wire;
 
 pub use backup::{BackupFrames, SetBackup, SetBackupError, restore};
+pub use cleaner::CleanerTurns;
 pub use direct_write::record_activity;
 pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupMetrics, Leadership, Tenure};
-pub use machine::{CompactPayload, LiveEntry, Machine, MachineError, PageStore, SnapshotPages};
+pub use liveness::{LiveEntries, Liveness, SnapshotReader};
+pub use machine::{Machine, MachineError, PageStore, SnapshotPages};
 pub use members::{LastContact, Members};
 pub use node_heartbeats::NodeHeartbeats;
 pub use options::{ACKNOWLEDGED_UNKNOWN, GroupOptions, OnFatal};

@@ -7,10 +7,11 @@
 //! machine's mutex.
 
 use std::io;
-use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+
+use super::liveness::{NothingLive, SnapshotReader};
 
 /// The state machine rejected its input.
 #[derive(Debug, thiserror::Error)]
@@ -27,15 +28,6 @@ impl MachineError {
             reason: reason.into(),
         }
     }
-}
-
-/// An old entry that is still partly needed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LiveEntry {
-    /// Raft index of the entry.
-    pub index: u64,
-    /// Slots still needed, ascending and disjoint.
-    pub slots: Vec<Range<u32>>,
 }
 
 /// The page files that a snapshot refers to, which the state machine provides when the snapshot is taken.
@@ -79,9 +71,6 @@ pub trait PageStore: Send + Sync {
     fn discard_staged(&self);
 }
 
-/// Shrinks the payload of one entry to the slots still needed; `None` keeps nothing of it.
-pub type CompactPayload = fn(index: u64, payload: &Bytes, live: &[Range<u32>]) -> Option<Bytes>;
-
 /// A broker set's replicated state machine, as the Raft layer sees it.
 pub trait Machine: Send + 'static {
     /// Applies a committed entry and runs its effects. `payload` is the buffer in the log's tail cache: a slice of it is free to clone, but
@@ -118,29 +107,16 @@ pub trait Machine: Send + 'static {
     /// [`MachineError`] if the snapshot is corrupt or has an unsupported version. The replica then does not start.
     fn restore(&mut self, bytes: &[u8]) -> Result<(), MachineError>;
 
-    /// Returns the exact or estimated bytes of entries `first..=last` that are still needed; 0 only if none is. Called once per old segment
-    /// and snapshot.
-    fn live_bytes(&self, first: u64, last: u64) -> u64 {
+    /// Returns a count of the things that the state needs in or near entries `first..=last`. It is 0 only if the state needs none of these
+    /// entries, and it falls when the state releases a part of one. Called for every old segment, so it must be quick.
+    fn live_count(&self, first: u64, last: u64) -> u64 {
         let _ = (first, last);
         0
     }
 
-    /// Returns the entries in `first..=last` that are still needed, in ascending order. Called only for segments with little live data.
-    ///
-    /// # Errors
-    /// [`MachineError`] if the state machine cannot tell now. The caller must then keep every entry.
-    fn live_entries(&self, first: u64, last: u64) -> Result<Vec<LiveEntry>, MachineError> {
-        let _ = (first, last);
-        Ok(Vec::new())
-    }
-
-    /// See [`CompactPayload`]. Runs without the state machine, off the apply path.
-    fn compact_payload(index: u64, payload: &Bytes, live: &[Range<u32>]) -> Option<Bytes>
-    where
-        Self: Sized,
-    {
-        let _ = (index, live);
-        Some(payload.clone())
+    /// Returns the function that finds out what a snapshot of this state machine needs. It must agree with [`Self::live_count`].
+    fn snapshot_reader(&self) -> SnapshotReader {
+        Box::new(|_| Ok(Box::new(NothingLive)))
     }
 
     /// Called when this replica starts or stops leading. It starts once it has applied the first entry of its term, and so everything

@@ -1,41 +1,31 @@
-//! Log maintenance: snapshots, purging, and the deletion, compaction and repair of old segments.
+//! Log maintenance: snapshots, purging, and the cleaning and repair of old segments.
 //!
 //! Each replica has one task. When enough bytes were applied, or enough time has passed, it has openraft take a snapshot and purges the log
-//! up to it, except for `keep_log_bytes`. It then deletes each purged, sealed segment that has no live entries, and compacts those with
-//! few. Between rounds, it repairs corrupt segments.
-//!
-//! An entry is removed only if neither the newest durable snapshot nor the current state needs it, so a restart or a peer that receives the
-//! snapshot finds every body. At most [`COMPACTIONS_PER_ROUND`] segments are compacted per snapshot. The state machine reports which
-//! entries are live, and is locked for one query at a time.
+//! up to it, except for `keep_log_bytes`. Between snapshots, it runs the [`Cleaner`] and repairs corrupt segments.
 
-use std::collections::BTreeMap;
-use std::io;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::RaftError;
 use super::applier::Applier;
-use super::machine::{LiveEntry, Machine};
+use super::cleaner::{Cleaner, CleanerTurns};
+use super::liveness::LiveCounts;
 use super::members::last_contact;
 use super::repair::repair_segment;
 use super::shared::GroupShared;
-use super::shipping::UnneededEntries;
 use super::snapshot::blocking;
 use super::types::RaftTypes;
 use leveret_base::NodeId;
-use leveret_log::{CompactOutcome, CompactionDecision, LogError, SegmentInfo};
+use leveret_log::SegmentInfo;
 
-/// Segments compacted per snapshot at most.
-const COMPACTIONS_PER_ROUND: usize = 4;
-/// A segment is compacted when its live bytes are less than its size divided by this.
-const COMPACTION_RATIO: u64 = 4;
+/// This many times in each snapshot interval, the task checks whether an earlier snapshot would free disk space.
+const CHECKS_PER_INTERVAL: u32 = 4;
 /// The multiple of `keep_log_bytes` kept for reachable members that lag. Without it, a member that received a snapshot under load would
 /// immediately need another.
 const CATCH_UP_FACTOR: u64 = 16;
@@ -48,55 +38,9 @@ const REPAIR_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval between checks for due work.
 const TICK: Duration = Duration::from_secs(1);
 
-/// The old segments that had little or no live data when a snapshot was taken, as index ranges.
-#[derive(Debug, Default)]
-pub(super) struct SegmentLiveness {
-    /// Segments with no live entries.
-    dead: Vec<Range<u64>>,
-    /// Segments with few live entries, and those entries.
-    sparse: Vec<(Range<u64>, Vec<LiveEntry>)>,
-}
-
-impl SegmentLiveness {
-    /// Queries `machine` about each sealed segment that ends at or below `horizon`.
-    pub(super) fn of(machine: &dyn Machine, segments: &[SegmentInfo], horizon: u64) -> Self {
-        let mut live = Self::default();
-        for segment in segments {
-            if !segment.sealed || segment.last > horizon {
-                continue;
-            }
-            let range = segment.first..segment.last + 1;
-            let bytes = machine.live_bytes(segment.first, segment.last);
-            if bytes == 0 {
-                live.dead.push(range);
-            } else if bytes < segment.bytes / COMPACTION_RATIO
-                && live.sparse.len() < COMPACTIONS_PER_ROUND
-            {
-                match machine.live_entries(segment.first, segment.last) {
-                    Ok(entries) => live.sparse.push((range, entries)),
-                    Err(error) => {
-                        tracing::warn!(first = segment.first, %error, "postponing the compaction of a segment");
-                    }
-                }
-            }
-        }
-        live
-    }
-}
-
-impl SegmentLiveness {
-    /// Returns the entries that need not be sent with the snapshot.
-    pub(super) fn unneeded_entries(&self) -> UnneededEntries {
-        let sparse = self.sparse.iter();
-        let sparse = sparse
-            .map(|(range, at_snapshot)| (range.clone(), union(at_snapshot.clone(), Vec::new())));
-        UnneededEntries::new(self.dead.clone(), sparse)
-    }
-}
-
 /// A request for an immediate snapshot.
 pub(super) struct SnapshotRequest {
-    /// Notified when the snapshot is durable and the log is compacted.
+    /// Notified when the snapshot is durable and the segments without live entries are deleted.
     pub(super) done: oneshot::Sender<Result<(), RaftError>>,
     /// Disk space is low, so keep no entries for unreachable members.
     pub(super) purge_all: bool,
@@ -106,6 +50,7 @@ pub(super) struct SnapshotRequest {
 pub(super) struct MaintenancePolicy {
     pub(super) every: Duration,
     pub(super) keep_log_bytes: u64,
+    pub(super) cleaner_turns: CleanerTurns,
 }
 
 /// The maintenance task of one replica.
@@ -118,10 +63,13 @@ pub(super) struct LogMaintenance {
 impl LogMaintenance {
     /// Runs until `requests` closes or the core stops.
     pub(super) async fn run(self, mut requests: mpsc::Receiver<SnapshotRequest>) {
+        let cleaner = Arc::new(Mutex::new(Cleaner::new(Arc::clone(&self.shared))));
         let mut clock = interval(TICK);
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let check_interval = self.policy.every / CHECKS_PER_INTERVAL;
         let mut last = Instant::now();
-        let mut next_repair = last;
+        let (mut next_repair, mut next_check) = (last, last + check_interval);
+        let mut next_step: Option<Instant> = None;
         loop {
             let mut request = None;
             tokio::select! {
@@ -134,15 +82,23 @@ impl LogMaintenance {
                     clock.reset_immediately();
                     continue;
                 }
+                turn = self.policy.cleaner_turns.take(next_step.unwrap_or(last)), if next_step.is_some() => {
+                    let stepped = self.with_cleaner(&cleaner, move |cleaner| Ok(cleaner.step(turn)));
+                    next_step = stepped.await.unwrap_or_default();
+                    continue;
+                }
                 _ = clock.tick() => {
                     if next_repair <= Instant::now() && !self.repair_next().await {
                         next_repair = Instant::now() + REPAIR_RETRY_INTERVAL;
                     }
-                    if last.elapsed() < self.policy.every {
-                        self.resume_cleanup().await;
+                    if Instant::now() < next_check {
                         if self.is_idle() {
-                            clock.reset_after(self.policy.every.saturating_sub(last.elapsed()));
+                            clock.reset_at(next_check);
                         }
+                        continue;
+                    }
+                    next_check = Instant::now() + check_interval;
+                    if last.elapsed() < self.policy.every && !self.would_snapshot_free_space() {
                         continue;
                     }
                 }
@@ -150,8 +106,9 @@ impl LogMaintenance {
             let purge_all = request
                 .as_ref()
                 .is_some_and(|request: &SnapshotRequest| request.purge_all);
-            let result = self.snapshot_and_purge(purge_all).await;
+            let result = self.snapshot_and_purge(&cleaner, purge_all).await;
             last = Instant::now();
+            (next_step, next_check) = (Some(last), last + check_interval);
             clock.reset_immediately();
             if let Err(error) = &result {
                 tracing::warn!(set = %self.shared.set, %error, "failed to take a snapshot");
@@ -163,10 +120,31 @@ impl LogMaintenance {
         }
     }
 
-    /// Whether there is nothing to do before the next snapshot.
+    /// Whether there is nothing to repair before the next check.
     fn is_idle(&self) -> bool {
+        self.shared.quiet.is_quiet() && self.shared.damaged.lock().is_empty()
+    }
+
+    /// Whether a segment has been sealed, or has lost live entries, since the last snapshot.
+    fn would_snapshot_free_space(&self) -> bool {
         let shared = &self.shared;
-        shared.quiet.is_quiet() && shared.damaged.lock().is_empty() && shared.live.lock().is_none()
+        let applied = shared.applied_index();
+        let Some(applied) = applied.filter(|_| shared.snapshot_index() < applied) else {
+            return false;
+        };
+        let segments = shared.log.segments();
+        let counts = LiveCounts::of(&*shared.machine.lock(), &segments, applied);
+        counts.differs_from(&shared.live_counts())
+    }
+
+    /// Runs `work` on a blocking thread, while no snapshot is published or installed.
+    async fn with_cleaner<T: Send + 'static>(
+        &self,
+        cleaner: &Arc<Mutex<Cleaner>>,
+        work: impl FnOnce(&mut Cleaner) -> std::io::Result<T> + Send + 'static,
+    ) -> std::io::Result<T> {
+        let (_guard, cleaner) = (self.shared.publishing.lock().await, Arc::clone(cleaner));
+        blocking(move || work(&mut cleaner.lock())).await
     }
 
     /// Repairs one corrupt segment, if there is any. Returns false if the repair failed and must be retried.
@@ -184,18 +162,11 @@ impl LogMaintenance {
         }
     }
 
-    /// Finishes any cleanup that was postponed while a snapshot was being sent.
-    async fn resume_cleanup(&self) {
-        if self.shared.live.lock().is_none() {
-            return;
-        }
-        let shared = Arc::clone(&self.shared);
-        if let Err(error) = blocking(move || clean_up_segments(&shared)).await {
-            tracing::warn!(set = %self.shared.set, %error, "failed to delete or compact old log segments");
-        }
-    }
-
-    async fn snapshot_and_purge(&self, purge_all: bool) -> Result<(), RaftError> {
+    async fn snapshot_and_purge(
+        &self,
+        cleaner: &Arc<Mutex<Cleaner>>,
+        purge_all: bool,
+    ) -> Result<(), RaftError> {
         let Some(applied) = self.shared.applied_index() else {
             return Ok(());
         };
@@ -205,9 +176,16 @@ impl LogMaintenance {
         }
         let index = self.wait_for_snapshot(applied).await?;
         self.purge(index, purge_all).await?;
-        let shared = Arc::clone(&self.shared);
-        let cleaned = blocking(move || clean_up_segments(&shared)).await;
-        cleaned.map_err(|error| RaftError::Log(error.to_string()))
+        let cleaned = self.with_cleaner(cleaner, move |cleaner| {
+            if purge_all {
+                cleaner.hurry();
+            }
+            let deleted = cleaner.delete_dead_segments();
+            deleted.map_err(std::io::Error::other)
+        });
+        cleaned
+            .await
+            .map_err(|error| RaftError::Log(error.to_string()))
     }
 
     /// Returns the lowest index that a reachable member has replicated, or at which a snapshot that is being sent ends.
@@ -331,91 +309,7 @@ fn stopped(reason: impl std::fmt::Display) -> RaftError {
     RaftError::Stopped(reason.to_string())
 }
 
-/// Deletes dead segments and compacts nearly dead ones. While a snapshot is being sent, the remaining work is postponed.
-fn clean_up_segments(shared: &GroupShared) -> io::Result<()> {
-    let Some(mut live) = shared.live.lock().take() else {
-        return Ok(());
-    };
-    let Some((purged, _)) = shared.log.purged() else {
-        return Ok(());
-    };
-    live.dead.retain(|range| range.end <= purged + 1);
-    live.sparse.retain(|(range, _)| range.end <= purged + 1);
-    let mut done = 0;
-    for range in &live.dead {
-        let now = shared.machine.lock().live_bytes(range.start, range.end - 1);
-        if now == 0 {
-            let deleted = shared.if_unpinned(|| shared.log.delete_segment(range.start));
-            let Some(deleted) = deleted else { break };
-            deleted.map_err(io::Error::other)?;
-        }
-        done += 1;
-    }
-    live.dead.drain(..done);
-    while live.dead.is_empty()
-        && let Some((range, at_snapshot)) = live.sparse.pop()
-    {
-        let last = range.end - 1;
-        let now = shared.machine.lock().live_entries(range.start, last);
-        let survivors = union(at_snapshot.clone(), now.map_err(io::Error::other)?);
-        let compacted = compact(shared, &range, &survivors);
-        if let Err(LogError::Damaged { first, .. }) = &compacted {
-            shared.note_damage(*first);
-        }
-        if compacted.map_err(io::Error::other)?.is_none() {
-            live.sparse.push((range, at_snapshot));
-            break;
-        }
-    }
-    if !live.dead.is_empty() || !live.sparse.is_empty() {
-        *shared.live.lock() = Some(live);
-    }
-    Ok(())
-}
-
-/// Compacts a segment to `survivors`, the entries that were live at the snapshot or are live now. Returns `None` if a snapshot is being
-/// sent.
-fn compact(
-    shared: &GroupShared,
-    range: &Range<u64>,
-    survivors: &BTreeMap<u64, Vec<Range<u32>>>,
-) -> Result<Option<CompactOutcome>, LogError> {
-    let compact = shared.compact;
-    let mut decide = |index: u64, payload: &Bytes| match survivors.get(&index) {
-        None => CompactionDecision::Drop,
-        Some(slots) => compact(index, payload, slots)
-            .map_or(CompactionDecision::Drop, CompactionDecision::Replace),
-    };
-    shared
-        .if_unpinned(|| shared.log.compact_segment(range.start, &mut decide))
-        .transpose()
-}
-
-/// Merges two lists of live entries into the live slots of each index.
-fn union(one: Vec<LiveEntry>, other: Vec<LiveEntry>) -> BTreeMap<u64, Vec<Range<u32>>> {
-    let mut all: BTreeMap<u64, Vec<Range<u32>>> = BTreeMap::new();
-    for entry in one.into_iter().chain(other) {
-        all.entry(entry.index).or_default().extend(entry.slots);
-    }
-    for slots in all.values_mut() {
-        slots.sort_unstable_by_key(|range| range.start);
-        let mut merged: Vec<Range<u32>> = Vec::with_capacity(slots.len());
-        for range in slots.drain(..) {
-            match merged.last_mut() {
-                Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
-                _ => merged.push(range),
-            }
-        }
-        *slots = merged;
-    }
-    all
-}
-
 #[cfg(test)]
-#[allow(
-    clippy::single_range_in_vec_init,
-    reason = "slot lists are stored as ranges"
-)]
 mod test {
     use super::*;
 
@@ -454,20 +348,5 @@ mod test {
         assert_eq!(purge_all(None), Some(1000), "the disk is short");
         assert_eq!(purge_all(Some(995)), Some(995));
         assert_eq!(purge_all(Some(100)), Some(980));
-    }
-
-    #[test]
-    fn union_merges_live_slots() {
-        let entry = |index, slots: &[Range<u32>]| LiveEntry {
-            index,
-            slots: slots.to_vec(),
-        };
-        let at_snapshot = vec![entry(3, &[0..2, 5..6]), entry(9, &[1..2])];
-        let now = vec![entry(3, &[1..4]), entry(4, &[7..8])];
-        let all: Vec<_> = union(at_snapshot, now).into_iter().collect();
-        assert_eq!(
-            all,
-            [(3, vec![0..4, 5..6]), (4, vec![7..8]), (9, vec![1..2])]
-        );
     }
 }

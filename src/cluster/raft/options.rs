@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::cleaner::CleanerTurns;
 use super::transport::{NoPeersTransport, Transport};
 use leveret_base::{NodeId, SetId};
 use leveret_log::{Disk, LogOptions};
@@ -38,10 +39,13 @@ pub struct GroupOptions {
     pub transport: Arc<dyn Transport>,
     /// Log bytes after which a snapshot is taken.
     pub snapshot_every_bytes: u64,
-    /// Time after which a snapshot is taken if anything was applied since the last one.
+    /// Time after which a snapshot is taken if anything was applied since the last one. If it would free disk space, a quarter of
+    /// this time suffices.
     pub snapshot_every: Duration,
     /// Bytes of log kept before a snapshot, so that a briefly unreachable member can catch up from the log.
     pub keep_log_bytes: u64,
+    /// The turns of the cleaners. All replicas on one disk should share them.
+    pub cleaner_turns: CleanerTurns,
     /// The leader's heartbeat interval.
     pub heartbeat: Duration,
     /// Minimum time without contact with the leader before a follower starts an election.
@@ -77,6 +81,7 @@ impl GroupOptions {
             snapshot_every_bytes: 256 * 1024 * 1024,
             snapshot_every: Duration::from_secs(60),
             keep_log_bytes: 64 * 1024 * 1024,
+            cleaner_turns: CleanerTurns::default(),
             heartbeat: Duration::from_millis(100),
             election_timeout_min: Duration::from_millis(500),
             election_timeout_max: Duration::from_millis(800),

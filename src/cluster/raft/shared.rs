@@ -13,8 +13,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::Leadership;
-use super::machine::{CompactPayload, Machine};
-use super::maintenance::SegmentLiveness;
+use super::liveness::LiveCounts;
+use super::machine::Machine;
 use super::options::OnFatal;
 use super::quiet::Quiet;
 use super::repair::Repairer;
@@ -50,15 +50,13 @@ pub(super) struct GroupShared {
     pub(super) node: NodeId,
     pub(super) log: Log,
     pub(super) machine: Arc<Mutex<dyn Machine>>,
-    pub(super) compact: CompactPayload,
     /// The vote as last saved.
     pub(super) vote: Mutex<Option<Vote>>,
     /// The committed log id as last reported; memory only.
     pub(super) committed: Mutex<Option<LogId>>,
-    /// The newest durable snapshot. `live` holds the entries that were live when it was taken.
+    /// The newest durable snapshot.
     pub(super) snapshot: Mutex<Option<DurableSnapshot>>,
-    pub(super) live: Mutex<Option<SegmentLiveness>>,
-    /// Held while a snapshot is made durable and published, so that none replaces a newer one.
+    /// Held while a snapshot is made durable and published, so that none replaces a newer one, and while the cleaner reads it.
     pub(super) publishing: tokio::sync::Mutex<()>,
     /// Last entries of the snapshots being sent: see [`super::shipping::SnapshotPin`].
     pub(super) pins: Mutex<Vec<u64>>,
@@ -101,7 +99,6 @@ pub(super) struct GroupSharedInit {
     pub(super) node: NodeId,
     pub(super) log: Log,
     pub(super) machine: Arc<Mutex<dyn Machine>>,
-    pub(super) compact: CompactPayload,
     pub(super) vote: Option<Vote>,
     pub(super) snapshot: Option<DurableSnapshot>,
     pub(super) snapshot_every_bytes: u64,
@@ -137,11 +134,9 @@ impl GroupShared {
             node: init.node,
             log: init.log,
             machine: init.machine,
-            compact: init.compact,
             vote: Mutex::new(init.vote),
             committed: Mutex::new(None),
             snapshot: Mutex::new(init.snapshot),
-            live: Mutex::new(None),
             publishing: tokio::sync::Mutex::default(),
             pins: Mutex::default(),
             replay_bytes: AtomicU64::new(0),
@@ -261,6 +256,14 @@ impl GroupShared {
     pub(super) fn snapshot_index(&self) -> Option<u64> {
         let durable = self.snapshot.lock();
         durable.as_ref()?.meta.last_log_id.map(|id| id.index)
+    }
+
+    /// The live counts of the newest durable snapshot.
+    pub(super) fn live_counts(&self) -> Arc<LiveCounts> {
+        let durable = self.snapshot.lock();
+        durable
+            .as_ref()
+            .map_or_else(Arc::default, |durable| Arc::clone(&durable.live))
     }
 
     fn publish(&self, role_state: &RoleState, stopping: bool) {

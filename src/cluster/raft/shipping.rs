@@ -1,15 +1,13 @@
 //! Sends a snapshot: the state, its pages, and the log entries that it still needs.
 //!
-//! A blocking thread reads and packs frames into a short channel, from which the transport pulls. Segments that were dead when the snapshot
-//! was taken are skipped. Only the live entries of nearly dead segments are sent, and all other segments are sent in full. At most a few
-//! times the live bytes are therefore sent, with no per-message lookups.
+//! A blocking thread reads and packs frames into a short channel, from which the transport pulls. Only the live entries of a sparse segment
+//! are sent, and all other segments are sent in full.
 //!
-//! While a [`SnapshotPin`] exists, no segment or page is deleted. The state machine is locked only for single queries. Memory holds the
-//! state, [`FRAMES_AHEAD`] frames and one read of the log.
+//! While a [`SnapshotPin`] exists, no segment or page is deleted. Memory holds a copy of the state, [`FRAMES_AHEAD`] frames and one read of
+//! the log.
 //!
 //! The wire format is in [`super::transfer`], and the receiver in [`super::receiving`].
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,12 +19,14 @@ use futures_util::stream;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use super::cleaner::open_snapshot;
+use super::liveness::{LiveEntries, Liveness};
 use super::shared::GroupShared;
 use super::snapshot::DurableSnapshot;
 use super::transfer::{PART_BYTES, SnapshotPacker, SnapshotPart};
 use super::types::Vote;
 use super::{BoxStream, PeerFrame};
-use leveret_log::{LogError, Record};
+use leveret_log::{LogError, SegmentInfo};
 
 /// Frames that wait for the transport.
 const FRAMES_AHEAD: usize = if cfg!(feature = "sim") { 1 << 16 } else { 2 };
@@ -216,7 +216,7 @@ impl Shipment<'_> {
         let meta = self.durable.meta.clone();
         self.put(&SnapshotPart::Head { vote, meta })?;
         let state = state.map_or_else(|| log.read_snapshot(self.durable.name()), Ok)?;
-        self.put(&SnapshotPart::State(state))?;
+        self.put(&SnapshotPart::State(state.clone()))?;
         let store = self.shared.machine.lock().page_store();
         if let Some(store) = store {
             for id in self.durable.pages.iter() {
@@ -224,7 +224,10 @@ impl Shipment<'_> {
                 self.put(&SnapshotPart::Page(*id, page))?;
             }
         }
-        self.send_records()?;
+        // If the snapshot cannot be queried, every entry is sent.
+        let liveness = open_snapshot(self.shared, &state).ok();
+        drop(state);
+        self.send_log(liveness.as_deref())?;
         for frame in std::mem::take(&mut self.packer).end() {
             send(&self.out, frame)?;
         }
@@ -240,52 +243,73 @@ impl Shipment<'_> {
         })
     }
 
-    fn send_records(&mut self) -> Result<(), ShipError> {
+    /// Sends the entries up to the snapshot's last one.
+    fn send_log(&mut self, liveness: Option<&dyn Liveness>) -> Result<(), ShipError> {
         let end = self.durable.meta.last_log_id.map_or(0, |id| id.index + 1);
-        let live = Arc::clone(&self.durable.live);
         let mut from = 0;
-        while from < end {
-            if let Some(dead) = live.dead_at(from) {
-                from = dead.end;
+        for segment in self.shared.log.segments() {
+            let Some(live) = liveness
+                .filter(|_| segment.sealed && segment.last < end)
+                .and_then(|liveness| live_part_if_sparse(liveness, &segment))
+            else {
                 continue;
+            };
+            self.send_records(from..segment.first, liveness, None)?;
+            from = segment.last + 1;
+            if !live.slots.is_empty() {
+                self.send_records(segment.first..from, liveness, Some(&live))?;
             }
-            let until = live.dead_after(from).unwrap_or(end).min(end);
-            let batch = match self.shared.log.read_surviving(from, until, PART_BYTES) {
+        }
+        self.send_records(from..end, liveness, None)
+    }
+
+    /// Sends the entries in `range`, or only their `live` parts.
+    fn send_records(
+        &mut self,
+        range: Range<u64>,
+        liveness: Option<&dyn Liveness>,
+        live: Option<&LiveEntries>,
+    ) -> Result<(), ShipError> {
+        // The corruption of an entry that is not needed is harmless.
+        let is_dead = |index: u64| match (live, liveness) {
+            (Some(live), _) => !live.slots.contains_key(&index),
+            (None, Some(all)) => {
+                (all.live_entries(index, index)).is_ok_and(|one| one.slots.is_empty())
+            }
+            (None, None) => false,
+        };
+        let mut from = range.start;
+        while from < range.end {
+            let batch = match self.shared.log.read_surviving(from, range.end, PART_BYTES) {
                 Ok(batch) => batch,
-                Err(LogError::Damaged { first, .. }) if self.is_dead(first) => {
+                Err(LogError::Damaged { first, .. }) if is_dead(first) => {
                     from = first + 1;
                     continue;
                 }
                 Err(error) => return Err(error.into()),
             };
-            from = batch.last().map_or(until, |last| last.index + 1);
-            for record in batch {
-                if let Some(record) = self.live_part(&live, record) {
-                    self.put(&SnapshotPart::Record(record))?;
+            from = batch.last().map_or(range.end, |last| last.index + 1);
+            for mut record in batch {
+                if let Some((live, liveness)) = live.zip(liveness) {
+                    let Some(slots) = live.slots.get(&record.index) else {
+                        continue;
+                    };
+                    record.payload = liveness.shrink(&record.payload, slots);
                 }
+                self.put(&SnapshotPart::Record(record))?;
             }
         }
         Ok(())
     }
+}
 
-    /// Whether the entry is no longer needed, so that its corruption is harmless.
-    fn is_dead(&self, index: u64) -> bool {
-        let machine = self.shared.machine.lock();
-        let live = machine.live_entries(index, index);
-        live.is_ok_and(|live| live.is_empty())
+/// Returns the live entries of a segment, if they are known and may be less than two thirds of it.
+fn live_part_if_sparse(liveness: &dyn Liveness, segment: &SegmentInfo) -> Option<LiveEntries> {
+    if liveness.live_count(segment.first, segment.last) == 0 {
+        return Some(LiveEntries::default());
     }
-
-    /// Returns the part of an entry to send, if any.
-    fn live_part(&self, live: &UnneededEntries, record: Record) -> Option<Record> {
-        let Some(slots) = live.slots(record.index) else {
-            return Some(record);
-        };
-        if slots.is_empty() {
-            return None;
-        }
-        let payload = (self.shared.compact)(record.index, &record.payload, slots)?;
-        Some(Record { payload, ..record })
-    }
+    let live = liveness.live_entries(segment.first, segment.last).ok()?;
+    (live.bytes_min < segment.bytes / 3 * 2).then_some(live)
 }
 
 fn send(out: &mpsc::Sender<PeerFrame>, frame: PeerFrame) -> Result<(), ShipError> {
@@ -296,73 +320,9 @@ fn send(out: &mpsc::Sender<PeerFrame>, frame: PeerFrame) -> Result<(), ShipError
         .map_err(|_| ShipError::ReceiverClosed)
 }
 
-/// The ranges of the log that a snapshot needs only partly or not at all.
-#[derive(Debug, Default)]
-pub(super) struct UnneededEntries {
-    /// Dead ranges, ascending.
-    dead: Vec<Range<u64>>,
-    /// Nearly dead ranges, keyed by first index, each with its end and the live slots of its entries.
-    sparse: BTreeMap<u64, (u64, BTreeMap<u64, Vec<Range<u32>>>)>,
-}
-
-impl UnneededEntries {
-    /// Creates it from the dead ranges, in ascending order, and the nearly dead ones.
-    pub(super) fn new(
-        dead: Vec<Range<u64>>,
-        sparse: impl IntoIterator<Item = (Range<u64>, BTreeMap<u64, Vec<Range<u32>>>)>,
-    ) -> Self {
-        let sparse = sparse.into_iter();
-        Self {
-            dead,
-            sparse: sparse
-                .map(|(range, slots)| (range.start, (range.end, slots)))
-                .collect(),
-        }
-    }
-
-    /// The dead range that `index` is in.
-    fn dead_at(&self, index: u64) -> Option<&Range<u64>> {
-        let at = self.dead.partition_point(|range| range.end <= index);
-        self.dead.get(at).filter(|range| range.contains(&index))
-    }
-
-    /// Returns the start of the next dead range after `index`.
-    fn dead_after(&self, index: u64) -> Option<u64> {
-        let at = self.dead.partition_point(|range| range.start <= index);
-        self.dead.get(at).map(|range| range.start)
-    }
-
-    /// Returns an entry's live slots, if it is in a nearly dead range.
-    fn slots(&self, index: u64) -> Option<&[Range<u32>]> {
-        let (_, (end, slots)) = self.sparse.range(..=index).next_back()?;
-        (index < *end).then(|| slots.get(&index).map_or(&[][..], Vec::as_slice))
-    }
-}
-
 #[cfg(test)]
-#[allow(
-    clippy::single_range_in_vec_init,
-    reason = "slot lists are stored as ranges"
-)]
 mod test {
     use super::*;
-
-    #[test]
-    fn every_index_is_dead_sparse_or_neither() {
-        let slots = BTreeMap::from([(22, vec![1..3])]);
-        let unneeded = UnneededEntries::new(vec![5..10, 30..31], [(20..25, slots)]);
-        assert_eq!(unneeded.dead_at(4), None);
-        assert_eq!(unneeded.dead_at(5), Some(&(5..10)));
-        assert_eq!(unneeded.dead_at(9), Some(&(5..10)));
-        assert_eq!(unneeded.dead_at(10), None);
-        assert_eq!(unneeded.dead_after(0), Some(5));
-        assert_eq!(unneeded.dead_after(5), Some(30));
-        assert_eq!(unneeded.dead_after(30), None);
-        assert_eq!(unneeded.slots(19), None);
-        assert_eq!(unneeded.slots(20), Some(&[][..]));
-        assert_eq!(unneeded.slots(22), Some(&[1..3][..]));
-        assert_eq!(unneeded.slots(25), None);
-    }
 
     #[test]
     fn frames_are_paced_and_a_pause_earns_no_credit() {

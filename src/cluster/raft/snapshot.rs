@@ -9,11 +9,13 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::{BufMut, Bytes};
+use parking_lot::Mutex;
 
 use super::RaftError;
 use super::codec::{self, RaftCodecError};
+use super::liveness::LiveCounts;
+use super::machine::{Machine, MachineError};
 use super::receiving::ReceivedSnapshot;
-use super::shipping::UnneededEntries;
 use super::start::LoadError;
 use super::types::{Snapshot, SnapshotMeta};
 use leveret_base::coding::{Reader, Truncated};
@@ -103,8 +105,8 @@ pub(super) struct DurableSnapshot {
     name: u64,
     /// The IDs of the pages that it refers to.
     pub(super) pages: Arc<[u64]>,
-    /// The parts of the log that it does not need.
-    pub(super) live: Arc<UnneededEntries>,
+    /// The live counts of the segments that it covers.
+    pub(super) live: Arc<LiveCounts>,
 }
 
 impl DurableSnapshot {
@@ -133,6 +135,21 @@ impl DurableSnapshot {
             pages: Arc::default(),
             live: Arc::default(),
         }
+    }
+
+    /// Restores a state machine from this snapshot's `state`, and records what the snapshot refers to.
+    pub(super) fn restore(
+        &mut self,
+        machine: &Mutex<dyn Machine>,
+        state: &[u8],
+        log: &Log,
+    ) -> Result<(), MachineError> {
+        let (segments, last) = (log.segments(), self.name.saturating_sub(1));
+        let mut machine = machine.lock();
+        machine.restore(state)?;
+        self.pages = machine.page_ids().into();
+        self.live = Arc::new(LiveCounts::of(&*machine, &segments, last));
+        Ok(())
     }
 
     /// The name of its file.

@@ -19,7 +19,7 @@ use super::applier::Applier;
 use super::codec;
 use super::gate::ProposalGate;
 use super::leadership_monitor::LeadershipMonitor;
-use super::machine::{CompactPayload, Machine};
+use super::machine::Machine;
 use super::maintenance::MaintenancePolicy;
 use super::network::RaftNetwork;
 use super::quiet::Quiet;
@@ -39,18 +39,16 @@ const APPEND_ENTRIES_MAX: u64 = 1024;
 pub(super) fn start(
     options: GroupOptions,
     machine: Arc<Mutex<dyn Machine>>,
-    compact: CompactPayload,
 ) -> BoxFuture<'static, Result<Group, RaftError>> {
-    Box::pin(start_core(options, machine, compact))
+    Box::pin(start_core(options, machine))
 }
 
 async fn start_core(
     options: GroupOptions,
     machine: Arc<Mutex<dyn Machine>>,
-    compact: CompactPayload,
 ) -> Result<Group, RaftError> {
     let config = config(&options)?;
-    let (shared, rebuild) = open(&options, machine, compact).await?;
+    let (shared, rebuild) = open(&options, machine).await?;
     let config = Arc::new(Config {
         enable_elect: rebuild.is_none(),
         ..config
@@ -67,6 +65,7 @@ async fn start_core(
         .map_err(stopped)?;
     let empty = shared.log.last().is_none() && shared.log.purged().is_none();
     let policy = MaintenancePolicy {
+        cleaner_turns: options.cleaner_turns.clone(),
         every: options.snapshot_every,
         keep_log_bytes: options.keep_log_bytes,
     };
@@ -128,7 +127,6 @@ struct OnDisk {
 pub(super) async fn open(
     options: &GroupOptions,
     machine: Arc<Mutex<dyn Machine>>,
-    compact: CompactPayload,
 ) -> Result<(Arc<GroupShared>, Option<ReplicaRebuild>), RaftError> {
     let repairer = Repairer::new(options);
     let mut rebuild = rebuild::resume(options).await?;
@@ -154,9 +152,7 @@ pub(super) async fn open(
     }
     let snapshot = match snapshot {
         Some((mut durable, state)) => {
-            let mut machine = machine.lock();
-            machine.restore(&state)?;
-            durable.pages = machine.page_ids().into();
+            durable.restore(&machine, &state, &log)?;
             Some(durable)
         }
         None => None,
@@ -175,7 +171,6 @@ pub(super) async fn open(
         node: options.node,
         log,
         machine,
-        compact,
         vote,
         snapshot,
         snapshot_every_bytes: options.snapshot_every_bytes,

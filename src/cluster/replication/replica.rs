@@ -4,9 +4,9 @@
 //! cannot be parsed, the process aborts, because the replica must not continue without it.
 
 mod effects;
+mod liveness;
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,12 +17,12 @@ use tokio::time::Instant;
 
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SetId};
 use leveret_queue::Meta;
-use leveret_queue::batch::{self, Batch, BatchError, BatchItem, PublishItem};
+use leveret_queue::batch::{Batch, BatchError, BatchItem, PublishItem};
 use leveret_queue::set::{
     Applied, Command, DeadLetter, Delivery, Effect, Effects, Enqueue, MemoryPages, Pages, Reply,
     SetMachine, Source, receiver_of,
 };
-use leveret_raft::{LiveEntry, Machine, MachineError, PageStore, SnapshotPages};
+use leveret_raft::{Machine, MachineError, PageStore, SnapshotPages, SnapshotReader};
 
 use super::local_set::LocalEntries;
 use super::mailbox::{Event, Mailbox, SkippedEntries};
@@ -563,34 +563,12 @@ impl Machine for SetReplica {
         Ok(())
     }
 
-    fn live_bytes(&self, first: u64, last: u64) -> u64 {
-        // An estimate: bodies of the set's average size.
-        self.machine.live().count(first, last) * (self.machine.average_size() + 64)
+    fn live_count(&self, first: u64, last: u64) -> u64 {
+        self.machine.live().count(first, last)
     }
 
-    fn live_entries(&self, first: u64, last: u64) -> Result<Vec<LiveEntry>, MachineError> {
-        let live = self.machine.live_positions(first, last);
-        let mut entries: Vec<LiveEntry> = Vec::new();
-        for (position, count) in live.map_err(|error| MachineError::new(error.to_string()))? {
-            let slots = position.slot()..position.slot() + count;
-            match entries.last_mut() {
-                Some(entry) if entry.index == position.index() => entry.slots.push(slots),
-                _ => entries.push(LiveEntry {
-                    index: position.index(),
-                    slots: vec![slots],
-                }),
-            }
-        }
-        Ok(entries)
-    }
-
-    fn compact_payload(_index: u64, payload: &Bytes, live: &[Range<u32>]) -> Option<Bytes> {
-        if live.is_empty() {
-            return None;
-        }
-        let kept = batch::compact_entry(payload, live.iter().cloned().flatten());
-        // A payload that cannot be parsed is kept unchanged.
-        Some(kept.unwrap_or_else(|| payload.clone()))
+    fn snapshot_reader(&self) -> SnapshotReader {
+        liveness::snapshot_reader(self.page_store())
     }
 
     fn leadership(&mut self, leading: bool, _term: u64) {

@@ -108,7 +108,8 @@ impl Appender {
         Ok(())
     }
 
-    fn write(&mut self) -> io::Result<()> {
+    /// Writes the buffered bytes, without a sync.
+    pub(super) fn write(&mut self) -> io::Result<()> {
         if self.fill == self.written {
             return Ok(());
         }

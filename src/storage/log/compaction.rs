@@ -17,7 +17,7 @@ use super::disk::{Disk, OpenMode, or_poison, read_exact, temp_path};
 use super::options::LogOptions;
 use super::read_buffers::ReadBuffers;
 use super::reading::READ_AHEAD;
-use super::record::{RecordHeader, RecordKind};
+use super::record::{FRAME_SIZE, HEADER_SIZE, Record, RecordHeader, RecordKind};
 use super::recovery::{Recovered, RecoveredSegments};
 use super::segment::{Segment, Segments, segment_path};
 use super::segment_file::{GONE, RECORDS_START, SegmentHeader};
@@ -27,29 +27,11 @@ use super::tail_cache::TailCache;
 use super::wal::{Log, LogShared};
 use super::writer::create_segment;
 
-/// The action to take on a record when its segment is compacted.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CompactionDecision {
-    /// Keep it unchanged.
-    Keep,
-    /// Drop it.
-    Drop,
-    /// Keep it with this payload.
-    Replace(Bytes),
-}
+/// The free space that a compaction leaves to the writers of all logs.
+const WRITER_ROOM_BYTES: u64 = 4 << 20;
 
-/// Statistics of one compaction.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CompactOutcome {
-    /// Records kept.
-    pub kept: u64,
-    /// Records dropped.
-    pub dropped: u64,
-    /// Size before, bytes.
-    pub bytes_before: u64,
-    /// Size after, bytes.
-    pub bytes_after: u64,
-}
+/// Returns the part of a record's payload that a compaction keeps, given the record's index.
+pub type ShrinkPayload<'a> = &'a dyn Fn(u64, &Bytes) -> Bytes;
 
 /// Builds the log's shared state from the segments that recovery found.
 pub(super) fn open(
@@ -199,15 +181,59 @@ impl Log {
         shared.spare.recycle(retired).map_err(failed)
     }
 
-    /// Rewrites a sealed, fully purged segment with only the records that `decide` keeps. Blocks.
+    /// Reads a record that a compaction keeps, unless an earlier compaction has dropped it.
+    fn survivor(&self, index: u64, shrink: ShrinkPayload<'_>) -> Result<Option<Record>, LogError> {
+        // Bypass the caches, which may still hold records that an earlier compaction dropped.
+        match self.load(index) {
+            Ok(record) => Ok(Some(Record {
+                payload: shrink(index, &record.payload),
+                ..record
+            })),
+            Err(LogError::Gone { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the size that a segment would have after [`Self::compact_segment`] with these arguments. Reads the records, and blocks.
     ///
     /// # Errors
-    /// [`LogError::SegmentInUse`], or [`LogError::Damaged`] if a record cannot be read. The segment is then unchanged.
+    /// [`LogError::Damaged`] or [`LogError::Io`] if one of them cannot be read.
+    pub fn compacted_size(&self, keep: &[u64], shrink: ShrinkPayload<'_>) -> Result<u64, LogError> {
+        let mut size = RECORDS_START + FRAME_SIZE as u64;
+        for index in keep {
+            if let Some(record) = self.survivor(*index, shrink)? {
+                size += (HEADER_SIZE + record.meta.len() + record.payload.len()) as u64;
+            }
+        }
+        Ok(size)
+    }
+
+    /// Checks that the disk has room for a compacted segment of this size, beside the segment that it replaces.
+    ///
+    /// # Errors
+    /// [`LogError::DiskFull`].
+    pub fn check_room_for_compaction(&self, size: u64) -> Result<(), LogError> {
+        let shared = self.shared();
+        let space = shared.disk.space(&shared.dir);
+        if space.free.saturating_add(space.reserved) < size + WRITER_ROOM_BYTES {
+            let path = shared.dir.clone();
+            return Err(LogError::DiskFull { path });
+        }
+        Ok(())
+    }
+
+    /// Rewrites a sealed, fully purged segment with only the records whose indexes are in `keep`, which ascends. The others are not read.
+    /// Returns the new size. Blocks.
+    ///
+    /// # Errors
+    /// [`LogError::SegmentInUse`], [`LogError::DiskFull`], or [`LogError::Damaged`] if a record cannot be read. The segment is then
+    /// unchanged.
     pub fn compact_segment(
         &self,
         first: u64,
-        decide: &mut dyn FnMut(u64, &Bytes) -> CompactionDecision,
-    ) -> Result<CompactOutcome, LogError> {
+        keep: &[u64],
+        shrink: ShrinkPayload<'_>,
+    ) -> Result<u64, LogError> {
         let shared = self.shared();
         let _guard = shared.maintenance.lock();
         self.sync_barrier()?;
@@ -215,13 +241,39 @@ impl Log {
         let path = segment_path(&shared.dir, old.number);
         let temp_file = temp_path(&path);
         let failed = |error| LogError::io(&path, error);
+        self.remove_temp_file(&temp_file)?;
+        let written = self.write_survivors(&old, &temp_file, keep, shrink);
+        let (new, offsets) = written.inspect_err(|_| drop(self.remove_temp_file(&temp_file)))?;
+        let mut segments = shared.segments.lock();
+        shared.disk.rename(&temp_file, &path).map_err(failed)?;
+        or_poison(shared.disk.sync_dir(&shared.dir), &shared.poisoned).map_err(failed)?;
+        segments.write_index(&new, &offsets, false)?;
+        segments.cache_offsets(new.number, Arc::new(offsets));
+        let size = new.end;
+        if let Some(slot) = segments
+            .sealed
+            .iter_mut()
+            .find(|one| one.number == new.number)
+        {
+            *slot = new;
+        }
+        shared.cache.lock().clear();
+        Ok(size)
+    }
+
+    /// Writes the compacted form of a segment durably to `path`. Returns it with the offsets of its records.
+    fn write_survivors(
+        &self,
+        old: &Segment,
+        path: &Path,
+        keep: &[u64],
+        shrink: ShrinkPayload<'_>,
+    ) -> Result<(Segment, Vec<u32>), LogError> {
+        let shared = self.shared();
+        let failed = |error| LogError::io(path, error);
         let block = read_exact(&*old.file, 64, 0).map_err(failed)?;
         let previous_end = SegmentHeader::decode(&block).map_or(0, |head| head.previous_end);
-        self.remove_temp_file(&temp_file)?;
-        let file = shared
-            .disk
-            .open(&temp_file, OpenMode::Write)
-            .map_err(failed)?;
+        let file = shared.disk.open(path, OpenMode::Write).map_err(failed)?;
         let mut head = SegmentHeader {
             number: old.number,
             salt: rand::random(),
@@ -234,24 +286,13 @@ impl Log {
         let nonce = rand::random();
         let mut out = Appender::begin(Arc::clone(&file), &head, nonce).map_err(failed)?;
         let mut offsets = Vec::new();
-        let mut outcome = CompactOutcome {
-            bytes_before: old.end,
-            ..CompactOutcome::default()
-        };
         for index in old.first..old.first + old.count {
-            // Bypass the caches, which may still hold records that an earlier compaction dropped.
-            let record = match self.load(index) {
-                Err(LogError::Gone { .. }) => None,
-                other => Some(other?),
+            let survivor = match keep.binary_search(&index) {
+                Ok(_) => self.survivor(index, shrink)?,
+                Err(_) => None,
             };
-            let survivor = record.and_then(|record| match decide(index, &record.payload) {
-                CompactionDecision::Keep => Some((record.meta, record.payload)),
-                CompactionDecision::Replace(payload) => Some((record.meta, payload)),
-                CompactionDecision::Drop => None,
-            });
-            let Some((meta, payload)) = survivor else {
+            let Some(Record { meta, payload, .. }) = survivor else {
                 offsets.push(GONE);
-                outcome.dropped += 1;
                 continue;
             };
             let at = u32::try_from(out.end()).map_err(|_| LogError::TooLarge { index })?;
@@ -261,37 +302,18 @@ impl Log {
                 out.put(part).map_err(failed)?;
             }
             offsets.push(at);
-            outcome.kept += 1;
         }
-        or_poison(out.commit(), &shared.poisoned).map_err(failed)?;
+        out.write().map_err(failed)?;
         head.end = out.end();
-        outcome.bytes_after = head.end;
         file.write_at(&head.encode(), 0).map_err(failed)?;
         or_poison(file.sync(), &shared.poisoned).map_err(failed)?;
-        let reader = shared
-            .disk
-            .open(&temp_file, OpenMode::Read)
-            .map_err(failed)?;
         let new = Segment {
             salt: head.salt,
             end: head.end,
-            file: reader,
-            ..old
+            file: shared.disk.open(path, OpenMode::Read).map_err(failed)?,
+            ..*old
         };
-        let mut segments = shared.segments.lock();
-        shared.disk.rename(&temp_file, &path).map_err(failed)?;
-        or_poison(shared.disk.sync_dir(&shared.dir), &shared.poisoned).map_err(failed)?;
-        segments.write_index(&new, &offsets, false)?;
-        segments.cache_offsets(new.number, Arc::new(offsets));
-        if let Some(slot) = segments
-            .sealed
-            .iter_mut()
-            .find(|one| one.number == new.number)
-        {
-            *slot = new;
-        }
-        shared.cache.lock().clear();
-        Ok(outcome)
+        Ok((new, offsets))
     }
 
     /// Removes the temporary file of a failed compaction, if there is one.

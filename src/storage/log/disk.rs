@@ -46,6 +46,15 @@ pub trait DiskFile: Send + Sync {
     fn size(&self) -> io::Result<u64>;
 }
 
+/// The space that is left on a file system, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// The space that any file can take.
+    pub free: u64,
+    /// The space that is given to this process's writes once the free space has run out.
+    pub reserved: u64,
+}
+
 /// A file system.
 pub trait Disk: Send + Sync + std::fmt::Debug {
     /// Durably creates a directory and any missing parents.
@@ -75,6 +84,13 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     /// Any I/O error.
     fn shorten(&self, _path: &Path, _bytes: u64) -> io::Result<u64> {
         Ok(0)
+    }
+    /// Returns the space that is left for files in `dir`. It is unlimited if the disk cannot tell.
+    fn space(&self, _dir: &Path) -> DiskSpace {
+        DiskSpace {
+            free: u64::MAX,
+            reserved: 0,
+        }
     }
     /// Returns the sorted names of the files in a directory.
     ///

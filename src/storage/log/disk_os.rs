@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use super::disk::{Disk, DiskFile, OpenMode};
+use super::disk::{Disk, DiskFile, DiskSpace, OpenMode};
 
 /// The open flags for direct I/O without and with a sync on every write.
 #[cfg(target_os = "linux")]
@@ -124,6 +124,13 @@ impl Disk for OsDisk {
         let file = OpenOptions::new().write(true).open(path)?;
         let left = file.metadata()?.len().saturating_sub(bytes);
         file.set_len(left).map(|()| left)
+    }
+
+    fn space(&self, dir: &Path) -> DiskSpace {
+        DiskSpace {
+            free: fs4::available_space(dir).unwrap_or(u64::MAX),
+            reserved: 0,
+        }
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {

@@ -244,19 +244,20 @@ impl Run {
             return;
         };
         let (alive, dropped) = (&mut self.model.alive, &mut self.model.dropped);
-        let outcome = self.log.compact_segment(one.first, &mut |index, payload| {
-            let expected = alive.get(&index).map(|one| &one.payload);
-            assert!(expected == Some(payload), "{index} differs from the model");
-            if index % (u64::from(keep) % 5 + 1) == 0 {
-                return CompactionDecision::Keep;
-            }
-            dropped.extend(alive.remove_entry(&index));
-            CompactionDecision::Drop
-        });
+        let (kept, others): (Vec<_>, Vec<_>) =
+            (one.first..=one.last).partition(|index| index % (u64::from(keep) % 5 + 1) == 0);
+        let outcome = self
+            .log
+            .compact_segment(one.first, &kept, &|index, payload| {
+                let expected = alive.get(&index).map(|one| &one.payload);
+                assert!(expected == Some(payload), "{index} differs from the model");
+                payload.clone()
+            });
         match outcome {
             Err(LogError::SegmentInUse { .. }) => return,
-            result => assert!(result.unwrap().bytes_after > 0),
+            result => assert!(result.unwrap() > 0),
         }
+        dropped.extend(others.iter().filter_map(|index| alive.remove_entry(index)));
         // The compaction waited for the purge mark, and so for all earlier writes.
         self.model.mark_all_durable();
     }

@@ -39,9 +39,9 @@ mod wal;
 mod writer;
 mod writer_thread;
 
-pub use compaction::{CompactOutcome, CompactionDecision};
+pub use compaction::ShrinkPayload;
 pub use discard::{erase, truncate_at_damage};
-pub use disk::{Disk, DiskFile, OpenMode};
+pub use disk::{Disk, DiskFile, DiskSpace, OpenMode};
 pub use disk_os::OsDisk;
 pub use error::LogError;
 pub use hosted_writer::{HostedWriter, WakeWriter, WriterHost};

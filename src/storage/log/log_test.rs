@@ -53,14 +53,10 @@ fn appended_records_survive_a_restart() {
     }
     assert_eq!(log.read(61, 180, usize::MAX).unwrap().len(), 119);
     let first = log.segments()[0];
-    let outcome = log.compact_segment(first.first, &mut |index, _| {
-        if index % 2 == 0 {
-            CompactionDecision::Keep
-        } else {
-            CompactionDecision::Drop
-        }
-    });
-    assert!(outcome.unwrap().kept > 0);
+    let even: Vec<_> = (2..=first.last).step_by(2).collect();
+    let expected = log.compacted_size(&even, &|_, payload| payload.clone());
+    let size = log.compact_segment(first.first, &even, &|_, payload| payload.clone());
+    assert_eq!(size.unwrap(), expected.unwrap());
     assert!(matches!(log.get(1), Err(LogError::Gone { .. })));
     assert_eq!(log.get(2).unwrap(), record(2));
     log.delete_segment(first.first).unwrap();

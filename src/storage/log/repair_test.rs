@@ -179,11 +179,9 @@ fn repairing_a_compacted_segment_does_not_restore_dropped_records() {
     let (log, _) = open(dir.path()).unwrap();
     let first = log.segments()[1].first;
     let last = log.segments()[1].last;
-    log.compact_segment(first, &mut |index, _| match index % 2 {
-        0 => CompactionDecision::Keep,
-        _ => CompactionDecision::Drop,
-    })
-    .unwrap();
+    let even: Vec<_> = (first..=last).filter(|index| index % 2 == 0).collect();
+    log.compact_segment(first, &even, &|_, payload| payload.clone())
+        .unwrap();
     log.close().unwrap();
     drop(log);
     flip(&paths[1], 4096 + 60);

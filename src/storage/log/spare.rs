@@ -8,7 +8,9 @@
 //! accepts no writes while it frees a file (40 ms for a segment).
 //!
 //! Invariants:
-//! - At most `wanted` spares are kept, or [`RECYCLED_MAX`] while they are in use and for [`IDLE_TIMEOUT`] afterwards.
+//! - At most `wanted` spares are kept, or [`RECYCLED_MAX`] while they are in use. The surplus is freed after [`UNUSED_TIMEOUT`], or after
+//!   [`IDLE_TIMEOUT`] if the log is hardly written.
+//! - A spare is created only if as much space stays free.
 //! - Failing to create a spare is never an error for the log.
 //! - A deleted segment is overwritten or shortened only after its rename is durable. Otherwise a power cut could restore the changed file
 //!   under the segment's name.
@@ -32,7 +34,9 @@ const ALIGN: usize = 4096;
 /// Maximum number of deleted segments kept for reuse.
 const RECYCLED_MAX: usize = 6;
 /// How long surplus spares are kept while none is used.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long surplus spares are kept while the writer reports nothing.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes freed in one step.
 const FREE_STEP_BYTES: u64 = 1024 * 1024;
 /// Maximum number of files waiting to be freed gradually. Any more are removed immediately.
@@ -49,6 +53,8 @@ struct ReadySpares {
 struct Control {
     fill_requested: bool,
     large_writes: bool,
+    /// Whether the writer has reported its writes since the thread last looked.
+    was_written: bool,
     stop: bool,
     /// Whether the background thread is running.
     has_thread: bool,
@@ -216,6 +222,9 @@ impl SpareSegments {
         if self.ready.lock().files.len() >= self.wanted {
             return Ok(());
         }
+        if self.disk.space(&self.dir).free / 2 < self.size {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         let spare = self.next_path();
         let temp_file = temp_path(&spare);
         let written = self.write_zeros(&temp_file);
@@ -287,6 +296,7 @@ impl SpareSegments {
     pub(super) fn set_worthwhile(&self, worthwhile: bool) {
         let mut control = self.control.lock();
         control.large_writes = !worthwhile;
+        control.was_written = true;
         if worthwhile && self.ready_count.load(Relaxed) < self.wanted {
             control.fill_requested = true;
             self.control_changed.notify_one();
@@ -296,6 +306,7 @@ impl SpareSegments {
     fn work(&self) {
         while self.wait_while(|_| false, Duration::ZERO) {
             let (mut control, mut idle_expired) = (self.control.lock(), false);
+            let mut unused_for = Duration::ZERO;
             while !control.fill_requested
                 && !control.stop
                 && !idle_expired
@@ -304,10 +315,13 @@ impl SpareSegments {
                 if self.ready_count.load(Relaxed) <= self.wanted {
                     self.control_changed.wait(&mut control);
                 } else {
-                    idle_expired = self
-                        .control_changed
-                        .wait_for(&mut control, IDLE_TIMEOUT)
-                        .timed_out();
+                    let waited = self.control_changed.wait_for(&mut control, IDLE_TIMEOUT);
+                    unused_for = match waited.timed_out() {
+                        true => unused_for + IDLE_TIMEOUT,
+                        false => Duration::ZERO,
+                    };
+                    let is_idle = waited.timed_out() && !std::mem::take(&mut control.was_written);
+                    idle_expired = is_idle || unused_for >= UNUSED_TIMEOUT;
                 }
             }
             if control.stop || !(std::mem::take(&mut control.fill_requested) || idle_expired) {
@@ -321,7 +335,7 @@ impl SpareSegments {
                 if let Err(error) = self.fill() {
                     tracing::warn!(dir = %self.dir.display(), %error, "cannot preallocate a segment file; check the free disk space");
                     // Back off: the disk is probably full, and the writer will keep requesting spares.
-                    self.wait_while(|_| true, IDLE_TIMEOUT);
+                    self.wait_while(|_| true, UNUSED_TIMEOUT);
                     break;
                 }
             }

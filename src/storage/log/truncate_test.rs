@@ -207,11 +207,11 @@ fn second_compaction_does_not_restore_records_from_the_tail_cache() {
     let (log, _) = Log::open(Arc::new(OsDisk), dir.path(), cached).unwrap();
     append(&log, 1..12, 1);
     log.purge(5, Bytes::new()).unwrap();
-    let keep = |decision: CompactionDecision| {
-        log.compact_segment(1, &mut |_, _| decision.clone())
+    let keep = |indexes: &[u64]| {
+        log.compact_segment(1, indexes, &|_, payload| payload.clone())
             .unwrap()
     };
-    assert_eq!(keep(CompactionDecision::Drop).kept, 0);
+    let empty = keep(&[]);
     assert!(log.cached(2).is_some());
-    assert_eq!(keep(CompactionDecision::Keep).kept, 0);
+    assert_eq!(keep(&[1, 2]), empty);
 }

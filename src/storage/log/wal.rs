@@ -517,6 +517,8 @@ impl Log {
     /// # Errors
     /// The error of the last commit.
     pub fn close(&self) -> Result<(), LogError> {
+        // A running compaction must not change any file after the log is closed.
+        let _guard = self.shared().maintenance.lock();
         let writer = self.0.writer.lock().take();
         if writer.is_none() && self.0.host.is_none() || self.0.jobs.lock().is_none() {
             return Ok(());

@@ -10,11 +10,15 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 
-use super::super::{Group, GroupOptions, LiveEntry, Machine, MachineError, SnapshotPages};
+use super::super::{
+    Group, GroupOptions, LiveEntries, Liveness, Machine, MachineError, SnapshotPages,
+    SnapshotReader,
+};
 use super::{kill, options};
 use leveret_log::{LogError, SegmentInfo};
 
@@ -27,6 +31,8 @@ const SLOTS: u32 = 16;
 #[derive(Default)]
 struct LivenessMachine {
     live: BTreeMap<u64, Vec<Range<u32>>>,
+    /// The live entries around this index cannot be determined.
+    unreadable: Option<u64>,
     pages: Option<Pages>,
 }
 
@@ -60,27 +66,56 @@ impl Machine for LivenessMachine {
         Ok(())
     }
 
-    fn live_bytes(&self, first: u64, last: u64) -> u64 {
+    fn live_count(&self, first: u64, last: u64) -> u64 {
         let entries = self.live.range(first..=last);
         let slots = entries.flat_map(|(_, slots)| slots);
-        slots.map(|range| range.len() as u64 * SLOT as u64).sum()
+        slots.map(|range| range.len() as u64).sum()
     }
 
-    fn live_entries(&self, first: u64, last: u64) -> Result<Vec<LiveEntry>, MachineError> {
-        let entries = self.live.range(first..=last);
-        let entry = |(index, slots): (&u64, &Vec<Range<u32>>)| LiveEntry {
-            index: *index,
-            slots: slots.clone(),
+    fn snapshot_reader(&self) -> SnapshotReader {
+        let mut copy = Self {
+            unreadable: self.unreadable,
+            ..Self::default()
         };
-        Ok(entries.map(entry).collect())
+        Box::new(|bytes| {
+            copy.restore(bytes)?;
+            Ok(Box::new(copy))
+        })
+    }
+}
+
+impl Liveness for LivenessMachine {
+    fn live_count(&self, first: u64, last: u64) -> u64 {
+        Machine::live_count(self, first, last)
     }
 
-    fn compact_payload(_index: u64, payload: &Bytes, live: &[Range<u32>]) -> Option<Bytes> {
+    fn live_entries(&self, first: u64, last: u64) -> Result<LiveEntries, MachineError> {
+        if self
+            .unreadable
+            .is_some_and(|index| (first..=last).contains(&index))
+        {
+            return Err(MachineError::new("a page cannot be read"));
+        }
+        let entries = self.live.range(first..=last);
+        Ok(LiveEntries {
+            slots: entries
+                .map(|(index, slots)| (*index, slots.clone()))
+                .collect(),
+            // As for messages that consist of properties.
+            bytes_min: 0,
+        })
+    }
+
+    fn shrink(&self, payload: &Bytes, live: &[Range<u32>]) -> Bytes {
+        if payload.len() < SLOTS as usize * SLOT {
+            // An earlier compaction has shrunk it.
+            return payload.clone();
+        }
         let mut out = Vec::new();
         for slot in live.iter().cloned().flatten() {
             out.put_slice(&payload[slot as usize * SLOT..][..SLOT]);
         }
-        Some(out.into())
+        out.into()
     }
 }
 
@@ -150,6 +185,46 @@ async fn run(group_options: &GroupOptions) -> (Group, Arc<Mutex<LivenessMachine>
     (group, machine)
 }
 
+/// Waits until the cleaner has compacted the segment that begins at `first`.
+async fn wait_for_compaction(group: &Group, first: u64) {
+    let is_small = |one: &SegmentInfo| one.first == first && one.bytes < 12 * SLOT as u64;
+    let compacted = async {
+        while !group.log().segments().iter().any(is_small) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let limit = Duration::from_secs(120);
+    tokio::time::timeout(limit, compacted).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_snapshot_suffices_for_every_sparse_segment_whose_live_entries_are_known() {
+    let dir = tempfile::tempdir().unwrap();
+    let (group, machine) = run(&group_options(dir.path())).await;
+    for number in 0..200 {
+        group.propose(body(number)).unwrap().await.unwrap();
+    }
+    let mut sealed = group.log().segments();
+    sealed.retain(|one| one.sealed && one.last > one.first + 8);
+    assert!(sealed.len() > 8, "{sealed:?}");
+    for segment in &sealed {
+        machine.lock().live.insert(segment.last, vec![3..4]);
+    }
+    let unknown = sealed.remove(0);
+    machine.lock().unreadable = Some(unknown.first);
+    group.snapshot_now().await.unwrap();
+    // The snapshot still needs what the current state has released.
+    machine.lock().live.clear();
+    for segment in &sealed {
+        wait_for_compaction(&group, segment.first).await;
+    }
+    for segment in &sealed {
+        assert_eq!(group.log().get(segment.last).unwrap().payload.len(), SLOT);
+    }
+    assert!(group.log().segments().contains(&unknown));
+    kill(group).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_frees_dead_segments_shrinks_nearly_dead_ones_and_leaves_live_ones_readable() {
     let dir = tempfile::tempdir().unwrap();
@@ -175,6 +250,7 @@ async fn a_snapshot_frees_dead_segments_shrinks_nearly_dead_ones_and_leaves_live
         machine.live.insert(survivor, vec![3..4, 9..11]);
     }
     group.snapshot_now().await.unwrap();
+    wait_for_compaction(&group, sparse.first).await;
 
     let check = |group: &Group| {
         let after = group.log().segments();

@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 use super::super::applier::{Applier, log_contains};
 use super::super::codec::{entry_record, log_id};
 use super::super::shared::GroupShared;
+use super::super::start;
 use super::super::store::LogStore;
 use super::super::types::{Entry, EntryContent, ProposedPayload};
-use super::super::{Machine, start};
 use super::{TestMachine, options, payload};
 use leveret_log::Record;
 
@@ -33,7 +33,7 @@ async fn opened(dir: &Path) -> Arc<GroupShared> {
     options.log.cache_bytes = 0;
     options.log.read_cache_bytes = 0;
     let machine = Arc::new(Mutex::new(TestMachine::default()));
-    let shared = start::open(&options, machine, TestMachine::compact_payload);
+    let shared = start::open(&options, machine);
     let (shared, _) = shared.await.unwrap();
     let record = |index| {
         let (meta, payload) = entry_record(entry(index));

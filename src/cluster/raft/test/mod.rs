@@ -21,7 +21,7 @@ use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 
-use super::{Group, GroupOptions, Machine, MachineError};
+use super::{Group, GroupOptions, LiveEntries, Liveness, Machine, MachineError, SnapshotReader};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{Digest, NodeId, SetId};
 use leveret_log::OsDisk;
@@ -82,8 +82,13 @@ impl Machine for TestMachine {
         Ok(())
     }
 
-    fn live_bytes(&self, _first: u64, last: u64) -> u64 {
-        u64::from(last > self.dead_upto)
+    fn live_count(&self, first: u64, last: u64) -> u64 {
+        LiveAfter(self.dead_upto).live_count(first, last)
+    }
+
+    fn snapshot_reader(&self) -> SnapshotReader {
+        let live = LiveAfter(self.dead_upto);
+        Box::new(|_| Ok(Box::new(live)))
     }
 
     fn leadership(&mut self, leading: bool, term: u64) {
@@ -92,6 +97,23 @@ impl Machine for TestMachine {
         if leading {
             self.terms_led.push(term);
         }
+    }
+}
+
+/// Every entry after this index is live, and none is worth compacting.
+struct LiveAfter(u64);
+
+impl Liveness for LiveAfter {
+    fn live_count(&self, _first: u64, last: u64) -> u64 {
+        u64::from(last > self.0)
+    }
+
+    fn live_entries(&self, first: u64, last: u64) -> Result<LiveEntries, MachineError> {
+        let live = (first..=last).filter(|index| *index > self.0);
+        Ok(LiveEntries {
+            slots: live.map(|index| (index, Vec::new())).collect(),
+            bytes_min: 1 << 30,
+        })
     }
 }
 

@@ -12,7 +12,9 @@ use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
-use super::super::{Group, GroupOptions, LiveEntry, Machine, MachineError, PageStore};
+use super::super::{
+    Group, GroupOptions, LiveEntries, Liveness, Machine, MachineError, PageStore, SnapshotReader,
+};
 use super::three::{TestNetwork, node_options};
 use leveret_base::NodeId;
 use leveret_base::coding::{Reader, Truncated, Writer};
@@ -122,16 +124,33 @@ impl Machine for PagedMachine {
         Some(files)
     }
 
-    fn live_bytes(&self, first: u64, last: u64) -> u64 {
-        self.live.range(first..=last).count() as u64 * BODY as u64
+    fn live_count(&self, first: u64, last: u64) -> u64 {
+        self.live.range(first..=last).count() as u64
     }
 
-    fn live_entries(&self, first: u64, last: u64) -> Result<Vec<LiveEntry>, MachineError> {
-        let entry = |index: &u64| LiveEntry {
-            index: *index,
-            slots: vec![Range { start: 0, end: 1 }],
+    fn snapshot_reader(&self) -> SnapshotReader {
+        let mut copy = Self {
+            files: self.files.clone(),
+            ..Self::default()
         };
-        Ok(self.live.range(first..=last).map(entry).collect())
+        Box::new(|bytes| {
+            copy.restore(bytes)?;
+            Ok(Box::new(copy))
+        })
+    }
+}
+
+impl Liveness for PagedMachine {
+    fn live_count(&self, first: u64, last: u64) -> u64 {
+        Machine::live_count(self, first, last)
+    }
+
+    fn live_entries(&self, first: u64, last: u64) -> Result<LiveEntries, MachineError> {
+        let live = self.live.range(first..=last);
+        Ok(LiveEntries {
+            bytes_min: (live.clone().count() * BODY) as u64,
+            slots: live.map(|index| (*index, Vec::new())).collect(),
+        })
     }
 }
 

@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::super::applier::Applier;
+use super::super::start;
 use super::super::store::LogStore;
 use super::super::types::RaftTypes;
-use super::super::{Machine, start};
 use super::{TestMachine, options};
 
 struct Builder;
@@ -19,10 +19,7 @@ impl StoreBuilder<RaftTypes, LogStore, Applier, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, Applier), StorageError<RaftTypes>> {
         let dir = tempfile::tempdir().unwrap();
         let machine = Arc::new(Mutex::new(TestMachine::default()));
-        let shared = start::open(&options(dir.path()), machine, TestMachine::compact_payload)
-            .await
-            .unwrap()
-            .0;
+        let shared = start::open(&options(dir.path()), machine).await.unwrap().0;
         let store = LogStore::new(Arc::clone(&shared));
         Ok((dir, store, Applier::new(shared)))
     }

@@ -277,6 +277,9 @@ fn find_record(payload: &[u8], slot: u32) -> Option<usize> {
     }
 }
 
+/// The bytes that a message takes in a compacted entry, apart from its names, properties and body.
+pub const COMPACTED_OVERHEAD_BYTES: u64 = 23;
+
 /// Builds a compacted payload with only the records of `slots` (ascending), and a directory for them. Returns `None` if a slot is missing
 /// or corrupt, in which case the original entry must be kept.
 #[must_use]

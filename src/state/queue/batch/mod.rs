@@ -41,8 +41,8 @@ mod writer;
 pub use annotations::{get_annotations, put_annotations};
 pub use merge::merge;
 pub use message::{
-    Message, MessageError, MessageFlags, MessageParts, MessageView, compact_entry, message, stamp,
-    view,
+    COMPACTED_OVERHEAD_BYTES, Message, MessageError, MessageFlags, MessageParts, MessageView,
+    compact_entry, message, stamp, view,
 };
 pub use part::{get_part_status, get_window, put_part_status, put_window};
 pub use reader::{Batch, BatchError, BatchItem, Chunk, ChunkItems, PublishItem};

@@ -183,6 +183,9 @@ impl SetMachine {
             live += letters.count();
         }
         assert_eq!(self.live().total(), live);
+        if self.page_ids().next().is_none() {
+            self.live_positions(0, u64::MAX).unwrap();
+        }
         self.check_consumers();
     }
 

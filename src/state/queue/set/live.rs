@@ -16,8 +16,14 @@ pub struct LiveMap {
 }
 
 impl LiveMap {
-    /// Entry indexes in a bucket.
+    /// Entry indexes in a bucket. It is a power of two.
     pub const BUCKET_ENTRIES: u64 = 64;
+
+    /// Extends `from_index..=to_index` to the bounds of the buckets that it touches.
+    pub(super) fn whole_buckets(from_index: u64, to_index: u64) -> (u64, u64) {
+        let last = Self::BUCKET_ENTRIES - 1;
+        (from_index & !last, to_index | last)
+    }
 
     /// Whether any bucket that overlaps `from_index..=to_index` has a live message. The message may be up to 63 entries outside the range.
     #[must_use]

@@ -17,7 +17,7 @@ use super::dead_letters::DeadLetters;
 use super::deduplication::ForwardedMessages;
 use super::lease::Timer;
 use super::legacy::{OldRule, Rules};
-use super::page_access::{PageAccess, PageContext};
+use super::page_access::PageAccess;
 use super::queue::QueueTimer;
 use super::queue::{Queue, QueueContext};
 use super::{
@@ -25,9 +25,7 @@ use super::{
     QueueConfig, QueueCounters, QueueStats, SetTotals, Source,
 };
 use crate::Meta;
-use leveret_base::{
-    ConsumerId, Digest, Millis, NodeId, PipeId, Position, QueueId, SessionId, limits,
-};
+use leveret_base::{ConsumerId, Digest, Millis, NodeId, PipeId, QueueId, SessionId, limits};
 
 /// The result of applying a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -296,81 +294,6 @@ impl SetMachine {
         &self.context.live
     }
 
-    /// Returns the live messages of entries `from_index..=to_index`, as sorted and merged runs of (first position, count). Reads only the
-    /// pages that may hold some, but walks all leases and returned messages. Garbage is left out, since it is never read.
-    ///
-    /// # Errors
-    /// [`PageError`] if a page cannot be read. Any message may then be live.
-    pub fn live_positions(
-        &self,
-        from_index: u64,
-        to_index: u64,
-    ) -> Result<Vec<(Position, u32)>, PageError> {
-        let find = |store: &mut _| self.find_live_positions(from_index, to_index, store);
-        self.context.store.query(find)
-    }
-
-    fn find_live_positions(
-        &self,
-        from_index: u64,
-        to_index: u64,
-        store: &mut PageContext,
-    ) -> Vec<(Position, u32)> {
-        let mut found: Vec<(Position, u32)> = Vec::new();
-        let mut add = |first: Position, count: u32| {
-            if (from_index..=to_index).contains(&first.index()) {
-                found.push((first, count));
-            }
-        };
-        for queue in self.queues.values() {
-            if let Some(stream) = queue.stream() {
-                stream.visit(from_index, to_index, store, &mut add);
-            }
-            for level in queue.backlog().levels() {
-                level.ready.visit(from_index, to_index, store, &mut add);
-                level
-                    .returned
-                    .values()
-                    .for_each(|p| add(p.run.first, p.run.count));
-                if let Some(history) = &level.history {
-                    history
-                        .retained
-                        .visit(from_index, to_index, store, &mut add);
-                }
-            }
-            let pooled = queue.pool().into_iter().flat_map(|pool| pool.messages());
-            pooled.for_each(|piece| add(piece.run.first, piece.run.count));
-            let delayed = queue.delayed().runs().iter();
-            delayed.for_each(|(_, p)| add(p.run.first, p.run.count));
-        }
-        let dead_letters = self.queues.values().map(|queue| queue.dead_letters());
-        for letters in dead_letters.chain(self.orphaned.values()) {
-            letters.iter().for_each(|(position, ..)| add(position, 1));
-        }
-        for consumer in self.context.consumers.values() {
-            consumer
-                .leases
-                .all()
-                .for_each(|(_, l)| add(l.piece.run.first, l.piece.run.count));
-            let in_flight = consumer.in_flight.iter();
-            in_flight.for_each(|piece| add(piece.run.first, piece.run.count));
-        }
-        found.sort_unstable();
-        let mut merged: Vec<(Position, u32)> = Vec::with_capacity(found.len());
-        for (first, count) in found {
-            match merged.last_mut() {
-                Some((start, have))
-                    if start.index() == first.index() && first.0 <= start.0 + u64::from(*have) =>
-                {
-                    let end = (first.0 - start.0) as u32 + count;
-                    *have = (*have).max(end);
-                }
-                _ => merged.push((first, count)),
-            }
-        }
-        merged
-    }
-
     /// A hash of the entire state, which is equal on replicas at the same index. O(state), excluding cold pages.
     #[must_use]
     pub fn digest(&self) -> u64 {
@@ -425,15 +348,6 @@ impl SetMachine {
     /// Every queue with its statistics, in ID order.
     pub fn queues(&self) -> impl Iterator<Item = (QueueId, QueueStats)> + '_ {
         self.queues.iter().map(|(id, queue)| (*id, queue.stats()))
-    }
-
-    /// Average body size of the ready, leased and retained messages. O(1).
-    #[must_use]
-    pub fn average_size(&self) -> u64 {
-        let totals = &self.context.totals;
-        let count = totals.ready + totals.unsettled + self.context.retained;
-        let bytes = totals.ready_bytes + totals.unsettled_bytes + self.context.retained_bytes;
-        bytes.checked_div(count).unwrap_or(0)
     }
 
     /// The number of retained messages, and their body bytes. O(1).

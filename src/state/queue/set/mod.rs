@@ -17,6 +17,7 @@ mod lease;
 mod legacy;
 mod link_credit;
 mod live;
+mod live_positions;
 mod machine;
 mod no_ack;
 mod page_access;
@@ -56,6 +57,7 @@ pub use effect::{
 };
 pub use held::HeldMessages;
 pub use live::LiveMap;
+pub use live_positions::{LivePositions, LiveSearchError};
 pub use machine::{Applied, SetMachine, SnapshotError};
 pub use pages::{MemoryPages, PageError, Pages};
 pub use part::{ConsumerChannel, PartChange, PartStatus};

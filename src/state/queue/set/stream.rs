@@ -17,7 +17,7 @@ use super::page_access::PageContext;
 use super::pages::{self, RUNS_MAX, Run};
 use super::stored::{In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
-use leveret_base::{ConsumerId, Millis, Position, limits};
+use leveret_base::{ConsumerId, Millis, limits};
 
 /// A run and the offset of its first message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -338,16 +338,10 @@ impl StreamIndex {
     }
 
     /// Gives the runs of entries `from ..= to` to `each`; reads only pages that may hold some.
-    pub fn visit(
-        &self,
-        from: u64,
-        to: u64,
-        store: &mut PageContext,
-        mut each: impl FnMut(Position, u32),
-    ) {
+    pub fn visit(&self, from: u64, to: u64, store: &mut PageContext, mut each: impl FnMut(&Run)) {
         let mut one = |run: &Run| {
             if (from..=to).contains(&run.first.index()) {
-                each(run.first, run.count);
+                each(run);
             }
         };
         self.head.iter().for_each(|span| one(&span.run));

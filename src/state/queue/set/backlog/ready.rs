@@ -212,18 +212,10 @@ impl ReadyIndex {
     }
 
     /// Passes the runs of entries `from..=to` to `each`, without tombstoned messages. Reads only the pages that may hold some.
-    pub fn visit(
-        &self,
-        from: u64,
-        to: u64,
-        store: &mut PageContext,
-        mut each: impl FnMut(Position, u32),
-    ) {
+    pub fn visit(&self, from: u64, to: u64, store: &mut PageContext, mut each: impl FnMut(&Run)) {
         let mut one = |run: &Run| {
             if (from..=to).contains(&run.first.index()) {
-                for_each_live_run(&self.tombstones, *run, &mut |run| {
-                    each(run.first, run.count)
-                });
+                for_each_live_run(&self.tombstones, *run, &mut |run| each(&run));
             }
         };
         self.head.iter().for_each(&mut one);

@@ -199,7 +199,7 @@ fn no_ack_deliveries_stay_live_until_sent() {
     };
     assert_eq!(delivered(&set.run(grant(4))).len(), 1);
     assert_eq!(
-        set.machine.live_positions(0, 9).unwrap(),
+        set.machine.live_positions(0, 9).unwrap().runs,
         [(Position::new(5, 1), 2)]
     );
     let bytes = set.machine.snapshot();

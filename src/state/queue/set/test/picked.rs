@@ -99,7 +99,8 @@ fn picking_leaves_other_messages_intact_even_in_cold_pages() {
     let live = set
         .machine
         .live_positions(all[5_000].index(), all[5_002].index())
-        .unwrap();
+        .unwrap()
+        .runs;
     assert_eq!(live, [(all[5_002], 1)]);
 
     let mut left: Vec<Position> = all.clone();

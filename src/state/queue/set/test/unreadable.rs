@@ -48,12 +48,12 @@ fn queries_fail_while_a_page_is_unreadable_and_no_message_is_lost() {
     ] {
         let (mut set, error) = paged_set(plain());
         *error.lock() = Some(failure);
-        assert_eq!(set.machine.live_positions(0, u64::MAX), Err(failure));
+        assert_eq!(set.machine.live_positions(0, u64::MAX), Err(failure.into()));
         let browsed = set.machine.browse(Q, MessageState::Ready, 0, MESSAGES);
         assert_eq!(browsed, Err(failure));
 
         *error.lock() = None;
-        let live = set.machine.live_positions(0, u64::MAX).unwrap();
+        let live = set.machine.live_positions(0, u64::MAX).unwrap().runs;
         assert_eq!(live.len() as u64, MESSAGES);
         assert_eq!(delivered(&set.consume(1, 30_000)).len() as u64, MESSAGES);
     }
@@ -80,6 +80,6 @@ fn corrupt_page_stops_the_state_machine() {
     let (set, error) = paged_set(plain());
     let failure = PageError::Damaged { id: 1 };
     *error.lock() = Some(failure);
-    assert_eq!(set.machine.live_positions(0, u64::MAX), Err(failure));
+    assert_eq!(set.machine.live_positions(0, u64::MAX), Err(failure.into()));
     assert_eq!(set.machine.page_error(), Some(failure));
 }
