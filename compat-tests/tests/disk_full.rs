@@ -1,115 +1,123 @@
-//! A disk that fills up under the broker loses no confirmed message. Mounting the small disk needs root.
+//! A node whose disk is full keeps serving its consumers, and loses no confirmed message. Mounting the small disk needs root.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
 use compat_tests::{Broker, SmallDisk, eventually, skip_on_external_broker};
 use futures_util::StreamExt;
-use lapin::options::{BasicConsumeOptions, BasicPublishOptions};
+use lapin::Channel;
+use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions};
 use lapin::types::FieldTable;
+use tokio::time::timeout;
 
 const QUEUE: &str = "full";
 const BODY_BYTES: usize = 8192;
 const WINDOW: usize = 64;
-/// The disk size. It fills up well before `MESSAGES_MAX` messages are published.
 const DISK_MEBIBYTES: u64 = 200;
-const MESSAGES_MAX: u64 = 200 * 1024 * 1024 / BODY_BYTES as u64;
-const END_MARKER: u64 = u64::MAX;
+/// The time in which a busy host fills or frees the disk.
+const DISK_TIMEOUT: Duration = Duration::from_secs(180);
 
 fn body(number: u64) -> Vec<u8> {
     number.to_be_bytes().repeat(BODY_BYTES / 8)
 }
 
-/// Publishes until a confirm is missing; returns how many were confirmed, and how many were sent.
-async fn publish_until_full(broker: &Broker) -> (u64, u64) {
-    let connection = connect(broker.url()).await;
-    let channel = channel_with_queue(&connection, QUEUE, FieldTable::default()).await;
-    let (mut sent, mut confirmed) = (0, 0);
-    while sent < MESSAGES_MAX {
+/// Publishes numbered messages and counts their confirms, until the connection ends.
+async fn publish(channel: Channel, confirmed: Arc<AtomicU64>) -> lapin::Result<()> {
+    for first in (0..).step_by(WINDOW) {
         let mut window = Vec::with_capacity(WINDOW);
-        for _ in 0..WINDOW {
-            let options = BasicPublishOptions::default();
-            let body = body(sent);
-            sent += 1;
+        for number in (first..).take(WINDOW) {
+            let (options, body) = (BasicPublishOptions::default(), body(number));
             let publish =
                 channel.basic_publish("".into(), QUEUE.into(), options, &body, persistent());
-            match publish.await {
-                Ok(confirm) => window.push(confirm),
-                Err(_) => break,
-            }
+            window.push(publish.await?);
         }
         for confirm in window {
-            match tokio::time::timeout(RESPONSE_TIMEOUT, confirm).await {
-                Ok(Ok(confirmation)) if confirmation.is_ack() => confirmed += 1,
-                _ => return (confirmed, sent),
-            }
+            assert!(confirm.await?.is_ack());
+            confirmed.fetch_add(1, Ordering::Relaxed);
         }
     }
-    panic!("{sent} messages do not fill the disk");
+    Ok(())
 }
 
-/// Publishes [`END_MARKER`] and consumes everything up to it. Returns the message numbers in order.
-async fn consume_all(broker: &Broker) -> Vec<u64> {
-    let connection = connect(broker.url()).await;
-    let channel = channel_with_queue(&connection, QUEUE, FieldTable::default()).await;
-    assert!(
-        publish_confirmed(&channel, QUEUE, &body(END_MARKER))
-            .await
-            .expect("published")
-    );
-    let options = BasicConsumeOptions {
-        no_ack: true,
-        ..BasicConsumeOptions::default()
-    };
-    let consuming = channel.basic_consume(QUEUE.into(), "".into(), options, FieldTable::default());
-    let mut deliveries = consuming.await.expect("subscribed");
-    let mut got = Vec::new();
-    loop {
-        let next = tokio::time::timeout(RESPONSE_TIMEOUT, deliveries.next()).await;
-        let delivery = next.expect("in time").expect("open").expect("good");
-        let number = u64::from_be_bytes(*delivery.data.first_chunk().unwrap());
-        assert_eq!(delivery.data, body(number));
-        if number == END_MARKER {
-            return got;
-        }
-        got.push(number);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_fills_up_stops_the_broker_and_loses_no_confirmed_message() {
-    if skip_on_external_broker("a full disk") {
-        return;
-    }
-    let Some(disk) = SmallDisk::mount(DISK_MEBIBYTES) else {
-        return;
-    };
-    disk.fill(100);
+/// Starts a broker with no limit on the free space, lets a publisher fill its disk, and kills it. Returns the number of confirms.
+async fn fill_and_kill(disk: &SmallDisk) -> (Broker, u64) {
     let settings = [
         ("leveret.segment_size", "8MiB"),
         ("leveret.snapshot_every", "32MiB"),
         ("disk_free_limit.absolute", "0"),
     ];
     let mut broker = Broker::try_start_in_dir(disk.create_dir(), &settings).expect("started");
-    let (confirmed, sent) = publish_until_full(&broker).await;
-    println!("{confirmed} of {sent} confirmed when the disk was full");
+    let connection = connect(broker.url()).await;
+    let channel = channel_with_queue(&connection, QUEUE, FieldTable::default()).await;
+    let confirmed = Arc::<AtomicU64>::default();
+    let publisher = tokio::spawn(publish(channel, Arc::clone(&confirmed)));
+    eventually(DISK_TIMEOUT, || {
+        let is_blocked = broker.log().contains("disk resource limit alarm set");
+        (is_blocked || broker.exit_status().is_some()).then_some(())
+    });
+    assert_eq!(broker.exit_status(), None, "{}", broker.log());
+    publisher.abort();
+    assert!(!publisher.await.is_err_and(|error| error.is_panic()));
+    broker.kill();
+    let confirmed = confirmed.load(Ordering::Relaxed);
     assert!(confirmed > 1000, "{confirmed}: the disk was full at once");
-    let status = eventually(RESPONSE_TIMEOUT, || broker.exit_status());
-    assert!(!status.success(), "ended with {status}");
-    let log = broker.log();
-    assert!(
-        log.contains("no space left"),
-        "the log does not give the cause:\n{log}"
-    );
+    (broker, confirmed)
+}
 
-    // While the disk is full, the broker either refuses to start or serves. It never discards a message.
-    if let Err(refused) = broker.try_restart() {
-        println!("full, it refuses: {}", refused.stderr.trim_end());
-        assert!(!refused.stderr.contains("panicked"), "{}", refused.stderr);
+/// Consumes and acknowledges the first `count` messages, which must come in order.
+async fn consume(channel: &Channel, count: u64) {
+    let limit = channel.basic_qos(100, BasicQosOptions::default());
+    limit.await.expect("limited");
+    let options = BasicConsumeOptions::default();
+    let consuming = channel.basic_consume(QUEUE.into(), "".into(), options, FieldTable::default());
+    let mut deliveries = consuming.await.expect("subscribed");
+    for number in 0..count {
+        let next = timeout(RESPONSE_TIMEOUT, deliveries.next()).await;
+        let delivery = next.expect("in time").expect("open").expect("good");
+        assert!(delivery.data == body(number), "message {number} differs");
+        let acked = timeout(RESPONSE_TIMEOUT, delivery.ack(BasicAckOptions::default())).await;
+        acked.expect("in time").expect("acknowledged");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_with_a_full_disk_starts_and_delivers_until_publishers_can_continue() {
+    if skip_on_external_broker("a full disk") {
+        return;
+    }
+    let Some(disk) = SmallDisk::mount(DISK_MEBIBYTES) else {
+        return;
+    };
+    let (mut broker, confirmed) = fill_and_kill(&disk).await;
+    disk.fill_completely();
+    broker.restart();
+    let connection = connect(broker.url()).await;
+    let channel = channel_with_queue(&connection, QUEUE, FieldTable::default()).await;
+    consume(&channel, confirmed).await;
+    let published = timeout(DISK_TIMEOUT, publish_confirmed(&channel, QUEUE, b"again")).await;
+    assert!(published.expect("in time").expect("published"));
+    broker.stop();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_with_a_full_disk_and_no_reserve_names_the_cause_and_loses_no_confirmed_message() {
+    if skip_on_external_broker("a full disk") {
+        return;
+    }
+    let Some(disk) = SmallDisk::mount(DISK_MEBIBYTES) else {
+        return;
+    };
+    let (mut broker, confirmed) = fill_and_kill(&disk).await;
+    std::fs::remove_file(broker.data_dir().join("data/reserve")).expect("there is a reserve");
+    disk.fill_completely();
+    let refused = broker.try_restart().expect_err("it cannot write").stderr;
+    assert!(refused.contains("No space left"), "{refused}");
     disk.free_space();
     broker.restart();
-    let got = consume_all(&broker).await;
-    let count = u64::try_from(got.len()).unwrap();
-    assert!(confirmed <= count && count <= sent, "{count} came back");
-    assert!(got.into_iter().eq(0..count), "out of order");
+    let connection = connect(broker.url()).await;
+    let channel = channel_with_queue(&connection, QUEUE, FieldTable::default()).await;
+    consume(&channel, confirmed).await;
     broker.stop();
 }

@@ -27,7 +27,7 @@ use bytes::BufMut;
 use leveret_base::coding::{Reader, Truncated};
 use leveret_base::{ClusterLevel, NodeId, PipeId};
 use leveret_cluster::Membership;
-use leveret_log::{Disk, OsDisk, directory};
+use leveret_log::{Disk, DiskReserve, OsDisk, RESERVE_FILE, directory};
 use leveret_management::control::SOCKET;
 use leveret_topology::Formation;
 
@@ -39,7 +39,7 @@ const LOCK_RETRY: Duration = Duration::from_millis(20);
 /// The subdirectories that hold messages, password hashes and keys.
 const PRIVATE_DIRS: [&str; 2] = ["sets", "trace"];
 /// The other entries of a data directory, without their extensions.
-const OTHER_ENTRIES: [&str; 4] = ["lock", "node", "join", "lost+found"];
+const OTHER_ENTRIES: [&str; 5] = ["lock", "node", "join", RESERVE_FILE, "lost+found"];
 
 /// The reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -84,6 +84,7 @@ pub enum IdentityError {
 #[derive(Debug)]
 pub struct DataDirectory {
     dir: PathBuf,
+    reserve: Arc<DiskReserve>,
     _lock: File,
 }
 
@@ -105,6 +106,7 @@ impl DataDirectory {
         directory::finish_removals(&sets).map_err(io_error(&sets))?;
         Ok(Arc::new(Self {
             dir: dir.to_owned(),
+            reserve: DiskReserve::open(dir),
             _lock: lock,
         }))
     }
@@ -113,6 +115,12 @@ impl DataDirectory {
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.dir
+    }
+
+    /// Returns the disk space that is set aside for when the disk is full.
+    #[must_use]
+    pub fn reserve(&self) -> &Arc<DiskReserve> {
+        &self.reserve
     }
 
     /// Whether the directory contains any broker set's data.
@@ -213,6 +221,12 @@ impl StoredIdentity {
         identity.write()
     }
 
+    /// Returns the data directory.
+    #[must_use]
+    pub fn data_dir(&self) -> &DataDirectory {
+        &self.data_dir
+    }
+
     /// Records the node's cluster membership, and returns the ID of its pipes.
     ///
     /// # Errors
@@ -279,7 +293,8 @@ impl StoredIdentity {
             fs::rename(&temporary, &path)?;
             File::open(dir)?.sync_all()
         };
-        write().map_err(|error| IdentityError::Io { path, error })
+        let written = self.data_dir.reserve.write_with(write);
+        written.map_err(|error| IdentityError::Io { path, error })
     }
 }
 

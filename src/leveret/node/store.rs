@@ -9,14 +9,23 @@ use parking_lot::Mutex;
 use crate::config::Config;
 use leveret_base::{NodeId, SetId};
 use leveret_cluster::KnownToPeers;
-use leveret_log::OsDisk;
-use leveret_raft::GroupOptions;
+use leveret_log::{DiskReserve, ReservedDisk};
+use leveret_raft::{CleanerTurns, GroupOptions};
 use leveret_topology::{Hashing, InitialDefinitions, hash_password};
 
 /// The topology's log is small, so it uses small segments.
 const TOPOLOGY_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
 /// A small cache suffices, because topology entries are read only once and by lagging followers.
 const TOPOLOGY_CACHE_BYTES: usize = 128 * 1024;
+
+/// The least size of the disk reserve, for small segments.
+const RESERVE_BYTES_MIN: u64 = 8 * 1024 * 1024;
+
+/// Sets aside enough disk space to compact a segment.
+pub fn reserve_disk_space(config: &Config, reserve: &DiskReserve) {
+    reserve.set_size(config.segment_bytes.max(RESERVE_BYTES_MIN));
+    reserve.refill();
+}
 
 /// Returns the default user and vhost for an empty store, or `None` if definitions will be imported instead.
 pub fn seed(config: &Config) -> Option<InitialDefinitions> {
@@ -40,13 +49,20 @@ pub fn seed(config: &Config) -> Option<InitialDefinitions> {
 pub type SetOptions = Box<dyn Fn(SetId, PathBuf) -> GroupOptions + Send + Sync>;
 
 /// Returns the builder of replica options. `known` is the log progress that peers have seen this node acknowledge.
-pub fn group_options(config: &Config, node: NodeId, known: KnownToPeers) -> SetOptions {
+pub fn group_options(
+    config: &Config,
+    node: NodeId,
+    known: KnownToPeers,
+    reserve: &Arc<DiskReserve>,
+) -> SetOptions {
+    let disk = ReservedDisk(Arc::clone(reserve));
     let (segment, snapshot) = (config.segment_bytes, config.snapshot_every_bytes);
     let heartbeat = Duration::from_millis(config.cluster.heartbeat_ms);
     // It applies only to the replicas that exist at startup, so each entry is used once.
     let known = Mutex::new(known.held);
+    let cleaner_turns = CleanerTurns::default();
     Box::new(move |set: SetId, dir: PathBuf| {
-        let options = GroupOptions::new(set, node, dir, Arc::new(OsDisk));
+        let options = GroupOptions::new(set, node, dir, Arc::new(disk.clone()));
         let mut options = options.with_heartbeat(heartbeat);
         options.acknowledged = known.lock().remove(&set);
         options.log.segment_size_bytes = segment;
@@ -55,6 +71,7 @@ pub fn group_options(config: &Config, node: NodeId, known: KnownToPeers) -> SetO
             options.log.cache_bytes = TOPOLOGY_CACHE_BYTES;
         }
         options.snapshot_every_bytes = snapshot;
+        options.cleaner_turns = cleaner_turns.clone();
         options.on_fatal = Arc::new(|set, reason| {
             // Everything acknowledged so far is on disk. Continuing could acknowledge data that is not.
             tracing::error!(%set, reason, "the node must stop, because a replica failed and cannot safely continue");

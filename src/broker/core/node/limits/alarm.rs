@@ -17,9 +17,10 @@ use tokio::sync::watch;
 
 use leveret_base::SetId;
 use leveret_cluster::{Cluster, NodeResources};
+use leveret_log::DiskReserve;
 use leveret_runtime::Supervisor;
 
-use crate::node::limits::resources::{CpuMeter, disk_used};
+use crate::node::limits::resources::{CpuMeter, disk_free, disk_used};
 
 pub use crate::node::limits::alarm_scope::follow_cluster;
 
@@ -35,7 +36,7 @@ pub(crate) type SetMembers = Vec<(SetId, Vec<Option<String>>)>;
 pub struct Alarm {
     /// Resident memory is above its watermark.
     pub memory: bool,
-    /// Free disk space is below its limit.
+    /// Free disk space is below its limit, or the reserve of disk space is in use.
     pub disk: bool,
 }
 
@@ -100,11 +101,12 @@ impl Alarms {
     /// Measures this node's resources and updates its alarms.
     pub fn measure(&self, limits: &AlarmLimits) {
         let mut cpu = self.cpu.lock();
+        if let Some(reserve) = &limits.reserve {
+            reserve.refill();
+        }
         let usage = measure(&limits.data_dir);
         let (before, now) = (self.own(), alarm_for(usage, limits));
-        let disk_free = usage
-            .disk_free_bytes
-            .saturating_sub(limits.disk_free_bytes());
+        let disk_free = limits.disk_headroom(usage.disk_free_bytes).unwrap_or(0);
         self.set_own(NodeResources {
             cpu: cpu.percent(),
             disk_used: disk_used(&limits.data_dir, disk_free),
@@ -203,6 +205,7 @@ impl Alarms {
 pub struct AlarmLimits {
     memory_bytes: Arc<AtomicU64>,
     disk_free_bytes: Arc<AtomicU64>,
+    reserve: Option<Arc<DiskReserve>>,
     /// The data directory.
     pub data_dir: PathBuf,
 }
@@ -214,8 +217,23 @@ impl AlarmLimits {
         Self {
             memory_bytes: Arc::new(AtomicU64::new(memory_bytes)),
             disk_free_bytes: Arc::new(AtomicU64::new(disk_free_bytes)),
+            reserve: None,
             data_dir,
         }
+    }
+
+    /// Makes each measurement refill this reserve. The disk alarm is raised for as long as that is not possible.
+    #[must_use]
+    pub fn with_reserve(mut self, reserve: Arc<DiskReserve>) -> Self {
+        self.reserve = Some(reserve);
+        self
+    }
+
+    /// Returns how much of this free space can be used before the disk alarm, or `None` if the alarm is due.
+    fn disk_headroom(&self, free: u64) -> Option<u64> {
+        let is_short = self.reserve.as_deref().is_some_and(DiskReserve::is_short);
+        free.checked_sub(self.disk_free_bytes())
+            .filter(|_| !is_short)
     }
 
     /// Resident memory, bytes.
@@ -243,6 +261,10 @@ impl AlarmLimits {
 
 const MEASURE_INTERVAL: Duration = Duration::from_millis(1_000);
 
+/// The free disk space is checked often enough that publishers at this rate cannot use up the space above the limit unnoticed.
+const FILL_BYTES_PER_MILLI: u64 = 1_000_000;
+const DISK_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(20);
+
 /// The delay between compactions while the disk alarm lasts. Each costs a snapshot.
 const COMPACT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -251,19 +273,27 @@ const COMPACT_INTERVAL: Duration = Duration::from_secs(10);
 pub fn alarm_for(usage: ResourceUsage, limits: &AlarmLimits) -> Alarm {
     Alarm {
         memory: usage.memory_bytes > limits.memory_bytes(),
-        disk: usage.disk_free_bytes < limits.disk_free_bytes(),
+        disk: limits.disk_headroom(usage.disk_free_bytes).is_none(),
     }
 }
 
 /// Measures until the node stops.
 pub async fn watch(limits: AlarmLimits, alarms: Arc<Alarms>, supervisor: Supervisor) {
-    let mut interval = tokio::time::interval(MEASURE_INTERVAL);
     loop {
+        alarms.measure(&limits);
         tokio::select! {
-            _ = interval.tick() => {}
+            () = tokio::time::sleep(MEASURE_INTERVAL) => {}
+            () = disk_runs_low(&limits), if !alarms.own().disk => {}
             () = supervisor.stopping() => return,
         }
-        alarms.measure(&limits);
+    }
+}
+
+/// Completes when the disk alarm is due.
+async fn disk_runs_low(limits: &AlarmLimits) {
+    while let Some(headroom) = limits.disk_headroom(disk_free(&limits.data_dir)) {
+        let time_to_fill = Duration::from_millis(headroom / FILL_BYTES_PER_MILLI);
+        tokio::time::sleep(time_to_fill.clamp(DISK_CHECK_INTERVAL_MIN, MEASURE_INTERVAL * 2)).await;
     }
 }
 

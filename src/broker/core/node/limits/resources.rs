@@ -50,8 +50,12 @@ pub(super) fn disk_used(data_dir: &Path, usable: u64) -> u8 {
 pub fn measure(data_dir: &Path) -> ResourceUsage {
     ResourceUsage {
         memory_bytes: resident_bytes().unwrap_or(0),
-        disk_free_bytes: fs4::available_space(data_dir).unwrap_or(u64::MAX),
+        disk_free_bytes: disk_free(data_dir),
     }
+}
+
+pub(super) fn disk_free(data_dir: &Path) -> u64 {
+    fs4::available_space(data_dir).unwrap_or(u64::MAX)
 }
 
 /// Runs a program that prints one number. This replaces /proc on macOS, whose own interfaces need unsafe code.
@@ -99,18 +103,59 @@ pub fn total_memory_bytes() -> u64 {
                 .ok()
                 .map(|kib| kib * 1024)
         });
-    let cgroup = [
-        "/sys/fs/cgroup/memory.max",
-        "/sys/fs/cgroup/memory/memory.limit_in_bytes",
-    ]
-    .iter()
-    .find_map(|path| {
-        std::fs::read_to_string(path)
-            .ok()?
-            .trim()
-            .parse::<u64>()
-            .ok()
-    });
+    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let host = host.unwrap_or(1 << 30);
-    cgroup.map_or(host, |cgroup| cgroup.min(host))
+    cgroup_limit(Path::new("/sys/fs/cgroup"), &groups).map_or(host, |limit| limit.min(host))
+}
+
+/// Returns the lowest memory limit of the process's control group and of the groups above it. `groups` is the text of `/proc/self/cgroup`.
+///
+/// In a container, the process's own group is mounted at `root`, whatever path the text names.
+fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
+    let limit = |controller: &str, file: &str| {
+        let own = groups.lines().find_map(|line| {
+            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+            let mut controllers = controllers.split(',');
+            controllers.any(|one| one == controller).then_some(path)
+        });
+        let own = Path::new(own.unwrap_or_default().trim_start_matches('/'));
+        let read = |group| std::fs::read_to_string(root.join(controller).join(group).join(file));
+        let limits = own.ancestors().filter_map(|group| read(group).ok());
+        limits.filter_map(|text| text.trim().parse().ok()).min()
+    };
+    // Version 2 has one hierarchy, whose line names no controller.
+    limit("", "memory.max").or_else(|| limit("memory", "memory.limit_in_bytes"))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn memory_limit_is_the_lowest_of_the_own_control_group_and_its_parents() {
+        let limit = |groups: &str, files: &[(&str, &str)]| {
+            let root = tempfile::tempdir().unwrap();
+            for (path, text) in files {
+                let path = root.path().join(path);
+                std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+                std::fs::write(path, format!("{text}\n")).unwrap();
+            }
+            cgroup_limit(root.path(), groups)
+        };
+        let (slice, unit) = ("slice/memory.max", "slice/unit/memory.max");
+        let version_2 = "0::/slice/unit\n";
+        assert_eq!(limit(version_2, &[(slice, "max"), (unit, "70")]), Some(70));
+        assert_eq!(limit(version_2, &[(slice, "50"), (unit, "70")]), Some(50));
+        assert_eq!(
+            limit(version_2, &[(unit, "max"), ("other/memory.max", "5")]),
+            None
+        );
+        assert_eq!(limit(version_2, &[("memory.max", "30")]), Some(30));
+        assert_eq!(limit("", &[("memory.max", "30")]), Some(30));
+        let version_1 = "5:cpu,cpuacct:/other\n4:memory:/unit\n0::/\n";
+        assert_eq!(
+            limit(version_1, &[("memory/unit/memory.limit_in_bytes", "40")]),
+            Some(40)
+        );
+    }
 }
