@@ -106,8 +106,6 @@ struct InFlightLetter {
     remaining: usize,
     /// The worst result so far.
     result: PublishResult,
-    /// The placement version by which it was published. It is `None` if there was no target.
-    routed_at: Option<u64>,
 }
 
 struct Worker {
@@ -184,7 +182,6 @@ impl Worker {
         if std::mem::replace(&mut self.parts_version, version) != version {
             self.paused.append(&mut self.ready);
             std::mem::swap(&mut self.paused, &mut self.ready);
-            // A queue that has moved numbers its dead letters from the start again.
             self.proof.reset();
         }
         self.ready.pop_front()
@@ -263,10 +260,6 @@ impl Worker {
     /// Publishes a dead letter to the target queues that have not accepted it yet.
     async fn send(&mut self, set: SetId, letter: DeadLetter, mut route: LetterRoute) {
         let key = (set, letter.queue, letter.id);
-        let placement = self.node.cluster.topology().parts_version();
-        if self.retained.was_refused_by_queue(key, placement) {
-            return self.release(key);
-        }
         let (record, retains) = self.node.topology().read(|topology| {
             match topology.queue_table().governing_queue(letter.queue) {
                 Some(record) => (Some(record.clone()), retains(record)),
@@ -298,7 +291,6 @@ impl Worker {
             retains,
             remaining: 0,
             result: PublishResult::Stored,
-            routed_at: None,
         };
         match prepared {
             Prepared::Discard => {}
@@ -339,7 +331,6 @@ impl Worker {
                 {
                     return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
                 }
-                flight.routed_at = Some(self.parts_version);
                 flight.remaining = self.publish(key, &ready, flight.retains);
             }
         }
@@ -370,7 +361,7 @@ impl Worker {
 
     /// Retries or completes a dead letter once all its publishes have a result.
     fn finish_letter(&mut self, key: DeadLetterKey, flight: &InFlightLetter) {
-        let (set, queue, _) = key;
+        let (set, queue, id) = key;
         let is_delayed = |record: QueueRecord| record.is_delayed_queue();
         // The state machine may have a newer policy than this node's copy of the topology.
         let retains = || flight.retains || self.is_at_least_once(set, queue);
@@ -381,15 +372,8 @@ impl Worker {
             {
                 return self.set_aside(key);
             }
-            PublishResult::Refused if !retains() => {
-                // Only a queue's own refusal proves that the dead letter cannot be delivered. Below feature level 7, a broker set reports
-                // a misrouted publish in the same way. A newer copy of the topology shows which of the two it was.
-                if let Some(routed_at) = flight.routed_at {
-                    self.retained.mark_refused(key, routed_at);
-                    self.proof.reset();
-                    return self.ready.push_back((set, flight.letter));
-                }
-            }
+            // Only a queue's own refusal proves that the dead letter cannot be delivered.
+            PublishResult::Refused if !retains() => {}
             PublishResult::Unknown if !retains() => {
                 return self.ready.push_back((set, flight.letter));
             }
@@ -397,12 +381,6 @@ impl Worker {
                 return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
             }
         }
-        self.release(key);
-    }
-
-    /// Removes a dead letter that was stored or cannot be delivered from its source queue.
-    fn release(&mut self, key: DeadLetterKey) {
-        let (set, queue, id) = key;
         let command = self.node.cluster.set(set).map_or(0, |handle| {
             let command = handle.push(&Command::DeadLettered { queue, id });
             handle.kick();
