@@ -249,6 +249,7 @@ impl RemoteSet {
             pipe: self.pipe(),
             after: progress.after,
             owner: progress.owner,
+            knows_misrouted: true,
         };
         let opened = self.links.watch(node, self.set(), request.encode()).await;
         let mut messages = match opened {

@@ -26,6 +26,8 @@ pub struct WatchRequest {
     pub after: Option<u64>,
     /// For a node's local set, the owner's incarnation as the watcher knows it. 0 matches any.
     pub owner: u64,
+    /// Whether the watcher can decode the refusal of a misrouted publish. Releases before 0.4.0 cannot, and neither send nor read this.
+    pub knows_misrouted: bool,
 }
 
 /// The first message of a watch.
@@ -65,7 +67,18 @@ impl WatchRequest {
         out.put_flag(self.after.is_some());
         out.put_u64_le(self.after.unwrap_or(0));
         out.put_u64_le(self.owner);
+        out.put_flag(self.knows_misrouted);
         out.into()
+    }
+
+    /// Returns an event in the form that the watcher can decode.
+    pub(super) fn adapt(&self, event: PipeEvent) -> PipeEvent {
+        match event {
+            PipeEvent::Refused(seq, _) if !self.knows_misrouted => {
+                PipeEvent::Refused(seq, Refusal::ByQueue)
+            }
+            event => event,
+        }
     }
 
     /// Decodes a request.
@@ -83,6 +96,7 @@ impl WatchRequest {
             pipe,
             after: seen.then_some(after),
             owner: reader.u64()?,
+            knows_misrouted: !reader.is_empty() && reader.flag()?,
         })
     }
 }
@@ -453,8 +467,18 @@ mod test {
                 },
                 after,
                 owner: 5,
+                knows_misrouted: true,
             };
-            assert_eq!(WatchRequest::decode(&request.encode()), Ok(request));
+            let bytes = request.encode();
+            assert_eq!(WatchRequest::decode(&bytes), Ok(request));
+
+            let of_earlier_release = WatchRequest::decode(&bytes[..33]).unwrap();
+            let misrouted = || PipeEvent::Refused(9, Refusal::Misrouted);
+            assert_eq!(request.adapt(misrouted()), misrouted());
+            assert_eq!(
+                of_earlier_release.adapt(misrouted()),
+                PipeEvent::Refused(9, Refusal::ByQueue)
+            );
         }
     }
 }

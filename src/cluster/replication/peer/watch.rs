@@ -150,7 +150,7 @@ impl Watch {
                 }
                 _ => Bytes::new(),
             };
-            events.push((event, body));
+            events.push((self.request.adapt(event), body));
         }
         let leader = self.leadership.as_ref().map(|one| one.borrow().leader);
         let events = PipeEvents {

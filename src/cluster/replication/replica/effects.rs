@@ -1,7 +1,6 @@
 //! Runs the effects of an entry: posts them to this node's connections, or buffers them for the nodes that they concern.
 
-use leveret_base::ClusterLevel;
-use leveret_queue::set::{PageError, Refusal};
+use leveret_queue::set::PageError;
 
 use super::*;
 
@@ -71,9 +70,6 @@ impl SetReplica {
                     self.buffer_for_pipe(source.pipe, index, duplicate);
                 }
                 Effect::Refused(source, why) => {
-                    // Nodes of earlier releases know only one reason.
-                    let is_known = self.machine.level() >= ClusterLevel::SEVENTH;
-                    let why = if is_known { why } else { Refusal::ByQueue };
                     self.buffer_for_pipe(source.pipe, index, PipeEvent::Refused(source.seq, why));
                 }
                 Effect::Reply(source, reply) => {
