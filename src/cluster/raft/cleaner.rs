@@ -9,6 +9,7 @@
 mod plan;
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,13 +21,17 @@ use super::liveness::{LiveEntries, Liveness};
 use super::machine::MachineError;
 use super::shared::GroupShared;
 use super::snapshot::decode;
-use leveret_log::LogError;
+use leveret_log::{LogError, SegmentInfo};
 use plan::{CleanerPlan, CleanerStep, LiveBytes, OldSegment};
 
 /// The delay before a segment on which a step has failed is tried again.
 const FAILURE_RETRY: Duration = Duration::from_secs(10);
 /// The interval at which the cleaner checks whether a snapshot is still being sent.
 const PINNED_RETRY: Duration = Duration::from_secs(1);
+
+/// One query covers consecutive segments up to this live count. The limit bounds the memory of its result.
+const QUERY_COUNT_MAX: u64 = 256 * 1024;
+const QUERY_SEGMENTS_MAX: usize = 64;
 
 /// Lets one cleaner work at a time, so that together they take a bounded share of the disk's time and of its free space. Clones share the
 /// turns.
@@ -60,8 +65,8 @@ enum CleanerError {
 struct OpenSnapshot {
     name: u64,
     liveness: Box<dyn Liveness>,
-    /// The first index and the live entries of the segment of the last step. The next step is often on the same one.
-    last_segment: Option<(u64, LiveEntries)>,
+    /// The range and the result of the last query. The next steps are usually within that range.
+    last_query: Option<(RangeInclusive<u64>, LiveEntries)>,
 }
 
 /// The cleaner of one replica.
@@ -117,7 +122,7 @@ impl Cleaner {
             (self.snapshot, self.is_disk_short) = (None, false);
             return self.failed.as_ref().map(|(_, retry_at)| *retry_at);
         };
-        if let Err(error) = self.take_step(old, step) {
+        if let Err(error) = self.take_step(old, step, &segments) {
             self.note_failure(old.0.first, &error);
         }
         let end = Instant::now();
@@ -135,26 +140,39 @@ impl Cleaner {
             .collect()
     }
 
-    fn take_step(&mut self, old: OldSegment, step: CleanerStep) -> Result<(), CleanerError> {
+    fn take_step(
+        &mut self,
+        old: OldSegment,
+        step: CleanerStep,
+        all: &[OldSegment],
+    ) -> Result<(), CleanerError> {
         let (shared, (segment, count)) = (Arc::clone(&self.shared), old);
         let (log, first) = (&shared.log, segment.first);
+        let entries = first..=segment.last;
         let live = match count {
             0 => None,
-            _ => Some(self.live_entries(old)?).filter(|(_, live)| !live.slots.is_empty()),
+            _ => Some(self.live_entries(old, all)?),
         };
-        let Some((liveness, live)) = live else {
+        let Some((liveness, live)) =
+            live.filter(|(_, live)| live.range(entries.clone()).next().is_some())
+        else {
             shared
                 .if_unpinned(|| log.delete_segment(first))
                 .transpose()?;
             return Ok(());
         };
-        let keep: Vec<u64> = live.slots.keys().copied().collect();
-        let shrink = |index: u64, payload: &Bytes| match live.slots.get(&index) {
-            Some(slots) => liveness.shrink(payload, slots),
+        let keep: Vec<u64> = live
+            .range(entries.clone())
+            .map(|(index, _)| *index)
+            .collect();
+        let shrink = |index: u64, payload: &Bytes| match live.get(&index) {
+            Some(entry) => liveness.shrink(payload, &entry.slots),
             None => payload.clone(),
         };
         let found = match step {
-            CleanerStep::Survey => LiveBytes::AtLeast(live.bytes_min),
+            CleanerStep::Survey => {
+                LiveBytes::AtLeast(live.range(entries).map(|(_, entry)| entry.bytes_min).sum())
+            }
             CleanerStep::Measure => LiveBytes::Exactly(log.compacted_size(&keep, &shrink)?),
             CleanerStep::Compact(size) => {
                 log.check_room_for_compaction(size)?;
@@ -168,10 +186,11 @@ impl Cleaner {
         Ok(())
     }
 
-    /// Asks the newest snapshot for the live entries of a segment.
+    /// Asks the newest snapshot for the live entries of a segment. The result may include those of others.
     fn live_entries(
         &mut self,
         (segment, count): OldSegment,
+        all: &[OldSegment],
     ) -> Result<(&dyn Liveness, &LiveEntries), CleanerError> {
         let name = self.shared.snapshot.lock().as_ref().map(|one| one.name());
         let name = name.ok_or_else(|| MachineError::new("there is no snapshot"))?;
@@ -183,7 +202,7 @@ impl Cleaner {
                 OpenSnapshot {
                     name,
                     liveness: open_snapshot(&self.shared, &bytes)?,
-                    last_segment: None,
+                    last_query: None,
                 }
             }
         };
@@ -193,11 +212,11 @@ impl Cleaner {
             let reason = "the snapshot's live count differs from the state machine's";
             return Err(MachineError::new(reason).into());
         }
-        let live = match open.last_segment.take().filter(|(of, _)| *of == first) {
-            Some((_, live)) => live,
-            None => open.liveness.live_entries(first, last)?,
+        let live = match open.last_query.take() {
+            Some((range, live)) if range.contains(&first) && range.contains(&last) => (range, live),
+            _ => query(&*open.liveness, &segment, all)?,
         };
-        let (_, live) = open.last_segment.insert((first, live));
+        let (_, live) = open.last_query.insert(live);
         Ok((&*open.liveness, live))
     }
 
@@ -212,6 +231,30 @@ impl Cleaner {
         });
         failed.insert(first);
     }
+}
+
+/// Returns a range that begins with `segment`, and its live entries. It includes later segments of `all`, because that costs little more.
+fn query(
+    liveness: &dyn Liveness,
+    segment: &SegmentInfo,
+    all: &[OldSegment],
+) -> Result<(RangeInclusive<u64>, LiveEntries), MachineError> {
+    let (first, last) = (segment.first, segment.last);
+    let later = all
+        .iter()
+        .map(|(one, _)| one.last)
+        .filter(|end| *end > last);
+    let end = later
+        .take(QUERY_SEGMENTS_MAX)
+        .take_while(|end| liveness.live_count(first, *end) <= QUERY_COUNT_MAX)
+        .last();
+    if let Some(end) = end
+        && let Ok(live) = liveness.live_entries(first, end)
+    {
+        return Ok((first..=end, live));
+    }
+    // An unreadable page holds up only the segments that it refers to.
+    Ok((first..=last, liveness.live_entries(first, last)?))
 }
 
 /// Opens the bytes of a snapshot file for queries.

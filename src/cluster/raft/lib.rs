@@ -55,7 +55,7 @@ pub use cleaner::CleanerTurns;
 pub use direct_write::record_activity;
 pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupMetrics, Leadership, Tenure};
-pub use liveness::{LiveEntries, Liveness, SnapshotReader};
+pub use liveness::{LiveEntries, LiveEntry, Liveness, SnapshotReader};
 pub use machine::{Machine, MachineError, PageStore, SnapshotPages};
 pub use members::{LastContact, Members};
 pub use node_heartbeats::NodeHeartbeats;

@@ -12,21 +12,24 @@ use bytes::Bytes;
 use super::machine::{Machine, MachineError};
 use leveret_log::SegmentInfo;
 
-/// The needed parts of a range of entries.
+/// The needed part of an entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LiveEntries {
-    /// The needed slots of each entry that has any, ascending and disjoint.
-    pub slots: BTreeMap<u64, Vec<Range<u32>>>,
+pub struct LiveEntry {
+    /// The needed slots, ascending and disjoint.
+    pub slots: Vec<Range<u32>>,
     /// The space that they take at least. The exact size is known only after they are read.
     pub bytes_min: u64,
 }
+
+/// The entries of which a part is needed, by index.
+pub type LiveEntries = BTreeMap<u64, LiveEntry>;
 
 /// What one snapshot needs of the log.
 pub trait Liveness: Send {
     /// See [`Machine::live_count`].
     fn live_count(&self, first: u64, last: u64) -> u64;
 
-    /// Returns the needed parts of entries `first..=last`.
+    /// Returns the needed parts of entries `first..=last`. A call may walk the whole state, however few entries it asks for.
     ///
     /// # Errors
     /// [`MachineError`] if they cannot be determined now. The caller must then keep every entry.

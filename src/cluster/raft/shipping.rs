@@ -1,7 +1,8 @@
 //! Sends a snapshot: the state, its pages, and the log entries that it still needs.
 //!
-//! A blocking thread reads and packs frames into a short channel, from which the transport pulls. Only the live entries of a sparse segment
-//! are sent, and all other segments are sent in full.
+//! A blocking thread reads and packs frames into a short channel, from which the transport pulls. Segments without live entries are
+//! skipped. Of the few segments that are not purged yet, only the live entries are sent. The others are sent in full: the cleaner keeps
+//! them dense, and a query for each would cost a walk through the whole state.
 //!
 //! While a [`SnapshotPin`] exists, no segment or page is deleted. Memory holds a copy of the state, [`FRAMES_AHEAD`] frames and one read of
 //! the log.
@@ -26,7 +27,7 @@ use super::snapshot::DurableSnapshot;
 use super::transfer::{PART_BYTES, SnapshotPacker, SnapshotPart};
 use super::types::Vote;
 use super::{BoxStream, PeerFrame};
-use leveret_log::{LogError, SegmentInfo};
+use leveret_log::LogError;
 
 /// Frames that wait for the transport.
 const FRAMES_AHEAD: usize = if cfg!(feature = "sim") { 1 << 16 } else { 2 };
@@ -246,19 +247,23 @@ impl Shipment<'_> {
     /// Sends the entries up to the snapshot's last one.
     fn send_log(&mut self, liveness: Option<&dyn Liveness>) -> Result<(), ShipError> {
         let end = self.durable.meta.last_log_id.map_or(0, |id| id.index + 1);
+        let purged = self.shared.log.purged().map(|(purged, _)| purged);
         let mut from = 0;
         for segment in self.shared.log.segments() {
-            let Some(live) = liveness
-                .filter(|_| segment.sealed && segment.last < end)
-                .and_then(|liveness| live_part_if_sparse(liveness, &segment))
-            else {
-                continue;
-            };
-            self.send_records(from..segment.first, liveness, None)?;
-            from = segment.last + 1;
-            if !live.slots.is_empty() {
-                self.send_records(segment.first..from, liveness, Some(&live))?;
+            let (first, last) = (segment.first, segment.last);
+            if !segment.sealed || last >= end {
+                break;
             }
+            let live = liveness.and_then(|liveness| match liveness.live_count(first, last) {
+                0 => Some(LiveEntries::new()),
+                _ if Some(last) <= purged => None,
+                _ => liveness.live_entries(first, last).ok(),
+            });
+            self.send_records(from..first, liveness, None)?;
+            if live.as_ref().is_none_or(|live| !live.is_empty()) {
+                self.send_records(first..last + 1, liveness, live.as_ref())?;
+            }
+            from = last + 1;
         }
         self.send_records(from..end, liveness, None)
     }
@@ -272,10 +277,8 @@ impl Shipment<'_> {
     ) -> Result<(), ShipError> {
         // The corruption of an entry that is not needed is harmless.
         let is_dead = |index: u64| match (live, liveness) {
-            (Some(live), _) => !live.slots.contains_key(&index),
-            (None, Some(all)) => {
-                (all.live_entries(index, index)).is_ok_and(|one| one.slots.is_empty())
-            }
+            (Some(live), _) => !live.contains_key(&index),
+            (None, Some(all)) => (all.live_entries(index, index)).is_ok_and(|one| one.is_empty()),
             (None, None) => false,
         };
         let mut from = range.start;
@@ -291,25 +294,16 @@ impl Shipment<'_> {
             from = batch.last().map_or(range.end, |last| last.index + 1);
             for mut record in batch {
                 if let Some((live, liveness)) = live.zip(liveness) {
-                    let Some(slots) = live.slots.get(&record.index) else {
+                    let Some(entry) = live.get(&record.index) else {
                         continue;
                     };
-                    record.payload = liveness.shrink(&record.payload, slots);
+                    record.payload = liveness.shrink(&record.payload, &entry.slots);
                 }
                 self.put(&SnapshotPart::Record(record))?;
             }
         }
         Ok(())
     }
-}
-
-/// Returns the live entries of a segment, if they are known and may be less than two thirds of it.
-fn live_part_if_sparse(liveness: &dyn Liveness, segment: &SegmentInfo) -> Option<LiveEntries> {
-    if liveness.live_count(segment.first, segment.last) == 0 {
-        return Some(LiveEntries::default());
-    }
-    let live = liveness.live_entries(segment.first, segment.last).ok()?;
-    (live.bytes_min < segment.bytes / 3 * 2).then_some(live)
 }
 
 fn send(out: &mpsc::Sender<PeerFrame>, frame: PeerFrame) -> Result<(), ShipError> {

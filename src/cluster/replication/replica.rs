@@ -568,7 +568,7 @@ impl Machine for SetReplica {
     }
 
     fn snapshot_reader(&self) -> SnapshotReader {
-        liveness::snapshot_reader(self.page_store())
+        liveness::snapshot_reader(self.pages.clone())
     }
 
     fn leadership(&mut self, leading: bool, _term: u64) {

@@ -16,7 +16,7 @@ use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 
 use super::super::{
-    Group, GroupOptions, LiveEntries, Liveness, Machine, MachineError, SnapshotPages,
+    Group, GroupOptions, LiveEntries, LiveEntry, Liveness, Machine, MachineError, SnapshotPages,
     SnapshotReader,
 };
 use super::{kill, options};
@@ -97,13 +97,14 @@ impl Liveness for LivenessMachine {
             return Err(MachineError::new("a page cannot be read"));
         }
         let entries = self.live.range(first..=last);
-        Ok(LiveEntries {
-            slots: entries
-                .map(|(index, slots)| (*index, slots.clone()))
-                .collect(),
+        let entry = |slots: &Vec<Range<u32>>| LiveEntry {
+            slots: slots.clone(),
             // As for messages that consist of properties.
             bytes_min: 0,
-        })
+        };
+        Ok(entries
+            .map(|(index, slots)| (*index, entry(slots)))
+            .collect())
     }
 
     fn shrink(&self, payload: &Bytes, live: &[Range<u32>]) -> Bytes {
@@ -210,7 +211,7 @@ async fn one_snapshot_suffices_for_every_sparse_segment_whose_live_entries_are_k
     for segment in &sealed {
         machine.lock().live.insert(segment.last, vec![3..4]);
     }
-    let unknown = sealed.remove(0);
+    let unknown = sealed.remove(3);
     machine.lock().unreadable = Some(unknown.first);
     group.snapshot_now().await.unwrap();
     // The snapshot still needs what the current state has released.

@@ -21,7 +21,9 @@ use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 
-use super::{Group, GroupOptions, LiveEntries, Liveness, Machine, MachineError, SnapshotReader};
+use super::{
+    Group, GroupOptions, LiveEntries, LiveEntry, Liveness, Machine, MachineError, SnapshotReader,
+};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{Digest, NodeId, SetId};
 use leveret_log::OsDisk;
@@ -100,6 +102,14 @@ impl Machine for TestMachine {
     }
 }
 
+/// A live entry of a state machine that does not shrink payloads.
+pub(super) fn whole_entry(bytes_min: u64) -> LiveEntry {
+    LiveEntry {
+        slots: Vec::new(),
+        bytes_min,
+    }
+}
+
 /// Every entry after this index is live, and none is worth compacting.
 struct LiveAfter(u64);
 
@@ -110,10 +120,7 @@ impl Liveness for LiveAfter {
 
     fn live_entries(&self, first: u64, last: u64) -> Result<LiveEntries, MachineError> {
         let live = (first..=last).filter(|index| *index > self.0);
-        Ok(LiveEntries {
-            slots: live.map(|index| (index, Vec::new())).collect(),
-            bytes_min: 1 << 30,
-        })
+        Ok(live.map(|index| (index, whole_entry(1 << 30))).collect())
     }
 }
 

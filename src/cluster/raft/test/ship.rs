@@ -147,10 +147,9 @@ impl Liveness for PagedMachine {
 
     fn live_entries(&self, first: u64, last: u64) -> Result<LiveEntries, MachineError> {
         let live = self.live.range(first..=last);
-        Ok(LiveEntries {
-            bytes_min: (live.clone().count() * BODY) as u64,
-            slots: live.map(|index| (*index, Vec::new())).collect(),
-        })
+        Ok(live
+            .map(|index| (*index, super::whole_entry(BODY as u64)))
+            .collect())
     }
 }
 

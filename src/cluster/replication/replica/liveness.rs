@@ -1,24 +1,23 @@
 //! Tells the Raft layer which messages a broker set's snapshot needs, from a read-only copy of its state machine.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
 use leveret_queue::batch::{COMPACTED_OVERHEAD_BYTES, compact_entry};
 use leveret_queue::set::{PageError, Pages, SetMachine};
-use leveret_raft::{LiveEntries, Liveness, MachineError, PageStore, SnapshotReader};
+use leveret_raft::{LiveEntries, Liveness, MachineError, SnapshotReader};
+
+use crate::pages::SetPages;
 
 /// The replica's index pages, as a state machine that applies no commands uses them.
-struct ReadOnlyPages(Option<Arc<dyn PageStore>>);
+struct ReadOnlyPages(Option<SetPages>);
 
 impl Pages for ReadOnlyPages {
     fn write(&mut self, _id: u64, _bytes: &[u8]) {}
 
     fn read(&mut self, id: u64) -> Result<Vec<u8>, PageError> {
-        let store = self.0.as_ref().ok_or(PageError::Missing { id })?;
-        let page = store.read(id).map_err(|_| PageError::Unreadable { id })?;
-        Ok(page.into())
+        self.0.as_mut().ok_or(PageError::Missing { id })?.read(id)
     }
 
     fn discard(&mut self, _id: u64) {}
@@ -28,7 +27,7 @@ impl Pages for ReadOnlyPages {
 
 struct SnapshotState(SetMachine);
 
-pub(super) fn snapshot_reader(pages: Option<Arc<dyn PageStore>>) -> SnapshotReader {
+pub(super) fn snapshot_reader(pages: Option<SetPages>) -> SnapshotReader {
     Box::new(|bytes| {
         let machine = SetMachine::restore(bytes, Box::new(ReadOnlyPages(pages)));
         let machine = machine.map_err(|error| MachineError::new(error.to_string()))?;
@@ -44,13 +43,11 @@ impl Liveness for SnapshotState {
     fn live_entries(&self, first: u64, last: u64) -> Result<LiveEntries, MachineError> {
         let live = self.0.live_positions(first, last);
         let live = live.map_err(|error| MachineError::new(error.to_string()))?;
-        let mut entries = LiveEntries {
-            bytes_min: live.body_bytes + live.count * COMPACTED_OVERHEAD_BYTES,
-            ..LiveEntries::default()
-        };
-        for (position, count) in live.runs {
-            let slots = entries.slots.entry(position.index()).or_default();
-            slots.push(position.slot()..position.slot() + count);
+        let mut entries = LiveEntries::new();
+        for ((position, count), body_bytes) in live.runs.into_iter().zip(live.body_bytes) {
+            let entry = entries.entry(position.index()).or_default();
+            entry.slots.push(position.slot()..position.slot() + count);
+            entry.bytes_min += body_bytes + u64::from(count) * COMPACTED_OVERHEAD_BYTES;
         }
         Ok(entries)
     }

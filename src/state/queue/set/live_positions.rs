@@ -15,10 +15,8 @@ use super::{LiveMap, PageError};
 pub struct LivePositions {
     /// The first position and the length of each run of consecutive slots, in ascending order.
     pub runs: Vec<(Position, u32)>,
-    /// The number of messages.
-    pub count: u64,
-    /// The size of their bodies.
-    pub body_bytes: u64,
+    /// The size of the bodies in each run.
+    pub body_bytes: Vec<u64>,
 }
 
 /// The reason why the live messages are unknown. Any message may then be live.
@@ -55,11 +53,13 @@ impl LivePositions {
                 }
                 _ => {
                     live.runs.push((first, count));
+                    live.body_bytes.push(0);
                     count
                 }
             };
-            live.count += u64::from(added);
-            live.body_bytes += u64::from(added) * u64::from(size);
+            if let Some(bytes) = live.body_bytes.last_mut() {
+                *bytes += u64::from(added) * u64::from(size);
+            }
         }
         live
     }
@@ -155,7 +155,7 @@ mod test {
         ];
         let live = LivePositions::merge(found);
         assert_eq!(live.runs, [(at(4, 0), 6), (at(9, 0), 2)]);
-        assert_eq!((live.count, live.body_bytes), (8, 752));
+        assert_eq!(live.body_bytes, [750, 2]);
     }
 
     #[test]
