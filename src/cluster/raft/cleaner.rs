@@ -175,7 +175,7 @@ impl Cleaner {
             }
             CleanerStep::Measure => LiveBytes::Exactly(log.compacted_size(&keep, &shrink)?),
             CleanerStep::Compact(size) => {
-                log.check_room_for_compaction(size)?;
+                log.check_room(size)?;
                 match shared.if_unpinned(|| log.compact_segment(first, &keep, &shrink)) {
                     Some(size) => LiveBytes::Exactly(size?),
                     None => return Ok(()),

@@ -75,3 +75,9 @@ pub const READ_AHEAD_BYTES: usize = 1024 * 1024;
 
 /// Maximum number of partitions of one queue.
 pub const PARTS_MAX: u64 = 64;
+
+/// Returns how soon to check a disk with `headroom` bytes above its alarm's limit. Publishers at 2 GB/s cannot use them up unnoticed.
+#[must_use]
+pub fn disk_check_interval(headroom: u64) -> std::time::Duration {
+    std::time::Duration::from_millis((headroom / 2_000_000).clamp(20, 60_000))
+}

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use leveret::base::{NodeId, SetId};
 use leveret::config::Config;
-use leveret::log::OsDisk;
+use leveret::log::{Disk, ReservedDisk};
 use leveret::node::identity::{DataDirectory, StoredIdentity};
 use leveret::raft::{self, GroupOptions};
 
@@ -42,8 +42,9 @@ pub fn rescue(
     let identity = StoredIdentity::open(&data_dir).map_err(|error| error.to_string())?;
     let membership = identity.membership.as_ref();
     let membership = membership.ok_or("the node has never been a member of a cluster")?;
+    let disk: Arc<dyn Disk> = Arc::new(ReservedDisk(Arc::clone(data_dir.reserve())));
     if damage_is_lost {
-        return discard_damage(dir, membership.node);
+        return discard_damage(dir, membership.node, &disk);
     }
     let nodes = &membership.formation.nodes;
     let own = nodes.iter().find(|node| node.id == membership.node);
@@ -52,7 +53,7 @@ pub fn rescue(
     let mut out = String::new();
     for set in sets(&dir.join("sets"))? {
         let set_dir = dir.join("sets").join(set.0.to_string());
-        let options = GroupOptions::new(set, membership.node, set_dir, Arc::new(OsDisk));
+        let options = GroupOptions::new(set, membership.node, set_dir, Arc::clone(&disk));
         let rescued = raft::rescue(&options, address.as_deref().unwrap_or_default());
         let last = rescued.map_err(|error| format!("{out}set {set}: {error}"))?;
         let contents = if set == SetId::TOPOLOGY {
@@ -71,11 +72,11 @@ pub fn rescue(
     Ok(out)
 }
 
-fn discard_damage(dir: &Path, node: NodeId) -> Result<String, String> {
+fn discard_damage(dir: &Path, node: NodeId, disk: &Arc<dyn Disk>) -> Result<String, String> {
     let mut out = String::new();
     for set in sets(&dir.join("sets"))? {
         let set_dir = dir.join("sets").join(set.0.to_string());
-        let options = GroupOptions::new(set, node, set_dir, Arc::new(OsDisk));
+        let options = GroupOptions::new(set, node, set_dir, Arc::clone(disk));
         let discarded = raft::accept_damage(&options);
         let discarded = discarded.map_err(|error| format!("{out}set {set}: {error}"))?;
         for contents in discarded {

@@ -62,7 +62,7 @@ use identity::{DataDirectory, IdentityError, StoredIdentity};
 use listeners::{BoundListeners, HttpServices, TlsServers, bind};
 use options::{names, push_options, trace_options};
 use protocols::{BoundPlugin, ProtocolServers};
-use store::{group_options, reserve_disk_space, seed};
+use store::{group_options, reserve_bytes, seed};
 
 /// Time that each phase of a shutdown may take, such as closing the connections.
 const STOP_LIMIT: Duration = Duration::from_secs(20);
@@ -161,7 +161,6 @@ impl Running {
         data_dir: Arc<DataDirectory>,
     ) -> Result<Self, NodeError> {
         let mut identity = StoredIdentity::open(&data_dir)?;
-        reserve_disk_space(&config, data_dir.reserve());
         rejoin(&mut config, &mut identity)?;
         control.listen().map_err(|error| {
             let path = config.data_dir.join(SOCKET);
@@ -194,6 +193,8 @@ impl Running {
         core.spawn_cancellable("separate clusters", separate);
         let alarms = Arc::new(alarm::Alarms::default());
         let [memory, disk] = config.watermarks();
+        data_dir.reserve().set_size(reserve_bytes(&config));
+        data_dir.reserve().refill(disk);
         let limits = alarm::AlarmLimits::new(memory, disk, config.data_dir.clone())
             .with_reserve(Arc::clone(data_dir.reserve()));
         core.spawn(

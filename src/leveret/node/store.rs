@@ -21,10 +21,9 @@ const TOPOLOGY_CACHE_BYTES: usize = 128 * 1024;
 /// The least size of the disk reserve, for small segments.
 const RESERVE_BYTES_MIN: u64 = 8 * 1024 * 1024;
 
-/// Sets aside enough disk space to compact a segment.
-pub fn reserve_disk_space(config: &Config, reserve: &DiskReserve) {
-    reserve.set_size(config.segment_bytes.max(RESERVE_BYTES_MIN));
-    reserve.refill();
+/// Returns the size of the disk reserve.
+pub fn reserve_bytes(config: &Config) -> u64 {
+    config.segment_bytes.max(RESERVE_BYTES_MIN)
 }
 
 /// Returns the default user and vhost for an empty store, or `None` if definitions will be imported instead.

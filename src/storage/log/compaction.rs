@@ -27,7 +27,7 @@ use super::tail_cache::TailCache;
 use super::wal::{Log, LogShared};
 use super::writer::create_segment;
 
-/// The free space that a compaction leaves to the writers of all logs.
+/// The free space that background work leaves to the writers of all logs.
 const WRITER_ROOM_BYTES: u64 = 4 << 20;
 
 /// Returns the part of a record's payload that a compaction keeps, given the record's index.
@@ -175,7 +175,8 @@ impl Log {
         shared.cache.lock().clear();
         let retired = shared.spare.retire(&path).map_err(failed)?;
         segments.remove_files(segment.number)?;
-        drop(segments);
+        // The space of a removed file is free only once the file is closed.
+        drop((segments, segment));
         or_poison(shared.disk.sync_dir(&shared.dir), &shared.poisoned).map_err(failed)?;
         // Reuse the file only now, when a power cut can no longer restore its segment name.
         shared.spare.recycle(retired).map_err(failed)
@@ -208,11 +209,11 @@ impl Log {
         Ok(size)
     }
 
-    /// Checks that the disk has room for a compacted segment of this size, beside the segment that it replaces.
+    /// Checks that the disk has room for this many bytes of a compaction or a snapshot transfer.
     ///
     /// # Errors
     /// [`LogError::DiskFull`].
-    pub fn check_room_for_compaction(&self, size: u64) -> Result<(), LogError> {
+    pub fn check_room(&self, size: u64) -> Result<(), LogError> {
         let shared = self.shared();
         let space = shared.disk.space(&shared.dir);
         if space.free.saturating_add(space.reserved) < size + WRITER_ROOM_BYTES {

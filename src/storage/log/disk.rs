@@ -51,7 +51,7 @@ pub trait DiskFile: Send + Sync {
 pub struct DiskSpace {
     /// The space that any file can take.
     pub free: u64,
-    /// The space that is given to this process's writes once the free space has run out.
+    /// The part of a reserve that background work may use once the free space has run out.
     pub reserved: u64,
 }
 

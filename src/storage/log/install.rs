@@ -39,6 +39,8 @@ const MAGIC: &[u8; 8] = b"LVRTINS\x01";
 const SUFFIX: &str = ".staged";
 /// Maximum number of indexes that one staged segment spans, which bounds its offset table.
 const RANGE_MAX: u64 = 1 << 20;
+/// The bytes that are staged between two checks of the free space.
+const ROOM_CHECK_BYTES: u64 = 1 << 20;
 /// Segment numbers reserved for the current log to use while the staged segments are written.
 const NUMBERS_AHEAD: u64 = 4096;
 
@@ -68,6 +70,8 @@ pub struct StagedLog {
     open: Option<StagedSegment>,
     sealed: Vec<IndexHeader>,
     next: u64,
+    /// The bytes that may be added before the free space is checked again.
+    room: u64,
     /// The installation was passed to the writer. From then on, `install.commit` decides whether the staged files are kept.
     submitted: bool,
 }
@@ -99,6 +103,11 @@ impl StagedLog {
             return Err(LogError::TooLarge { index });
         }
         let size = (HEADER_SIZE + record.meta.len() + record.payload.len()) as u64;
+        if self.room < size {
+            self.log.check_room(size + ROOM_CHECK_BYTES)?;
+            self.room = size + ROOM_CHECK_BYTES;
+        }
+        self.room -= size;
         let limit = self.log.shared().options.segment_size_bytes;
         let full = |open: &StagedSegment| {
             open.out.end() + size > limit || index - open.head.first >= RANGE_MAX
@@ -231,6 +240,7 @@ impl Log {
             open: None,
             sealed: Vec::new(),
             next: 0,
+            room: 0,
             submitted: false,
         };
         let shared = self.shared();

@@ -1,8 +1,10 @@
 //! Disk space that a node sets aside, so that it can start, deliver and record acknowledgements when its disk is full.
 //!
 //! The reserve is a file whose blocks are allocated but never written. When a write fails for lack of space, [`ReservedDisk`] shortens the
-//! file and repeats the write. The file is given up in steps and only on demand, because another program may be filling the disk. A failed
-//! sync is never repeated.
+//! file and repeats the whole write. The file is given up in small steps and only on demand, because another program may be filling the
+//! disk. For the same reason, it takes back the space of a deleted file at once.
+//!
+//! Compactions and snapshot transfers may use only the first half. The last eighth is kept for the next start.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -19,14 +21,18 @@ use super::disk_os::OsDisk;
 /// The name of the file in the data directory.
 pub const RESERVE_FILE: &str = "reserve";
 
-/// The space that is released at a time.
-const STEP_BYTES: u64 = 1 << 20;
+/// The space that is released first. It doubles while the same write keeps failing.
+const STEP_BYTES: u64 = 64 << 10;
+/// The free space that a refill leaves to the files that do not use the reserve.
+const LEFT_FREE_BYTES: u64 = 1 << 20;
 /// The reserve takes at most the disk's size divided by this.
 const DISK_SHARE: u64 = 16;
 
 #[derive(Debug, Default)]
 struct ReserveSize {
     wanted: u64,
+    /// The largest size that the file has had since the start.
+    full: u64,
     held: u64,
 }
 
@@ -45,7 +51,7 @@ fn is_out_of_space(error: &io::Error) -> bool {
 }
 
 impl DiskReserve {
-    /// Finds the reserve that an earlier run has left in `dir`, if any. It does not grow before [`Self::set_size`].
+    /// Finds the reserve that an earlier run has left in `dir`, if any.
     #[must_use]
     pub fn open(dir: &Path) -> Arc<Self> {
         let file = std::fs::metadata(dir.join(RESERVE_FILE));
@@ -53,7 +59,11 @@ impl DiskReserve {
         let held = file.map_or(0, |file| file.len().min(file.blocks() * 512));
         Arc::new(Self {
             dir: dir.to_owned(),
-            size: Mutex::new(ReserveSize { wanted: 0, held }),
+            size: Mutex::new(ReserveSize {
+                wanted: 0,
+                full: held,
+                held,
+            }),
         })
     }
 
@@ -63,27 +73,40 @@ impl DiskReserve {
         self.size.lock().wanted = bytes.min(disk / DISK_SHARE);
     }
 
-    /// Returns whether the reserve is smaller than it should be.
+    /// Returns whether a part of the reserve has been used, and not yet restored.
     #[must_use]
-    pub fn is_short(&self) -> bool {
+    pub fn is_in_use(&self) -> bool {
         let size = self.size.lock();
-        size.held < size.wanted
+        size.held < size.full
     }
 
-    /// Restores the reserve's full size, if the disk has room for that.
-    pub fn refill(&self) {
+    /// Restores what has been used, as far as the disk has room. Extends the reserve to its wanted size only if as much space again stays
+    /// free above `free_limit`, so that a new reserve does not raise the disk alarm.
+    pub fn refill(&self, free_limit: u64) {
         let mut size = self.size.lock();
-        let missing = size.wanted.saturating_sub(size.held);
-        if missing == 0 || OsDisk.space(&self.dir).free < missing + STEP_BYTES {
+        if size.held >= size.wanted.max(size.full) {
             return;
         }
-        match self.file().and_then(|file| file.allocate(size.wanted)) {
-            Ok(()) => size.held = size.wanted,
+        let free = OsDisk.space(&self.dir).free;
+        let missing = size.wanted.saturating_sub(size.held);
+        let target = match free.saturating_sub(free_limit) / 2 >= missing {
+            true => size.wanted.max(size.full),
+            false => size.full,
+        };
+        let target = target.min(
+            size.held
+                .saturating_add(free.saturating_sub(LEFT_FREE_BYTES)),
+        );
+        if target <= size.held {
+            return;
+        }
+        match self.file().and_then(|file| file.allocate(target)) {
+            Ok(()) => (size.held, size.full) = (target, size.full.max(target)),
             // Return what was allocated in part.
             Err(error) if is_out_of_space(&error) => drop(self.shorten(size.held)),
             Err(error) => {
                 tracing::warn!(%error, "cannot reserve disk space, so the node stops if its disk fills up");
-                size.wanted = 0;
+                (size.wanted, size.full) = (0, size.held);
             }
         }
     }
@@ -93,22 +116,25 @@ impl DiskReserve {
     /// # Errors
     /// The last error of `write`.
     pub fn write_with<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        let mut step = STEP_BYTES;
         loop {
             match write() {
-                Err(error) if is_out_of_space(&error) && self.release_step() => {}
+                Err(error) if is_out_of_space(&error) && self.release(step) => {
+                    step = step.saturating_mul(2);
+                }
                 result => return result,
             }
         }
     }
 
-    /// Returns whether there was anything to release.
-    fn release_step(&self) -> bool {
+    /// Releases up to `bytes`, and returns whether there was anything to release.
+    fn release(&self, bytes: u64) -> bool {
         let mut size = self.size.lock();
-        let rest = size.held.saturating_sub(STEP_BYTES);
-        if size.held == 0 || self.shorten(rest).is_err() {
+        let rest = size.held.saturating_sub(bytes).max(size.full / 8);
+        if rest >= size.held || self.shorten(rest).is_err() {
             return false;
         }
-        if size.held >= size.wanted {
+        if size.held == size.full {
             tracing::warn!("the disk is full; the node is using its reserve of disk space");
         }
         size.held = rest;
@@ -177,16 +203,18 @@ impl Disk for ReservedDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        OsDisk.remove(path)
+        OsDisk.remove(path).inspect(|()| self.0.refill(u64::MAX))
     }
 
     fn shorten(&self, path: &Path, bytes: u64) -> io::Result<u64> {
-        OsDisk.shorten(path, bytes)
+        let rest = OsDisk.shorten(path, bytes);
+        rest.inspect(|_| self.0.refill(u64::MAX))
     }
 
     fn space(&self, dir: &Path) -> DiskSpace {
+        let size = self.0.size.lock();
         DiskSpace {
-            reserved: self.0.size.lock().held,
+            reserved: size.held.saturating_sub(size.full / 2),
             ..OsDisk.space(dir)
         }
     }
@@ -218,19 +246,23 @@ mod test {
             })
         };
         let reserve = DiskReserve::open(dir.path());
-        reserve.set_size(4 * STEP_BYTES);
-        assert!(reserve.is_short());
-        reserve.refill();
-        assert_eq!((steps(), reserve.is_short()), (4, false));
+        reserve.set_size(64 * STEP_BYTES);
+        reserve.refill(u64::MAX);
+        assert!(!dir.path().join(RESERVE_FILE).exists() && !reserve.is_in_use());
+        reserve.refill(0);
+        assert_eq!((steps(), reserve.is_in_use()), (64, false));
 
         let denied = reserve.write_with::<()>(|| Err(ErrorKind::PermissionDenied.into()));
-        assert!(denied.is_err() && steps() == 4);
-        write_that_leaves(&reserve, Some(2)).unwrap();
-        assert_eq!((steps(), reserve.is_short()), (2, true));
+        assert!(denied.is_err() && steps() == 64);
+        write_that_leaves(&reserve, Some(62)).unwrap();
+        assert_eq!((steps(), reserve.is_in_use()), (61, true));
+        reserve.refill(u64::MAX);
+        assert_eq!((steps(), reserve.is_in_use()), (64, false));
+        write_that_leaves(&reserve, None).unwrap_err();
+        assert_eq!(steps(), 8);
 
         let restarted = DiskReserve::open(dir.path());
-        write_that_leaves(&restarted, Some(1)).unwrap();
-        write_that_leaves(&restarted, None).unwrap_err();
-        assert_eq!(steps(), 0);
+        write_that_leaves(&restarted, Some(7)).unwrap();
+        assert_eq!(steps(), 7);
     }
 }

@@ -20,6 +20,7 @@ use self::history::{LoadHistory, REPORT_VALID};
 use self::sampler::Sampler;
 use crate::run::balance::{BalanceMode, BalanceOptions};
 use crate::run::sets::{Cluster, ClusterOptions};
+use leveret_base::limits::disk_check_interval;
 use leveret_base::{Clock, ClusterLevel, Millis, NodeId, QueueId, SetId, WallClock};
 use leveret_raft::Group;
 use leveret_replication::load_report::{ClusterLoad, Decision, LoadReport, NodeResources};
@@ -115,7 +116,7 @@ pub async fn run(cluster: Arc<Cluster>) {
     let mut sampler = Sampler::new(Instant::now());
     let sample_interval = cluster.options().balance.window / SAMPLES_PER_WINDOW;
     loop {
-        let next = Instant::now() + monitor.report_interval();
+        let next = Instant::now() + monitor.time_to_next_report();
         monitor.advance_history();
         if cluster.topology().read(|topology| topology.level()) >= ClusterLevel::SIXTH {
             let report = LoadReport {
@@ -174,6 +175,18 @@ impl LoadMonitor {
 
     pub(super) fn report_interval(&self) -> Duration {
         (self.balance.window / SAMPLES_PER_WINDOW).min(REPORT_INTERVAL_MAX)
+    }
+
+    /// The answer to a report carries the other nodes' alarms, so it is needed sooner while any node's disk is close to its alarm.
+    fn time_to_next_report(&self) -> Duration {
+        let summary = self.summary();
+        let nodes = summary.iter().flat_map(|summary| &summary.nodes);
+        // The headroom is 0 during an alarm, and before the first measurement.
+        let headroom = nodes
+            .map(|(_, node)| node.disk_free)
+            .filter(|free| *free > 0);
+        let interval = headroom.min().map_or(Duration::MAX, disk_check_interval);
+        interval.min(self.report_interval())
     }
 
     /// Reads the reports. Returns `None` unless this node is the controller.

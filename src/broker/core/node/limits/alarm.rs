@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use leveret_base::SetId;
+use leveret_base::limits::disk_check_interval;
 use leveret_cluster::{Cluster, NodeResources};
 use leveret_log::DiskReserve;
 use leveret_runtime::Supervisor;
@@ -102,7 +103,7 @@ impl Alarms {
     pub fn measure(&self, limits: &AlarmLimits) {
         let mut cpu = self.cpu.lock();
         if let Some(reserve) = &limits.reserve {
-            reserve.refill();
+            reserve.refill(limits.disk_free_bytes());
         }
         let usage = measure(&limits.data_dir);
         let (before, now) = (self.own(), alarm_for(usage, limits));
@@ -222,7 +223,7 @@ impl AlarmLimits {
         }
     }
 
-    /// Makes each measurement refill this reserve. The disk alarm is raised for as long as that is not possible.
+    /// Makes each measurement refill this reserve. The disk alarm is raised while a part of it is in use.
     #[must_use]
     pub fn with_reserve(mut self, reserve: Arc<DiskReserve>) -> Self {
         self.reserve = Some(reserve);
@@ -231,9 +232,9 @@ impl AlarmLimits {
 
     /// Returns how much of this free space can be used before the disk alarm, or `None` if the alarm is due.
     fn disk_headroom(&self, free: u64) -> Option<u64> {
-        let is_short = self.reserve.as_deref().is_some_and(DiskReserve::is_short);
+        let is_in_use = self.reserve.as_deref().is_some_and(DiskReserve::is_in_use);
         free.checked_sub(self.disk_free_bytes())
-            .filter(|_| !is_short)
+            .filter(|_| !is_in_use)
     }
 
     /// Resident memory, bytes.
@@ -260,10 +261,6 @@ impl AlarmLimits {
 }
 
 const MEASURE_INTERVAL: Duration = Duration::from_millis(1_000);
-
-/// The free disk space is checked often enough that publishers at this rate cannot use up the space above the limit unnoticed.
-const FILL_BYTES_PER_MILLI: u64 = 1_000_000;
-const DISK_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 /// The delay between compactions while the disk alarm lasts. Each costs a snapshot.
 const COMPACT_INTERVAL: Duration = Duration::from_secs(10);
@@ -292,8 +289,7 @@ pub async fn watch(limits: AlarmLimits, alarms: Arc<Alarms>, supervisor: Supervi
 /// Completes when the disk alarm is due.
 async fn disk_runs_low(limits: &AlarmLimits) {
     while let Some(headroom) = limits.disk_headroom(disk_free(&limits.data_dir)) {
-        let time_to_fill = Duration::from_millis(headroom / FILL_BYTES_PER_MILLI);
-        tokio::time::sleep(time_to_fill.clamp(DISK_CHECK_INTERVAL_MIN, MEASURE_INTERVAL * 2)).await;
+        tokio::time::sleep(disk_check_interval(headroom)).await;
     }
 }
 
