@@ -27,8 +27,8 @@ use super::tail_cache::TailCache;
 use super::wal::{Log, LogShared};
 use super::writer::create_segment;
 
-/// The free space that background work leaves to the writers of all logs.
-const WRITER_ROOM_BYTES: u64 = 4 << 20;
+/// Background work leaves the size of a segment, divided by this, to the writers of all logs.
+const WRITERS_SHARE: u64 = 16;
 
 /// Returns the part of a record's payload that a compaction keeps, given the record's index.
 pub type ShrinkPayload<'a> = &'a dyn Fn(u64, &Bytes) -> Bytes;
@@ -216,7 +216,8 @@ impl Log {
     pub fn check_room(&self, size: u64) -> Result<(), LogError> {
         let shared = self.shared();
         let space = shared.disk.space(&shared.dir);
-        if space.free.saturating_add(space.reserved) < size + WRITER_ROOM_BYTES {
+        let for_writers = shared.options.segment_size_bytes / WRITERS_SHARE;
+        if space.free.saturating_add(space.reserved) < size + for_writers {
             let path = shared.dir.clone();
             return Err(LogError::DiskFull { path });
         }

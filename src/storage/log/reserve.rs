@@ -4,7 +4,7 @@
 //! file and repeats the whole write. The file is given up in small steps and only on demand, because another program may be filling the
 //! disk. For the same reason, it takes back the space of a deleted file at once.
 //!
-//! Compactions and snapshot transfers may use only the first half. The last eighth is kept for the next start.
+//! Compactions and snapshot transfers leave a quarter of it to the logs. The last eighth is kept for the next start.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -214,7 +214,7 @@ impl Disk for ReservedDisk {
     fn space(&self, dir: &Path) -> DiskSpace {
         let size = self.0.size.lock();
         DiskSpace {
-            reserved: size.held.saturating_sub(size.full / 2),
+            reserved: size.held.saturating_sub(size.full / 4),
             ..OsDisk.space(dir)
         }
     }

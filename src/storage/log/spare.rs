@@ -222,9 +222,6 @@ impl SpareSegments {
         if self.ready.lock().files.len() >= self.wanted {
             return Ok(());
         }
-        if self.disk.space(&self.dir).free / 2 < self.size {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
         let spare = self.next_path();
         let temp_file = temp_path(&spare);
         let written = self.write_zeros(&temp_file);
@@ -249,6 +246,9 @@ impl SpareSegments {
         let write_zeros = &memory[memory.as_ptr().align_offset(ALIGN)..][..CHUNK];
         let mut at = 0;
         while at < self.size {
+            if self.disk.space(&self.dir).free < 2 * self.size - at {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
             let (started, len) = (Instant::now(), (self.size - at).min(CHUNK as u64));
             file.write_at(&write_zeros[..len as usize], at)?;
             // Sync each chunk, or the writer's next sync would wait for all the zeros so far.
