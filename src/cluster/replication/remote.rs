@@ -56,6 +56,8 @@ pub struct RemoteSet {
     last_received: AtomicU64,
     /// Whether a watch is open.
     is_watching: AtomicBool,
+    /// See [`Self::has_watched_earlier_release`].
+    watched_earlier_release: AtomicBool,
     /// The replica that runs on this node.
     attached: Mutex<Option<AttachedReplica>>,
     /// The same replica, once it has taken over.
@@ -115,6 +117,7 @@ impl RemoteSet {
             leader: watch::Sender::new(None),
             last_received: AtomicU64::new(0),
             is_watching: AtomicBool::new(false),
+            watched_earlier_release: AtomicBool::new(false),
             attached: Mutex::default(),
             serving: ArcSwapOption::empty(),
             tasks: watch::Sender::new(Tasks {
@@ -141,6 +144,12 @@ impl RemoteSet {
     /// Fetches the entry that holds the message at `position` from a member.
     pub async fn fetch_entry(&self, position: Position) -> Option<Bytes> {
         self.peers.entry(self.set(), position).await
+    }
+
+    /// Returns whether results have ever come from a node that reports a misrouted publish as the queue's own refusal.
+    #[must_use]
+    pub fn has_watched_earlier_release(&self) -> bool {
+        self.watched_earlier_release.load(Ordering::Acquire)
     }
 
     /// Stops watching a set that no longer exists, cancels its consumers, and fails all commands from now on.
@@ -275,6 +284,8 @@ impl RemoteSet {
             return false;
         }
         progress.refusals = 0;
+        self.watched_earlier_release
+            .fetch_or(!head.knows_misrouted, Ordering::AcqRel);
         self.handle_watch_header(head, progress);
         self.is_watching.store(true, Ordering::Release);
         while let Some(message) = next(&mut messages).await {

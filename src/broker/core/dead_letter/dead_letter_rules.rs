@@ -6,10 +6,12 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use leveret_amqp::value::as_int;
+use leveret_base::{ClusterLevel, QueueId, SetId};
 use leveret_queue::batch;
-use leveret_queue::set::DeathReason;
+use leveret_queue::set::{DeathReason, Overflow};
 use leveret_topology::{DeadLetterTarget, QueueRecord};
 
+use crate::node::Broker;
 use crate::observe::log_limit::LogLimit;
 use crate::rules::death::ReceiveHistory;
 
@@ -20,6 +22,23 @@ fn has_dead_letter_queue(record: &QueueRecord) -> bool {
 /// Returns whether a queue keeps each dead letter until its target has accepted it.
 pub(super) fn retains(record: &QueueRecord) -> bool {
     record.retains_dead_letters() || has_dead_letter_queue(record)
+}
+
+/// Returns whether a refusal by `targets` in `set` may stand for a misrouted publish, which a replica of an earlier release reports in the
+/// same way. A retry is routed by a newer topology, so a second refusal by queues that refuse when they are full counts as their own.
+pub(super) fn may_be_misrouted(
+    node: &Broker,
+    set: SetId,
+    targets: &[QueueId],
+    is_retry: bool,
+) -> bool {
+    let refuses = |record| node.queue_config(&record).overflow != Overflow::DropHead;
+    let may_be_full = |queue: &QueueId| node.record_of(*queue).is_some_and(refuses);
+    node.cluster
+        .set(set)
+        .is_some_and(|set| set.has_watched_earlier_release())
+        && node.topology().read(|topology| topology.level()) < ClusterLevel::SEVENTH
+        && !(is_retry && targets.iter().all(may_be_full))
 }
 
 /// Returns whether a dead letter may enter a queue that it has been in before. A message that passes the receive limit was received

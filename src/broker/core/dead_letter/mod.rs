@@ -29,7 +29,7 @@ use leveret_topology::{Principal, QueueRecord, TopologyCommand};
 
 use crate::dead_letter::dead_letter_proof::TopologyProof;
 use crate::dead_letter::dead_letter_routing::{LetterRouter, OutgoingLetter, Prepared};
-use crate::dead_letter::dead_letter_rules::{retains, warn_of_missing_target};
+use crate::dead_letter::dead_letter_rules::{may_be_misrouted, retains, warn_of_missing_target};
 use crate::dead_letter::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
 use crate::dead_letter::delayed_routing::DelayedRouter;
 use crate::dead_letter::letter_route::{LetterRoute, UnfinishedRoutes};
@@ -478,6 +478,16 @@ impl Worker {
         self.sent_per_set
             .entry(sent.set)
             .and_modify(|count| *count -= 1);
+        if result == PublishResult::Refused
+            && may_be_misrouted(
+                &self.node,
+                sent.set,
+                &sent.to,
+                self.retained.is_retry(sent.key),
+            )
+        {
+            result = PublishResult::Misrouted;
+        }
         if result == PublishResult::Refused
             && self.delayed.on_refused(&self.node, sent.key.1, &sent.to)
         {

@@ -69,6 +69,7 @@ pub fn watch(
         index: after,
         applied,
         leader,
+        knows_misrouted: true,
     };
     let state = Watch {
         hosted,
