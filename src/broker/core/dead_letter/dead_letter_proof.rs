@@ -58,7 +58,7 @@ impl TopologyProof {
         self.covered.remove(&(set, queue));
     }
 
-    /// Forgets what has been covered. A queue that has moved numbers its dead letters from the start again.
+    /// Requires a synchronisation that begins after this call for every dead letter.
     pub fn reset(&mut self) {
         (self.covered, self.sync) = Default::default();
     }

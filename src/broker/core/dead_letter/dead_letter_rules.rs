@@ -24,21 +24,18 @@ pub(super) fn retains(record: &QueueRecord) -> bool {
     record.retains_dead_letters() || has_dead_letter_queue(record)
 }
 
-/// Returns whether a refusal by `targets` in `set` may stand for a misrouted publish, which a replica of an earlier release reports in the
-/// same way. A retry is routed by a newer topology, so a second refusal by queues that refuse when they are full counts as their own.
-pub(super) fn may_be_misrouted(
-    node: &Broker,
-    set: SetId,
-    targets: &[QueueId],
-    is_retry: bool,
-) -> bool {
-    let refuses = |record| node.queue_config(&record).overflow != Overflow::DropHead;
-    let may_be_full = |queue: &QueueId| node.record_of(*queue).is_some_and(refuses);
+/// Returns whether a refusal from `set` may stand for a misrouted publish, which a replica of an earlier release reports in the same way.
+pub(super) fn is_refusal_ambiguous(node: &Broker, set: SetId) -> bool {
     node.cluster
         .set(set)
         .is_some_and(|set| set.has_watched_earlier_release())
         && node.topology().read(|topology| topology.level()) < ClusterLevel::SEVENTH
-        && !(is_retry && targets.iter().all(may_be_full))
+}
+
+/// Returns whether any of these queues refuses messages when it is full.
+pub(super) fn can_refuse(node: &Broker, queues: &[QueueId]) -> bool {
+    let mut records = queues.iter().filter_map(|queue| node.record_of(*queue));
+    records.any(|record| node.queue_config(&record).overflow != Overflow::DropHead)
 }
 
 /// Returns whether a dead letter may enter a queue that it has been in before. A message that passes the receive limit was received

@@ -29,7 +29,9 @@ use leveret_topology::{Principal, QueueRecord, TopologyCommand};
 
 use crate::dead_letter::dead_letter_proof::TopologyProof;
 use crate::dead_letter::dead_letter_routing::{LetterRouter, OutgoingLetter, Prepared};
-use crate::dead_letter::dead_letter_rules::{may_be_misrouted, retains, warn_of_missing_target};
+use crate::dead_letter::dead_letter_rules::{
+    can_refuse, is_refusal_ambiguous, retains, warn_of_missing_target,
+};
 use crate::dead_letter::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
 use crate::dead_letter::delayed_routing::DelayedRouter;
 use crate::dead_letter::letter_route::{LetterRoute, UnfinishedRoutes};
@@ -106,6 +108,10 @@ struct InFlightLetter {
     remaining: usize,
     /// The worst result so far.
     result: PublishResult,
+    /// The placement version by which it was routed.
+    routed_at: u64,
+    /// Whether a refusal may stand for a misrouted publish.
+    is_ambiguous: bool,
 }
 
 struct Worker {
@@ -182,6 +188,7 @@ impl Worker {
         if std::mem::replace(&mut self.parts_version, version) != version {
             self.paused.append(&mut self.ready);
             std::mem::swap(&mut self.paused, &mut self.ready);
+            // A queue that has moved numbers its dead letters from the start again.
             self.proof.reset();
         }
         self.ready.pop_front()
@@ -260,6 +267,10 @@ impl Worker {
     /// Publishes a dead letter to the target queues that have not accepted it yet.
     async fn send(&mut self, set: SetId, letter: DeadLetter, mut route: LetterRoute) {
         let key = (set, letter.queue, letter.id);
+        let placement = self.node.cluster.topology().parts_version();
+        if self.retained.was_refused_by_queue(key, placement) {
+            return self.release(key);
+        }
         let (record, retains) = self.node.topology().read(|topology| {
             match topology.queue_table().governing_queue(letter.queue) {
                 Some(record) => (Some(record.clone()), retains(record)),
@@ -291,6 +302,8 @@ impl Worker {
             retains,
             remaining: 0,
             result: PublishResult::Stored,
+            routed_at: self.parts_version,
+            is_ambiguous: false,
         };
         match prepared {
             Prepared::Discard => {}
@@ -361,7 +374,7 @@ impl Worker {
 
     /// Retries or completes a dead letter once all its publishes have a result.
     fn finish_letter(&mut self, key: DeadLetterKey, flight: &InFlightLetter) {
-        let (set, queue, id) = key;
+        let (set, queue, _) = key;
         let is_delayed = |record: QueueRecord| record.is_delayed_queue();
         // The state machine may have a newer policy than this node's copy of the topology.
         let retains = || flight.retains || self.is_at_least_once(set, queue);
@@ -372,6 +385,12 @@ impl Worker {
             {
                 return self.set_aside(key);
             }
+            // A newer copy of the topology shows whether a target has moved.
+            PublishResult::Refused if !retains() && flight.is_ambiguous => {
+                self.retained.mark_refused(key, flight.routed_at);
+                self.proof.reset();
+                return self.ready.push_back((set, flight.letter));
+            }
             // Only a queue's own refusal proves that the dead letter cannot be delivered.
             PublishResult::Refused if !retains() => {}
             PublishResult::Unknown if !retains() => {
@@ -381,6 +400,12 @@ impl Worker {
                 return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
             }
         }
+        self.release(key);
+    }
+
+    /// Removes a dead letter that was stored or cannot be delivered from its source queue.
+    fn release(&mut self, key: DeadLetterKey) {
+        let (set, queue, id) = key;
         let command = self.node.cluster.set(set).map_or(0, |handle| {
             let command = handle.push(&Command::DeadLettered { queue, id });
             handle.kick();
@@ -478,14 +503,9 @@ impl Worker {
         self.sent_per_set
             .entry(sent.set)
             .and_modify(|count| *count -= 1);
-        if result == PublishResult::Refused
-            && may_be_misrouted(
-                &self.node,
-                sent.set,
-                &sent.to,
-                self.retained.is_retry(sent.key),
-            )
-        {
+        let is_ambiguous =
+            result == PublishResult::Refused && is_refusal_ambiguous(&self.node, sent.set);
+        if is_ambiguous && !can_refuse(&self.node, &sent.to) {
             result = PublishResult::Misrouted;
         }
         if result == PublishResult::Refused
@@ -497,6 +517,7 @@ impl Worker {
             return;
         };
         flight.remaining -= 1;
+        flight.is_ambiguous |= is_ambiguous;
         flight.result = flight.result.max(result);
         let may_be_retried = flight.remaining > 0 || flight.result != PublishResult::Stored;
         if may_be_retried && result == PublishResult::Stored {
