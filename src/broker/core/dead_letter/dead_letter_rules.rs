@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use leveret_amqp::value::as_int;
-use leveret_base::{ClusterLevel, QueueId, SetId};
+use leveret_base::{ClusterLevel, QueueId};
 use leveret_queue::batch;
 use leveret_queue::set::{DeathReason, Overflow};
 use leveret_topology::{DeadLetterTarget, QueueRecord};
@@ -24,18 +24,21 @@ pub(super) fn retains(record: &QueueRecord) -> bool {
     record.retains_dead_letters() || has_dead_letter_queue(record)
 }
 
-/// Returns whether a refusal from `set` may stand for a misrouted publish, which a replica of an earlier release reports in the same way.
-pub(super) fn is_refusal_ambiguous(node: &Broker, set: SetId) -> bool {
-    node.cluster
-        .set(set)
-        .is_some_and(|set| set.has_watched_earlier_release())
-        && node.topology().read(|topology| topology.level()) < ClusterLevel::SEVENTH
+/// Returns whether a refusal may stand for a misrouted publish, which a replica of an earlier release reports in the same way.
+pub(super) fn are_refusals_ambiguous(node: &Broker) -> bool {
+    node.topology().read(|topology| topology.level()) < ClusterLevel::SEVENTH
+        && (node.cluster.sets()).any(|(_, set)| set.has_watched_earlier_release())
 }
 
-/// Returns whether any of these queues refuses messages when it is full.
+/// Returns whether any of these queues has a length limit at which it refuses messages.
 pub(super) fn can_refuse(node: &Broker, queues: &[QueueId]) -> bool {
-    let mut records = queues.iter().filter_map(|queue| node.record_of(*queue));
-    records.any(|record| node.queue_config(&record).overflow != Overflow::DropHead)
+    let records = queues.iter().filter_map(|queue| node.record_of(*queue));
+    records
+        .map(|record| node.queue_config(&record))
+        .any(|config| {
+            let is_limited = config.max_length.or(config.max_length_bytes).is_some();
+            is_limited && config.stream.is_none() && config.overflow != Overflow::DropHead
+        })
 }
 
 /// Returns whether a dead letter may enter a queue that it has been in before. A message that passes the receive limit was received

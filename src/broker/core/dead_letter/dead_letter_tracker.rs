@@ -130,7 +130,7 @@ impl DeadLetterTracker {
         }
     }
 
-    /// Returns whether a target queue itself has refused the dead letter. That is so if no queue has begun to move since it was routed.
+    /// Returns whether the refusal counts as a target queue's own, because no queue has begun to move since the dead letter was routed.
     /// The caller takes `parts_version` from a copy of the topology that is newer than the refusal.
     pub fn was_refused_by_queue(&self, key: DeadLetterKey, parts_version: u64) -> bool {
         self.attempts(key)

@@ -30,7 +30,7 @@ use leveret_topology::{Principal, QueueRecord, TopologyCommand};
 use crate::dead_letter::dead_letter_proof::TopologyProof;
 use crate::dead_letter::dead_letter_routing::{LetterRouter, OutgoingLetter, Prepared};
 use crate::dead_letter::dead_letter_rules::{
-    can_refuse, is_refusal_ambiguous, retains, warn_of_missing_target,
+    are_refusals_ambiguous, can_refuse, retains, warn_of_missing_target,
 };
 use crate::dead_letter::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
 use crate::dead_letter::delayed_routing::DelayedRouter;
@@ -171,7 +171,7 @@ impl Worker {
                 },
                 () = self.context.mailbox.ready() => self.handle_events(),
                 () = tokio::task::yield_now(), if has_work => {}
-                () = until(due) => self.retry_due(),
+                () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => self.retry_due(),
                 waited = self.proof.renew(&self.node, in_progress), if self.proof.has_waiting() => self.resume_first(waited),
                 () = self.node.cluster.topology().changed_since(self.version), if !self.paused.is_empty() => {}
             }
@@ -303,7 +303,7 @@ impl Worker {
             remaining: 0,
             result: PublishResult::Stored,
             routed_at: self.parts_version,
-            is_ambiguous: false,
+            is_ambiguous: are_refusals_ambiguous(&self.node),
         };
         match prepared {
             Prepared::Discard => {}
@@ -344,7 +344,7 @@ impl Worker {
                 {
                     return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
                 }
-                flight.remaining = self.publish(key, &ready, flight.retains);
+                flight.remaining = self.publish(key, &ready, flight.retains || flight.is_ambiguous);
             }
         }
         if flight.remaining == 0 {
@@ -388,7 +388,9 @@ impl Worker {
             // A newer copy of the topology shows whether a target has moved.
             PublishResult::Refused if !retains() && flight.is_ambiguous => {
                 self.retained.mark_refused(key, flight.routed_at);
-                self.proof.reset();
+                if !self.node.cluster.topology_group().is_up_to_date() {
+                    self.proof.reset();
+                }
                 return self.ready.push_back((set, flight.letter));
             }
             // Only a queue's own refusal proves that the dead letter cannot be delivered.
@@ -503,11 +505,6 @@ impl Worker {
         self.sent_per_set
             .entry(sent.set)
             .and_modify(|count| *count -= 1);
-        let is_ambiguous =
-            result == PublishResult::Refused && is_refusal_ambiguous(&self.node, sent.set);
-        if is_ambiguous && !can_refuse(&self.node, &sent.to) {
-            result = PublishResult::Misrouted;
-        }
         if result == PublishResult::Refused
             && self.delayed.on_refused(&self.node, sent.key.1, &sent.to)
         {
@@ -517,7 +514,12 @@ impl Worker {
             return;
         };
         flight.remaining -= 1;
-        flight.is_ambiguous |= is_ambiguous;
+        if result == PublishResult::Refused {
+            flight.is_ambiguous |= are_refusals_ambiguous(&self.node);
+            if flight.is_ambiguous && !can_refuse(&self.node, &sent.to) {
+                result = PublishResult::Misrouted;
+            }
+        }
         flight.result = flight.result.max(result);
         let may_be_retried = flight.remaining > 0 || flight.result != PublishResult::Stored;
         if may_be_retried && result == PublishResult::Stored {
@@ -533,7 +535,7 @@ impl Worker {
     }
 
     /// Publishes once per set, or once per queue if each queue's result matters. Returns the number of publishes.
-    fn publish(&mut self, key: DeadLetterKey, letter: &OutgoingLetter, retains: bool) -> usize {
+    fn publish(&mut self, key: DeadLetterKey, letter: &OutgoingLetter, per_queue: bool) -> usize {
         let parts = MessageParts {
             flags: MessageFlags {
                 dead_lettered: letter.after_delay.is_none(),
@@ -556,7 +558,8 @@ impl Worker {
             .trace
             .iter()
             .for_each(|trace| trace.record(&self.node));
-        let is_separate = (retains && letter.after_delay.is_none()) || self.retained.is_retry(key);
+        let is_separate =
+            (per_queue && letter.after_delay.is_none()) || self.retained.is_retry(key);
         let mut count = 0;
         for (set, queues) in &letter.sets {
             let each: Vec<&[QueueId]> = if is_separate {
@@ -587,12 +590,5 @@ impl Worker {
         }
         self.context.flush_commands();
         count
-    }
-}
-
-async fn until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
-        None => std::future::pending().await,
     }
 }
