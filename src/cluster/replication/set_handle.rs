@@ -193,12 +193,6 @@ impl SetHandle {
         self.with_current(|current| !matches!(current, Self::Remote { .. }))
     }
 
-    /// See [`RemoteSet::has_watched_earlier_release`].
-    #[must_use]
-    pub fn has_watched_earlier_release(&self) -> bool {
-        matches!(self, Self::Remote { remote, .. } if remote.has_watched_earlier_release())
-    }
-
     /// Appends a publish; [`Self::kick`] follows.
     pub fn publish(
         &self,

@@ -27,7 +27,7 @@ pub(super) fn retains(record: &QueueRecord) -> bool {
 /// Returns whether a refusal may stand for a misrouted publish, which a replica of an earlier release reports in the same way.
 pub(super) fn are_refusals_ambiguous(node: &Broker) -> bool {
     node.topology().read(|topology| topology.level()) < ClusterLevel::SEVENTH
-        && (node.cluster.sets()).any(|(_, set)| set.has_watched_earlier_release())
+        && node.cluster.has_watched_earlier_release()
 }
 
 /// Returns whether any of these queues has a length limit at which it refuses messages.
