@@ -41,12 +41,12 @@ async fn publish(channel: Channel, confirmed: Arc<AtomicU64>) -> lapin::Result<(
     Ok(())
 }
 
-/// Starts a broker with no limit on the free space, lets a publisher fill its disk, and kills it. Returns the number of confirms.
+/// Starts a broker, lets a publisher fill its disk until the alarm, and kills it. Returns the number of confirms.
 async fn fill_and_kill(disk: &SmallDisk) -> (Broker, u64) {
     let settings = [
         ("leveret.segment_size", "8MiB"),
         ("leveret.snapshot_every", "32MiB"),
-        ("disk_free_limit.absolute", "0"),
+        ("disk_free_limit.absolute", "64MiB"),
     ];
     let mut broker = Broker::try_start_in_dir(disk.create_dir(), &settings).expect("started");
     let connection = connect(broker.url()).await;

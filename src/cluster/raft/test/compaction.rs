@@ -202,7 +202,7 @@ async fn wait_for_compaction(group: &Group, first: u64) {
 async fn one_snapshot_suffices_for_every_sparse_segment_whose_live_entries_are_known() {
     let dir = tempfile::tempdir().unwrap();
     let (group, machine) = run(&group_options(dir.path())).await;
-    for number in 0..200 {
+    for number in 0..300 {
         group.propose(body(number)).unwrap().await.unwrap();
     }
     let mut sealed = group.log().segments();
