@@ -303,7 +303,7 @@ impl Worker {
             remaining: 0,
             result: PublishResult::Stored,
             routed_at: self.parts_version,
-            is_ambiguous: are_refusals_ambiguous(&self.node),
+            is_ambiguous: false,
         };
         match prepared {
             Prepared::Discard => {}
@@ -344,6 +344,7 @@ impl Worker {
                 {
                     return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
                 }
+                flight.is_ambiguous = are_refusals_ambiguous(&self.node);
                 flight.remaining = self.publish(key, &ready, flight.retains || flight.is_ambiguous);
             }
         }
