@@ -24,7 +24,7 @@ pub struct LiveEntry {
 /// The entries of which a part is needed, by index.
 pub type LiveEntries = BTreeMap<u64, LiveEntry>;
 
-/// What one snapshot needs of the log.
+/// Answers queries about the log entries that one snapshot still needs.
 pub trait Liveness: Send {
     /// See [`Machine::live_count`].
     fn live_count(&self, first: u64, last: u64) -> u64;

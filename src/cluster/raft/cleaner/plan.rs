@@ -11,7 +11,7 @@ use leveret_log::SegmentInfo;
 /// A compaction must free at least this much, because files take whole blocks.
 const GAIN_BYTES_MIN: u64 = 8192;
 
-/// What is known about the live part of a segment.
+/// The size of the live messages in a segment, as a lower bound or exactly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LiveBytes {
     /// The state machine's figure, which leaves out names and properties.
