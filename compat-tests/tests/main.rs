@@ -10,6 +10,7 @@ mod alarms;
 mod amqprs;
 mod auth_backends;
 mod backup;
+mod blocks;
 mod certificates;
 mod cli;
 mod clocks;

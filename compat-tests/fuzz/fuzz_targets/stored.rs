@@ -5,7 +5,7 @@
 #![no_main]
 
 use leveret_fuzz::assert_bounded_with;
-use leveret_queue::batch::{Batch, BatchError, BatchItem, compact_entry, message};
+use leveret_queue::batch::{Batch, BatchError, BatchItem, extract, extract_by_reading, message};
 use leveret_queue::set::{MemoryPages, SetMachine};
 use leveret_topology::Topology;
 use libfuzzer_sys::fuzz_target;
@@ -46,7 +46,11 @@ fn check(data: &[u8]) {
             std::hint::black_box(entry(content).is_ok());
             let payload = bytes::Bytes::copy_from_slice(content);
             std::hint::black_box(message(&payload, 0).is_ok());
-            std::hint::black_box(compact_entry(&payload, [0, 3, 4].into_iter()).is_some());
+            let (slots, read) = ([0..1, 3..5], |part| {
+                payload.get(part).map(|part| payload.slice_ref(part))
+            });
+            std::hint::black_box(extract(std::slice::from_ref(&payload), &slots));
+            std::hint::black_box(extract_by_reading(payload.len(), &slots, &read));
         }
         1 => set(content),
         _ => {

@@ -242,3 +242,37 @@ fn describe_holders(machine: &SetMachine) -> String {
     }
     out
 }
+
+/// Checks that the cleaners have freed the old files of every replica, apart from the space of its live messages.
+pub fn cleaned(world: &World) -> Result<(), String> {
+    /// One and a half times the largest message.
+    const MESSAGE_BYTES_MAX: u64 = 3300;
+    const SLACK_BYTES: u64 = 16 << 10;
+    let mut block_files = 0;
+    for (at, cluster) in world.serving() {
+        for (set, handle) in cluster.sets() {
+            let (Some(group), Some(live)) = (
+                handle.group(),
+                handle.with(|replica| replica.machine().live().total()),
+            ) else {
+                continue;
+            };
+            let log = group.log();
+            let purged = log.purged().map(|(index, _)| index);
+            let newer = log
+                .segments()
+                .into_iter()
+                .filter(|one| !one.sealed || Some(one.last) > purged);
+            let old_bytes = log.stored_bytes() - newer.map(|one| one.bytes).sum::<u64>();
+            if old_bytes > live * MESSAGE_BYTES_MAX + SLACK_BYTES {
+                return Err(format!(
+                    "n{} keeps {old_bytes} bytes for {live} messages of set {set}",
+                    at + 1
+                ));
+            }
+            block_files += log.block_files().len() as u64;
+        }
+    }
+    world.with(|state| state.counts.block_files += block_files);
+    Ok(())
+}

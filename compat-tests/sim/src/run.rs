@@ -207,6 +207,8 @@ impl Run<'_> {
         }
         let settled = self.run_until(DEADLINE, placement::settled);
         settled.map_err(|reason| format!("not settled: {reason}"))?;
+        let cleaned = self.run_until(DEADLINE, invariants::cleaned);
+        cleaned.map_err(|reason| format!("disk space is not freed: {reason}"))?;
         self.checker.check_states(&self.world);
         Ok(())
     }

@@ -118,6 +118,8 @@ pub struct Counts {
     pub abandoned: u64,
     /// Messages that a backup had to contain.
     pub restored: u64,
+    /// Block files at the end of a run.
+    pub block_files: u64,
     pub moves: u64,
     /// Messages that were delivered again after a rewind.
     pub rewound: u64,

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Any eight consecutive seeds cover all kinds of run. Seed 17 adds a disk that fails reads.
 const SEEDS: [u64; 12] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 17];
 /// Minimum totals over all seeds. A lower count means that a client or a check has stopped working.
-const MINIMUM_COUNTS: [(&str, u64); 23] = [
+const MINIMUM_COUNTS: [(&str, u64); 24] = [
     ("confirmed", 5_000),
     ("ordered", 2_000),
     ("retries", 500),
@@ -28,6 +28,7 @@ const MINIMUM_COUNTS: [(&str, u64); 23] = [
     ("removals", 2),
     ("abandoned", 20),
     ("restored", 300),
+    ("block_files", 5),
     ("moves", 5),
     ("load_moves", 2),
     ("spreads", 1),

@@ -176,12 +176,12 @@ impl RaftStateMachine<RaftTypes> for Applier {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotWriter {
         let horizon = self.applied.map_or(0, |id| id.index);
-        let segments = self.shared.log.segments();
+        let ranges = LiveCounts::ranges(&self.shared.log, horizon);
         let mut machine = self.shared.machine.lock();
         let state = machine.snapshot();
         let pages = machine.pages();
         let page_ids = machine.page_ids();
-        let live = LiveCounts::of(&*machine, &segments, horizon);
+        let live = LiveCounts::of(&*machine, ranges);
         drop(machine);
         let replayed = self.shared.replay_bytes.load(Ordering::Relaxed);
         SnapshotWriter {

@@ -1,37 +1,32 @@
-//! Frees the disk space of the old entries that the newest durable snapshot does not need.
+//! Moves the live messages of old segments to block files, and frees the space of those that the newest durable snapshot does not need.
 //!
-//! The cleaner deletes each purged segment without live entries, and compacts those that [`plan`] selects. It works in short steps, and
-//! needs no new entries or snapshots to finish. The cleaners of a node take turns, and pause after each step for as long as it took.
+//! The cleaner deletes each old file without live messages, and rewrites those that [`plan`] selects. It works in short steps, and needs no
+//! new entries or snapshots to finish. The cleaners of a node take turns, and pause after each step for as long as it took.
 //!
-//! The caller holds [`GroupShared::publishing`] during a step, so that the snapshot, its pages and the log stay as they are. Nothing is
-//! removed while a snapshot is being sent.
+//! The caller holds [`GroupShared::publishing`] during a step, so that the snapshot, its pages and the log stay as they are. No file is
+//! added or removed while a snapshot is being sent.
 
 mod plan;
+mod steps;
 
-use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep_until};
 
-use super::liveness::{LiveEntries, Liveness};
+use super::block_job::{CleanerError, SuppliedEntries};
+use super::liveness::{LiveSlots, OpenSnapshot};
 use super::machine::MachineError;
 use super::shared::GroupShared;
-use super::snapshot::decode;
-use leveret_log::{LogError, SegmentInfo};
-use plan::{CleanerPlan, CleanerStep, LiveBytes, OldSegment};
+use leveret_log::{BlockFileInfo, LogError};
+use plan::{CleanerPlan, CleanerStep, Conditions, FileKind, OldFile};
+use steps::{FILE_COUNT_MAX, Steps, delete_file, file_bytes_max};
 
-/// The delay before a segment on which a step has failed is tried again.
+/// The delay before a file on which a step has failed is tried again.
 const FAILURE_RETRY: Duration = Duration::from_secs(10);
 /// The interval at which the cleaner checks whether a snapshot is still being sent.
 const PINNED_RETRY: Duration = Duration::from_secs(1);
-
-/// One query covers consecutive segments up to this live count. The limit bounds the memory of its result.
-const QUERY_COUNT_MAX: u64 = 256 * 1024;
-const QUERY_SEGMENTS_MAX: usize = 64;
 
 /// Lets one cleaner work at a time, so that together they take a bounded share of the disk's time and of its free space. Clones share the
 /// turns.
@@ -53,39 +48,39 @@ impl CleanerTurns {
     }
 }
 
-#[derive(Debug, thiserror::Error)]
-enum CleanerError {
-    #[error(transparent)]
-    Log(#[from] LogError),
-    #[error(transparent)]
-    Machine(#[from] MachineError),
-}
-
-/// The newest durable snapshot, opened for queries.
-struct OpenSnapshot {
-    name: u64,
-    liveness: Box<dyn Liveness>,
-    /// The range and the result of the last query. The next steps are usually within that range.
-    last_query: Option<(RangeInclusive<u64>, LiveEntries)>,
+/// What the cleaner needs for its next step.
+#[derive(Debug, Default)]
+pub(super) struct NextStep {
+    /// The time for it, unless there is nothing left to do.
+    pub at: Option<Instant>,
+    /// Live messages that this replica cannot read. The caller passes the peers' copies to [`Cleaner::supply`].
+    pub wanted: LiveSlots,
 }
 
 /// The cleaner of one replica.
 pub(super) struct Cleaner {
     shared: Arc<GroupShared>,
     plan: CleanerPlan,
-    snapshot: Option<OpenSnapshot>,
-    /// The segments on which a step has failed, and the time at which they are tried again.
-    failed: Option<(BTreeSet<u64>, Instant)>,
+    /// The newest durable snapshot, and its name.
+    snapshot: Option<(u64, OpenSnapshot)>,
+    /// The time after which an old segment moves to blocks although it is dense.
+    move_after: Duration,
+    /// The time at which the files on which a step has failed are tried again.
+    retry_at: Option<Instant>,
+    /// The last step that could not read some messages, and the peers' copies once they have arrived.
+    unreadable: Option<(CleanerStep, SuppliedEntries)>,
     is_disk_short: bool,
 }
 
 impl Cleaner {
-    pub(super) fn new(shared: Arc<GroupShared>) -> Self {
+    pub(super) fn new(shared: Arc<GroupShared>, move_after: Duration) -> Self {
         Self {
             shared,
             plan: CleanerPlan::default(),
             snapshot: None,
-            failed: None,
+            move_after,
+            retry_at: None,
+            unreadable: None,
             is_disk_short: false,
         }
     }
@@ -95,174 +90,202 @@ impl Cleaner {
         self.is_disk_short = true;
     }
 
-    /// Deletes the segments without live entries. Blocks.
-    pub(super) fn delete_dead_segments(&self) -> Result<(), LogError> {
-        for (segment, count) in self.old_segments() {
-            if count == 0 {
-                let delete = || self.shared.log.delete_segment(segment.first);
-                self.shared.if_unpinned(delete).transpose()?;
-            }
-        }
-        Ok(())
+    /// Has a corrupt block file rewritten.
+    pub(super) fn repair(&mut self, file: BlockFileInfo) {
+        self.plan.hasten(block_file(file));
     }
 
-    /// Takes one step, and returns the time for the next one, unless there is nothing left to do. Blocks.
-    pub(super) fn step(&mut self, mut turn: CleanerTurn) -> Option<Instant> {
+    /// Lets the next step repeat the one that wanted these entries.
+    pub(super) fn supply(&mut self, entries: SuppliedEntries) {
+        if let Some((_, supplied)) = &mut self.unreadable {
+            *supplied = entries;
+        }
+    }
+
+    /// Deletes the files whose live count is 0. Blocks.
+    pub(super) fn delete_dead_files(&self) -> Result<(), LogError> {
+        let counts = self.shared.live_counts();
+        let mut dead = self
+            .old_files()
+            .into_iter()
+            .filter(|file| counts.get(file.first, file.last) == Some(0));
+        dead.try_for_each(|file| delete_file(&self.shared, file))
+    }
+
+    /// Takes one step. Blocks.
+    pub(super) fn step(&mut self, mut turn: CleanerTurn) -> NextStep {
         let begin = Instant::now();
+        let at = |at| NextStep {
+            at,
+            ..NextStep::default()
+        };
         if self.shared.if_unpinned(|| ()).is_none() {
             self.snapshot = None;
-            return Some(begin + PINNED_RETRY);
+            return at(Some(begin + PINNED_RETRY));
         }
-        self.failed.take_if(|(_, retry_at)| *retry_at <= begin);
-        let mut segments = self.old_segments();
-        if let Some((failed, _)) = &self.failed {
-            segments.retain(|(one, _)| !failed.contains(&one.first));
+        if self
+            .retry_at
+            .take_if(|retry_at| *retry_at <= begin)
+            .is_some()
+        {
+            self.plan.retry();
         }
-        let Some((old, step)) = self.plan.next(&segments, self.is_disk_short) else {
-            (self.snapshot, self.is_disk_short) = (None, false);
-            return self.failed.as_ref().map(|(_, retry_at)| *retry_at);
+        let files = match self.count_old_files() {
+            Ok(files) => files,
+            Err(error) => {
+                self.note_failure(&[], &error.into());
+                return at(self.retry_at);
+            }
         };
-        if let Err(error) = self.take_step(old, step, &segments) {
-            self.note_failure(old.0.first, &error);
-        }
+        self.plan.list(&files, begin);
+        let conditions = self.conditions(begin);
+        let is_listed = |step: &CleanerStep| {
+            step.files()
+                .iter()
+                .all(|file| files.iter().any(|(listed, _)| listed == file))
+        };
+        let repeated = self
+            .unreadable
+            .take()
+            .filter(|(step, supplied)| !supplied.is_empty() && is_listed(step));
+        let Some((step, supplied)) =
+            repeated.or_else(|| Some((self.plan.next(conditions)?, SuppliedEntries::new())))
+        else {
+            (self.snapshot, self.is_disk_short) = (None, false);
+            let next_move = self
+                .plan
+                .next_move(self.conditions(begin))
+                .map(|(at, _)| at);
+            return at(next_move.into_iter().chain(self.retry_at).min());
+        };
+        let wanted = match self.take_step(&step, &supplied) {
+            Ok(()) => LiveSlots::new(),
+            Err(error) => {
+                self.note_failure(step.files(), &error);
+                match error {
+                    CleanerError::Unreadable(wanted, _) if supplied.is_empty() => wanted,
+                    _ => LiveSlots::new(),
+                }
+            }
+        };
+        self.unreadable = (!wanted.is_empty()).then(|| (step, SuppliedEntries::new()));
         let end = Instant::now();
         *turn = (!self.is_disk_short).then_some(end + (end - begin));
-        Some(end)
+        NextStep {
+            at: Some(end),
+            wanted,
+        }
     }
 
-    /// Returns the sealed segments that are purged and older than the newest snapshot.
-    fn old_segments(&self) -> Vec<OldSegment> {
-        let purged = self.shared.log.purged().map(|(purged, _)| purged);
-        let (counts, segments) = (self.shared.live_counts(), self.shared.log.segments());
-        let purged = segments.into_iter().filter(|one| Some(one.last) <= purged);
-        purged
-            .filter_map(|one| Some((one, counts.get(&one)?)))
-            .collect()
+    fn conditions(&self, now: Instant) -> Conditions {
+        let log = &self.shared.log;
+        // Moving a dense segment frees little, so it must not take the last free space.
+        let has_room = !self.is_disk_short && log.free_bytes() / 2 > log.segment_size();
+        Conditions {
+            now,
+            is_disk_short: self.is_disk_short,
+            move_after: (has_room && self.shared.live_counts().allows_blocks)
+                .then_some(self.move_after),
+            merged_max: (file_bytes_max(log) / 8, FILE_COUNT_MAX),
+        }
+    }
+
+    /// Returns the block files, and the sealed segments that are purged and older than the newest snapshot.
+    fn old_files(&self) -> Vec<OldFile> {
+        let log = &self.shared.log;
+        let end = log
+            .purged()
+            .map(|(purged, _)| purged)
+            .min(self.shared.snapshot_index());
+        let segments = log.segments().into_iter().filter(|one| one.sealed);
+        let segments = segments.map(|one| OldFile {
+            first: one.first,
+            kind: FileKind::Segment,
+            last: one.last,
+        });
+        let files = segments.chain(log.block_files().into_iter().map(block_file));
+        files.filter(|file| Some(file.last) <= end).collect()
+    }
+
+    /// Returns the old files with their live counts in the newest snapshot.
+    fn count_old_files(&mut self) -> Result<Vec<(OldFile, u64)>, MachineError> {
+        let counts = self.shared.live_counts();
+        let files = self.old_files().into_iter();
+        let count = |file @ OldFile { first, last, .. }| match counts.get(first, last) {
+            Some(count) => Ok((file, count)),
+            None => Ok((
+                file,
+                open_newest(&self.shared, &mut self.snapshot)?.live_count(first, last),
+            )),
+        };
+        files.map(count).collect()
     }
 
     fn take_step(
         &mut self,
-        old: OldSegment,
-        step: CleanerStep,
-        all: &[OldSegment],
+        step: &CleanerStep,
+        supplied: &SuppliedEntries,
     ) -> Result<(), CleanerError> {
-        let (shared, (segment, count)) = (Arc::clone(&self.shared), old);
-        let (log, first) = (&shared.log, segment.first);
-        let entries = first..=segment.last;
-        let live = match count {
-            0 => None,
-            _ => Some(self.live_entries(old, all)?),
-        };
-        let Some((liveness, live)) =
-            live.filter(|(_, live)| live.range(entries.clone()).next().is_some())
-        else {
-            shared
-                .if_unpinned(|| log.delete_segment(first))
-                .transpose()?;
-            return Ok(());
-        };
-        let keep: Vec<u64> = live
-            .range(entries.clone())
-            .map(|(index, _)| *index)
-            .collect();
-        let shrink = |index: u64, payload: &Bytes| match live.get(&index) {
-            Some(entry) => liveness.shrink(payload, &entry.slots),
-            None => payload.clone(),
-        };
-        let found = match step {
-            CleanerStep::Survey => {
-                LiveBytes::AtLeast(live.range(entries).map(|(_, entry)| entry.bytes_min).sum())
+        let (shared, plan) = (&*self.shared, &mut self.plan);
+        let (counts, snapshot) = (
+            shared.live_counts(),
+            open_newest(shared, &mut self.snapshot)?,
+        );
+        for &OldFile { first, last, .. } in step.files() {
+            if counts
+                .get(first, last)
+                .is_some_and(|count| count != snapshot.live_count(first, last))
+            {
+                let reason = "the snapshot's live count differs from the state machine's";
+                return Err(MachineError::new(reason).into());
             }
-            CleanerStep::Measure => LiveBytes::Exactly(log.compacted_size(&keep, &shrink)?),
-            CleanerStep::Compact(size) => {
-                log.check_room(size)?;
-                match shared.if_unpinned(|| log.compact_segment(first, &keep, &shrink)) {
-                    Some(size) => LiveBytes::Exactly(size?),
-                    None => return Ok(()),
-                }
-            }
+        }
+        let mut steps = Steps {
+            shared,
+            snapshot,
+            plan,
+            supplied,
         };
-        self.plan.record(old, found);
-        Ok(())
+        match (step, step.files()) {
+            (CleanerStep::Survey(file), _) => steps.survey(*file),
+            (_, [segment]) if segment.kind == FileKind::Segment => match counts.allows_blocks {
+                true => steps.move_to_blocks(*segment),
+                false => steps.compact(*segment),
+            },
+            (_, files) => steps.rewrite_blocks(files),
+        }
     }
 
-    /// Asks the newest snapshot for the live entries of a segment. The result may include those of others.
-    fn live_entries(
-        &mut self,
-        (segment, count): OldSegment,
-        all: &[OldSegment],
-    ) -> Result<(&dyn Liveness, &LiveEntries), CleanerError> {
-        let name = self.shared.snapshot.lock().as_ref().map(|one| one.name());
-        let name = name.ok_or_else(|| MachineError::new("there is no snapshot"))?;
-        let open = match self.snapshot.take().filter(|open| open.name == name) {
-            Some(open) => open,
-            None => {
-                let bytes = self.shared.log.read_snapshot(name);
-                let bytes = bytes.map_err(|error| MachineError::new(error.to_string()))?;
-                OpenSnapshot {
-                    name,
-                    liveness: open_snapshot(&self.shared, &bytes)?,
-                    last_query: None,
-                }
-            }
-        };
-        let open = self.snapshot.insert(open);
-        let (first, last) = (segment.first, segment.last);
-        if open.liveness.live_count(first, last) != count {
-            let reason = "the snapshot's live count differs from the state machine's";
-            return Err(MachineError::new(reason).into());
-        }
-        let live = match open.last_query.take() {
-            Some((range, live)) if range.contains(&first) && range.contains(&last) => (range, live),
-            _ => query(&*open.liveness, &segment, all)?,
-        };
-        let (_, live) = open.last_query.insert(live);
-        Ok((&*open.liveness, live))
-    }
-
-    /// Sets a segment aside, so that it does not hold up the others. Only the first failure before each retry is logged.
-    fn note_failure(&mut self, first: u64, error: &CleanerError) {
-        if let CleanerError::Log(LogError::Damaged { first, .. }) = error {
-            self.shared.note_damage(*first);
-        }
-        let (failed, _) = self.failed.get_or_insert_with(|| {
-            tracing::warn!(set = %self.shared.set, first, %error, "postponing the compaction of a segment");
-            (BTreeSet::new(), Instant::now() + FAILURE_RETRY)
+    /// Sets files aside, so that they do not hold up the others. Only the first failure before each retry is logged.
+    fn note_failure(&mut self, files: &[OldFile], error: &CleanerError) {
+        self.retry_at.get_or_insert_with(|| {
+            let first = files.first().map(|file| file.first);
+            tracing::warn!(set = %self.shared.set, first, %error, "cannot clean an old file of the log yet; keeping it");
+            Instant::now() + FAILURE_RETRY
         });
-        failed.insert(first);
+        files.iter().for_each(|file| self.plan.set_aside(*file));
     }
 }
 
-/// Returns a range that begins with `segment`, and its live entries. It includes later segments of `all`, because that costs little more.
-fn query(
-    liveness: &dyn Liveness,
-    segment: &SegmentInfo,
-    all: &[OldSegment],
-) -> Result<(RangeInclusive<u64>, LiveEntries), MachineError> {
-    let (first, last) = (segment.first, segment.last);
-    let later = all
-        .iter()
-        .map(|(one, _)| one.last)
-        .filter(|end| *end > last);
-    let end = later
-        .take(QUERY_SEGMENTS_MAX)
-        .take_while(|end| liveness.live_count(first, *end) <= QUERY_COUNT_MAX)
-        .last();
-    if let Some(end) = end
-        && let Ok(live) = liveness.live_entries(first, end)
-    {
-        return Ok((first..=end, live));
-    }
-    // An unreadable page holds up only the segments that it refers to.
-    Ok((first..=last, liveness.live_entries(first, last)?))
+fn block_file(BlockFileInfo { first, last, .. }: BlockFileInfo) -> OldFile {
+    let kind = FileKind::Blocks;
+    OldFile { first, kind, last }
 }
 
-/// Opens the bytes of a snapshot file for queries.
-pub(super) fn open_snapshot(
+/// Opens the newest durable snapshot, unless `open` holds it already.
+fn open_newest<'a>(
     shared: &GroupShared,
-    bytes: &Bytes,
-) -> Result<Box<dyn Liveness>, MachineError> {
-    let (_, state) = decode(bytes).map_err(|error| MachineError::new(error.to_string()))?;
-    let read = shared.machine.lock().snapshot_reader();
-    read(&state)
+    open: &'a mut Option<(u64, OpenSnapshot)>,
+) -> Result<&'a mut OpenSnapshot, MachineError> {
+    let name = shared.snapshot.lock().as_ref().map(|one| one.name());
+    let name = name.ok_or_else(|| MachineError::new("there is no snapshot"))?;
+    let newest = match open.take().filter(|(open, _)| *open == name) {
+        Some(newest) => newest,
+        None => {
+            let bytes = shared.log.read_snapshot(name);
+            let bytes = bytes.map_err(|error| MachineError::new(error.to_string()))?;
+            (name, OpenSnapshot::new(shared, &bytes)?)
+        }
+    };
+    Ok(&mut open.insert(newest).1)
 }

@@ -13,6 +13,7 @@
 
 mod applier;
 mod backup;
+mod block_job;
 mod cleaner;
 mod codec;
 mod direct_write;
@@ -27,6 +28,7 @@ mod members;
 mod network;
 mod node_heartbeats;
 mod options;
+mod peer_records;
 mod proposal;
 mod quiet;
 mod rebuild;
@@ -55,7 +57,7 @@ pub use cleaner::CleanerTurns;
 pub use direct_write::record_activity;
 pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupMetrics, Leadership, Tenure};
-pub use liveness::{LiveEntries, LiveEntry, Liveness, SnapshotReader};
+pub use liveness::{ExtractSlots, Liveness, SnapshotReader};
 pub use machine::{Machine, MachineError, PageStore, SnapshotPages};
 pub use members::{LastContact, Members};
 pub use node_heartbeats::NodeHeartbeats;

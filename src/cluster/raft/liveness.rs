@@ -1,49 +1,45 @@
-//! The log entries that a snapshot still needs.
+//! The messages that a snapshot still needs.
 //!
 //! The answers come from a second, read-only copy of the state, which is restored from the snapshot's bytes. A query may therefore take
-//! long without holding up the state machine. They also hold for every later state, because a state machine never needs an old entry again
-//! once it has released it.
+//! long without holding up the state machine. They also hold for every later state, because a state machine never needs an old message
+//! again once it has released it.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
 
 use super::machine::{Machine, MachineError};
-use leveret_log::SegmentInfo;
+use super::shared::GroupShared;
+use super::snapshot::decode;
+use leveret_base::LiveRun;
+use leveret_log::Log;
 
-/// The needed part of an entry.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LiveEntry {
-    /// The needed slots, ascending and disjoint.
-    pub slots: Vec<Range<u32>>,
-    /// The space that they take at least. The exact size is known only after they are read.
-    pub bytes_min: u64,
-}
+/// One query covers entries up to this live count. The limit bounds the memory of its result.
+pub(super) const QUERY_COUNT_MAX: u64 = 128 * 1024;
 
-/// The entries of which a part is needed, by index.
-pub type LiveEntries = BTreeMap<u64, LiveEntry>;
+/// The needed slots of some entries, by index. They ascend and are disjoint.
+pub(super) type LiveSlots = BTreeMap<u64, Vec<Range<u32>>>;
 
-/// Answers queries about the log entries that one snapshot still needs.
+/// Answers queries about the messages that one snapshot still needs.
 pub trait Liveness: Send {
     /// See [`Machine::live_count`].
     fn live_count(&self, first: u64, last: u64) -> u64;
 
-    /// Returns the needed parts of entries `first..=last`. A call may walk the whole state, however few entries it asks for.
+    /// Returns the needed messages of entries `first..=last`, each once and in position order. A call may walk the whole state, however few
+    /// entries it asks for.
     ///
     /// # Errors
     /// [`MachineError`] if they cannot be determined now. The caller must then keep every entry.
-    fn live_entries(&self, first: u64, last: u64) -> Result<LiveEntries, MachineError>;
-
-    /// Shrinks the payload of an entry to these slots.
-    fn shrink(&self, payload: &Bytes, slots: &[Range<u32>]) -> Bytes {
-        let _ = slots;
-        payload.clone()
-    }
+    fn live_runs(&self, first: u64, last: u64) -> Result<Vec<LiveRun>, MachineError>;
 }
 
 /// Opens the bytes of a state machine's snapshot. The pages that it refers to must exist for as long as the result is used.
 pub type SnapshotReader = Box<dyn FnOnce(&[u8]) -> Result<Box<dyn Liveness>, MachineError> + Send>;
+
+/// Builds a payload with some slots of an entry from its whole payload, or from earlier results in the order of their slots. Returns `None`
+/// unless all of these slots are present and intact.
+pub type ExtractSlots = fn(&[Bytes], &[Range<u32>]) -> Option<Bytes>;
 
 /// The liveness of a state machine that keeps nothing in the log.
 pub(super) struct NothingLive;
@@ -53,33 +49,149 @@ impl Liveness for NothingLive {
         0
     }
 
-    fn live_entries(&self, _first: u64, _last: u64) -> Result<LiveEntries, MachineError> {
-        Ok(LiveEntries::default())
+    fn live_runs(&self, _first: u64, _last: u64) -> Result<Vec<LiveRun>, MachineError> {
+        Ok(Vec::new())
     }
 }
 
-/// The [`Machine::live_count`] of each sealed segment when a snapshot was taken, by the segment's first and last index.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct LiveCounts(BTreeMap<(u64, u64), u64>);
+/// A snapshot that is open for queries.
+pub(super) struct OpenSnapshot {
+    liveness: Box<dyn Liveness>,
+    /// The snapshot's last entry.
+    last: u64,
+    /// The range and the result of the last query. The next calls are usually within that range.
+    last_query: Option<(RangeInclusive<u64>, Vec<LiveRun>)>,
+}
+
+impl OpenSnapshot {
+    /// Opens the bytes of a snapshot file.
+    pub(super) fn new(shared: &GroupShared, bytes: &Bytes) -> Result<Self, MachineError> {
+        let (meta, state) = decode(bytes).map_err(|error| MachineError::new(error.to_string()))?;
+        let read = shared.machine.lock().snapshot_reader();
+        Ok(Self {
+            liveness: read(&state)?,
+            last: meta.last_log_id.map_or(0, |id| id.index),
+            last_query: None,
+        })
+    }
+
+    pub(super) fn live_count(&self, first: u64, last: u64) -> u64 {
+        self.liveness.live_count(first, last)
+    }
+
+    /// Returns the end of a long range that begins at `first`, ends at or before `last`, and has a live count of at most `count_max`, as
+    /// far as that is possible.
+    pub(super) fn reach(&self, first: u64, last: u64, count_max: u64) -> u64 {
+        let count_max = count_max.max(self.live_count(first, first));
+        let mut end = first;
+        while end < last {
+            let further = last.min(end + (end - first + 1));
+            if self.live_count(first, further) > count_max {
+                break;
+            }
+            end = further;
+        }
+        end
+    }
+
+    /// Passes the live runs of entries `first..=last` to `each`, in position order and in portions, until it returns false.
+    pub(super) fn visit(
+        &mut self,
+        first: u64,
+        last: u64,
+        mut each: impl FnMut(&[LiveRun]) -> bool,
+    ) -> Result<(), MachineError> {
+        if last > self.last {
+            return Err(MachineError::new("the entries are newer than the snapshot"));
+        }
+        let mut from = first;
+        while from <= last {
+            let query = match self
+                .last_query
+                .take()
+                .filter(|(range, _)| range.contains(&from))
+            {
+                Some(query) => query,
+                None => self.query(from, last)?,
+            };
+            let (range, runs) = self.last_query.insert(query);
+            let upto = last.min(*range.end());
+            let before = |index: u64| runs.partition_point(|live| live.run.first.index() < index);
+            if !each(&runs[before(from)..before(upto + 1)]) {
+                break;
+            }
+            from = upto + 1;
+        }
+        Ok(())
+    }
+
+    /// Queries a range that begins at `first`. It may reach beyond `last`, because that costs little more.
+    fn query(
+        &self,
+        first: u64,
+        last: u64,
+    ) -> Result<(RangeInclusive<u64>, Vec<LiveRun>), MachineError> {
+        let query = |end| match self.live_count(first, end) {
+            0 => Ok((first..=end, Vec::new())),
+            _ => Ok((first..=end, self.liveness.live_runs(first, end)?)),
+        };
+        let end = self.reach(first, self.last, QUERY_COUNT_MAX);
+        // An unreadable page holds up only the files that it refers to.
+        query(end).or_else(|error| if end > last { query(last) } else { Err(error) })
+    }
+
+    /// Returns the live slots of entries `first..=last`.
+    pub(super) fn live_slots(&mut self, first: u64, last: u64) -> Result<LiveSlots, MachineError> {
+        let mut slots = LiveSlots::new();
+        self.visit(first, last, |runs| {
+            for LiveRun { run, .. } in runs {
+                slots
+                    .entry(run.first.index())
+                    .or_default()
+                    .push(run.slots());
+            }
+            true
+        })?;
+        Ok(slots)
+    }
+}
+
+/// The [`Machine::live_count`] of each sealed segment and block file when a snapshot was taken, by its first and last entry.
+#[derive(Debug, Default)]
+pub(super) struct LiveCounts {
+    counts: BTreeMap<(u64, u64), u64>,
+    /// See [`Machine::allows_blocks`].
+    pub(super) allows_blocks: bool,
+}
 
 impl LiveCounts {
-    /// Queries `machine` about each sealed segment that ends at or below `applied`.
-    pub(super) fn of(machine: &dyn Machine, segments: &[SegmentInfo], applied: u64) -> Self {
-        let old = segments
-            .iter()
-            .filter(|one| one.sealed && one.last <= applied);
-        let count = |one: &SegmentInfo| machine.live_count(one.first, one.last);
-        Self(old.map(|one| ((one.first, one.last), count(one))).collect())
+    /// Returns the ranges to count: those of the files that end at or below `applied`.
+    pub(super) fn ranges(log: &Log, applied: u64) -> Vec<(u64, u64)> {
+        let segments = log.segments().into_iter().filter(|one| one.sealed);
+        let blocks = log
+            .block_files()
+            .into_iter()
+            .map(|one| (one.first, one.last));
+        let ranges = segments.map(|one| (one.first, one.last)).chain(blocks);
+        ranges.filter(|(_, last)| *last <= applied).collect()
     }
 
-    /// Returns the count of a segment, unless the segment is newer than the snapshot.
-    pub(super) fn get(&self, segment: &SegmentInfo) -> Option<u64> {
-        self.0.get(&(segment.first, segment.last)).copied()
+    pub(super) fn of(machine: &dyn Machine, ranges: Vec<(u64, u64)>) -> Self {
+        let count = |range @ (first, last)| (range, machine.live_count(first, last));
+        Self {
+            counts: ranges.into_iter().map(count).collect(),
+            allows_blocks: machine.allows_blocks(),
+        }
     }
 
-    /// Returns whether a segment was sealed, or has lost live entries, since the `earlier` counts.
+    /// Returns the count of a file, unless the file is newer than the snapshot.
+    pub(super) fn get(&self, first: u64, last: u64) -> Option<u64> {
+        self.counts.get(&(first, last)).copied()
+    }
+
+    /// Returns whether a file is new, or has lost live entries, since the `earlier` counts.
     pub(super) fn differs_from(&self, earlier: &Self) -> bool {
-        let mut counts = self.0.iter();
-        counts.any(|(segment, count)| earlier.0.get(segment) != Some(count))
+        let mut counts = self.counts.iter();
+        counts.any(|(range, count)| earlier.counts.get(range) != Some(count))
     }
 }

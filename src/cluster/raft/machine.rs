@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::liveness::{NothingLive, SnapshotReader};
+use super::liveness::{ExtractSlots, NothingLive, SnapshotReader};
 
 /// The state machine rejected its input.
 #[derive(Debug, thiserror::Error)]
@@ -108,7 +108,7 @@ pub trait Machine: Send + 'static {
     fn restore(&mut self, bytes: &[u8]) -> Result<(), MachineError>;
 
     /// Returns a count of the things that the state needs in or near entries `first..=last`. It is 0 only if the state needs none of these
-    /// entries, and it falls when the state releases a part of one. Called for every old segment, so it must be quick.
+    /// entries, and it falls when the state releases a part of one. Called for every old file, so it must be quick.
     fn live_count(&self, first: u64, last: u64) -> u64 {
         let _ = (first, last);
         0
@@ -117,6 +117,16 @@ pub trait Machine: Send + 'static {
     /// Returns the function that finds out what a snapshot of this state machine needs. It must agree with [`Self::live_count`].
     fn snapshot_reader(&self) -> SnapshotReader {
         Box::new(|_| Ok(Box::new(NothingLive)))
+    }
+
+    /// Returns the function that takes messages out of this state machine's entries. By default, an entry is one message.
+    fn slot_extractor(&self) -> ExtractSlots {
+        |parts, _| parts.first().cloned()
+    }
+
+    /// Returns whether old messages may move to block files, which the releases before feature level 7 cannot read.
+    fn allows_blocks(&self) -> bool {
+        false
     }
 
     /// Called when this replica starts or stops leading. It starts once it has applied the first entry of its term, and so everything

@@ -14,10 +14,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::RaftError;
 use super::applier::Applier;
-use super::cleaner::{Cleaner, CleanerTurns};
+use super::cleaner::{Cleaner, CleanerTurn, CleanerTurns};
 use super::liveness::LiveCounts;
 use super::members::last_contact;
-use super::repair::repair_segment;
+use super::repair::{fetch_slots, repair_segment};
 use super::shared::GroupShared;
 use super::snapshot::blocking;
 use super::types::RaftTypes;
@@ -40,7 +40,7 @@ const TICK: Duration = Duration::from_secs(1);
 
 /// A request for an immediate snapshot.
 pub(super) struct SnapshotRequest {
-    /// Notified when the snapshot is durable and the segments without live entries are deleted.
+    /// Notified when the snapshot is durable and the files without live entries are deleted.
     pub(super) done: oneshot::Sender<Result<(), RaftError>>,
     /// Disk space is low, so keep no entries for unreachable members.
     pub(super) purge_all: bool,
@@ -63,7 +63,10 @@ pub(super) struct LogMaintenance {
 impl LogMaintenance {
     /// Runs until `requests` closes or the core stops.
     pub(super) async fn run(self, mut requests: mpsc::Receiver<SnapshotRequest>) {
-        let cleaner = Arc::new(Mutex::new(Cleaner::new(Arc::clone(&self.shared))));
+        let cleaner = Arc::new(Mutex::new(Cleaner::new(
+            Arc::clone(&self.shared),
+            self.policy.every,
+        )));
         let mut clock = interval(TICK);
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let check_interval = self.policy.every / CHECKS_PER_INTERVAL;
@@ -83,11 +86,13 @@ impl LogMaintenance {
                     continue;
                 }
                 turn = self.policy.cleaner_turns.take(next_step.unwrap_or(last)), if next_step.is_some() => {
-                    let stepped = self.with_cleaner(&cleaner, move |cleaner| Ok(cleaner.step(turn)));
-                    next_step = stepped.await.unwrap_or_default();
+                    next_step = self.clean(&cleaner, turn).await;
                     continue;
                 }
                 _ = clock.tick() => {
+                    if self.pass_on_damaged_blocks(&cleaner) {
+                        next_step = Some(Instant::now());
+                    }
                     if next_repair <= Instant::now() && !self.repair_next().await {
                         next_repair = Instant::now() + REPAIR_RETRY_INTERVAL;
                     }
@@ -125,15 +130,15 @@ impl LogMaintenance {
         self.shared.quiet.is_quiet() && self.shared.damaged.lock().is_empty()
     }
 
-    /// Whether a segment has been sealed, or has lost live entries, since the last snapshot.
+    /// Whether a file is new, or has lost live entries, since the last snapshot.
     fn would_snapshot_free_space(&self) -> bool {
         let shared = &self.shared;
         let applied = shared.applied_index();
         let Some(applied) = applied.filter(|_| shared.snapshot_index() < applied) else {
             return false;
         };
-        let segments = shared.log.segments();
-        let counts = LiveCounts::of(&*shared.machine.lock(), &segments, applied);
+        let ranges = LiveCounts::ranges(&shared.log, applied);
+        let counts = LiveCounts::of(&*shared.machine.lock(), ranges);
         counts.differs_from(&shared.live_counts())
     }
 
@@ -145,6 +150,28 @@ impl LogMaintenance {
     ) -> std::io::Result<T> {
         let (_guard, cleaner) = (self.shared.publishing.lock().await, Arc::clone(cleaner));
         blocking(move || work(&mut cleaner.lock())).await
+    }
+
+    /// Lets the cleaner take a step, and fetches the messages that it could not read. Returns the time for its next step.
+    async fn clean(&self, cleaner: &Arc<Mutex<Cleaner>>, turn: CleanerTurn) -> Option<Instant> {
+        let stepped = self.with_cleaner(cleaner, move |cleaner| Ok(cleaner.step(turn)));
+        let next = stepped.await.unwrap_or_default();
+        if !next.wanted.is_empty() {
+            let entries = fetch_slots(&self.shared, next.wanted).await;
+            cleaner.lock().supply(entries);
+        }
+        next.at
+    }
+
+    /// Leaves the corrupt entries that are in block files to the cleaner. Returns whether there were any.
+    fn pass_on_damaged_blocks(&self, cleaner: &Mutex<Cleaner>) -> bool {
+        let mut damaged = self.shared.damaged.lock();
+        let before = damaged.len();
+        damaged.retain(|index| {
+            let file = self.shared.log.block_file_of(*index);
+            file.inspect(|file| cleaner.lock().repair(*file)).is_none()
+        });
+        damaged.len() < before
     }
 
     /// Repairs one corrupt segment, if there is any. Returns false if the repair failed and must be retried.
@@ -180,7 +207,7 @@ impl LogMaintenance {
             if purge_all {
                 cleaner.hurry();
             }
-            let deleted = cleaner.delete_dead_segments();
+            let deleted = cleaner.delete_dead_files();
             deleted.map_err(std::io::Error::other)
         });
         cleaned

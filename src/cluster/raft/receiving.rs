@@ -252,6 +252,9 @@ impl SnapshotReceiver {
                 pages.0.stage(id, &bytes)?;
             }
             SnapshotPart::Record(record) if self.state.is_some() => self.records.push(&record)?,
+            SnapshotPart::BlockFile(bytes) if self.state.is_some() => {
+                self.records.push_block_file(&bytes)?
+            }
             _ => return Err(TransferError::UnexpectedItem.into()),
         }
         Ok(())

@@ -5,8 +5,9 @@
 //! applied, which are identical on all replicas, and the repaired segment replaces the corrupt one.
 //!
 //! A peer is used only if it has applied the segment's whole range, because uncommitted entries may differ and a repaired segment is never
-//! truncated. The peer may no longer have records at or below the purge mark. One segment is repaired at a time, in memory, and each
-//! response is about [`RESPONSE_BYTES`].
+//! truncated. The peer may no longer have records at or below the purge mark. One segment is repaired at a time, in memory.
+//!
+//! The cleaner repairs a block file by rewriting it, with the messages that [`fetch_slots`] gets from the peers.
 //!
 //! [`super::rebuild`] handles corruption in the newest segment. A corrupt replica without peers fails to start.
 
@@ -17,6 +18,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::block_job::SuppliedEntries;
+use super::liveness::LiveSlots;
 use super::shared::GroupShared;
 use super::snapshot::blocking;
 use super::start::LoadError;
@@ -26,8 +29,6 @@ use super::{Group, GroupOptions, RaftError};
 use leveret_base::{NodeId, SetId};
 use leveret_log::{self as log, Log, LogError, Record, Recovered, SegmentRepair};
 
-/// Payload bytes per response, unless a single record is larger.
-const RESPONSE_BYTES: usize = 1024 * 1024;
 /// How long startup waits for a peer that has the lost records.
 const STARTUP_WAIT_MAX: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_millis(500);
@@ -40,15 +41,6 @@ pub(super) struct Repairer {
     transport: Arc<dyn Transport>,
     /// Ensures that one repair runs at a time.
     lock: tokio::sync::Mutex<()>,
-}
-
-/// Records returned by a peer, and the range that they cover.
-pub(super) struct PeerRecords {
-    /// The last entry the peer has applied.
-    pub(super) applied: u64,
-    /// `records` holds all requested entries before this index that the peer still has.
-    pub(super) next: u64,
-    pub(super) records: Vec<Record>,
 }
 
 impl Repairer {
@@ -95,25 +87,14 @@ impl Repairer {
         peer: &Peer,
         repair: &SegmentRepair,
     ) -> Result<BTreeMap<u64, Record>, String> {
-        let mut fetched = BTreeMap::new();
-        let last = repair.range().end.saturating_sub(1);
-        for (first, end) in index_ranges(repair.wanted()) {
-            let mut from = first;
-            while from < end {
-                let frame = wire::put_records_request(from, end);
-                let response = self.transport.request(peer, Lane::Snapshot, frame);
-                let response = tokio::time::timeout(REQUEST_TIMEOUT, response).await;
-                let response = response.map_err(|_| "timed out".to_owned())?;
-                let response = response.map_err(|error| error.to_string())?;
-                let peer_records =
-                    wire::decode_records_response(&response).map_err(|error| error.to_string())?;
-                if peer_records.applied < last || peer_records.next <= from {
-                    return Err(format!("has applied {} of {last}", peer_records.applied));
-                }
-                from = peer_records.next;
-                fetched.extend(peer_records.records.into_iter().map(|one| (one.index, one)));
+        let (mut fetched, last) = (BTreeMap::new(), repair.range().end.saturating_sub(1));
+        self.request(peer, repair.wanted(), last, |record| {
+            // A record from blocks has neither its header nor its commands, so it cannot replace an entry that Raft needs.
+            if !record.meta.is_empty() || !repair.is_required(record.index) {
+                fetched.insert(record.index, record);
             }
-        }
+        })
+        .await?;
         let missing = repair
             .wanted()
             .iter()
@@ -123,18 +104,76 @@ impl Repairer {
             None => Ok(fetched),
         }
     }
+
+    /// Passes those of the `wanted` records that a peer still has to `each`. Fails unless the peer has applied entry `last`.
+    async fn request(
+        &self,
+        peer: &Peer,
+        mut wanted: &[u64],
+        last: u64,
+        mut each: impl FnMut(Record),
+    ) -> Result<(), String> {
+        while let (Some(&from), Some(&upto)) = (wanted.first(), wanted.last()) {
+            let frame = wire::put_records_request(from, upto + 1);
+            let response = self.transport.request(peer, Lane::Snapshot, frame);
+            let response = tokio::time::timeout(REQUEST_TIMEOUT, response).await;
+            let response = response.map_err(|_| "timed out".to_owned())?;
+            let response = response.map_err(|error| error.to_string())?;
+            let found =
+                wire::decode_records_response(&response).map_err(|error| error.to_string())?;
+            if found.applied < last || found.next <= from {
+                return Err(format!("has applied {} of {last}", found.applied));
+            }
+            let records = found.records.into_iter();
+            records
+                .filter(|record| wanted.binary_search(&record.index).is_ok())
+                .for_each(&mut each);
+            wanted = &wanted[wanted.partition_point(|index| *index < found.next)..];
+        }
+        Ok(())
+    }
 }
 
-/// Merges consecutive indexes into half-open ranges.
-fn index_ranges(wanted: &[u64]) -> Vec<(u64, u64)> {
-    let mut index_ranges: Vec<(u64, u64)> = Vec::new();
-    for index in wanted {
-        match index_ranges.last_mut() {
-            Some((_, end)) if *end == *index => *end += 1,
-            _ => index_ranges.push((*index, index + 1)),
+/// Returns the IDs and addresses of the other members.
+fn other_members(shared: &GroupShared) -> Vec<(NodeId, String)> {
+    let members = shared.addresses.lock().clone();
+    members
+        .into_iter()
+        .filter(|(node, _)| *node != shared.node)
+        .collect()
+}
+
+/// Fetches these slots from the other members. An entry is left out unless one member has all of its slots.
+pub(super) async fn fetch_slots(shared: &GroupShared, mut wanted: LiveSlots) -> SuppliedEntries {
+    let (mut supplied, extract) = (
+        SuppliedEntries::new(),
+        shared.machine.lock().slot_extractor(),
+    );
+    for (node, address) in other_members(shared) {
+        let (set, indexes) = (shared.set, Vec::from_iter(wanted.keys().copied()));
+        let (peer, last) = (
+            Peer { set, node, address },
+            indexes.last().copied().unwrap_or(0),
+        );
+        let requested = shared.repairer.request(
+            &peer,
+            &indexes,
+            last,
+            |Record { index, payload, .. }| {
+                if let Some(payload) = wanted
+                    .get(&index)
+                    .and_then(|slots| extract(&[payload], slots))
+                {
+                    wanted.remove(&index);
+                    supplied.insert(index, payload);
+                }
+            },
+        );
+        if let Err(reason) = requested.await {
+            tracing::info!(%set, %node, reason, "a peer has not supplied the unreadable messages");
         }
     }
-    index_ranges
+    supplied
 }
 
 /// Opens a replica's log, first repairing from a peer any sealed segment whose corruption affects entries that Raft needs.
@@ -281,10 +320,7 @@ pub(super) async fn repair_segment(shared: &GroupShared, index: u64) -> Result<(
     let Some(repair) = planned.map_err(|error| RaftError::Log(error.to_string()))? else {
         return Ok(());
     };
-    let members = shared.addresses.lock().clone();
-    let others = members.into_iter().filter(|(node, _)| *node != shared.node);
-    let others: Vec<(NodeId, String)> = others.collect();
-    let fetched = repairer.fetch(&repair, &others).await;
+    let fetched = repairer.fetch(&repair, &other_members(shared)).await;
     let fetched = fetched.map_err(RaftError::Log)?;
     let (count, log) = (fetched.len(), shared.log.clone());
     let put = move || {
@@ -298,40 +334,8 @@ pub(super) async fn repair_segment(shared: &GroupShared, index: u64) -> Result<(
 }
 
 impl Group {
-    /// Reports that the entry at `index` cannot be read. Its segment will be repaired from a peer.
+    /// Reports that the entry at `index` cannot be read. Its file will be repaired from a peer.
     pub fn report_damage(&self, index: u64) {
         self.shared().note_damage(index);
-    }
-
-    /// Reads the applied entries in `first..end` that this replica still has, for a peer's repair.
-    pub(super) async fn read_for_peer(&self, first: u64, end: u64) -> Result<PeerRecords, String> {
-        let applied = self.shared().applied_index().unwrap_or(0);
-        let end = end.min(applied + 1);
-        let log = self.shared().log.clone();
-        let read = move || {
-            log.read_surviving(first, end, RESPONSE_BYTES)
-                .map_err(io::Error::other)
-        };
-        let records = blocking(read).await.map_err(|error| error.to_string())?;
-        let next = records.last().map_or(end, |last| last.index + 1);
-        Ok(PeerRecords {
-            applied,
-            next,
-            records,
-        })
-    }
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn consecutive_indexes_are_requested_together() {
-        assert_eq!(
-            index_ranges(&[3, 4, 5, 9, 11, 12]),
-            [(3, 6), (9, 10), (11, 13)]
-        );
-        assert_eq!(index_ranges(&[]), []);
     }
 }

@@ -1,11 +1,11 @@
-//! Sends a snapshot: the state, its pages, and the log entries that it still needs.
+//! Sends a snapshot: the state, its pages, and the block files and log entries that it still needs.
 //!
-//! A blocking thread reads and packs frames into a short channel, from which the transport pulls. Segments without live entries are
-//! skipped. Of the few segments that are not purged yet, only the live entries are sent. The others are sent in full: the cleaner keeps
-//! them dense, and a query for each would cost a walk through the whole state.
+//! A blocking thread reads and packs frames into a short channel, from which the transport pulls. Files without live entries are skipped.
+//! Of the few segments that are not purged yet, only the live entries are sent. The other files are sent in full: the cleaner keeps them
+//! dense, and a query for each would cost a walk through the whole state.
 //!
-//! While a [`SnapshotPin`] exists, no segment or page is deleted. Memory holds a copy of the state, [`FRAMES_AHEAD`] frames and one read of
-//! the log.
+//! While a [`SnapshotPin`] exists, no file or page is deleted. Memory holds a copy of the state, [`FRAMES_AHEAD`] frames, and one block
+//! file or one read of the log.
 //!
 //! The wire format is in [`super::transfer`], and the receiver in [`super::receiving`].
 
@@ -20,14 +20,14 @@ use futures_util::stream;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use super::cleaner::open_snapshot;
-use super::liveness::{LiveEntries, Liveness};
+use super::block_job::{BlockJob, CleanerError, SuppliedEntries};
+use super::liveness::{LiveSlots, OpenSnapshot};
 use super::shared::GroupShared;
 use super::snapshot::DurableSnapshot;
 use super::transfer::{PART_BYTES, SnapshotPacker, SnapshotPart};
 use super::types::Vote;
 use super::{BoxStream, PeerFrame};
-use leveret_log::LogError;
+use leveret_log::{BlockFileInfo, LogError};
 
 /// Frames that wait for the transport.
 const FRAMES_AHEAD: usize = if cfg!(feature = "sim") { 1 << 16 } else { 2 };
@@ -49,7 +49,7 @@ impl Pacer {
     }
 }
 
-/// Prevents the deletion of old segments and pages, and the purging of entries after the snapshot.
+/// Prevents the deletion of old files and pages, and the purging of entries after the snapshot.
 pub(super) struct SnapshotPin(Arc<GroupShared>, u64);
 
 impl SnapshotPin {
@@ -187,6 +187,9 @@ enum ShipError {
     /// A record or the snapshot's file cannot be read.
     #[error(transparent)]
     Log(#[from] LogError),
+    /// A block file is corrupt, and its live messages cannot be read either.
+    #[error(transparent)]
+    Blocks(#[from] CleanerError),
     /// A page cannot be read.
     #[error("page: {0}")]
     Page(#[from] io::Error),
@@ -226,9 +229,12 @@ impl Shipment<'_> {
             }
         }
         // If the snapshot cannot be queried, every entry is sent.
-        let liveness = open_snapshot(self.shared, &state).ok();
+        let mut snapshot = OpenSnapshot::new(self.shared, &state).ok();
         drop(state);
-        self.send_log(liveness.as_deref())?;
+        for file in log.block_files() {
+            self.send_block_file(file, snapshot.as_mut())?;
+        }
+        self.send_log(snapshot.as_mut())?;
         for frame in std::mem::take(&mut self.packer).end() {
             send(&self.out, frame)?;
         }
@@ -244,8 +250,36 @@ impl Shipment<'_> {
         })
     }
 
+    /// Sends a block file that may have live messages. In place of a corrupt one, it sends a new file with these messages.
+    fn send_block_file(
+        &mut self,
+        file: BlockFileInfo,
+        snapshot: Option<&mut OpenSnapshot>,
+    ) -> Result<(), ShipError> {
+        let BlockFileInfo { first, last, .. } = file;
+        if snapshot
+            .as_ref()
+            .is_some_and(|snapshot| snapshot.live_count(first, last) == 0)
+        {
+            return Ok(());
+        }
+        let bytes = match (self.shared.log.read_block_file(first), snapshot) {
+            (Err(LogError::Damaged { .. }), Some(snapshot)) => {
+                self.shared.note_damage(first);
+                let built = BlockJob::new(self.shared, &SuppliedEntries::new()).build(
+                    snapshot,
+                    (first, last),
+                    u64::MAX,
+                )?;
+                built.map(|built| built.bytes.into())
+            }
+            (read, _) => Some(read?),
+        };
+        bytes.map_or(Ok(()), |bytes| self.put(&SnapshotPart::BlockFile(bytes)))
+    }
+
     /// Sends the entries up to the snapshot's last one.
-    fn send_log(&mut self, liveness: Option<&dyn Liveness>) -> Result<(), ShipError> {
+    fn send_log(&mut self, mut snapshot: Option<&mut OpenSnapshot>) -> Result<(), ShipError> {
         let end = self.durable.meta.last_log_id.map_or(0, |id| id.index + 1);
         let purged = self.shared.log.purged().map(|(purged, _)| purged);
         let mut from = 0;
@@ -254,32 +288,37 @@ impl Shipment<'_> {
             if !segment.sealed || last >= end {
                 break;
             }
-            let live = liveness.and_then(|liveness| match liveness.live_count(first, last) {
-                0 => Some(LiveEntries::new()),
-                _ if Some(last) <= purged => None,
-                _ => liveness.live_entries(first, last).ok(),
+            let live = snapshot.as_deref_mut().and_then(|snapshot| {
+                match snapshot.live_count(first, last) {
+                    0 => Some(LiveSlots::new()),
+                    _ if Some(last) <= purged => None,
+                    _ => snapshot.live_slots(first, last).ok(),
+                }
             });
-            self.send_records(from..first, liveness, None)?;
+            self.send_records(from..first, snapshot.as_deref_mut(), None)?;
             if live.as_ref().is_none_or(|live| !live.is_empty()) {
-                self.send_records(first..last + 1, liveness, live.as_ref())?;
+                self.send_records(first..last + 1, snapshot.as_deref_mut(), live.as_ref())?;
             }
             from = last + 1;
         }
-        self.send_records(from..end, liveness, None)
+        self.send_records(from..end, snapshot, None)
     }
 
     /// Sends the entries in `range`, or only their `live` parts.
     fn send_records(
         &mut self,
         range: Range<u64>,
-        liveness: Option<&dyn Liveness>,
-        live: Option<&LiveEntries>,
+        mut snapshot: Option<&mut OpenSnapshot>,
+        live: Option<&LiveSlots>,
     ) -> Result<(), ShipError> {
-        // The corruption of an entry that is not needed is harmless.
-        let is_dead = |index: u64| match (live, liveness) {
-            (Some(live), _) => !live.contains_key(&index),
-            (None, Some(all)) => (all.live_entries(index, index)).is_ok_and(|one| one.is_empty()),
-            (None, None) => false,
+        let (shared, extract) = (self.shared, self.shared.machine.lock().slot_extractor());
+        // The corruption of an entry is harmless if it is not needed, or has moved to a block file.
+        let mut is_dead = |index: u64| {
+            let slots = snapshot
+                .as_deref_mut()
+                .map(|snapshot| snapshot.live_slots(index, index));
+            shared.log.block_file_of(index).is_some()
+                || matches!(slots, Some(Ok(slots)) if slots.is_empty())
         };
         let mut from = range.start;
         while from < range.end {
@@ -293,11 +332,12 @@ impl Shipment<'_> {
             };
             from = batch.last().map_or(range.end, |last| last.index + 1);
             for mut record in batch {
-                if let Some((live, liveness)) = live.zip(liveness) {
-                    let Some(entry) = live.get(&record.index) else {
+                if let Some(live) = live {
+                    let Some(slots) = live.get(&record.index) else {
                         continue;
                     };
-                    record.payload = liveness.shrink(&record.payload, &entry.slots);
+                    let shrunk = extract(std::slice::from_ref(&record.payload), slots);
+                    record.payload = shrunk.unwrap_or(record.payload);
                 }
                 self.put(&SnapshotPart::Record(record))?;
             }

@@ -144,11 +144,11 @@ impl DurableSnapshot {
         state: &[u8],
         log: &Log,
     ) -> Result<(), MachineError> {
-        let (segments, last) = (log.segments(), self.name.saturating_sub(1));
+        let ranges = LiveCounts::ranges(log, self.name.saturating_sub(1));
         let mut machine = machine.lock();
         machine.restore(state)?;
         self.pages = machine.page_ids().into();
-        self.live = Arc::new(LiveCounts::of(&*machine, &segments, last));
+        self.live = Arc::new(LiveCounts::of(&*machine, ranges));
         Ok(())
     }
 

@@ -13,9 +13,11 @@
 //! | 2, state | the whole snapshot, as in its file |
 //! | 3, page | ID (8), bytes |
 //! | 4, record | index (8), record header with a varint length, payload |
+//! | 5, block file | the whole file; from feature level 7 |
 //!
-//! The head comes first, then the state, the pages, and the records in index order. Large payloads are sent without copying. Decoding never
-//! panics, and holds at most one item and one frame. [`super::shipping`] produces the items and [`super::receiving`] consumes them.
+//! The head comes first, then the state, the pages, the block files, and the records. The last two are in index order. Large payloads are
+//! sent without copying. Decoding never panics, and holds at most one item and one frame. [`super::shipping`] produces the items and
+//! [`super::receiving`] consumes them.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -41,6 +43,7 @@ const HEAD: u8 = 1;
 const STATE: u8 = 2;
 const PAGE: u8 = 3;
 const RECORD: u8 = 4;
+const BLOCK_FILE: u8 = 5;
 
 /// Returns the maximum content length for a kind of item. A longer one is rejected.
 const fn max_item_len(kind: u8) -> u64 {
@@ -49,6 +52,7 @@ const fn max_item_len(kind: u8) -> u64 {
         PAGE => 64 << 20,
         // The log's limit: a payload of 1 GiB, plus its header and index.
         STATE | RECORD => (1 << 30) + 1024,
+        BLOCK_FILE => 2 << 30,
         _ => 0,
     }
 }
@@ -60,6 +64,7 @@ pub(super) enum SnapshotPart {
     State(Bytes),
     Page(u64, Bytes),
     Record(Record),
+    BlockFile(Bytes),
 }
 
 /// The reason that a stream of frames is not a valid snapshot.
@@ -127,6 +132,7 @@ impl SnapshotPacker {
                 (HEAD, Bytes::new())
             }
             SnapshotPart::State(bytes) => (STATE, bytes.clone()),
+            SnapshotPart::BlockFile(bytes) => (BLOCK_FILE, bytes.clone()),
             SnapshotPart::Page(id, bytes) => {
                 head.put_u64_le(*id);
                 (PAGE, bytes.clone())
@@ -273,6 +279,7 @@ fn decode_item(kind: u8, content: &Bytes) -> Result<SnapshotPart, TransferError>
             },
         }),
         STATE => Ok(SnapshotPart::State(content.clone())),
+        BLOCK_FILE => Ok(SnapshotPart::BlockFile(content.clone())),
         PAGE => Ok(SnapshotPart::Page(
             reader.u64()?,
             content.slice(reader.offset()..),

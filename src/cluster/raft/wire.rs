@@ -14,7 +14,7 @@ use openraft::raft::{
 
 use super::PeerFrame;
 use super::codec::{self, RaftCodecError};
-use super::repair::PeerRecords;
+use super::peer_records::PeerRecords;
 use super::types::{RaftTypes, Vote};
 use leveret_base::coding::{Reader, Writer};
 use leveret_log::Record;

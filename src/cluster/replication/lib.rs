@@ -11,6 +11,7 @@ pub mod latency;
 pub mod load_report;
 pub mod local_set;
 pub mod mailbox;
+pub mod message_reader;
 mod outage;
 pub mod outbox;
 pub mod pages;

@@ -102,6 +102,30 @@ impl<R> LockedOutbox<'_, R> {
         self.inner.builder.publish(queues, options, parts);
         self.outbox.pushed(&mut self.inner, Some(self.from))
     }
+
+    /// Like [`Self::publish`], but puts a request first. Both are in one batch, so the reply describes the state that the publish finds.
+    pub fn request_and_publish(
+        &mut self,
+        request: Option<Command>,
+        queues: &[QueueId],
+        options: PublishOptions,
+        parts: &MessageParts<'_, impl AsRef<[u8]>>,
+    ) -> (Option<oneshot::Receiver<R>>, Pushed) {
+        let Some(request) = request else {
+            return (None, self.publish(queues, options, parts));
+        };
+        let inner = &mut *self.inner;
+        let is_full = inner.builder.commands() as usize + 2 > limits::ENTRY_COMMANDS_MAX;
+        if is_full || inner.builder.should_close_before(parts) {
+            inner.close(self.outbox.pipe);
+        }
+        let (caller, reply) = oneshot::channel();
+        inner.builder.command(&request);
+        inner.replies.push_back((inner.next_seq, caller));
+        inner.next_seq += 1;
+        inner.builder.publish(queues, options, parts);
+        (Some(reply), self.outbox.pushed(inner, Some(self.from)))
+    }
 }
 
 impl<R> Outbox<R> {

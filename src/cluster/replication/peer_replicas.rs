@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use leveret_base::{NodeId, Position, SetId};
+use leveret_base::{ClusterLevel, NodeId, PositionRun, SetId};
 use leveret_queue::batch;
 
 use super::peer::PeerLinks;
@@ -49,14 +49,18 @@ impl PeerReplicas {
         })
     }
 
-    /// Fetches the entry that holds the message at `position` from the first replica with an intact copy.
-    pub async fn entry(&self, set: SetId, position: Position) -> Option<Bytes> {
+    /// Fetches a payload that holds these messages from the first replica with an intact copy.
+    pub async fn messages(&self, set: SetId, run: PositionRun) -> Option<Bytes> {
+        let position = run.first;
+        // Earlier releases serve only whole entries.
+        let wanted = Some(run)
+            .filter(|_| self.topology.read(|topology| topology.level()) >= ClusterLevel::SEVENTH);
         let members = self.topology.read(|topology| {
             let record = topology.members().set(set);
             record.map_or_else(Vec::new, |record| record.members.clone())
         });
         for node in members.into_iter().filter(|node| *node != self.own_node) {
-            let request = self.links.entry(node, set, position.index());
+            let request = self.links.entry(node, set, position.index(), wanted);
             let Ok(response) = tokio::time::timeout(RESPONSE_TIMEOUT, request).await else {
                 tracing::warn!(%set, %node, ?position, "timed out fetching an entry from a peer");
                 continue;

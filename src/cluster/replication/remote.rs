@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use leveret_base::{HashMap, Millis, NodeId, PipeId, Position, SetId};
+use leveret_base::{HashMap, Millis, NodeId, PipeId, Position, PositionRun, SetId};
 use leveret_queue::set::{Reply, receiver_of};
 use leveret_runtime::Supervisor;
 use leveret_topology::Topology;
@@ -56,8 +56,6 @@ pub struct RemoteSet {
     last_received: AtomicU64,
     /// Whether a watch is open.
     is_watching: AtomicBool,
-    /// See [`Self::has_watched_earlier_release`].
-    watched_earlier_release: AtomicBool,
     /// The replica that runs on this node.
     attached: Mutex<Option<AttachedReplica>>,
     /// The same replica, once it has taken over.
@@ -117,7 +115,6 @@ impl RemoteSet {
             leader: watch::Sender::new(None),
             last_received: AtomicU64::new(0),
             is_watching: AtomicBool::new(false),
-            watched_earlier_release: AtomicBool::new(false),
             attached: Mutex::default(),
             serving: ArcSwapOption::empty(),
             tasks: watch::Sender::new(Tasks {
@@ -141,15 +138,9 @@ impl RemoteSet {
         self.fetched_bodies.lock().remove(&position)
     }
 
-    /// Fetches the entry that holds the message at `position` from a member.
-    pub async fn fetch_entry(&self, position: Position) -> Option<Bytes> {
-        self.peers.entry(self.set(), position).await
-    }
-
-    /// Returns whether results have ever come from a node that reports a misrouted publish as the queue's own refusal.
-    #[must_use]
-    pub fn has_watched_earlier_release(&self) -> bool {
-        self.watched_earlier_release.load(Ordering::Acquire)
+    /// Fetches a payload that holds these messages from a member.
+    pub async fn fetch_messages(&self, run: PositionRun) -> Option<Bytes> {
+        self.peers.messages(self.set(), run).await
     }
 
     /// Stops watching a set that no longer exists, cancels its consumers, and fails all commands from now on.
@@ -284,8 +275,6 @@ impl RemoteSet {
             return false;
         }
         progress.refusals = 0;
-        self.watched_earlier_release
-            .fetch_or(!head.knows_misrouted, Ordering::AcqRel);
         self.handle_watch_header(head, progress);
         self.is_watching.store(true, Ordering::Release);
         while let Some(message) = next(&mut messages).await {

@@ -571,6 +571,14 @@ impl Machine for SetReplica {
         liveness::snapshot_reader(self.pages.clone())
     }
 
+    fn slot_extractor(&self) -> leveret_raft::ExtractSlots {
+        leveret_queue::batch::extract
+    }
+
+    fn allows_blocks(&self) -> bool {
+        self.machine.level() >= leveret_base::ClusterLevel::SEVENTH
+    }
+
     fn leadership(&mut self, leading: bool, _term: u64) {
         self.set_leadership(leading);
     }

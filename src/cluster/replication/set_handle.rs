@@ -6,15 +6,15 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use leveret_base::limits::READ_AHEAD_BYTES;
-use leveret_base::{Position, QueueId, SetId};
-use leveret_log::{Log, LogError};
+use leveret_base::{Position, PositionRun, QueueId, SetId};
+use leveret_log::LogError;
 use leveret_queue::batch::{MessageParts, PublishOptions};
 use leveret_queue::set::{Command, QueueCounters, QueueStats, Reply};
 use leveret_raft::Group;
 
 use super::local_set::LocalSet;
 use super::mailbox::Mailbox;
+use super::message_reader::MessageReader;
 use super::outbox::{AbandonOnDrop, Outbox, Pushed, SetUnavailable};
 use super::peer_replicas::PeerReplicas;
 use super::remote::RemoteSet;
@@ -60,8 +60,8 @@ pub enum SetHandle {
         peers: PeerReplicas,
         /// The node's pipe to it.
         outbox: Arc<Outbox<Reply>>,
-        /// Its log.
-        log: Log,
+        /// The reader of its messages.
+        messages: Arc<MessageReader>,
         /// Its Raft group.
         group: Group,
         /// The state machine.
@@ -262,53 +262,66 @@ impl SetHandle {
         })
     }
 
-    /// An entry's payload if it is in memory.
+    /// Returns a payload that holds these messages, if one is in memory.
     #[must_use]
-    pub fn cached(&self, index: u64) -> Option<Bytes> {
+    pub fn cached(&self, run: PositionRun) -> Option<Bytes> {
         self.with_current(|current| match current {
-            Self::Replica { log, .. } => log
-                .cached(index)
-                .or_else(|| log.read_cached(index))
-                .map(|record| record.payload),
-            Self::Local { set, .. } => set.payload(index),
+            Self::Replica { messages, .. } => messages.cached(run),
+            Self::Local { set, .. } => set.payload(run.first.index()),
             Self::Remote { .. } => None,
         })
     }
 
-    /// An entry's payload for a peer, from this node only. An entry that is not applied here is refused, because it may be uncommitted.
+    /// Returns whether these messages would have to be read from this node's disk.
+    #[must_use]
+    pub fn is_on_disk(&self, run: PositionRun) -> bool {
+        self.with_current(
+            |current| matches!(current, Self::Replica { messages, .. } if !messages.is_cached(run)),
+        )
+    }
+
+    /// Returns a payload for a peer, from this node only. It holds the `wanted` messages of an entry, or else the whole entry. An entry
+    /// that is not applied here is refused, because it may be uncommitted.
     ///
     /// # Errors
     /// [`ReadError`].
-    pub async fn load_from_this_node(&self, index: u64) -> Result<Bytes, ReadError> {
+    pub async fn load_from_this_node(
+        &self,
+        index: u64,
+        wanted: Option<PositionRun>,
+    ) -> Result<Bytes, ReadError> {
         if self.with(|replica| replica.machine().applied_index()) < Some(index) {
             return Err(ReadError::Gone);
         }
-        self.read_applied(index).await
+        match (self, wanted) {
+            (Self::Replica { messages, .. }, None) => {
+                read_blocking(messages, move |messages| messages.read_entry(index)).await
+            }
+            _ => {
+                let run = wanted.unwrap_or(PositionRun::single(Position::new(index, 0)));
+                self.read_applied(&[run])
+                    .await?
+                    .pop()
+                    .ok_or(ReadError::Gone)
+            }
+        }
     }
 
-    async fn read_applied(&self, index: u64) -> Result<Bytes, ReadError> {
-        if let Some(payload) = self.cached(index) {
-            return Ok(payload);
+    async fn read_applied(&self, runs: &[PositionRun]) -> Result<Vec<Bytes>, ReadError> {
+        if let [run] = runs
+            && let Some(payload) = self.cached(*run)
+        {
+            return Ok(vec![payload]);
         }
-        let Self::Replica { log, .. } = self else {
-            return Err(ReadError::Gone);
+        let Self::Replica { messages, .. } = self else {
+            return Ok(vec![
+                runs.first()
+                    .and_then(|run| self.cached(*run))
+                    .ok_or(ReadError::Gone)?,
+            ]);
         };
-        let log = log.clone();
-        let read = move || -> Result<Bytes, LogError> {
-            if let Some(record) = log
-                .read_ahead(index, READ_AHEAD_BYTES)?
-                .into_iter()
-                .find(|r| r.index == index)
-            {
-                return Ok(record.payload);
-            }
-            Ok(log.get(index)?.payload)
-        };
-        if cfg!(feature = "sim") {
-            return Ok(read()?);
-        }
-        let read = tokio::task::spawn_blocking(read);
-        Ok(read.await.map_err(|_| ReadError::Stopping)??)
+        let runs = runs.to_vec();
+        read_blocking(messages, move |messages| messages.read(&runs)).await
     }
 
     /// Returns the annotations that consumers have added to a run of a queue's messages.
@@ -326,31 +339,51 @@ impl SetHandle {
             })
     }
 
-    /// Returns an entry's payload from memory, from disk, or else from another replica. Disk reads include read-ahead, because the
-    /// following entries are usually needed next.
+    /// Returns a payload that holds these messages, from memory, from disk, or else from another replica.
     ///
     /// # Errors
     /// [`ReadError`].
-    pub async fn load(&self, position: Position) -> Result<Bytes, ReadError> {
-        let Self::Remote { remote, .. } = self else {
-            return self.load_from_replica(position).await;
+    pub async fn load(&self, run: PositionRun) -> Result<Bytes, ReadError> {
+        self.load_many(&[run])
+            .await?
+            .pop()
+            .ok_or(ReadError::NoReplica)
+    }
+
+    /// Like [`Self::load`] for the first of `runs`. Also returns the payloads of as many of the next ones as the same read has fetched.
+    ///
+    /// # Errors
+    /// [`ReadError`].
+    pub async fn load_many(&self, runs: &[PositionRun]) -> Result<Vec<Bytes>, ReadError> {
+        let Some(&run) = runs.first() else {
+            return Ok(Vec::new());
         };
-        let fetched = remote.take_fetched_body(position);
+        let Self::Remote { remote, .. } = self else {
+            return self.load_from_replica(run, runs).await;
+        };
+        let fetched = remote.take_fetched_body(run.first);
         let serving = remote.serving_replica().clone();
         match (serving, fetched.filter(|body| !body.is_empty())) {
-            (Some(replica), _) => replica.load_from_replica(position).await,
-            (None, Some(body)) => Ok(body),
+            (Some(replica), _) => replica.load_from_replica(run, runs).await,
+            (None, Some(body)) => Ok(vec![body]),
             // A replica that has stopped since then reported the position without the body.
-            (None, None) => remote
-                .fetch_entry(position)
-                .await
-                .ok_or(ReadError::NoReplica),
+            (None, None) => Ok(vec![
+                remote
+                    .fetch_messages(run)
+                    .await
+                    .ok_or(ReadError::NoReplica)?,
+            ]),
         }
     }
 
-    async fn load_from_replica(&self, position: Position) -> Result<Bytes, ReadError> {
-        let index = position.index();
-        let local_result = self.read_applied(index).await;
+    /// `run` is the first of `runs`.
+    async fn load_from_replica(
+        &self,
+        run: PositionRun,
+        runs: &[PositionRun],
+    ) -> Result<Vec<Bytes>, ReadError> {
+        let index = run.first.index();
+        let local_result = self.read_applied(runs).await;
         let (
             Err(error),
             Self::Replica {
@@ -367,11 +400,11 @@ impl SetHandle {
         if is_damaged {
             group.report_damage(index);
         }
-        // A committed entry has the same bytes on every replica.
-        match peers.entry(outbox.set(), position).await {
+        // A committed message has the same bytes on every replica.
+        match peers.messages(outbox.set(), run).await {
             Some(payload) => {
                 tracing::warn!(set = %outbox.set(), index, %error, "an entry was read from another replica");
-                Ok(payload)
+                Ok(vec![payload])
             }
             // Another replica may have an intact copy, although none has provided it now.
             None if is_damaged && peers.has_others(outbox.set()) => Err(ReadError::NoReplica),
@@ -410,4 +443,17 @@ impl SetHandle {
             Self::Remote { .. } => None,
         })
     }
+}
+
+/// Reads on a blocking thread.
+async fn read_blocking<T: Send + 'static>(
+    messages: &Arc<MessageReader>,
+    read: impl FnOnce(&MessageReader) -> Result<T, LogError> + Send + 'static,
+) -> Result<T, ReadError> {
+    if cfg!(feature = "sim") {
+        return Ok(read(messages)?);
+    }
+    let messages = Arc::clone(messages);
+    let read = tokio::task::spawn_blocking(move || read(&messages));
+    Ok(read.await.map_err(|_| ReadError::Stopping)??)
 }

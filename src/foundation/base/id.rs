@@ -127,6 +127,54 @@ impl fmt::Debug for Position {
     }
 }
 
+/// Messages in consecutive slots of one entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PositionRun {
+    /// The position of the first message.
+    pub first: Position,
+    /// The number of messages, at least 1.
+    pub count: u32,
+}
+
+impl PositionRun {
+    /// Returns the run of one message.
+    #[must_use]
+    pub fn single(first: Position) -> Self {
+        Self { first, count: 1 }
+    }
+
+    /// Returns the position after the last message.
+    #[must_use]
+    pub fn end(self) -> Position {
+        self.first.plus(self.count)
+    }
+
+    /// Returns the slots of the messages.
+    #[must_use]
+    pub fn slots(self) -> std::ops::Range<u32> {
+        self.first.slot()..self.first.slot() + self.count
+    }
+
+    /// Returns whether every message of `other` is in this run.
+    #[must_use]
+    pub fn contains(self, other: Self) -> bool {
+        self.first <= other.first && other.end() <= self.end()
+    }
+}
+
+/// Messages that a broker set still needs, with hints for storing them in the order in which they will be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LiveRun {
+    /// The messages.
+    pub run: PositionRun,
+    /// The size of each message's body.
+    pub size: u32,
+    /// Identifies the queues that hold the messages, and their priorities there.
+    pub lane: u64,
+    /// A lane's runs are delivered in the order of their ranks, and then of their positions.
+    pub rank: u32,
+}
+
 /// The identity of a message at its source, which is the same in each delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SourceSequence {

@@ -23,7 +23,8 @@ pub use digest::Digest;
 pub use error::{BrokerError, ErrorCode};
 pub use hash::{HashMap, HashSet};
 pub use id::{
-    ChannelId, ConsumerId, NodeId, PipeId, Position, QueueId, SessionId, SetId, SourceSequence,
+    ChannelId, ConsumerId, LiveRun, NodeId, PipeId, Position, PositionRun, QueueId, SessionId,
+    SetId, SourceSequence,
 };
 pub use level::ClusterLevel;
 pub use timestamp::{TimeFormat, UtcTime, date_and_time};

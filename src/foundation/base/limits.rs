@@ -70,8 +70,6 @@ pub const MESSAGE_DELAY_MS_MAX: u64 = TTL_MS_MAX;
 pub const SET_EFFECTS_MAX: usize = 16 * 1024;
 /// Maximum number of dead letters in flight from one queue with `x-dead-letter-strategy: at-least-once`. The rest wait in the queue.
 pub const RETAINED_IN_FLIGHT_MAX: usize = 32;
-/// Bytes read ahead when a delivery misses the tail cache.
-pub const READ_AHEAD_BYTES: usize = 1024 * 1024;
 
 /// Maximum number of partitions of one queue.
 pub const PARTS_MAX: u64 = 64;

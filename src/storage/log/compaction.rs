@@ -12,6 +12,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::LogError;
 use super::appender::Appender;
+use super::blocks::{BlockFiles, BlockStore};
 use super::cache::ReadCache;
 use super::disk::{Disk, OpenMode, or_poison, read_exact, temp_path};
 use super::options::LogOptions;
@@ -85,6 +86,8 @@ pub(super) fn open(
             segments.remove_files(number)?;
         }
     }
+    let blocks = BlockStore::default();
+    *blocks.files.lock() = BlockFiles::open(&*disk, &dir)?;
     let tail = TailCache::recovered(options.cache_bytes, &found.recovered);
     let shared = Arc::new(LogShared {
         cache: Mutex::new(ReadCache::new(options.read_cache_bytes)),
@@ -93,6 +96,7 @@ pub(super) fn open(
         options,
         tail: RwLock::new(tail),
         segments: Mutex::new(segments),
+        blocks,
         buffers: ReadBuffers::new(READ_AHEAD),
         counters: Counters::default(),
         poisoned,
@@ -207,6 +211,18 @@ impl Log {
             }
         }
         Ok(size)
+    }
+
+    /// Returns the free space of the log's disk, without its reserve.
+    #[must_use]
+    pub fn free_bytes(&self) -> u64 {
+        self.shared().disk.space(&self.shared().dir).free
+    }
+
+    /// Returns the size at which a segment is sealed.
+    #[must_use]
+    pub fn segment_size(&self) -> u64 {
+        self.shared().options.segment_size_bytes
     }
 
     /// Checks that the disk has room for this many bytes of a compaction or a snapshot transfer.

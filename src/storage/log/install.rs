@@ -1,7 +1,7 @@
 //! Atomically replaces the log with one received from a peer.
 //!
 //! A replica that is too far behind receives a snapshot and the message bodies that it refers to, and needs both or neither. [`StagedLog`]
-//! writes the records into compacted segments whose names end in `.staged`. [`Log::install`] adds the snapshot and an active segment with
+//! writes compacted segments and block files whose names end in `.staged`. [`Log::install`] adds the snapshot and an active segment with
 //! the hard state and purge mark, then writes `install.commit`. After that, the old files are deleted and the staged ones renamed, either
 //! immediately or when the log is next opened.
 //!
@@ -12,7 +12,7 @@
 //! | An invalid `install.commit` | Corruption | Fail |
 //!
 //! `install.commit` is framed like a snapshot, with magic "LVRTINS" and version 1. It holds the number of the first staged segment (8
-//! bytes; all earlier segments are deleted) and the name of the snapshot (8 bytes).
+//! bytes) and the name of the snapshot (8 bytes). That number is also the generation of the new block files, and earlier files are deleted.
 //!
 //! Only one installation runs at a time, and both logs are on disk meanwhile. It uses one write buffer, and four bytes per index of the
 //! segment being written. The `raft` layer decides what is sent and whether it may be installed.
@@ -26,11 +26,11 @@ use bytes::Bytes;
 
 use super::LogError;
 use super::appender::Appender;
-use super::disk::{Disk, DiskFile, OpenMode, or_poison, read_full, write_atomically};
-use super::reading::parse_record;
+use super::blocks::{BlockFileInfo, BlockFiles, parse_name};
+use super::disk::{Disk, DiskFile, OpenMode, or_poison, write_atomically};
 use super::record::{HEADER_SIZE, META_SIZE_MAX, Record, RecordHeader, RecordKind};
 use super::segment::{Segment, index_path, segment_path};
-use super::segment_file::{DAMAGED, GONE, IndexHeader, RECORDS_START, SegmentHeader};
+use super::segment_file::{GONE, IndexHeader, RECORDS_START, SegmentHeader};
 use super::snapshot_file::{self, add_checksum, read_checked};
 use super::wal::{Log, LogShared, WriteCallback};
 use super::writer::{LogWriter, WriterJob};
@@ -48,6 +48,16 @@ fn staged_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(SUFFIX);
     name.into()
+}
+
+/// Writes and syncs the staged form of the file at `path`.
+fn write_staged(shared: &LogShared, path: &Path, bytes: &[u8]) -> Result<(), LogError> {
+    let path = staged_path(path);
+    let written = shared.disk.open(&path, OpenMode::Write).and_then(|file| {
+        file.write_at(bytes, 0)?;
+        or_poison(file.sync(), &shared.poisoned)
+    });
+    written.map_err(|error| LogError::io(&path, error))
 }
 
 fn commit_path(dir: &Path) -> PathBuf {
@@ -70,6 +80,8 @@ pub struct StagedLog {
     open: Option<StagedSegment>,
     sealed: Vec<IndexHeader>,
     next: u64,
+    /// The entry after the range of the last block file.
+    next_in_blocks: u64,
     /// The bytes that may be added before the free space is checked again.
     room: u64,
     /// The installation was passed to the writer. From then on, `install.commit` decides whether the staged files are kept.
@@ -124,6 +136,26 @@ impl StagedLog {
         self.open = Some(open);
         put.map_err(|error| LogError::io(&self.path(number), error))?;
         self.next = index + 1;
+        Ok(())
+    }
+
+    /// Adds a whole block file. Blocks.
+    ///
+    /// # Errors
+    /// [`LogError::Format`] if it is corrupt; [`LogError::NotContiguous`] if it does not come after the last one; [`LogError::DiskFull`],
+    /// [`LogError::Io`].
+    pub fn push_block_file(&mut self, bytes: &[u8]) -> Result<(), LogError> {
+        let shared = self.log.shared();
+        let info = BlockFileInfo::of_verified(bytes).ok_or_else(|| LogError::Format {
+            path: shared.dir.clone(),
+        })?;
+        let (index, expected) = (info.first, self.next_in_blocks);
+        if index < expected {
+            return Err(LogError::NotContiguous { index, expected });
+        }
+        self.log.check_room(info.bytes)?;
+        write_staged(shared, &info.path(&shared.dir, self.base), bytes)?;
+        self.next_in_blocks = info.last.saturating_add(1);
         Ok(())
     }
 
@@ -234,12 +266,14 @@ impl Log {
             return Err(LogError::Installing);
         }
         let number = self.shared().segments.lock().active.number;
+        let generation = self.shared().blocks.files.lock().generation;
         let install = StagedLog {
             log: self.clone(),
-            base: number + NUMBERS_AHEAD,
+            base: (number + NUMBERS_AHEAD).max(generation + 1),
             open: None,
             sealed: Vec::new(),
             next: 0,
+            next_in_blocks: 0,
             room: 0,
             submitted: false,
         };
@@ -264,9 +298,10 @@ impl Log {
     ) -> Result<(), LogError> {
         let shared = self.shared();
         let _guard = shared.maintenance.lock();
-        if staged.next > upto + 1 {
+        let next = staged.next.max(staged.next_in_blocks);
+        if next > upto + 1 {
             return Err(LogError::NotContiguous {
-                index: staged.next - 1,
+                index: next - 1,
                 expected: upto + 1,
             });
         }
@@ -274,12 +309,8 @@ impl Log {
             return Err(LogError::TooLarge { index: upto });
         }
         staged.seal()?;
-        let path = self::staged_path(&snapshot_file::path(&shared.dir, name));
-        let written = shared.disk.open(&path, OpenMode::Write).and_then(|file| {
-            file.write_at(&add_checksum(snapshot_file::MAGIC, snapshot), 0)?;
-            or_poison(file.sync(), &shared.poisoned)
-        });
-        written.map_err(|error| LogError::io(&path, error))?;
+        let snapshot = add_checksum(snapshot_file::MAGIC, snapshot);
+        write_staged(shared, &snapshot_file::path(&shared.dir, name), &snapshot)?;
         let plan = InstallPlan {
             base: staged.base,
             sealed: std::mem::take(&mut staged.sealed),
@@ -311,94 +342,6 @@ impl Log {
         self.send(&queue, WriterJob::Install(Box::new(plan), done));
         Ok(())
     }
-
-    /// Reads about `bytes` of the records in `from..end` that are still on disk, in order, skipping dropped ones. Returns none if there are
-    /// no more. Only durable records are visible. Blocks.
-    ///
-    /// # Errors
-    /// [`LogError::Damaged`] for the first record that fails validation; [`LogError::Io`].
-    pub fn read_surviving(
-        &self,
-        from: u64,
-        end: u64,
-        bytes: usize,
-    ) -> Result<Vec<Record>, LogError> {
-        let mut from = from;
-        loop {
-            let Some((segment, offsets)) = self.next_offsets(from, end)? else {
-                return Ok(Vec::new());
-            };
-            from = from.max(segment.first);
-            let first = offsets.iter().position(|offset| *offset != GONE);
-            let Some(first) = first else {
-                from += offsets.len() as u64;
-                continue;
-            };
-            let path = segment_path(&self.shared().dir, segment.number);
-            from += first as u64;
-            let at = offsets[first];
-            if at == DAMAGED {
-                return Err(LogError::Damaged {
-                    path,
-                    offset: 0,
-                    first: from,
-                    last: from,
-                });
-            }
-            let len = usize::try_from(segment.end.saturating_sub(u64::from(at)));
-            let mut buffer = vec![0; len.unwrap_or(bytes).min(bytes)];
-            let read = read_full(&*segment.file, &mut buffer, u64::from(at));
-            buffer.truncate(read.map_err(|error| LogError::io(&path, error))?);
-            let buffer = Bytes::from(buffer);
-            let mut found = Vec::new();
-            for (index, offset) in (from..).zip(&offsets[first..]) {
-                if *offset == GONE {
-                    continue;
-                }
-                let Some(skip) = offset.checked_sub(at) else {
-                    break;
-                };
-                match parse_record(&buffer, skip as usize, index, segment.salt) {
-                    Ok(record) => found.push(record),
-                    Err(()) => break,
-                }
-            }
-            if found.is_empty() {
-                // The record is larger than the buffer, or corrupt. A single-record read handles both cases.
-                found.push(self.load(from)?);
-            }
-            return Ok(found);
-        }
-    }
-
-    /// Returns the segment that holds the first index in `from..end`, and its record offsets from that index on.
-    fn next_offsets(&self, from: u64, end: u64) -> Result<Option<(Segment, Vec<u32>)>, LogError> {
-        const OFFSETS_MAX: usize = 1 << 16;
-        let mut segments = self.shared().segments.lock();
-        let at = segments
-            .sealed
-            .partition_point(|one| one.first + one.count <= from);
-        let (segment, all) = match segments.sealed.get(at).cloned() {
-            Some(segment) => (segment, segments.offsets(at)?),
-            None => {
-                let active = &segments.active;
-                let past = active.first + active.count <= from;
-                if active.count == 0 || past {
-                    return Ok(None);
-                }
-                (active.clone(), Arc::new(segments.active_offsets.clone()))
-            }
-        };
-        let start = from.max(segment.first);
-        if start >= end {
-            return Ok(None);
-        }
-        let skip = (start - segment.first) as usize;
-        let remaining = usize::try_from(end - start).unwrap_or(OFFSETS_MAX);
-        let offsets = all.iter().skip(skip).take(remaining.min(OFFSETS_MAX));
-        let offsets = offsets.copied().collect();
-        Ok(Some((segment, offsets)))
-    }
 }
 
 impl LogWriter {
@@ -425,6 +368,9 @@ impl LogWriter {
         );
         committed.map_err(|error| LogError::io(&path, error))?;
         switch_files(disk, dir, plan.base, plan.snapshot)?;
+        let mut block_files = BlockFiles::open(disk, dir)?;
+        block_files.generation = plan.base;
+        *shared.blocks.files.lock() = block_files;
         self.open_installed_files(plan, &head, end, &shared)
     }
 
@@ -566,6 +512,7 @@ fn switch_files(disk: &dyn Disk, dir: &Path, base: u64, snapshot: u64) -> Result
         } else if below(&name, ".seg", base)
             || below(&name, ".idx", base)
             || below(&name, ".snap", snapshot)
+            || parse_name(&name).is_some_and(|[generation, ..]| generation < base)
         {
             disk.remove(&path).map_err(failed)?;
         }

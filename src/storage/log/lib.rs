@@ -1,17 +1,19 @@
 //! A broker set's log, which is also its message store. It uses standard threads and does not interpret payloads.
 //!
 //! [`Log`] keeps the newest records in memory, and one writer thread group-commits them to segments. Older records can be read by index for
-//! as long as their segment exists. This layer also stores snapshots ([`snapshot_file`]) and index pages ([`page_file`]).
+//! as long as their segment exists. Messages that outlive their segment move to [`blocks`]. This layer also stores snapshots
+//! ([`snapshot_file`]) and index pages ([`page_file`]).
 //!
 //! Invariants:
 //! - A record whose `done` callback reported success is on disk and survives any crash.
-//! - Every read is checked against the record's CRC.
+//! - Every read is checked against a CRC. Only the caller of [`Log::read_parts`] does that itself.
 //! - A failed write or sync poisons the log: nothing more is written until it is reopened.
 //!
-//! Memory use is the tail cache, the read cache, one write buffer, and about 100 bytes per sealed segment. Higher layers decide which
+//! Memory use is the tail cache, two read caches, one write buffer, and about 100 bytes per file. Higher layers decide which
 //! records are live, when to purge, and what a snapshot contains.
 
 mod appender;
+mod blocks;
 mod cache;
 mod compaction;
 pub mod directory;
@@ -40,6 +42,9 @@ mod wal;
 mod writer;
 mod writer_thread;
 
+pub use blocks::{
+    BLOCK_BYTES, BlockFileBuilder, BlockFileInfo, BlockReader, IndexedRun, StoredRun,
+};
 pub use compaction::ShrinkPayload;
 pub use discard::{erase, truncate_at_damage};
 pub use disk::{Disk, DiskFile, DiskSpace, OpenMode};
@@ -50,6 +55,7 @@ pub use install::StagedLog;
 pub use note::{read_note, remove_note, write_note};
 pub use options::LogOptions;
 pub use page_file::PageFiles;
+pub use reading::ReadPayloadPart;
 pub use record::Record;
 pub use recovery::{Damage, Recovered};
 pub use repair::{RepairedSegment, SegmentRepair};

@@ -11,7 +11,7 @@ pub struct LogOptions {
     pub segment_size_bytes: u64,
     /// Size of the tail cache of durable records, in bytes.
     pub cache_bytes: usize,
-    /// Size of the cache of records read from disk, in bytes.
+    /// Size of the cache of records read from disk, and of the cache of blocks, in bytes.
     pub read_cache_bytes: usize,
     /// Whether to use direct I/O for writes if the file system supports it.
     pub direct: bool,

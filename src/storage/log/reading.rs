@@ -1,17 +1,20 @@
 //! Reads records from the tail cache, the read cache or the disk.
 //!
-//! Every record read from disk is checked against its CRC and index. A record that fails the check is either corrupt, or was overwritten
+//! Every whole record read from disk is checked against its CRC and index. A record that fails the check is either corrupt, or was overwritten
 //! after its segment was deleted. Records below the purge mark stay readable for as long as their segment exists.
 
+use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 
 use super::LogError;
-use super::disk::read_full;
+use super::disk::{read_exact, read_full};
 use super::record::{HEADER_SIZE, Record, RecordHeader, RecordKind};
-use super::segment::{RecordLocation, segment_path};
+use super::segment::{RecordLocation, Segment, segment_path};
+use super::segment_file::{DAMAGED, GONE};
 use super::wal::Log;
 
 /// Size of the first disk read for a single record.
@@ -19,7 +22,46 @@ const INITIAL_READ_BYTES: usize = 4096;
 /// Maximum size of one disk read for several records.
 pub(super) const READ_AHEAD: usize = 1024 * 1024;
 
+/// Size of the first disk read for parts of a record. It covers the headers of the record and of its payload.
+const PARTS_HEAD_BYTES: usize = 96;
+
+/// Reads a range of a record's payload.
+pub type ReadPayloadPart<'a> = &'a dyn Fn(Range<usize>) -> Option<Bytes>;
+
 impl Log {
+    /// Lets `pick` read parts of a committed record's payload from the disk, given the payload's size. The record's CRC is not verified, so
+    /// `pick` must verify what it reads. After a result of `None`, [`Self::get`] finds out what is wrong. Blocks.
+    pub fn read_parts<T>(
+        &self,
+        index: u64,
+        pick: impl FnOnce(usize, ReadPayloadPart<'_>) -> Option<T>,
+    ) -> Option<T> {
+        let location = self.locate(index, 1).ok()?;
+        let (file, at) = (&*location.file, u64::from(*location.offsets.first()?));
+        self.shared().counters.disk_reads.fetch_add(1, Relaxed);
+        let head = Bytes::from(read_exact(file, PARTS_HEAD_BYTES, at).ok()?);
+        let header = RecordHeader::decode(&head).filter(|header| {
+            header.kind == RecordKind::Entry
+                && header.index == index
+                && at + header.record_size() as u64 <= location.end
+        })?;
+        let payload_at = HEADER_SIZE + header.meta_len;
+        let picked = pick(header.payload_len, &|part| {
+            if part.start > part.end || part.end > header.payload_len {
+                return None;
+            }
+            let (start, end) = (payload_at + part.start, payload_at + part.end);
+            match end <= head.len() {
+                true => Some(head.slice(start..end)),
+                false => read_exact(file, part.len(), at + start as u64)
+                    .ok()
+                    .map(Bytes::from),
+            }
+        })?;
+        // The file of a deleted segment is reused, and may then hold other valid messages at the same offsets.
+        (self.locate(index, 1).ok()?.salt == location.salt).then_some(picked)
+    }
+
     /// Reads the unpurged records in `from..to_exclusive`: at most `bytes_max` bytes, but at least one record.
     ///
     /// # Errors
@@ -115,7 +157,11 @@ impl Log {
         self.shared().segments.lock().locate(index, count)
     }
 
-    pub(super) fn load(&self, index: u64) -> Result<Record, LogError> {
+    /// Like [`Self::get`], but bypasses the caches.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub fn load(&self, index: u64) -> Result<Record, LogError> {
         let location = self.locate(index, 1)?;
         let at = location
             .offsets
@@ -200,6 +246,94 @@ impl Log {
             cache.put(record.clone(), generation);
         }
         Ok(out)
+    }
+
+    /// Reads about `bytes` of the records in `from..end` that are still on disk, in order, skipping dropped ones. Returns none if there are
+    /// no more. Only durable records are visible. Blocks.
+    ///
+    /// # Errors
+    /// [`LogError::Damaged`] for the first record that fails validation; [`LogError::Io`].
+    pub fn read_surviving(
+        &self,
+        from: u64,
+        end: u64,
+        bytes: usize,
+    ) -> Result<Vec<Record>, LogError> {
+        let mut from = from;
+        loop {
+            let Some((segment, offsets)) = self.next_offsets(from, end)? else {
+                return Ok(Vec::new());
+            };
+            from = from.max(segment.first);
+            let first = offsets.iter().position(|offset| *offset != GONE);
+            let Some(first) = first else {
+                from += offsets.len() as u64;
+                continue;
+            };
+            let path = segment_path(&self.shared().dir, segment.number);
+            from += first as u64;
+            let at = offsets[first];
+            if at == DAMAGED {
+                return Err(LogError::Damaged {
+                    path,
+                    offset: 0,
+                    first: from,
+                    last: from,
+                });
+            }
+            let len = usize::try_from(segment.end.saturating_sub(u64::from(at)));
+            let mut buffer = vec![0; len.unwrap_or(bytes).min(bytes)];
+            let read = read_full(&*segment.file, &mut buffer, u64::from(at));
+            buffer.truncate(read.map_err(|error| LogError::io(&path, error))?);
+            let buffer = Bytes::from(buffer);
+            let mut found = Vec::new();
+            for (index, offset) in (from..).zip(&offsets[first..]) {
+                if *offset == GONE {
+                    continue;
+                }
+                let Some(skip) = offset.checked_sub(at) else {
+                    break;
+                };
+                match parse_record(&buffer, skip as usize, index, segment.salt) {
+                    Ok(record) => found.push(record),
+                    Err(()) => break,
+                }
+            }
+            if found.is_empty() {
+                // The record is larger than the buffer, or corrupt. A single-record read handles both cases.
+                found.push(self.load(from)?);
+            }
+            return Ok(found);
+        }
+    }
+
+    /// Returns the segment that holds the first index in `from..end`, and its record offsets from that index on.
+    fn next_offsets(&self, from: u64, end: u64) -> Result<Option<(Segment, Vec<u32>)>, LogError> {
+        const OFFSETS_MAX: usize = 1 << 16;
+        let mut segments = self.shared().segments.lock();
+        let at = segments
+            .sealed
+            .partition_point(|one| one.first + one.count <= from);
+        let (segment, all) = match segments.sealed.get(at).cloned() {
+            Some(segment) => (segment, segments.offsets(at)?),
+            None => {
+                let active = &segments.active;
+                let past = active.first + active.count <= from;
+                if active.count == 0 || past {
+                    return Ok(None);
+                }
+                (active.clone(), Arc::new(segments.active_offsets.clone()))
+            }
+        };
+        let start = from.max(segment.first);
+        if start >= end {
+            return Ok(None);
+        }
+        let skip = (start - segment.first) as usize;
+        let remaining = usize::try_from(end - start).unwrap_or(OFFSETS_MAX);
+        let offsets = all.iter().skip(skip).take(remaining.min(OFFSETS_MAX));
+        let offsets = offsets.copied().collect();
+        Ok(Some((segment, offsets)))
     }
 }
 

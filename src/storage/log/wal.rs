@@ -17,6 +17,7 @@ use bytes::Bytes;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock};
 
 use super::appender::Appender;
+use super::blocks::BlockStore;
 use super::cache::ReadCache;
 use super::disk::{Disk, OpenMode};
 use super::hosted_writer::{HostedWriter, WakeWriter};
@@ -46,6 +47,7 @@ pub(super) struct LogShared {
     pub(super) tail: RwLock<TailCache>,
     pub(super) segments: Mutex<Segments>,
     pub(super) cache: Mutex<ReadCache>,
+    pub(super) blocks: BlockStore,
     pub(super) buffers: ReadBuffers,
     pub(super) counters: Counters,
     pub(super) poisoned: Arc<AtomicBool>,

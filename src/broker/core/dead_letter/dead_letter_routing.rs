@@ -82,7 +82,10 @@ impl LetterRouter<'_> {
             return Prepared::Discard;
         };
         let position = letter.position;
-        let payload = match handle.load(position).await {
+        let payload = match handle
+            .load(leveret_base::PositionRun::single(position))
+            .await
+        {
             Ok(payload) => payload,
             // No copy of the message exists any more.
             Err(ReadError::Gone) => return Prepared::Discard,

@@ -6,12 +6,10 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use leveret_amqp::value::as_int;
-use leveret_base::{ClusterLevel, QueueId};
 use leveret_queue::batch;
-use leveret_queue::set::{DeathReason, Overflow};
+use leveret_queue::set::DeathReason;
 use leveret_topology::{DeadLetterTarget, QueueRecord};
 
-use crate::node::Broker;
 use crate::observe::log_limit::LogLimit;
 use crate::rules::death::ReceiveHistory;
 
@@ -22,23 +20,6 @@ fn has_dead_letter_queue(record: &QueueRecord) -> bool {
 /// Returns whether a queue keeps each dead letter until its target has accepted it.
 pub(super) fn retains(record: &QueueRecord) -> bool {
     record.retains_dead_letters() || has_dead_letter_queue(record)
-}
-
-/// Returns whether a refusal may stand for a misrouted publish, which a replica of an earlier release reports in the same way.
-pub(super) fn are_refusals_ambiguous(node: &Broker) -> bool {
-    node.topology().read(|topology| topology.level()) < ClusterLevel::SEVENTH
-        && node.cluster.has_watched_earlier_release()
-}
-
-/// Returns whether any of these queues has a length limit at which it refuses messages.
-pub(super) fn can_refuse(node: &Broker, queues: &[QueueId]) -> bool {
-    let records = queues.iter().filter_map(|queue| node.record_of(*queue));
-    records
-        .map(|record| node.queue_config(&record))
-        .any(|config| {
-            let is_limited = config.max_length.or(config.max_length_bytes).is_some();
-            is_limited && config.stream.is_none() && config.overflow != Overflow::DropHead
-        })
 }
 
 /// Returns whether a dead letter may enter a queue that it has been in before. A message that passes the receive limit was received

@@ -25,8 +25,6 @@ pub(crate) type DeadLetterKey = (SetId, QueueId, u64);
 struct Attempts {
     accepted_by: Vec<QueueId>,
     has_failed: bool,
-    /// The placement version by which the last attempt was routed, if it was refused.
-    refused_at: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -120,21 +118,6 @@ impl DeadLetterTracker {
     pub fn is_retry(&self, key: DeadLetterKey) -> bool {
         self.attempts(key)
             .is_some_and(|attempts| attempts.has_failed)
-    }
-
-    /// Records that an attempt that was routed by this placement version was refused.
-    pub fn mark_refused(&mut self, key: DeadLetterKey, parts_version: u64) {
-        if let Some(attempts) = self.attempts_mut(key) {
-            attempts.has_failed = true;
-            attempts.refused_at = Some(parts_version);
-        }
-    }
-
-    /// Returns whether the refusal counts as a target queue's own, because no queue has begun to move since the dead letter was routed.
-    /// The caller takes `parts_version` from a copy of the topology that is newer than the refusal.
-    pub fn was_refused_by_queue(&self, key: DeadLetterKey, parts_version: u64) -> bool {
-        self.attempts(key)
-            .is_some_and(|attempts| attempts.refused_at == Some(parts_version))
     }
 
     /// Records that the dead letter is finished. The command numbered `release_seq` releases it from the state machine.
@@ -262,17 +245,6 @@ mod test {
         assert!(fetch(&mut tracker, 8, 2, 1).is_empty());
         tracker.sweep(|_| 7);
         assert!(tracker.queues.is_empty());
-    }
-
-    #[test]
-    fn refusal_counts_as_the_queues_own_only_if_no_queue_has_moved() {
-        let (mut tracker, key) = (DeadLetterTracker::default(), (SET, QUEUE, 1));
-        tracker.notify_pending(key);
-        assert_eq!(fetch(&mut tracker, 8, 1, 1), [1]);
-        assert!(!tracker.was_refused_by_queue(key, 0));
-        tracker.mark_refused(key, 4);
-        assert!(tracker.was_refused_by_queue(key, 4));
-        assert!(!tracker.was_refused_by_queue(key, 5));
     }
 
     #[test]

@@ -11,27 +11,26 @@ pub(crate) mod dead_letter_rules;
 pub(crate) mod dead_letter_tracker;
 pub(crate) mod delayed_routing;
 mod letter_route;
+mod target_check;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use leveret_base::limits::RETAINED_IN_FLIGHT_MAX;
-use leveret_base::{ChannelId, HashMap, QueueId, SetId};
+use leveret_base::{ChannelId, ClusterLevel, HashMap, QueueId, SetId};
 use leveret_cluster::{Event, SetEffect};
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
-use leveret_queue::set::{Command, DeadLetter};
+use leveret_queue::set::{Command, DeadLetter, Reply};
 use leveret_runtime::BoxedTask;
 use leveret_topology::{Principal, QueueRecord, TopologyCommand};
 
 use crate::dead_letter::dead_letter_proof::TopologyProof;
 use crate::dead_letter::dead_letter_routing::{LetterRouter, OutgoingLetter, Prepared};
-use crate::dead_letter::dead_letter_rules::{
-    are_refusals_ambiguous, can_refuse, retains, warn_of_missing_target,
-};
+use crate::dead_letter::dead_letter_rules::{retains, warn_of_missing_target};
 use crate::dead_letter::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
 use crate::dead_letter::delayed_routing::DelayedRouter;
 use crate::dead_letter::letter_route::{LetterRoute, UnfinishedRoutes};
@@ -77,6 +76,7 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
         sent: HashMap::default(),
         last_number: 0,
         sent_per_set: BTreeMap::new(),
+        knows_level: BTreeSet::new(),
         retained: DeadLetterTracker::default(),
         ready: VecDeque::new(),
         held: BTreeMap::new(),
@@ -98,6 +98,8 @@ struct SentPublish {
     key: DeadLetterKey,
     set: SetId,
     to: Vec<QueueId>,
+    /// The reply to its [check](target_check).
+    check: Option<oneshot::Receiver<Reply>>,
 }
 
 /// A dead letter whose publishes are in flight.
@@ -108,10 +110,6 @@ struct InFlightLetter {
     remaining: usize,
     /// The worst result so far.
     result: PublishResult,
-    /// The placement version by which it was routed.
-    routed_at: u64,
-    /// Whether a refusal may stand for a misrouted publish.
-    is_ambiguous: bool,
 }
 
 struct Worker {
@@ -123,6 +121,8 @@ struct Worker {
     last_number: u64,
     /// How many of them were sent to each set.
     sent_per_set: BTreeMap<SetId, usize>,
+    /// The sets that have been told the feature level at which publishes need no check.
+    knows_level: BTreeSet<SetId>,
     retained: DeadLetterTracker,
     /// To be sent now, if `proof` admits them.
     ready: VecDeque<(SetId, DeadLetter)>,
@@ -267,10 +267,6 @@ impl Worker {
     /// Publishes a dead letter to the target queues that have not accepted it yet.
     async fn send(&mut self, set: SetId, letter: DeadLetter, mut route: LetterRoute) {
         let key = (set, letter.queue, letter.id);
-        let placement = self.node.cluster.topology().parts_version();
-        if self.retained.was_refused_by_queue(key, placement) {
-            return self.release(key);
-        }
         let (record, retains) = self.node.topology().read(|topology| {
             match topology.queue_table().governing_queue(letter.queue) {
                 Some(record) => (Some(record.clone()), retains(record)),
@@ -302,8 +298,6 @@ impl Worker {
             retains,
             remaining: 0,
             result: PublishResult::Stored,
-            routed_at: self.parts_version,
-            is_ambiguous: false,
         };
         match prepared {
             Prepared::Discard => {}
@@ -344,8 +338,7 @@ impl Worker {
                 {
                     return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
                 }
-                flight.is_ambiguous = are_refusals_ambiguous(&self.node);
-                flight.remaining = self.publish(key, &ready, flight.retains || flight.is_ambiguous);
+                flight.remaining = self.publish(key, &ready, flight.retains);
             }
         }
         if flight.remaining == 0 {
@@ -385,14 +378,6 @@ impl Worker {
                 if self.node.record_of(queue).is_some_and(is_delayed) =>
             {
                 return self.set_aside(key);
-            }
-            // A newer copy of the topology shows whether a target has moved.
-            PublishResult::Refused if !retains() && flight.is_ambiguous => {
-                self.retained.mark_refused(key, flight.routed_at);
-                if !self.node.cluster.topology_group().is_up_to_date() {
-                    self.proof.reset();
-                }
-                return self.ready.push_back((set, flight.letter));
             }
             // Only a queue's own refusal proves that the dead letter cannot be delivered.
             PublishResult::Refused if !retains() => {}
@@ -506,6 +491,9 @@ impl Worker {
         self.sent_per_set
             .entry(sent.set)
             .and_modify(|count| *count -= 1);
+        if let Some(reply) = sent.check {
+            result = target_check::correct(result, reply);
+        }
         if result == PublishResult::Refused
             && self.delayed.on_refused(&self.node, sent.key.1, &sent.to)
         {
@@ -515,12 +503,6 @@ impl Worker {
             return;
         };
         flight.remaining -= 1;
-        if result == PublishResult::Refused {
-            flight.is_ambiguous |= are_refusals_ambiguous(&self.node);
-            if flight.is_ambiguous && !can_refuse(&self.node, &sent.to) {
-                result = PublishResult::Misrouted;
-            }
-        }
         flight.result = flight.result.max(result);
         let may_be_retried = flight.remaining > 0 || flight.result != PublishResult::Stored;
         if may_be_retried && result == PublishResult::Stored {
@@ -536,7 +518,7 @@ impl Worker {
     }
 
     /// Publishes once per set, or once per queue if each queue's result matters. Returns the number of publishes.
-    fn publish(&mut self, key: DeadLetterKey, letter: &OutgoingLetter, per_queue: bool) -> usize {
+    fn publish(&mut self, key: DeadLetterKey, letter: &OutgoingLetter, retains: bool) -> usize {
         let parts = MessageParts {
             flags: MessageFlags {
                 dead_lettered: letter.after_delay.is_none(),
@@ -559,8 +541,9 @@ impl Worker {
             .trace
             .iter()
             .for_each(|trace| trace.record(&self.node));
-        let is_separate =
-            (per_queue && letter.after_delay.is_none()) || self.retained.is_retry(key);
+        let level = self.node.topology().read(|topology| topology.level());
+        let is_checked = (retains && letter.after_delay.is_none()) || level < ClusterLevel::SEVENTH;
+        let is_separate = is_checked || self.retained.is_retry(key);
         let mut count = 0;
         for (set, queues) in &letter.sets {
             let each: Vec<&[QueueId]> = if is_separate {
@@ -571,21 +554,31 @@ impl Worker {
             for to in each {
                 let mut to = to.to_vec();
                 to.retain(|queue| !self.retained.was_accepted_by(key, *queue));
-                if to.is_empty() {
+                let (Some(first), Some(handle)) = (to.first(), self.node.cluster.set(*set)) else {
                     continue;
-                }
+                };
                 self.last_number += 1;
                 let (number, set) = (self.last_number, *set);
                 let ticket = Some(ConfirmTicket::new(ChannelId(0), number));
-                if self
-                    .context
-                    .store(set, &to, options, &parts, ticket)
-                    .is_none()
-                {
-                    continue;
+                if !is_checked && self.knows_level.insert(set) {
+                    self.node.send_feature_level(handle);
                 }
+                let mut outbox = handle.outbox().lock_for(&self.context.mailbox);
+                let request = is_checked.then(|| target_check::request(level, *first));
+                let (check, pushed) = outbox.request_and_publish(request, &to, options, &parts);
+                drop(outbox);
+                self.context.publisher.track(set, pushed, ticket);
+                self.context.mark_for_flush(set);
                 count += 1;
-                self.sent.insert(number, SentPublish { key, set, to });
+                self.sent.insert(
+                    number,
+                    SentPublish {
+                        key,
+                        set,
+                        to,
+                        check,
+                    },
+                );
                 *self.sent_per_set.entry(set).or_default() += 1;
             }
         }

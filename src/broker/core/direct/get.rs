@@ -43,7 +43,7 @@ impl Caller {
             }
         };
         self.get_ok(
-            (handle, handle.load(delivery.first).await),
+            (handle, handle.load(delivery.run()).await),
             (&delivery, ready),
             record,
             no_ack,

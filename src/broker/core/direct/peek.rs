@@ -1,7 +1,7 @@
 //! Operations on a queue's current and retained messages that do not consume them: peek and rewind.
 //!
 //! A peek returns one page of the messages that the broker set's state machine lists, each read from the log. Whatever the filter, one page
-//! scans at most [`SCANNED_MAX`] messages and [`BYTES_MAX`] of entries. The next page starts where it stopped.
+//! scans at most [`SCANNED_MAX`] messages and [`BYTES_MAX`] of them. The next page starts where it stopped.
 
 use std::sync::Arc;
 
@@ -98,7 +98,6 @@ pub async fn peek_local(
         handle,
         queue,
         query,
-        entry: None,
         bytes_read: 0,
     };
     reader.page().await
@@ -109,8 +108,6 @@ struct PageReader<'a> {
     handle: &'a SetHandle,
     queue: QueueId,
     query: &'a PeekQuery,
-    /// The last entry read. It is cached because most entries hold several messages.
-    entry: Option<(u64, bytes::Bytes)>,
     bytes_read: usize,
 }
 
@@ -205,22 +202,20 @@ impl PageReader<'_> {
 
     /// Reads a message. Returns `None` if it is corrupt or was removed in the meantime.
     async fn message(&mut self, seen: BrowsedRun) -> Result<Option<PeekedMessage>, BrokerError> {
-        let index = seen.first.index();
-        let cached = self.entry.take().filter(|(entry, _)| *entry == index);
-        let payload = match cached {
-            Some((_, payload)) => payload,
-            None => match self.handle.load(seen.first).await {
-                Ok(payload) => {
-                    self.bytes_read += payload.len();
-                    payload
-                }
-                Err(ReadError::Stopping) => return Err(BrokerError::shutdown()),
-                Err(_) => return Ok(None),
-            },
+        let payload = match self
+            .handle
+            .load(leveret_base::PositionRun::single(seen.first))
+            .await
+        {
+            Ok(payload) => payload,
+            Err(ReadError::Stopping) => return Err(BrokerError::shutdown()),
+            Err(_) => return Ok(None),
         };
         let message = batch::message(&payload, seen.first.slot());
         let published = batch::stamp(&payload).unwrap_or_default();
-        self.entry = Some((index, payload));
+        self.bytes_read += message
+            .as_ref()
+            .map_or(0, |message| message.properties.len() + message.body.len());
         Ok(message.ok().map(|message| PeekedMessage {
             seen,
             published,

@@ -272,7 +272,9 @@ fn increment_moved_count(properties: &RawProperties) -> RawProperties {
 }
 
 async fn read_message(handle: &SetHandle, position: Position) -> Option<Message> {
-    let payload = handle.load(position).await;
+    let payload = handle
+        .load(leveret_base::PositionRun::single(position))
+        .await;
     let message = payload
         .map_err(|error| error.to_string())
         .and_then(|payload| {

@@ -416,7 +416,7 @@ impl DirectClient {
             tracing::error!(?position, %error, "a message cannot be read");
             node.stats.unreadable.inc();
         };
-        let payload = match handle.load(delivery.first).await {
+        let payload = match handle.load(delivery.run()).await {
             Ok(payload) => payload,
             Err(error) => {
                 unreadable(delivery.first, &error);

@@ -6,7 +6,7 @@
 //! | [`RequestTasks`] | Runs the parts of requests that have to wait |
 //! | [`ClientIo`] | Both of these, with the front end and the pipes to the broker sets |
 
-mod entry_loader;
+mod loader;
 mod queue;
 mod tasks;
 

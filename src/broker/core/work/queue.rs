@@ -8,16 +8,16 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 
-use leveret_base::{ChannelId, ConsumerId, HashMap, Position, SetId};
+use leveret_base::{ChannelId, ConsumerId, HashMap, SetId};
 use leveret_client::ChannelAnswer;
-use leveret_cluster::{ReadError, SetHandle};
+use leveret_cluster::ReadError;
 use leveret_queue::set::Delivery;
 
 use crate::node::Broker;
-use crate::work::entry_loader::{EntryId, EntryLoader, EntryRead};
+use crate::work::loader::{BodyLoader, BodyRead, SetRun};
 use crate::work::{Posted, Work};
 
-/// The number of queued deliveries among which the next entry to read is looked for.
+/// The number of queued deliveries that one read may include.
 const LOOKAHEAD_MAX: usize = 256;
 
 /// A consumer's backlog keeps at least this many bytes, so that a burst of small messages reaches a client that is only a little slower.
@@ -45,7 +45,7 @@ struct KeptDeliveries {
 #[derive(Debug, Default)]
 pub(crate) struct WorkQueue {
     items: VecDeque<Work>,
-    loader: EntryLoader,
+    loader: BodyLoader,
     /// The number of items when the queue was last examined for deliveries to drop.
     checked_len: usize,
 }
@@ -87,7 +87,7 @@ impl WorkQueue {
     pub fn shrink(&mut self) {
         if self.items.is_empty() {
             self.items.shrink_to_fit();
-            self.loader.stop_reading_ahead();
+            self.loader.clear();
         }
     }
 
@@ -162,23 +162,40 @@ impl WorkQueue {
         dropped
     }
 
-    /// Returns the payload of the entry with this position if it is in memory. Otherwise starts loading it from disk.
-    pub fn payload(&mut self, node: &Broker, set: SetId, position: Position) -> Option<Bytes> {
-        let entry = (set, position.index());
-        if let Some(payload) = self.loader.loaded(entry) {
-            return Some(payload);
+    /// Returns a payload with a delivery's messages if one is in memory. Otherwise starts to read them, together with those of the queued
+    /// deliveries and of the `buffered` ones that its consumer will send next.
+    pub fn payload<'a>(
+        &mut self,
+        node: &Broker,
+        set: SetId,
+        delivery: &Delivery,
+        buffered: impl Iterator<Item = &'a Delivery>,
+    ) -> Option<Bytes> {
+        let run = (set, delivery.run());
+        if self.loader.take_ahead(run) {
+            self.read_ahead(node);
         }
-        let handle = node.cluster.set(set)?;
-        if let Some(payload) = handle.cached(position.index()) {
-            if self.loader.cancel_ahead(entry) {
-                self.loader.read_ahead(self.load_after(node, entry));
-            }
-            return Some(payload);
+        if let Some(payload) = self.loader.loaded(run) {
+            return Some(payload.clone());
         }
-        let start = || start_loading(node, set, handle, position);
-        let payload = self.loader.take_or_await(entry, start)?;
-        self.keep_loaded(node, entry, payload.clone());
-        Some(payload)
+        if self.loader.is_waiting() {
+            return None;
+        }
+        if self.items.is_empty() {
+            self.loader.clear();
+        }
+        let cached = node.cluster.set(set)?.cached(run.1);
+        if cached.is_none() {
+            let buffered = buffered
+                .map(|delivery| (set, delivery.run()))
+                .take(LOOKAHEAD_MAX);
+            self.loader.wait_for(BodyRead::start(
+                node,
+                run,
+                buffered.chain(self.queued_runs()),
+            ));
+        }
+        cached
     }
 
     /// Polls the read that the first delivery waits for. Without one, it never completes.
@@ -187,14 +204,14 @@ impl WorkQueue {
         node: &Broker,
         context: &mut Context<'_>,
     ) -> Poll<Option<FailedRead>> {
-        let (entry, read) = std::task::ready!(self.loader.poll_read(context));
+        let (run, read) = std::task::ready!(self.loader.poll_read(context));
         Poll::Ready(match (read, self.items.front()) {
-            (Ok(payload), _) => {
-                self.keep_loaded(node, entry, payload);
+            (Ok(()), _) => {
+                self.read_ahead(node);
                 None
             }
             (Err(error), Some(&Work::Deliver(set, delivery, _)))
-                if (set, delivery.first.index()) == entry =>
+                if (set, delivery.run()) == run =>
             {
                 self.items.pop_front();
                 Some(FailedRead {
@@ -203,48 +220,42 @@ impl WorkQueue {
                     error,
                 })
             }
-            // The delivery that was waiting for the entry is gone.
+            // The delivery that was waiting for the read is gone.
             (Err(_), _) => None,
         })
     }
 
-    fn keep_loaded(&mut self, node: &Broker, entry: EntryId, payload: Bytes) {
-        self.loader.keep(entry, payload);
-        if !self.loader.is_reading_ahead() {
-            self.loader.read_ahead(self.load_after(node, entry));
-        }
-    }
-
-    /// Starts to read the first queued entry after this one that is not in memory.
-    fn load_after(&self, node: &Broker, (set, index): EntryId) -> Option<EntryRead> {
-        let handle = node.cluster.set(set).filter(|set| set.is_on_this_node())?;
-        let mut positions = self
-            .items
+    /// Returns the messages of the next deliveries that have come without a payload.
+    fn queued_runs(&self) -> impl Iterator<Item = SetRun> {
+        self.items
             .iter()
             .take(LOOKAHEAD_MAX)
             .filter_map(|work| match work {
-                Work::Deliver(of, delivery, None) if *of == set => Some(delivery.first),
+                Work::Deliver(set, delivery, None) => Some((*set, delivery.run())),
                 _ => None,
-            });
-        let next = positions.find(|position| {
-            position.index() > index && handle.cached(position.index()).is_none()
-        })?;
-        Some(start_loading(node, set, handle, next))
+            })
     }
-}
 
-fn start_loading(node: &Broker, set: SetId, handle: &SetHandle, position: Position) -> EntryRead {
-    let handle = handle.clone();
-    let load = async move { handle.load(position).await };
-    EntryRead {
-        entry: (set, position.index()),
-        task: node.supervisor.spawn("read bodies", load),
+    /// Starts to read the first queued messages that are not in memory.
+    fn read_ahead(&mut self, node: &Broker) {
+        let is_on_disk = |(set, run): &SetRun| {
+            node.cluster
+                .set(*set)
+                .is_some_and(|handle| handle.is_on_disk(*run))
+        };
+        let mut unread = self
+            .queued_runs()
+            .filter(|run| self.loader.loaded(*run).is_none());
+        let first = unread.find(is_on_disk);
+        let read = first.map(|first| BodyRead::start(node, first, unread));
+        self.loader.read_ahead(read);
     }
 }
 
 #[cfg(test)]
 pub(crate) mod test {
     use super::*;
+    use leveret_base::Position;
 
     /// Returns a run whose log entry has the index of its first delivery number.
     pub fn delivery(consumer: u64, first_no: u64, count: u32) -> Delivery {

@@ -290,13 +290,6 @@ impl Cluster {
         self.table.iter()
     }
 
-    /// Returns whether any set's results have come from a node that reports a misrouted publish as the queue's own refusal.
-    #[must_use]
-    pub fn has_watched_earlier_release(&self) -> bool {
-        let mut remotes = self.table.used().filter_map(|set| self.table.remote(set));
-        remotes.any(|remote| remote.has_watched_earlier_release())
-    }
-
     /// Returns the broker sets that this node leads.
     #[must_use]
     pub fn led_sets(&self) -> Vec<SetId> {

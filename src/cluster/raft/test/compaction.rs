@@ -10,16 +10,16 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 
 use super::super::{
-    Group, GroupOptions, LiveEntries, LiveEntry, Liveness, Machine, MachineError, SnapshotPages,
+    ExtractSlots, Group, GroupOptions, Liveness, Machine, MachineError, SnapshotPages,
     SnapshotReader,
 };
-use super::{kill, options};
+use super::{kill, options, wait_until};
+use leveret_base::{LiveRun, Position, PositionRun};
 use leveret_log::{LogError, SegmentInfo};
 
 /// Bytes of one slot.
@@ -34,6 +34,7 @@ struct LivenessMachine {
     /// The live entries around this index cannot be determined.
     unreadable: Option<u64>,
     pages: Option<Pages>,
+    allows_blocks: bool,
 }
 
 impl Machine for LivenessMachine {
@@ -72,6 +73,19 @@ impl Machine for LivenessMachine {
         slots.map(|range| range.len() as u64).sum()
     }
 
+    fn slot_extractor(&self) -> ExtractSlots {
+        |parts, slots| {
+            let all = parts.iter().flat_map(|part| part.chunks(SLOT));
+            let find = |slot: u32| all.clone().find(|bytes| u32::from(bytes[0]) == slot);
+            let found: Option<Vec<_>> = slots.iter().cloned().flatten().map(find).collect();
+            Some(found?.concat().into())
+        }
+    }
+
+    fn allows_blocks(&self) -> bool {
+        self.allows_blocks
+    }
+
     fn snapshot_reader(&self) -> SnapshotReader {
         let mut copy = Self {
             unreadable: self.unreadable,
@@ -89,7 +103,7 @@ impl Liveness for LivenessMachine {
         Machine::live_count(self, first, last)
     }
 
-    fn live_entries(&self, first: u64, last: u64) -> Result<LiveEntries, MachineError> {
+    fn live_runs(&self, first: u64, last: u64) -> Result<Vec<LiveRun>, MachineError> {
         if self
             .unreadable
             .is_some_and(|index| (first..=last).contains(&index))
@@ -97,27 +111,24 @@ impl Liveness for LivenessMachine {
             return Err(MachineError::new("a page cannot be read"));
         }
         let entries = self.live.range(first..=last);
-        let entry = |slots: &Vec<Range<u32>>| LiveEntry {
-            slots: slots.clone(),
-            // As for messages that consist of properties.
-            bytes_min: 0,
-        };
-        Ok(entries
-            .map(|(index, slots)| (*index, entry(slots)))
+        let runs =
+            entries.flat_map(|(index, slots)| slots.iter().map(|slots| run_of(*index, slots)));
+        // The size is that of messages that consist of properties.
+        let (size, rank) = (0, 0);
+        Ok(runs
+            .map(|run| LiveRun {
+                run,
+                size,
+                lane: run.first.slot().into(),
+                rank,
+            })
             .collect())
     }
+}
 
-    fn shrink(&self, payload: &Bytes, live: &[Range<u32>]) -> Bytes {
-        if payload.len() < SLOTS as usize * SLOT {
-            // An earlier compaction has shrunk it.
-            return payload.clone();
-        }
-        let mut out = Vec::new();
-        for slot in live.iter().cloned().flatten() {
-            out.put_slice(&payload[slot as usize * SLOT..][..SLOT]);
-        }
-        out.into()
-    }
+fn run_of(index: u64, slots: &Range<u32>) -> PositionRun {
+    let (first, count) = (Position::new(index, slots.start), slots.len() as u32);
+    PositionRun { first, count }
 }
 
 /// Records each call on the pages, with the number of snapshot files at that time.
@@ -165,7 +176,9 @@ fn body(number: u64) -> Bytes {
 }
 
 fn slot_bytes(number: u64, slot: u32) -> Vec<u8> {
-    vec![(number as u8).wrapping_mul(31) ^ slot as u8; SLOT]
+    let mut bytes = vec![number as u8; SLOT];
+    bytes[0] = slot as u8;
+    bytes
 }
 
 fn group_options(dir: &Path) -> GroupOptions {
@@ -189,13 +202,59 @@ async fn run(group_options: &GroupOptions) -> (Group, Arc<Mutex<LivenessMachine>
 /// Waits until the cleaner has compacted the segment that begins at `first`.
 async fn wait_for_compaction(group: &Group, first: u64) {
     let is_small = |one: &SegmentInfo| one.first == first && one.bytes < 12 * SLOT as u64;
-    let compacted = async {
-        while !group.log().segments().iter().any(is_small) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
+    wait_until(|| group.log().segments().iter().any(is_small)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn live_messages_move_to_block_files_which_shrink_merge_and_vanish_with_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let (group, machine) = run(&group_options(dir.path())).await;
+    machine.lock().allows_blocks = true;
+    let mut numbers = BTreeMap::new();
+    for number in 0..100 {
+        numbers.insert(
+            group.propose(body(number)).unwrap().await.unwrap().index,
+            number,
+        );
+    }
+    let log = group.log();
+    let sealed = log.segments().iter().rfind(|one| one.sealed).unwrap().last;
+    numbers.retain(|index, _| *index <= sealed);
+    let keep = async |every: u64, slots: Vec<Range<u32>>, is_clean: &dyn Fn() -> bool| {
+        let kept = numbers.iter().filter(|(_, number)| *number % every == 0);
+        machine.lock().live = kept
+            .clone()
+            .map(|(index, _)| (*index, slots.clone()))
+            .collect();
+        group
+            .propose(Bytes::from_static(b"next"))
+            .unwrap()
+            .await
+            .unwrap();
+        group.snapshot_now().await.unwrap();
+        wait_until(is_clean).await;
+        for (index, number) in kept {
+            for slots in &slots {
+                let expected: Vec<_> = slots
+                    .clone()
+                    .map(|slot| slot_bytes(*number, slot))
+                    .collect();
+                assert_eq!(
+                    log.read_blocks(run_of(*index, slots)).unwrap().concat(),
+                    expected.concat()
+                );
+            }
         }
     };
-    let limit = Duration::from_secs(120);
-    tokio::time::timeout(limit, compacted).await.unwrap();
+    keep(1, vec![0..5, 5..SLOTS], &|| {
+        log.segments().iter().all(|one| one.first > sealed)
+    })
+    .await;
+    assert!(log.block_files().len() > 16);
+    let only_rare_ones = || log.block_files().len() == 1 && log.stored_bytes() < 256 * 1024 + 2048;
+    keep(30, vec![3..4], &only_rare_ones).await;
+    keep(1, Vec::new(), &|| files(dir.path(), "blk") == 0).await;
+    kill(group).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

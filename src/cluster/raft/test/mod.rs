@@ -21,9 +21,7 @@ use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 
-use super::{
-    Group, GroupOptions, LiveEntries, LiveEntry, Liveness, Machine, MachineError, SnapshotReader,
-};
+use super::{Group, GroupOptions, Liveness, Machine, MachineError, SnapshotReader};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{Digest, NodeId, SetId};
 use leveret_log::OsDisk;
@@ -102,11 +100,15 @@ impl Machine for TestMachine {
     }
 }
 
-/// A live entry of a state machine that does not shrink payloads.
-pub(super) fn whole_entry(bytes_min: u64) -> LiveEntry {
-    LiveEntry {
-        slots: Vec::new(),
-        bytes_min,
+/// A live entry of a state machine whose entries are one message each.
+pub(super) fn whole_entry(index: u64, size: u32) -> leveret_base::LiveRun {
+    let run = leveret_base::PositionRun::single(leveret_base::Position::new(index, 0));
+    let (lane, rank) = (index % 3, 0);
+    leveret_base::LiveRun {
+        run,
+        size,
+        lane,
+        rank,
     }
 }
 
@@ -118,9 +120,9 @@ impl Liveness for LiveAfter {
         u64::from(last > self.0)
     }
 
-    fn live_entries(&self, first: u64, last: u64) -> Result<LiveEntries, MachineError> {
+    fn live_runs(&self, first: u64, last: u64) -> Result<Vec<leveret_base::LiveRun>, MachineError> {
         let live = (first..=last).filter(|index| *index > self.0);
-        Ok(live.map(|index| (index, whole_entry(1 << 30))).collect())
+        Ok(live.map(|index| whole_entry(index, 1 << 30)).collect())
     }
 }
 
@@ -152,4 +154,15 @@ pub(super) async fn kill(group: Group) {
 
 pub(super) fn payload(number: u64) -> Bytes {
     Bytes::from(format!("payload {number}").into_bytes())
+}
+
+pub(super) async fn wait_until(is_done: impl Fn() -> bool) {
+    let done = async {
+        while !is_done() {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(120), done)
+        .await
+        .unwrap();
 }

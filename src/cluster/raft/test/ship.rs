@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::super::{
-    Group, GroupOptions, LiveEntries, Liveness, Machine, MachineError, PageStore, SnapshotReader,
+    Group, GroupOptions, Liveness, Machine, MachineError, PageStore, SnapshotReader,
 };
 use super::three::{TestNetwork, node_options};
 use leveret_base::NodeId;
@@ -128,6 +128,10 @@ impl Machine for PagedMachine {
         self.live.range(first..=last).count() as u64
     }
 
+    fn allows_blocks(&self) -> bool {
+        true
+    }
+
     fn snapshot_reader(&self) -> SnapshotReader {
         let mut copy = Self {
             files: self.files.clone(),
@@ -145,10 +149,13 @@ impl Liveness for PagedMachine {
         Machine::live_count(self, first, last)
     }
 
-    fn live_entries(&self, first: u64, last: u64) -> Result<LiveEntries, MachineError> {
-        let live = self.live.range(first..=last);
-        Ok(live
-            .map(|index| (*index, super::whole_entry(BODY as u64)))
+    fn live_runs(&self, first: u64, last: u64) -> Result<Vec<leveret_base::LiveRun>, MachineError> {
+        // The oldest segments look sparse, so they move to blocks at once.
+        let size = |index| if index < 100 { 0 } else { BODY as u32 };
+        Ok(self
+            .live
+            .range(first..=last)
+            .map(|index| super::whole_entry(*index, size(*index)))
             .collect())
     }
 }
@@ -257,8 +264,25 @@ fn assert_all_present(group: &Group, machine: &Mutex<PagedMachine>, bodies: &Bod
     machine.assert_pages_present();
     drop(machine);
     for (index, body) in bodies {
-        assert_eq!(group.log().get(*index).unwrap().payload, *body, "{index}");
+        assert_eq!(read_body(group, *index).unwrap(), *body, "{index}");
     }
+}
+
+fn read_body(group: &Group, index: u64) -> Result<Bytes, LogError> {
+    let in_log = group.log().get(index).map(|record| record.payload);
+    in_log.or_else(|_| {
+        Ok(group
+            .log()
+            .read_blocks(super::whole_entry(index, 0).run)?
+            .remove(0))
+    })
+}
+
+/// Takes a snapshot, and waits until the first live body has moved to a block file and its segment is deleted.
+async fn move_first_segment(group: &Group, bodies: &Bodies) {
+    group.snapshot_now().await.unwrap();
+    let first = *bodies.keys().next().unwrap();
+    super::wait_until(|| group.log().segments()[0].first > first).await;
 }
 
 /// Stops a replica without a leadership transfer, even if peers still hold handles to it.
@@ -276,7 +300,7 @@ fn staged(disk: &dyn Disk, dir: &Path) -> Vec<String> {
     names.filter(|name| name.ends_with(".staged")).collect()
 }
 
-/// Prepares a leader whose log is purged up to its snapshot. Some dead segments are deleted, and some released bodies are still on disk.
+/// Prepares a leader whose log is purged up to its snapshot. Its live bodies are in block files and in segments.
 async fn prepared(wires: &TestNetwork) -> (Vec<Node>, Bodies, u64) {
     let nodes = start_two(wires).await;
     let leader_node = leader(&nodes).await;
@@ -285,7 +309,7 @@ async fn prepared(wires: &TestNetwork) -> (Vec<Node>, Bodies, u64) {
     let middle = *bodies.keys().nth(70).unwrap();
     // Release the bodies up to the middle of a segment, so that it holds both dead and live ones.
     forget(leader_node, &mut bodies, middle).await;
-    leader_node.group.snapshot_now().await.unwrap();
+    move_first_segment(&leader_node.group, &bodies).await;
     let purged = leader_node.group.metrics().purged.unwrap();
     assert!(purged > middle);
     let gone = leader_node
@@ -316,11 +340,9 @@ async fn a_replica_behind_the_purged_log_gets_every_live_body_and_every_page() {
     assert_all_present(&third.group, &third.machine, &bodies);
     assert!(third.machine.lock().pages.len() >= 15);
     assert_eq!(staged(&OsDisk, &third.options.dir), Vec::<String>::new());
-    let sum = |group: &Group| {
-        let segments = group.log().segments();
-        segments.iter().map(|one| one.bytes).sum::<u64>()
-    };
-    assert!(sum(&third.group) < sum(&leader_node.group) + 64 * 1024);
+    assert_ne!(third.group.log().block_files(), []);
+    let live: usize = bodies.values().map(Bytes::len).sum();
+    assert!(third.group.log().stored_bytes() < live as u64 + 64 * 1024);
 
     // The replica then compacts, continues and restarts like any other.
     let upto = *bodies.keys().nth(30).unwrap();
@@ -424,4 +446,42 @@ async fn segments_are_kept_while_a_snapshot_is_sent() {
     forget(leader_node, &mut bodies, upto).await;
     leader_node.group.snapshot_now().await.unwrap();
     assert!(first(&leader_node.group) > before[0].first);
+}
+
+/// Flips a bit in the block file that holds an entry.
+fn damage_block_file(node: &Node, index: u64, offset: impl FnOnce(usize) -> usize) {
+    let file = node.group.log().block_file_of(index).unwrap();
+    let path = node
+        .options
+        .dir
+        .join(format!("0-{:020}-{:020}.blk", file.first, file.last));
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[offset(file.bytes as usize)] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corrupt_block_file_is_repaired_from_a_peers_segments_or_blocks() {
+    let wires = TestNetwork::default();
+    let (nodes, bodies, last) = prepared(&wires).await;
+    let (node, index) = (leader(&nodes).await, *bodies.keys().next().unwrap());
+    let peer = nodes
+        .iter()
+        .find(|other| other.options.node != node.options.node)
+        .unwrap();
+    peer.group.wait_applied(last).await.unwrap();
+    let offsets: [fn(usize) -> usize; 4] = [|_| 9, |_| 50, |size| size - 6, |_| 50];
+    for (round, offset) in offsets.into_iter().enumerate() {
+        if round == 2 {
+            move_first_segment(&peer.group, &bodies).await;
+        }
+        let pin = super::super::shipping::SnapshotPin::new(node.group.shared(), 0);
+        damage_block_file(node, index, offset);
+        let read = || node.group.log().read_block_file(index);
+        assert!(matches!(read(), Err(LogError::Damaged { .. })));
+        drop(pin);
+        node.group.report_damage(index);
+        super::wait_until(|| read().is_ok()).await;
+        assert_all_present(&node.group, &node.machine, &bodies);
+    }
 }

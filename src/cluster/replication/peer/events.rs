@@ -43,8 +43,6 @@ pub struct WatchHeader {
     pub applied: u64,
     /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// Whether the sender tells a misrouted publish from a queue's refusal. Releases before 0.4.0 do not, and neither send nor read this.
-    pub knows_misrouted: bool,
 }
 
 /// A group of events. Every message of a watch after the header is one of these.
@@ -122,7 +120,6 @@ impl WatchHeader {
         out.put_u64_le(self.index);
         out.put_u64_le(self.applied);
         put_leader(&mut out, self.leader);
-        out.put_flag(self.knows_misrouted);
         out.into()
     }
 
@@ -138,7 +135,6 @@ impl WatchHeader {
             index: reader.u64()?,
             applied: reader.u64()?,
             leader: get_leader(&mut reader)?,
-            knows_misrouted: !reader.is_empty() && reader.flag()?,
         })
     }
 }
@@ -461,11 +457,8 @@ mod test {
             index: 2,
             applied: 3,
             leader: None,
-            knows_misrouted: true,
         };
         assert_eq!(WatchHeader::decode(&head.encode()), Ok(head));
-        let of_earlier_release = WatchHeader::decode(&head.encode()[..33]).unwrap();
-        assert!(!of_earlier_release.knows_misrouted);
         for after in [None, Some(4)] {
             let request = WatchRequest {
                 pipe: PipeId {

@@ -26,7 +26,7 @@ use super::frame::{self, Messages};
 use super::tls_io::TlsConnector;
 use super::{AUTH, CLUSTER, LoadedTls, NODE, PeerSecurity, SET, TO};
 use crate::vault::Vault;
-use leveret_base::{HashMap, NodeId, PipeId, SetId};
+use leveret_base::{HashMap, NodeId, PipeId, PositionRun, SetId};
 use leveret_net::tls::describe_error;
 use leveret_raft::{
     BoxFuture, BoxStream, Lane, NodeHeartbeats, Peer, PeerFrame, Transport, TransportError,
@@ -347,7 +347,8 @@ impl PeerLinks {
         call.await.map(drop)
     }
 
-    /// The payload of an entry of `set`, from the replica on `node`.
+    /// The payload of an entry of `set`, or at least its `wanted` messages, from the replica on `node`. The request is the index, and then
+    /// their first slot and their count.
     ///
     /// # Errors
     /// The node cannot be reached, or cannot read it either.
@@ -356,9 +357,19 @@ impl PeerLinks {
         node: NodeId,
         set: SetId,
         index: u64,
+        wanted: Option<PositionRun>,
     ) -> Result<Bytes, TransportError> {
         let to = self.node_target(node)?;
-        let frame = vec![Bytes::copy_from_slice(&index.to_le_bytes())];
+        let words = wanted
+            .into_iter()
+            .flat_map(|run| [run.first.slot(), run.count]);
+        let frame = vec![
+            index
+                .to_le_bytes()
+                .into_iter()
+                .chain(words.flat_map(u32::to_le_bytes))
+                .collect(),
+        ];
         self.call_unary(&to, ChannelKind::Snapshot, super::ENTRY, set, frame)
             .await
     }

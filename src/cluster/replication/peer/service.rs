@@ -49,7 +49,8 @@ use super::watch::watch;
 use super::{AUTH, CLUSTER, NODE, PeerSecurity, SET, TO};
 use crate::local_set::LocalSet;
 use crate::set_handle::SetHandle;
-use leveret_base::SetId;
+use leveret_base::coding::Reader;
+use leveret_base::{Position, PositionRun, SetId};
 use leveret_net::tls::CertificateRefused;
 use leveret_raft::{BoxStream, Group, NodeHeartbeats, PeerFrame};
 use leveret_runtime::Supervisor;
@@ -415,14 +416,32 @@ fn until_first_error(messages: Messages) -> impl Stream<Item = Bytes> + Send {
         .filter_map(|message| std::future::ready(message.ok()))
 }
 
-async fn entry(hosted: &HostedSet, index: &[u8]) -> Result<Bytes, Status> {
-    let index = index
-        .try_into()
-        .map(u64::from_le_bytes)
-        .map_err(|_| Status::invalid_argument("no index"))?;
+/// Decodes the request of [`super::PeerLinks::entry`].
+fn decode_entry_request(request: &[u8]) -> Option<(u64, Option<PositionRun>)> {
+    let mut reader = Reader::new(request);
+    let index = reader.u64().ok().filter(|index| *index < 1 << 44)?;
+    if reader.is_empty() {
+        return Some((index, None));
+    }
+    let (slot, count) = (reader.u32().ok()?, reader.u32().ok()?);
+    let fits = count > 0 && slot.checked_add(count)? <= Position::SLOTS_MAX;
+    fits.then(|| {
+        (
+            index,
+            Some(PositionRun {
+                first: Position::new(index, slot),
+                count,
+            }),
+        )
+    })
+}
+
+async fn entry(hosted: &HostedSet, request: &[u8]) -> Result<Bytes, Status> {
+    let (index, wanted) = decode_entry_request(request)
+        .ok_or_else(|| Status::invalid_argument("invalid request for an entry"))?;
     let handle = hosted.handle.as_ref();
     let handle = handle.ok_or_else(|| Status::invalid_argument("the topology has no messages"))?;
-    let payload = handle.load_from_this_node(index).await;
+    let payload = handle.load_from_this_node(index, wanted).await;
     payload.map_err(|error| Status::data_loss(error.to_string()))
 }
 

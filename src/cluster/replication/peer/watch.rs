@@ -9,7 +9,7 @@ use super::events::{PipeEvents, RunBodies, WatchHeader, WatchRequest};
 use super::hub::HostedSet;
 use crate::ring::PipeEvent;
 use crate::set_handle::SetHandle;
-use leveret_base::{NodeId, Position};
+use leveret_base::{NodeId, PositionRun};
 use leveret_queue::batch;
 use leveret_queue::set::{Delivery, Reply};
 use leveret_raft::{Leadership, PeerFrame};
@@ -69,7 +69,6 @@ pub fn watch(
         index: after,
         applied,
         leader,
-        knows_misrouted: true,
     };
     let state = Watch {
         hosted,
@@ -122,7 +121,8 @@ impl Watch {
 
     async fn events(&self, found: Vec<PipeEvent>) -> PeerFrame {
         let mut events = Vec::with_capacity(found.len());
-        let mut last: Option<(u64, Bytes)> = None;
+        let runs: Vec<PositionRun> = found.iter().flat_map(runs_of).collect();
+        let mut loaded = self.messages(&runs).await.into_iter();
         for event in found {
             if let PipeEvent::Deliver(delivery) | PipeEvent::Reply(_, Reply::Got { delivery, .. }) =
                 &event
@@ -136,18 +136,15 @@ impl Watch {
                 }));
             }
             let body = match &event {
-                PipeEvent::Deliver(Delivery { first, count, .. }) => {
-                    self.messages(*first, *count, &mut last).await
+                PipeEvent::Reply(_, Reply::Received { .. } | Reply::Picked(_)) => {
+                    let mut bodies = Vec::new();
+                    for body in loaded.by_ref().take(runs_of(&event).len()) {
+                        RunBodies::put(&mut bodies, &body);
+                    }
+                    bodies.into()
                 }
-                PipeEvent::Reply(_, Reply::Got { delivery, .. }) => {
-                    self.messages(delivery.first, 1, &mut last).await
-                }
-                PipeEvent::Reply(_, Reply::Received { runs, .. }) => {
-                    let runs = runs.iter().map(|run| run.delivery);
-                    self.bodies(runs.collect(), &mut last).await
-                }
-                PipeEvent::Reply(_, Reply::Picked(picked)) => {
-                    self.bodies(picked.clone(), &mut last).await
+                PipeEvent::Deliver(_) | PipeEvent::Reply(_, Reply::Got { .. }) => {
+                    loaded.next().unwrap_or_default()
                 }
                 _ => Bytes::new(),
             };
@@ -162,36 +159,39 @@ impl Watch {
         events.encode()
     }
 
-    async fn bodies(&self, runs: Vec<Delivery>, last: &mut Option<(u64, Bytes)>) -> Bytes {
-        let mut bodies = Vec::new();
-        for Delivery { first, count, .. } in runs {
-            let body = self.messages(first, count, last).await;
-            RunBodies::put(&mut bodies, &body);
+    /// Returns the messages of each run as a part of their entry, which is empty if they cannot be read.
+    async fn messages(&self, runs: &[PositionRun]) -> Vec<Bytes> {
+        let mut parts = Vec::with_capacity(runs.len());
+        while let rest @ [run, ..] = &runs[parts.len()..] {
+            let payloads = match self.handle.cached(*run) {
+                Some(payload) => Ok(vec![payload]),
+                None => self.handle.load_many(rest).await,
+            };
+            let payloads = payloads.unwrap_or_else(|error| {
+                tracing::error!(position = ?run.first, %error, "failed to read messages for a peer");
+                vec![Bytes::new()]
+            });
+            let part = |(payload, run): (Bytes, &PositionRun)| {
+                batch::extract(&[payload], &[run.slots()]).unwrap_or_default()
+            };
+            parts.extend(payloads.into_iter().zip(rest).map(part));
         }
-        bodies.into()
+        parts
     }
+}
 
-    /// The messages of a run, as a part of their entry.
-    async fn messages(
-        &self,
-        first: Position,
-        count: u32,
-        last: &mut Option<(u64, Bytes)>,
-    ) -> Bytes {
-        let index = first.index();
-        let payload = match last {
-            Some((at, payload)) if *at == index => payload.clone(),
-            _ => match self.handle.load(first).await {
-                Ok(payload) => payload,
-                Err(error) => {
-                    tracing::error!(position = ?first, %error, "failed to read messages for a peer");
-                    return Bytes::new();
-                }
-            },
-        };
-        *last = Some((index, payload.clone()));
-        let slots = first.slot()..first.slot() + count;
-        batch::compact_entry(&payload, slots).unwrap_or_default()
+/// Returns the messages that are sent with an event.
+fn runs_of(event: &PipeEvent) -> Vec<PositionRun> {
+    match event {
+        PipeEvent::Deliver(delivery) => vec![delivery.run()],
+        PipeEvent::Reply(_, Reply::Got { delivery, .. }) => {
+            vec![PositionRun::single(delivery.first)]
+        }
+        PipeEvent::Reply(_, Reply::Received { runs, .. }) => {
+            runs.iter().map(|run| run.delivery.run()).collect()
+        }
+        PipeEvent::Reply(_, Reply::Picked(picked)) => picked.iter().map(Delivery::run).collect(),
+        _ => Vec::new(),
     }
 }
 

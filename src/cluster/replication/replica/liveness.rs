@@ -1,12 +1,8 @@
 //! Tells the Raft layer which messages a broker set's snapshot needs, from a read-only copy of its state machine.
 
-use std::ops::Range;
-
-use bytes::Bytes;
-
-use leveret_queue::batch::{COMPACTED_OVERHEAD_BYTES, compact_entry};
+use leveret_base::LiveRun;
 use leveret_queue::set::{PageError, Pages, SetMachine};
-use leveret_raft::{LiveEntries, Liveness, MachineError, SnapshotReader};
+use leveret_raft::{Liveness, MachineError, SnapshotReader};
 
 use crate::pages::SetPages;
 
@@ -40,20 +36,8 @@ impl Liveness for SnapshotState {
         self.0.live().count(first, last)
     }
 
-    fn live_entries(&self, first: u64, last: u64) -> Result<LiveEntries, MachineError> {
+    fn live_runs(&self, first: u64, last: u64) -> Result<Vec<LiveRun>, MachineError> {
         let live = self.0.live_positions(first, last);
-        let live = live.map_err(|error| MachineError::new(error.to_string()))?;
-        let mut entries = LiveEntries::new();
-        for ((position, count), body_bytes) in live.runs.into_iter().zip(live.body_bytes) {
-            let entry = entries.entry(position.index()).or_default();
-            entry.slots.push(position.slot()..position.slot() + count);
-            entry.bytes_min += body_bytes + u64::from(count) * COMPACTED_OVERHEAD_BYTES;
-        }
-        Ok(entries)
-    }
-
-    fn shrink(&self, payload: &Bytes, slots: &[Range<u32>]) -> Bytes {
-        // A payload that cannot be parsed is kept unchanged.
-        compact_entry(payload, slots.iter().cloned().flatten()).unwrap_or_else(|| payload.clone())
+        live.map_err(|error| MachineError::new(error.to_string()))
     }
 }

@@ -75,8 +75,8 @@ mod test {
     use bytes::Bytes;
 
     use super::super::{
-        BatchBuilder, BatchItem, MessageFlags, MessageParts, PublishOptions, compact_entry,
-        message, set_epoch,
+        BatchBuilder, BatchItem, MessageFlags, MessageParts, PublishOptions, extract, message,
+        set_epoch,
     };
     use super::*;
     use crate::set::Command;
@@ -118,7 +118,8 @@ mod test {
             let first = slots;
             while let Some(publish) = items.next_publish().unwrap() {
                 let expected = message(original, slots - first).unwrap().body;
-                let compacted = compact_entry(&entry, [publish.slot].into_iter()).unwrap();
+                let wanted = publish.slot..publish.slot + 1;
+                let compacted = extract(std::slice::from_ref(&entry), &[wanted]).unwrap();
                 assert_eq!(message(&entry, publish.slot).unwrap().body, expected);
                 assert_eq!(message(&compacted, publish.slot).unwrap().body, expected);
                 slots += 1;

@@ -230,7 +230,7 @@ fn decode<'a>(payload: &'a Bytes, mut reader: Reader<'a>) -> Result<MessageView<
 
 /// Returns the record at `offset`, including its CRC and length, if the CRC is valid.
 #[inline]
-fn verified_record(payload: &[u8], offset: usize) -> Option<&[u8]> {
+pub(super) fn verified_record(payload: &[u8], offset: usize) -> Option<&[u8]> {
     let mut reader = Reader::new(payload.get(offset..)?);
     let crc = reader.u32().ok()?;
     let length = reader.u32().ok()? as usize;
@@ -240,7 +240,7 @@ fn verified_record(payload: &[u8], offset: usize) -> Option<&[u8]> {
 
 /// Looks up the offset of a slot's record in the directory.
 #[inline]
-fn find_record(payload: &[u8], slot: u32) -> Option<usize> {
+pub(super) fn find_record(payload: &[u8], slot: u32) -> Option<usize> {
     let mut header = Reader::new(payload.get(..HEADER_SIZE)?);
     let magic = header.u8().ok()?;
     if header.u8().ok()? != VERSION {
@@ -275,35 +275,4 @@ fn find_record(payload: &[u8], slot: u32) -> Option<usize> {
         }
         _ => None,
     }
-}
-
-/// The bytes that a message takes in a compacted entry, apart from its names, properties and body.
-pub const COMPACTED_OVERHEAD_BYTES: u64 = 23;
-
-/// Builds a compacted payload with only the records of `slots` (ascending), and a directory for them. Returns `None` if a slot is missing
-/// or corrupt, in which case the original entry must be kept.
-#[must_use]
-pub fn compact_entry(payload: &Bytes, slots: impl Iterator<Item = u32>) -> Option<Bytes> {
-    let stamp = *payload.get(8..16)?.first_chunk::<8>()?;
-    let mut out = Vec::with_capacity(256);
-    out.put_u8(MAGIC_COMPACTED);
-    out.put_u8(VERSION);
-    out.put_bytes(0, 6);
-    out.put_slice(&stamp);
-    out.put_bytes(0, HEADER_SIZE - 16);
-    let mut directory = Vec::new();
-    for slot in slots {
-        let record = verified_record(payload, find_record(payload, slot)?)?;
-        directory.push((slot, u32::try_from(out.len()).ok()?));
-        out.put_slice(record);
-    }
-    let count = u32::try_from(directory.len()).ok()?;
-    let offset = u32::try_from(out.len()).ok()?;
-    out[16..20].copy_from_slice(&count.to_le_bytes());
-    out[20..24].copy_from_slice(&offset.to_le_bytes());
-    for (slot, offset) in directory {
-        out.put_u32_le(slot);
-        out.put_u32_le(offset);
-    }
-    Some(Bytes::from(out))
 }

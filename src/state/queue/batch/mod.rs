@@ -31,6 +31,7 @@
 mod annotations;
 mod command;
 mod config;
+mod extract;
 mod merge;
 mod message;
 mod part;
@@ -39,10 +40,10 @@ mod tracking;
 mod writer;
 
 pub use annotations::{get_annotations, put_annotations};
+pub use extract::{extract, extract_by_reading, message_count};
 pub use merge::merge;
 pub use message::{
-    COMPACTED_OVERHEAD_BYTES, Message, MessageError, MessageFlags, MessageParts, MessageView,
-    compact_entry, message, stamp, view,
+    Message, MessageError, MessageFlags, MessageParts, MessageView, message, stamp, view,
 };
 pub use part::{get_part_status, get_window, put_part_status, put_window};
 pub use reader::{Batch, BatchError, BatchItem, Chunk, ChunkItems, PublishItem};

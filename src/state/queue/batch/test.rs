@@ -166,7 +166,11 @@ fn bcc_keys_round_trip() {
 #[test]
 fn compaction_preserves_slot_numbers() {
     let payload = sealed();
-    let compacted = compact_entry(&payload, [1].into_iter()).unwrap();
+    let compacted = extract(
+        std::slice::from_ref(&payload),
+        std::slice::from_ref(&(1..2)),
+    )
+    .unwrap();
     assert_eq!(message(&compacted, 1), message(&payload, 1));
     assert_eq!(message(&compacted, 0), Err(MessageError::Missing(0)));
     assert!(

@@ -3,7 +3,7 @@
 //! Effects are safe to repeat or lose, because the leases in the state are authoritative. A confirm is not an effect: once the replica has
 //! applied sequence number `n` of a pipe, every publish up to `n` that was not [`Effect::Refused`] is confirmed.
 
-use leveret_base::{ConsumerId, Millis, PipeId, Position, QueueId};
+use leveret_base::{ConsumerId, Millis, PipeId, Position, PositionRun, QueueId};
 
 use super::command::{OriginalPublish, Source};
 use super::deduplication::WindowEntry;
@@ -72,6 +72,14 @@ pub struct Delivery {
 }
 
 impl Delivery {
+    /// Returns the positions of the messages.
+    #[must_use]
+    #[inline]
+    pub fn run(&self) -> PositionRun {
+        let (first, count) = (self.first, self.count);
+        PositionRun { first, count }
+    }
+
     /// Returns the delivery number of the last message.
     #[must_use]
     pub fn last_no(&self) -> u64 {

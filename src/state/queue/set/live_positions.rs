@@ -3,21 +3,15 @@
 //! The search walks every index of every queue. [`LiveMap`] counts the same messages independently, and the result is returned only if
 //! the two agree. An index that the search does not know can therefore waste disk space, but cannot lose a message.
 
-use leveret_base::Position;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use leveret_base::{LiveRun, Position, PositionRun, QueueId};
 
 use super::machine::SetMachine;
 use super::page_access::PageContext;
 use super::pages::Run;
 use super::{LiveMap, PageError};
-
-/// The live messages of a range of entries. A message that is in several queues counts once.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LivePositions {
-    /// The first position and the length of each run of consecutive slots, in ascending order.
-    pub runs: Vec<(Position, u32)>,
-    /// The size of the bodies in each run.
-    pub body_bytes: Vec<u64>,
-}
 
 /// The reason why the live messages are unknown. Any message may then be live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,39 +29,54 @@ pub enum LiveSearchError {
     },
 }
 
-/// Consecutive messages: the first position, their number, and the body size of each.
-type SizedRun = (Position, u32, u32);
+/// Returns the lane of one priority level of a queue. Lanes are scattered, so that their sums rarely collide.
+fn lane(queue: QueueId, level: usize) -> u64 {
+    let mixed = (queue.0 << 8 | level as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    (mixed ^ (mixed >> 32)).wrapping_mul(0xBF58_476D_1CE4_E5B9)
+}
 
-impl LivePositions {
-    fn merge(mut found: Vec<SizedRun>) -> Self {
-        found.sort_unstable();
-        let mut live = Self::default();
-        for (first, count, size) in found {
-            let added = match live.runs.last_mut() {
-                Some((start, have))
-                    if start.index() == first.index() && first.0 <= start.0 + u64::from(*have) =>
-                {
-                    let added = ((first.0 - start.0) as u32 + count).saturating_sub(*have);
-                    *have += added;
-                    added
-                }
-                _ => {
-                    live.runs.push((first, count));
-                    live.body_bytes.push(0);
-                    count
-                }
-            };
-            if let Some(bytes) = live.body_bytes.last_mut() {
-                *bytes += u64::from(added) * u64::from(size);
+/// Splits overlapping runs, so that each message occurs once. The lane of a message in several queues is the sum of theirs.
+fn merge(mut found: Vec<LiveRun>) -> Vec<LiveRun> {
+    found.sort_unstable_by_key(|live| live.run.first);
+    let mut merged = Vec::new();
+    // The end, lane and rank of each run that covers the position `at`.
+    let mut covering: BinaryHeap<Reverse<(Position, u64, u32)>> = BinaryHeap::new();
+    let (mut at, mut lanes, mut size) = (Position(0), 0u64, 0);
+    for next in found.iter().map(Some).chain([None]) {
+        let until = next.map_or(Position(u64::MAX), |next| next.run.first);
+        while let Some(&Reverse((end, lane, rank))) = covering.peek() {
+            let stop = end.min(until);
+            if at < stop {
+                let (first, count) = (at, (stop.0 - at.0) as u32);
+                let (run, rank) = (
+                    PositionRun { first, count },
+                    if covering.len() == 1 { rank } else { 0 },
+                );
+                merged.push(LiveRun {
+                    run,
+                    size,
+                    lane: lanes,
+                    rank,
+                });
+                at = stop;
             }
+            if end > until {
+                break;
+            }
+            covering.pop();
+            lanes = lanes.wrapping_sub(lane);
         }
-        live
+        if let Some(next) = next {
+            (at, lanes, size) = (until, lanes.wrapping_add(next.lane), next.size);
+            covering.push(Reverse((next.run.end(), next.lane, next.rank)));
+        }
     }
+    merged
 }
 
 impl SetMachine {
-    /// Returns the live messages of entries `from_index..=to_index`. Reads only the pages that may hold some, but walks all messages whose
-    /// index is in memory.
+    /// Returns the live messages of entries `from_index..=to_index`, each once and in position order. Reads only the pages that may hold
+    /// some, but walks all messages whose index is in memory.
     ///
     /// # Errors
     /// [`LiveSearchError`].
@@ -75,66 +84,106 @@ impl SetMachine {
         &self,
         from_index: u64,
         to_index: u64,
-    ) -> Result<LivePositions, LiveSearchError> {
+    ) -> Result<Vec<LiveRun>, LiveSearchError> {
         // Messages are counted in buckets of entries, so the search covers whole buckets.
         let (from, to) = LiveMap::whole_buckets(from_index, to_index);
         let (mut wanted, mut found) = (Vec::new(), 0);
         self.context.store.query(|store| {
-            self.visit_live(from, to, store, &mut |run @ (first, count, _)| {
-                if (from..=to).contains(&first.index()) {
-                    found += u64::from(count);
-                }
-                if (from_index..=to_index).contains(&first.index()) {
-                    wanted.push(run);
-                }
-            });
+            self.visit_live(
+                from,
+                to,
+                store,
+                &mut |lane, run @ PositionRun { first, count }, size| {
+                    if (from..=to).contains(&first.index()) {
+                        found += u64::from(count);
+                    }
+                    if (from_index..=to_index).contains(&first.index()) {
+                        let rank = wanted.len() as u32;
+                        wanted.push(LiveRun {
+                            run,
+                            size,
+                            lane,
+                            rank,
+                        });
+                    }
+                },
+            );
             // Garbage is still counted, but is never read again.
             for history in &self.context.garbage {
                 history.visit(from, to, store, |run| found += u64::from(run.count));
             }
         })?;
         match self.context.live.count(from, to) {
-            counted if counted == found => Ok(LivePositions::merge(wanted)),
+            counted if counted == found => Ok(merge(wanted)),
             counted => Err(LiveSearchError::Unaccounted { counted, found }),
         }
     }
 
-    /// Calls `each` for every reference to a message in entries `from..=to`, and for some outside them.
+    /// Calls `each` with the lane and the body size of every reference to a message in entries `from..=to`, and of some outside them. A
+    /// queue's messages come roughly in the order in which they will be read.
     fn visit_live(
         &self,
         from: u64,
         to: u64,
         store: &mut PageContext,
-        each: &mut dyn FnMut(SizedRun),
+        each: &mut dyn FnMut(u64, PositionRun, u32),
     ) {
-        let dead_letters = self.queues.values().map(|queue| queue.dead_letters());
-        for letters in dead_letters.chain(self.orphaned.values()) {
-            letters
-                .iter()
-                .for_each(|(position, _, size)| each((position, 1, size)));
-        }
-        let mut add = |run: &Run| each((run.first, run.count, run.size));
-        for queue in self.queues.values() {
-            if let Some(stream) = queue.stream() {
-                stream.visit(from, to, store, &mut add);
+        let dead_letters = self
+            .queues
+            .iter()
+            .map(|(id, queue)| (id, queue.dead_letters()));
+        for (id, letters) in dead_letters.chain(&self.orphaned) {
+            for (position, _, size) in letters.iter() {
+                each(lane(*id, 0), PositionRun::single(position), size);
             }
-            for level in queue.backlog().levels() {
-                level.ready.visit(from, to, store, &mut add);
+        }
+        let mut add =
+            |lane: u64,
+             &Run {
+                 first, count, size, ..
+             }: &Run| each(lane, PositionRun { first, count }, size);
+        for consumer in self.context.consumers.values() {
+            for (_, lease) in consumer.leases.all() {
+                add(lane(lease.queue, 0), &lease.piece.run);
+            }
+            // These are about to be released.
+            consumer
+                .in_flight
+                .iter()
+                .for_each(|piece| add(0, &piece.run));
+        }
+        for (id, queue) in &self.queues {
+            let first_lane = lane(*id, 0);
+            let pooled = queue.pool().into_iter().flat_map(|pool| pool.messages());
+            pooled.for_each(|piece| add(first_lane, &piece.run));
+            if let Some(stream) = queue.stream() {
+                stream.visit(from, to, store, |run| add(first_lane, run));
+            }
+            for (number, level) in queue.backlog().levels().iter().enumerate() {
+                let mut add = |run: &Run| add(lane(*id, number), run);
                 level.returned.values().for_each(|piece| add(&piece.run));
+                level.ready.visit(from, to, store, &mut add);
                 if let Some(history) = &level.history {
                     history.retained.visit(from, to, store, &mut add);
                 }
             }
-            let pooled = queue.pool().into_iter().flat_map(|pool| pool.messages());
-            pooled.for_each(|piece| add(&piece.run));
             let delayed = queue.delayed().runs().iter();
-            delayed.for_each(|(_, piece)| add(&piece.run));
+            delayed.for_each(|(_, piece)| add(first_lane, &piece.run));
         }
-        for consumer in self.context.consumers.values() {
-            let leases = consumer.leases.all();
-            leases.for_each(|(_, lease)| add(&lease.piece.run));
-            consumer.in_flight.iter().for_each(|piece| add(&piece.run));
-        }
+    }
+
+    /// Returns the first position and the length of each maximal run of live messages in these entries.
+    #[cfg(test)]
+    pub(super) fn live_runs(&self, from_index: u64, to_index: u64) -> Vec<(Position, u32)> {
+        let live = self.live_positions(from_index, to_index).unwrap();
+        let runs = live.chunk_by(|one, next| one.run.end() == next.run.first);
+        runs.map(|parts| {
+            (
+                parts[0].run.first,
+                parts.iter().map(|part| part.run.count).sum(),
+            )
+        })
+        .collect()
     }
 }
 
@@ -144,25 +193,40 @@ mod test {
     use crate::set::MemoryPages;
 
     #[test]
-    fn message_in_several_queues_counts_once() {
-        let at = Position::new;
-        let found = vec![
-            (at(4, 2), 3, 10),
-            (at(4, 0), 4, 10),
-            (at(4, 1), 1, 10),
-            (at(4, 5), 1, 700),
-            (at(9, 0), 2, 1),
+    fn message_in_several_queues_occurs_once_in_a_lane_of_these_queues() {
+        let live = |(index, slot, count, lane, rank)| {
+            let (first, size) = (Position::new(index, slot), index as u32);
+            let run = PositionRun { first, count };
+            LiveRun {
+                run,
+                size,
+                lane,
+                rank,
+            }
+        };
+        let found = [
+            (4, 2, 3, 10, 7),
+            (4, 0, 4, 1, 8),
+            (4, 1, 1, 100, 9),
+            (4, 5, 1, 1, 3),
+            (9, 0, 2, 1, 2),
         ];
-        let live = LivePositions::merge(found);
-        assert_eq!(live.runs, [(at(4, 0), 6), (at(9, 0), 2)]);
-        assert_eq!(live.body_bytes, [750, 2]);
+        let merged = [
+            (4, 0, 1, 1, 8),
+            (4, 1, 1, 101, 0),
+            (4, 2, 2, 11, 0),
+            (4, 4, 1, 10, 7),
+            (4, 5, 1, 1, 3),
+            (9, 0, 2, 1, 2),
+        ];
+        assert_eq!(merge(found.map(live).to_vec()), merged.map(live));
     }
 
     #[test]
     fn counted_message_that_no_index_holds_is_an_error() {
         let mut machine = SetMachine::new(Box::new(MemoryPages::default()));
         machine.context.live.add(Position::new(70, 0), 1);
-        assert_eq!(machine.live_positions(0, 63), Ok(LivePositions::default()));
+        assert_eq!(machine.live_positions(0, 63), Ok(Vec::new()));
         let (counted, found) = (1, 0);
         assert_eq!(
             machine.live_positions(60, 65),

@@ -57,7 +57,7 @@ pub use effect::{
 };
 pub use held::HeldMessages;
 pub use live::LiveMap;
-pub use live_positions::{LivePositions, LiveSearchError};
+pub use live_positions::LiveSearchError;
 pub use machine::{Applied, SetMachine, SnapshotError};
 pub use pages::{MemoryPages, PageError, Pages};
 pub use part::{ConsumerChannel, PartChange, PartStatus};

@@ -51,6 +51,10 @@ impl LeaseAhead {
         !self.buffered.is_empty()
     }
 
+    pub fn buffered(&self) -> impl Iterator<Item = &Delivery> {
+        self.buffered.iter().map(|(run, _)| run)
+    }
+
     /// Returns the highest delivery number in the buffer, or 0.
     pub fn last_no(&self) -> u64 {
         self.buffered.back().map_or(0, |(run, _)| run.last_no())

@@ -60,6 +60,17 @@ enum Flow {
     Cursor(Box<StreamCursor>),
 }
 
+impl Flow {
+    /// Returns the deliveries that were leased ahead.
+    fn buffered(&self) -> impl Iterator<Item = &Delivery> {
+        let prefetch = match self {
+            Self::Prefetch(flow) => Some(flow),
+            _ => None,
+        };
+        prefetch.into_iter().flat_map(|flow| flow.ahead.buffered())
+    }
+}
+
 /// One consumer in one partition of its queue.
 #[derive(Debug)]
 pub(super) struct LocalConsumer {

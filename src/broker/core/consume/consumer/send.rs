@@ -69,9 +69,11 @@ impl LocalConsumer {
             return SentRun::default();
         }
         self.leases.set_next_no(delivery.last_no() + 1);
-        let payload = body
-            .cloned()
-            .or_else(|| io.work.payload(&io.node, self.leases.set(), delivery.first));
+        let payload = body.cloned().or_else(|| {
+            let buffered = self.flow.buffered();
+            io.work
+                .payload(&io.node, self.leases.set(), &delivery, buffered)
+        });
         let Some(payload) = payload else {
             return SentRun {
                 rest: Some(delivery),

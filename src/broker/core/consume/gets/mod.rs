@@ -142,7 +142,7 @@ impl Gets {
                 Ok(caller.get_empty(record))
             }
             PooledGet::NoPool => return false,
-            PooledGet::Message(delivery, ready) => match handle.cached(delivery.first.index()) {
+            PooledGet::Message(delivery, ready) => match handle.cached(delivery.run()) {
                 Some(payload) => {
                     caller.get_ok((handle, Ok(payload)), (&delivery, ready), record, no_ack)
                 }
@@ -150,7 +150,7 @@ impl Gets {
                     let (caller, handle, record) =
                         (caller.clone(), handle.clone(), Arc::clone(record));
                     io.tasks.spawn_abandonable(async move {
-                        let payload = handle.load(delivery.first).await;
+                        let payload = handle.load(delivery.run()).await;
                         let answer =
                             caller.get_ok((&handle, payload), (&delivery, ready), &record, no_ack);
                         Posted::Got(channel, queue, answer_or_failure(answer))

@@ -129,7 +129,7 @@ impl Counters {
             rate,
             commit_micros: advance(&mut self.sync_micros, stats.sync_micros_sum) / syncs.max(1),
             live_bytes: totals.ready_bytes + totals.unsettled_bytes,
-            log_bytes: log.segments().iter().map(|segment| segment.bytes).sum(),
+            log_bytes: log.stored_bytes(),
         };
         Some((load, queues))
     }

@@ -99,7 +99,9 @@ async fn start_set(
     let handle = SetHandle::Replica {
         peers: cluster.peer_replicas(),
         outbox: Arc::clone(&outbox),
-        log: group.log().clone(),
+        messages: Arc::new(leveret_replication::message_reader::MessageReader::new(
+            group.log().clone(),
+        )),
         group: group.clone(),
         replica,
     };

@@ -74,7 +74,7 @@ impl ReplicaReport {
             last,
             committed: metrics.committed.unwrap_or(0),
             applied: metrics.applied.unwrap_or(0),
-            log_bytes: group.log().segments().iter().map(|one| one.bytes).sum(),
+            log_bytes: group.log().stored_bytes(),
             voters: members.voters.into_keys().collect(),
             learners: members.learners.into_keys().collect(),
             members_settled: group.members_settled(),

@@ -198,10 +198,7 @@ fn no_ack_deliveries_stay_live_until_sent() {
         add,
     };
     assert_eq!(delivered(&set.run(grant(4))).len(), 1);
-    assert_eq!(
-        set.machine.live_positions(0, 9).unwrap().runs,
-        [(Position::new(5, 1), 2)]
-    );
+    assert_eq!(set.machine.live_runs(0, 9), [(Position::new(5, 1), 2)]);
     let bytes = set.machine.snapshot();
     assert_eq!(bytes[4], 5, "as the first release writes it");
     set.machine = SetMachine::restore(&bytes, Box::new(MemoryPages::default())).unwrap();

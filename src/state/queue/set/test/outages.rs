@@ -106,7 +106,7 @@ fn only_unannounced_deliveries_of_a_no_ack_consumer_return_after_a_crash() {
     let snapshot = set.machine.snapshot();
     set.machine = SetMachine::restore(&snapshot, Box::new(MemoryPages::default())).unwrap();
     restart(&mut set);
-    let live = set.machine.live_positions(0, u64::MAX).unwrap().runs;
+    let live = set.machine.live_runs(0, u64::MAX);
     let live: Vec<_> = live.iter().map(|(at, count)| (at.slot(), *count)).collect();
     assert_eq!((live, set.machine.totals().ready), (vec![(6, 4)], 4));
 }
@@ -193,7 +193,7 @@ fn dead_letters_outlive_their_queue_from_level_7_on() {
     set.machine = SetMachine::restore(&set.machine.snapshot(), pages).unwrap();
     assert!(!set.machine.has_queue(Q) && !set.machine.has_nothing_of(Q));
     assert_eq!(set.machine.pending_dead_letters(), [letter]);
-    let live = set.machine.live_positions(0, u64::MAX).unwrap().runs;
+    let live = set.machine.live_runs(0, u64::MAX);
     assert_eq!(live, [(letter.position, 1)]);
     set.run(Command::DeadLettered {
         queue: Q,

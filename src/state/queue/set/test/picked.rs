@@ -98,9 +98,7 @@ fn picking_leaves_other_messages_intact_even_in_cold_pages() {
     assert_eq!((seen, left), (vec![all[4_999], all[5_002], all[5_003]], 0));
     let live = set
         .machine
-        .live_positions(all[5_000].index(), all[5_002].index())
-        .unwrap()
-        .runs;
+        .live_runs(all[5_000].index(), all[5_002].index());
     assert_eq!(live, [(all[5_002], 1)]);
 
     let mut left: Vec<Position> = all.clone();

@@ -490,10 +490,7 @@ fn long_queue_is_paged_out_and_delivered_in_order() {
             .len()
             >= 2
     );
-    assert_eq!(
-        set.machine.live_positions(5000, 5004).unwrap().runs.len(),
-        5
-    );
+    assert_eq!(set.machine.live_runs(5000, 5004).len(), 5);
     let all = set.consume(1, 30_000);
     let indexes: Vec<u64> = delivered(&all).iter().map(|d| d.2.0).collect();
     assert_eq!(indexes, (3..20_003).collect::<Vec<_>>());

@@ -359,9 +359,6 @@ fn long_stream_is_paged_out_and_a_seek_reads_one_page() {
     assert!(rounds > 10, "not all in one step");
     assert_eq!(set.machine.page_ids().count(), 0);
     assert_eq!(set.machine.live().total(), 100 + 3);
-    assert_eq!(set.machine.live_positions(0, RUNS / 4).unwrap().runs, []);
-    assert_eq!(
-        set.machine.live_positions(0, u64::MAX).unwrap().runs.len(),
-        100 + 1
-    );
+    assert_eq!(set.machine.live_runs(0, RUNS / 4), []);
+    assert_eq!(set.machine.live_runs(0, u64::MAX).len(), 100 + 1);
 }

@@ -53,7 +53,7 @@ fn queries_fail_while_a_page_is_unreadable_and_no_message_is_lost() {
         assert_eq!(browsed, Err(failure));
 
         *error.lock() = None;
-        let live = set.machine.live_positions(0, u64::MAX).unwrap().runs;
+        let live = set.machine.live_runs(0, u64::MAX);
         assert_eq!(live.len() as u64, MESSAGES);
         assert_eq!(delivered(&set.consume(1, 30_000)).len() as u64, MESSAGES);
     }

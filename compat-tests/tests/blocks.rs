@@ -1,0 +1,160 @@
+//! Queues that share a log: a consumer reads little more than its own messages, and old messages survive their move to block files.
+
+use std::path::Path;
+use std::time::Duration;
+
+use compat_tests::{Broker, eventually, skip_on_external_broker};
+use futures_util::StreamExt;
+use lapin::Channel;
+use lapin::options::{
+    BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions, QueueBindOptions,
+};
+use lapin::types::{AMQPValue, FieldTable};
+use tokio::time::timeout;
+
+use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
+
+const QUEUES: usize = 40;
+const EACH: usize = 300;
+/// The time in which a busy host cleans the log.
+const CLEAN_TIMEOUT: Duration = Duration::from_secs(240);
+
+fn body(queue: usize, number: usize) -> Vec<u8> {
+    format!("{queue:03}/{number:05} ")
+        .repeat(100 + number % 3)
+        .into_bytes()
+}
+
+/// Declares the queues, and publishes to them in turn. `audit` gets the messages of the first one too.
+async fn fill(broker: &Broker) {
+    let connection = connect(broker.url()).await;
+    let channel = channel_with_queue(&connection, "audit", FieldTable::default()).await;
+    let names = (0..QUEUES).map(|queue| (queue.to_string(), queue));
+    for (name, key) in names.chain([("audit".to_owned(), 0)]) {
+        channel_with_queue(&connection, &name, FieldTable::default()).await;
+        let (options, arguments) = (QueueBindOptions::default(), FieldTable::default());
+        let bound = channel.queue_bind(
+            name.into(),
+            "amq.direct".into(),
+            key.to_string().into(),
+            options,
+            arguments,
+        );
+        bound.await.unwrap();
+    }
+    for number in 0..EACH {
+        let mut confirms = Vec::new();
+        for queue in 0..QUEUES {
+            let (options, body) = (BasicPublishOptions::default(), body(queue, number));
+            let sent = channel.basic_publish(
+                "amq.direct".into(),
+                queue.to_string().into(),
+                options,
+                &body,
+                persistent(),
+            );
+            confirms.push(sent.await.unwrap());
+        }
+        for confirm in confirms {
+            assert!(confirm.await.unwrap().is_ack());
+        }
+    }
+}
+
+async fn assert_delivers(channel: &Channel, name: &str, queue: usize) {
+    channel
+        .basic_qos(20, BasicQosOptions::default())
+        .await
+        .unwrap();
+    let consuming = channel.basic_consume(
+        name.into(),
+        "".into(),
+        BasicConsumeOptions::default(),
+        FieldTable::default(),
+    );
+    let mut deliveries = consuming.await.unwrap();
+    for number in 0..EACH {
+        let delivery = timeout(RESPONSE_TIMEOUT, deliveries.next())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap();
+        assert!(
+            delivery.data == body(queue, number),
+            "message {number} of {name} differs"
+        );
+        delivery.ack(BasicAckOptions::default()).await.unwrap();
+    }
+}
+
+fn bytes_read(broker: &Broker) -> usize {
+    let io = std::fs::read_to_string(format!("/proc/{}/io", broker.pid())).unwrap();
+    io.lines()
+        .find_map(|line| line.strip_prefix("rchar: "))
+        .unwrap()
+        .parse()
+        .unwrap()
+}
+
+fn first_file(set: &Path, kind: &str) -> Option<String> {
+    let names = std::fs::read_dir(set)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    names.filter(|name| name.ends_with(kind)).min()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn interleaved_queues_are_read_separately_from_the_log_and_from_blocks() {
+    if skip_on_external_broker("reading the data directory") {
+        return;
+    }
+    let mut broker = Broker::start_with(&[
+        ("leveret.segment_size", "32MiB"),
+        ("leveret.snapshot_every", "8MiB"),
+    ]);
+    fill(&broker).await;
+    let connection = connect(broker.url()).await;
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-max-length".into(), AMQPValue::LongInt(1));
+    let channel = channel_with_queue(&connection, "padding", arguments).await;
+    let pad = async |mebibytes| {
+        for _ in 0..mebibytes {
+            assert!(
+                publish_confirmed(&channel, "padding", &vec![0; 1 << 20])
+                    .await
+                    .unwrap()
+            );
+        }
+    };
+
+    // This displaces the messages from memory.
+    pad(24).await;
+    let before = bytes_read(&broker);
+    for queue in 1..=8 {
+        assert_delivers(&channel, &queue.to_string(), queue).await;
+    }
+    let (read, delivered) = (bytes_read(&broker) - before, 8 * EACH * body(0, 0).len());
+    assert!(
+        read < 3 * delivered,
+        "{read} bytes were read for {delivered}"
+    );
+
+    let set = broker.data_dir().join("data/sets/1");
+    let oldest = first_file(&set, ".seg");
+    pad(128).await;
+    eventually(CLEAN_TIMEOUT, || {
+        (first_file(&set, ".seg") > oldest).then_some(())
+    });
+    assert!(first_file(&set, ".blk").is_some());
+    broker.kill();
+    broker.restart();
+    let connection = connect(broker.url()).await;
+    let channel = connection.create_channel().await.unwrap();
+    assert_delivers(&channel, "audit", 0).await;
+    for queue in [0].into_iter().chain(9..QUEUES) {
+        assert_delivers(&channel, &queue.to_string(), queue).await;
+    }
+    eventually(CLEAN_TIMEOUT, || {
+        first_file(&set, ".blk").is_none().then_some(())
+    });
+}

@@ -1,0 +1,68 @@
+//! Asks a target's broker set whether it takes publishes for the queue, in the same batch as a dead letter.
+//!
+//! The result of a publish does not always show that. A broker set confirms a publish to a queue that it has just deleted, which a queue
+//! with `at-least-once` must not take as stored. Below feature level 7, it also confirms one to a queue that it has not created yet, and a
+//! replica of an earlier release reports a sealed partition as the queue's own refusal.
+
+use tokio::sync::oneshot;
+
+use leveret_base::{ClusterLevel, QueueId};
+use leveret_queue::set::{Command, Reply};
+
+use crate::publish::confirms::PublishResult;
+
+/// Returns the request that checks a queue. Only at level 6 can a partition be sealed without a refusal that says so.
+pub(super) fn request(level: ClusterLevel, queue: QueueId) -> Command {
+    if level == ClusterLevel::SIXTH {
+        return Command::InspectPart { queue };
+    }
+    let touch = false;
+    Command::Inspect { queue, touch }
+}
+
+/// Corrects the result of a publish by the reply to its check. The reply precedes the result, unless a failover has sent the publish to a
+/// new partition.
+pub(super) fn correct(result: PublishResult, mut reply: oneshot::Receiver<Reply>) -> PublishResult {
+    let is_misrouted = match reply.try_recv() {
+        Ok(Reply::NoQueue) => true,
+        Ok(Reply::Part(status)) => status.sealed,
+        Ok(_) => false,
+        Err(_) => result == PublishResult::Refused,
+    };
+    if is_misrouted {
+        PublishResult::Misrouted
+    } else {
+        result
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::PublishResult::{Misrouted, Refused, Stored};
+    use super::*;
+    use leveret_queue::set::PartStatus;
+
+    fn corrected(reply: Option<Reply>) -> [PublishResult; 2] {
+        [Stored, Refused].map(|result| {
+            let (sender, receiver) = oneshot::channel();
+            if let Some(reply) = reply.clone() {
+                sender.send(reply).unwrap();
+            }
+            correct(result, receiver)
+        })
+    }
+
+    #[test]
+    fn result_stands_only_if_the_partition_took_publishes() {
+        let part = |sealed| {
+            Some(Reply::Part(PartStatus {
+                sealed,
+                ..PartStatus::default()
+            }))
+        };
+        assert_eq!(corrected(part(false)), [Stored, Refused]);
+        assert_eq!(corrected(part(true)), [Misrouted; 2]);
+        assert_eq!(corrected(Some(Reply::NoQueue)), [Misrouted; 2]);
+        assert_eq!(corrected(None), [Stored, Misrouted]);
+    }
+}

@@ -1,0 +1,174 @@
+//! Builds one block file from the live messages of a range of entries, wherever this replica has them.
+//!
+//! The result is a file only if every live message of its range is in it. Memory holds the messages and the file, and the blocks of the
+//! file that is being read.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::liveness::{ExtractSlots, LiveSlots, OpenSnapshot};
+use super::machine::MachineError;
+use super::shared::GroupShared;
+use leveret_base::{LiveRun, PositionRun};
+use leveret_log::{BLOCK_BYTES, BlockFileBuilder, BlockReader, Log, LogError};
+
+/// The space that a message takes at least, apart from its body.
+const MESSAGE_OVERHEAD_BYTES: u64 = 23;
+
+/// Returns a lower bound for the size of each message of a run. It leaves out names and properties.
+pub(super) fn message_bytes_min(live: &LiveRun) -> u64 {
+    u64::from(live.size) + MESSAGE_OVERHEAD_BYTES
+}
+
+/// Payloads from peers, by the index of their entry.
+pub(super) type SuppliedEntries = BTreeMap<u64, Bytes>;
+
+/// The reason why the cleaner has kept a file, or why a block file could not be built.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CleanerError {
+    #[error(transparent)]
+    Log(#[from] LogError),
+    #[error(transparent)]
+    Machine(#[from] MachineError),
+    /// These slots are live, and this was the first error.
+    #[error("live messages cannot be read: {1}")]
+    Unreadable(LiveSlots, LogError),
+}
+
+/// A block file in memory.
+pub(super) struct BuiltFile {
+    pub bytes: Vec<u8>,
+    /// The size of its payloads before compression, and the largest share that one message has of it.
+    pub content_bytes: u64,
+    pub message_bytes_max: u64,
+}
+
+/// The building of one file.
+pub(super) struct BlockJob<'a> {
+    log: &'a Log,
+    extract: ExtractSlots,
+    supplied: &'a SuppliedEntries,
+    builder: BlockFileBuilder,
+    message_bytes_max: u64,
+    /// The last block file and the last entry that were read, each with its first index.
+    reader: Option<(u64, Result<BlockReader, LogError>)>,
+    entry: Option<(u64, Result<Bytes, LogError>)>,
+    unreadable: Option<(LiveSlots, LogError)>,
+    unreadable_bytes: u64,
+}
+
+impl<'a> BlockJob<'a> {
+    pub(super) fn new(shared: &'a GroupShared, supplied: &'a SuppliedEntries) -> Self {
+        Self {
+            log: &shared.log,
+            extract: shared.machine.lock().slot_extractor(),
+            supplied,
+            builder: BlockFileBuilder::default(),
+            message_bytes_max: 0,
+            reader: None,
+            entry: None,
+            unreadable: None,
+            unreadable_bytes: 0,
+        }
+    }
+
+    /// Builds the file for entries `first..=last`, or returns `None` if they have no live message. The file's range ends early once its
+    /// content has reached `bytes_max`. Blocks.
+    pub(super) fn build(
+        mut self,
+        snapshot: &mut OpenSnapshot,
+        (first, mut last): (u64, u64),
+        bytes_max: u64,
+    ) -> Result<Option<BuiltFile>, CleanerError> {
+        let (mut previous, mut portion) = (None, 0u64);
+        snapshot.visit(first, last, |runs| {
+            portion += 1;
+            for live in runs {
+                let index = live.run.first.index();
+                let is_full = self.builder.memory() + self.unreadable_bytes >= bytes_max;
+                if previous
+                    .replace(index)
+                    .is_some_and(|previous| previous < index)
+                    && is_full
+                {
+                    last = index - 1;
+                    return false;
+                }
+                self.add(live, portion << 32 | u64::from(live.rank));
+            }
+            true
+        })?;
+        if let Some((slots, error)) = self.unreadable {
+            return Err(CleanerError::Unreadable(slots, error));
+        }
+        if previous.is_none() {
+            return Ok(None);
+        }
+        drop((self.reader, self.entry));
+        let content_bytes = self.builder.bytes();
+        let bytes = self.builder.finish(first, last);
+        Ok(Some(BuiltFile {
+            bytes: bytes.ok_or(LogError::TooLarge { index: first })?,
+            content_bytes,
+            message_bytes_max: self.message_bytes_max,
+        }))
+    }
+
+    /// Adds a run, in parts that fit in a block.
+    fn add(&mut self, live: &LiveRun, rank: u64) {
+        let count_max = (BLOCK_BYTES as u64 / message_bytes_min(live)).max(1) as u32;
+        for skip in (0..live.run.count).step_by(count_max as usize) {
+            let (first, count) = (
+                live.run.first.plus(skip),
+                count_max.min(live.run.count - skip),
+            );
+            let run = PositionRun { first, count };
+            match self.read(run) {
+                Ok(payload) => {
+                    self.message_bytes_max = self
+                        .message_bytes_max
+                        .max(payload.len() as u64 / u64::from(count));
+                    self.builder.add(run, live.lane, rank, &payload);
+                }
+                Err(error) => {
+                    self.unreadable_bytes += message_bytes_min(live) * u64::from(count);
+                    let (slots, _) = self
+                        .unreadable
+                        .get_or_insert_with(|| (LiveSlots::new(), error));
+                    slots.entry(first.index()).or_default().push(run.slots());
+                }
+            }
+        }
+    }
+
+    fn read(&mut self, run: PositionRun) -> Result<Bytes, LogError> {
+        let (extract, index, slots) = (self.extract, run.first.index(), [run.slots()]);
+        let extract = |parts: &[Bytes]| extract(parts, &slots).ok_or(LogError::Gone { index });
+        let read = self.own_payloads(run).and_then(|parts| extract(&parts));
+        read.or_else(|error| {
+            extract(std::slice::from_ref(
+                self.supplied.get(&index).ok_or(error)?,
+            ))
+        })
+    }
+
+    fn own_payloads(&mut self, run: PositionRun) -> Result<Vec<Bytes>, LogError> {
+        let (log, index) = (self.log, run.first.index());
+        let Some(file) = log.block_file_of(index) else {
+            self.entry.take_if(|(read, _)| *read != index);
+            let (_, entry) = self
+                .entry
+                .get_or_insert_with(|| (index, log.load(index).map(|record| record.payload)));
+            return Ok(vec![entry.clone()?]);
+        };
+        self.reader.take_if(|(first, _)| *first != file.first);
+        let (_, reader) = self
+            .reader
+            .get_or_insert_with(|| (file.first, log.block_reader(index)));
+        reader
+            .as_mut()
+            .map_err(|error| error.clone())?
+            .payloads(run)
+    }
+}

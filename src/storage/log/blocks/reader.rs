@@ -1,0 +1,183 @@
+//! Reads runs from one block file. It fetches only the index pages and the blocks that they need, and verifies each.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::BlockFileInfo;
+use super::format::{
+    BlockFileHeader, FILE_HEADER_BYTES, IndexedRun, StoredRun, decode_block, decode_frame,
+    decode_keys, decode_page,
+};
+use crate::LogError;
+use crate::disk::{DiskFile, read_exact};
+use leveret_base::coding::Truncated;
+use leveret_base::{Position, PositionRun};
+
+/// An open file, and the range that its name states.
+struct OpenFile {
+    file: Arc<dyn DiskFile>,
+    path: PathBuf,
+    info: BlockFileInfo,
+}
+
+impl OpenFile {
+    fn damaged(&self, offset: u64) -> LogError {
+        LogError::Damaged {
+            path: self.path.clone(),
+            offset,
+            first: self.info.first,
+            last: self.info.last,
+        }
+    }
+
+    /// Reads `len` bytes at `offset`, and decodes them.
+    fn read<T>(
+        &self,
+        offset: u64,
+        len: usize,
+        decode: impl FnOnce(Bytes) -> Result<T, Truncated>,
+    ) -> Result<T, LogError> {
+        match read_exact(&*self.file, len, offset) {
+            Ok(bytes) => decode(bytes.into()).map_err(|Truncated| self.damaged(offset)),
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => Err(self.damaged(offset)),
+            Err(error) => Err(LogError::io(&self.path, error)),
+        }
+    }
+}
+
+/// A reader of one block file. It keeps the blocks that it has read, so it can grow to the size of the file's content. Its methods block.
+pub struct BlockReader {
+    file: OpenFile,
+    header: BlockFileHeader,
+    /// The first position of each index page.
+    keys: Vec<Position>,
+    /// The last index page that was read, with its number.
+    page: Option<(usize, Vec<IndexedRun>)>,
+    blocks: BTreeMap<u32, Vec<StoredRun>>,
+}
+
+impl BlockReader {
+    pub(super) fn open(
+        file: Arc<dyn DiskFile>,
+        path: PathBuf,
+        info: BlockFileInfo,
+    ) -> Result<Self, LogError> {
+        let file = OpenFile { file, path, info };
+        let header = file.read(0, FILE_HEADER_BYTES, |bytes| {
+            let header = BlockFileHeader::decode(&bytes)?;
+            let is_expected =
+                (header.first, header.last) == (info.first, info.last) && header.frames > 0;
+            is_expected.then_some(header).ok_or(Truncated)
+        })?;
+        let mut reader = Self {
+            file,
+            header,
+            keys: Vec::new(),
+            page: None,
+            blocks: BTreeMap::new(),
+        };
+        reader.keys = reader.frame(header.frames - 1, |content| Ok(decode_keys(content)))?;
+        Ok(reader)
+    }
+
+    /// Returns the file's range and size.
+    #[must_use]
+    pub fn info(&self) -> BlockFileInfo {
+        self.file.info
+    }
+
+    fn frame<T>(
+        &self,
+        number: u32,
+        decode: impl FnOnce(&Bytes) -> Result<T, Truncated>,
+    ) -> Result<T, LogError> {
+        let offset = self.header.bounds_offset(number);
+        let offset = offset.map_err(|Truncated| self.file.damaged(0))?;
+        let (start, len) = self
+            .file
+            .read(offset, 8, |words| self.header.decode_bounds(&words))?;
+        self.file.read(start as u64, len, |frame| {
+            decode(&decode_frame(number, &frame)?)
+        })
+    }
+
+    fn page(&mut self, number: usize) -> Result<&[IndexedRun], LogError> {
+        let page = match self.page.take().filter(|(current, _)| *current == number) {
+            Some(page) => page,
+            None => {
+                let frame =
+                    (self.header.frames - 1).wrapping_sub((self.keys.len() - number) as u32);
+                (number, self.frame(frame, |content| decode_page(content))?)
+            }
+        };
+        Ok(&self.page.insert(page).1)
+    }
+
+    /// Returns the index's first record that ends after `position`.
+    ///
+    /// # Errors
+    /// [`LogError::Damaged`], [`LogError::Io`].
+    pub fn seek(&mut self, position: Position) -> Result<Option<IndexedRun>, LogError> {
+        let first_page = self
+            .keys
+            .partition_point(|key| *key <= position)
+            .saturating_sub(1);
+        for number in first_page..self.keys.len() {
+            let page = self.page(number)?;
+            if let Some(found) = page.get(page.partition_point(|one| one.run.end() <= position)) {
+                return Ok(Some(*found));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the stored run that holds the message at `position`.
+    ///
+    /// # Errors
+    /// [`LogError::Gone`] if the file does not hold it; [`LogError::Damaged`], [`LogError::Io`].
+    pub fn run_at(&mut self, position: Position) -> Result<StoredRun, LogError> {
+        let (found, index) = (self.seek(position)?, position.index());
+        let found = found.filter(|found| found.run.first <= position);
+        let IndexedRun { run, block, .. } = found.ok_or(LogError::Gone { index })?;
+        if !self.blocks.contains_key(&block) {
+            self.blocks.insert(block, self.frame(block, decode_block)?);
+        }
+        let runs = &self.blocks[&block];
+        let stored = runs.get(runs.partition_point(|stored| stored.run.first < run.first));
+        stored
+            .filter(|stored| stored.run == run)
+            .cloned()
+            .ok_or_else(|| self.file.damaged(0))
+    }
+
+    /// Returns the payloads of the stored runs that together hold `run`, in position order.
+    ///
+    /// # Errors
+    /// As [`Self::run_at`].
+    pub fn payloads(&mut self, run: PositionRun) -> Result<Vec<Bytes>, LogError> {
+        collect_payloads(run, |position| self.run_at(position))
+    }
+
+    /// Takes the blocks that have been read.
+    pub(super) fn take_blocks(&mut self) -> impl Iterator<Item = Vec<StoredRun>> + use<> {
+        std::mem::take(&mut self.blocks).into_values()
+    }
+}
+
+/// Returns the payloads that together hold `run`, given a function that finds the stored run with one message.
+pub(super) fn collect_payloads(
+    run: PositionRun,
+    mut run_at: impl FnMut(Position) -> Result<StoredRun, LogError>,
+) -> Result<Vec<Bytes>, LogError> {
+    let (mut payloads, mut next) = (Vec::new(), run.first);
+    while next < run.end() {
+        let stored = run_at(next)?;
+        next = stored.run.end();
+        payloads.push(stored.payload);
+    }
+    Ok(payloads)
+}
