@@ -8,6 +8,7 @@ use futures_util::StreamExt;
 use lapin::Channel;
 use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions, QueueBindOptions,
+    QueueDeclareOptions,
 };
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::time::timeout;
@@ -98,7 +99,7 @@ fn bytes_read(broker: &Broker) -> usize {
 
 fn first_file(set: &Path, kind: &str) -> Option<String> {
     let names = std::fs::read_dir(set)
-        .unwrap()
+        .ok()?
         .map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.ends_with(kind)).min()
 }
@@ -156,5 +157,54 @@ async fn interleaved_queues_are_read_separately_from_the_log_and_from_blocks() {
     }
     eventually(CLEAN_TIMEOUT, || {
         first_file(&set, ".blk").is_none().then_some(())
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backlog_of_an_exclusive_queue_moves_to_disk_and_back() {
+    const COUNT: usize = 3000;
+    if skip_on_external_broker("reading the data directory") {
+        return;
+    }
+    let broker = Broker::start();
+    let connection = connect(broker.url()).await;
+    let channel = channel_with_queue(&connection, "durable", FieldTable::default()).await;
+    let exclusive = QueueDeclareOptions {
+        exclusive: true,
+        ..QueueDeclareOptions::default()
+    };
+    channel
+        .queue_declare("mine".into(), exclusive, FieldTable::default())
+        .await
+        .unwrap();
+    for number in 0..COUNT {
+        assert!(
+            publish_confirmed(&channel, "mine", &body(0, number).repeat(20))
+                .await
+                .unwrap()
+        );
+    }
+    let spill = broker.data_dir().join("data/spill");
+    eventually(CLEAN_TIMEOUT, || first_file(&spill, ".blk"));
+
+    let no_ack = BasicConsumeOptions {
+        no_ack: true,
+        ..BasicConsumeOptions::default()
+    };
+    let consuming = channel.basic_consume("mine".into(), "".into(), no_ack, FieldTable::default());
+    let mut deliveries = consuming.await.unwrap();
+    for number in 0..COUNT {
+        let delivery = timeout(RESPONSE_TIMEOUT, deliveries.next())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap();
+        assert!(
+            delivery.data == body(0, number).repeat(20),
+            "message {number} differs"
+        );
+    }
+    eventually(CLEAN_TIMEOUT, || {
+        first_file(&spill, ".blk").is_none().then_some(())
     });
 }

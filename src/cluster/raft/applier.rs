@@ -14,6 +14,7 @@ use futures_util::{Stream, StreamExt};
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 
+use super::cleaner::if_unpinned;
 use super::codec;
 use super::liveness::LiveCounts;
 use super::machine::SnapshotPages;
@@ -322,7 +323,7 @@ impl RaftSnapshotBuilder<RaftTypes> for SnapshotWriter {
         if let Some(pages) = pages {
             let shared = Arc::clone(&self.shared);
             // Pages are kept while a snapshot is being sent. The next published snapshot then frees them.
-            blocking(move || Ok(shared.if_unpinned(|| pages.published()))).await?;
+            blocking(move || Ok(if_unpinned(&*shared, || pages.published()))).await?;
         }
         Ok(snapshot)
     }

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::cleaner::CleanerHost;
 use super::liveness::{ExtractSlots, LiveSlots, OpenSnapshot};
 use super::machine::MachineError;
-use super::shared::GroupShared;
 use leveret_base::{LiveRun, PositionRun};
 use leveret_log::{BLOCK_BYTES, BlockFileBuilder, BlockReader, Log, LogError};
 
@@ -21,7 +21,7 @@ pub(super) fn message_bytes_min(live: &LiveRun) -> u64 {
     u64::from(live.size) + MESSAGE_OVERHEAD_BYTES
 }
 
-/// Payloads from peers, by the index of their entry.
+/// Payloads that the log cannot provide, by the index of their entry.
 pub(super) type SuppliedEntries = BTreeMap<u64, Bytes>;
 
 /// The reason why the cleaner has kept a file, or why a block file could not be built.
@@ -59,10 +59,10 @@ pub(super) struct BlockJob<'a> {
 }
 
 impl<'a> BlockJob<'a> {
-    pub(super) fn new(shared: &'a GroupShared, supplied: &'a SuppliedEntries) -> Self {
+    pub(super) fn new(host: &'a dyn CleanerHost, supplied: &'a SuppliedEntries) -> Self {
         Self {
-            log: &shared.log,
-            extract: shared.machine.lock().slot_extractor(),
+            log: host.log(),
+            extract: host.slot_extractor(),
             supplied,
             builder: BlockFileBuilder::default(),
             message_bytes_max: 0,

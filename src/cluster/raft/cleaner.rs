@@ -3,9 +3,10 @@
 //! The cleaner deletes each old file without live messages, and rewrites those that [`plan`] selects. It works in short steps, and needs no
 //! new entries or snapshots to finish. The cleaners of a node take turns, and pause after each step for as long as it took.
 //!
-//! The caller holds [`GroupShared::publishing`] during a step, so that the snapshot, its pages and the log stay as they are. No file is
+//! A replica holds [`publishing`](crate::shared::GroupShared::publishing) during a step, so that the snapshot, its pages and the log stay as they are. No file is
 //! added or removed while a snapshot is being sent.
 
+mod host;
 mod plan;
 mod steps;
 
@@ -18,10 +19,11 @@ use tokio::time::{Instant, sleep_until};
 use super::block_job::{CleanerError, SuppliedEntries};
 use super::liveness::{LiveSlots, OpenSnapshot};
 use super::machine::MachineError;
-use super::shared::GroupShared;
+pub(super) use host::{CleanerHost, NewestSnapshot, if_unpinned};
 use leveret_log::{BlockFileInfo, LogError};
 use plan::{CleanerPlan, CleanerStep, Conditions, FileKind, OldFile};
-use steps::{FILE_COUNT_MAX, Steps, delete_file, file_bytes_max};
+pub(super) use steps::{FILE_COUNT_MAX, file_bytes_max};
+use steps::{Steps, delete_file};
 
 /// The delay before a file on which a step has failed is tried again.
 const FAILURE_RETRY: Duration = Duration::from_secs(10);
@@ -57,9 +59,9 @@ pub(super) struct NextStep {
     pub wanted: LiveSlots,
 }
 
-/// The cleaner of one replica.
+/// The cleaner of one log.
 pub(super) struct Cleaner {
-    shared: Arc<GroupShared>,
+    host: Arc<dyn CleanerHost>,
     plan: CleanerPlan,
     /// The newest durable snapshot, and its name.
     snapshot: Option<(u64, OpenSnapshot)>,
@@ -73,9 +75,9 @@ pub(super) struct Cleaner {
 }
 
 impl Cleaner {
-    pub(super) fn new(shared: Arc<GroupShared>, move_after: Duration) -> Self {
+    pub(super) fn new(host: Arc<dyn CleanerHost>, move_after: Duration) -> Self {
         Self {
-            shared,
+            host,
             plan: CleanerPlan::default(),
             snapshot: None,
             move_after,
@@ -104,12 +106,12 @@ impl Cleaner {
 
     /// Deletes the files whose live count is 0. Blocks.
     pub(super) fn delete_dead_files(&self) -> Result<(), LogError> {
-        let counts = self.shared.live_counts();
-        let mut dead = self
-            .old_files()
-            .into_iter()
-            .filter(|file| counts.get(file.first, file.last) == Some(0));
-        dead.try_for_each(|file| delete_file(&self.shared, file))
+        let Some(newest) = self.host.newest_snapshot() else {
+            return Ok(());
+        };
+        let files = self.old_files(&newest).into_iter();
+        let mut dead = files.filter(|file| newest.counts.get(file.first, file.last) == Some(0));
+        dead.try_for_each(|file| delete_file(&*self.host, file))
     }
 
     /// Takes one step. Blocks.
@@ -119,7 +121,10 @@ impl Cleaner {
             at,
             ..NextStep::default()
         };
-        if self.shared.if_unpinned(|| ()).is_none() {
+        let Some(newest) = self.host.newest_snapshot() else {
+            return at(None);
+        };
+        if if_unpinned(&*self.host, || ()).is_none() {
             self.snapshot = None;
             return at(Some(begin + PINNED_RETRY));
         }
@@ -130,45 +135,30 @@ impl Cleaner {
         {
             self.plan.retry();
         }
-        let files = match self.count_old_files() {
-            Ok(files) => files,
+        let (step, supplied) = match self.choose_step(&newest, begin) {
+            Ok(Some(chosen)) => chosen,
+            Ok(None) => {
+                (self.snapshot, self.is_disk_short) = (None, false);
+                let next_move = self
+                    .plan
+                    .next_move(self.conditions(&newest, begin))
+                    .map(|(at, _)| at);
+                return at(next_move.into_iter().chain(self.retry_at).min());
+            }
             Err(error) => {
                 self.note_failure(&[], &error.into());
                 return at(self.retry_at);
             }
         };
-        self.plan.list(&files, begin);
-        let conditions = self.conditions(begin);
-        let is_listed = |step: &CleanerStep| {
-            step.files()
-                .iter()
-                .all(|file| files.iter().any(|(listed, _)| listed == file))
-        };
-        let repeated = self
-            .unreadable
-            .take()
-            .filter(|(step, supplied)| !supplied.is_empty() && is_listed(step));
-        let Some((step, supplied)) =
-            repeated.or_else(|| Some((self.plan.next(conditions)?, SuppliedEntries::new())))
-        else {
-            (self.snapshot, self.is_disk_short) = (None, false);
-            let next_move = self
-                .plan
-                .next_move(self.conditions(begin))
-                .map(|(at, _)| at);
-            return at(next_move.into_iter().chain(self.retry_at).min());
-        };
-        let wanted = match self.take_step(&step, &supplied) {
-            Ok(()) => LiveSlots::new(),
-            Err(error) => {
-                self.note_failure(step.files(), &error);
-                match error {
-                    CleanerError::Unreadable(wanted, _) if supplied.is_empty() => wanted,
-                    _ => LiveSlots::new(),
-                }
+        let mut wanted = LiveSlots::new();
+        if let Err(error) = self.take_step(&newest, &step, &supplied) {
+            self.note_failure(step.files(), &error);
+            if let CleanerError::Unreadable(slots, _) = error
+                && supplied.is_empty()
+            {
+                (wanted, self.unreadable) = (slots, Some((step, supplied)));
             }
-        };
-        self.unreadable = (!wanted.is_empty()).then(|| (step, SuppliedEntries::new()));
+        }
         let end = Instant::now();
         *turn = (!self.is_disk_short).then_some(end + (end - begin));
         NextStep {
@@ -177,26 +167,45 @@ impl Cleaner {
         }
     }
 
-    fn conditions(&self, now: Instant) -> Conditions {
-        let log = &self.shared.log;
+    /// Returns the next step, with the peers' entries for it.
+    fn choose_step(
+        &mut self,
+        newest: &NewestSnapshot,
+        now: Instant,
+    ) -> Result<Option<(CleanerStep, SuppliedEntries)>, MachineError> {
+        let mut files = Vec::new();
+        for file @ OldFile { first, last, .. } in self.old_files(newest) {
+            let count = match newest.counts.get(first, last) {
+                Some(count) => count,
+                None => open(&*self.host, newest, &mut self.snapshot)?.live_count(first, last),
+            };
+            files.push((file, count));
+        }
+        self.plan.list(&files, now);
+        let is_listed = |file: &OldFile| files.iter().any(|(listed, _)| listed == file);
+        let repeated = self
+            .unreadable
+            .take()
+            .filter(|(step, supplied)| !supplied.is_empty() && step.files().iter().all(is_listed));
+        let conditions = self.conditions(newest, now);
+        Ok(repeated.or_else(|| Some((self.plan.next(conditions)?, SuppliedEntries::new()))))
+    }
+
+    fn conditions(&self, newest: &NewestSnapshot, now: Instant) -> Conditions {
+        let log = self.host.log();
         // Moving a dense segment frees little, so it must not take the last free space.
         let has_room = !self.is_disk_short && log.free_bytes() / 2 > log.segment_size();
         Conditions {
             now,
             is_disk_short: self.is_disk_short,
-            move_after: (has_room && self.shared.live_counts().allows_blocks)
-                .then_some(self.move_after),
+            move_after: (has_room && newest.counts.allows_blocks).then_some(self.move_after),
             merged_max: (file_bytes_max(log) / 8, FILE_COUNT_MAX),
         }
     }
 
-    /// Returns the block files, and the sealed segments that are purged and older than the newest snapshot.
-    fn old_files(&self) -> Vec<OldFile> {
-        let log = &self.shared.log;
-        let end = log
-            .purged()
-            .map(|(purged, _)| purged)
-            .min(self.shared.snapshot_index());
+    /// Returns the sealed segments and the block files that may be cleaned.
+    fn old_files(&self, newest: &NewestSnapshot) -> Vec<OldFile> {
+        let log = self.host.log();
         let segments = log.segments().into_iter().filter(|one| one.sealed);
         let segments = segments.map(|one| OldFile {
             first: one.first,
@@ -204,33 +213,17 @@ impl Cleaner {
             last: one.last,
         });
         let files = segments.chain(log.block_files().into_iter().map(block_file));
-        files.filter(|file| Some(file.last) <= end).collect()
-    }
-
-    /// Returns the old files with their live counts in the newest snapshot.
-    fn count_old_files(&mut self) -> Result<Vec<(OldFile, u64)>, MachineError> {
-        let counts = self.shared.live_counts();
-        let files = self.old_files().into_iter();
-        let count = |file @ OldFile { first, last, .. }| match counts.get(first, last) {
-            Some(count) => Ok((file, count)),
-            None => Ok((
-                file,
-                open_newest(&self.shared, &mut self.snapshot)?.live_count(first, last),
-            )),
-        };
-        files.map(count).collect()
+        files.filter(|file| file.last <= newest.last).collect()
     }
 
     fn take_step(
         &mut self,
+        newest: &NewestSnapshot,
         step: &CleanerStep,
         supplied: &SuppliedEntries,
     ) -> Result<(), CleanerError> {
-        let (shared, plan) = (&*self.shared, &mut self.plan);
-        let (counts, snapshot) = (
-            shared.live_counts(),
-            open_newest(shared, &mut self.snapshot)?,
-        );
+        let (host, plan, counts) = (&*self.host, &mut self.plan, &newest.counts);
+        let snapshot = open(host, newest, &mut self.snapshot)?;
         for &OldFile { first, last, .. } in step.files() {
             if counts
                 .get(first, last)
@@ -241,7 +234,7 @@ impl Cleaner {
             }
         }
         let mut steps = Steps {
-            shared,
+            host,
             snapshot,
             plan,
             supplied,
@@ -260,7 +253,7 @@ impl Cleaner {
     fn note_failure(&mut self, files: &[OldFile], error: &CleanerError) {
         self.retry_at.get_or_insert_with(|| {
             let first = files.first().map(|file| file.first);
-            tracing::warn!(set = %self.shared.set, first, %error, "cannot clean an old file of the log yet; keeping it");
+            tracing::warn!(set = %self.host.set(), first, %error, "cannot clean an old file of the log yet; keeping it");
             Instant::now() + FAILURE_RETRY
         });
         files.iter().for_each(|file| self.plan.set_aside(*file));
@@ -272,20 +265,15 @@ fn block_file(BlockFileInfo { first, last, .. }: BlockFileInfo) -> OldFile {
     OldFile { first, kind, last }
 }
 
-/// Opens the newest durable snapshot, unless `open` holds it already.
-fn open_newest<'a>(
-    shared: &GroupShared,
-    open: &'a mut Option<(u64, OpenSnapshot)>,
+/// Opens the newest snapshot, unless `current` holds it already.
+fn open<'a>(
+    host: &dyn CleanerHost,
+    newest: &NewestSnapshot,
+    current: &'a mut Option<(u64, OpenSnapshot)>,
 ) -> Result<&'a mut OpenSnapshot, MachineError> {
-    let name = shared.snapshot.lock().as_ref().map(|one| one.name());
-    let name = name.ok_or_else(|| MachineError::new("there is no snapshot"))?;
-    let newest = match open.take().filter(|(open, _)| *open == name) {
-        Some(newest) => newest,
-        None => {
-            let bytes = shared.log.read_snapshot(name);
-            let bytes = bytes.map_err(|error| MachineError::new(error.to_string()))?;
-            (name, OpenSnapshot::new(shared, &bytes)?)
-        }
+    let opened = match current.take().filter(|(name, _)| *name == newest.name) {
+        Some(opened) => opened,
+        None => (newest.name, host.open_snapshot(newest.name)?),
     };
-    Ok(&mut open.insert(newest).1)
+    Ok(&mut current.insert(opened).1)
 }

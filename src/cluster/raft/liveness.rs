@@ -64,15 +64,22 @@ pub(super) struct OpenSnapshot {
 }
 
 impl OpenSnapshot {
+    pub(super) fn new(liveness: Box<dyn Liveness>, last: u64) -> Self {
+        Self {
+            liveness,
+            last,
+            last_query: None,
+        }
+    }
+
     /// Opens the bytes of a snapshot file.
-    pub(super) fn new(shared: &GroupShared, bytes: &Bytes) -> Result<Self, MachineError> {
+    pub(super) fn of_file(shared: &GroupShared, bytes: &Bytes) -> Result<Self, MachineError> {
         let (meta, state) = decode(bytes).map_err(|error| MachineError::new(error.to_string()))?;
         let read = shared.machine.lock().snapshot_reader();
-        Ok(Self {
-            liveness: read(&state)?,
-            last: meta.last_log_id.map_or(0, |id| id.index),
-            last_query: None,
-        })
+        Ok(Self::new(
+            read(&state)?,
+            meta.last_log_id.map_or(0, |id| id.index),
+        ))
     }
 
     pub(super) fn live_count(&self, first: u64, last: u64) -> u64 {

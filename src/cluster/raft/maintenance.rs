@@ -64,7 +64,7 @@ impl LogMaintenance {
     /// Runs until `requests` closes or the core stops.
     pub(super) async fn run(self, mut requests: mpsc::Receiver<SnapshotRequest>) {
         let cleaner = Arc::new(Mutex::new(Cleaner::new(
-            Arc::clone(&self.shared),
+            Arc::<GroupShared>::clone(&self.shared),
             self.policy.every,
         )));
         let mut clock = interval(TICK);

@@ -69,14 +69,6 @@ impl Drop for SnapshotPin {
     }
 }
 
-impl GroupShared {
-    /// Runs `work`, which deletes data, unless a snapshot is being sent.
-    pub(super) fn if_unpinned<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
-        let pins = self.pins.lock();
-        pins.is_empty().then(work)
-    }
-}
-
 /// The progress of sending a snapshot.
 #[derive(Default)]
 pub(super) struct ShippingProgress {
@@ -229,7 +221,7 @@ impl Shipment<'_> {
             }
         }
         // If the snapshot cannot be queried, every entry is sent.
-        let mut snapshot = OpenSnapshot::new(self.shared, &state).ok();
+        let mut snapshot = OpenSnapshot::of_file(self.shared, &state).ok();
         drop(state);
         for file in log.block_files() {
             self.send_block_file(file, snapshot.as_mut())?;
@@ -266,7 +258,7 @@ impl Shipment<'_> {
         let bytes = match (self.shared.log.read_block_file(first), snapshot) {
             (Err(LogError::Damaged { .. }), Some(snapshot)) => {
                 self.shared.note_damage(first);
-                let built = BlockJob::new(self.shared, &SuppliedEntries::new()).build(
+                let built = BlockJob::new(&**self.shared, &SuppliedEntries::new()).build(
                     snapshot,
                     (first, last),
                     u64::MAX,

@@ -1,27 +1,33 @@
 //! The node's local set, which holds queues that end with their connection or node. It runs the same state machine as a broker set, without
-//! Raft or a disk.
+//! Raft or a log.
 //!
 //! The caller of `kick` applies the pending commands itself, under one lock, so an RPC costs no task switch. An entry stays in memory while
 //! it has a live message, and for one more sweep, because a consumer without acknowledgements may still have to read the body. Pending
-//! deliveries hold a reference to their entry, and another node's get keeps its entry until the reply has been sent. The memory alarm
-//! bounds the total.
+//! deliveries hold a reference to their entry, and another node's get keeps its entry until the reply has been sent. Beyond a limit, the
+//! oldest live messages [move to disk](spilling).
+
+mod spilling;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use leveret_base::{Clock, Millis, SystemClock};
 use leveret_queue::batch::{detach_payload, restamp};
 use leveret_queue::set::{Command, Reply};
 use leveret_runtime::Supervisor;
 
+use self::spilling::Spiller;
+pub use self::spilling::{LocalPages, SpillOptions};
+use super::message_reader::MessageReader;
 use super::outbox::Outbox;
 use super::replica::{Deadline, SetReplica};
 
-/// Dead entries are swept after this many bytes or entries have been added, or as many as the last sweep kept if that is more.
+/// Dead entries are swept after this many bytes or entries have been added, or a quarter of what the last sweep kept if that is more.
 const SWEEP_BYTES: usize = 1024 * 1024;
 const SWEEP_ENTRIES: usize = 1024;
 /// A set that holds more than this many bytes is also swept by time, because a memory alarm keeps publishers from adding entries.
@@ -30,12 +36,17 @@ const TIMED_SWEEP_BYTES: usize = 4 * SWEEP_BYTES;
 const TIMED_SWEEP_PAUSE_MIN: Duration = Duration::from_secs(1);
 const TIMED_SWEEP_PAUSE_PER_ENTRY: Duration = Duration::from_micros(10);
 
-/// An in-memory, unreplicated set for this node's exclusive and non-durable queues.
+/// An unreplicated set for this node's exclusive and non-durable queues.
 pub struct LocalSet {
     outbox: Arc<Outbox<Reply>>,
     deadline: Arc<Deadline>,
     inner: Mutex<Inner>,
     store: Arc<LocalEntries>,
+    pages: LocalPages,
+    /// The reader of the spilled messages, once there are some.
+    spilled: OnceLock<Arc<MessageReader>>,
+    /// Notified when the live entries exceed their limit.
+    is_full: Notify,
 }
 
 /// The set's entries by index.
@@ -58,6 +69,11 @@ struct Inner {
     dead_at_last_sweep: BTreeSet<u64>,
     /// The size of all entries in memory.
     held_bytes: usize,
+    /// The size of the entries that the last sweep has kept for their live messages, and its limit.
+    live_bytes: usize,
+    live_bytes_max: usize,
+    /// The live messages of the entries up to this one are on disk.
+    last_spilled: u64,
     unswept_bytes: usize,
     unswept_entries: usize,
     sweep_at_bytes: usize,
@@ -65,9 +81,9 @@ struct Inner {
 }
 
 impl LocalSet {
-    /// Creates an empty set that applies the commands of `outbox` to `replica`.
+    /// Creates an empty set that applies the commands of `outbox` to `replica`, whose state machine has these `pages`.
     #[must_use]
-    pub fn new(outbox: Arc<Outbox<Reply>>, mut replica: SetReplica) -> Self {
+    pub fn new(outbox: Arc<Outbox<Reply>>, mut replica: SetReplica, pages: LocalPages) -> Self {
         replica.set_leadership(true);
         let deadline = replica.deadline();
         let store: Arc<LocalEntries> = Arc::default();
@@ -78,6 +94,9 @@ impl LocalSet {
             last: Millis(0),
             dead_at_last_sweep: BTreeSet::new(),
             held_bytes: 0,
+            live_bytes: 0,
+            live_bytes_max: usize::MAX,
+            last_spilled: 0,
             unswept_bytes: 0,
             unswept_entries: 0,
             sweep_at_bytes: SWEEP_BYTES,
@@ -88,6 +107,9 @@ impl LocalSet {
             deadline,
             inner: Mutex::new(inner),
             store,
+            pages,
+            spilled: OnceLock::new(),
+            is_full: Notify::new(),
         }
     }
 
@@ -131,14 +153,14 @@ impl LocalSet {
         }
     }
 
-    /// Drops the entries without a live message. The cost is amortised: the next sweep waits until as much has been added as this one kept.
+    /// Drops the entries that are spilled or have no live message.
     fn sweep(&self, inner: &mut Inner) {
         let live = inner.replica.machine().live();
         let dead_at_last_sweep = std::mem::take(&mut inner.dead_at_last_sweep);
         let unsent = inner.replica.ring().entries_of_unsent_gets();
         let (mut entries, mut bytes) = (0, 0);
         self.store.0.lock().retain(|index, payload| {
-            if live.any(*index, *index) {
+            if *index > inner.last_spilled && live.any(*index, *index) {
                 entries += 1;
                 bytes += payload.len();
                 return true;
@@ -151,8 +173,12 @@ impl LocalSet {
             }
             newly_dead
         });
-        inner.sweep_at_bytes = bytes.max(SWEEP_BYTES);
-        inner.sweep_at_entries = entries.max(SWEEP_ENTRIES);
+        inner.live_bytes = bytes;
+        if bytes > inner.live_bytes_max {
+            self.is_full.notify_one();
+        }
+        inner.sweep_at_bytes = (bytes / 4).max(SWEEP_BYTES);
+        inner.sweep_at_entries = (entries / 4).max(SWEEP_ENTRIES);
         inner.unswept_bytes = 0;
         inner.unswept_entries = 0;
     }
@@ -163,19 +189,28 @@ impl LocalSet {
         self.store.get(index)
     }
 
+    /// Returns the reader of the messages that have moved to disk, if any have.
+    #[must_use]
+    pub fn spilled(&self) -> Option<&Arc<MessageReader>> {
+        self.spilled.get()
+    }
+
     /// Calls `read` with the locked replica.
     pub fn with<T>(&self, read: impl FnOnce(&SetReplica) -> T) -> T {
         read(&self.inner.lock().replica)
     }
 
-    /// Runs the set's timers until the node stops.
-    pub async fn run(self: Arc<Self>, supervisor: Supervisor) {
+    /// Runs the set's timers, and spills its messages, until the node stops.
+    pub async fn run(self: Arc<Self>, supervisor: Supervisor, spill: SpillOptions) {
+        let mut spiller = Spiller::new(Arc::clone(&self), spill);
         tokio::select! {
             biased;
             () = supervisor.stopping() => {}
             () = self.tick_at_deadlines() => {}
             () = self.sweep_by_time() => {}
+            () = spiller.run() => {}
         }
+        spiller.erase().await;
     }
 
     async fn sweep_by_time(&self) {
@@ -247,15 +282,21 @@ mod test {
             Arc::new(Registry::new(pipe)),
             Arc::new(EventRing::for_all(node)),
         );
+        let pages = LocalPages::default();
         let replica = SetReplica::new(
-            SetMachine::local(),
+            SetMachine::local(Box::new(pages.clone())),
             Arc::clone(&outbox),
             registry,
             effects,
             Arc::clone(&ring),
         );
-        let set = Arc::new(LocalSet::new(Arc::clone(&outbox), replica));
-        tokio::spawn(Arc::clone(&set).run(Supervisor::default()));
+        let set = Arc::new(LocalSet::new(Arc::clone(&outbox), replica, pages));
+        let disk = Arc::new(leveret_log::faulty_disk::FaultyDisk::new(1));
+        let spill = SpillOptions {
+            files: leveret_raft::GroupOptions::new(SetId::local(node), node, "/spill".into(), disk),
+            is_disk_short: Box::new(|| true),
+        };
+        tokio::spawn(Arc::clone(&set).run(Supervisor::default(), spill));
         outbox.push(&Command::OpenPipe);
         outbox.push(&Command::Create {
             queue,

@@ -4,7 +4,7 @@
 //! cannot be parsed, the process aborts, because the replica must not continue without it.
 
 mod effects;
-mod liveness;
+pub(crate) mod liveness;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

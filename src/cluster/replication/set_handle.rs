@@ -267,7 +267,9 @@ impl SetHandle {
     pub fn cached(&self, run: PositionRun) -> Option<Bytes> {
         self.with_current(|current| match current {
             Self::Replica { messages, .. } => messages.cached(run),
-            Self::Local { set, .. } => set.payload(run.first.index()),
+            Self::Local { set, .. } => set
+                .payload(run.first.index())
+                .or_else(|| set.spilled()?.cached(run)),
             Self::Remote { .. } => None,
         })
     }
@@ -275,9 +277,18 @@ impl SetHandle {
     /// Returns whether these messages would have to be read from this node's disk.
     #[must_use]
     pub fn is_on_disk(&self, run: PositionRun) -> bool {
-        self.with_current(
-            |current| matches!(current, Self::Replica { messages, .. } if !messages.is_cached(run)),
-        )
+        self.with_current(|current| {
+            let is_in_memory = || matches!(current, Self::Local { set, .. } if set.payload(run.first.index()).is_some());
+            current.reader().is_some_and(|reader| !reader.is_cached(run) && !is_in_memory())
+        })
+    }
+
+    fn reader(&self) -> Option<&Arc<MessageReader>> {
+        match self {
+            Self::Replica { messages, .. } => Some(messages),
+            Self::Local { set, .. } => set.spilled(),
+            Self::Remote { .. } => None,
+        }
     }
 
     /// Returns a payload for a peer, from this node only. It holds the `wanted` messages of an entry, or else the whole entry. An entry
@@ -308,20 +319,20 @@ impl SetHandle {
     }
 
     async fn read_applied(&self, runs: &[PositionRun]) -> Result<Vec<Bytes>, ReadError> {
-        if let [run] = runs
-            && let Some(payload) = self.cached(*run)
-        {
+        if let Some(payload) = runs.first().and_then(|run| self.cached(*run)) {
             return Ok(vec![payload]);
         }
-        let Self::Replica { messages, .. } = self else {
-            return Ok(vec![
-                runs.first()
-                    .and_then(|run| self.cached(*run))
-                    .ok_or(ReadError::Gone)?,
-            ]);
-        };
+        let messages = self.reader().ok_or(ReadError::Gone)?;
         let runs = runs.to_vec();
-        read_blocking(messages, move |messages| messages.read(&runs)).await
+        match read_blocking(messages, move |messages| messages.read(&runs)).await {
+            // Nobody else has a copy.
+            Err(ReadError::Log(LogError::Gone { .. } | LogError::Missing { .. }))
+                if matches!(self, Self::Local { .. }) =>
+            {
+                Err(ReadError::Gone)
+            }
+            read => read,
+        }
     }
 
     /// Returns the annotations that consumers have added to a run of a queue's messages.

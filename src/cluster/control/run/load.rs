@@ -141,6 +141,11 @@ impl LoadMonitor {
         }
     }
 
+    /// Returns whether this node's disk alarm is raised.
+    pub(crate) fn has_disk_alarm(&self) -> bool {
+        self.resources.lock().disk_alarm
+    }
+
     /// Returns the controller's view of the cluster, unless the controller has not responded recently.
     #[must_use]
     pub fn summary(&self) -> Option<Arc<ClusterLoad>> {

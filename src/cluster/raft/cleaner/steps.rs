@@ -4,34 +4,33 @@
 
 use bytes::Bytes;
 
-use super::block_file;
 use super::plan::{CleanerPlan, FileKind, Finding, OldFile};
+use super::{CleanerHost, block_file, if_unpinned};
 use crate::block_job::{BlockJob, BuiltFile, CleanerError, SuppliedEntries, message_bytes_min};
 use crate::liveness::{OpenSnapshot, QUERY_COUNT_MAX};
-use crate::shared::GroupShared;
 use leveret_base::{LiveRun, Position};
 use leveret_log::{BlockReader, Log, LogError};
 
 /// The highest live count of a new block file. It bounds the time of a step if each message is in many queues.
-pub(super) const FILE_COUNT_MAX: u64 = 16 * QUERY_COUNT_MAX;
+pub(crate) const FILE_COUNT_MAX: u64 = 16 * QUERY_COUNT_MAX;
 
 /// Returns the size of the content at which a new block file ends. It bounds the memory of a step.
-pub(super) fn file_bytes_max(log: &Log) -> u64 {
+pub(crate) fn file_bytes_max(log: &Log) -> u64 {
     (log.segment_size() / 4).min(16 << 20)
 }
 
 /// Deletes a file, unless a snapshot is being sent.
-pub(super) fn delete_file(shared: &GroupShared, file: OldFile) -> Result<(), LogError> {
-    let deleted = shared.if_unpinned(|| match file.kind {
-        FileKind::Segment => shared.log.delete_segment(file.first),
-        FileKind::Blocks => shared.log.delete_block_file(file.first),
+pub(super) fn delete_file(host: &dyn CleanerHost, file: OldFile) -> Result<(), LogError> {
+    let deleted = if_unpinned(host, || match file.kind {
+        FileKind::Segment => host.log().delete_segment(file.first),
+        FileKind::Blocks => host.log().delete_block_file(file.first),
     });
     deleted.unwrap_or(Ok(()))
 }
 
 /// Everything that a step works with.
 pub(super) struct Steps<'a> {
-    pub shared: &'a GroupShared,
+    pub host: &'a dyn CleanerHost,
     pub snapshot: &'a mut OpenSnapshot,
     pub plan: &'a mut CleanerPlan,
     pub supplied: &'a SuppliedEntries,
@@ -50,7 +49,7 @@ impl Steps<'_> {
     fn unmoved(&self, segment: OldFile) -> Vec<(u64, u64)> {
         let (mut ranges, mut from) = (Vec::new(), segment.first);
         while from <= segment.last {
-            let file = self.shared.log.block_file_from(from);
+            let file = self.host.log().block_file_from(from);
             let end = file
                 .map_or(u64::MAX, |file| file.first)
                 .min(segment.last + 1);
@@ -68,7 +67,7 @@ impl Steps<'_> {
         };
         match finding {
             Ok(Some(finding)) => self.record(file, finding),
-            Ok(None) => delete_file(self.shared, file)?,
+            Ok(None) => delete_file(self.host, file)?,
             Err(CleanerError::Log(LogError::Damaged { .. })) => {
                 return self.rewrite_blocks(&[file]);
             }
@@ -97,7 +96,7 @@ impl Steps<'_> {
     }
 
     fn segment_bytes(&self, segment: OldFile) -> u64 {
-        let mut segments = self.shared.log.segments().into_iter();
+        let mut segments = self.host.log().segments().into_iter();
         segments
             .find(|one| one.first == segment.first)
             .map_or(0, |one| one.bytes)
@@ -108,7 +107,7 @@ impl Steps<'_> {
         if self.snapshot.live_count(file.first, file.last) == 0 {
             return Ok(None);
         }
-        let mut reader = self.shared.log.block_reader(file.first)?;
+        let mut reader = self.host.log().block_reader(file.first)?;
         let mut finding = Finding {
             bytes: 0,
             live_bytes: 0,
@@ -135,19 +134,17 @@ impl Steps<'_> {
         for (mut first, last) in self.unmoved(segment) {
             while first <= last {
                 let end = self.snapshot.reach(first, last, FILE_COUNT_MAX);
-                let job = BlockJob::new(self.shared, self.supplied);
-                if let Some(built) = job.build(
-                    self.snapshot,
-                    (first, end),
-                    file_bytes_max(&self.shared.log),
-                )? {
+                let job = BlockJob::new(self.host, self.supplied);
+                if let Some(built) =
+                    job.build(self.snapshot, (first, end), file_bytes_max(self.host.log()))?
+                {
                     self.plan.hasten(segment);
                     return self.add_file(&built);
                 }
                 first = end + 1;
             }
         }
-        Ok(delete_file(self.shared, segment)?)
+        Ok(delete_file(self.host, segment)?)
     }
 
     /// Replaces adjacent block files with one that holds only their live messages.
@@ -155,19 +152,17 @@ impl Steps<'_> {
         let (Some(first), Some(last)) = (files.first(), files.last()) else {
             return Ok(());
         };
-        let job = BlockJob::new(self.shared, self.supplied);
+        let job = BlockJob::new(self.host, self.supplied);
         match job.build(self.snapshot, (first.first, last.last), u64::MAX)? {
             Some(built) => self.add_file(&built),
             None => Ok(files
                 .iter()
-                .try_for_each(|file| delete_file(self.shared, *file))?),
+                .try_for_each(|file| delete_file(self.host, *file))?),
         }
     }
 
     fn add_file(&mut self, built: &BuiltFile) -> Result<(), CleanerError> {
-        let Some(added) = self
-            .shared
-            .if_unpinned(|| self.shared.log.add_block_file(&built.bytes))
+        let Some(added) = if_unpinned(self.host, || self.host.log().add_block_file(&built.bytes))
         else {
             return Ok(());
         };
@@ -178,7 +173,7 @@ impl Steps<'_> {
         };
         self.record(block_file(added?), finding);
         if !self.supplied.is_empty() {
-            tracing::warn!(set = %self.shared.set, entries = self.supplied.len(), "unreadable messages were replaced with a peer's copies");
+            tracing::warn!(set = %self.host.set(), entries = self.supplied.len(), "unreadable messages were replaced with a peer's copies");
         }
         Ok(())
     }
@@ -186,16 +181,13 @@ impl Steps<'_> {
     /// Replaces a segment with one that holds only its live messages. This takes the place of block files below feature level 7.
     pub(super) fn compact(&mut self, segment: OldFile) -> Result<(), CleanerError> {
         let Some(finding) = self.measure_segment(segment)? else {
-            return Ok(delete_file(self.shared, segment)?);
+            return Ok(delete_file(self.host, segment)?);
         };
-        let (shared, live) = (
-            self.shared,
+        let (host, live) = (
+            self.host,
             self.snapshot.live_slots(segment.first, segment.last)?,
         );
-        let (keep, extract) = (
-            Vec::from_iter(live.keys().copied()),
-            shared.machine.lock().slot_extractor(),
-        );
+        let (keep, extract) = (Vec::from_iter(live.keys().copied()), host.slot_extractor());
         let shrink = |index: u64, payload: &Bytes| {
             let shrunk = live
                 .get(&index)
@@ -203,26 +195,26 @@ impl Steps<'_> {
             shrunk.unwrap_or_else(|| payload.clone())
         };
         let compact = || {
-            let live_bytes = shared.log.compacted_size(&keep, &shrink)?;
+            let live_bytes = host.log().compacted_size(&keep, &shrink)?;
             if live_bytes * 3 >= finding.bytes * 2 {
                 return Ok(Finding {
                     live_bytes,
                     ..finding
                 });
             }
-            shared.log.check_room(live_bytes)?;
-            let bytes = shared.log.compact_segment(segment.first, &keep, &shrink)?;
+            host.log().check_room(live_bytes)?;
+            let bytes = host.log().compact_segment(segment.first, &keep, &shrink)?;
             Ok(Finding {
                 bytes,
                 live_bytes: bytes,
                 ..finding
             })
         };
-        match shared.if_unpinned(compact) {
+        match if_unpinned(host, compact) {
             Some(Ok(finding)) => self.record(segment, finding),
             Some(Err(error)) => {
                 if let LogError::Damaged { first, .. } = error {
-                    shared.note_damage(first);
+                    host.note_damage(first);
                 }
                 return Err(error.into());
             }

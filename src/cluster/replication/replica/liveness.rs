@@ -24,11 +24,26 @@ impl Pages for ReadOnlyPages {
 struct SnapshotState(SetMachine);
 
 pub(super) fn snapshot_reader(pages: Option<SetPages>) -> SnapshotReader {
-    Box::new(|bytes| {
-        let machine = SetMachine::restore(bytes, Box::new(ReadOnlyPages(pages)));
-        let machine = machine.map_err(|error| MachineError::new(error.to_string()))?;
-        Ok(Box::new(SnapshotState(machine)))
-    })
+    Box::new(|bytes| open_state(bytes, Box::new(ReadOnlyPages(pages))))
+}
+
+/// Opens a state machine's snapshot for queries.
+pub(crate) fn open_state(
+    bytes: &[u8],
+    pages: Box<dyn Pages>,
+) -> Result<Box<dyn Liveness>, MachineError> {
+    let machine = SetMachine::restore(bytes, pages);
+    let machine = machine.map_err(|error| MachineError::new(error.to_string()))?;
+    Ok(Box::new(SnapshotState(machine)))
+}
+
+pub(crate) fn live_runs(
+    machine: &SetMachine,
+    first: u64,
+    last: u64,
+) -> Result<Vec<LiveRun>, MachineError> {
+    let live = machine.live_positions(first, last);
+    live.map_err(|error| MachineError::new(error.to_string()))
 }
 
 impl Liveness for SnapshotState {
@@ -37,7 +52,6 @@ impl Liveness for SnapshotState {
     }
 
     fn live_runs(&self, first: u64, last: u64) -> Result<Vec<LiveRun>, MachineError> {
-        let live = self.0.live_positions(first, last);
-        live.map_err(|error| MachineError::new(error.to_string()))
+        live_runs(&self.0, first, last)
     }
 }

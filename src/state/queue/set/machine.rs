@@ -21,8 +21,8 @@ use super::page_access::PageAccess;
 use super::queue::QueueTimer;
 use super::queue::{Queue, QueueContext};
 use super::{
-    Command, Effect, Effects, Enqueue, LiveMap, MemoryPages, PageError, Pages, PublishIdentity,
-    QueueConfig, QueueCounters, QueueStats, SetTotals, Source,
+    Command, Effect, Effects, Enqueue, LiveMap, PageError, Pages, PublishIdentity, QueueConfig,
+    QueueCounters, QueueStats, SetTotals, Source,
 };
 use crate::Meta;
 use leveret_base::{ConsumerId, Digest, Millis, NodeId, PipeId, QueueId, SessionId, limits};
@@ -122,10 +122,10 @@ impl SetMachine {
 
     /// Creates the state machine of a node's local set, whose queues are not durable.
     #[must_use]
-    pub fn local() -> Self {
+    pub fn local(pages: Box<dyn Pages>) -> Self {
         Self {
             is_durable: false,
-            ..Self::new(Box::new(MemoryPages::default()))
+            ..Self::new(pages)
         }
     }
 

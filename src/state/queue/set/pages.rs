@@ -101,7 +101,7 @@ pub trait Pages: Send {
     fn prefetch(&mut self, id: u64);
 }
 
-/// Pages in memory, for the local set and for tests.
+/// Pages in memory, for tests and benchmarks.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryPages {
     pages: BTreeMap<u64, Vec<u8>>,

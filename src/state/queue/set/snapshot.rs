@@ -56,7 +56,9 @@ impl SetMachine {
         self.encode()
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    /// Like [`Self::snapshot`], for a caller that only reads the state machine.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.extend_from_slice(MAGIC);
         let first = self.level() == ClusterLevel::FIRST;

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -31,10 +31,10 @@ pub use self::format::{BLOCK_BYTES, BlockFileBuilder, IndexedRun, StoredRun};
 use self::format::{BlockFileHeader, check_file};
 pub use self::reader::BlockReader;
 use self::reader::collect_payloads;
-use super::LogError;
 use super::directory::ignore_missing;
 use super::disk::{Disk, DiskFile, OpenMode, read_exact, temp_path, write_atomically};
 use super::wal::Log;
+use super::{LogError, LogOptions};
 use leveret_base::{Position, PositionRun};
 
 /// A summary of one block file.
@@ -139,9 +139,26 @@ impl BlockFiles {
 pub(super) struct BlockStore {
     pub files: Mutex<BlockFiles>,
     cache: Mutex<BlockCache>,
+    /// Whether the files need not survive a crash.
+    is_transient: AtomicBool,
 }
 
 impl Log {
+    /// Creates a log in an empty directory that takes block files for any entries, and does not sync them. It must not be opened again.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_for_blocks(
+        disk: Arc<dyn Disk>,
+        dir: PathBuf,
+        options: LogOptions,
+    ) -> Result<Self, LogError> {
+        let (log, _) = Self::open(disk, dir, options)?;
+        log.purge(u64::MAX / 2, Bytes::new())?;
+        log.shared().blocks.is_transient.store(true, Relaxed);
+        Ok(log)
+    }
+
     /// Returns all block files, oldest first.
     #[must_use]
     pub fn block_files(&self) -> Vec<BlockFileInfo> {
@@ -290,7 +307,10 @@ impl Log {
         })?;
         let new = BlockFileInfo::new(header, bytes);
         let _guard = shared.maintenance.lock();
-        self.sync_barrier()?;
+        let sync = (!shared.blocks.is_transient.load(Relaxed)).then_some(&*shared.poisoned);
+        if sync.is_some() {
+            self.sync_barrier()?;
+        }
         let mut replaced = self.block_files();
         replaced.retain(|old| old.first <= new.last && old.last >= new.first);
         let is_purged = self.purged().is_some_and(|(purged, _)| new.last <= purged);
@@ -303,7 +323,7 @@ impl Log {
         }
         self.check_room(new.bytes)?;
         let path = self.block_file_path(new);
-        if let Err(error) = write_atomically(&*shared.disk, &path, bytes, Some(&shared.poisoned)) {
+        if let Err(error) = write_atomically(&*shared.disk, &path, bytes, sync) {
             drop(shared.disk.remove(&temp_path(&path)));
             return Err(LogError::io(&path, error));
         }

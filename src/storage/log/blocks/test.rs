@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::LogOptions;
 use crate::faulty_disk::FaultyDisk;
 
 const DIR: &str = "/log";

@@ -104,10 +104,7 @@ impl ConsumerSettings {
             session: caller.session,
             channel: channel.0,
             no_ack: request.no_ack,
-            // An exclusive queue ends with its connection, so no other connection could get the unsent messages.
-            until_sent: request.no_ack
-                && !reads
-                && !(record.set().is_local() && record.exclusive.is_some()),
+            until_sent: request.no_ack && !reads,
             read_only: reads,
             keep_leases: arguments.keep_leases && !request.no_ack,
             exclusive: request.exclusive && record.kind == QueueKind::Classic,

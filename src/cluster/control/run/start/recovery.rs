@@ -18,7 +18,7 @@ use futures_util::future::try_join_all;
 use leveret_base::PipeId;
 use leveret_base::SetId;
 use leveret_queue::set::SetMachine;
-use leveret_replication::local_set::LocalSet;
+use leveret_replication::local_set::{LocalPages, LocalSet, SpillOptions};
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::peer::HostedSet;
 use leveret_replication::replica::SetReplica;
@@ -224,15 +224,25 @@ impl Startup {
         let own = SetId::local(self.cluster.pipe().node);
         let outbox = self.cluster.open_pipe(own);
         let ring = Arc::new(EventRing::for_all(self.cluster.pipe().node));
+        let pages = LocalPages::default();
         let replica = SetReplica::new(
-            SetMachine::local(),
+            SetMachine::local(Box::new(pages.clone())),
             Arc::clone(&outbox),
             Arc::clone(self.cluster.registry()),
             self.cluster.effects().clone(),
             Arc::clone(&ring),
         );
-        let set = Arc::new(LocalSet::new(Arc::clone(&outbox), replica));
-        let run = Arc::clone(&set).run(self.cluster.supervisor().clone());
+        let set = Arc::new(LocalSet::new(Arc::clone(&outbox), replica, pages));
+        let (options, cluster) = (self.cluster.options(), Arc::downgrade(&self.cluster));
+        let spill = SpillOptions {
+            files: (options.group)(own, options.data_dir.join("spill")),
+            is_disk_short: Box::new(move || {
+                cluster
+                    .upgrade()
+                    .is_none_or(|cluster| cluster.load().has_disk_alarm())
+            }),
+        };
+        let run = Arc::clone(&set).run(self.cluster.supervisor().clone(), spill);
         self.cluster.supervisor().spawn("local set", run);
         let handle = SetHandle::Local { outbox, set };
         let hosted = HostedSet {

@@ -75,7 +75,7 @@ fn auto_delete_queue_goes_with_an_unreachable_node_or_if_it_is_not_durable() {
     let mut unreachable = auto_delete_queue_with_a_consumer(TimeoutAction::Nothing);
     unreachable.run(close_node(1));
     let mut local = auto_delete_queue_with_a_consumer(TimeoutAction::Nothing);
-    local.machine.is_durable = SetMachine::local().is_durable;
+    local.machine.is_durable = SetMachine::local(Box::new(MemoryPages::default())).is_durable;
     restart(&mut local);
     assert!(!unreachable.machine.has_queue(Q) && !local.machine.has_queue(Q));
 }

@@ -1,0 +1,88 @@
+//! What the cleaner needs from the owner of a log, which is a replica or a [spill](crate::spill).
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::liveness::{ExtractSlots, LiveCounts, OpenSnapshot};
+use crate::machine::MachineError;
+use crate::shared::GroupShared;
+use leveret_base::SetId;
+use leveret_log::Log;
+
+/// The snapshot by which files are cleaned.
+pub(crate) struct NewestSnapshot {
+    /// It differs for each snapshot.
+    pub name: u64,
+    /// The last entry whose files may be cleaned.
+    pub last: u64,
+    pub counts: Arc<LiveCounts>,
+}
+
+pub(crate) trait CleanerHost: Send + Sync {
+    fn set(&self) -> SetId;
+
+    fn log(&self) -> &Log;
+
+    fn slot_extractor(&self) -> ExtractSlots;
+
+    fn newest_snapshot(&self) -> Option<NewestSnapshot>;
+
+    /// Opens the newest snapshot, which has this name. Blocks.
+    fn open_snapshot(&self, name: u64) -> Result<OpenSnapshot, MachineError>;
+
+    /// The snapshots that are being sent, if that can happen. No file is added or removed while there is one.
+    fn pins(&self) -> Option<&Mutex<Vec<u64>>> {
+        None
+    }
+
+    /// Has the segment with this corrupt entry repaired, if that is possible.
+    fn note_damage(&self, _index: u64) {}
+}
+
+/// Runs `work`, which adds or removes files, unless a snapshot is being sent.
+pub(crate) fn if_unpinned<T>(host: &dyn CleanerHost, work: impl FnOnce() -> T) -> Option<T> {
+    let pins = host.pins().map(Mutex::lock);
+    pins.as_ref().is_none_or(|pins| pins.is_empty()).then(work)
+}
+
+impl CleanerHost for GroupShared {
+    fn set(&self) -> SetId {
+        self.set
+    }
+
+    fn log(&self) -> &Log {
+        &self.log
+    }
+
+    fn slot_extractor(&self) -> ExtractSlots {
+        self.machine.lock().slot_extractor()
+    }
+
+    fn newest_snapshot(&self) -> Option<NewestSnapshot> {
+        let (purged, _) = self.log.purged()?;
+        let durable = self.snapshot.lock();
+        let durable = durable.as_ref()?;
+        Some(NewestSnapshot {
+            name: durable.name(),
+            last: durable.meta.last_log_id?.index.min(purged),
+            counts: Arc::clone(&durable.live),
+        })
+    }
+
+    fn open_snapshot(&self, name: u64) -> Result<OpenSnapshot, MachineError> {
+        let bytes = self.log.read_snapshot(name);
+        OpenSnapshot::of_file(
+            self,
+            &bytes.map_err(|error| MachineError::new(error.to_string()))?,
+        )
+    }
+
+    fn pins(&self) -> Option<&Mutex<Vec<u64>>> {
+        Some(&self.pins)
+    }
+
+    fn note_damage(&self, index: u64) {
+        Self::note_damage(self, index);
+    }
+}
