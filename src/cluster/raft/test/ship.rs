@@ -230,10 +230,17 @@ async fn leader(nodes: &[Node]) -> &Node {
     }
 }
 
+/// Returns bytes that cannot be compressed.
 fn body(number: u64, len: usize) -> Bytes {
-    (0..len)
-        .map(|at| ((at as u64 * 31) ^ number) as u8)
-        .collect()
+    let next = |state: &u64| {
+        Some(
+            state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1),
+        )
+    };
+    let states = std::iter::successors(Some(number), next);
+    states.take(len).map(|state| (state >> 56) as u8).collect()
 }
 
 type Bodies = BTreeMap<u64, Bytes>;

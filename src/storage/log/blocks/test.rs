@@ -148,8 +148,10 @@ fn installed_log_replaces_the_block_files() {
     staged.push_block_file(&file(31, 40, 1)[..200]).unwrap_err();
     log.install(staged, 2000, Bytes::new(), 2001, b"state")
         .unwrap();
-    for log in [log, open(&disk.crash())] {
+    let check = |log: Log| {
         assert_eq!(log.block_files().len(), 1);
         assert_readable(&log, 5, 30);
-    }
+    };
+    check(log);
+    check(open(&disk.crash()));
 }
