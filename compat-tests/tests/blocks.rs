@@ -82,7 +82,8 @@ async fn assert_delivers(channel: &Channel, name: &str, queue: usize) {
             .unwrap();
         assert!(
             delivery.data == body(queue, number),
-            "message {number} of {name} differs"
+            "message {number} of {name} begins with {:?}",
+            String::from_utf8_lossy(&delivery.data[..10])
         );
         delivery.ack(BasicAckOptions::default()).await.unwrap();
     }

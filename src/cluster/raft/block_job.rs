@@ -51,7 +51,7 @@ pub(super) struct BlockJob<'a> {
     supplied: &'a SuppliedEntries,
     builder: BlockFileBuilder,
     message_bytes_max: u64,
-    /// The last block file and the last entry that were read, each with its first index.
+    /// The block file that was read last, by its first index, and the entry that was read last, by its index.
     reader: Option<(u64, Result<BlockReader, LogError>)>,
     entry: Option<(u64, Result<Bytes, LogError>)>,
     unreadable: Option<(LiveSlots, LogError)>,
@@ -117,14 +117,17 @@ impl<'a> BlockJob<'a> {
 
     /// Adds a run, in parts that fit in a block.
     fn add(&mut self, live: &LiveRun, rank: u64) {
-        let count_max = (BLOCK_BYTES as u64 / message_bytes_min(live)).max(1) as u32;
-        for skip in (0..live.run.count).step_by(count_max as usize) {
-            let (first, count) = (
-                live.run.first.plus(skip),
-                count_max.min(live.run.count - skip),
-            );
+        let mut count_max = BLOCK_BYTES / message_bytes_min(live) as usize;
+        let mut first = live.run.first;
+        while first < live.run.end() {
+            let count = (live.run.end().0 - first.0).min(count_max.max(1) as u64) as u32;
             let run = PositionRun { first, count };
             match self.read(run) {
+                // The messages have large properties.
+                Ok(payload) if payload.len() > 2 * BLOCK_BYTES && count > 1 => {
+                    count_max = count as usize * BLOCK_BYTES / payload.len();
+                    continue;
+                }
                 Ok(payload) => {
                     self.message_bytes_max = self
                         .message_bytes_max
@@ -139,6 +142,7 @@ impl<'a> BlockJob<'a> {
                     slots.entry(first.index()).or_default().push(run.slots());
                 }
             }
+            first = run.end();
         }
     }
 

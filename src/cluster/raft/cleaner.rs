@@ -72,6 +72,8 @@ pub(super) struct Cleaner {
     /// The last step that could not read some messages, and the peers' copies once they have arrived.
     unreadable: Option<(CleanerStep, SuppliedEntries)>,
     is_disk_short: bool,
+    /// The number of installed snapshots when the cleaner last looked for missing files.
+    gaps_checked_after: Option<u64>,
 }
 
 impl Cleaner {
@@ -84,6 +86,7 @@ impl Cleaner {
             retry_at: None,
             unreadable: None,
             is_disk_short: false,
+            gaps_checked_after: None,
         }
     }
 
@@ -182,7 +185,12 @@ impl Cleaner {
             files.push((file, count));
         }
         self.plan.list(&files, now);
-        let is_listed = |file: &OldFile| files.iter().any(|(listed, _)| listed == file);
+        let installs = Some(self.host.log().installs());
+        if newest.counts.allows_blocks && self.gaps_checked_after != installs {
+            self.add_gaps(newest)?;
+            self.gaps_checked_after = installs;
+        }
+        let is_listed = |file: &OldFile| self.plan.contains(file);
         let repeated = self
             .unreadable
             .take()
@@ -191,14 +199,45 @@ impl Cleaner {
         Ok(repeated.or_else(|| Some((self.plan.next(conditions)?, SuppliedEntries::new()))))
     }
 
+    /// Has the entries examined that no file covers, because one may have been lost while the node was down.
+    fn add_gaps(&mut self, newest: &NewestSnapshot) -> Result<(), MachineError> {
+        let log = self.host.log();
+        let segments = log.segments().into_iter().map(|one| (one.first, one.last));
+        let mut covered: Vec<_> = segments
+            .chain(
+                log.block_files()
+                    .into_iter()
+                    .map(|one| (one.first, one.last)),
+            )
+            .collect();
+        covered.push((newest.last + 1, u64::MAX));
+        covered.sort_unstable();
+        let (snapshot, mut first) = (open(&*self.host, newest, &mut self.snapshot)?, 0);
+        for (next, end) in covered {
+            if first < next {
+                let (kind, last) = (FileKind::Gap, next - 1);
+                let count = snapshot.live_count(first, last);
+                if count > 0 {
+                    self.plan.add_gap(OldFile { first, kind, last }, count);
+                }
+            }
+            first = first.max(end.saturating_add(1));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the disk has room for moving a segment to blocks, which frees no space until its last step.
+    fn has_room(&self) -> bool {
+        self.host.log().free_bytes() / 2 > self.host.log().segment_size()
+    }
+
     fn conditions(&self, newest: &NewestSnapshot, now: Instant) -> Conditions {
         let log = self.host.log();
-        // Moving a dense segment frees little, so it must not take the last free space.
-        let has_room = !self.is_disk_short && log.free_bytes() / 2 > log.segment_size();
+        let may_move = newest.counts.allows_blocks && !self.is_disk_short && self.has_room();
         Conditions {
             now,
             is_disk_short: self.is_disk_short,
-            move_after: (has_room && newest.counts.allows_blocks).then_some(self.move_after),
+            move_after: may_move.then_some(self.move_after),
             merged_max: (file_bytes_max(log) / 8, FILE_COUNT_MAX),
         }
     }
@@ -222,6 +261,7 @@ impl Cleaner {
         step: &CleanerStep,
         supplied: &SuppliedEntries,
     ) -> Result<(), CleanerError> {
+        let may_move = newest.counts.allows_blocks && self.has_room();
         let (host, plan, counts) = (&*self.host, &mut self.plan, &newest.counts);
         let snapshot = open(host, newest, &mut self.snapshot)?;
         for &OldFile { first, last, .. } in step.files() {
@@ -241,10 +281,11 @@ impl Cleaner {
         };
         match (step, step.files()) {
             (CleanerStep::Survey(file), _) => steps.survey(*file),
-            (_, [segment]) if segment.kind == FileKind::Segment => match counts.allows_blocks {
+            (_, [segment]) if segment.kind == FileKind::Segment => match may_move {
                 true => steps.move_to_blocks(*segment),
                 false => steps.compact(*segment),
             },
+            (_, [gap]) if gap.kind == FileKind::Gap => steps.move_to_blocks(*gap),
             (_, files) => steps.rewrite_blocks(files),
         }
     }

@@ -1,4 +1,4 @@
-//! Repairs corrupt log segments with records from peers.
+//! Repairs corrupt log segments with records from peers, and fetches the messages for corrupt or missing block files.
 //!
 //! Corruption in a sealed segment, found on opening or while reading, must neither stop the replica nor shorten its log, because
 //! acknowledged entries must be kept. The log reports which records it needs ([`SegmentRepair`]). A peer supplies those that it has

@@ -152,6 +152,8 @@ fn produce(
 ) {
     let last = durable.meta.last_log_id.map_or(0, |id| id.index);
     *progress.pin.lock() = Some(SnapshotPin::new(shared, last));
+    // The frames must not end before a failure has been recorded.
+    let _keeps_open = out.clone();
     let shipment = Shipment {
         shared,
         durable,

@@ -102,30 +102,6 @@ impl<R> LockedOutbox<'_, R> {
         self.inner.builder.publish(queues, options, parts);
         self.outbox.pushed(&mut self.inner, Some(self.from))
     }
-
-    /// Like [`Self::publish`], but puts a request first. Both are in one batch, so the reply describes the state that the publish finds.
-    pub fn request_and_publish(
-        &mut self,
-        request: Option<Command>,
-        queues: &[QueueId],
-        options: PublishOptions,
-        parts: &MessageParts<'_, impl AsRef<[u8]>>,
-    ) -> (Option<oneshot::Receiver<R>>, Pushed) {
-        let Some(request) = request else {
-            return (None, self.publish(queues, options, parts));
-        };
-        let inner = &mut *self.inner;
-        let is_full = inner.builder.commands() as usize + 2 > limits::ENTRY_COMMANDS_MAX;
-        if is_full || inner.builder.should_close_before(parts) {
-            inner.close(self.outbox.pipe);
-        }
-        let (caller, reply) = oneshot::channel();
-        inner.builder.command(&request);
-        inner.replies.push_back((inner.next_seq, caller));
-        inner.next_seq += 1;
-        inner.builder.publish(queues, options, parts);
-        (Some(reply), self.outbox.pushed(inner, Some(self.from)))
-    }
 }
 
 impl<R> Outbox<R> {
@@ -196,6 +172,33 @@ impl<R> Outbox<R> {
         parts: &MessageParts<'_, impl AsRef<[u8]>>,
     ) -> Pushed {
         self.lock_for(from).publish(queues, options, parts)
+    }
+
+    /// Like [`Self::publish`], but puts requests first. All are in one batch, so the replies describe the state that the publish finds.
+    pub fn request_and_publish(
+        &self,
+        from: &Arc<Mailbox>,
+        requests: &[Command],
+        queues: &[QueueId],
+        options: PublishOptions,
+        parts: &MessageParts<'_, impl AsRef<[u8]>>,
+    ) -> (Vec<oneshot::Receiver<R>>, Pushed) {
+        let inner = &mut *self.inner.lock();
+        let is_full =
+            inner.builder.commands() as usize + requests.len() >= limits::ENTRY_COMMANDS_MAX;
+        if is_full || inner.builder.should_close_before(parts) {
+            inner.close(self.pipe);
+        }
+        let mut replies = Vec::with_capacity(requests.len());
+        for request in requests {
+            let (caller, reply) = oneshot::channel();
+            inner.builder.command(request);
+            inner.replies.push_back((inner.next_seq, caller));
+            inner.next_seq += 1;
+            replies.push(reply);
+        }
+        inner.builder.publish(queues, options, parts);
+        (replies, self.pushed(inner, Some(from)))
     }
 
     /// Locks the pipe, so that a connection can append many publishes.

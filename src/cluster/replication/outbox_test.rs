@@ -231,12 +231,7 @@ fn request_is_in_the_batch_of_its_publish_whatever_their_sizes() {
             body: &[vec![0; size]],
         };
         let options = PublishOptions::default();
-        outbox.lock_for(&from).request_and_publish(
-            Some(Command::Tick),
-            &[QueueId(1)],
-            options,
-            &parts,
-        );
+        outbox.request_and_publish(&from, &[Command::Tick], &[QueueId(1)], options, &parts);
     }
     let payloads: Vec<_> = std::iter::from_fn(|| outbox.seal(Millis(7))).collect();
     assert!(payloads.len() > 4);

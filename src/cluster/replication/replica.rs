@@ -4,75 +4,34 @@
 //! cannot be parsed, the process aborts, because the replica must not continue without it.
 
 mod effects;
+mod leader_effects;
 pub(crate) mod liveness;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SetId};
 use leveret_queue::Meta;
 use leveret_queue::batch::{Batch, BatchError, BatchItem, PublishItem};
 use leveret_queue::set::{
-    Applied, Command, DeadLetter, Delivery, Effect, Effects, Enqueue, MemoryPages, Pages, Reply,
-    SetMachine, Source, receiver_of,
+    Applied, Command, Delivery, Effect, Effects, Enqueue, MemoryPages, Pages, Reply, SetMachine,
+    Source, receiver_of,
 };
 use leveret_raft::{Machine, MachineError, PageStore, SnapshotPages, SnapshotReader};
 
+pub use self::leader_effects::{SetEffect, SetEffects};
 use super::local_set::LocalEntries;
 use super::mailbox::{Event, Mailbox, SkippedEntries};
 use super::outbox::Outbox;
 use super::pages::SetPages;
 use super::registry::{Registry, node_of};
 use super::ring::{EventRing, PipeEvent};
-
-/// A task that a set's leader passes to the node's worker.
-#[derive(Debug)]
-pub enum SetEffect {
-    /// Route and publish this dead letter.
-    DeadLetter(SetId, DeadLetter),
-    /// The queue's partition in this set has expired or was auto-deleted. Delete the queue from the topology.
-    QueueGone(SetId, QueueId),
-}
-
-/// The sender of a leader's effects. If the channel is full, the worker later reads the missed effects from the state machine.
-#[derive(Clone, Debug)]
-pub struct SetEffects {
-    tx: mpsc::Sender<SetEffect>,
-    missed: Arc<AtomicBool>,
-}
-
-impl SetEffects {
-    /// A bounded channel of effects.
-    #[must_use]
-    pub fn channel(capacity: usize) -> (Self, mpsc::Receiver<SetEffect>) {
-        let (tx, rx) = mpsc::channel(capacity);
-        (
-            Self {
-                tx,
-                missed: Arc::default(),
-            },
-            rx,
-        )
-    }
-
-    fn send(&self, effect: SetEffect) {
-        if self.tx.try_send(effect).is_err() {
-            self.missed.store(true, Ordering::Release);
-        }
-    }
-
-    /// Whether something was missed since the last call.
-    #[must_use]
-    pub fn take_missed(&self) -> bool {
-        self.missed.swap(false, Ordering::AcqRel)
-    }
-}
 
 /// The time at which the state machine needs a tick, if no other entry arrives first.
 #[derive(Debug)]

@@ -408,7 +408,10 @@ impl SetHandle {
             return local_result;
         };
         let is_damaged = matches!(error, ReadError::Log(LogError::Damaged { .. }));
-        if is_damaged {
+        // A block file is rewritten without the sectors that cannot be read.
+        let is_unreadable_block = matches!(error, ReadError::Log(LogError::Io { .. }))
+            && group.log().block_file_of(index).is_some();
+        if is_damaged || is_unreadable_block {
             group.report_damage(index);
         }
         // A committed message has the same bytes on every replica.

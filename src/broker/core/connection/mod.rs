@@ -114,6 +114,7 @@ impl Connection {
         for event in self.events.drain(..) {
             match event {
                 Event::Deliver(set, delivery, body) => {
+                    let body = body.filter(|_| !io.can_read_later(set, delivery.consumer));
                     receivers
                         .consumers
                         .on_delivery(&mut io.work, set, delivery, body)

@@ -24,7 +24,7 @@ pub(crate) type DeadLetterKey = (SetId, QueueId, u64);
 #[derive(Debug, Default)]
 struct Attempts {
     accepted_by: Vec<QueueId>,
-    has_failed: bool,
+    failures: u32,
 }
 
 #[derive(Debug, Default)]
@@ -116,8 +116,12 @@ impl DeadLetterTracker {
 
     /// Returns whether an earlier attempt has failed. Each queue must then get its own publish, so that further retries leave it out.
     pub fn is_retry(&self, key: DeadLetterKey) -> bool {
-        self.attempts(key)
-            .is_some_and(|attempts| attempts.has_failed)
+        self.failures(key) > 0
+    }
+
+    /// Returns the number of attempts that have failed.
+    pub fn failures(&self, key: DeadLetterKey) -> u32 {
+        self.attempts(key).map_or(0, |attempts| attempts.failures)
     }
 
     /// Records that the dead letter is finished. The command numbered `release_seq` releases it from the state machine.
@@ -157,7 +161,7 @@ impl DeadLetterTracker {
     /// Schedules a retry of the dead letter.
     pub fn retry_at(&mut self, key: DeadLetterKey, at: Instant) {
         if let Some(attempts) = self.attempts_mut(key) {
-            attempts.has_failed = true;
+            attempts.failures = attempts.failures.saturating_add(1);
         }
         self.retries.entry(at).or_default().push(key);
     }

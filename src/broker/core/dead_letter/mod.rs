@@ -11,29 +11,30 @@ pub(crate) mod dead_letter_rules;
 pub(crate) mod dead_letter_tracker;
 pub(crate) mod delayed_routing;
 mod letter_route;
+mod publishing;
 mod target_check;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use leveret_base::limits::RETAINED_IN_FLIGHT_MAX;
-use leveret_base::{ChannelId, ClusterLevel, HashMap, QueueId, SetId};
+use leveret_base::{HashMap, QueueId, SetId};
 use leveret_cluster::{Event, SetEffect};
-use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
-use leveret_queue::set::{Command, DeadLetter, Reply};
+use leveret_queue::set::{Command, DeadLetter};
 use leveret_runtime::BoxedTask;
 use leveret_topology::{Principal, QueueRecord, TopologyCommand};
 
 use crate::dead_letter::dead_letter_proof::TopologyProof;
-use crate::dead_letter::dead_letter_routing::{LetterRouter, OutgoingLetter, Prepared};
+use crate::dead_letter::dead_letter_routing::{LetterRouter, Prepared};
 use crate::dead_letter::dead_letter_rules::{retains, warn_of_missing_target};
 use crate::dead_letter::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
 use crate::dead_letter::delayed_routing::DelayedRouter;
 use crate::dead_letter::letter_route::{LetterRoute, UnfinishedRoutes};
+use crate::dead_letter::publishing::SentPublish;
 use crate::definitions::delayed_queues::maintain_delayed_queues;
 use crate::node::Broker;
 use crate::node::caller::Caller;
@@ -41,7 +42,6 @@ use crate::node::parts::drop_parts;
 use crate::observe::log_limit::LogLimit;
 use crate::publish::confirms::PublishResult;
 use crate::publish::context::ClientContext;
-use crate::publish::publisher::ConfirmTicket;
 
 /// The maximum number of dead letters of one queue in flight.
 const IN_FLIGHT_PER_QUEUE_MAX: usize = 512;
@@ -49,7 +49,10 @@ const IN_FLIGHT_PER_QUEUE_MAX: usize = 512;
 /// The maximum number of dead-letter publishes in flight to one set. Further ones wait.
 const IN_FLIGHT_PER_SET_MAX: usize = 1024;
 
-/// The delay before the retry of a dead letter that was misrouted, or of a retained one that was unroutable or rejected.
+/// The delay before the first retry of a dead letter that was misrouted. It doubles up to [`RETRY_AFTER`].
+const MISROUTED_RETRY_AFTER: Duration = Duration::from_millis(20);
+
+/// The delay before the retry of a retained dead letter that was unroutable or rejected.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// An unreadable dead letter is retried after this delay, because the replicas with an intact copy may be down for a while.
@@ -90,16 +93,6 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
         delayed: DelayedRouter::default(),
     };
     worker.run(effects).await;
-}
-
-/// One publish of a dead letter.
-#[derive(Debug)]
-struct SentPublish {
-    key: DeadLetterKey,
-    set: SetId,
-    to: Vec<QueueId>,
-    /// The reply to its [check](target_check).
-    check: Option<oneshot::Receiver<Reply>>,
 }
 
 /// A dead letter whose publishes are in flight.
@@ -176,7 +169,7 @@ impl Worker {
                 () = self.node.cluster.topology().changed_since(self.version), if !self.paused.is_empty() => {}
             }
             if effects.is_empty() && self.node.cluster.effects().take_missed() {
-                self.recover_missed_effects();
+                self.recover_missed_effects().await;
             }
         }
     }
@@ -194,9 +187,12 @@ impl Worker {
         self.ready.pop_front()
     }
 
-    /// Reads the pending dead letters from the state machines, after some effects did not fit in the channel.
-    fn recover_missed_effects(&mut self) {
+    /// Reads the pending dead letters from the state machines, and removes the deleted queues, after some effects did not fit in the channel.
+    async fn recover_missed_effects(&mut self) {
         let node = Arc::clone(&self.node);
+        for (set, queue) in node.cluster.effects().take_gone_queues() {
+            self.queue_gone(set, queue).await;
+        }
         for (set, handle) in node.cluster.sets() {
             let pending = handle.with(|replica| match replica.is_leader() {
                 true => replica.machine().pending_dead_letters(),
@@ -384,7 +380,14 @@ impl Worker {
             PublishResult::Unknown if !retains() => {
                 return self.ready.push_back((set, flight.letter));
             }
-            PublishResult::Refused | PublishResult::Misrouted | PublishResult::Unknown => {
+            PublishResult::Misrouted => {
+                // The topology usually shows the target's creation, move or deletion at once.
+                let delay = MISROUTED_RETRY_AFTER * (1 << self.retained.failures(key).min(8));
+                return self
+                    .retained
+                    .retry_at(key, Instant::now() + delay.min(RETRY_AFTER));
+            }
+            PublishResult::Refused | PublishResult::Unknown => {
                 return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
             }
         }
@@ -482,107 +485,5 @@ impl Worker {
             let newer = std::mem::replace(&mut self.ready, held);
             self.ready.extend(newer);
         }
-    }
-
-    fn finish_publish(&mut self, number: u64, mut result: PublishResult) {
-        let Some(sent) = self.sent.remove(&number) else {
-            return;
-        };
-        self.sent_per_set
-            .entry(sent.set)
-            .and_modify(|count| *count -= 1);
-        if let Some(reply) = sent.check {
-            result = target_check::correct(result, reply);
-        }
-        if result == PublishResult::Refused
-            && self.delayed.on_refused(&self.node, sent.key.1, &sent.to)
-        {
-            result = PublishResult::Stored;
-        }
-        let Some(flight) = self.in_flight.get_mut(&sent.key) else {
-            return;
-        };
-        flight.remaining -= 1;
-        flight.result = flight.result.max(result);
-        let may_be_retried = flight.remaining > 0 || flight.result != PublishResult::Stored;
-        if may_be_retried && result == PublishResult::Stored {
-            for queue in sent.to {
-                self.retained.mark_accepted(sent.key, queue);
-            }
-        }
-        if flight.remaining == 0
-            && let Some(flight) = self.in_flight.remove(&sent.key)
-        {
-            self.finish_letter(sent.key, &flight);
-        }
-    }
-
-    /// Publishes once per set, or once per queue if each queue's result matters. Returns the number of publishes.
-    fn publish(&mut self, key: DeadLetterKey, letter: &OutgoingLetter, retains: bool) -> usize {
-        let parts = MessageParts {
-            flags: MessageFlags {
-                dead_lettered: letter.after_delay.is_none(),
-                rekeyed: letter.rekeyed,
-                traced: letter.message.flags.traced,
-            },
-            exchange: &letter.exchange,
-            routing_key: &letter.routing_key,
-            bcc_keys: &letter.message.bcc_keys,
-            properties: &letter.properties.0,
-            body: std::slice::from_ref(&letter.message.body),
-        };
-        let options = letter.after_delay.unwrap_or(PublishOptions {
-            priority: letter.properties.priority(),
-            group: letter.group.0,
-            fair: letter.group.1,
-            ..PublishOptions::default()
-        });
-        letter
-            .trace
-            .iter()
-            .for_each(|trace| trace.record(&self.node));
-        let level = self.node.topology().read(|topology| topology.level());
-        let is_checked = (retains && letter.after_delay.is_none()) || level < ClusterLevel::SEVENTH;
-        let is_separate = is_checked || self.retained.is_retry(key);
-        let mut count = 0;
-        for (set, queues) in &letter.sets {
-            let each: Vec<&[QueueId]> = if is_separate {
-                queues.chunks(1).collect()
-            } else {
-                vec![queues]
-            };
-            for to in each {
-                let mut to = to.to_vec();
-                to.retain(|queue| !self.retained.was_accepted_by(key, *queue));
-                let (Some(first), Some(handle)) = (to.first(), self.node.cluster.set(*set)) else {
-                    continue;
-                };
-                self.last_number += 1;
-                let (number, set) = (self.last_number, *set);
-                let ticket = Some(ConfirmTicket::new(ChannelId(0), number));
-                if !is_checked && self.knows_level.insert(set) {
-                    self.node.send_feature_level(handle);
-                }
-                let mut outbox = handle.outbox().lock_for(&self.context.mailbox);
-                let request = is_checked.then(|| target_check::request(level, *first));
-                let (check, pushed) = outbox.request_and_publish(request, &to, options, &parts);
-                drop(outbox);
-                self.context.publisher.track(set, pushed, ticket);
-                self.context.mark_for_flush(set);
-                count += 1;
-                self.sent.insert(
-                    number,
-                    SentPublish {
-                        key,
-                        set,
-                        to,
-                        check,
-                    },
-                );
-                *self.sent_per_set.entry(set).or_default() += 1;
-            }
-        }
-        self.context.flush_commands();
-        count
     }
 }

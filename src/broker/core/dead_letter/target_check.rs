@@ -20,35 +20,30 @@ pub(super) fn request(level: ClusterLevel, queue: QueueId) -> Command {
     Command::Inspect { queue, touch }
 }
 
-/// Corrects the result of a publish by the reply to its check. The reply precedes the result, unless a failover has sent the publish to a
-/// new partition.
-pub(super) fn correct(result: PublishResult, mut reply: oneshot::Receiver<Reply>) -> PublishResult {
-    let is_misrouted = match reply.try_recv() {
+/// Returns whether a publish with this result has missed the queue whose check has this reply. The reply precedes the result, unless a
+/// failover has sent the publish to a new partition.
+pub(super) fn is_misrouted(result: PublishResult, mut reply: oneshot::Receiver<Reply>) -> bool {
+    match reply.try_recv() {
         Ok(Reply::NoQueue) => true,
         Ok(Reply::Part(status)) => status.sealed,
         Ok(_) => false,
-        Err(_) => result == PublishResult::Refused,
-    };
-    if is_misrouted {
-        PublishResult::Misrouted
-    } else {
-        result
+        Err(_) => result != PublishResult::Stored,
     }
 }
 
 #[cfg(test)]
 mod test {
-    use super::PublishResult::{Misrouted, Refused, Stored};
+    use super::PublishResult::{Refused, Stored};
     use super::*;
     use leveret_queue::set::PartStatus;
 
-    fn corrected(reply: Option<Reply>) -> [PublishResult; 2] {
+    fn misrouted(reply: Option<Reply>) -> [bool; 2] {
         [Stored, Refused].map(|result| {
             let (sender, receiver) = oneshot::channel();
             if let Some(reply) = reply.clone() {
                 sender.send(reply).unwrap();
             }
-            correct(result, receiver)
+            is_misrouted(result, receiver)
         })
     }
 
@@ -60,9 +55,9 @@ mod test {
                 ..PartStatus::default()
             }))
         };
-        assert_eq!(corrected(part(false)), [Stored, Refused]);
-        assert_eq!(corrected(part(true)), [Misrouted; 2]);
-        assert_eq!(corrected(Some(Reply::NoQueue)), [Misrouted; 2]);
-        assert_eq!(corrected(None), [Stored, Misrouted]);
+        assert_eq!(misrouted(part(false)), [false; 2]);
+        assert_eq!(misrouted(part(true)), [true; 2]);
+        assert_eq!(misrouted(Some(Reply::NoQueue)), [true; 2]);
+        assert_eq!(misrouted(None), [false, true]);
     }
 }

@@ -111,6 +111,14 @@ pub(crate) struct ClientIo<F: ?Sized = dyn Frontend> {
 }
 
 impl ClientIo {
+    /// Returns whether a new delivery should let go of its entry, so that a stalled client does not keep the local set from spilling it.
+    #[inline]
+    pub fn can_read_later(&self, set: SetId, consumer: ConsumerId) -> bool {
+        self.work.is_long()
+            && set.local_node() == Some(self.node.cluster.pipe().node)
+            && self.frontend.backlog_limit(consumer).is_none()
+    }
+
     /// Returns the connection's identity, for work that runs outside its task.
     pub fn caller(&self) -> Caller {
         self.context.caller.clone()

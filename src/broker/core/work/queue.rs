@@ -23,6 +23,8 @@ const LOOKAHEAD_MAX: usize = 256;
 /// A consumer's backlog keeps at least this many bytes, so that a burst of small messages reaches a client that is only a little slower.
 const KEPT_BYTES_MIN: usize = 8 * 1024 * 1024;
 
+const LONG_QUEUE_ITEMS: usize = 64;
+
 /// The number of new items after which the queue is examined again for deliveries to drop.
 const CHECK_EVERY: usize = 16;
 
@@ -69,6 +71,12 @@ impl WorkQueue {
     /// Inserts an item behind the first `position` ones.
     pub fn insert(&mut self, position: usize, work: Work) {
         self.items.insert(position, work);
+    }
+
+    /// Returns whether many items are waiting.
+    #[inline]
+    pub fn is_long(&self) -> bool {
+        self.items.len() >= LONG_QUEUE_ITEMS
     }
 
     /// Returns whether the first delivery waits for its log entry.

@@ -16,9 +16,11 @@ const GAIN_BYTES_MIN: u64 = 8192;
 pub(super) enum FileKind {
     Segment,
     Blocks,
+    /// Entries that no file covers. If they have live messages, a file is missing.
+    Gap,
 }
 
-/// A sealed and purged segment, or a block file.
+/// A sealed and purged segment, a block file, or a gap between them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct OldFile {
     pub first: u64,
@@ -107,15 +109,31 @@ pub(super) struct CleanerPlan {
 }
 
 impl CleanerPlan {
-    /// Replaces the list of files and their live counts.
+    /// Replaces the list of files and their live counts. Gaps stay until they are forgotten.
     pub(super) fn list(&mut self, files: &[(OldFile, u64)], now: Instant) {
-        let mut before = std::mem::take(&mut self.files);
+        let all = std::mem::take(&mut self.files).into_iter();
+        let (gaps, mut before): (_, BTreeMap<_, _>) =
+            all.partition(|(file, _)| file.kind == FileKind::Gap);
+        self.files = gaps;
         for (file, count) in files {
             if let Some(known) = before.remove(file) {
                 self.files.insert(*file, known);
             }
             self.entry(*file, now).count = *count;
         }
+    }
+
+    /// Has a gap surveyed.
+    pub(super) fn add_gap(&mut self, gap: OldFile, count: u64) {
+        self.entry(gap, Instant::now()).count = count;
+    }
+
+    pub(super) fn forget(&mut self, file: OldFile) {
+        self.files.remove(&file);
+    }
+
+    pub(super) fn contains(&self, file: &OldFile) -> bool {
+        self.files.contains_key(file)
     }
 
     fn entry(&mut self, file: OldFile, now: Instant) -> &mut KnownFile {
@@ -224,15 +242,15 @@ impl CleanerPlan {
 
     /// Returns adjacent block files that are small enough to merge, so that rare messages do not keep a file each.
     fn small_neighbours(&self, (bytes_max, count_max): (u64, u64)) -> Option<Vec<OldFile>> {
-        let (mut group, mut bytes, mut count, mut segments_end) = (Vec::new(), 0, 0, 0);
+        let (mut group, mut bytes, mut count, mut others_end) = (Vec::new(), 0, 0, 0);
         for (file, known) in &self.files {
-            if file.kind == FileKind::Segment {
-                segments_end = file.last + 1;
+            if file.kind != FileKind::Blocks {
+                others_end = others_end.max(file.last + 1);
             }
+            let is_eligible =
+                file.kind == FileKind::Blocks && file.first >= others_end && !known.is_set_aside;
             let size = known.best_known().map(|found| found.live_bytes);
-            let size = size.filter(|size| {
-                file.first >= segments_end && !known.is_set_aside && *size <= bytes_max
-            });
+            let size = size.filter(|size| is_eligible && *size <= bytes_max);
             if size.is_none_or(|size| bytes + size > bytes_max || count + known.count > count_max) {
                 if group.len() > 1 {
                     break;

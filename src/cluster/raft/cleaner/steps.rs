@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::plan::{CleanerPlan, FileKind, Finding, OldFile};
 use super::{CleanerHost, block_file, if_unpinned};
 use crate::block_job::{BlockJob, BuiltFile, CleanerError, SuppliedEntries, message_bytes_min};
-use crate::liveness::{OpenSnapshot, QUERY_COUNT_MAX};
+use crate::liveness::{LiveSlots, OpenSnapshot, QUERY_COUNT_MAX};
 use leveret_base::{LiveRun, Position};
 use leveret_log::{BlockReader, Log, LogError};
 
@@ -24,6 +24,7 @@ pub(super) fn delete_file(host: &dyn CleanerHost, file: OldFile) -> Result<(), L
     let deleted = if_unpinned(host, || match file.kind {
         FileKind::Segment => host.log().delete_segment(file.first),
         FileKind::Blocks => host.log().delete_block_file(file.first),
+        FileKind::Gap => Ok(()),
     });
     deleted.unwrap_or(Ok(()))
 }
@@ -62,16 +63,18 @@ impl Steps<'_> {
     /// Measures the live part of a file, and deletes the file if there is none.
     pub(super) fn survey(&mut self, file: OldFile) -> Result<(), CleanerError> {
         let finding = match file.kind {
-            FileKind::Segment => self.measure_segment(file),
-            FileKind::Blocks => self.measure_blocks(file),
+            FileKind::Gap => return self.move_to_blocks(file),
+            FileKind::Segment => self.measure_segment(file)?,
+            FileKind::Blocks => match self.measure_blocks(file) {
+                Err(CleanerError::Log(LogError::Damaged { .. })) => {
+                    return self.rewrite_blocks(&[file]);
+                }
+                measured => measured?,
+            },
         };
         match finding {
-            Ok(Some(finding)) => self.record(file, finding),
-            Ok(None) => delete_file(self.host, file)?,
-            Err(CleanerError::Log(LogError::Damaged { .. })) => {
-                return self.rewrite_blocks(&[file]);
-            }
-            Err(error) => return Err(error),
+            Some(finding) => self.record(file, finding),
+            None => delete_file(self.host, file)?,
         }
         Ok(())
     }
@@ -129,7 +132,7 @@ impl Steps<'_> {
         Ok(has_live.then_some(finding))
     }
 
-    /// Moves the next part of a segment to a new block file, or deletes the segment if no part is left.
+    /// Moves the next part of a segment or gap to a new block file, or deletes the segment if no part is left.
     pub(super) fn move_to_blocks(&mut self, segment: OldFile) -> Result<(), CleanerError> {
         for (mut first, last) in self.unmoved(segment) {
             while first <= last {
@@ -144,7 +147,9 @@ impl Steps<'_> {
                 first = end + 1;
             }
         }
-        Ok(delete_file(self.host, segment)?)
+        delete_file(self.host, segment)?;
+        self.plan.forget(segment);
+        Ok(())
     }
 
     /// Replaces adjacent block files with one that holds only their live messages.
@@ -178,15 +183,16 @@ impl Steps<'_> {
         Ok(())
     }
 
-    /// Replaces a segment with one that holds only its live messages. This takes the place of block files below feature level 7.
+    /// Replaces a segment with one that holds only its live messages. Unlike a move to blocks, this works below feature level 7,
+    /// and takes no space unless it frees more.
     pub(super) fn compact(&mut self, segment: OldFile) -> Result<(), CleanerError> {
         let Some(finding) = self.measure_segment(segment)? else {
             return Ok(delete_file(self.host, segment)?);
         };
-        let (host, live) = (
-            self.host,
-            self.snapshot.live_slots(segment.first, segment.last)?,
-        );
+        let (host, mut live) = (self.host, LiveSlots::new());
+        for (first, last) in self.unmoved(segment) {
+            live.append(&mut self.snapshot.live_slots(first, last)?);
+        }
         let (keep, extract) = (Vec::from_iter(live.keys().copied()), host.slot_extractor());
         let shrink = |index: u64, payload: &Bytes| {
             let shrunk = live

@@ -492,3 +492,26 @@ async fn corrupt_block_file_is_repaired_from_a_peers_segments_or_blocks() {
         assert_all_present(&node.group, &node.machine, &bodies);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn block_file_that_was_lost_while_the_replica_was_down_is_fetched_again() {
+    let wires = TestNetwork::default();
+    let (_nodes, bodies, last) = prepared(&wires).await;
+    let dir = tempfile::tempdir().unwrap();
+    let third = join(&wires, small_segment_options(&wires, &dir, 3), dir).await;
+    third.group.wait_applied(last).await.unwrap();
+    wires.disconnect(NodeId(3));
+    kill(third.group).await;
+    let mut names = OsDisk.list(&third.options.dir).unwrap().into_iter();
+    let lost = names.find(|name| name.ends_with(".blk")).unwrap();
+    std::fs::remove_file(third.options.dir.join(lost)).unwrap();
+
+    let (group, machine) = run(&third.options).await;
+    wires.connect(NodeId(3), &group);
+    group.wait_applied(last).await.unwrap();
+    let is_whole = || bodies.keys().all(|index| read_body(&group, *index).is_ok());
+    assert!(!is_whole());
+    group.snapshot_now().await.unwrap();
+    super::wait_until(is_whole).await;
+    assert_all_present(&group, &machine, &bodies);
+}

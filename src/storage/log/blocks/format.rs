@@ -6,9 +6,10 @@
 //! | 8 | 8 | The first entry of the file's range |
 //! | 16 | 8 | The last entry of that range |
 //! | 24 | 4 | The number of frames |
-//! | 28 | 4 | The offset of the frame table |
-//! | 32 | 4 | CRC of bytes 0..32 |
-//! | 36 | | The frames, and then the frame table: the offset of each frame and of the table itself (u32 each) |
+//! | 28 | 4 | The number of blocks among them |
+//! | 32 | 4 | The offset of the frame table |
+//! | 36 | 4 | CRC of bytes 0..36 |
+//! | 40 | | The frames; the frame table, with the offset of each frame and of the table itself (u32 each); a copy of bytes 0..40 |
 //!
 //! A frame is a CRC u32, a codec u8 (0 none, 1 LZ4 block), the size of the content u32, and the encoded content. The CRC covers the rest of
 //! the frame. It is seeded with the frame's number, so it also reveals a corrupt frame table. The frames are, in this order:
@@ -16,8 +17,11 @@
 //! | Frame | Content |
 //! | --- | --- |
 //! | Blocks | Runs of one lane, in delivery order: position u64, count varint, payload with a varint length. A lane's blocks are adjacent |
-//! | Index pages | Runs in position order, as varints: distance from the page's previous position or 0, count, block number, payload size |
 //! | Keys | The first position of each index page (u64 each) |
+//! | Index pages | Runs in position order, as varints: distance from the page's previous position or 0, count, block number, payload size |
+//! | Keys | A copy of the keys |
+//!
+//! The copies keep one corrupt byte from making the whole file unreadable.
 
 use bytes::{BufMut, Bytes};
 
@@ -25,7 +29,7 @@ use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{Position, PositionRun};
 
 const MAGIC: &[u8; 8] = b"LVRTBLK\x01";
-pub(super) const FILE_HEADER_BYTES: usize = 36;
+pub(super) const FILE_HEADER_BYTES: usize = 40;
 const FRAME_HEADER_BYTES: usize = 9;
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
@@ -61,6 +65,7 @@ pub(super) struct BlockFileHeader {
     pub first: u64,
     pub last: u64,
     pub frames: u32,
+    pub blocks: u32,
     pub table: u32,
 }
 
@@ -70,6 +75,7 @@ impl BlockFileHeader {
         out.put_u64_le(self.first);
         out.put_u64_le(self.last);
         out.put_u32_le(self.frames);
+        out.put_u32_le(self.blocks);
         out.put_u32_le(self.table);
         out.put_u32_le(crc32fast::hash(&out));
         out
@@ -82,10 +88,14 @@ impl BlockFileHeader {
             first: reader.u64()?,
             last: reader.u64()?,
             frames: reader.u32()?,
+            blocks: reader.u32()?,
             table: reader.u32()?,
         };
         let crc = crc32fast::hash(&bytes[..reader.offset()]);
-        let is_valid = magic == MAGIC && reader.u32()? == crc && header.first <= header.last;
+        let is_valid = magic == MAGIC
+            && reader.u32()? == crc
+            && header.first <= header.last
+            && header.blocks < header.frames;
         is_valid.then_some(header).ok_or(Truncated)
     }
 
@@ -143,7 +153,10 @@ pub(super) fn check_file(file: &[u8]) -> Result<BlockFileHeader, Truncated> {
         let (start, len) = header.decode_bounds(words.ok_or(Truncated)?)?;
         check_frame(number, file.get(start..start + len).ok_or(Truncated)?)?;
     }
-    Ok(header)
+    let copy = file.get(header.table as usize + (header.frames as usize + 1) * 4..);
+    (copy == file.get(..FILE_HEADER_BYTES))
+        .then_some(header)
+        .ok_or(Truncated)
 }
 
 fn varint_u32(reader: &mut Reader<'_>) -> Result<u32, Truncated> {
@@ -261,6 +274,15 @@ impl BlockFileBuilder {
         drop(self.payloads);
         self.runs
             .sort_unstable_by_key(|added| added.indexed.run.first);
+        let (blocks, pages) = (
+            out.offsets.len() as u32,
+            self.runs.iter().step_by(PAGE_RUNS_MAX),
+        );
+        let keys: Vec<u8> = pages
+            .flat_map(|added| added.indexed.run.first.0.to_le_bytes())
+            .collect();
+        out.content.put_slice(&keys);
+        out.end_frame();
         for page in self.runs.chunks(PAGE_RUNS_MAX) {
             let mut previous = 0;
             for AddedRun { indexed, .. } in page {
@@ -273,11 +295,9 @@ impl BlockFileBuilder {
             }
             out.end_frame();
         }
-        for added in self.runs.iter().step_by(PAGE_RUNS_MAX) {
-            out.content.put_u64_le(added.indexed.run.first.0);
-        }
+        out.content.put_slice(&keys);
         out.end_frame();
-        out.finish(first, last)
+        out.finish(first, last, blocks)
     }
 }
 
@@ -307,7 +327,7 @@ impl FrameWriter {
         self.content.clear();
     }
 
-    fn finish(mut self, first: u64, last: u64) -> Option<Vec<u8>> {
+    fn finish(mut self, first: u64, last: u64, blocks: u32) -> Option<Vec<u8>> {
         let (frames, table) = (
             self.offsets.len() as u32,
             u32::try_from(self.file.len()).ok()?,
@@ -320,9 +340,11 @@ impl FrameWriter {
             first,
             last,
             frames,
+            blocks,
             table,
         };
         self.file[..FILE_HEADER_BYTES].copy_from_slice(&header.encode());
+        self.file.put_slice(&header.encode());
         Some(self.file)
     }
 }

@@ -349,8 +349,9 @@ impl Log {
         let _guard = shared.maintenance.lock();
         drop(self.queue().ok_or(LogError::Closed)?);
         let removed = shared.blocks.files.lock().by_first.remove(&first);
-        let cached = std::mem::take(&mut *shared.blocks.cache.lock());
-        drop(cached);
+        if self.block_file_from(0).is_none() {
+            *shared.blocks.cache.lock() = BlockCache::default();
+        }
         removed.map_or(Ok(()), |file| self.remove_block_file(file))
     }
 

@@ -67,11 +67,21 @@ impl BlockReader {
         info: BlockFileInfo,
     ) -> Result<Self, LogError> {
         let file = OpenFile { file, path, info };
-        let header = file.read(0, FILE_HEADER_BYTES, |bytes| {
-            let header = BlockFileHeader::decode(&bytes)?;
-            let is_expected =
-                (header.first, header.last) == (info.first, info.last) && header.frames > 0;
-            is_expected.then_some(header).ok_or(Truncated)
+        let header_at = |offset| {
+            file.read(offset, FILE_HEADER_BYTES, |bytes| {
+                let header = BlockFileHeader::decode(&bytes)?;
+                ((header.first, header.last) == (info.first, info.last))
+                    .then_some(header)
+                    .ok_or(Truncated)
+            })
+        };
+        let header = header_at(0).or_else(|error| {
+            let size = file
+                .file
+                .size()
+                .ok()
+                .and_then(|size| size.checked_sub(FILE_HEADER_BYTES as u64));
+            size.and_then(|offset| header_at(offset).ok()).ok_or(error)
         })?;
         let mut reader = Self {
             file,
@@ -80,7 +90,9 @@ impl BlockReader {
             page: None,
             blocks: BTreeMap::new(),
         };
-        reader.keys = reader.frame(header.frames - 1, |content| Ok(decode_keys(content)))?;
+        let keys_in = |frame| reader.frame(frame, |content| Ok(decode_keys(content)));
+        reader.keys = keys_in(header.blocks)
+            .or_else(|error| keys_in(header.frames - 1).map_err(|_| error))?;
         Ok(reader)
     }
 
@@ -109,8 +121,7 @@ impl BlockReader {
         let page = match self.page.take().filter(|(current, _)| *current == number) {
             Some(page) => page,
             None => {
-                let frame =
-                    (self.header.frames - 1).wrapping_sub((self.keys.len() - number) as u32);
+                let frame = (self.header.blocks + 1).saturating_add(number as u32);
                 (number, self.frame(frame, |content| decode_page(content))?)
             }
         };

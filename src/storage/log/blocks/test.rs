@@ -97,6 +97,24 @@ fn every_flipped_bit_and_every_truncation_is_noticed_or_harmless() {
 }
 
 #[test]
+fn no_single_corrupt_byte_makes_a_whole_file_unreadable() {
+    let disk = FaultyDisk::new(1);
+    let (log, good) = (open(&disk), file(1, 200, 3));
+    let path = log.add_block_file(&good).unwrap().path(Path::new(DIR), 0);
+    for at in (0..64).chain(good.len() - 200..good.len()) {
+        let mut bad = good.clone();
+        bad[at] ^= 0x10;
+        write_atomically(&disk, &path, &bad, None).unwrap();
+        assert!(
+            [run(1, 0), run(200, 2)]
+                .iter()
+                .any(|run| log.read_blocks(*run).is_ok()),
+            "byte {at}"
+        );
+    }
+}
+
+#[test]
 fn file_may_cover_only_purged_entries_and_whole_files() {
     let log = open(&FaultyDisk::new(1));
     log.add_block_file(&file(10, 20, 1)).unwrap();

@@ -540,6 +540,17 @@ impl LocalConsumer {
         let Flow::Prefetch(flow) = &mut self.flow else {
             return None;
         };
+        let (id, next_no) = (self.leases.id(), self.leases.next_no());
+        let may_overtake = flow
+            .ahead
+            .buffered()
+            .next()
+            .is_some_and(|first| first.first_no != next_no);
+        if may_overtake && work.deliveries().any(|delivery| delivery.consumer == id) {
+            // An earlier delivery was queued while this work waited, as it does behind a disk read.
+            work.push(Work::Next(id));
+            return None;
+        }
         if self.stage == ConsumerStage::Open
             && let Some((delivery, body)) = flow.ahead.release(flow.room(self.unsettled))
         {

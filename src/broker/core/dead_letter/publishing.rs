@@ -1,0 +1,156 @@
+//! Publishes a routed dead letter to its target queues, and combines their results.
+
+use tokio::sync::oneshot;
+
+use leveret_base::{ChannelId, ClusterLevel, QueueId, SetId};
+use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
+use leveret_queue::set::Reply;
+
+use super::dead_letter_routing::OutgoingLetter;
+use super::dead_letter_tracker::DeadLetterKey;
+use super::{Worker, target_check};
+use crate::publish::confirms::PublishResult;
+use crate::publish::publisher::ConfirmTicket;
+
+/// The maximum number of queues of a checked publish, whose checks must fit in its batch.
+const CHECKED_QUEUES_MAX: usize = 1024;
+
+/// One publish of a dead letter.
+#[derive(Debug)]
+pub(super) struct SentPublish {
+    key: DeadLetterKey,
+    set: SetId,
+    to: Vec<QueueId>,
+    /// The reply to each queue's [check](target_check), if they were checked.
+    checks: Vec<oneshot::Receiver<Reply>>,
+}
+
+impl Worker {
+    /// Publishes once per set, or once per queue if each queue's result matters. Returns the number of publishes.
+    pub(super) fn publish(
+        &mut self,
+        key: DeadLetterKey,
+        letter: &OutgoingLetter,
+        retains: bool,
+    ) -> usize {
+        let parts = MessageParts {
+            flags: MessageFlags {
+                dead_lettered: letter.after_delay.is_none(),
+                rekeyed: letter.rekeyed,
+                traced: letter.message.flags.traced,
+            },
+            exchange: &letter.exchange,
+            routing_key: &letter.routing_key,
+            bcc_keys: &letter.message.bcc_keys,
+            properties: &letter.properties.0,
+            body: std::slice::from_ref(&letter.message.body),
+        };
+        let options = letter.after_delay.unwrap_or(PublishOptions {
+            priority: letter.properties.priority(),
+            group: letter.group.0,
+            fair: letter.group.1,
+            ..PublishOptions::default()
+        });
+        letter
+            .trace
+            .iter()
+            .for_each(|trace| trace.record(&self.node));
+        let (level, needs_each) = (self.node.level(), retains && letter.after_delay.is_none());
+        let is_checked = needs_each || level < ClusterLevel::SEVENTH;
+        let queues_max = match (needs_each || self.retained.is_retry(key), is_checked) {
+            (true, _) => 1,
+            (false, true) => CHECKED_QUEUES_MAX,
+            (false, false) => usize::MAX,
+        };
+        let mut count = 0;
+        for (set, queues) in &letter.sets {
+            let (set, Some(handle)) = (*set, self.node.cluster.set(*set)) else {
+                continue;
+            };
+            if !is_checked && self.knows_level.insert(set) {
+                self.node.send_feature_level(handle);
+            }
+            for to in queues.chunks(queues_max) {
+                let mut to = to.to_vec();
+                to.retain(|queue| !self.retained.was_accepted_by(key, *queue));
+                if to.is_empty() {
+                    continue;
+                }
+                let checked = to.iter().filter(|_| is_checked);
+                let requests: Vec<_> = checked
+                    .map(|queue| target_check::request(level, *queue))
+                    .collect();
+                let (checks, pushed) = handle.outbox().request_and_publish(
+                    &self.context.mailbox,
+                    &requests,
+                    &to,
+                    options,
+                    &parts,
+                );
+                self.last_number += 1;
+                let ticket = ConfirmTicket::new(ChannelId(0), self.last_number);
+                self.context.publisher.track(set, pushed, Some(ticket));
+                self.context.mark_for_flush(set);
+                self.sent.insert(
+                    ticket.number,
+                    SentPublish {
+                        key,
+                        set,
+                        to,
+                        checks,
+                    },
+                );
+                *self.sent_per_set.entry(set).or_default() += 1;
+                count += 1;
+            }
+        }
+        self.context.flush_commands();
+        count
+    }
+
+    pub(super) fn finish_publish(&mut self, number: u64, reported: PublishResult) {
+        let Some(SentPublish {
+            key,
+            set,
+            mut to,
+            checks,
+        }) = self.sent.remove(&number)
+        else {
+            return;
+        };
+        self.sent_per_set.entry(set).and_modify(|count| *count -= 1);
+        let (mut checks, count) = (checks.into_iter(), to.len());
+        to.retain(|_| {
+            checks
+                .next()
+                .is_none_or(|reply| !target_check::is_misrouted(reported, reply))
+        });
+        // The result for the queues that are left.
+        let is_refused = reported == PublishResult::Refused && !to.is_empty();
+        let result = match is_refused && self.delayed.on_refused(&self.node, key.1, &to) {
+            true => PublishResult::Stored,
+            false => reported,
+        };
+        let Some(flight) = self.in_flight.get_mut(&key) else {
+            return;
+        };
+        flight.remaining -= 1;
+        flight.result = flight.result.max(result);
+        if to.len() < count {
+            flight.result = flight.result.max(PublishResult::Misrouted);
+        }
+        // If the checks explain why the publish was misrouted, the other queues have stored it or refused it for good.
+        let is_settled = result == PublishResult::Stored
+            || (to.len() < count && !flight.retains && result != PublishResult::Unknown);
+        if is_settled && (flight.remaining > 0 || flight.result != PublishResult::Stored) {
+            for queue in to {
+                self.retained.mark_accepted(key, queue);
+            }
+        }
+        if flight.remaining == 0
+            && let Some(flight) = self.in_flight.remove(&key)
+        {
+            self.finish_letter(key, &flight);
+        }
+    }
+}
