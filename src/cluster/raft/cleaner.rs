@@ -17,7 +17,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep_until};
 
 use super::block_job::{CleanerError, SuppliedEntries};
-use super::liveness::{LiveSlots, OpenSnapshot};
+use super::liveness::{LiveSlots, OpenSnapshot, uncovered_ranges};
 use super::machine::MachineError;
 pub(super) use host::{CleanerHost, NewestSnapshot, if_unpinned};
 use leveret_log::{BlockFileInfo, LogError};
@@ -201,27 +201,12 @@ impl Cleaner {
 
     /// Has the entries examined that no file covers, because one may have been lost while the node was down.
     fn add_gaps(&mut self, newest: &NewestSnapshot) -> Result<(), MachineError> {
-        let log = self.host.log();
-        let segments = log.segments().into_iter().map(|one| (one.first, one.last));
-        let mut covered: Vec<_> = segments
-            .chain(
-                log.block_files()
-                    .into_iter()
-                    .map(|one| (one.first, one.last)),
-            )
-            .collect();
-        covered.push((newest.last + 1, u64::MAX));
-        covered.sort_unstable();
-        let (snapshot, mut first) = (open(&*self.host, newest, &mut self.snapshot)?, 0);
-        for (next, end) in covered {
-            if first < next {
-                let (kind, last) = (FileKind::Gap, next - 1);
-                let count = snapshot.live_count(first, last);
-                if count > 0 {
-                    self.plan.add_gap(OldFile { first, kind, last }, count);
-                }
+        let snapshot = open(&*self.host, newest, &mut self.snapshot)?;
+        for (first, last) in uncovered_ranges(self.host.log(), newest.last) {
+            let (kind, count) = (FileKind::Gap, snapshot.live_count(first, last));
+            if count > 0 {
+                self.plan.add_gap(OldFile { first, kind, last }, count);
             }
-            first = first.max(end.saturating_add(1));
         }
         Ok(())
     }

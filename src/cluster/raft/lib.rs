@@ -66,7 +66,7 @@ pub use options::{ACKNOWLEDGED_UNKNOWN, GroupOptions, OnFatal};
 pub use proposal::{Committed, ProposalReceipt};
 pub use rebuild::mark_for_rebuild;
 pub use rescue::{accept_damage, rescue};
-pub use spill::{Spill, SpillSnapshot};
+pub use spill::{Spill, SpillSnapshot, SpillTurn};
 pub use transport::{
     BoxFuture, BoxStream, Lane, NoPeersTransport, Peer, PeerFrame, Transport, TransportError,
 };

@@ -163,6 +163,26 @@ impl OpenSnapshot {
     }
 }
 
+/// Returns the first and last entry of each range up to `last` that no segment or block file covers.
+pub(super) fn uncovered_ranges(log: &Log, last: u64) -> Vec<(u64, u64)> {
+    let segments = log.segments().into_iter().map(|one| (one.first, one.last));
+    let blocks = log
+        .block_files()
+        .into_iter()
+        .map(|one| (one.first, one.last));
+    let mut covered: Vec<_> = segments
+        .chain(blocks)
+        .chain([(last + 1, u64::MAX)])
+        .collect();
+    covered.sort_unstable();
+    let (mut ranges, mut first) = (Vec::new(), 0);
+    for (next, end) in covered {
+        ranges.extend((first < next).then(|| (first, next - 1)));
+        first = first.max(end.saturating_add(1));
+    }
+    ranges
+}
+
 /// The [`Machine::live_count`] of each sealed segment and block file when a snapshot was taken, by its first and last entry.
 #[derive(Debug, Default)]
 pub(super) struct LiveCounts {

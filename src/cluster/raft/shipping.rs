@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::block_job::{BlockJob, CleanerError, SuppliedEntries};
-use super::liveness::{LiveSlots, OpenSnapshot};
+use super::liveness::{LiveSlots, OpenSnapshot, uncovered_ranges};
 use super::shared::GroupShared;
 use super::snapshot::DurableSnapshot;
 use super::transfer::{PART_BYTES, SnapshotPacker, SnapshotPart};
@@ -184,6 +184,9 @@ enum ShipError {
     /// A block file is corrupt, and its live messages cannot be read either.
     #[error(transparent)]
     Blocks(#[from] CleanerError),
+    /// A backup would lack live messages.
+    #[error("the file with the messages of log entries {0} to {1} is missing")]
+    MissingFile(u64, u64),
     /// A page cannot be read.
     #[error("page: {0}")]
     Page(#[from] io::Error),
@@ -208,7 +211,7 @@ impl Shipment<'_> {
         if state.is_none() && current != Some(self.durable.name()) {
             return Err(ShipError::Superseded);
         }
-        let log = &self.shared.log;
+        let (log, is_backup) = (&self.shared.log, state.is_some());
         // The quorum that committed the applied entries need not include this disk, so sync it first.
         log.sync_barrier()?;
         let meta = self.durable.meta.clone();
@@ -225,6 +228,10 @@ impl Shipment<'_> {
         // If the snapshot cannot be queried, every entry is sent.
         let mut snapshot = OpenSnapshot::of_file(self.shared, &state).ok();
         drop(state);
+        // A replica fetches what is missing from the other members.
+        if let Some(snapshot) = snapshot.as_mut().filter(|_| is_backup) {
+            self.check_files(snapshot)?;
+        }
         for file in log.block_files() {
             self.send_block_file(file, snapshot.as_mut())?;
         }
@@ -242,6 +249,22 @@ impl Shipment<'_> {
             }
             send(&self.out, frame)
         })
+    }
+
+    /// Fails if a live message is in no file.
+    fn check_files(&self, snapshot: &mut OpenSnapshot) -> Result<(), ShipError> {
+        let end = self.durable.meta.last_log_id.map_or(0, |id| id.index);
+        for (first, last) in uncovered_ranges(&self.shared.log, end) {
+            let mut has_live = false;
+            let visited = snapshot.visit(first, last, |runs| {
+                has_live = !runs.is_empty();
+                !has_live
+            });
+            if visited.is_ok() && has_live {
+                return Err(ShipError::MissingFile(first, last));
+            }
+        }
+        Ok(())
     }
 
     /// Sends a block file that may have live messages. In place of a corrupt one, it sends a new file with these messages.

@@ -72,7 +72,6 @@ pub struct Spill {
     cleaner: Arc<Mutex<Cleaner>>,
     turns: CleanerTurns,
     next_step: Option<Instant>,
-    turn: Option<CleanerTurn>,
 }
 
 impl Spill {
@@ -116,7 +115,6 @@ impl Spill {
             host,
             turns: options.cleaner_turns.clone(),
             next_step: None,
-            turn: None,
         })
     }
 
@@ -152,7 +150,7 @@ impl Spill {
             else {
                 return Ok(Some(last));
             };
-            // The reserve is for the messages that must survive.
+            // These messages must not take the last space from those that have to survive.
             if log.free_bytes() / 2 < built.bytes.len() as u64 {
                 return Err(LogError::DiskFull {
                     path: log.location().1,
@@ -175,20 +173,21 @@ impl Spill {
         self.next_step = Some(Instant::now());
     }
 
-    /// Completes when the cleaner has work and may do it. The caller must then call [`Self::clean`]. This is cancel-safe.
-    pub async fn wait_for_turn(&mut self) {
+    /// Completes when the cleaner has work and may do it. This is cancel-safe.
+    pub async fn wait_for_turn(&self) -> SpillTurn {
         match self.next_step {
-            Some(at) => self.turn = Some(self.turns.take(at).await),
+            Some(at) => SpillTurn(self.turns.take(at).await),
             None => std::future::pending().await,
         }
     }
 
     /// Takes one step of the cleaner.
-    pub async fn clean(&mut self) {
-        if let Some(turn) = self.turn.take() {
-            let cleaner = Arc::clone(&self.cleaner);
-            let stepped = blocking(move || Ok(cleaner.lock().step(turn))).await;
-            self.next_step = stepped.unwrap_or_default().at;
-        }
+    pub async fn clean(&mut self, turn: SpillTurn) {
+        let cleaner = Arc::clone(&self.cleaner);
+        let stepped = blocking(move || Ok(cleaner.lock().step(turn.0))).await;
+        self.next_step = stepped.unwrap_or_default().at;
     }
 }
+
+/// The right to take one step of the cleaner.
+pub struct SpillTurn(CleanerTurn);

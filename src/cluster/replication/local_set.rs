@@ -3,8 +3,8 @@
 //!
 //! The caller of `kick` applies the pending commands itself, under one lock, so an RPC costs no task switch. An entry stays in memory while
 //! it has a live message, and for one more sweep, because a consumer without acknowledgements may still have to read the body. Pending
-//! deliveries hold a reference to their entry, and another node's get keeps its entry until the reply has been sent. Beyond a limit, the
-//! oldest live messages [move to disk](spilling).
+//! deliveries usually hold a reference to their entry, and another node's get keeps its entry until the reply has been sent. Beyond a
+//! limit, the oldest live messages [move to disk](spilling).
 
 mod spilling;
 

@@ -53,12 +53,13 @@ impl MessageReader {
     /// Returns a payload that holds these messages, if one is in memory.
     pub(crate) fn cached(&self, run: PositionRun) -> Option<Bytes> {
         let (log, index) = (&self.log, run.first.index());
-        if let Some(payload) = log
-            .cached(index)
-            .map(|record| record.payload)
-            .or_else(|| log.cached_in_blocks(run))
-        {
-            return Some(payload);
+        if let Some(record) = log.cached(index) {
+            return Some(record.payload);
+        }
+        match log.cached_in_blocks(run) {
+            Some((payload, None)) => return Some(payload),
+            Some((first, Some(second))) => return batch::extract(&[first, second], &[run.slots()]),
+            None => {}
         }
         let payload = log.read_cached(index)?.payload;
         self.earn(2 * share(&payload, run) as i64);
@@ -144,7 +145,7 @@ impl MessageReader {
     }
 }
 
-/// Returns the part of a payload's size that falls to these of its messages.
+/// Estimates the size of these messages of a payload.
 fn share(payload: &[u8], run: PositionRun) -> usize {
     payload.len() * run.count as usize / batch::message_count(payload).max(run.count) as usize
 }

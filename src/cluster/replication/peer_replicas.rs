@@ -1,4 +1,4 @@
-//! Reads entries from a broker set's other replicas when the local copy is unreadable or was deleted.
+//! Reads messages from a broker set's other replicas when the local copy is unreadable or was deleted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::topology_replica::SharedTopology;
 /// A replica that does not respond within this time is skipped, because a consumer is waiting for the message.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A reader of entries from the replicas on other nodes.
+/// A reader of messages from the replicas on other nodes.
 #[derive(Clone)]
 pub struct PeerReplicas {
     links: PeerLinks,

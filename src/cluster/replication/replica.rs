@@ -82,7 +82,7 @@ pub struct SetReplica {
     effects: Effects,
     last_mailbox: Option<(ConsumerId, Arc<Mailbox>)>,
     pages: Option<SetPages>,
-    /// The entries of an in-memory set. Deliveries carry their entry, because it may be swept before they are read.
+    /// The local set's entries. A delivery carries its entry unless that is spilled, because it may be swept before it is read.
     entries: Option<Arc<LocalEntries>>,
     ring: Arc<EventRing>,
     /// Each node's pipe position (incarnation, sequence number) when a gap was last logged.
@@ -132,7 +132,7 @@ impl SetReplica {
         self
     }
 
-    /// Sets the entry store of an in-memory set.
+    /// Sets the entry store of the local set.
     #[must_use]
     pub fn with_entries(mut self, entries: Arc<LocalEntries>) -> Self {
         self.entries = Some(entries);

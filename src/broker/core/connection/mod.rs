@@ -114,7 +114,7 @@ impl Connection {
         for event in self.events.drain(..) {
             match event {
                 Event::Deliver(set, delivery, body) => {
-                    let body = body.filter(|_| !io.can_read_later(set, delivery.consumer));
+                    let body = body.filter(|entry| !io.can_read_later(set, entry));
                     receivers
                         .consumers
                         .on_delivery(&mut io.work, set, delivery, body)

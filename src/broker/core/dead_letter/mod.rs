@@ -355,19 +355,21 @@ impl Worker {
         waiting >= IN_FLIGHT_PER_SET_MAX || (waiting > 0 && !has_room(to))
     }
 
-    fn is_at_least_once(&self, set: SetId, queue: QueueId) -> bool {
-        let found = self.node.cluster.set(set).and_then(|handle| {
+    /// Returns whether a dead letter is retried after a queue has refused it. The state machine may have a newer policy than the copy of
+    /// the topology by which it was `retained`.
+    fn keeps_refused(&self, (set, queue, _): DeadLetterKey, retained: bool) -> bool {
+        let found = || {
+            let handle = self.node.cluster.set(set)?;
             handle.with(|replica| Some(replica.machine().queue_config(queue)?.at_least_once))?
-        });
-        found == Some(true)
+        };
+        retained || found() == Some(true)
     }
 
     /// Retries or completes a dead letter once all its publishes have a result.
     fn finish_letter(&mut self, key: DeadLetterKey, flight: &InFlightLetter) {
         let (set, queue, _) = key;
         let is_delayed = |record: QueueRecord| record.is_delayed_queue();
-        // The state machine may have a newer policy than this node's copy of the topology.
-        let retains = || flight.retains || self.is_at_least_once(set, queue);
+        let retains = || self.keeps_refused(key, flight.retains);
         match flight.result {
             PublishResult::Stored => {}
             PublishResult::Refused | PublishResult::Misrouted

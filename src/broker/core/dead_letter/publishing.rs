@@ -139,17 +139,25 @@ impl Worker {
         if to.len() < count {
             flight.result = flight.result.max(PublishResult::Misrouted);
         }
-        // If the checks explain why the publish was misrouted, the other queues have stored it or refused it for good.
-        let is_settled = result == PublishResult::Stored
-            || (to.len() < count && !flight.retains && result != PublishResult::Unknown);
-        if is_settled && (flight.remaining > 0 || flight.result != PublishResult::Stored) {
+        let (retained, may_be_retried) = (
+            flight.retains,
+            flight.remaining > 0 || flight.result != PublishResult::Stored,
+        );
+        let is_finished = flight.remaining == 0;
+        let is_settled = match result {
+            PublishResult::Stored => true,
+            PublishResult::Unknown => false,
+            // No check shows which queue was missed.
+            PublishResult::Misrouted if to.len() == count => false,
+            // Each queue that is left has stored it or refused it.
+            PublishResult::Refused | PublishResult::Misrouted => !self.keeps_refused(key, retained),
+        };
+        if is_settled && may_be_retried {
             for queue in to {
                 self.retained.mark_accepted(key, queue);
             }
         }
-        if flight.remaining == 0
-            && let Some(flight) = self.in_flight.remove(&key)
-        {
+        if is_finished && let Some(flight) = self.in_flight.remove(&key) {
             self.finish_letter(key, &flight);
         }
     }

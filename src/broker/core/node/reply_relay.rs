@@ -111,6 +111,10 @@ async fn relay_replies(node: Arc<Broker>, supervisor: Supervisor) {
                 continue;
             };
             consumed += delivery.count;
+            let entry = match (entry, node.cluster.set(set)) {
+                (None, Some(handle)) => handle.load(delivery.run()).await.ok(),
+                (entry, _) => entry,
+            };
             if let Some(entry) = entry {
                 forward_replies(&node, &entry, &delivery);
             }

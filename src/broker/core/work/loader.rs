@@ -23,13 +23,13 @@ type LoadedRuns = BTreeMap<(SetId, Position), (u32, Bytes)>;
 /// A read in progress.
 #[derive(Debug)]
 pub(super) struct BodyRead {
-    /// The run whose failure is the read's. The others are left out if they cannot be read.
+    /// The read fails only if this run cannot be read. Others are left out.
     first: SetRun,
     task: JoinHandle<Result<LoadedRuns, ReadError>>,
 }
 
 impl BodyRead {
-    /// Starts to read `first`, and as many of the `later` runs as is cheap.
+    /// Starts to read `first`, and about 256 KiB of the `later` runs for each broker set.
     pub fn start(node: &Broker, first: SetRun, later: impl Iterator<Item = SetRun>) -> Self {
         let mut by_set: Vec<(SetId, Vec<PositionRun>)> = vec![(first.0, vec![first.1])];
         for (set, run) in later {

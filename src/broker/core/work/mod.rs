@@ -111,12 +111,10 @@ pub(crate) struct ClientIo<F: ?Sized = dyn Frontend> {
 }
 
 impl ClientIo {
-    /// Returns whether a new delivery should let go of its entry, so that a stalled client does not keep the local set from spilling it.
+    /// Returns whether a new delivery should let go of its entry, so that a stalled client does not keep the local set from freeing it.
     #[inline]
-    pub fn can_read_later(&self, set: SetId, consumer: ConsumerId) -> bool {
-        self.work.is_long()
-            && set.local_node() == Some(self.node.cluster.pipe().node)
-            && self.frontend.backlog_limit(consumer).is_none()
+    pub fn can_read_later(&self, set: SetId, entry: &Bytes) -> bool {
+        !self.work.may_hold(entry) && set.local_node() == Some(self.node.cluster.pipe().node)
     }
 
     /// Returns the connection's identity, for work that runs outside its task.

@@ -23,7 +23,12 @@ const LOOKAHEAD_MAX: usize = 256;
 /// A consumer's backlog keeps at least this many bytes, so that a burst of small messages reaches a client that is only a little slower.
 const KEPT_BYTES_MIN: usize = 8 * 1024 * 1024;
 
-const LONG_QUEUE_ITEMS: usize = 64;
+/// A delivery that need not hold its entry does so only while the queue is this short, and the entry this small.
+const HOLDING_ITEMS_MAX: usize = 64;
+const HELD_ENTRY_BYTES_MAX: usize = 64 * 1024;
+
+/// The estimated size of a message, apart from its body.
+const MESSAGE_OVERHEAD_BYTES: usize = 100;
 
 /// The number of new items after which the queue is examined again for deliveries to drop.
 const CHECK_EVERY: usize = 16;
@@ -73,10 +78,11 @@ impl WorkQueue {
         self.items.insert(position, work);
     }
 
-    /// Returns whether many items are waiting.
+    /// Returns whether the next delivery can hold this entry without using much memory.
     #[inline]
-    pub fn is_long(&self) -> bool {
-        self.items.len() >= LONG_QUEUE_ITEMS
+    pub fn may_hold(&self, entry: &Bytes) -> bool {
+        self.items.is_empty()
+            || (self.items.len() < HOLDING_ITEMS_MAX && entry.len() <= HELD_ENTRY_BYTES_MAX)
     }
 
     /// Returns whether the first delivery waits for its log entry.
@@ -136,7 +142,7 @@ impl WorkQueue {
 
     /// Drops the oldest deliveries of each consumer that has more than `limit_of` returns, and returns them.
     ///
-    /// A delivery from an in-memory queue holds its log entry. Credit bounds only the number of these deliveries, and not their size.
+    /// This applies to the deliveries of local sets and to those that hold a payload. Credit bounds only their number, and not their size.
     #[cold]
     pub fn drop_excess(&mut self, limit_of: impl Fn(ConsumerId) -> Option<u32>) -> Vec<Delivery> {
         let mut dropped = Vec::new();
@@ -146,10 +152,12 @@ impl WorkQueue {
         }
         let mut kept: HashMap<ConsumerId, KeptDeliveries> = HashMap::default();
         for at in (0..self.items.len()).rev() {
-            let Work::Deliver(_, delivery, Some(entry)) = &self.items[at] else {
+            let Work::Deliver(set, delivery, entry) = &self.items[at] else {
                 continue;
             };
-            let Some(limit) = limit_of(delivery.consumer) else {
+            let Some(limit) =
+                limit_of(delivery.consumer).filter(|_| set.is_local() || entry.is_some())
+            else {
                 continue;
             };
             let (kept, index) = (
@@ -158,9 +166,15 @@ impl WorkQueue {
             );
             if kept.messages < limit || kept.bytes < KEPT_BYTES_MIN {
                 kept.messages += delivery.count;
-                if std::mem::replace(&mut kept.last_entry, index) != index {
-                    kept.bytes += entry.len();
-                }
+                kept.bytes += match entry {
+                    Some(entry) if std::mem::replace(&mut kept.last_entry, index) != index => {
+                        entry.len()
+                    }
+                    Some(_) => 0,
+                    None => {
+                        delivery.count as usize * (delivery.size as usize + MESSAGE_OVERHEAD_BYTES)
+                    }
+                };
             } else {
                 dropped.push(*delivery);
                 self.items.remove(at);

@@ -1,4 +1,4 @@
-//! Moves the local set's oldest messages to disk while it holds too many, and has their space freed later.
+//! Moves the local set's oldest messages to disk while it holds too many, and frees their space later.
 //!
 //! A get without acknowledgement removes its message before anyone has read it. The cleaner therefore uses a snapshot only after it has
 //! aged for one interval, and while no such reply waits for a peer.
@@ -82,9 +82,10 @@ pub(super) struct Spiller {
     spill: Option<Spill>,
     /// The snapshot that is ageing.
     next_snapshot: Option<SpillSnapshot>,
-    /// The set's last entry, and its last spilled one, when the last snapshot was taken.
+    /// The last spilled entry, and the live count up to there, when the last snapshot was taken.
     snapshot_at: (u64, u64),
-    has_failed: bool,
+    /// Whether it waits for the next round, because of a failure or a disk alarm.
+    is_paused: bool,
 }
 
 impl Spiller {
@@ -96,7 +97,7 @@ impl Spiller {
             spill: None,
             next_snapshot: None,
             snapshot_at: (0, 0),
-            has_failed: false,
+            is_paused: false,
         }
     }
 
@@ -113,31 +114,27 @@ impl Spiller {
         let mut next_round = None;
         loop {
             let turn = async {
-                match &mut self.spill {
+                match &self.spill {
                     Some(spill) => spill.wait_for_turn().await,
                     None => std::future::pending().await,
                 }
             };
-            let mut is_full = false;
             tokio::select! {
-                () = self.set.is_full.notified(), if !self.has_failed => is_full = true,
-                () = turn => {}
+                () = self.set.is_full.notified(), if !self.is_paused => self.spill_excess().await,
+                turn = turn => if let Some(spill) = &mut self.spill {
+                    spill.clean(turn).await;
+                },
                 () = sleep_until(next_round.unwrap_or_else(Instant::now)), if next_round.is_some() => {
-                    (next_round, is_full) = (None, true);
+                    next_round = None;
                     self.pass_on_snapshot();
+                    self.spill_excess().await;
                 }
-            }
-            if let Some(spill) = &mut self.spill {
-                spill.clean().await;
-            }
-            if is_full {
-                self.spill_excess().await;
             }
             let has_files = self
                 .spill
                 .as_ref()
                 .is_some_and(|spill| spill.log().block_file_from(0).is_some());
-            if has_files || self.has_failed {
+            if has_files || self.is_paused {
                 next_round.get_or_insert_with(|| Instant::now() + INTERVAL);
             }
         }
@@ -147,12 +144,12 @@ impl Spiller {
     async fn spill_excess(&mut self) {
         let entries = self.set.excess_entries();
         if entries.is_empty() || (self.options.is_disk_short)() {
-            self.has_failed = !entries.is_empty();
+            self.is_paused = !entries.is_empty();
             return;
         }
         match self.write(entries).await {
-            Ok(()) => self.has_failed = false,
-            Err(error) if !std::mem::replace(&mut self.has_failed, true) => {
+            Ok(()) => self.is_paused = false,
+            Err(error) if !std::mem::replace(&mut self.is_paused, true) => {
                 tracing::warn!(%error, "cannot move messages of exclusive and non-durable queues to disk; they stay in memory");
             }
             Err(_) => {}
@@ -177,7 +174,7 @@ impl Spiller {
         Ok(())
     }
 
-    /// Gives the cleaner the snapshot of the last round, and takes a new one if the set has changed.
+    /// Gives the cleaner the snapshot of the last round, and takes a new one if the spilled messages have changed.
     fn pass_on_snapshot(&mut self) {
         let (inner, is_disk_short) = (self.set.inner.lock(), (self.options.is_disk_short)());
         let first_unsent = inner
@@ -186,17 +183,14 @@ impl Spiller {
             .entries_of_unsent_gets()
             .first()
             .copied();
-        let Some(spill) = self
-            .spill
-            .as_mut()
-            .filter(|_| first_unsent.is_none_or(|first| first > inner.last_spilled))
-        else {
+        if first_unsent.is_some_and(|first| first <= inner.last_spilled) {
             return;
-        };
-        if let Some(snapshot) = self.next_snapshot.take() {
+        }
+        if let Some((spill, snapshot)) = self.spill.as_mut().zip(self.next_snapshot.take()) {
             spill.set_snapshot(snapshot, is_disk_short);
         }
-        let now @ (_, spilled) = (inner.index, inner.last_spilled);
+        let spilled = inner.last_spilled;
+        let now = (spilled, inner.replica.machine().live().count(0, spilled));
         if std::mem::replace(&mut self.snapshot_at, now) != now {
             let (state, pages) = (inner.replica.machine().encode(), self.set.pages.copy());
             let open = Box::new(move || open_state(&state, Box::new(pages.clone())));

@@ -71,7 +71,7 @@ impl MqttSession {
         {
             return;
         }
-        // The queues of a session that ends with its connection are in the node's memory.
+        // The queues of a session that ends with its connection are not replicated.
         let exclusive = matches!(queue, SessionQueue::Own(_)) && !self.is_persistent;
         let is_quorum =
             self.settings.uses_quorum_queues && !exclusive && queue != SessionQueue::Own(0);

@@ -12,6 +12,12 @@ use leveret_base::{Position, PositionRun};
 /// The memory that a run takes here, apart from its payload.
 const RUN_WEIGHT: usize = 96;
 
+/// A reader counts as sequential if it continues one of this many last reads. More readers would displace what was read ahead for them.
+pub(super) const SEQUENTIAL_READERS_MAX: usize = 8;
+
+/// The first entry of a block file, and the number of a block in it.
+type BlockId = (u64, u32);
+
 #[derive(Default)]
 pub(super) struct BlockCache {
     /// The count and the payload of each run.
@@ -19,6 +25,8 @@ pub(super) struct BlockCache {
     /// The positions and the weight of each block, oldest first.
     blocks: VecDeque<(Vec<Position>, usize)>,
     weight: usize,
+    /// The block after each of the last reads.
+    expected: VecDeque<BlockId>,
 }
 
 impl BlockCache {
@@ -33,6 +41,17 @@ impl BlockCache {
             run,
             payload: payload.clone(),
         })
+    }
+
+    /// Returns whether this block follows one of the last reads.
+    pub fn is_expected(&self, block: BlockId) -> bool {
+        self.expected.contains(&block)
+    }
+
+    /// Notes that a read has ended before this block.
+    pub fn expect(&mut self, block: BlockId) {
+        self.expected.truncate(SEQUENTIAL_READERS_MAX - 1);
+        self.expected.push_front(block);
     }
 
     /// Adds a block, unless it alone exceeds `weight_max`.

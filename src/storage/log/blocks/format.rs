@@ -16,7 +16,7 @@
 //!
 //! | Frame | Content |
 //! | --- | --- |
-//! | Blocks | Runs of one lane, in delivery order: position u64, count varint, payload with a varint length. A lane's blocks are adjacent |
+//! | Blocks | Whether the next block continues this lane (u8). Its runs in delivery order: position u64, count varint, payload blob |
 //! | Keys | The first position of each index page (u64 each) |
 //! | Index pages | Runs in position order, as varints: distance from the page's previous position or 0, count, block number, payload size |
 //! | Keys | A copy of the keys |
@@ -171,9 +171,17 @@ fn decode_run(first: u64, reader: &mut Reader<'_>) -> Result<PositionRun, Trunca
         .ok_or(Truncated)
 }
 
-/// Returns the runs of a block in position order.
-pub(super) fn decode_block(content: &Bytes) -> Result<Vec<StoredRun>, Truncated> {
+/// A decoded block.
+pub(super) struct Block {
+    /// The runs, in position order.
+    pub runs: Vec<StoredRun>,
+    /// Whether the next block holds the next messages of the same lane.
+    pub is_continued: bool,
+}
+
+pub(super) fn decode_block(content: &Bytes) -> Result<Block, Truncated> {
     let (mut reader, mut runs) = (Reader::new(content), Vec::new());
+    let is_continued = reader.flag()?;
     while !reader.is_empty() {
         runs.push(StoredRun {
             run: decode_run(reader.u64()?, &mut reader)?,
@@ -181,7 +189,7 @@ pub(super) fn decode_block(content: &Bytes) -> Result<Vec<StoredRun>, Truncated>
         });
     }
     runs.sort_unstable_by_key(|stored| stored.run.first);
-    Ok(runs)
+    Ok(Block { runs, is_continued })
 }
 
 pub(super) fn decode_page(content: &[u8]) -> Result<Vec<IndexedRun>, Truncated> {
@@ -257,11 +265,13 @@ impl BlockFileBuilder {
         self.runs
             .sort_unstable_by_key(|added| (added.lane, added.rank, added.indexed.run.first));
         for lane in self.runs.chunk_by_mut(|one, next| one.lane == next.lane) {
+            out.content.put_flag(false);
             for AddedRun { indexed, at, .. } in lane {
-                if !out.content.is_empty()
-                    && out.content.len() + indexed.bytes as usize > BLOCK_BYTES
+                if out.content.len() > 1 && out.content.len() + indexed.bytes as usize > BLOCK_BYTES
                 {
+                    out.content[0] = 1;
                     out.end_frame();
+                    out.content.put_flag(false);
                 }
                 indexed.block = out.offsets.len() as u32;
                 out.content.put_u64_le(indexed.run.first.0);

@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use self::cache::BlockCache;
+use self::cache::{BlockCache, SEQUENTIAL_READERS_MAX};
 pub use self::format::{BLOCK_BYTES, BlockFileBuilder, IndexedRun, StoredRun};
 use self::format::{BlockFileHeader, check_file};
 pub use self::reader::BlockReader;
@@ -257,13 +257,23 @@ impl Log {
         }
     }
 
-    /// Returns a cached payload that holds all of `run`. Never touches the disk.
+    /// Returns the cached payload that holds `run`, with a second one if the run continues there. Never touches the disk.
     #[must_use]
-    pub fn cached_in_blocks(&self, run: PositionRun) -> Option<Bytes> {
-        Some(self.shared().blocks.cache.lock().get(run)?.payload)
+    pub fn cached_in_blocks(&self, run: PositionRun) -> Option<(Bytes, Option<Bytes>)> {
+        let cache = self.shared().blocks.cache.lock();
+        let stored = cache.get(PositionRun::single(run.first))?;
+        if stored.run.contains(run) {
+            return Some((stored.payload, None));
+        }
+        let (first, count) = (stored.run.end(), (run.end().0 - stored.run.end().0) as u32);
+        Some((
+            stored.payload,
+            Some(cache.get(PositionRun { first, count })?.payload),
+        ))
     }
 
-    /// Returns the payloads that together hold `run`, and caches the rest of their blocks. Blocks.
+    /// Returns the payloads that together hold `run`, and caches the rest of their blocks. For a sequential reader, it also caches the
+    /// next blocks of the same lane. Blocks.
     ///
     /// # Errors
     /// [`LogError::Gone`] if no block file holds one of the messages; [`LogError::Damaged`], [`LogError::Io`].
@@ -284,6 +294,16 @@ impl Log {
             };
             shared.counters.disk_reads.fetch_add(1, Relaxed);
             let stored = reader.run_at(position)?;
+            let id = |reader: &BlockReader, ahead| {
+                (
+                    reader.info().first,
+                    reader.last_block().unwrap_or(0) + ahead,
+                )
+            };
+            if shared.blocks.cache.lock().is_expected(id(reader, 0)) {
+                reader.read_ahead(shared.options.read_cache_bytes / SEQUENTIAL_READERS_MAX / 2);
+            }
+            shared.blocks.cache.lock().expect(id(reader, 1));
             for block in reader.take_blocks() {
                 shared
                     .blocks

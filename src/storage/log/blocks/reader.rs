@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::BlockFileInfo;
 use super::format::{
-    BlockFileHeader, FILE_HEADER_BYTES, IndexedRun, StoredRun, decode_block, decode_frame,
+    Block, BlockFileHeader, FILE_HEADER_BYTES, IndexedRun, StoredRun, decode_block, decode_frame,
     decode_keys, decode_page,
 };
 use crate::LogError;
@@ -57,7 +57,7 @@ pub struct BlockReader {
     keys: Vec<Position>,
     /// The last index page that was read, with its number.
     page: Option<(usize, Vec<IndexedRun>)>,
-    blocks: BTreeMap<u32, Vec<StoredRun>>,
+    blocks: BTreeMap<u32, Block>,
 }
 
 impl BlockReader {
@@ -157,7 +157,7 @@ impl BlockReader {
         if !self.blocks.contains_key(&block) {
             self.blocks.insert(block, self.frame(block, decode_block)?);
         }
-        let runs = &self.blocks[&block];
+        let runs = &self.blocks[&block].runs;
         let stored = runs.get(runs.partition_point(|stored| stored.run.first < run.first));
         stored
             .filter(|stored| stored.run == run)
@@ -173,9 +173,34 @@ impl BlockReader {
         collect_payloads(run, |position| self.run_at(position))
     }
 
-    /// Takes the blocks that have been read.
+    /// Returns the highest number of a block that has been read.
+    pub(super) fn last_block(&self) -> Option<u32> {
+        self.blocks.keys().next_back().copied()
+    }
+
+    /// Reads the blocks that continue the lane of the last one, until they hold about `bytes_max`. It stops at one that cannot be read.
+    pub(super) fn read_ahead(&mut self, bytes_max: usize) {
+        let mut bytes = 0;
+        while let Some((number, last)) = self.blocks.last_key_value() {
+            bytes += last
+                .runs
+                .iter()
+                .map(|stored| stored.payload.len())
+                .sum::<usize>();
+            let next = Some(number + 1).filter(|_| last.is_continued && bytes < bytes_max);
+            let Some((number, Ok(block))) = next.map(|next| (next, self.frame(next, decode_block)))
+            else {
+                return;
+            };
+            self.blocks.insert(number, block);
+        }
+    }
+
+    /// Takes the runs of each block that has been read.
     pub(super) fn take_blocks(&mut self) -> impl Iterator<Item = Vec<StoredRun>> + use<> {
-        std::mem::take(&mut self.blocks).into_values()
+        std::mem::take(&mut self.blocks)
+            .into_values()
+            .map(|block| block.runs)
     }
 }
 

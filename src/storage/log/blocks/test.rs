@@ -8,9 +8,13 @@ use crate::faulty_disk::FaultyDisk;
 const DIR: &str = "/log";
 
 fn open(disk: &FaultyDisk) -> Log {
+    open_with_cache(disk, 0)
+}
+
+fn open_with_cache(disk: &FaultyDisk, read_cache_bytes: usize) -> Log {
     let options = LogOptions {
         segment_size_bytes: 16 * 1024,
-        read_cache_bytes: 0,
+        read_cache_bytes,
         direct: false,
         spare_segments: 0,
         ..LogOptions::default()
@@ -69,6 +73,21 @@ fn block_holds_one_lane_and_a_run_may_span_several() {
             Err(LogError::Gone { .. })
         ));
     }
+}
+
+#[test]
+fn sequential_reader_gets_the_rest_of_its_own_lane_ahead() {
+    let log = open_with_cache(&FaultyDisk::new(1), 8 << 20);
+    log.add_block_file(&file(1, 1000, 3)).unwrap();
+    for index in 1..=1000 {
+        assert_eq!(log.read_blocks(run(index, 1)).unwrap(), [payload(index, 1)]);
+        assert!(
+            [0, 2]
+                .iter()
+                .all(|slot| log.cached_in_blocks(run(1, *slot)).is_none())
+        );
+    }
+    assert_eq!(log.stats().disk_reads, 2);
 }
 
 #[test]

@@ -10,16 +10,16 @@ mod send;
 mod send_window;
 mod settings;
 mod stream_cursor;
+mod unreadable;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use leveret_base::{ClusterLevel, ConsumerId};
 use leveret_client::{CreditReport, Settlement};
-use leveret_cluster::{PendingReply, ReadError, SetHandle};
+use leveret_cluster::{PendingReply, SetHandle};
 use leveret_queue::set::{Command, Delivery, StreamStart, StreamView};
 
 use crate::consume::leases::HeldLeases;
@@ -35,10 +35,7 @@ use stream_cursor::StreamCursor;
 
 pub(super) use settings::ConsumerSettings;
 
-/// The time after which messages that could not be read are requeued.
-const UNREADABLE_LEASE: Duration = Duration::from_secs(60);
-
-/// A run that has not been sent, with its log entry if its set is remote.
+/// A run that has not been sent, with a payload if one has come with it.
 pub(super) type HeldDelivery = (Delivery, Option<Bytes>);
 
 /// The stages of a consumer's life.
@@ -375,39 +372,6 @@ impl LocalConsumer {
         if self.has_unreported() {
             self.renew_window(io);
         }
-    }
-
-    /// Handles a delivery whose log entry could not be read.
-    pub fn on_unreadable(&mut self, io: &mut ClientIo, delivery: Delivery, error: &ReadError) {
-        let set = self.leases.set();
-        if let (Flow::Cursor(cursor), Some(offset)) = (&mut self.flow, delivery.offset) {
-            tracing::debug!(%set, offset, %error, "messages of a stream cannot be read now");
-            cursor.reread(offset);
-            return self.restart_cursor(&mut io.work);
-        }
-        tracing::error!(%set, position = ?delivery.first, %error, "messages cannot be read");
-        io.node.stats.unreadable.inc_by(u64::from(delivery.count));
-        if delivery.offset.is_some() {
-            io.requeue(set, &delivery);
-        } else if error.may_pass() && self.settings.config.no_ack {
-            self.held.insert(0, (delivery, None));
-            self.announcements.retry_later(io, delivery.consumer);
-        } else {
-            self.skip_unreadable(io, delivery);
-        }
-    }
-
-    /// Continues after messages that cannot be read. Their lease may have no deadline, so it is given back after a while. They are then
-    /// redelivered here, or on a node with an intact copy.
-    fn skip_unreadable(&mut self, io: &mut ClientIo, delivery: Delivery) {
-        if self.settings.config.no_ack {
-            return self.record_sent(io, delivery.count, 0);
-        }
-        let result = ConsumerResult::Unreadable(self.leases.set(), delivery);
-        io.tasks.wait_for(async move {
-            tokio::time::sleep(UNREADABLE_LEASE).await;
-            Some(Posted::Consumer(delivery.consumer, result))
-        });
     }
 }
 

@@ -37,7 +37,7 @@ pub(crate) struct Consumers {
     subscribers: BTreeMap<ConsumerId, Box<Subscriber>>,
     /// The placement version at which the consumers were last attached to their queues' partitions.
     parts_version: u64,
-    /// Whether any consumer is a no-ack consumer of an in-memory queue, whose front end may drop messages.
+    /// Whether any consumer is a no-ack consumer of an exclusive or non-durable queue, whose front end may drop messages.
     may_drop: bool,
     /// Whether any channel has its own prefetch limit.
     has_channel_limit: bool,

@@ -1,0 +1,70 @@
+//! Continues a consumer after messages that cannot be read.
+
+use std::time::Duration;
+
+use leveret_cluster::ReadError;
+use leveret_queue::set::Delivery;
+
+use super::{Flow, LocalConsumer};
+use crate::work::{ClientIo, ConsumerResult, Posted};
+
+/// The time after which messages that could not be read are requeued.
+const UNREADABLE_LEASE: Duration = Duration::from_secs(60);
+
+impl LocalConsumer {
+    /// Handles a delivery whose messages could not be read.
+    pub(in crate::consume) fn on_unreadable(
+        &mut self,
+        io: &mut ClientIo,
+        delivery: Delivery,
+        error: &ReadError,
+    ) {
+        let set = self.leases.set();
+        if let (Flow::Cursor(cursor), Some(offset)) = (&mut self.flow, delivery.offset) {
+            tracing::debug!(%set, offset, %error, "messages of a stream cannot be read now");
+            cursor.reread(offset);
+            return self.restart_cursor(&mut io.work);
+        }
+        if matches!(error, ReadError::Gone) && set.is_local() {
+            // Their lease has ended while they waited, and their queue no longer has them.
+            return self.pass_over(io, &delivery);
+        }
+        tracing::error!(%set, position = ?delivery.first, %error, "messages cannot be read");
+        io.node.stats.unreadable.inc_by(u64::from(delivery.count));
+        if delivery.offset.is_some() {
+            io.requeue(set, &delivery);
+        } else if error.may_pass() && self.settings.config.no_ack {
+            self.held.insert(0, (delivery, None));
+            self.announcements.retry_later(io, delivery.consumer);
+        } else {
+            self.skip_unreadable(io, delivery);
+        }
+    }
+
+    /// Continues after messages that cannot be read. Their lease may have no deadline, so it is given back after a while. They are then
+    /// redelivered here, or on a node with an intact copy.
+    pub(super) fn skip_unreadable(&mut self, io: &mut ClientIo, delivery: Delivery) {
+        self.pass_over(io, &delivery);
+        if self.settings.config.no_ack {
+            return;
+        }
+        let result = ConsumerResult::Unreadable(self.leases.set(), delivery);
+        io.tasks.wait_for(async move {
+            tokio::time::sleep(UNREADABLE_LEASE).await;
+            Some(Posted::Consumer(delivery.consumer, result))
+        });
+    }
+
+    /// Counts messages that will not be sent as used credit, so that the credit is renewed.
+    fn pass_over(&mut self, io: &mut ClientIo, delivery: &Delivery) {
+        match &mut self.flow {
+            Flow::Window(window) => {
+                if window.record(delivery.count, 0, self.settings.config.no_ack) {
+                    self.renew_window(io);
+                }
+            }
+            Flow::Link(link) => drop(link.pass(delivery.last_no())),
+            Flow::Prefetch(_) | Flow::Cursor(_) => {}
+        }
+    }
+}
