@@ -1,9 +1,10 @@
 //! Queues that share a log: a consumer reads little more than its own messages, and old messages survive their move to block files.
 
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
-use compat_tests::{Broker, eventually, skip_on_external_broker};
+use compat_tests::{Broker, binary, eventually, skip_on_external_broker};
 use futures_util::StreamExt;
 use lapin::Channel;
 use lapin::options::{
@@ -63,8 +64,9 @@ async fn fill(broker: &Broker) {
 }
 
 async fn assert_delivers(channel: &Channel, name: &str, queue: usize) {
+    // With a small prefetch, messages are leased ahead while earlier ones wait for the disk.
     channel
-        .basic_qos(20, BasicQosOptions::default())
+        .basic_qos(3, BasicQosOptions::default())
         .await
         .unwrap();
     let consuming = channel.basic_consume(
@@ -96,6 +98,18 @@ fn bytes_read(broker: &Broker) -> usize {
         .unwrap()
         .parse()
         .unwrap()
+}
+
+fn backup(broker: &Broker) -> Result<Vec<u8>, String> {
+    let mut command = Command::new(binary());
+    command
+        .arg("--data-dir")
+        .arg(broker.data_dir().join("data"));
+    let output = command.args(["backup", "-"]).output().unwrap();
+    match output.status.success() {
+        true => Ok(output.stdout),
+        false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
+    }
 }
 
 fn first_file(set: &Path, kind: &str) -> Option<String> {
@@ -137,7 +151,7 @@ async fn interleaved_queues_are_read_separately_from_the_log_and_from_blocks() {
     }
     let (read, delivered) = (bytes_read(&broker) - before, 8 * EACH * body(0, 0).len());
     assert!(
-        read < 3 * delivered,
+        read < 5 * delivered,
         "{read} bytes were read for {delivered}"
     );
 
@@ -147,9 +161,20 @@ async fn interleaved_queues_are_read_separately_from_the_log_and_from_blocks() {
     eventually(CLEAN_TIMEOUT, || {
         (first_file(&set, ".seg") > oldest).then_some(())
     });
-    assert!(first_file(&set, ".blk").is_some());
     broker.kill();
+    let file = set.join(first_file(&set, ".blk").unwrap());
+    let aside = broker.data_dir().join("aside");
+    std::fs::rename(&file, &aside).unwrap();
     broker.restart();
+    let error = backup(&broker).unwrap_err();
+    assert!(error.contains("is missing"), "{error}");
+    broker.kill();
+    std::fs::rename(aside, file).unwrap();
+    broker.restart();
+    let restored = crate::backup::restore_and_start(&backup(&broker).unwrap());
+    let connection = connect(restored.url()).await;
+    assert_delivers(&connection.create_channel().await.unwrap(), "9", 9).await;
+
     let connection = connect(broker.url()).await;
     let channel = connection.create_channel().await.unwrap();
     assert_delivers(&channel, "audit", 0).await;

@@ -187,7 +187,7 @@ impl Worker {
         self.ready.pop_front()
     }
 
-    /// Reads the pending dead letters from the state machines, and removes the deleted queues, after some effects did not fit in the channel.
+    /// Reads the pending dead letters from the state machines, and removes the deleted queues, after the channel was full.
     async fn recover_missed_effects(&mut self) {
         let node = Arc::clone(&self.node);
         for (set, queue) in node.cluster.effects().take_gone_queues() {
