@@ -166,8 +166,10 @@ async fn interleaved_queues_are_read_separately_from_the_log_and_from_blocks() {
     let aside = broker.data_dir().join("aside");
     std::fs::rename(&file, &aside).unwrap();
     broker.restart();
-    let error = backup(&broker).unwrap_err();
-    assert!(error.contains("is missing"), "{error}");
+    backup(&broker).unwrap_err();
+    eventually(RESPONSE_TIMEOUT, || {
+        broker.log().contains("is missing").then_some(())
+    });
     broker.kill();
     std::fs::rename(aside, file).unwrap();
     broker.restart();

@@ -184,6 +184,9 @@ enum ShipError {
     /// A block file is corrupt, and its live messages cannot be read either.
     #[error(transparent)]
     Blocks(#[from] CleanerError),
+    /// The live messages cannot be determined.
+    #[error(transparent)]
+    Machine(#[from] super::MachineError),
     /// A backup would lack live messages.
     #[error("the file with the messages of log entries {0} to {1} is missing")]
     MissingFile(u64, u64),
@@ -225,13 +228,14 @@ impl Shipment<'_> {
                 self.put(&SnapshotPart::Page(*id, page))?;
             }
         }
-        // If the snapshot cannot be queried, every entry is sent.
-        let mut snapshot = OpenSnapshot::of_file(self.shared, &state).ok();
+        // If the snapshot cannot be queried, a replica gets every entry.
+        let snapshot = OpenSnapshot::of_file(self.shared, &state);
         drop(state);
-        // A replica fetches what is missing from the other members.
-        if let Some(snapshot) = snapshot.as_mut().filter(|_| is_backup) {
-            self.check_files(snapshot)?;
-        }
+        // A replica fetches what is missing from the other members, but a backup cannot.
+        let mut snapshot = match is_backup {
+            true => Some(self.check_files(snapshot?)?),
+            false => snapshot.ok(),
+        };
         for file in log.block_files() {
             self.send_block_file(file, snapshot.as_mut())?;
         }
@@ -251,20 +255,20 @@ impl Shipment<'_> {
         })
     }
 
-    /// Fails if a live message is in no file.
-    fn check_files(&self, snapshot: &mut OpenSnapshot) -> Result<(), ShipError> {
+    /// Returns the snapshot, unless one of its live messages is in no file.
+    fn check_files(&self, mut snapshot: OpenSnapshot) -> Result<OpenSnapshot, ShipError> {
         let end = self.durable.meta.last_log_id.map_or(0, |id| id.index);
         for (first, last) in uncovered_ranges(&self.shared.log, end) {
             let mut has_live = false;
-            let visited = snapshot.visit(first, last, |runs| {
+            snapshot.visit(first, last, |runs| {
                 has_live = !runs.is_empty();
                 !has_live
-            });
-            if visited.is_ok() && has_live {
+            })?;
+            if has_live {
                 return Err(ShipError::MissingFile(first, last));
             }
         }
-        Ok(())
+        Ok(snapshot)
     }
 
     /// Sends a block file that may have live messages. In place of a corrupt one, it sends a new file with these messages.

@@ -171,6 +171,7 @@ impl LocalConsumer {
                     if delivery.offset.is_some() {
                         skipped += 1;
                     } else {
+                        run.needs_leases = self.link().is_some();
                         self.skip_unreadable(
                             io,
                             Delivery {
@@ -184,7 +185,7 @@ impl LocalConsumer {
             advance(delivery);
         };
         if run.count > 0 {
-            run.needs_leases = self.link().is_some_and(|link| link.pass(last_sent));
+            run.needs_leases |= self.link().is_some_and(|link| link.pass(last_sent));
             io.context.tally.delivered(
                 channel,
                 self.leases.queue_type(),

@@ -173,6 +173,11 @@ impl Consumers {
         };
         consumer.on_unreadable(io, read.delivery, &read.error);
         expect_report(&mut self.report_sent_at, consumer);
+        if consumer.link().is_some() {
+            // The client has not used its credit for these messages.
+            let main = consumer.main();
+            self.request_leases(io, main, None);
+        }
     }
 
     /// Drops the oldest waiting deliveries of each consumer that is beyond [`Frontend::backlog_limit`].
@@ -187,7 +192,11 @@ impl Consumers {
         {
             io.node.stats.dead_lettered[0].inc_by(dropped.count.into());
             if let Some(consumer) = self.all.get_mut(&dropped.consumer) {
-                consumer.record_sent(io, dropped.count, 0);
+                consumer.record_sent(
+                    io,
+                    dropped.count,
+                    dropped.count as usize * dropped.size as usize,
+                );
             }
         }
     }
