@@ -1,12 +1,13 @@
 //! A node whose copy of the topology lags drops nothing because of that.
 
-use compat_tests::cluster::{ClusterSpec, Net, TestCluster};
+use compat_tests::cluster::{AMQP_PORT, ClusterSpec, MANAGEMENT_PORT, Net, TestCluster};
 use compat_tests::{eventually_async, skip_on_external_broker};
 use lapin::options::QueueDeleteOptions;
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Connection};
 
 use crate::common::load::depth;
+use crate::common::site::Site;
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
 
 /// Enough queues that every broker set gets some.
@@ -33,6 +34,14 @@ fn start() -> Option<(TestCluster, [usize; 3])> {
     let mut cluster = TestCluster::on(Net::namespaces(3)?, &spec);
     cluster.start_all();
     cluster.wait_balanced();
+    // A leadership that passes to its preferred node later could move to the other side of a cut link.
+    let site = Site::new(&cluster.host(0), AMQP_PORT, MANAGEMENT_PORT);
+    compat_tests::eventually(RESPONSE_TIMEOUT * 3, || {
+        let sets = site.list("leveret/sets");
+        let mut sets = sets.iter().filter(|set| set["id"] != 0);
+        sets.all(|set| !set["leader"].is_null() && set["leader"] == set["preferred_leader"])
+            .then_some(())
+    });
     let leader = compat_tests::eventually(RESPONSE_TIMEOUT, || cluster.leader(0));
     Some((cluster, [0, 1, 2].map(|step| (leader + step) % 3)))
 }
