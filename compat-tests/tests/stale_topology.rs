@@ -38,6 +38,7 @@ fn start() -> Option<(TestCluster, [usize; 3])> {
     let site = Site::new(&cluster.host(0), AMQP_PORT, MANAGEMENT_PORT);
     compat_tests::eventually(RESPONSE_TIMEOUT * 3, || {
         let sets = site.list("leveret/sets");
+        sets.first()?;
         let mut sets = sets.iter().filter(|set| set["id"] != 0);
         sets.all(|set| !set["leader"].is_null() && set["leader"] == set["preferred_leader"])
             .then_some(())

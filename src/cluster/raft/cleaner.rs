@@ -3,8 +3,8 @@
 //! The cleaner deletes each old file without live messages, and rewrites those that [`plan`] selects. It works in short steps, and needs no
 //! new entries or snapshots to finish. The cleaners of a node take turns, and pause after each step for as long as it took.
 //!
-//! A replica holds [`publishing`](crate::shared::GroupShared::publishing) during a step, so that the snapshot, its pages and the log stay as they are. No file is
-//! added or removed while a snapshot is being sent.
+//! A replica holds [`publishing`](crate::shared::GroupShared::publishing) during a step, so that the snapshot, its pages and the log stay
+//! as they are. No file is added or removed while a snapshot is being sent.
 
 mod host;
 mod plan;

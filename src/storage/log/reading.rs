@@ -1,7 +1,7 @@
 //! Reads records from the tail cache, the read cache or the disk.
 //!
-//! Every whole record read from disk is checked against its CRC and index. A record that fails the check is either corrupt, or was overwritten
-//! after its segment was deleted. Records below the purge mark stay readable for as long as their segment exists.
+//! Every whole record read from disk is checked against its CRC and index. A record that fails the check is either corrupt, or was
+//! overwritten after its segment was deleted. Records below the purge mark stay readable for as long as their segment exists.
 
 use std::ops::Range;
 use std::path::Path;
