@@ -14,7 +14,7 @@ mod letter_route;
 mod publishing;
 mod target_check;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,7 +79,6 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
         sent: HashMap::default(),
         last_number: 0,
         sent_per_set: BTreeMap::new(),
-        knows_level: BTreeSet::new(),
         retained: DeadLetterTracker::default(),
         ready: VecDeque::new(),
         held: BTreeMap::new(),
@@ -114,8 +113,6 @@ struct Worker {
     last_number: u64,
     /// How many of them were sent to each set.
     sent_per_set: BTreeMap<SetId, usize>,
-    /// The sets that have been told the feature level at which publishes need no check.
-    knows_level: BTreeSet<SetId>,
     retained: DeadLetterTracker,
     /// To be sent now, if `proof` admits them.
     ready: VecDeque<(SetId, DeadLetter)>,

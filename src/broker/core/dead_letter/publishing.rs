@@ -67,9 +67,6 @@ impl Worker {
             let (set, Some(handle)) = (*set, self.node.cluster.set(*set)) else {
                 continue;
             };
-            if !is_checked && self.knows_level.insert(set) {
-                self.node.send_feature_level(handle);
-            }
             for to in queues.chunks(queues_max) {
                 let mut to = to.to_vec();
                 to.retain(|queue| !self.retained.was_accepted_by(key, *queue));

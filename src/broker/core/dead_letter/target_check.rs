@@ -1,8 +1,8 @@
 //! Asks a target's broker set whether it takes publishes for the queue, in the same batch as a dead letter.
 //!
 //! The result of a publish does not always show that. A broker set confirms a publish to a queue that it has just deleted, which a queue
-//! with `at-least-once` must not take as stored. Below feature level 7, it also confirms one to a queue that it has not created yet, and a
-//! replica of an earlier release reports a sealed partition as the queue's own refusal.
+//! with `at-least-once` must not take as stored. A replica of an earlier release also confirms one to a queue that it has not created
+//! yet, and reports a sealed partition as the queue's own refusal.
 
 use tokio::sync::oneshot;
 

@@ -3,7 +3,6 @@
 use super::Source;
 use super::command::Enqueue;
 use super::effect::{Effect, Effects, Refusal};
-use super::legacy::OldRule;
 use super::machine::SetMachine;
 use leveret_base::Position;
 
@@ -24,9 +23,7 @@ impl SetMachine {
         let queue = self.queues.get_mut(&run.queue);
         let sealed = queue.as_ref().is_some_and(|queue| queue.part().is_sealed());
         let Some(queue) = queue.filter(|_| !sealed) else {
-            let may_exist = !self.rules.include(OldRule::UnknownQueueCountsAsDeleted)
-                && !self.deleted.contains(&run.queue);
-            if sealed || self.moved.contains(&run.queue) || may_exist {
+            if sealed || self.moved.contains(&run.queue) || !self.deleted.contains(&run.queue) {
                 // The queue has moved or is still being created, so the publish must not be confirmed.
                 let seqs = (skip..run.count).map(|slot| source.seq + u64::from(slot));
                 let sources = seqs.map(|seq| Source { seq, ..source });

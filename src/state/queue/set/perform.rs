@@ -358,8 +358,7 @@ impl SetMachine {
     }
 
     fn remember_deleted(&mut self, id: QueueId) {
-        if !self.rules.include(OldRule::UnknownQueueCountsAsDeleted) && !self.deleted.contains(&id)
-        {
+        if !self.deleted.contains(&id) {
             if self.deleted.len() >= DELETED_QUEUES_MAX {
                 self.deleted.pop_front();
             }

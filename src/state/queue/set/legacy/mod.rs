@@ -31,8 +31,6 @@ pub(super) enum OldRule {
     UnsealedPartitionRetires,
     /// No queue has a lease pool.
     NoLeasePools,
-    /// A publish to an unknown queue is confirmed and dropped.
-    UnknownQueueCountsAsDeleted,
     /// A queue with only delayed messages or dead letters is empty.
     OnlyReadyMessagesCount,
     /// A queue's pending dead letters are deleted with it.
@@ -57,8 +55,7 @@ impl OldRule {
             | Self::LostNodeIsNotFenced
             | Self::UnsealedPartitionRetires
             | Self::NoLeasePools => ClusterLevel::SIXTH,
-            Self::UnknownQueueCountsAsDeleted
-            | Self::OnlyReadyMessagesCount
+            Self::OnlyReadyMessagesCount
             | Self::DeadLettersGoWithTheirQueue
             | Self::OutageCountsAsDisuse
             | Self::NoAckDeliveriesMayRepeat
@@ -100,8 +97,9 @@ impl SetMachine {
             }
         }
         if self.level() < ClusterLevel::SEVENTH && level >= ClusterLevel::SEVENTH {
-            // Replicas restored from an earlier snapshot do not know these times.
+            // Replicas restored from an earlier snapshot know neither these times nor the deleted queues.
             self.forget_expiry_times();
+            self.deleted.clear();
         }
         self.rules = Rules(self.level().max(level));
     }

@@ -140,19 +140,41 @@ fn detaching_a_no_ack_consumer_requeues_its_unsent_deliveries() {
 
 #[test]
 fn publish_is_confirmed_without_a_queue_only_if_that_was_deleted() {
-    let mut set = at_level(ClusterLevel::SEVENTH, plain());
+    for level in [
+        ClusterLevel::FIRST,
+        ClusterLevel::SIXTH,
+        ClusterLevel::SEVENTH,
+    ] {
+        let mut set = with_deleted_queue(level);
+        assert_eq!(set.publish(1), []);
+        // To this broker set, the queue now looks like one whose declaration has not arrived yet.
+        set.machine.deleted.clear();
+        assert!(matches!(
+            set.publish(1)[..],
+            [Effect::Refused(_, Refusal::Misrouted)]
+        ));
+    }
+}
+
+#[test]
+fn replicas_agree_on_the_deleted_queues_once_snapshots_hold_them() {
+    let mut set = with_deleted_queue(ClusterLevel::SIXTH);
+    let pages = Box::new(MemoryPages::default());
+    let mut restored = SetMachine::restore(&set.machine.snapshot(), pages).unwrap();
+    for machine in [&mut set.machine, &mut restored] {
+        machine.enable_level(ClusterLevel::SEVENTH);
+    }
+    assert_eq!(restored.digest(), set.machine.digest());
+}
+
+fn with_deleted_queue(level: ClusterLevel) -> TestSet {
+    let mut set = at_level(level, plain());
     set.run(Command::Delete {
         queue: Q,
         if_unused: false,
         if_empty: false,
     });
-    assert_eq!(set.publish(1), []);
-    // To this broker set, the queue now looks like one whose declaration has not arrived yet.
-    set.machine.deleted.clear();
-    assert!(matches!(
-        set.publish(1)[..],
-        [Effect::Refused(_, Refusal::Misrouted)]
-    ));
+    set
 }
 
 fn with_one_dead_letter(level: ClusterLevel, at_least_once: bool) -> TestSet {

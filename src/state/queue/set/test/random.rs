@@ -374,6 +374,9 @@ proptest! {
                 batched.machine = SetMachine::restore(&bytes, pages()).unwrap();
                 prop_assert_eq!(batched.machine.digest(), digest);
                 batched.machine.check();
+                if single.machine.level() < ClusterLevel::SEVENTH {
+                    single.machine.deleted.clear();
+                }
             }
         }
     }

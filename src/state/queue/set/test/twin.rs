@@ -422,7 +422,7 @@ impl ReferenceModel {
         for slot in 0..run.count {
             let sealed = self.queues.get(&run.queue).is_some_and(|q| q.sealed);
             let Some(q) = self.queues.get_mut(&run.queue).filter(|_| !sealed) else {
-                let may_exist = self.seventh && !self.deleted.contains(&run.queue);
+                let may_exist = !self.deleted.contains(&run.queue);
                 if sealed || self.moved.contains(&run.queue) || may_exist {
                     let seq = source.seq + u64::from(slot);
                     self.seen
@@ -494,7 +494,7 @@ impl ReferenceModel {
 
     fn delete(&mut self, queue: QueueId) -> u64 {
         self.close_pool(queue, false);
-        self.deleted.extend(self.seventh.then_some(queue));
+        self.deleted.extend([queue]);
         let Some(q) = self.queues.remove(&queue) else {
             return 0;
         };

@@ -120,7 +120,10 @@ impl ReferenceModel {
                 self.fourth |= level >= ClusterLevel::FOURTH;
                 self.fifth |= level >= ClusterLevel::FIFTH;
                 self.sixth |= level >= ClusterLevel::SIXTH;
-                self.seventh |= level >= ClusterLevel::SEVENTH;
+                if !self.seventh && level >= ClusterLevel::SEVENTH {
+                    self.seventh = true;
+                    self.deleted.clear();
+                }
                 if !self.second && level >= ClusterLevel::SECOND {
                     self.second = true;
                     // Only the positions of earlier in-flight messages are known.

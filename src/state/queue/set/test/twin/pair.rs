@@ -356,6 +356,9 @@ fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
         if roll == 0 {
             let bytes = pair.machine.snapshot();
             pair.machine = SetMachine::restore(&bytes, pages()).unwrap();
+            if !pair.model.seventh {
+                pair.model.deleted.clear();
+            }
         }
     }
 }
