@@ -16,6 +16,7 @@ mod observed;
 mod ordered_move;
 mod over_http;
 mod pausing;
+mod policies;
 mod queue_statistics;
 mod shovelling;
 mod stopping;

@@ -35,14 +35,7 @@ fn start() -> Option<(TestCluster, [usize; 3])> {
     cluster.start_all();
     cluster.wait_balanced();
     // A leadership that passes to its preferred node later could move to the other side of a cut link.
-    let site = Site::new(&cluster.host(0), AMQP_PORT, MANAGEMENT_PORT);
-    compat_tests::eventually(RESPONSE_TIMEOUT * 3, || {
-        let sets = site.list("leveret/sets");
-        sets.first()?;
-        let mut sets = sets.iter().filter(|set| set["id"] != 0);
-        sets.all(|set| !set["leader"].is_null() && set["leader"] == set["preferred_leader"])
-            .then_some(())
-    });
+    Site::new(&cluster.host(0), AMQP_PORT, MANAGEMENT_PORT).wait_for_preferred_leaders();
     let leader = compat_tests::eventually(RESPONSE_TIMEOUT, || cluster.leader(0));
     Some((cluster, [0, 1, 2].map(|step| (leader + step) % 3)))
 }

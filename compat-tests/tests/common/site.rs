@@ -70,6 +70,17 @@ impl Site {
         assert!(status < 300, "{method} {path}: {status} {text}");
     }
 
+    /// Waits until no broker set will pass its leadership on.
+    pub fn wait_for_preferred_leaders(&self) {
+        eventually(super::RESPONSE_TIMEOUT * 3, || {
+            let sets = self.list("leveret/sets");
+            sets.first()?;
+            let mut sets = sets.iter().filter(|set| set["id"] != 0);
+            sets.all(|set| !set["leader"].is_null() && set["leader"] == set["preferred_leader"])
+                .then_some(())
+        });
+    }
+
     /// Declares the topic exchange `exchange`, and binds the queue `queue` to it with the pattern `order.*`.
     pub fn declare(&self, exchange: &str, queue: &str) {
         self.write(

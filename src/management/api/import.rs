@@ -38,7 +38,7 @@ pub async fn post_definitions(context: &Context) -> HandlerResult {
     let content_type = context.request.header("content-type").unwrap_or_default();
     if !content_type.starts_with("multipart/form-data") {
         context.request.require_json_content_type()?;
-        apply(context, &context.request.object()?, vhost).await?;
+        apply_request(context, &context.request.object()?, vhost).await?;
         return Ok(ApiResponse::NoContent);
     }
     let form = multipart_form(context, content_type).await?;
@@ -48,7 +48,7 @@ pub async fn post_definitions(context: &Context) -> HandlerResult {
         return Err(ApiError::bad_request("not_json"));
     }
     let document = JsonBody::read(file)?;
-    apply(context, &document, vhost).await?;
+    apply_request(context, &document, vhost).await?;
     // A web page that submits the form can specify where to redirect afterwards.
     Ok(match form.get("redirect") {
         Some(location) => ApiResponse::SeeOther(String::from_utf8_lossy(location).into_owned()),
@@ -224,6 +224,21 @@ static VHOST_OBJECTS: [Section; 4] = [
         Box::pin(async move { import.binding(name, &row).await })
     }),
 ];
+
+/// Imports a client's document, and waits until its policies are in effect.
+async fn apply_request(
+    context: &Context,
+    document: &JsonBody,
+    vhost: Option<&str>,
+) -> Result<(), ApiError> {
+    let cluster = &context.node().cluster;
+    let version = cluster.topology().policies_version();
+    apply(context, document, vhost).await?;
+    if cluster.topology().policies_version() != version {
+        cluster.await_policies().await;
+    }
+    Ok(())
+}
 
 async fn apply(
     context: &Context,

@@ -148,6 +148,7 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult
     context
         .change_topology(TopologyCommand::Settings(delete))
         .await?;
+    context.node().cluster.await_policies().await;
     Ok(ApiResponse::NoContent)
 }
 
@@ -160,6 +161,7 @@ pub async fn write(context: &Context, vhost: &str, name: &str) -> HandlerResult 
     let body = context.request.object()?;
     let policy = parse_policy(vhost, name, &body)?;
     put_policy(context, scope, policy).await?;
+    context.node().cluster.await_policies().await;
     put_response(existed)
 }
 

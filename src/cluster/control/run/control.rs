@@ -100,6 +100,10 @@ impl ControlPlane {
                 .flush(set)
                 .await
                 .map(|()| PeerResponse::Acknowledged),
+            PeerRequest::AwaitPolicies => {
+                self.cluster.await_policies_here().await;
+                Ok(PeerResponse::Acknowledged)
+            }
             PeerRequest::Stats(question) => {
                 Ok(self.cluster.stats_service().handle_request(question).await)
             }

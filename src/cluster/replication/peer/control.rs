@@ -88,6 +88,9 @@ pub enum PeerRequest {
         /// The set that the queue leaves.
         set: SetId,
     },
+    /// Catch up with the topology, and wait until the queues of the sets that this node leads follow its policies. The response is
+    /// `Acknowledged`. Releases up to 0.3.0 refuse it.
+    AwaitPolicies,
     /// Lets the controller schedule a queue again that an operator has placed.
     Release {
         /// Vhost.
@@ -117,7 +120,7 @@ pub enum PeerResponse {
     },
     /// The response to `Join`: the new node's ID and the cluster's members.
     Joined(NodeId, Formation),
-    /// The successful response to `CheckIn`, `Identify` and `Flush`.
+    /// The successful response to `CheckIn`, `Identify`, `Flush` and `AwaitPolicies`.
     Acknowledged,
     /// The response to `Level`.
     Level(ClusterLevel),
@@ -229,6 +232,7 @@ impl PeerRequest {
                 out.put_u8(40);
                 out.put_u32_le(set.0);
             }
+            Self::AwaitPolicies => out.put_u8(41),
             Self::Load(report) => {
                 out.put_u8(80);
                 report.put(&mut out);
@@ -312,6 +316,7 @@ impl PeerRequest {
                 vhost: reader.text()?,
                 queue: reader.text()?,
             },
+            41 => Self::AwaitPolicies,
             40 => Self::Flush {
                 set: SetId(reader.u32()?),
             },

@@ -6,15 +6,21 @@
 //!
 //! A queue that the state machine does not know yet is checked up to [`ATTEMPTS_MAX`] times, and then left to the operation that creates
 //! it. [`leveret_topology`] decides which policy applies.
+//!
+//! The node that received a change waits for the leaders before it answers. It sends no configuration itself, because a delayed one could
+//! overwrite a newer one.
 
 use std::sync::Arc;
 use std::time::Duration;
+
+use futures_util::future::join_all;
 
 use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, QueueConfig};
 use leveret_topology::QueueRecord;
 
 use crate::run::sets::Cluster;
+use leveret_replication::peer::control::PeerRequest;
 use leveret_replication::set_handle::SetHandle;
 
 /// The interval at which leadership is checked.
@@ -22,6 +28,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(1_000);
 const ATTEMPTS_MAX: u32 = 5;
 /// The number of queues compared under one hold of the state machine's lock.
 const CHUNK_SIZE: usize = 256;
+/// The longest wait for a changed policy to reach the queues. After that, the leaders apply it in the background.
+const AWAIT_TIMEOUT: Duration = Duration::from_secs(5);
+const AWAIT_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The versions with which a set was last synchronised.
 #[derive(Clone, Copy, Default)]
@@ -40,9 +49,8 @@ pub async fn run(cluster: Arc<Cluster>) {
     loop {
         let version = cluster.topology.policies_version();
         for (set, handle) in cluster.sets() {
-            let leads = set.is_local() || handle.group().is_some_and(|group| group.is_leader());
             let entry = states.entry(set).or_default();
-            if !leads {
+            if !leads(set, handle) {
                 *entry = SyncState::default();
                 continue;
             }
@@ -83,6 +91,53 @@ impl Cluster {
     pub fn config_of(&self, record: &QueueRecord) -> QueueConfig {
         let level = self.topology.read(|topology| topology.level());
         record.config(&self.options.queue_defaults, level)
+    }
+
+    /// Waits until the reachable nodes route by the current policies and their queues follow them, so that a client's next request finds
+    /// them in effect.
+    pub async fn await_policies(&self) {
+        let (nodes, unreachable) = (self.records().0, self.neighbours.unreachable_ids());
+        let peers = nodes
+            .iter()
+            .filter(|node| node.id != self.pipe.node && !unreachable.contains(&node.id));
+        let requests = peers.map(|node| {
+            let request = PeerRequest::AwaitPolicies.encode();
+            self.options.links.control(&node.address, request)
+        });
+        let responses = tokio::time::timeout(AWAIT_TIMEOUT, join_all(requests));
+        drop(tokio::join!(responses, self.await_policies_here()));
+    }
+
+    /// This node's share of [`Self::await_policies`].
+    pub(in crate::run) async fn await_policies_here(&self) {
+        let applied = async {
+            // A node that does not serve yet catches up with the topology before it accepts clients.
+            if self.lifecycle().is_serving() && self.try_sync_topology().await {
+                for (set, handle) in self.sets() {
+                    await_configured(self, set, handle).await;
+                }
+            }
+        };
+        if tokio::time::timeout(AWAIT_TIMEOUT, applied).await.is_err() {
+            tracing::debug!("a changed policy has not reached all queues yet");
+        }
+    }
+}
+
+fn leads(set: SetId, handle: &SetHandle) -> bool {
+    set.is_local() || handle.group().is_some_and(|group| group.is_leader())
+}
+
+/// Waits until no queue of the set differs from its record, or this node no longer leads the set.
+async fn await_configured(cluster: &Cluster, set: SetId, handle: &SetHandle) {
+    let mut pending: Option<Vec<QueueId>> = None;
+    while leads(set, handle) {
+        let (differing, _) = find_differences(cluster, set, handle, pending.as_deref()).await;
+        if differing.is_empty() {
+            return;
+        }
+        pending = Some(differing.into_iter().map(|(queue, _)| queue).collect());
+        tokio::time::sleep(AWAIT_INTERVAL).await;
     }
 }
 
