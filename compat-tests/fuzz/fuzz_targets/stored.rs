@@ -32,7 +32,7 @@ fn set(content: &[u8]) {
     let mut bytes = fresh[..HEAD].to_vec();
     bytes.extend_from_slice(content);
     bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
-    if let Ok(mut machine) = SetMachine::restore(&bytes, Box::new(MemoryPages::default())) {
+    if let Ok(machine) = SetMachine::restore(&bytes, Box::new(MemoryPages::default())) {
         std::hint::black_box(machine.snapshot());
     }
 }

@@ -50,7 +50,7 @@ impl CleanerTurns {
     }
 }
 
-/// What the cleaner needs for its next step.
+/// The time of the cleaner's next step, and the messages that it lacks.
 #[derive(Debug, Default)]
 pub(super) struct NextStep {
     /// The time for it, unless there is nothing left to do.

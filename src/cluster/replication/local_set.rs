@@ -18,11 +18,11 @@ use tokio::sync::Notify;
 
 use leveret_base::{Clock, Millis, SystemClock};
 use leveret_queue::batch::{detach_payload, restamp};
-use leveret_queue::set::{Command, Reply};
+use leveret_queue::set::{Command, MemoryPages, Reply};
 use leveret_runtime::Supervisor;
 
+pub use self::spilling::SpillOptions;
 use self::spilling::Spiller;
-pub use self::spilling::{LocalPages, SpillOptions};
 use super::message_reader::MessageReader;
 use super::outbox::Outbox;
 use super::replica::{Deadline, SetReplica};
@@ -42,7 +42,7 @@ pub struct LocalSet {
     deadline: Arc<Deadline>,
     inner: Mutex<Inner>,
     store: Arc<LocalEntries>,
-    pages: LocalPages,
+    pages: MemoryPages,
     /// The reader of the spilled messages, once there are some.
     spilled: OnceLock<Arc<MessageReader>>,
     /// Notified when the live entries exceed their limit.
@@ -83,7 +83,7 @@ struct Inner {
 impl LocalSet {
     /// Creates an empty set that applies the commands of `outbox` to `replica`, whose state machine has these `pages`.
     #[must_use]
-    pub fn new(outbox: Arc<Outbox<Reply>>, mut replica: SetReplica, pages: LocalPages) -> Self {
+    pub fn new(outbox: Arc<Outbox<Reply>>, mut replica: SetReplica, pages: MemoryPages) -> Self {
         replica.set_leadership(true);
         let deadline = replica.deadline();
         let store: Arc<LocalEntries> = Arc::default();
@@ -282,7 +282,7 @@ mod test {
             Arc::new(Registry::new(pipe)),
             Arc::new(EventRing::for_all(node)),
         );
-        let pages = LocalPages::default();
+        let pages = MemoryPages::default();
         let replica = SetReplica::new(
             SetMachine::local(Box::new(pages.clone())),
             Arc::clone(&outbox),

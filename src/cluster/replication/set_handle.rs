@@ -325,7 +325,7 @@ impl SetHandle {
         let messages = self.reader().ok_or(ReadError::Gone)?;
         let runs = runs.to_vec();
         match read_blocking(messages, move |messages| messages.read(&runs)).await {
-            // Nobody else has a copy.
+            // A local set has no other replica, so a retry cannot help.
             Err(ReadError::Log(LogError::Gone { .. } | LogError::Missing { .. }))
                 if matches!(self, Self::Local { .. }) =>
             {
@@ -366,16 +366,13 @@ impl SetHandle {
     /// # Errors
     /// [`ReadError`].
     pub async fn load_many(&self, runs: &[PositionRun]) -> Result<Vec<Bytes>, ReadError> {
-        let Some(&run) = runs.first() else {
-            return Ok(Vec::new());
-        };
-        let Self::Remote { remote, .. } = self else {
-            return self.load_from_replica(run, runs).await;
+        let (Self::Remote { remote, .. }, Some(&run)) = (self, runs.first()) else {
+            return self.load_from_replica(runs).await;
         };
         let fetched = remote.take_fetched_body(run.first);
         let serving = remote.serving_replica().clone();
         match (serving, fetched.filter(|body| !body.is_empty())) {
-            (Some(replica), _) => replica.load_from_replica(run, runs).await,
+            (Some(replica), _) => replica.load_from_replica(runs).await,
             (None, Some(body)) => Ok(vec![body]),
             // A replica that has stopped since then reported the position without the body.
             (None, None) => Ok(vec![
@@ -387,12 +384,11 @@ impl SetHandle {
         }
     }
 
-    /// `run` is the first of `runs`.
-    async fn load_from_replica(
-        &self,
-        run: PositionRun,
-        runs: &[PositionRun],
-    ) -> Result<Vec<Bytes>, ReadError> {
+    /// Reads from this node's replica, or else asks another one for the first of `runs`.
+    async fn load_from_replica(&self, runs: &[PositionRun]) -> Result<Vec<Bytes>, ReadError> {
+        let Some(&run) = runs.first() else {
+            return Ok(Vec::new());
+        };
         let index = run.first.index();
         let local_result = self.read_applied(runs).await;
         let (

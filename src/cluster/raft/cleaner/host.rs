@@ -1,4 +1,4 @@
-//! What the cleaner needs from the owner of a log, which is a replica or a [spill](crate::spill).
+//! The cleaner's interface to the owner of a log, which is a replica or a [spill](crate::spill).
 
 use std::sync::Arc;
 

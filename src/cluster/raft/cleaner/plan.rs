@@ -28,7 +28,7 @@ pub(super) struct OldFile {
     pub last: u64,
 }
 
-/// What a step has found out about a file. The sizes of a block file are those before compression.
+/// A file's sizes, as a step has measured them. The sizes of a block file are those before compression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Finding {
     pub bytes: u64,
@@ -99,7 +99,7 @@ impl KnownFile {
     }
 }
 
-/// What is known about the old files.
+/// The old files, with their live counts and last measurements.
 #[derive(Debug, Default)]
 pub(super) struct CleanerPlan {
     files: BTreeMap<OldFile, KnownFile>,

@@ -8,12 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use leveret_base::LiveRun;
 use leveret_queue::batch;
-use leveret_queue::set::{PageError, Pages};
 use leveret_raft::{GroupOptions, Liveness, MachineError, Spill, SpillSnapshot};
 
 use super::LocalSet;
@@ -29,34 +27,6 @@ pub struct SpillOptions {
     pub files: GroupOptions,
     /// Returns whether the disk alarm is raised. Messages then stay in memory.
     pub is_disk_short: Box<dyn Fn() -> bool + Send + Sync>,
-}
-
-/// The local set's index pages. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub struct LocalPages(Arc<Mutex<BTreeMap<u64, Bytes>>>);
-
-impl LocalPages {
-    /// Returns pages that keep their present content.
-    fn copy(&self) -> Self {
-        Self(Arc::new(Mutex::new(self.0.lock().clone())))
-    }
-}
-
-impl Pages for LocalPages {
-    fn write(&mut self, id: u64, bytes: &[u8]) {
-        self.0.lock().insert(id, Bytes::copy_from_slice(bytes));
-    }
-
-    fn read(&mut self, id: u64) -> Result<Vec<u8>, PageError> {
-        let page = self.0.lock().get(&id).map(|page| page.to_vec());
-        page.ok_or(PageError::Missing { id })
-    }
-
-    fn discard(&mut self, id: u64) {
-        self.0.lock().remove(&id);
-    }
-
-    fn prefetch(&mut self, _id: u64) {}
 }
 
 /// The present state of the set.
@@ -192,7 +162,7 @@ impl Spiller {
         let spilled = inner.last_spilled;
         let now = (spilled, inner.replica.machine().live().count(0, spilled));
         if std::mem::replace(&mut self.snapshot_at, now) != now {
-            let (state, pages) = (inner.replica.machine().encode(), self.set.pages.copy());
+            let (state, pages) = (inner.replica.machine().snapshot(), self.set.pages.copy());
             let open = Box::new(move || open_state(&state, Box::new(pages.clone())));
             self.next_snapshot = Some(SpillSnapshot { spilled, open });
         }

@@ -66,7 +66,8 @@ pub struct SetMachine {
     pub(super) opened: BTreeSet<(PipeId, SessionId)>,
     /// Queues whose partition in this broker set was retired.
     pub(super) moved: BTreeSet<QueueId>,
-    /// The queues that were deleted last, oldest first (from feature level 7 on). A publish to any other unknown queue is refused.
+    /// The queues that were deleted last, oldest first. A publish to any other unknown queue is refused. Below feature level 7, snapshots
+    /// lack this list. Replicas may then disagree on such a refusal, which changes no state.
     pub(super) deleted: VecDeque<QueueId>,
     /// The pending dead letters of deleted queues (from feature level 7 on). No entry is empty.
     pub(super) orphaned: BTreeMap<QueueId, DeadLetters>,
@@ -298,7 +299,7 @@ impl SetMachine {
     #[must_use]
     pub fn digest(&self) -> u64 {
         let mut digest = Digest::default();
-        digest.bytes(&self.encode());
+        digest.bytes(&self.snapshot());
         digest.value()
     }
 

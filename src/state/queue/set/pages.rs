@@ -17,6 +17,10 @@
 //! ready.rs decides when pages are written and read back.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
 
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{Millis, Position};
@@ -101,26 +105,30 @@ pub trait Pages: Send {
     fn prefetch(&mut self, id: u64);
 }
 
-/// Pages in memory, for tests and benchmarks.
+/// Pages in memory, for a state machine that is not durable. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct MemoryPages {
-    pages: BTreeMap<u64, Vec<u8>>,
+pub struct MemoryPages(Arc<Mutex<BTreeMap<u64, Bytes>>>);
+
+impl MemoryPages {
+    /// Returns pages that keep their present content.
+    #[must_use]
+    pub fn copy(&self) -> Self {
+        Self(Arc::new(Mutex::new(self.0.lock().clone())))
+    }
 }
 
 impl Pages for MemoryPages {
     fn write(&mut self, id: u64, bytes: &[u8]) {
-        self.pages.insert(id, bytes.to_vec());
+        self.0.lock().insert(id, Bytes::copy_from_slice(bytes));
     }
 
     fn read(&mut self, id: u64) -> Result<Vec<u8>, PageError> {
-        self.pages
-            .get(&id)
-            .cloned()
-            .ok_or(PageError::Missing { id })
+        let page = self.0.lock().get(&id).map(|page| page.to_vec());
+        page.ok_or(PageError::Missing { id })
     }
 
     fn discard(&mut self, id: u64) {
-        self.pages.remove(&id);
+        self.0.lock().remove(&id);
     }
 
     fn prefetch(&mut self, _id: u64) {}

@@ -52,13 +52,8 @@ const FIRST: u8 = 5;
 
 impl SetMachine {
     /// Encodes the state. Pages are only referenced, so they must be kept for as long as the snapshot is needed.
-    pub fn snapshot(&mut self) -> Vec<u8> {
-        self.encode()
-    }
-
-    /// Like [`Self::snapshot`], for a caller that only reads the state machine.
     #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
+    pub fn snapshot(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.extend_from_slice(MAGIC);
         let first = self.level() == ClusterLevel::FIRST;

@@ -17,8 +17,8 @@ use crate::run::sets::{Cluster, StartError};
 use futures_util::future::try_join_all;
 use leveret_base::PipeId;
 use leveret_base::SetId;
-use leveret_queue::set::SetMachine;
-use leveret_replication::local_set::{LocalPages, LocalSet, SpillOptions};
+use leveret_queue::set::{MemoryPages, SetMachine};
+use leveret_replication::local_set::{LocalSet, SpillOptions};
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::peer::HostedSet;
 use leveret_replication::replica::SetReplica;
@@ -224,7 +224,7 @@ impl Startup {
         let own = SetId::local(self.cluster.pipe().node);
         let outbox = self.cluster.open_pipe(own);
         let ring = Arc::new(EventRing::for_all(self.cluster.pipe().node));
-        let pages = LocalPages::default();
+        let pages = MemoryPages::default();
         let replica = SetReplica::new(
             SetMachine::local(Box::new(pages.clone())),
             Arc::clone(&outbox),
