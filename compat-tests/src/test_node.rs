@@ -75,6 +75,8 @@ impl TestNode {
         all.extend(certificates.settings("leveret.http.ssl"));
         let authority = certificates.path("ca.pem").display().to_string();
         all.push(("leveret.http.push.cacertfile".to_owned(), authority));
+        // On a busy host, the first TLS handshake of a JVM takes longer than the default of 5 seconds.
+        all.push(("ssl_handshake_timeout".to_owned(), "60000".to_owned()));
         // Topics may push only to the suites' listeners on 127.0.0.1.
         all.extend(
             [("listed", "127.0.0.1"), ("only_listed", "true")]
