@@ -220,12 +220,22 @@ def test_a_streams_messages_keep_their_properties_and_headers(connection, channe
 
 @ours_only
 def test_a_limit_of_bytes_keeps_the_newest(connection, channel, make):
-    q = make(x_max_length_bytes=1000)
-    put(channel, q, *(b"%03d" % n + b"x" * 97 for n in range(50)))
+    q = make(x_max_length_bytes=10_900)
+    put(channel, q, *(b"%03d" % n + b"x" * 997 for n in range(50)))
     assert channel.queue_declare(q, passive=True).method.message_count == 10
     got, _ = read(connection, q, offset=0)
     settled_at(connection, got, 10)
     assert offsets(got) == list(range(40, 50))
+
+
+@ours_only
+@pytest.mark.parametrize("has_second_queue", [False, True])
+def test_a_limit_of_bytes_counts_properties_only_in_a_stream(channel, make, queue, has_second_queue):
+    q = make(x_max_length_bytes=10_900)
+    put(channel, queue if has_second_queue else q, *[b""] * 20, headers={"data": "x" * 950, "CC": [q]})
+    assert channel.queue_declare(q, passive=True).method.message_count == 10
+    eventually(lambda: get(f"queues/%2F/{queue}").get("messages") == 20 * has_second_queue)
+    assert get(f"queues/%2F/{queue}")["message_bytes"] == 0
 
 
 @ours_only
@@ -277,14 +287,14 @@ def test_a_deep_stream_is_read_from_its_middle_and_by_steps(connection, channel,
 @ours_only
 def test_a_policy_acts_on_a_stream_at_once_and_listings_show_what_it_is(channel, make, name):
     q = make(x_max_age="7D")
-    put(channel, q, *(b"x" * 100 for _ in range(20)))
-    done("PUT", f"policies/%2F/{name}", 201, body={"pattern": f"^{name}$", "definition": {"max-length-bytes": 500}, "apply-to": "streams"})
+    put(channel, q, *(b"x" * 1000 for _ in range(20)))
+    done("PUT", f"policies/%2F/{name}", 201, body={"pattern": f"^{name}$", "definition": {"max-length-bytes": 5500}, "apply-to": "streams"})
     try:
         eventually(lambda: channel.queue_declare(q, passive=True).method.message_count == 5)
         found = get(f"queues/%2F/{q}")
         assert (found["type"], found["durable"], found["policy"]) == ("stream", True, name)
         assert found["arguments"] == {"x-queue-type": "stream", "x-max-age": "7D"}
-        assert (found["messages"], found["messages_ready"], found["message_bytes"]) == (5, 5, 500)
+        assert (found["messages"], found["messages_ready"]) == (5, 5) and 5000 < found["message_bytes"] <= 5500
         assert q in [queue["name"] for queue in get("queues")]
         assert call("DELETE", f"queues/%2F/{q}/contents").status == 400
         assert call("POST", f"queues/%2F/{q}/get", body={"count": 1, "ackmode": "ack_requeue_false", "encoding": "auto"}).status == 400
@@ -295,7 +305,7 @@ def test_a_policy_acts_on_a_stream_at_once_and_listings_show_what_it_is(channel,
 
 
 @ours_only
-@pytest.mark.parametrize("key, small, large, left", [("max-length-bytes", 300, 1000, 10), ("max-age", "1s", "1h", 1)])
+@pytest.mark.parametrize("key, small, large, left", [("max-length-bytes", 300, 2000, 10), ("max-age", "1s", "1h", 1)])
 def test_of_a_stream_the_policy_counts_and_not_the_argument(connection, channel, make, name, key, small, large, left):
     q = make(**{"x_" + key.replace("-", "_"): small})
     done("PUT", f"policies/%2F/{name}", 201, body={"pattern": f"^{name}$", "definition": {key: large}, "apply-to": "streams"})

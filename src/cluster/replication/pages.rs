@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use leveret_log::{Log, LogError, PageFiles};
-use leveret_queue::set::{PageError, Pages};
+use leveret_queue::set::{IndexBudget, PageError, Pages};
 use leveret_raft::{self as raft, PageStore, SnapshotPages};
 
 /// A handle to a broker set's index page files. Clones share the files.
@@ -73,11 +73,7 @@ impl PageStore for SetPages {
 
 impl Pages for SetPages {
     fn write(&mut self, id: u64, bytes: &[u8]) {
-        if let Err(error) = self.0.write(id, bytes) {
-            // The state machine has already evicted the page from memory and cannot continue without it.
-            tracing::error!(page = id, %error, "failed to write an index page; aborting");
-            std::process::abort();
-        }
+        self.0.write(id, bytes);
     }
 
     fn read(&mut self, id: u64) -> Result<Vec<u8>, PageError> {
@@ -102,6 +98,13 @@ impl Pages for SetPages {
 
     fn prefetch(&mut self, id: u64) {
         self.0.prefetch(id);
+    }
+
+    fn budget(&self) -> IndexBudget {
+        match cfg!(feature = "sim") {
+            true => IndexBudget::TINY,
+            false => IndexBudget::STANDARD,
+        }
     }
 }
 

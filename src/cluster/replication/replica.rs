@@ -95,6 +95,14 @@ pub struct SetReplica {
     watched_streams: parking_lot::Mutex<BTreeMap<QueueId, tokio::sync::watch::Sender<()>>>,
 }
 
+/// Consecutive publishes that have not been applied yet.
+struct OpenRun {
+    source: Source,
+    messages: Enqueue,
+    /// See [`SetMachine::counts_whole_messages`].
+    counts_whole: bool,
+}
+
 impl SetReplica {
     /// Creates a replica whose state machine is empty or about to be restored.
     pub fn new(
@@ -288,7 +296,7 @@ impl SetReplica {
                 self.report_fenced(index, chunk.pipe, epoch);
                 continue;
             }
-            let mut run: Option<(Source, Enqueue)> = None;
+            let mut run = None;
             let mut seq = chunk.first_seq;
             loop {
                 let source = Source {
@@ -349,15 +357,26 @@ impl SetReplica {
         index: u64,
         source: Source,
         publish: &PublishItem<'_>,
-        run: &mut Option<(Source, Enqueue)>,
+        run: &mut Option<OpenRun>,
     ) {
         let mut queues = publish.queues();
         let Some(queue) = queues.next() else { return };
+        let size_of = |counts_whole| {
+            if counts_whole {
+                publish.whole_size
+            } else {
+                publish.size
+            }
+        };
+        let counts_whole = match run {
+            Some(open) if open.messages.queue == queue => open.counts_whole,
+            _ => self.machine.counts_whole_messages(queue),
+        };
         let enqueue = Enqueue {
             queue,
             first: Position::new(index, publish.slot),
             count: 1,
-            size: publish.size,
+            size: size_of(counts_whole),
             ttl: publish.ttl,
             priority: publish.priority,
             delay: publish.delay,
@@ -365,7 +384,7 @@ impl SetReplica {
             fair: publish.fair,
         };
         if publish.queue_count() == 1 && publish.identity.is_empty() {
-            if let Some((_, open)) = run {
+            if let Some(OpenRun { messages: open, .. }) = run {
                 let next = Enqueue {
                     first: open.first.plus(open.count),
                     count: 1,
@@ -377,7 +396,11 @@ impl SetReplica {
                 }
             }
             self.flush(run);
-            *run = Some((source, enqueue));
+            *run = Some(OpenRun {
+                source,
+                messages: enqueue,
+                counts_whole,
+            });
             return;
         }
         self.flush(run);
@@ -388,16 +411,21 @@ impl SetReplica {
         );
         if applied == Applied::Done {
             for queue in queues {
-                let enqueue = Enqueue { queue, ..enqueue };
+                let size = size_of(self.machine.counts_whole_messages(queue));
+                let enqueue = Enqueue {
+                    queue,
+                    size,
+                    ..enqueue
+                };
                 self.machine
                     .enqueue_also(source, enqueue, publish.identity, &mut self.effects);
             }
         }
     }
 
-    fn flush(&mut self, run: &mut Option<(Source, Enqueue)>) {
-        if let Some((source, enqueue)) = run.take() {
-            self.apply_command(source, Command::Enqueue(enqueue));
+    fn flush(&mut self, run: &mut Option<OpenRun>) {
+        if let Some(open) = run.take() {
+            self.apply_command(open.source, Command::Enqueue(open.messages));
         }
     }
 

@@ -7,6 +7,8 @@
 //!
 //! A test can also make syncs or reads fail, fill the disk, cut the power during a write, and flip a bit in a read of a segment. To
 //! corrupt durable data, tests change real files instead. The host of a log's writer simulates stalls.
+//!
+//! Reads of index pages never fail, because that aborts the process, and with it all simulated nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,6 +24,8 @@ use super::disk::{Disk, DiskFile, OpenMode};
 const SECTOR: usize = 512;
 /// The extension of segment files.
 const SEGMENT: &str = "seg";
+/// The extension of index pages.
+const PAGE: &str = "page";
 
 #[derive(Debug, Default)]
 struct Content {
@@ -309,13 +313,14 @@ struct FaultyFile {
     inode: Inode,
     direct: bool,
     segment: bool,
+    page: bool,
 }
 
 impl DiskFile for FaultyFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut state = self.disk.lock();
-        state.check_power()?;
-        if state.fails_reads {
+        if !self.page && (state.fails_reads || state.off) {
+            state.check_power()?;
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
         let content = self.inode.lock();
@@ -380,7 +385,9 @@ impl DiskFile for FaultyFile {
     }
 
     fn size(&self) -> io::Result<u64> {
-        self.disk.lock().check_power()?;
+        if !self.page {
+            self.disk.lock().check_power()?;
+        }
         Ok(self.inode.lock().current.len() as u64)
     }
 }
@@ -392,7 +399,10 @@ impl Disk for FaultyDisk {
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.0.lock();
-        state.check_power()?;
+        let page = path.extension().is_some_and(|kind| kind == PAGE);
+        if !page || mode != OpenMode::Read {
+            state.check_power()?;
+        }
         let inode = match state.names.get(path) {
             Some(inode) => Arc::clone(inode),
             None if mode == OpenMode::Read => return Err(io::ErrorKind::NotFound.into()),
@@ -407,6 +417,7 @@ impl Disk for FaultyDisk {
             inode,
             direct: mode == OpenMode::Direct,
             segment: path.extension().is_some_and(|kind| kind == SEGMENT),
+            page,
         }))
     }
 

@@ -1,7 +1,8 @@
 //! Queue index pages, stored as `pages/<id>.page` and framed like a snapshot, with magic "LVRTPAG" and version 1.
 //!
 //! A page is written without a sync, so a snapshot that refers to it must call [`PageFiles::snapshot_prepare`] first. A discarded page is
-//! kept until a later snapshot is durable, because the previous snapshot may refer to it.
+//! kept until a later snapshot is durable, because the previous snapshot may refer to it. A page that cannot be written
+//! stays in memory, and no snapshot succeeds until it has been.
 //!
 //! Each page has an unsynced copy, `<id>.page.copy`. A queue's index cannot be rebuilt from its messages, so a corrupt page
 //! is restored from the copy.
@@ -9,7 +10,7 @@
 //! Pages from a peer or a backup are staged as `<id>.page.staged` and `<id>.page.copy.staged`. They are either committed together, or
 //! removed when the directory is next opened.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,6 +27,7 @@ const MAGIC: &[u8; 8] = b"LVRTPAG\x01";
 
 #[derive(Debug, Default)]
 struct State {
+    unwritten: BTreeMap<u64, Bytes>,
     unsynced: BTreeSet<u64>,
     discarded: BTreeSet<u64>,
     pending_removal: BTreeSet<u64>,
@@ -106,6 +108,7 @@ impl PageFiles {
             }
         }
         let mut state = self.state.lock();
+        state.unwritten.retain(|id, _| ids.contains(id));
         state.unsynced.retain(|id| ids.contains(id));
         state.discarded.retain(|id| ids.contains(id));
         state.pending_removal.retain(|id| ids.contains(id));
@@ -123,10 +126,20 @@ impl PageFiles {
     }
 
     /// Stores a page; durable after the next [`PageFiles::snapshot_prepare`].
-    ///
-    /// # Errors
-    /// [`LogError::Io`], [`LogError::DiskFull`], [`LogError::Poisoned`].
-    pub fn write(&self, id: u64, bytes: &[u8]) -> Result<(), LogError> {
+    pub fn write(&self, id: u64, bytes: &[u8]) {
+        let written = self.write_files(id, bytes);
+        let mut state = self.state.lock();
+        if let Err(error) = written {
+            if state.unwritten.is_empty() {
+                tracing::warn!(%error, "cannot write index pages yet; keeping them in memory");
+            }
+            state.unwritten.insert(id, Bytes::copy_from_slice(bytes));
+        }
+        state.discarded.remove(&id);
+        state.pending_removal.remove(&id);
+    }
+
+    fn write_files(&self, id: u64, bytes: &[u8]) -> Result<(), LogError> {
         self.check_not_poisoned()?;
         let path = self.path(id);
         let sealed = add_checksum(MAGIC, bytes);
@@ -135,8 +148,7 @@ impl PageFiles {
         self.write_unsynced(&self.copy_path(id), &sealed)?;
         let mut state = self.state.lock();
         state.unsynced.insert(id);
-        state.discarded.remove(&id);
-        state.pending_removal.remove(&id);
+        state.unwritten.remove(&id);
         Ok(())
     }
 
@@ -219,6 +231,9 @@ impl PageFiles {
     /// # Errors
     /// The page's [`LogError::Damaged`] or [`LogError::Io`], if the copy is unreadable too.
     pub fn read(&self, id: u64) -> Result<Bytes, LogError> {
+        if let Some(bytes) = self.state.lock().unwritten.get(&id) {
+            return Ok(bytes.clone());
+        }
         let path = self.path(id);
         let error = match read_checked(&*self.disk, &path, MAGIC) {
             Ok(bytes) => return Ok(bytes),
@@ -228,9 +243,10 @@ impl PageFiles {
             return Err(error);
         };
         tracing::warn!(%error, "an index page is damaged; restoring it from its copy");
-        write_atomically(&*self.disk, &path, &add_checksum(MAGIC, &bytes), None)
-            .map_err(|error| LogError::io(&path, error))?;
-        self.state.lock().unsynced.insert(id);
+        // If the disk is full, the next read tries again.
+        if write_atomically(&*self.disk, &path, &add_checksum(MAGIC, &bytes), None).is_ok() {
+            self.state.lock().unsynced.insert(id);
+        }
         Ok(bytes)
     }
 
@@ -254,9 +270,15 @@ impl PageFiles {
     /// Makes all pages durable for the most recent snapshot.
     ///
     /// # Errors
-    /// [`LogError::Io`], [`LogError::Poisoned`]. No snapshot that refers to these pages may then be published.
+    /// [`LogError::Io`], [`LogError::DiskFull`], [`LogError::Poisoned`]. No snapshot that refers to these pages may then be published.
     pub fn snapshot_prepare(&self) -> Result<(), LogError> {
         let poisoned = self.check_not_poisoned()?;
+        let unwritten = self.state.lock().unwritten.clone();
+        for (id, bytes) in unwritten {
+            if !self.state.lock().pending_removal.contains(&id) {
+                self.write_files(id, &bytes)?;
+            }
+        }
         let unsynced: Vec<u64> = {
             let mut state = self.state.lock();
             std::mem::take(&mut state.unsynced).into_iter().collect()
@@ -299,6 +321,7 @@ impl PageFiles {
             let mut state = self.state.lock();
             state.pending_removal.remove(&id);
             state.unsynced.remove(&id);
+            state.unwritten.remove(&id);
         }
     }
 }
@@ -319,14 +342,29 @@ mod test {
             if bound_first {
                 pages.bind(&log);
             }
-            pages.write(1, b"page").unwrap();
+            pages.write(1, b"page");
             disk.fail_syncs_after(0);
             assert!(pages.snapshot_prepare().is_err());
             assert_eq!(log.poisoned(), bound_first);
             pages.bind(&log);
             assert!(log.poisoned());
-            assert!(matches!(pages.write(2, b"page"), Err(LogError::Poisoned)));
+            assert!(matches!(pages.snapshot_prepare(), Err(LogError::Poisoned)));
         }
+    }
+
+    #[test]
+    fn page_waits_in_memory_while_the_disk_is_full() {
+        let disk = FaultyDisk::new(3);
+        let open = || PageFiles::open(Arc::new(disk.clone()), "/pages".into()).unwrap();
+        let pages = open();
+        disk.leave_free(0);
+        pages.write(1, b"page");
+        assert_eq!(pages.read(1).unwrap(), b"page"[..]);
+        pages.snapshot_begin();
+        assert!(pages.snapshot_prepare().is_err());
+        disk.clear_faults();
+        pages.snapshot_prepare().unwrap();
+        assert_eq!(open().read(1).unwrap(), b"page"[..]);
     }
 
     #[test]
@@ -348,7 +386,7 @@ mod test {
         let dir = tempfile::tempdir().unwrap();
         let disk: Arc<dyn Disk> = Arc::new(super::super::OsDisk);
         let pages = PageFiles::open(disk, dir.path().into()).unwrap();
-        pages.write(7, b"the runs of a queue").unwrap();
+        pages.write(7, b"the runs of a queue");
         let (path, copy) = (pages.path(7), pages.copy_path(7));
         let intact = std::fs::read(&path).unwrap();
         for at in 0..intact.len() {

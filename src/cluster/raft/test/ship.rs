@@ -77,7 +77,7 @@ impl Machine for PagedMachine {
         if self.applied.is_multiple_of(PAGE_EVERY) {
             let files = self.files.as_ref().unwrap();
             // Ignore the error: the replica learns of a failed disk through its log.
-            drop(files.0.write(self.applied, &Self::page(self.applied)));
+            files.0.write(self.applied, &Self::page(self.applied));
             self.pages.insert(self.applied);
         }
     }

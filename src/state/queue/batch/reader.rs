@@ -79,6 +79,8 @@ pub struct PublishItem<'a> {
     pub slot: u32,
     /// Body bytes.
     pub size: u32,
+    /// The size of the whole message, with its properties and routing.
+    pub whole_size: u32,
     /// Per-message TTL.
     pub ttl: Option<Millis>,
     /// Priority property.
@@ -256,8 +258,8 @@ impl<'a> ChunkItems<'_, 'a> {
         };
         let size = u32::try_from(reader.varint()?).map_err(|_| BatchError::Truncated)?;
         reader.u32()?;
-        let length = reader.u32()? as usize;
-        reader.bytes(length)?;
+        let whole_size = reader.u32()?;
+        reader.bytes(whole_size as usize)?;
         let slot = self.batch.slot;
         self.batch.slot += 1;
         Ok(PublishItem {
@@ -265,6 +267,7 @@ impl<'a> ChunkItems<'_, 'a> {
             queue_count,
             slot,
             size,
+            whole_size,
             ttl,
             priority,
             delay,

@@ -13,6 +13,7 @@ use super::machine::SetMachine;
 use super::page_access::PageContext;
 use super::pages::{NEVER, PageError, Run};
 use super::queue::Queue;
+use super::sorted::SortedRuns;
 use super::stream::StreamIndex;
 use super::{DeathReason, Rewind};
 use leveret_base::{ConsumerId, Millis, Position, QueueId};
@@ -106,10 +107,28 @@ impl BrowsePage {
         self.runs.push(run);
     }
 
-    fn level(&mut self, at: u8, level: &PriorityLevel, store: &mut PageContext) {
-        for piece in level.returned.values() {
-            self.add(BrowsedRun::from_piece(piece, piece.run.expires_at));
+    /// Adds delayed or returned messages. `until` gets each run with its due time.
+    fn sorted(
+        &mut self,
+        runs: &SortedRuns,
+        store: &mut PageContext,
+        until: impl Fn(Millis, &Piece) -> Millis,
+    ) {
+        for region in runs.regions() {
+            if self.is_full() || (region.page().is_some() && self.passes(region.messages())) {
+                continue;
+            }
+            for (due, piece) in region.runs(store, true) {
+                if self.is_full() {
+                    return;
+                }
+                self.add(BrowsedRun::from_piece(&piece, until(due, &piece)));
+            }
         }
+    }
+
+    fn level(&mut self, at: u8, level: &PriorityLevel, store: &mut PageContext) {
+        self.sorted(&level.returned, store, |_, piece| piece.run.expires_at);
         if let Some(history) = &level.history
             && let Some(replay) = &history.replay
         {
@@ -128,23 +147,23 @@ impl BrowsePage {
             tombstones,
             ..
         } = &level.ready;
-        self.add_undelivered(at, head, tombstones);
+        self.add_undelivered(at, head.iter(), tombstones);
         for page in middle {
             if self.is_full() {
                 return;
             }
             if page.may_hold(tombstones) || !self.passes(page.messages) {
-                self.add_undelivered(at, &store.read(page.id), tombstones);
+                self.add_undelivered(at, store.read(page.id), tombstones);
             }
         }
-        self.add_undelivered(at, tail, tombstones);
+        self.add_undelivered(at, tail.iter(), tombstones);
     }
 
     /// Adds runs that were never delivered, without their tombstoned messages.
-    fn add_undelivered<'r>(
+    fn add_undelivered(
         &mut self,
         level: u8,
-        runs: impl IntoIterator<Item = &'r Run>,
+        runs: impl IntoIterator<Item = Run>,
         tombstones: &BTreeSet<Position>,
     ) {
         let mut add = |run: Run| {
@@ -154,7 +173,7 @@ impl BrowsePage {
             ))
         };
         for run in runs {
-            for_each_live_run(tombstones, *run, &mut add);
+            for_each_live_run(tombstones, run, &mut add);
         }
     }
 
@@ -250,14 +269,7 @@ impl SetMachine {
                 }
             }
             MessageState::Leased => self.browse_leased(queue, &mut page),
-            MessageState::Delayed => {
-                for (due, piece) in queue.delayed().runs().iter() {
-                    if page.is_full() {
-                        break;
-                    }
-                    page.add(BrowsedRun::from_piece(&piece, due));
-                }
-            }
+            MessageState::Delayed => page.sorted(queue.delayed().runs(), store, |due, _| due),
             MessageState::Dead => {
                 for (position, reason, size) in queue.dead_letters().iter() {
                     let run = Run {
@@ -274,7 +286,7 @@ impl SetMachine {
                 }
             }
             MessageState::Rewindable(time) => {
-                let mut outstanding = queue.outstanding(&self.context);
+                let mut outstanding = queue.outstanding(&self.context.consumers, store);
                 for (at, level) in queue.backlog().levels().iter().enumerate().rev() {
                     let Some(history) = &level.history else {
                         continue;

@@ -3,10 +3,21 @@
 use super::Source;
 use super::command::Enqueue;
 use super::effect::{Effect, Effects, Refusal};
+use super::legacy::OldRule;
 use super::machine::SetMachine;
-use leveret_base::Position;
+use leveret_base::{Position, QueueId};
 
 impl SetMachine {
+    /// Returns whether the size of a message in this queue includes its properties and routing. As in RabbitMQ, that is so for a stream,
+    /// whose limit must bound its disk space.
+    #[must_use]
+    pub fn counts_whole_messages(&self, queue: QueueId) -> bool {
+        self.queues
+            .get(&queue)
+            .is_some_and(|queue| queue.is_stream())
+            && !self.rules.include(OldRule::StreamsCountOnlyBodies)
+    }
+
     pub(super) fn enqueue(
         &mut self,
         source: Source,

@@ -3,11 +3,12 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use super::backlog::history::History;
-use super::backlog::ready::{PageRef, for_each_live_run};
+use super::backlog::ready::for_each_live_run;
 use super::lease::Piece;
 use super::machine::SetMachine;
-use super::pages::NEVER;
+use super::pages::{NEVER, PageRef};
 use super::queue::Queue;
+use super::sorted::SortedRuns;
 use super::stream::{OffsetRun, StreamIndex};
 use super::{Credit, Overflow, receiver_of};
 use leveret_base::{Position, QueueId, SessionId, limits};
@@ -35,20 +36,18 @@ impl SetMachine {
                 live += stream.pages().iter().map(|page| page.messages).sum::<u64>();
             }
             for level in queue.backlog().levels() {
-                let mut runs: Vec<_> = level.returned.values().map(|p| p.run).collect();
+                let mut runs: Vec<_> = self.pieces(&level.returned).map(|p| p.run).collect();
                 assert_eq!(level.ready.messages, level.ready.count_messages());
                 let tombstones = &level.ready.tombstones;
-                let mut own: Vec<_> = level.ready.head.iter().chain(&level.ready.tail).collect();
+                let mut own: Vec<_> = level.ready.in_memory().collect();
                 let first = level.ready.head.front();
                 assert!(first.is_none_or(|run| !tombstones.contains(&run.first)));
                 let pages = level.ready.middle.iter();
                 let (opened, pages): (Vec<&PageRef>, Vec<&PageRef>) =
                     pages.partition(|page| page.may_hold(tombstones));
-                let opened = opened.iter().flat_map(|page| self.read_page(page));
-                let opened: Vec<_> = opened.collect();
-                own.extend(&opened);
+                own.extend(opened.iter().flat_map(|page| self.read_page(page)));
                 for run in own {
-                    for_each_live_run(tombstones, *run, &mut |run| runs.push(run));
+                    for_each_live_run(tombstones, run, &mut |run| runs.push(run));
                 }
                 for run in runs {
                     ready += u64::from(run.count);
@@ -88,7 +87,7 @@ impl SetMachine {
                 queue.pooled()
             );
             let mut delayed = 0;
-            for (_, piece) in queue.delayed().runs().iter() {
+            for piece in self.pieces(queue.delayed().runs()) {
                 add(piece.run.first, piece.run.count);
                 delayed += u64::from(piece.run.count);
             }
@@ -182,8 +181,12 @@ impl SetMachine {
             assert!(!letters.is_empty() && !self.has_queue(*id), "queue {id}");
             live += letters.count();
         }
+        let purged = &self.context.purged_pages;
+        live += purged.iter().map(|page| page.messages).sum::<u64>();
+        assert!(purged.is_empty() || self.context.garbage_armed.is_some());
         assert_eq!(self.live().total(), live);
-        if self.page_ids().next().is_none() {
+        // Tests with long backlogs would take too long.
+        if live < 2 * super::pages::RUNS_MAX as u64 || self.page_ids().next().is_none() {
             self.live_positions(0, u64::MAX).unwrap();
         }
         self.check_consumers();
@@ -198,9 +201,11 @@ impl SetMachine {
             }
         };
         let levels = queue.backlog().levels().iter();
-        let returned = levels.flat_map(|level| level.returned.values());
-        let waits = returned.chain(queue.delayed().runs().iter_full_runs());
-        waits.for_each(|piece| add(piece, 1));
+        let returned = levels.map(|level| &level.returned);
+        let waits = returned
+            .chain([queue.delayed().runs()])
+            .flat_map(|runs| self.pieces(runs));
+        waits.for_each(|piece| add(&piece, 1));
         for (id, consumer) in &self.context.consumers {
             let own = u32::from(*id == receiver_of(queue.id()));
             let leases = consumer.leases.all().map(|(_, lease)| lease);
@@ -220,6 +225,16 @@ impl SetMachine {
             .collect()
     }
 
+    fn pieces(&self, runs: &SortedRuns) -> impl Iterator<Item = Piece> + use<> {
+        let mut pieces = Vec::new();
+        let read = self
+            .context
+            .store
+            .query(|store| runs.visit(store, |_, _| true, |piece| pieces.push(piece)));
+        assert_eq!((read, runs.is_empty()), (Ok(()), pieces.is_empty()));
+        pieces.into_iter()
+    }
+
     fn read_page(&self, page: &PageRef) -> Vec<super::pages::Run> {
         let runs = self.context.store.query(|store| store.read(page.id));
         runs.unwrap_or_else(|error| panic!("{error}"))
@@ -233,9 +248,12 @@ impl SetMachine {
         let mut levels = queue.backlog().levels().iter();
         levels.any(|level| {
             let ready = &level.ready;
-            let mut runs: Vec<_> = ready.head.iter().chain(&ready.tail).copied().collect();
+            let mut runs: Vec<_> = ready.in_memory().collect();
             runs.extend(ready.middle.iter().flat_map(|page| self.read_page(page)));
-            let mut own: Vec<_> = level.returned.values().map(|piece| piece.run).collect();
+            let mut own: Vec<_> = self
+                .pieces(&level.returned)
+                .map(|piece| piece.run)
+                .collect();
             for run in runs {
                 for_each_live_run(&ready.tombstones, run, &mut |run| own.push(run));
             }

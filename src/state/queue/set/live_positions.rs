@@ -112,6 +112,18 @@ impl SetMachine {
             for history in &self.context.garbage {
                 history.visit(from, to, store, |run| found += u64::from(run.count));
             }
+            for page in self
+                .context
+                .purged_pages
+                .iter()
+                .filter(|page| page.overlaps(from, to))
+            {
+                let runs = store
+                    .read(page.id)
+                    .into_iter()
+                    .filter(|run| (from..=to).contains(&run.first.index()));
+                found += runs.map(|run| u64::from(run.count)).sum::<u64>();
+            }
         })?;
         match self.context.live.count(from, to) {
             counted if counted == found => Ok(merge(wanted)),
@@ -161,14 +173,22 @@ impl SetMachine {
             }
             for (number, level) in queue.backlog().levels().iter().enumerate() {
                 let mut add = |run: &Run| add(lane(*id, number), run);
-                level.returned.values().for_each(|piece| add(&piece.run));
+                level.returned.visit(
+                    store,
+                    |_, page| page.overlaps(from, to),
+                    |piece| add(&piece.run),
+                );
                 level.ready.visit(from, to, store, &mut add);
                 if let Some(history) = &level.history {
                     history.retained.visit(from, to, store, &mut add);
                 }
             }
-            let delayed = queue.delayed().runs().iter();
-            delayed.for_each(|(_, piece)| add(first_lane, &piece.run));
+            let delayed = queue.delayed().runs();
+            delayed.visit(
+                store,
+                |_, page| page.overlaps(from, to),
+                |piece| add(first_lane, &piece.run),
+            );
         }
     }
 

@@ -114,6 +114,7 @@ impl SetMachine {
                 retained: 0,
                 retained_bytes: 0,
                 garbage: Vec::new(),
+                purged_pages: VecDeque::new(),
                 garbage_armed: None,
                 annotations: super::AnnotatedMessages::default(),
                 appended_streams: BTreeSet::new(),
@@ -142,13 +143,14 @@ impl SetMachine {
         }
     }
 
-    /// Begins an entry: advances the clock, and fires a bounded number of due timers.
+    /// Begins an entry: advances the clock, pages indexes that exceed their budget, and fires a bounded number of due timers.
     pub fn begin(&mut self, meta: Meta, effects: &mut Effects) {
         if self.page_error().is_some() {
             return;
         }
         self.index = self.index.max(meta.index);
         self.context.now = self.context.now.max(meta.now);
+        self.enforce_index_budget();
         let mut budget = limits::DEADLINES_PER_APPLY_MAX;
         while budget > 0 {
             let Some(&(at, timer)) = self.context.timers.first() else {
@@ -273,20 +275,14 @@ impl SetMachine {
 
     /// IDs of the external pages that the state refers to.
     pub fn page_ids(&self) -> impl Iterator<Item = u64> + '_ {
-        let levels = self
-            .queues
-            .values()
-            .flat_map(|queue| queue.backlog().levels());
-        let ready = levels.flat_map(|level| level.ready.middle.iter().map(|page| page.id));
-        let streams = self.queues.values().filter_map(|queue| queue.stream());
-        let levels = self
-            .queues
-            .values()
-            .flat_map(|queue| queue.backlog().levels());
-        let retained =
-            levels.filter_map(|level| level.history.as_ref().map(|history| &history.retained));
-        let streams = streams.chain(retained).chain(&self.context.garbage);
-        ready.chain(streams.flat_map(|stream| stream.pages().iter().map(|page| page.id)))
+        let garbage = self
+            .context
+            .garbage
+            .iter()
+            .flat_map(|stream| stream.pages());
+        let purged = self.context.purged_pages.iter().map(|page| page.id);
+        let of_queues = self.queues.values().flat_map(|queue| queue.page_ids());
+        of_queues.chain(garbage.map(|page| page.id)).chain(purged)
     }
 
     /// Which entries still hold live messages.

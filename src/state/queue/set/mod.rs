@@ -7,10 +7,10 @@ mod capacity;
 mod command;
 mod dead_letters;
 mod deduplication;
-mod delayed;
 mod effect;
 mod enqueue;
 mod held;
+mod index_budget;
 #[cfg(test)]
 mod invariants;
 mod lease;
@@ -34,6 +34,7 @@ mod receive;
 mod session;
 mod settle;
 mod snapshot;
+mod sorted;
 mod stored;
 mod stream;
 mod stream_view;
@@ -56,6 +57,7 @@ pub use effect::{
     Rewound, TimedOut,
 };
 pub use held::HeldMessages;
+pub use index_budget::IndexBudget;
 pub use live::LiveMap;
 pub use live_positions::LiveSearchError;
 pub use machine::{Applied, SetMachine, SnapshotError};

@@ -5,28 +5,64 @@
 
 use parking_lot::Mutex;
 
-use super::pages::{self, PageError, Pages, Run};
+use super::pages::{self, PageError, PageRef, Pages, Run};
 use super::stream::PageCache;
+use leveret_base::coding::{Reader, Truncated};
 
 /// The page storage, the next free page ID, and a cache of decoded stream pages.
 pub(super) struct PageContext {
     pub pages: Box<dyn Pages>,
     pub next_id: u64,
     pub hot: PageCache,
+    /// The number of runs that the indexes in memory have gained since their [budget](super::index_budget) was last checked.
+    pub growth: u64,
     /// The first read error.
     error: Option<PageError>,
 }
 
 impl PageContext {
-    pub fn read(&mut self, id: u64) -> Vec<Run> {
-        let runs = self.pages.read(id);
-        match runs.and_then(|bytes| pages::decode(id, &bytes)) {
-            Ok(runs) => runs,
-            Err(error) => {
-                self.error.get_or_insert(error);
-                Vec::new()
-            }
+    /// Stores runs, and `details` after them, in a new page.
+    pub fn write(&mut self, runs: &[Run], details: &[u8]) -> PageRef {
+        let id = self.next_id;
+        self.next_id += 1;
+        self.pages.write(id, &pages::encode(runs, details));
+        let indexes = || runs.iter().map(|run| run.first.index());
+        PageRef {
+            id,
+            messages: runs.iter().map(|run| u64::from(run.count)).sum(),
+            bytes: runs.iter().map(Run::bytes).sum(),
+            index_min: indexes().min().unwrap_or(u64::MAX),
+            index_max: indexes().max().unwrap_or(0),
         }
+    }
+
+    pub fn read(&mut self, id: u64) -> Vec<Run> {
+        self.read_with(id, |run, _| Ok(run))
+    }
+
+    /// Reads a page. `complete` gets each run, and reads that run's details.
+    pub fn read_with<T>(
+        &mut self,
+        id: u64,
+        complete: impl Fn(Run, &mut Reader<'_>) -> Result<T, Truncated>,
+    ) -> Vec<T> {
+        let items = self.pages.read(id).and_then(|bytes| {
+            let (runs, details) = pages::decode(id, &bytes)?;
+            let mut details = Reader::new(details);
+            let items = runs.into_iter().map(|run| complete(run, &mut details));
+            items
+                .collect::<Result<_, _>>()
+                .map_err(|Truncated| PageError::Damaged { id })
+        });
+        items.unwrap_or_else(|error| {
+            self.error.get_or_insert(error);
+            Vec::new()
+        })
+    }
+
+    pub fn discard(&mut self, id: u64) {
+        self.hot.retain(|(cached, _)| *cached != id);
+        self.pages.discard(id);
     }
 }
 
@@ -39,6 +75,7 @@ impl PageAccess {
             pages,
             next_id: 1,
             hot: PageCache::new(),
+            growth: 0,
             error: None,
         }))
     }
@@ -75,5 +112,10 @@ impl PageAccess {
 
     pub fn next_id(&self) -> u64 {
         self.0.lock().next_id
+    }
+
+    /// See [`PageContext::growth`].
+    pub fn growth(&self) -> u64 {
+        self.0.lock().growth
     }
 }

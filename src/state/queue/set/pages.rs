@@ -1,4 +1,4 @@
-//! Cold pages of a ready index or a stream: the middle of a long queue is stored outside the state machine.
+//! Cold index pages: most of a long backlog's index is stored outside the state machine.
 //!
 //! A page is written once, read once (or again by compaction, purge and a stream's readers), and discarded. Its bytes depend only on the
 //! commands, so every replica writes the same page under the same ID.
@@ -13,15 +13,15 @@
 //! | Count, size | varint each | Messages (plus [`GROUPED`] if a group follows), and body bytes of each |
 //! | Time | varint | Expiry, or arrival in a stream, in ms plus 1; 0 for never |
 //! | Group | varint | Only if the run has one |
-//!
-//! ready.rs decides when pages are written and read back.
+//! | After the runs | | Only in a page of [sorted runs](super::sorted): each run's due time and delivery state |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::IndexBudget;
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{Millis, Position};
 
@@ -60,6 +60,33 @@ impl Run {
             && self.size == next.size
             && self.expires_at == next.expires_at
             && self.group == next.group
+    }
+}
+
+/// A reference to an external page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PageRef {
+    pub id: u64,
+    pub messages: u64,
+    pub bytes: u64,
+    pub index_min: u64,
+    pub index_max: u64,
+}
+
+impl PageRef {
+    /// Whether the page may hold one of these positions.
+    pub fn may_hold(&self, positions: &BTreeSet<Position>) -> bool {
+        if positions.is_empty() {
+            return false;
+        }
+        let from = Position::new(self.index_min, 0);
+        let to = Position::new(self.index_max + 1, 0);
+        positions.range(from..to).next().is_some()
+    }
+
+    /// Whether the page may hold a message of entries `from..=to`.
+    pub fn overlaps(&self, from: u64, to: u64) -> bool {
+        self.index_min <= to && self.index_max >= from
     }
 }
 
@@ -103,6 +130,11 @@ pub trait Pages: Send {
 
     /// The page will be read soon.
     fn prefetch(&mut self, id: u64);
+
+    /// When indexes move to pages. It must be the same on all replicas, so only tests use another.
+    fn budget(&self) -> IndexBudget {
+        IndexBudget::STANDARD
+    }
 }
 
 /// Pages in memory, for a state machine that is not durable. Clones share them.
@@ -181,25 +213,26 @@ pub(super) fn get_run(reader: &mut Reader<'_>, last: &mut u64) -> Result<Run, Tr
     })
 }
 
-/// The bytes of a page.
-pub(super) fn encode<'a>(runs: impl ExactSizeIterator<Item = &'a Run>) -> Vec<u8> {
-    let mut out = Vec::with_capacity(runs.len() * 8 + 8);
+/// The bytes of a page with `details` after its runs.
+pub(super) fn encode(runs: &[Run], details: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(runs.len() * 8 + 8 + details.len());
     out.extend_from_slice(&[0; 4]);
     out.put_varint(runs.len() as u64);
     let mut last = 0;
     for run in runs {
         put_run(&mut out, run, &mut last);
     }
+    out.extend_from_slice(details);
     let crc = crc32fast::hash(&out[4..]);
     out[..4].copy_from_slice(&crc.to_le_bytes());
     out
 }
 
-/// The runs of page `id`.
+/// The runs of page `id`, and the bytes after them.
 ///
 /// # Errors
 /// [`PageError::Damaged`] if the bytes are not a page.
-pub(super) fn decode(id: u64, bytes: &[u8]) -> Result<Vec<Run>, PageError> {
+pub(super) fn decode(id: u64, bytes: &[u8]) -> Result<(Vec<Run>, &[u8]), PageError> {
     let damaged = |_: Truncated| PageError::Damaged { id };
     let mut reader = Reader::new(bytes);
     let crc = reader.u32().map_err(damaged)?;
@@ -215,11 +248,7 @@ pub(super) fn decode(id: u64, bytes: &[u8]) -> Result<Vec<Run>, PageError> {
     for _ in 0..count {
         runs.push(get_run(&mut reader, &mut last).map_err(damaged)?);
     }
-    if reader.is_empty() {
-        Ok(runs)
-    } else {
-        Err(PageError::Damaged { id })
-    }
+    Ok((runs, reader.rest()))
 }
 
 #[cfg(test)]
@@ -245,12 +274,12 @@ mod test {
     #[test]
     fn page_round_trips_with_positions_in_any_order() {
         let runs = sample();
-        assert_eq!(decode(7, &encode(runs.iter())), Ok(runs));
+        assert_eq!(decode(7, &encode(&runs, b"more")), Ok((runs, &b"more"[..])));
     }
 
     #[test]
     fn a_page_with_any_byte_changed_is_damaged() {
-        let good = encode(sample().iter());
+        let good = encode(&sample(), &[]);
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 1;

@@ -373,6 +373,7 @@ impl SetMachine {
         };
         self.remember_deleted(id);
         let count = queue.close(&mut self.context, effects);
+        self.release_purged_pages();
         let mut touched = Vec::new();
         for holder in queue.holders().clone() {
             self.drop_holder(holder, &mut queue, &mut touched);

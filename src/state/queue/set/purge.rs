@@ -3,9 +3,12 @@
 //! AMQP's `queue.purge` removes the ready messages. SQS's `PurgeQueue` and CMQ's `ClearQueue` remove every message that could be delivered
 //! later: ready, delayed, leased and retained ones. A lease ends as if it had timed out, so its holder's credit returns and a late
 //! settlement changes nothing. Neither kind changes a stream or forgets deduplication keys.
+//!
+//! The purged messages in index pages are released by later entries, so that a long backlog does not hold up the other queues.
 
 use super::effect::{Effects, Reply};
 use super::lease::TakenLeases;
+use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::receiver_of;
 use leveret_base::{ConsumerId, QueueId};
@@ -24,7 +27,9 @@ impl SetMachine {
         }
         queue.close_pool(false, &mut self.context, effects);
         let count = queue.purge(&mut self.context);
-        if queue.backlog().has_groups() {
+        let has_groups = queue.backlog().has_groups();
+        self.release_purged_pages();
+        if has_groups {
             // Otherwise the groups would stay locked for an HTTP client that may have finished.
             self.purge_leases(receiver_of(id), id, effects);
         }
@@ -56,6 +61,15 @@ impl SetMachine {
             }
         }
         Reply::Count(count)
+    }
+
+    /// Starts to release the pages that a purge or a deletion has left.
+    pub(super) fn release_purged_pages(&mut self) {
+        if self.rules.include(OldRule::PurgeReadsAllPages) {
+            self.context.release_purged_pages(usize::MAX);
+        } else if !self.context.purged_pages.is_empty() {
+            self.context.arm_garbage_timer();
+        }
     }
 
     /// Deletes the messages of a queue that are leased to `holder`.

@@ -9,6 +9,7 @@ mod duplicates;
 mod enqueue;
 mod holders;
 mod lifecycle;
+pub(super) mod paging;
 pub(super) mod part;
 pub(super) mod pick;
 pub(super) mod pool;
@@ -26,7 +27,7 @@ mod tracked;
 mod unsettled;
 mod waiting_nodes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::backlog::Backlog;
@@ -36,7 +37,7 @@ use super::deduplication::DeduplicationWindow;
 use super::effect::{DeadLetter, DeathReason, Effect, Effects};
 use super::lease::{ChannelLimit, Consumer, Piece, Timer};
 use super::page_access::PageAccess;
-use super::pages::NEVER;
+use super::pages::{NEVER, PageRef};
 use super::stream::StreamIndex;
 use super::tracking::StreamTracking;
 use super::{LiveMap, QueueCounters, QueueStats, SetTotals};
@@ -69,6 +70,8 @@ pub(super) struct QueueContext {
     pub retained_bytes: u64,
     /// Retained messages that are no longer needed, and are released incrementally.
     pub garbage: Vec<StreamIndex>,
+    /// The pages of purged messages, which are released incrementally too.
+    pub purged_pages: VecDeque<PageRef>,
     pub garbage_armed: Option<Millis>,
     pub annotations: super::AnnotatedMessages,
     /// The streams whose readers must be woken. This is not replicated state.
@@ -445,7 +448,7 @@ impl Queue {
         if piece.acquired > 0 {
             self.backlog.lock_group(&piece);
         }
-        self.delayed.insert(due, piece);
+        self.delayed.insert(due, piece, context.store.get_mut());
         self.arm(QueueTimer::Delayed, due, context);
     }
 
@@ -457,7 +460,7 @@ impl Queue {
                 return;
             }
             *budget -= 1;
-            self.delayed.pop_first();
+            self.delayed.pop_first(context.store.get_mut());
             if piece.acquired == 0 {
                 self.make_visible(piece, context);
             } else {
@@ -481,12 +484,10 @@ impl Queue {
         self.backlog.len()
     }
 
-    /// The delayed messages that wait for a retry. They lock their groups.
-    pub fn retries(&self) -> impl Iterator<Item = &Piece> {
-        self.delayed
-            .runs()
-            .iter_full_runs()
-            .filter(|piece| piece.acquired > 0)
+    /// The delayed messages that wait for a retry and lock their groups. A queue with groups does not page them.
+    pub fn retries(&self) -> impl Iterator<Item = Piece> {
+        let delayed = self.delayed.runs().in_memory().map(|(_, piece)| piece);
+        delayed.filter(|piece| piece.acquired > 0)
     }
 
     /// Number of messages of `size` bytes that fit within the length limits.

@@ -15,6 +15,7 @@
 //! | | | Per queue, its lease pool; the numbers of recently forwarded messages |
 //! | From version 12 | | The announced deliveries of no-ack consumers; recently deleted queues; the dead letters of deleted queues |
 //! | | | The consumers whose read-ahead messages have been overtaken |
+//! | | | Per queue, the pages of delayed and returned messages; the purged pages; the growth of the indexes |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
 //! Version 9 ([`GROUPS`]) was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
@@ -333,6 +334,9 @@ impl SetMachine {
         let consumers = self.context.consumers.iter();
         let overtaken = consumers.filter_map(|(id, consumer)| consumer.is_overtaken.then_some(*id));
         overtaken.collect::<Vec<_>>().put(out);
+        self.put_queues(QueueSection::SortedPages, out);
+        self.context.purged_pages.put(out);
+        self.context.store.growth().put(out);
     }
 
     fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -350,6 +354,9 @@ impl SetMachine {
                 .ok_or(Truncated)?
                 .is_overtaken = true;
         }
+        self.get_queues(QueueSection::SortedPages, from)?;
+        self.context.purged_pages = Stored::get(from)?;
+        self.context.store.get_mut().growth = Stored::get(from)?;
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::backlog::history::{History, Replay};
 use super::backlog::level::PriorityLevel;
-use super::backlog::ready::{PageRef, ReadyIndex};
+use super::backlog::ready::ReadyIndex;
 use super::command::{
     Credit, DelayedRetry, OriginalPublish, Overflow, QueueConfig, RetainConfig, StreamRules,
     TimeoutAction,
@@ -16,8 +16,9 @@ use super::command::{
 use super::effect::DeathReason;
 use super::lease::{ChannelLimit, Consumer, InFlightRuns, LeasedRun, Leases, Piece};
 use super::machine::Pipe;
-use super::pages::{Run, get_run, put_run};
+use super::pages::{PageRef, Run, get_run, put_run};
 use super::pause::PauseState;
+use super::sorted::{AT_ONCE, SortedRuns};
 use super::stream::{OffsetRun, StreamPage};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId};
@@ -89,11 +90,19 @@ impl Stored for InFlightRuns {
         Ok(Self::from_positions(Stored::get(from)?))
     }
 }
-/// The priority level is followed by the history offset if [`HAS_HISTORY_OFFSET`] is set in it, and by the receive count and first receive
-/// time if [`HAS_RECEIVES`] is set.
 impl Stored for Piece {
     fn put(&self, out: &mut Out) {
         self.run.put(out);
+        self.put_state(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        Self::get_state(Run::get(from)?, from)
+    }
+}
+impl Piece {
+    /// Encodes everything but the run. The priority level is followed by the history offset if [`HAS_HISTORY_OFFSET`] is set in it, and by
+    /// the receive count and first receive time if [`HAS_RECEIVES`] is set.
+    pub fn put_state(&self, out: &mut Out) {
         self.acquired.put(out);
         self.failed.put(out);
         let (has_offset, received) = (self.history_offset > 0, self.receives > 0);
@@ -107,8 +116,9 @@ impl Stored for Piece {
             self.received.put(out);
         }
     }
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        let (run, acquired, failed) = (Run::get(from)?, u32::get(from)?, u32::get(from)?);
+
+    pub fn get_state(run: Run, from: In<'_, '_>) -> Result<Self, Truncated> {
+        let (acquired, failed) = (u32::get(from)?, u32::get(from)?);
         let level = u16::get(from)?;
         let history_offset = match level & HAS_HISTORY_OFFSET {
             0 => 0,
@@ -426,7 +436,20 @@ impl Stored for ReadyIndex {
         Ok(index)
     }
 }
-fields!(PriorityLevel { returned, ready } + { history });
+/// The history and the paged returned messages are stored in later sections.
+impl Stored for PriorityLevel {
+    fn put(&self, out: &mut Out) {
+        self.returned.put_front(|(_, first)| first, out);
+        self.ready.put(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        Ok(Self {
+            returned: SortedRuns::get_front(|first| (AT_ONCE, first), from)?,
+            ready: Stored::get(from)?,
+            history: None,
+        })
+    }
+}
 fields!(Leases {
     plain,
     extended,

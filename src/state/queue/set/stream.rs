@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use super::command::StreamStart;
 use super::page_access::PageContext;
-use super::pages::{self, RUNS_MAX, Run};
+use super::pages::{PageRef, RUNS_MAX, Run};
 use super::stored::{In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
 use leveret_base::{ConsumerId, Millis, limits};
@@ -182,31 +182,44 @@ impl StreamIndex {
             return;
         }
         self.tail.push_back(OffsetRun { offset, run });
+        store.growth += 1;
         if self.tail.len() >= 2 * RUNS_MAX {
-            self.spill(store);
+            self.spill(RUNS_MAX, store);
         }
     }
 
-    fn spill(&mut self, store: &mut PageContext) {
-        let spans: Vec<OffsetRun> = self.tail.drain(..RUNS_MAX).collect();
+    fn spill(&mut self, runs: usize, store: &mut PageContext) {
+        let spans: Vec<OffsetRun> = self.tail.drain(..runs).collect();
         let (Some(first), Some(last)) = (spans.first(), spans.last()) else {
             return;
         };
-        let id = store.next_id;
-        store.next_id += 1;
         let runs: Vec<Run> = spans.iter().map(|span| span.run).collect();
-        store.pages.write(id, &pages::encode(runs.iter()));
-        let indexes = || runs.iter().map(|run| run.first.index());
+        let PageRef {
+            id,
+            messages,
+            bytes,
+            index_min,
+            index_max,
+        } = store.write(&runs, &[]);
         self.middle.push_back(StreamPage {
             id,
             offset: first.offset,
-            messages: last.end() - first.offset,
-            bytes: runs.iter().map(Run::bytes).sum(),
+            messages,
+            bytes,
             since: first.since(),
             until: last.since(),
-            index_min: indexes().min().unwrap_or(u64::MAX),
-            index_max: indexes().max().unwrap_or(0),
+            index_min,
+            index_max,
         });
+    }
+
+    /// Moves the tail to pages, except for the newest runs, which most readers need next.
+    pub fn page_out(&mut self, store: &mut PageContext) {
+        let kept = store.pages.budget().kept_runs;
+        while self.tail.len() > kept {
+            self.spill((self.tail.len() - kept).min(RUNS_MAX), store);
+        }
+        self.tail.shrink_to_fit();
     }
 
     /// The oldest run. Loads a page if necessary.
@@ -214,8 +227,7 @@ impl StreamIndex {
         if self.head.is_empty() {
             if let Some(page) = self.middle.pop_front() {
                 self.head = read_page(&page, store).into();
-                store.hot.retain(|(id, _)| *id != page.id);
-                store.pages.discard(page.id);
+                store.discard(page.id);
             } else {
                 self.head.shrink_to(64);
                 std::mem::swap(&mut self.head, &mut self.tail);
@@ -326,15 +338,27 @@ impl StreamIndex {
         sum
     }
 
-    /// Empties the stream, giving each run to `each`. Reads every page.
-    pub fn drain(&mut self, store: &mut PageContext, mut each: impl FnMut(Run)) {
-        self.head.drain(..).for_each(|span| each(span.run));
-        for page in std::mem::take(&mut self.middle) {
-            store.read(page.id).into_iter().for_each(&mut each);
-            store.hot.retain(|(id, _)| *id != page.id);
-            store.pages.discard(page.id);
-        }
-        self.tail.drain(..).for_each(|span| each(span.run));
+    /// Empties the stream. Passes the runs in memory to `each`, and returns the pages.
+    pub fn drain(&mut self, mut each: impl FnMut(Run)) -> Vec<PageRef> {
+        self.head
+            .drain(..)
+            .chain(self.tail.drain(..))
+            .for_each(|span| each(span.run));
+        let page_ref = |StreamPage {
+                            id,
+                            messages,
+                            bytes,
+                            index_min,
+                            index_max,
+                            ..
+                        }| PageRef {
+            id,
+            messages,
+            bytes,
+            index_min,
+            index_max,
+        };
+        self.middle.drain(..).map(page_ref).collect()
     }
 
     /// Gives the runs of entries `from ..= to` to `each`; reads only pages that may hold some.

@@ -8,7 +8,7 @@
 //! A consumer gets one message of a group at a time. An HTTP receive gets as many as are available, in order, and the group stays locked
 //! until all of them are deleted or visible again.
 //!
-//! Returned and skipped messages are stored individually. The ready index has no message after `last`. At most
+//! Returned and skipped messages are stored individually, and are never paged. The ready index has no message after `last`. At most
 //! [`limits::GROUP_BLOCKED_MAX`] messages are skipped, and the messages behind them wait, whatever their group. Two groups may have the
 //! same key, and then block each other. A queue with groups has one priority level and retains no messages. The broker computes group keys
 //! (`leveret_core`).
@@ -22,6 +22,7 @@ use crate::set::lease::Piece;
 use crate::set::page_access::PageContext;
 use crate::set::pages::Run;
 use crate::set::queue::QueueContext;
+use crate::set::sorted::AT_ONCE;
 use leveret_base::{Position, limits};
 
 /// The message group state of one queue.
@@ -37,6 +38,12 @@ pub(super) struct MessageGroups {
     last: Position,
     /// The group from which the current receive has taken a message. It may take more, although the group is locked.
     receiving: Option<u32>,
+}
+
+/// Returns the returned or skipped message at this position.
+fn waiting_piece(level: &PriorityLevel, at: Option<Position>) -> Option<Piece> {
+    let (_, piece) = level.returned.unpaged().at_or_before((AT_ONCE, at?))?;
+    (Some(piece.run.first) == at).then_some(piece)
 }
 
 impl MessageGroups {
@@ -102,7 +109,7 @@ impl MessageGroups {
         level.ready.advance(1);
         level.trim(store);
         let one = Piece::new(Run { count: 1, ..run }, 0);
-        level.returned.insert(run.first, one);
+        level.returned.insert(AT_ONCE, one, store);
         self.add_waiting(run.group, run.first);
     }
 
@@ -124,13 +131,13 @@ impl MessageGroups {
             let waiting = self.first(group);
             let ready = level.ready.front(store);
             let Some(run) = ready.filter(|run| waiting.is_none_or(|at| run.first < at)) else {
-                return waiting.and_then(|at| level.returned.get(&at).copied());
+                return waiting_piece(level, waiting);
             };
             if run.group == group {
                 return Some(Piece::new(run, 0));
             }
-            if level.returned.len() >= limits::GROUP_LOOKAHEAD_MAX {
-                return waiting.and_then(|at| level.returned.get(&at).copied());
+            if level.returned.unpaged().len() >= limits::GROUP_LOOKAHEAD_MAX {
+                return waiting_piece(level, waiting);
             }
             self.skip_message(level, run, store);
         }
@@ -145,13 +152,13 @@ impl MessageGroups {
             let waiting = self.eligible.first().copied();
             let ready = level.ready.front(store);
             let Some(run) = ready.filter(|run| waiting.is_none_or(|at| run.first < at)) else {
-                return waiting.and_then(|at| level.returned.get(&at).copied());
+                return waiting_piece(level, waiting);
             };
             if !self.is_locked(run.group) {
                 return Some(Piece::new(run, 0));
             }
-            if level.returned.len() >= limits::GROUP_BLOCKED_MAX {
-                return waiting.and_then(|at| level.returned.get(&at).copied());
+            if level.returned.unpaged().len() >= limits::GROUP_BLOCKED_MAX {
+                return waiting_piece(level, waiting);
             }
             self.skip_message(level, run, store);
         }
@@ -199,7 +206,7 @@ impl Backlog {
             return slot.regular_head(level, store);
         }
         let ready = slot.ready.front(store).map(|run| Piece::new(run, 0));
-        let waiting = slot.returned.first_key_value().map(|(_, piece)| *piece);
+        let waiting = slot.returned.first().map(|(_, piece)| piece);
         let both = ready.into_iter().chain(waiting);
         both.min_by_key(|piece| piece.run.first)
     }
@@ -214,7 +221,11 @@ impl Backlog {
         piece.run.count = u64::from(piece.run.count).min(max) as u32;
         let (group, first) = (piece.run.group, piece.run.first);
         if let (Some(groups), Some(level)) = (&mut self.groups, self.levels.first_mut()) {
-            if level.returned.remove(&first).is_some() {
+            if level
+                .returned
+                .remove(AT_ONCE, first, context.store.get_mut())
+                .is_some()
+            {
                 groups.remove_waiting(group, first);
             } else {
                 level.ready.advance(piece.run.count);
@@ -226,14 +237,14 @@ impl Backlog {
     }
 
     /// Inserts messages among the returned ones, in publish order. Returns false if the queue has no groups.
-    pub(super) fn insert_waiting(&mut self, mut piece: Piece) -> bool {
+    pub(super) fn insert_waiting(&mut self, mut piece: Piece, store: &mut PageContext) -> bool {
         if self.groups.is_none() {
             return false;
         }
         loop {
             let more = piece.run.count > 1;
             let one = if more { piece.split(1) } else { piece };
-            self.level(0).returned.insert(one.run.first, one);
+            self.level(0).returned.insert(AT_ONCE, one, store);
             if let Some(groups) = &mut self.groups {
                 groups.add_waiting(one.run.group, one.run.first);
             }
@@ -315,7 +326,11 @@ impl Backlog {
         let Some(groups) = &mut self.groups else {
             return;
         };
-        for piece in self.levels.iter().flat_map(|level| level.returned.values()) {
+        for (_, piece) in self
+            .levels
+            .iter()
+            .flat_map(|level| level.returned.in_memory())
+        {
             groups.add_waiting(piece.run.group, piece.run.first);
         }
     }
@@ -331,8 +346,11 @@ impl Backlog {
             *locked.entry(piece.run.group).or_default() += u64::from(piece.run.count);
         }
         assert_eq!((&groups.locked, groups.receiving), (&locked, None));
-        let returned = self.levels.iter().flat_map(|level| level.returned.values());
-        let returned: Vec<_> = returned.collect();
+        let returned = self
+            .levels
+            .iter()
+            .flat_map(|level| level.returned.unpaged().iter());
+        let returned: Vec<_> = returned.map(|(_, piece)| piece).collect();
         assert!(returned.iter().all(|piece| piece.run.count == 1));
         let waiting = returned
             .iter()

@@ -8,6 +8,7 @@ pub(super) mod fair;
 pub(super) mod groups;
 pub(super) mod history;
 pub(super) mod level;
+mod packed_runs;
 pub(super) mod ready;
 mod rewind;
 mod sections;
@@ -17,6 +18,7 @@ mod test;
 use super::command::QueueConfig;
 use super::lease::Piece;
 use super::queue::QueueContext;
+use super::sorted::{AT_ONCE, SortedRuns};
 use fair::Lanes;
 use groups::MessageGroups;
 use level::PriorityLevel;
@@ -77,10 +79,18 @@ impl Backlog {
         &self.levels
     }
 
+    /// The priority level with this index, for paging it.
+    pub fn level_mut(&mut self, level: u8) -> Option<&mut PriorityLevel> {
+        self.levels.get_mut(usize::from(level))
+    }
+
     /// The log index of the ready message that has waited longest.
     pub fn oldest(&self) -> Option<u64> {
         let levels = self.levels.iter().flat_map(|level| {
-            let returned = level.returned.keys().next().map(|at| at.index());
+            let returned = level
+                .returned
+                .first()
+                .map(|(_, piece)| piece.run.first.index());
             returned.into_iter().chain(level.ready.oldest())
         });
         levels.min()
@@ -97,6 +107,7 @@ impl Backlog {
     fn level(&mut self, level: u8) -> &mut PriorityLevel {
         let at = usize::from(level);
         if self.levels.len() <= at {
+            self.levels.reserve_exact(at + 1 - self.levels.len());
             self.levels.resize_with(at + 1, PriorityLevel::default);
         }
         &mut self.levels[at]
@@ -125,7 +136,7 @@ impl Backlog {
     pub fn push(&mut self, piece: Piece, context: &mut QueueContext) {
         self.count_in(&piece, context);
         if !self.try_extend_ready(&piece.run) {
-            self.insert_waiting(piece);
+            self.insert_waiting(piece, context.store.get_mut());
             return;
         }
         let (page_runs, store) = (self.page_runs(piece.level), context.store.get_mut());
@@ -137,8 +148,11 @@ impl Backlog {
     /// Puts a previously delivered run back at its original position.
     pub fn put_back(&mut self, piece: Piece, context: &mut QueueContext) {
         self.count_in(&piece, context);
-        if !self.insert_waiting(piece) {
-            self.level(piece.level).insert_returned(piece);
+        let store = context.store.get_mut();
+        if !self.insert_waiting(piece, store) {
+            self.level(piece.level)
+                .returned
+                .insert_joined(AT_ONCE, piece, store);
         }
     }
 
@@ -152,7 +166,7 @@ impl Backlog {
         let mut piece = slot.head(level, context.store.get_mut())?;
         piece.run.count = u64::from(piece.run.count).min(max) as u32;
         let count = u64::from(piece.run.count);
-        if slot.advance(&piece) {
+        if slot.advance(&piece, context.store.get_mut()) {
             context.live.add(piece.run.first, count);
             self.replay_count -= count;
             self.replay_bytes -= piece.run.bytes();
@@ -176,7 +190,7 @@ impl Backlog {
         let slot = self.levels.get_mut(usize::from(level))?;
         let mut piece = slot.regular_head(level, context.store.get_mut())?;
         piece.run.count = u64::from(piece.run.count).min(max) as u32;
-        slot.advance_regular(piece.run.count);
+        slot.advance_regular(piece.run.count, context.store.get_mut());
         slot.trim(context.store.get_mut());
         self.count_out(&piece, context);
         Some(piece)
@@ -188,10 +202,11 @@ impl Backlog {
         position: Position,
         context: &mut QueueContext,
     ) -> Option<Piece> {
-        let piece = self
-            .levels
-            .iter_mut()
-            .find_map(|level| level.remove_returned(position))?;
+        let piece = self.levels.iter_mut().find_map(|level| {
+            level
+                .returned
+                .remove(AT_ONCE, position, context.store.get_mut())
+        })?;
         self.on_returned_removed(&piece);
         self.count_out(&piece, context);
         Some(piece)
@@ -216,24 +231,22 @@ impl Backlog {
         level.trim(context.store.get_mut());
     }
 
-    /// Removes all messages, and returns those that had been put back. Reads every cold page.
-    pub fn purge(&mut self, context: &mut QueueContext) -> Vec<Piece> {
+    /// Removes all messages. Returns those that had been put back, which the caller must release.
+    pub fn purge(&mut self, context: &mut QueueContext) -> Vec<SortedRuns> {
         self.cancel_replay(context);
         self.clear_waiting();
         let mut returned = Vec::new();
         for level in &mut self.levels {
-            returned.extend(std::mem::take(&mut level.returned).into_values());
+            returned.push(std::mem::take(&mut level.returned));
             let live = &mut context.live;
-            level.ready.drain(context.store.get_mut(), |run| {
+            let pages = level.ready.drain(context.store.get_mut(), |run| {
                 live.remove(run.first, u64::from(run.count))
             });
+            context.purged_pages.extend(pages);
             if let Some(history) = &mut level.history {
                 history.first_undelivered = history.retained.next_offset();
             }
         }
-        returned
-            .iter()
-            .for_each(|piece| context.release_entries(piece));
         context.totals.ready -= std::mem::take(&mut self.count);
         context.totals.ready_bytes -= std::mem::take(&mut self.bytes);
         returned

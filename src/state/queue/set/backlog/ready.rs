@@ -1,37 +1,28 @@
 //! The ready index of one priority level: runs in the order in which they became visible.
 //!
-//! The head, which is being consumed, and the tail, which is being filled, are decoded. The middle is in immutable external pages
-//! ([`crate::set::Pages`]), each holding up to [`pages::RUNS_MAX`] runs and costing 40 bytes here. Memory use therefore does not grow with
-//! the backlog.
+//! The head, which is being consumed, and the tail, which is being filled, are in memory. The middle is in immutable external pages
+//! ([`crate::set::Pages`]), each holding up to [`RUNS_MAX`] runs and costing 40 bytes here. The tail also moves to pages if the broker set
+//! exceeds its [budget](crate::set::index_budget).
 //!
 //! A message that is removed from the middle stays in its run and gets a tombstone, until it reaches the front and is skipped.
 //!
 //! `head` precedes `middle`, which precedes `tail`. `head` is empty only until the next page is loaded. The first message never has a
-//! tombstone ([`ReadyIndex::trim`]). `head` holds at most one page, and `tail` less than two. Returned messages are delivered first and are
+//! tombstone ([`ReadyIndex::trim`]). `head` and `tail` each hold less than two pages. Returned messages are delivered first and are
 //! kept separately ([`super::level`]).
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::packed_runs::PackedRuns;
 use crate::set::page_access::PageContext;
-use crate::set::pages::{self, Run};
+use crate::set::pages::{PageRef, RUNS_MAX, Run};
 use leveret_base::Position;
-
-/// A reference to an external page.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::set) struct PageRef {
-    pub id: u64,
-    pub messages: u64,
-    pub bytes: u64,
-    pub index_min: u64,
-    pub index_max: u64,
-}
 
 /// The messages of one priority level that were never delivered.
 #[derive(Default)]
 pub(in crate::set) struct ReadyIndex {
-    pub head: VecDeque<Run>,
+    pub head: PackedRuns,
     pub middle: VecDeque<PageRef>,
-    pub tail: VecDeque<Run>,
+    pub tail: PackedRuns,
     pub tombstones: BTreeSet<Position>,
     /// Number of messages, including tombstoned ones.
     pub messages: u64,
@@ -59,18 +50,6 @@ pub(in crate::set) fn for_each_live_run(
     }
 }
 
-impl PageRef {
-    /// Whether the page may hold one of these positions.
-    pub fn may_hold(&self, positions: &BTreeSet<Position>) -> bool {
-        if positions.is_empty() {
-            return false;
-        }
-        let from = Position::new(self.index_min, 0);
-        let to = Position::new(self.index_max + 1, 0);
-        positions.range(from..to).next().is_some()
-    }
-}
-
 impl ReadyIndex {
     pub fn is_empty(&self) -> bool {
         self.head.is_empty() && self.middle.is_empty() && self.tail.is_empty()
@@ -81,12 +60,16 @@ impl ReadyIndex {
         self.messages.saturating_sub(self.tombstones.len() as u64)
     }
 
+    /// The runs of the head and the tail.
+    pub fn in_memory(&self) -> impl Iterator<Item = Run> + '_ {
+        self.head.iter().chain(self.tail.iter())
+    }
+
     /// Computes [`Self::messages`] from the runs and pages. O(pages).
     pub fn count_messages(&self) -> u64 {
-        let decoded = self.head.iter().chain(&self.tail);
-        let decoded: u64 = decoded.map(|run| u64::from(run.count)).sum();
+        let in_memory: u64 = self.in_memory().map(|run| u64::from(run.count)).sum();
         let pages = self.middle.iter().map(|page| page.messages);
-        pages.fold(decoded, u64::saturating_add)
+        pages.fold(in_memory, u64::saturating_add)
     }
 
     /// Appends; joins the last run if this one continues it. `page_runs` is the number of runs in a page.
@@ -104,30 +87,22 @@ impl ReadyIndex {
             return;
         }
         self.tail.push_back(run);
+        store.growth += 1;
         if self.tail.len() >= 2 * page_runs {
             self.spill(page_runs, store);
         }
     }
 
-    fn spill(&mut self, page_runs: usize, store: &mut PageContext) {
-        let runs: Vec<Run> = self.tail.drain(..page_runs).collect();
-        let id = store.next_id;
-        store.next_id += 1;
-        store.pages.write(id, &pages::encode(runs.iter()));
-        let mut page = PageRef {
-            id,
-            messages: 0,
-            bytes: 0,
-            index_min: u64::MAX,
-            index_max: 0,
-        };
-        for run in &runs {
-            page.messages += u64::from(run.count);
-            page.bytes += run.bytes();
-            page.index_min = page.index_min.min(run.first.index());
-            page.index_max = page.index_max.max(run.first.index());
+    fn spill(&mut self, runs: usize, store: &mut PageContext) {
+        let runs = self.tail.take_front(runs);
+        self.middle.push_back(store.write(&runs, &[]));
+    }
+
+    /// Moves the whole tail to pages.
+    pub fn page_out(&mut self, store: &mut PageContext) {
+        while !self.tail.is_empty() {
+            self.spill(RUNS_MAX, store);
         }
-        self.middle.push_back(page);
     }
 
     /// The first run, up to its first tombstone. Loads a page if necessary.
@@ -158,13 +133,12 @@ impl ReadyIndex {
     fn first(&mut self, store: &mut PageContext) -> Option<Run> {
         if self.head.is_empty() {
             if let Some(page) = self.middle.pop_front() {
-                self.head = store.read(page.id).into();
-                store.pages.discard(page.id);
+                self.head = store.read(page.id).into_iter().collect();
+                store.discard(page.id);
                 if let Some(next) = self.middle.front() {
                     store.pages.prefetch(next.id);
                 }
             } else {
-                self.head.shrink_to(64);
                 std::mem::swap(&mut self.head, &mut self.tail);
             }
         }
@@ -173,7 +147,7 @@ impl ReadyIndex {
 
     /// The log index of the first message. If that is in an external page, the page's lowest index.
     pub fn oldest(&self) -> Option<u64> {
-        let first = |runs: &VecDeque<Run>| runs.front().map(|run| run.first.index());
+        let first = |runs: &PackedRuns| runs.front().map(|run| run.first.index());
         let middle = || self.middle.front().map(|page| page.index_min);
         first(&self.head)
             .or_else(middle)
@@ -193,36 +167,37 @@ impl ReadyIndex {
         }
     }
 
-    /// Empties the index, passing each run to `each` without its tombstoned messages. Reads every page.
-    pub fn drain(&mut self, store: &mut PageContext, mut each: impl FnMut(Run)) {
-        let Self {
-            head,
-            middle,
-            tail,
-            tombstones,
-            ..
-        } = std::mem::take(self);
-        let mut each = |run| for_each_live_run(&tombstones, run, &mut each);
-        head.into_iter().for_each(&mut each);
-        for page in middle {
-            store.read(page.id).into_iter().for_each(&mut each);
-            store.pages.discard(page.id);
-        }
-        tail.into_iter().for_each(&mut each);
+    /// Empties the index. Returns the pages without tombstones unread, and passes all other messages without a tombstone to `each`.
+    pub fn drain(
+        &mut self,
+        store: &mut PageContext,
+        mut each: impl FnMut(Run),
+    ) -> VecDeque<PageRef> {
+        let mut index = std::mem::take(self);
+        let mut pages = std::mem::take(&mut index.middle);
+        let mut each = |run| for_each_live_run(&index.tombstones, run, &mut each);
+        index.in_memory().for_each(&mut each);
+        pages.retain(|page| {
+            let has_tombstones = page.may_hold(&index.tombstones);
+            if has_tombstones {
+                store.read(page.id).into_iter().for_each(&mut each);
+                store.discard(page.id);
+            }
+            !has_tombstones
+        });
+        pages
     }
 
     /// Passes the runs of entries `from..=to` to `each`, without tombstoned messages. Reads only the pages that may hold some.
     pub fn visit(&self, from: u64, to: u64, store: &mut PageContext, mut each: impl FnMut(&Run)) {
-        let mut one = |run: &Run| {
+        let mut one = |run: Run| {
             if (from..=to).contains(&run.first.index()) {
-                for_each_live_run(&self.tombstones, *run, &mut |run| each(&run));
+                for_each_live_run(&self.tombstones, run, &mut |run| each(&run));
             }
         };
         self.head.iter().for_each(&mut one);
-        for page in &self.middle {
-            if page.index_min <= to && page.index_max >= from {
-                store.read(page.id).iter().for_each(&mut one);
-            }
+        for page in self.middle.iter().filter(|page| page.overlaps(from, to)) {
+            store.read(page.id).into_iter().for_each(&mut one);
         }
         self.tail.iter().for_each(&mut one);
     }

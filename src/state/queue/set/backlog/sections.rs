@@ -71,6 +71,18 @@ impl Backlog {
         Ok(())
     }
 
+    pub(in crate::set) fn put_paged_returned(&self, out: &mut Out) {
+        self.levels
+            .iter()
+            .for_each(|level| level.returned.put_later(out));
+    }
+
+    pub(in crate::set) fn get_paged_returned(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        self.levels
+            .iter_mut()
+            .try_for_each(|level| level.returned.get_later(from))
+    }
+
     pub(in crate::set) fn put_lanes(&self, out: &mut Out) {
         self.lanes.put(out);
     }

@@ -107,7 +107,13 @@ fn purge_resets_the_totals_and_reports_the_returned_messages() {
     push(&mut backlog, (1, 3), 0, 0, &mut context);
     let first = take_one(&mut backlog, &config, &mut context).unwrap();
     backlog.put_back(first, &mut context);
-    assert_eq!(backlog.purge(&mut context).len(), 1);
+    let returned = backlog.purge(&mut context);
+    assert!(
+        returned
+            .iter()
+            .flat_map(SortedRuns::in_memory)
+            .eq([(AT_ONCE, first)])
+    );
     assert_eq!(
         (
             backlog.len(),

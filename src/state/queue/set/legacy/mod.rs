@@ -41,6 +41,12 @@ pub(super) enum OldRule {
     NoAckDeliveriesMayRepeat,
     /// Recalled messages that a get has overtaken are not marked as redelivered.
     GetsOvertakeUnmarked,
+    /// An index is paged only by its own size, and those of delayed and returned messages never are.
+    NoIndexBudget,
+    /// A purge reads and releases all its pages in one step.
+    PurgeReadsAllPages,
+    /// The size of a message in a stream is that of its body.
+    StreamsCountOnlyBodies,
 }
 
 impl OldRule {
@@ -59,7 +65,10 @@ impl OldRule {
             | Self::DeadLettersGoWithTheirQueue
             | Self::OutageCountsAsDisuse
             | Self::NoAckDeliveriesMayRepeat
-            | Self::GetsOvertakeUnmarked => ClusterLevel::SEVENTH,
+            | Self::GetsOvertakeUnmarked
+            | Self::NoIndexBudget
+            | Self::PurgeReadsAllPages
+            | Self::StreamsCountOnlyBodies => ClusterLevel::SEVENTH,
         }
     }
 }
@@ -97,9 +106,11 @@ impl SetMachine {
             }
         }
         if self.level() < ClusterLevel::SEVENTH && level >= ClusterLevel::SEVENTH {
-            // Replicas restored from an earlier snapshot know neither these times nor the deleted queues.
+            // Replicas restored from an earlier snapshot do not know any of this.
             self.forget_expiry_times();
             self.deleted.clear();
+            // The next entry checks the budget.
+            self.context.store.get_mut().growth = u64::from(u32::MAX);
         }
         self.rules = Rules(self.level().max(level));
     }

@@ -1,7 +1,8 @@
 //! A queue's delayed messages, with their number and size.
 
-use crate::set::delayed::DelayedMessages;
 use crate::set::lease::Piece;
+use crate::set::page_access::PageContext;
+use crate::set::sorted::SortedRuns;
 use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
 use leveret_base::{Millis, Position};
@@ -9,7 +10,7 @@ use leveret_base::{Millis, Position};
 /// The messages that wait for their due time.
 #[derive(Default)]
 pub(in crate::set) struct Delays {
-    runs: DelayedMessages,
+    runs: SortedRuns,
     count: u64,
     bytes: u64,
 }
@@ -17,8 +18,13 @@ pub(in crate::set) struct Delays {
 fields!(Delays { runs, count, bytes });
 
 impl Delays {
-    pub fn runs(&self) -> &DelayedMessages {
+    pub fn runs(&self) -> &SortedRuns {
         &self.runs
+    }
+
+    /// The runs, for changes that keep all messages.
+    pub fn runs_mut(&mut self) -> &mut SortedRuns {
+        &mut self.runs
     }
 
     pub fn count(&self) -> u64 {
@@ -30,23 +36,28 @@ impl Delays {
         self.bytes
     }
 
-    pub fn insert(&mut self, due: Millis, piece: Piece) {
+    pub fn insert(&mut self, due: Millis, piece: Piece, store: &mut PageContext) {
         self.count += u64::from(piece.run.count);
         self.bytes += piece.run.bytes();
-        self.runs.insert(due, piece);
+        self.runs.insert(due, piece, store);
     }
 
     /// Removes the run that is due first.
-    pub fn pop_first(&mut self) {
+    pub fn pop_first(&mut self, store: &mut PageContext) {
         if let Some((_, piece)) = self.runs.first() {
-            self.runs.pop_first();
+            self.runs.advance(piece.run.count, store);
             self.subtract(&piece);
         }
     }
 
     /// Removes one message.
-    pub fn remove(&mut self, due: Millis, position: Position) -> Option<Piece> {
-        let piece = self.runs.remove(due, position)?;
+    pub fn remove(
+        &mut self,
+        due: Millis,
+        position: Position,
+        store: &mut PageContext,
+    ) -> Option<Piece> {
+        let piece = self.runs.remove(due, position, store)?;
         self.subtract(&piece);
         Some(piece)
     }
@@ -60,7 +71,8 @@ impl Delays {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::set::pages::{NEVER, Run};
+    use crate::set::page_access::PageAccess;
+    use crate::set::pages::{MemoryPages, NEVER, Run};
 
     #[test]
     fn totals_follow_single_messages_and_whole_runs() {
@@ -72,11 +84,13 @@ mod test {
             expires_at: NEVER,
             group: 0,
         };
+        let mut access = PageAccess::new(Box::new(MemoryPages::default()));
+        let store = access.get_mut();
         let mut delays = Delays::default();
-        delays.insert(Millis(5), Piece::new(run, 0));
-        assert!(delays.remove(Millis(5), first).is_some());
+        delays.insert(Millis(5), Piece::new(run, 0), store);
+        assert!(delays.remove(Millis(5), first, store).is_some());
         assert_eq!((delays.count(), delays.bytes()), (2, 20));
-        delays.pop_first();
+        delays.pop_first(store);
         assert_eq!((delays.count(), delays.bytes()), (0, 0));
     }
 }

@@ -60,11 +60,7 @@ impl Queue {
         self.close_pool(false, context, effects);
         let count = self.purge(context);
         self.discard_history(context);
-        for (_, piece) in self.delayed.runs().iter() {
-            context
-                .live
-                .remove(piece.run.first, u64::from(piece.run.count));
-        }
+        self.purge_delayed(context);
         for deadline in self.deadlines() {
             context.timers.remove(&deadline);
         }

@@ -8,6 +8,7 @@ use crate::set::lease::Piece;
 use crate::set::page_access::PageContext;
 use crate::set::pages::{NEVER, Run};
 use crate::set::queue::{Queue, QueueContext};
+use crate::set::sorted::SortedRuns;
 use leveret_base::{Millis, Position};
 
 /// Maximum index pages read for one command: a million runs.
@@ -59,6 +60,23 @@ impl Search<'_> {
         should_read_page
     }
 
+    /// Searches delayed or returned messages. `location` gets their due time.
+    fn sorted(&mut self, runs: &SortedRuns, location: impl Fn(Millis) -> Location) {
+        for region in runs.regions() {
+            let reads_page = region
+                .page()
+                .is_some_and(|page| page.may_hold(&self.wanted));
+            for (due, piece) in region.runs(self.store, reads_page) {
+                if self.wanted.is_empty() {
+                    return;
+                }
+                self.run(&piece.run, location(due), |one, before| {
+                    piece.slice(one, before)
+                });
+            }
+        }
+    }
+
     /// Searches the ready index of a priority level. `offset` is the history offset of its first message, if messages are retained.
     fn ready(&mut self, level: u8, ready: &ReadyIndex, mut offset: Option<u64>) {
         // Tombstoned messages are somewhere else, or deleted.
@@ -67,8 +85,8 @@ impl Search<'_> {
         for offset in &tombstoned {
             self.wanted.remove(offset);
         }
-        for run in &ready.head {
-            self.search_undelivered(level, run, &mut offset);
+        for run in ready.head.iter() {
+            self.search_undelivered(level, &run, &mut offset);
         }
         for page in &ready.middle {
             if self.should_read_page(page.index_min, page.index_max) {
@@ -79,8 +97,8 @@ impl Search<'_> {
                 *offset += page.messages;
             }
         }
-        for run in &ready.tail {
-            self.search_undelivered(level, run, &mut offset);
+        for run in ready.tail.iter() {
+            self.search_undelivered(level, &run, &mut offset);
         }
         self.wanted.extend(tombstoned);
     }
@@ -161,18 +179,7 @@ impl Queue {
         };
         for (at, level) in self.backlog.levels().iter().enumerate().rev() {
             let at = at as u8;
-            let wanted: Vec<Position> = match level.returned.is_empty() {
-                true => Vec::new(),
-                false => search.wanted.iter().copied().collect(),
-            };
-            for position in wanted {
-                let before = level.returned.range(..=position).next_back();
-                if let Some((_, piece)) = before {
-                    search.run(&piece.run, Location::Returned, |one, before| {
-                        piece.slice(one, before)
-                    });
-                }
-            }
+            search.sorted(&level.returned, |_| Location::Returned);
             if let Some(history) = &level.history {
                 search.replay(at, history);
             }
@@ -182,15 +189,7 @@ impl Queue {
                 .map(|history| history.first_undelivered);
             search.ready(at, &level.ready, first_undelivered);
         }
-        if !search.wanted.is_empty() {
-            for (due, piece) in self.delayed.runs().iter() {
-                let location = Location::Delayed(due);
-                search.run(&piece.run, location, |one, before| piece.slice(one, before));
-                if search.wanted.is_empty() {
-                    break;
-                }
-            }
-        }
+        search.sorted(self.delayed.runs(), Location::Delayed);
         let mut found = search.found;
         if self.backlog.has_groups() {
             // A queue with groups is in publish order, with the delayed messages last.
@@ -207,7 +206,7 @@ impl Queue {
         let position = piece.run.first;
         match location {
             Location::Delayed(due) => {
-                self.delayed.remove(due, position);
+                self.delayed.remove(due, position, context.store.get_mut());
                 if piece.acquired > 0 {
                     self.backlog.unlock_group(piece);
                 }

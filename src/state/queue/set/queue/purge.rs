@@ -1,33 +1,45 @@
-//! Removes a queue's waiting messages for a [purge](crate::set::purge) or a deletion.
+//! Removes a queue's waiting messages for a [purge](crate::set::purge) or a deletion. The messages in pages are left to
+//! [`QueueContext::purged_pages`].
 
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
+use crate::set::sorted::SortedRuns;
 
 impl Queue {
-    /// Removes all ready messages. Reads every cold page.
+    /// Removes all ready messages.
     pub fn purge(&mut self, context: &mut QueueContext) -> u64 {
         let count = self.backlog.len();
         if let Some(stream) = &mut self.stream {
             let live = &mut context.live;
-            stream.drain(context.store.get_mut(), |run| {
-                live.remove(run.first, u64::from(run.count))
-            });
+            let pages = stream.drain(|run| live.remove(run.first, u64::from(run.count)));
+            context.purged_pages.extend(pages);
         }
-        for piece in self.backlog.purge(context) {
-            self.tracked.forget(&piece);
+        for returned in self.backlog.purge(context) {
+            self.release(&returned, context);
         }
         count
     }
 
     /// Removes all delayed messages, including those that wait for a retry.
     pub fn purge_delayed(&mut self, context: &mut QueueContext) {
-        for (_, piece) in std::mem::take(&mut self.delayed).runs().iter() {
-            if piece.acquired > 0 {
-                self.backlog.unlock_group(&piece);
-            }
-            self.tracked.forget(&piece);
-            context.release_entries(&piece);
+        for piece in self.retries().collect::<Vec<_>>() {
+            self.backlog.unlock_group(&piece);
         }
+        let delayed = std::mem::take(&mut self.delayed);
+        self.release(delayed.runs(), context);
         self.timers
             .disarm(&mut context.timers, self.id, QueueTimer::Delayed);
+    }
+
+    fn release(&mut self, runs: &SortedRuns, context: &mut QueueContext) {
+        if !self.tracked.is_empty() {
+            runs.visit(
+                context.store.get_mut(),
+                |_, _| true,
+                |piece| self.tracked.forget(&piece),
+            );
+        }
+        runs.in_memory()
+            .for_each(|(_, piece)| context.release_entries(&piece));
+        context.purged_pages.extend(runs.pages());
     }
 }

@@ -100,7 +100,7 @@ impl Queue {
             Millis(0) => self.backlog.remove_returned(position, context),
             due => self
                 .delayed
-                .remove(due, position)
+                .remove(due, position, context.store.get_mut())
                 .inspect(|piece| self.backlog.unlock_group(piece)),
         };
         let Some(piece) = piece else { return };

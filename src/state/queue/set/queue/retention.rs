@@ -2,17 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use crate::set::lease::{Piece, Timer};
+use crate::set::lease::{Consumer, Piece, Timer};
+use crate::set::page_access::PageContext;
 use crate::set::pages::Run;
 use crate::set::queue::stream_rules::retention_slack;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
 use crate::set::stream::StreamIndex;
 use crate::set::{Reply, Rewind};
-use leveret_base::Millis;
+use leveret_base::{ConsumerId, Millis};
+
+/// The most purged pages that one entry releases.
+const PAGES_PER_ENTRY_MAX: usize = 4;
 
 impl Queue {
     pub fn rewind(&mut self, to: Rewind, dry_run: bool, context: &mut QueueContext) -> Reply {
-        let outstanding = self.outstanding(context);
+        let outstanding = self.outstanding(&context.consumers, context.store.get_mut());
         self.backlog.rewind(to, dry_run, outstanding, context)
     }
 
@@ -33,7 +37,11 @@ impl Queue {
     }
 
     /// Returns the history offsets of the leased, delayed and returned messages, by priority level. O(those messages).
-    pub fn outstanding(&self, context: &QueueContext) -> BTreeMap<u8, BTreeMap<u64, (u32, u32)>> {
+    pub fn outstanding(
+        &self,
+        consumers: &BTreeMap<ConsumerId, Consumer>,
+        store: &mut PageContext,
+    ) -> BTreeMap<u8, BTreeMap<u64, (u32, u32)>> {
         let mut outstanding: BTreeMap<u8, BTreeMap<u64, (u32, u32)>> = BTreeMap::new();
         let mut add = |piece: &Piece| {
             if piece.history_offset > 0 {
@@ -41,20 +49,20 @@ impl Queue {
                 runs.insert(piece.history_offset, (piece.run.count, piece.run.size));
             }
         };
-        for consumer in self
-            .holders
-            .iter()
-            .filter_map(|id| context.consumers.get(id))
-        {
+        for consumer in self.holders.iter().filter_map(|id| consumers.get(id)) {
             let own = consumer.leases.all().filter(|(_, l)| l.queue == self.id);
             own.for_each(|(_, lease)| add(&lease.piece));
             if consumer.queue == self.id {
                 consumer.in_flight.iter().for_each(&mut add);
             }
         }
-        self.delayed.runs().iter_full_runs().for_each(&mut add);
-        for level in self.backlog.levels() {
-            level.returned.values().for_each(&mut add);
+        let returned = self.backlog.levels().iter().map(|level| &level.returned);
+        for runs in std::iter::once(self.delayed.runs()).chain(returned) {
+            runs.visit(
+                store,
+                |region, _| region.pages_retained_runs(),
+                |piece| add(&piece),
+            );
         }
         outstanding
     }
@@ -105,19 +113,38 @@ impl QueueContext {
     pub fn add_garbage(&mut self, retained: StreamIndex) {
         if retained.since().is_some() {
             self.garbage.push(retained);
-            let at = self.now.plus(Millis(1));
-            Self::arm(
-                &mut self.timers,
-                &mut self.garbage_armed,
-                at,
-                Timer::Garbage,
-            );
+            self.arm_garbage_timer();
         }
     }
 
-    /// Releases up to `budget` runs of garbage.
+    pub fn arm_garbage_timer(&mut self) {
+        let at = self.now.plus(Millis(1));
+        Self::arm(
+            &mut self.timers,
+            &mut self.garbage_armed,
+            at,
+            Timer::Garbage,
+        );
+    }
+
+    /// Releases the messages of up to `max` purged pages.
+    pub fn release_purged_pages(&mut self, max: usize) {
+        let (store, count) = (self.store.get_mut(), self.purged_pages.len().min(max));
+        for page in self.purged_pages.drain(..count) {
+            for run in store.read(page.id) {
+                self.live.remove(run.first, u64::from(run.count));
+            }
+            store.discard(page.id);
+        }
+    }
+
+    /// Releases a few purged pages, and up to `budget` retained runs.
     pub fn collect_garbage(&mut self, budget: &mut usize) {
         self.garbage_armed = None;
+        self.release_purged_pages(PAGES_PER_ENTRY_MAX);
+        if !self.purged_pages.is_empty() {
+            self.arm_garbage_timer();
+        }
         while let Some(mut retained) = self.garbage.pop() {
             while *budget > 0
                 && let Some(span) = retained.front(self.store.get_mut())

@@ -32,6 +32,8 @@ pub(in crate::set) enum QueueSection {
     FairQueuing,
     Pool,
     StreamTracking,
+    /// The delayed and returned messages after the first that are paged.
+    SortedPages,
 }
 
 /// The other fields are stored in later sections.
@@ -95,6 +97,12 @@ impl Queue {
             QueueSection::FairQueuing => config.fair || self.backlog.has_lanes(),
             QueueSection::Pool => self.pool.is_some(),
             QueueSection::StreamTracking => self.tracking.is_some(),
+            QueueSection::SortedPages => {
+                let returned = self.backlog.levels().iter().map(|level| &level.returned);
+                returned
+                    .chain([self.delayed.runs()])
+                    .any(|runs| runs.pages().next().is_some())
+            }
         }
     }
 
@@ -131,6 +139,10 @@ impl Queue {
             }
             QueueSection::Pool => self.pool.put(out),
             QueueSection::StreamTracking => self.tracking.put(out),
+            QueueSection::SortedPages => {
+                self.delayed.runs().put_later(out);
+                self.backlog.put_paged_returned(out);
+            }
         }
     }
 
@@ -181,6 +193,11 @@ impl Queue {
             }
             QueueSection::Pool => self.pool = Stored::get(from)?,
             QueueSection::StreamTracking => self.tracking = Stored::get(from)?,
+            QueueSection::SortedPages if self.backlog.has_groups() => return Err(Truncated),
+            QueueSection::SortedPages => {
+                self.delayed.runs_mut().get_later(from)?;
+                self.backlog.get_paged_returned(from)?;
+            }
         }
         Ok(())
     }
@@ -199,8 +216,8 @@ impl Queue {
             .filter(|one| !one.read_only)
             .flat_map(|one| one.leases.all());
         let leases = leases.filter(|(_, lease)| lease.queue == self.id);
-        let leased = leases.map(|(_, lease)| &lease.piece);
-        leased.chain(self.retries()).copied().collect()
+        let leased = leases.map(|(_, lease)| lease.piece);
+        leased.chain(self.retries()).collect()
     }
 
     /// Saves memory by sharing the other queue's configuration, if that is equal.

@@ -1,326 +1,346 @@
-//! Delayed messages, ordered by due time.
+//! Runs in the order of their due time and position, with their delivery state. These are a queue's delayed messages, and the returned
+//! messages of a priority level, whose due time is [`AT_ONCE`].
 //!
-//! A million messages take less than 40 MB for any mix of delays, and the next one due is found quickly. A run that was never delivered
-//! takes 32 bytes in a leaf of up to [`LEAF_RUNS_MAX`] runs, and a map indexes the leaves. A run that waits for a retry, or has a message
-//! group, keeps its full state in a separate map.
+//! The keys are divided into regions. The first is entirely in memory, and is empty only if there is no other. Each later one has a page
+//! that begins with the region's key, and holds in memory the runs that were inserted since that page was written. An insertion therefore
+//! needs no I/O, however its keys are distributed.
 //!
-//! Both are ordered by due time and then by position, and each message appears once. A leaf starts at or after its key, and ends before the
-//! next leaf's key. No leaf is empty, and all but the first and last were at least half full once. A snapshot stores everything as one map.
-//! The timer that releases due messages is in queue.rs.
+//! Only the [budget](super::index_budget) writes pages. A page returns to memory when it reaches the front, or loses a message.
 
-use std::collections::{BTreeMap, VecDeque};
+mod packed_map;
+#[cfg(test)]
+mod test;
+
+use std::collections::BTreeMap;
 use std::iter;
 
 use super::lease::Piece;
-use super::pages::Run;
-use super::stored::{In, Out, PutLen, Stored};
+use super::page_access::PageContext;
+use super::pages::PageRef;
+use super::stored::{In, Out, PutLen, Stored, fields};
 use leveret_base::coding::Truncated;
 use leveret_base::{Millis, Position};
+use packed_map::PackedMap;
 
-/// Number of runs at which a leaf is split.
-const LEAF_RUNS_MAX: usize = 512;
-/// A leaf's capacity grows in steps of this many runs. That is 2 KiB, which matches allocators' size classes.
-const CAPACITY_STEP: usize = 64;
+/// The due time of a returned message.
+pub(super) const AT_ONCE: Millis = Millis(0);
 
-type DueKey = (Millis, Position);
+pub(super) type DueKey = (Millis, Position);
+pub(super) type DuePiece = (Millis, Piece);
 
-/// The compact form of a run that has never been visible or delivered.
-#[derive(Clone, Copy)]
-struct CompactRun {
-    due: Millis,
-    first: Position,
-    expires_at: Millis,
-    size: u32,
-    /// The message count (at most [`Position::SLOTS_MAX`], so 21 bits), above 8 bits of priority.
-    count_level: u32,
+fn key_of((due, piece): &DuePiece) -> DueKey {
+    (*due, piece.run.first)
 }
 
-impl CompactRun {
-    fn from_piece(due: Millis, piece: &Piece) -> Option<Self> {
-        let run = piece.run;
-        let compact = run.group == 0 && *piece == Piece::new(run, piece.level);
-        let compact = compact && run.count <= Position::SLOTS_MAX;
-        compact.then_some(Self {
-            due,
-            first: run.first,
-            expires_at: run.expires_at,
-            size: run.size,
-            count_level: run.count << 8 | u32::from(piece.level),
+/// The runs in a range of keys.
+#[derive(Default)]
+pub(super) struct SortedRegion {
+    page: Option<PageRef>,
+    /// Whether a run in the page has a history offset.
+    pages_retained_runs: bool,
+    in_memory: PackedMap,
+}
+
+fields!(SortedRegion {
+    page,
+    pages_retained_runs,
+    in_memory
+});
+
+impl SortedRegion {
+    pub fn page(&self) -> Option<&PageRef> {
+        self.page.as_ref()
+    }
+
+    pub fn pages_retained_runs(&self) -> bool {
+        self.pages_retained_runs
+    }
+
+    /// Returns its runs in order. Those in the page are included only with `reads_page`.
+    pub fn runs<'a>(
+        &'a self,
+        store: &mut PageContext,
+        reads_page: bool,
+    ) -> impl Iterator<Item = DuePiece> + use<'a> {
+        let paged = self.page.filter(|_| reads_page).map(|page| {
+            store.read_with(page.id, |run, details| {
+                Ok((Millis::get(details)?, Piece::get_state(run, details)?))
+            })
+        });
+        let mut paged = paged.unwrap_or_default().into_iter().peekable();
+        let mut in_memory = self.in_memory.iter().peekable();
+        iter::from_fn(move || match (paged.peek(), in_memory.peek()) {
+            (Some(one), Some(other)) if key_of(other) < key_of(one) => in_memory.next(),
+            (None, _) => in_memory.next(),
+            _ => paged.next(),
         })
     }
 
-    fn key(&self) -> DueKey {
-        (self.due, self.first)
+    /// Returns the number of its messages, without reading the page.
+    pub fn messages(&self) -> u64 {
+        let in_memory = self
+            .in_memory
+            .iter()
+            .map(|(_, piece)| u64::from(piece.run.count));
+        in_memory.chain(self.page.map(|page| page.messages)).sum()
     }
 
-    fn piece(&self) -> Piece {
-        let run = Run {
-            first: self.first,
-            count: self.count_level >> 8,
-            size: self.size,
-            expires_at: self.expires_at,
-            group: 0,
-        };
-        Piece::new(run, self.count_level as u8)
+    /// Writes runs to a page.
+    fn paged(runs: &[DuePiece], store: &mut PageContext) -> Self {
+        let mut details = Vec::new();
+        for (due, piece) in runs {
+            due.put(&mut details);
+            piece.put_state(&mut details);
+        }
+        let bare: Vec<_> = runs.iter().map(|(_, piece)| piece.run).collect();
+        Self {
+            page: Some(store.write(&bare, &details)),
+            pages_retained_runs: runs.iter().any(|(_, piece)| piece.history_offset > 0),
+            in_memory: PackedMap::default(),
+        }
     }
 }
 
-/// The delayed messages of one queue.
+/// Runs by due time and position. Each message occurs once.
 #[derive(Default)]
-pub(super) struct DelayedMessages {
-    leaves: BTreeMap<DueKey, VecDeque<CompactRun>>,
-    /// Number of runs in the leaves.
-    compact: usize,
-    full_runs: BTreeMap<DueKey, Piece>,
+pub(super) struct SortedRuns {
+    front: SortedRegion,
+    later: BTreeMap<DueKey, SortedRegion>,
 }
 
-impl DelayedMessages {
-    pub fn insert(&mut self, due: Millis, piece: Piece) {
-        let Some(compact) = CompactRun::from_piece(due, &piece) else {
-            self.full_runs.insert((due, piece.run.first), piece);
-            return;
-        };
-        let key = compact.key();
-        let before = self.leaves.range(..=key).next_back().map(|(at, _)| *at);
-        let at = before.unwrap_or_else(|| {
-            // The run precedes all others, so it becomes the key of the first leaf.
-            if let Some((_, first)) = self.leaves.pop_first() {
-                self.leaves.insert(key, first);
+impl SortedRuns {
+    pub fn is_empty(&self) -> bool {
+        self.front.in_memory.is_empty()
+    }
+
+    pub fn first(&self) -> Option<DuePiece> {
+        self.front.in_memory.iter().next()
+    }
+
+    /// Returns the regions in order.
+    pub fn regions(&self) -> impl Iterator<Item = &SortedRegion> {
+        iter::once(&self.front).chain(self.later.values())
+    }
+
+    pub fn pages(&self) -> impl Iterator<Item = &PageRef> {
+        self.later.values().filter_map(SortedRegion::page)
+    }
+
+    /// Returns the runs that are not in a page.
+    pub fn in_memory(&self) -> impl Iterator<Item = DuePiece> + '_ {
+        self.regions().flat_map(|region| region.in_memory.iter())
+    }
+
+    /// Passes the runs in memory, and those in the pages that `is_wanted` accepts, to `each` in order.
+    pub fn visit(
+        &self,
+        store: &mut PageContext,
+        is_wanted: impl Fn(&SortedRegion, &PageRef) -> bool,
+        mut each: impl FnMut(Piece),
+    ) {
+        for region in self.regions() {
+            let runs = region.runs(
+                store,
+                region.page().is_some_and(|page| is_wanted(region, page)),
+            );
+            runs.for_each(|(_, piece)| each(piece));
+        }
+    }
+
+    /// Returns all runs, for a queue whose runs are never paged.
+    pub fn unpaged(&self) -> &PackedMap {
+        assert!(self.later.is_empty(), "the runs have been paged");
+        &self.front.in_memory
+    }
+
+    /// Returns the runs in memory of the region that covers `key`.
+    fn memory_at(&mut self, key: DueKey) -> &mut PackedMap {
+        let later = self.later.range_mut(..=key).next_back();
+        &mut later
+            .map_or(&mut self.front, |(_, region)| region)
+            .in_memory
+    }
+
+    pub fn insert(&mut self, due: Millis, piece: Piece, store: &mut PageContext) {
+        store.growth += 1;
+        self.memory_at((due, piece.run.first)).insert((due, piece));
+    }
+
+    /// Like [`Self::insert`], but joins the run with its neighbours in memory if they continue each other.
+    pub fn insert_joined(&mut self, due: Millis, mut piece: Piece, store: &mut PageContext) {
+        store.growth += 1;
+        let runs = self.memory_at((due, piece.run.first));
+        let end = (due, piece.run.first.plus(piece.run.count));
+        let mut neighbour = runs.at_or_before(end);
+        if let Some(after) = neighbour.filter(|after| key_of(after) == end) {
+            if piece.is_continued_by(&after.1) {
+                piece.run.count += after.1.run.count;
+                runs.remove(end);
             }
-            key
-        });
-        let leaf = self.leaves.entry(at).or_default();
-        if leaf.len() == leaf.capacity() {
-            leaf.reserve_exact(CAPACITY_STEP - leaf.len() % CAPACITY_STEP);
+            neighbour = runs.at_or_before((due, piece.run.first));
         }
-        let index = leaf.partition_point(|other| other.key() < key);
-        leaf.insert(index, compact);
-        self.compact += 1;
-        if leaf.len() == LEAF_RUNS_MAX {
-            self.split(at, index + 1 == LEAF_RUNS_MAX);
+        if let Some((_, mut before)) =
+            neighbour.filter(|(at, before)| *at == due && before.is_continued_by(&piece))
+        {
+            before.run.count += piece.run.count;
+            piece = before;
         }
+        runs.insert((due, piece));
     }
 
-    /// Splits the full leaf at `at`. `at_end` is true if the last run was inserted at its end.
-    fn split(&mut self, at: DueKey, at_end: bool) {
-        let is_last = self.leaves.last_key_value().is_some_and(|l| *l.0 == at);
-        // When runs arrive in order, leave the old leaf nearly full.
-        let cut = if at_end && is_last {
-            LEAF_RUNS_MAX - 1
-        } else {
-            LEAF_RUNS_MAX / 2
-        };
-        if let Some(leaf) = self.leaves.get_mut(&at) {
-            let rest = leaf.split_off(cut);
-            leaf.shrink_to(cut.next_multiple_of(CAPACITY_STEP));
-            self.leaves.insert(rest[0].key(), rest);
-        }
-    }
-
-    /// The run that is due first, with its due time.
-    pub fn first(&self) -> Option<(Millis, Piece)> {
-        self.iter().next()
-    }
-
-    /// Removes [`Self::first`].
-    pub fn pop_first(&mut self) {
-        let Some((due, piece)) = self.first() else {
+    /// Removes up to `count` messages of the first run.
+    pub fn advance(&mut self, count: u32, store: &mut PageContext) {
+        let Some((due, mut piece)) = self.first() else {
             return;
         };
-        if self.full_runs.remove(&(due, piece.run.first)).is_some() {
-            return;
+        self.front.in_memory.remove((due, piece.run.first));
+        if piece.run.count > count {
+            piece.split(count);
+            self.front.in_memory.insert((due, piece));
         }
-        if let Some(mut leaf) = self.leaves.first_entry() {
-            leaf.get_mut().pop_front();
-            self.compact -= 1;
-            if leaf.get().is_empty() {
-                leaf.remove();
-            }
-        }
+        self.refill(store);
     }
 
     /// Removes the message at position `at` that is due at `due`.
-    pub fn remove(&mut self, due: Millis, at: Position) -> Option<Piece> {
-        let found = self.remove_full(due, at);
-        found.or_else(|| self.remove_compact(due, at))
-    }
-
-    fn remove_compact(&mut self, due: Millis, at: Position) -> Option<Piece> {
-        let (&key, leaf) = self.leaves.range_mut(..=(due, at)).next_back()?;
-        let index = leaf.partition_point(|run| run.key() <= (due, at));
-        let index = index.checked_sub(1)?;
-        let mut rest = leaf.get(index)?.piece();
-        let before = at.0.wrapping_sub(rest.run.first.0);
-        if leaf[index].due != due || before >= u64::from(rest.run.count) {
-            return None;
+    pub fn remove(&mut self, due: Millis, at: Position, store: &mut PageContext) -> Option<Piece> {
+        let key = (due, at);
+        let holds =
+            |(when, piece): &DuePiece| *when == due && at < piece.run.first.plus(piece.run.count);
+        let mut found = self.memory_at(key).at_or_before(key).filter(holds);
+        if found.is_none() {
+            let (&region, later) = self.later.range(..=key).next_back()?;
+            later
+                .page
+                .filter(|page| page.overlaps(at.index(), at.index()))?;
+            self.load(region, store);
+            found = self.memory_at(key).at_or_before(key).filter(holds);
         }
-        leaf.remove(index);
-        self.compact -= 1;
-        if leaf.is_empty() {
-            self.leaves.remove(&key);
+        let (runs, (_, mut rest)) = (self.memory_at(key), found?);
+        runs.remove((due, rest.run.first));
+        if at > rest.run.first {
+            runs.insert((due, rest.split((at.0 - rest.run.first.0) as u32)));
         }
-        if before > 0 {
-            let front = rest.split(before as u32);
-            self.insert(due, front);
+        let one = if rest.run.count > 1 {
+            rest.split(1)
+        } else {
+            rest
+        };
+        if rest != one {
+            runs.insert((due, rest));
         }
-        if rest.run.count == 1 {
-            return Some(rest);
-        }
-        let one = rest.split(1);
-        self.insert(due, rest);
+        self.refill(store);
         Some(one)
     }
 
-    /// Removes a message from the runs that keep their full state.
-    fn remove_full(&mut self, due: Millis, at: Position) -> Option<Piece> {
-        let (&(when, first), piece) = self.full_runs.range(..=(due, at)).next_back()?;
-        let before = at.0.wrapping_sub(first.0);
-        if when != due || before >= u64::from(piece.run.count) {
-            return None;
+    fn refill(&mut self, store: &mut PageContext) {
+        while self.front.in_memory.is_empty()
+            && let Some((&key, _)) = self.later.first_key_value()
+        {
+            self.load(key, store);
         }
-        let mut rest = self.full_runs.remove(&(when, first))?;
-        if before > 0 {
-            let front = rest.split(before as u32);
-            self.full_runs.insert((due, front.run.first), front);
-        }
-        if rest.run.count == 1 {
-            return Some(rest);
-        }
-        let one = rest.split(1);
-        self.full_runs.insert((due, rest.run.first), rest);
-        Some(one)
     }
 
-    /// Iterates over all runs in order, with their due times.
-    pub fn iter(&self) -> impl Iterator<Item = (Millis, Piece)> + '_ {
-        let compact = self.leaves.values().flatten();
-        let mut compact = compact.map(|run| (run.due, run.piece())).peekable();
-        let full_runs = self.full_runs.iter();
-        let mut full_runs = full_runs.map(|((due, _), piece)| (*due, *piece)).peekable();
-        let key = |(due, piece): &(Millis, Piece)| (*due, piece.run.first);
-        iter::from_fn(move || match (compact.peek(), full_runs.peek()) {
-            (Some(one), Some(other)) if key(other) < key(one) => full_runs.next(),
-            (None, _) => full_runs.next(),
-            _ => compact.next(),
-        })
+    /// Removes a later region, and returns its runs.
+    fn take_region(&mut self, key: DueKey, store: &mut PageContext) -> Vec<DuePiece> {
+        let region = self.later.remove(&key).unwrap_or_default();
+        let runs = region.runs(store, true).collect();
+        if let Some(page) = region.page {
+            store.discard(page.id);
+        }
+        runs
     }
 
-    /// The runs that keep their full state: those delivered before, or with a message group.
-    pub fn iter_full_runs(&self) -> impl Iterator<Item = &Piece> {
-        self.full_runs.values()
+    /// Moves the runs of a later region to the memory of the region before it.
+    fn load(&mut self, key: DueKey, store: &mut PageContext) {
+        let runs = self.take_region(key, store);
+        store.growth += runs.len() as u64;
+        self.memory_at(key).extend(runs);
     }
-}
 
-/// Encoded as a map from key to [`Piece`].
-impl Stored for DelayedMessages {
-    fn put(&self, out: &mut Out) {
-        (self.compact + self.full_runs.len()).put_len(out);
-        for (due, piece) in self.iter() {
-            due.put(out);
-            piece.run.first.put(out);
-            piece.put(out);
+    /// Returns the number of runs in memory for each region. The first region has no key.
+    pub fn memory_use(&self) -> impl Iterator<Item = (Option<DueKey>, usize)> + '_ {
+        let later = self
+            .later
+            .iter()
+            .map(|(key, region)| (Some(*key), region.in_memory.len()));
+        iter::once((None, self.front.in_memory.len())).chain(later)
+    }
+
+    /// Moves the runs of a region to pages. The first region keeps a few.
+    pub fn page_out(&mut self, region: Option<DueKey>, store: &mut PageContext) {
+        let budget = store.pages.budget();
+        let runs = match region {
+            Some(key) => self.take_region(key, store),
+            None => {
+                let all = std::mem::take(&mut self.front.in_memory);
+                let mut runs = all.iter();
+                self.front
+                    .in_memory
+                    .extend(runs.by_ref().take(budget.kept_runs));
+                runs.collect()
+            }
+        };
+        // Equal pages leave no small one that would be rewritten for few runs.
+        let pages = runs.len().div_ceil(budget.page_runs).max(1);
+        for page in runs.chunks(runs.len().div_ceil(pages).max(1)) {
+            self.later
+                .insert(key_of(&page[0]), SortedRegion::paged(page, store));
         }
     }
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+
+    /// Encodes the first region as a map from `key` to [`Piece`]. Snapshots have the others from feature level 7 on.
+    pub fn put_front<K: Stored>(&self, key: impl Fn(DueKey) -> K, out: &mut Out) {
+        self.front.in_memory.len().put_len(out);
+        for run in self.front.in_memory.iter() {
+            (key(key_of(&run)), run.1).put(out);
+        }
+    }
+
+    pub fn get_front<K: Stored>(
+        key: impl Fn(K) -> DueKey,
+        from: In<'_, '_>,
+    ) -> Result<Self, Truncated> {
         let mut all = Self::default();
         for _ in 0..from.varint()? {
-            let (due, first) = DueKey::get(from)?;
-            let piece = Piece::get(from)?;
+            let ((due, first), piece) = (key(K::get(from)?), Piece::get(from)?);
             if piece.run.first != first {
                 return Err(Truncated);
             }
-            all.insert(due, piece);
+            all.front.in_memory.insert((due, piece));
         }
         Ok(all)
     }
+
+    pub fn put_later(&self, out: &mut Out) {
+        self.later.put(out);
+    }
+
+    pub fn get_later(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        self.later = Stored::get(from)?;
+        Ok(())
+    }
 }
 
-#[cfg(test)]
-mod test {
-    use proptest::prelude::*;
-    use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
-
-    use super::*;
-    use crate::set::pages::NEVER;
-    use leveret_base::coding::Reader;
-
-    /// Estimates the allocated bytes, assuming that map nodes are half full.
-    fn reserved(delayed: &DelayedMessages) -> usize {
-        let leaves = delayed.leaves.values();
-        let runs: usize = leaves
-            .map(|leaf| leaf.capacity() * size_of::<CompactRun>())
-            .sum();
-        let leaf = size_of::<(DueKey, VecDeque<CompactRun>)>();
-        let full_runs = size_of::<(DueKey, Piece)>();
-        runs + 2 * (delayed.leaves.len() * leaf + delayed.full_runs.len() * full_runs)
+/// The later regions are stored in another section.
+impl Stored for SortedRuns {
+    fn put(&self, out: &mut Out) {
+        self.put_front(|key| key, out);
     }
-
-    fn piece(at: u64, count: u32) -> Piece {
-        let run = Run {
-            first: Position::new(at, 0),
-            count,
-            size: 100,
-            expires_at: NEVER,
-            group: 0,
-        };
-        Piece::new(run, 0)
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        Self::get_front(|key| key, from)
     }
+}
 
-    /// Returns the memory used by a million runs, each with its own delay.
-    fn million(mut delay: impl FnMut(u64) -> u64) -> usize {
-        let mut delayed = DelayedMessages::default();
-        for at in 0..1_000_000 {
-            delayed.insert(Millis(at / 100 + delay(at)), piece(at, 1));
+impl Stored for PackedMap {
+    fn put(&self, out: &mut Out) {
+        self.len().put_len(out);
+        self.iter().for_each(|run| run.put(out));
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let mut map = Self::default();
+        for _ in 0..from.varint()? {
+            map.insert(Stored::get(from)?);
         }
-        reserved(&delayed)
-    }
-
-    #[test]
-    fn a_million_messages_take_less_than_40_mb_whatever_their_delays() {
-        let equal = million(|_| 3_600_000);
-        // Two alternating delays, decreasing delays, and random delays.
-        let alternating = million(|at| 3_600_000 * (1 + at % 2));
-        let falling = million(|at| 2_000_000_000 - at * 1000);
-        let mut rng = StdRng::seed_from_u64(1);
-        let random = million(|_| rng.random_range(0..1_296_000_000));
-        let all = [equal, alternating, falling, random];
-        assert!(all.iter().all(|bytes| *bytes < 40_000_000), "{all:?}");
-    }
-
-    proptest! {
-        #[test]
-        fn behaves_and_encodes_like_a_map(
-            // Use few due times, and a few redelivered runs among many new ones, so that both maps get runs with the same due time.
-            steps in prop::collection::vec((0u64..40, 1u32..5, 0u32..8, any::<bool>(), 0u32..10), 0..3000),
-        ) {
-            let mut map = BTreeMap::new();
-            let mut delayed = DelayedMessages::default();
-            for (at, (due, count, acquired, expires, pop)) in steps.into_iter().enumerate() {
-                let mut piece = piece(at as u64 * 7919 % 3001, count);
-                piece.level = due as u8;
-                piece.acquired = acquired.saturating_sub(6);
-                piece.history_offset = u64::from(piece.acquired) * 5;
-                if expires {
-                    piece.run.expires_at = Millis(due + 5);
-                }
-                delayed.insert(Millis(due), piece);
-                map.insert((Millis(due), piece.run.first), piece);
-                if pop == 0 {
-                    let first = map.pop_first();
-                    prop_assert_eq!(delayed.first(), first.map(|((due, _), piece)| (due, piece)));
-                    delayed.pop_first();
-                }
-            }
-            let all: Vec<_> = map.iter().map(|((due, _), piece)| (*due, *piece)).collect();
-            prop_assert_eq!(delayed.iter().collect::<Vec<_>>(), all);
-            let (mut bytes, mut expected) = (Vec::new(), Vec::new());
-            delayed.put(&mut bytes);
-            map.put(&mut expected);
-            prop_assert_eq!(&bytes, &expected);
-            let mut again = Vec::new();
-            DelayedMessages::get(&mut Reader::new(&bytes)).unwrap().put(&mut again);
-            prop_assert_eq!(again, expected);
-        }
+        Ok(map)
     }
 }

@@ -8,6 +8,7 @@ mod history;
 mod late;
 mod moves;
 mod outages;
+pub(super) mod paged;
 mod paused;
 mod picked;
 mod pool;

@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 
+use super::super::paged::TinyPages;
 use super::super::random::{command, config, outcome};
 use super::*;
 
@@ -239,6 +240,21 @@ proptest! {
         compare_runs(steps.len() % 8, first, steps);
     }
 
+    /// Short random sequences rarely have enough delayed and returned messages for a page.
+    #[test]
+    fn paged_indexes_match_the_reference_model(
+        first in prop::collection::vec(config(), 3),
+        steps in prop::collection::vec((backlog_step(), 0..14u64, 0..16u8, 0..2usize, 1..4u64), 1..150),
+    ) {
+        let mut first = first;
+        first[0] = QueueConfig {
+            message_ttl: first[0].message_ttl.map(|ttl| Millis(ttl.0 * 20)),
+            max_length: None, max_length_bytes: None, expires: None, auto_delete: false, delivery_limit: None,
+            ..first[0].clone()
+        };
+        compare_runs(7, first, steps);
+    }
+
     /// Most random queues and consumers cannot have a pool, so this test starts with ones that can.
     #[test]
     fn pools_match_the_reference_model(
@@ -254,6 +270,22 @@ proptest! {
         };
         compare_runs(7, first, steps);
     }
+}
+
+/// A command that is likely to give queue 1 ready, delayed or returned messages, or sometimes any command.
+fn backlog_step() -> impl Strategy<Value = Command> {
+    let (queue, consumer) = (QueueId(1), || (1..3u64).prop_map(ConsumerId));
+    prop_oneof![
+        4 => extra(),
+        8 => (1..3u32, prop::option::of(1..400u64)).prop_map(move |(count, delay)| Command::Enqueue(Enqueue {
+            queue, first: Position::new(0, 0), count, size: 5, ttl: None, priority: None, delay: delay.map(Millis), group: 0, fair: false })),
+        1 => (consumer(), 1..20u32).prop_map(move |(consumer, prefetch)| {
+            let config = ConsumerConfig { credit: Credit::Prefetch(prefetch), ..ModelConsumer::getter(queue, SessionId(consumer.0), 1).config };
+            Command::Subscribe { consumer, queue, config }
+        }),
+        1 => consumer().prop_map(|consumer| Command::Detach { consumer }),
+        2 => (consumer(), 0..60u64, outcome()).prop_map(|(consumer, last, outcome)| Command::Settle { consumer, first: 0, last, outcome }),
+    ]
 }
 
 /// A command for queue 1 that is likely to use its pool, or sometimes any command.
@@ -281,7 +313,8 @@ fn pool_step() -> impl Strategy<Value = Command> {
 type Step = (Command, u64, u8, usize, u64);
 
 fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
-    let pages = || Box::new(MemoryPages::default());
+    let stored = TinyPages::default();
+    let pages = || Box::new(stored.clone());
     let machine = SetMachine::new(pages());
     let mut pair = Pair {
         machine,
@@ -353,6 +386,10 @@ fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
             pair.model.enqueue(source, also);
         }
         pair.compare();
+        assert_eq!(
+            pair.machine.page_ids().collect::<BTreeSet<_>>(),
+            stored.ids()
+        );
         if roll == 0 {
             let bytes = pair.machine.snapshot();
             pair.machine = SetMachine::restore(&bytes, pages()).unwrap();

@@ -1,0 +1,101 @@
+//! Keeps the indexes of all queues of a broker set within one memory budget (from feature level 7 on).
+//!
+//! Whenever they have grown by some runs, the largest indexes move to pages until the rest fits. Pages are replicated state, so the budget
+//! is the same on every node, and counts runs instead of allocated bytes.
+//!
+//! The budget excludes the page that each queue is consuming, and the delayed and returned messages of queues with message groups. An
+//! index that is too small for a page stays in memory, so very many queues can exceed the budget by about 2 KB each.
+
+use std::cmp::Reverse;
+
+use super::legacy::OldRule;
+use super::machine::SetMachine;
+use super::pages::RUNS_MAX;
+use super::queue::paging::QueueIndex;
+
+/// The limits by which indexes move to pages.
+#[derive(Clone, Copy, Debug)]
+pub struct IndexBudget {
+    /// The estimated memory that the indexes may take.
+    bytes: usize,
+    /// The number of new runs after which the budget is checked. A check visits every queue, so it waits for at least one run per queue.
+    check_every: u64,
+    /// An index with fewer runs gets no new page, because each page is a file.
+    new_page_runs_min: usize,
+    /// A page of sorted runs is not rewritten to add fewer runs.
+    added_runs_min: usize,
+    /// The number of runs that stay in memory at the front of sorted runs, and at the end of a stream.
+    pub(super) kept_runs: usize,
+    /// The most runs in a page of sorted runs.
+    pub(super) page_runs: usize,
+}
+
+impl IndexBudget {
+    /// The budget of a broker.
+    pub const STANDARD: Self = Self {
+        bytes: 8 << 20,
+        check_every: 16 * 1024,
+        new_page_runs_min: 256,
+        added_runs_min: 64,
+        kept_runs: 32,
+        page_runs: RUNS_MAX,
+    };
+
+    /// A budget under which a few messages are paged, for tests.
+    pub const TINY: Self = Self {
+        bytes: 0,
+        check_every: 1,
+        new_page_runs_min: 2,
+        added_runs_min: 1,
+        kept_runs: 1,
+        page_runs: 3,
+    };
+
+    /// Returns the estimated memory of a run in this index, and the fewest runs that are worth paging.
+    fn cost_of(self, index: QueueIndex) -> (usize, usize) {
+        match index {
+            QueueIndex::Ready(_) => (8, self.new_page_runs_min),
+            QueueIndex::Returned(_, None) | QueueIndex::Delayed(None) => {
+                (24, self.new_page_runs_min)
+            }
+            QueueIndex::Returned(_, Some(_)) | QueueIndex::Delayed(Some(_)) => {
+                (24, self.added_runs_min)
+            }
+            QueueIndex::Retained(_) | QueueIndex::Stream => (40, self.new_page_runs_min),
+        }
+    }
+}
+
+impl SetMachine {
+    /// Moves indexes to pages if a check is due and finds the budget exceeded.
+    pub(super) fn enforce_index_budget(&mut self) {
+        let store = self.context.store.get_mut();
+        let budget = store.pages.budget();
+        if store.growth < budget.check_every.max(self.queues.len() as u64)
+            || self.rules.include(OldRule::NoIndexBudget)
+        {
+            return;
+        }
+        store.growth = 0;
+        let (mut used, mut candidates) = (0, Vec::new());
+        for (id, queue) in &self.queues {
+            queue.memory_use(|index, runs| {
+                let (run_bytes, runs_min) = budget.cost_of(index);
+                used += runs * run_bytes;
+                if runs >= runs_min {
+                    candidates.push((Reverse(runs * run_bytes), *id, index));
+                }
+            });
+        }
+        candidates.sort_unstable();
+        for (Reverse(bytes), id, index) in candidates {
+            if used <= budget.bytes {
+                return;
+            }
+            used -= bytes;
+            self.queues
+                .get_mut(&id)
+                .and_then(|queue| queue.page_out(index, store));
+        }
+    }
+}
