@@ -15,6 +15,9 @@ const AMQP_ONLY: [&str; 9] = [
     "message_ids",
 ];
 
+/// The options that select another protocol than AMQP 0-9-1.
+const OTHER_PROTOCOLS: [&str; 5] = ["sqs", "mqtt", "stomp", "amqp10", "stream"];
+
 /// The options that neither AMQP 1.0 nor the stream protocol supports.
 const NOT_FRAMED: [&str; 9] = [
     "sqs",
@@ -80,6 +83,18 @@ pub struct Options {
     /// Body size, bytes; from 8 on the body carries a time stamp, from 20 on also publisher and number
     #[arg(long, default_value_t = 1024)]
     pub size: usize,
+    /// Vary the body size at random, up to this many bytes
+    #[arg(long, conflicts_with_all = OTHER_PROTOCOLS)]
+    pub size_max: Option<usize>,
+    /// Give each message a random x-delay, between this many milliseconds and twice as many
+    #[arg(long, conflicts_with_all = OTHER_PROTOCOLS)]
+    pub delay: Option<u64>,
+    /// Let each publisher send to all queues in turn
+    #[arg(long, conflicts_with_all = OTHER_PROTOCOLS)]
+    pub interleave: bool,
+    /// Never acknowledge, so that the messages are requeued at the end
+    #[arg(long, conflicts_with_all = OTHER_PROTOCOLS, conflicts_with = "get")]
+    pub requeue: bool,
     /// Publish transient messages (persistent otherwise)
     #[arg(long)]
     pub transient: bool,
@@ -152,6 +167,11 @@ impl Options {
     /// Whether the protocol is MQTT or STOMP.
     pub fn uses_plugin(&self) -> bool {
         self.mqtt.is_some() || self.stomp
+    }
+
+    /// The size of the largest body.
+    pub fn largest_size(&self) -> usize {
+        self.size.max(self.size_max.unwrap_or(0))
     }
 
     /// The queue of a publisher or consumer.

@@ -161,7 +161,7 @@ fn publish_loop(
     quota: Option<u64>,
     confirms: Option<Confirms>,
 ) -> Result<u64, Error> {
-    let mut body = vec![b'x'; options.size];
+    let mut body = vec![b'x'; options.largest_size()];
     let write_bytes = if options.write_each { 1 } else { WRITE_BYTES };
     let mut sent = 0u64;
     let begin = Instant::now();
@@ -220,7 +220,20 @@ pub fn append_message(
     body: &mut [u8],
     (now, publisher, number): (u64, u32, u64),
 ) {
+    let random = scramble(publisher, number);
+    let body = match options.size_max {
+        Some(_) => {
+            &mut body
+                [..options.size + random as usize % (options.largest_size() - options.size + 1)]
+        }
+        None => body,
+    };
     stamp(body, now, publisher, number);
+    let in_turn = options.interleave.then(|| options.queue(number as u32));
+    let queue = in_turn.as_deref().unwrap_or(queue);
+    let delay = options
+        .delay
+        .map(|delay| delay + (random >> 16) % delay.max(1));
     let out = &mut connection.out;
     out.method(CHANNEL, 60, 40, |out| {
         out.u16(0);
@@ -234,14 +247,20 @@ pub fn append_message(
         body.len() as u64,
         !options.transient,
         id.as_deref(),
+        delay,
     );
     out.body(CHANNEL, connection.frame_max, body);
 }
 
+/// Returns a number for a message that looks random.
+fn scramble(publisher: u32, number: u64) -> u64 {
+    let mixed = (number ^ u64::from(publisher) << 40).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    (mixed ^ mixed >> 31).wrapping_mul(0xBF58_476D_1CE4_E5B9)
+}
+
 /// Generates a message ID that has the length of a UUID and looks as random.
 fn message_id(publisher: u32, number: u64) -> String {
-    let mixed = (number ^ u64::from(publisher) << 40).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    let mixed = (mixed ^ mixed >> 31).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    let mixed = scramble(publisher, number);
     format!("{mixed:016x}-{publisher:03x}-{number:015x}")
 }
 
@@ -396,6 +415,7 @@ pub fn consume(options: &Options, shared: &Arc<Shared>, number: u32) -> Result<C
         }
         let complete_tag = state.complete_tag;
         if !no_ack
+            && !options.requeue
             && (complete_tag - state.acked >= options.ack_every
                 || (!received && complete_tag > state.acked))
         {

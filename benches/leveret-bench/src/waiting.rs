@@ -29,7 +29,7 @@ pub fn publish(
     });
     connection.wait((class, 11), |_| ())?;
     connection.socket.set_read_timeout(Some(POLL_INTERVAL))?;
-    let (queue, mut body) = (options.queue(number), vec![b'x'; options.size]);
+    let (queue, mut body) = (options.queue(number), vec![b'x'; options.largest_size()]);
     let (mut latency, mut sent, begin) = (histogram(), 0, Instant::now());
     let quota = quota.unwrap_or(u64::MAX);
     while !shared.stopped() && sent < quota {

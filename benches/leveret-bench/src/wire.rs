@@ -152,13 +152,27 @@ impl FrameWriter {
         self.0[start..start + 4].copy_from_slice(&size.to_be_bytes());
     }
 
-    /// The header frame of a message: delivery mode, and the message-id if it has one.
-    pub fn header(&mut self, channel: u16, size: u64, persistent: bool, id: Option<&str>) {
+    /// The header frame of a message: delivery mode, and the message-id and the delay if it has them.
+    pub fn header(
+        &mut self,
+        channel: u16,
+        size: u64,
+        persistent: bool,
+        id: Option<&str>,
+        delay: Option<u64>,
+    ) {
         let start = self.open(HEADER, channel);
         self.u16(60);
         self.u16(0);
         self.u64(size);
-        self.u16(1 << 12 | u16::from(id.is_some()) << 7);
+        self.u16(u16::from(delay.is_some()) << 13 | 1 << 12 | u16::from(id.is_some()) << 7);
+        if let Some(delay) = delay {
+            self.table(|out| {
+                out.short("x-delay");
+                out.u8(b'l');
+                out.u64(delay);
+            });
+        }
         self.u8(if persistent { 2 } else { 1 });
         if let Some(id) = id {
             self.short(id);
