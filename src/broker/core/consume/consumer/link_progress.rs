@@ -2,6 +2,9 @@
 
 /// The most messages that one partition leases ahead of the socket, however high the credit is.
 const LEASES_MAX: u64 = 8192;
+/// The most unreadable messages whose credit is renewed before they are requeued. A link thus gets past a few corrupt messages, but does
+/// not lease a whole backlog that cannot be read.
+const UNREADABLE_RENEWED_MAX: u64 = 64;
 
 /// The delivery numbers of one partition's consumer.
 #[derive(Clone, Copy, Debug, Default)]
@@ -12,6 +15,8 @@ pub(in crate::consume) struct LinkProgress {
     until: u64,
     /// Whether the consumer has credit beyond `until`.
     is_capped: bool,
+    /// The number of messages that could not be read and are still leased.
+    pub unreadable: u64,
 }
 
 impl LinkProgress {
@@ -26,14 +31,15 @@ impl LinkProgress {
 
     /// Returns the last delivery number that the broker set may lease for this credit. A drain is not renewed by [`Self::pass`].
     pub fn allow(&mut self, credit: u32, is_drain: bool) -> u64 {
-        self.until = self.passed + u64::from(credit).min(LEASES_MAX);
+        let withheld = self.unreadable.saturating_sub(UNREADABLE_RENEWED_MAX);
+        self.until = self.passed + u64::from(credit).min(LEASES_MAX).saturating_sub(withheld);
         self.is_capped = u64::from(credit) > LEASES_MAX && !is_drain;
         self.until
     }
 
     /// Notes that the messages up to `no` were sent or requeued. Returns whether the broker set must be allowed more.
     pub fn pass(&mut self, no: u64) -> bool {
-        self.passed = no;
+        self.passed = self.passed.max(no);
         self.is_capped && self.until.saturating_sub(no) < LEASES_MAX / 2
     }
 }
@@ -49,5 +55,18 @@ mod test {
         assert!(!link.pass(LEASES_MAX / 2) && link.pass(LEASES_MAX / 2 + 1));
         assert_eq!(link.allow(10, false), LEASES_MAX / 2 + 11);
         assert!(!link.pass(LEASES_MAX / 2 + 11) && link.is_used_up());
+    }
+
+    #[test]
+    fn one_credit_leases_only_a_few_unreadable_messages() {
+        let mut link = LinkProgress::default();
+        for no in 1..=UNREADABLE_RENEWED_MAX + 1 {
+            assert_eq!(link.allow(1, false), no);
+            link.pass(no);
+            link.unreadable += 1;
+        }
+        assert_eq!(link.allow(1, false), link.passed);
+        link.unreadable -= 1;
+        assert_eq!(link.allow(1, false), link.passed + 1);
     }
 }

@@ -33,7 +33,9 @@ impl LocalConsumer {
         io.node.stats.unreadable.inc_by(u64::from(delivery.count));
         if delivery.offset.is_some() {
             io.requeue(set, &delivery);
-        } else if error.may_pass() && self.settings.config.no_ack {
+        } else if error.may_pass()
+            && (self.settings.config.no_ack || self.settings.is_settled_on_send)
+        {
             self.held.insert(0, (delivery, None));
             self.announcements.retry_later(io, delivery.consumer);
         } else {
@@ -49,8 +51,15 @@ impl LocalConsumer {
             return;
         }
         let result = ConsumerResult::Unreadable(self.leases.set(), delivery);
+        if let Some(link) = self.link() {
+            link.unreadable += u64::from(delivery.count);
+        }
+        let has_left = io.tasks.finishing();
         io.tasks.wait_for(async move {
-            tokio::time::sleep(UNREADABLE_LEASE).await;
+            // The end of the connection requeues them too.
+            tokio::time::timeout(UNREADABLE_LEASE, has_left)
+                .await
+                .err()?;
             Some(Posted::Consumer(delivery.consumer, result))
         });
     }

@@ -307,7 +307,14 @@ impl Consumers {
                 self.on_credit_set(io, id, report, ready)
             }
             (ConsumerResult::Cancelled, _) => self.on_cancelled(io, id),
-            (ConsumerResult::Unreadable(set, delivery), _) => io.requeue(set, &delivery),
+            (ConsumerResult::Unreadable(set, delivery), consumer) => {
+                io.requeue(set, &delivery);
+                if let Some((main, link)) = consumer.and_then(|one| Some((one.main(), one.link()?)))
+                {
+                    link.unreadable -= u64::from(delivery.count);
+                    self.request_leases(io, main, None);
+                }
+            }
             (ConsumerResult::StreamRead(generation, view), Some(consumer)) => {
                 consumer.on_stream_read(&mut io.work, generation, view)
             }
