@@ -77,9 +77,14 @@ def test_an_expired_message_behind_a_live_one_waits_and_counts(channel, make, ki
 def test_the_shorter_of_queues_and_messages_time_counts_and_a_return_does_not_renew_it(channel, make, kind):  # noqa: F811
     dead = make("-dead")
     q = make("", x_queue_type=kind, x_message_ttl=60_000, x_dead_letter_exchange="", x_dead_letter_routing_key=dead)
-    put(channel, q, b"message", expiration="100")
-    tag = take(channel, q)[0].delivery_tag
-    time.sleep(0.2)
+    for expiration in (100, 400, 1600, 6400):
+        put(channel, q, b"message", expiration=str(expiration))
+        held = channel.basic_get(q)[0]
+        if held:
+            break
+        take(channel, dead, auto_ack=True)
+    tag = held.delivery_tag
+    time.sleep(expiration / 1000 + 0.1)
     # While it is held it does not expire.
     assert drained(channel, dead) == []
     channel.basic_nack(tag, requeue=True)

@@ -182,11 +182,12 @@ def test_a_message_is_published_once(channel, name):
 
 
 def test_a_message_can_be_published_for_later_to_any_exchange(connection, channel, queue):
-    put(channel, queue, b"delayed", headers={"x-delay": 300})
-    at = int(time.time() * 1000) + 300
-    put(channel, queue, b"due", headers={"x-deliver-at": at})
+    put(channel, queue, b"much later", headers={"x-delay": HOUR})
+    put(channel, queue, b"much later", headers={"x-deliver-at": int(time.time() * 1000) + HOUR})
     put(channel, queue, b"now")
     assert drained(channel, queue) == [b"now"]
+    put(channel, queue, b"delayed", headers={"x-delay": 300})
+    put(channel, queue, b"due", headers={"x-deliver-at": int(time.time() * 1000) + 300})
     got = []
     collect(channel, queue, got, auto_ack=True)
     until(connection, lambda: len(got) == 2)

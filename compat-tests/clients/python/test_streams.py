@@ -231,7 +231,7 @@ def test_a_limit_of_bytes_keeps_the_newest(connection, channel, make):
 @ours_only
 @pytest.mark.parametrize("has_second_queue", [False, True])
 def test_a_limit_of_bytes_counts_properties_only_in_a_stream(channel, make, queue, has_second_queue):
-    q = make(x_max_length_bytes=10_900)
+    q = make("-stream", x_max_length_bytes=10_900)
     put(channel, queue if has_second_queue else q, *[b""] * 20, headers={"data": "x" * 950, "CC": [q]})
     assert channel.queue_declare(q, passive=True).method.message_count == 10
     eventually(lambda: get(f"queues/%2F/{queue}").get("messages") == 20 * has_second_queue)
