@@ -47,6 +47,7 @@ mod prometheus;
 mod protocols;
 mod purges;
 mod python_clients;
+mod redeclaration;
 mod released;
 mod repeated_work;
 mod replica_moves;

@@ -6,6 +6,7 @@
 mod effects;
 mod leader_effects;
 pub(crate) mod liveness;
+mod reconfigured;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -93,6 +94,7 @@ pub struct SetReplica {
     last_applied_at: Instant,
     /// The streams whose readers wait for messages. Dropping a sender wakes them.
     watched_streams: parking_lot::Mutex<BTreeMap<QueueId, tokio::sync::watch::Sender<()>>>,
+    reconfigured: parking_lot::Mutex<std::collections::BTreeSet<QueueId>>,
 }
 
 /// Consecutive publishes that have not been applied yet.
@@ -119,6 +121,7 @@ impl SetReplica {
             time_applying: Duration::ZERO,
             last_applied_at: Instant::now(),
             watched_streams: parking_lot::Mutex::default(),
+            reconfigured: parking_lot::Mutex::default(),
             set: outbox.set(),
             machine,
             outbox,
@@ -430,7 +433,12 @@ impl SetReplica {
     }
 
     fn apply_command(&mut self, source: Source, command: Command) {
-        let applied = self.machine.apply(source, command, &mut self.effects);
+        let applied = match command {
+            Command::Create { queue, .. }
+            | Command::Declare { queue, .. }
+            | Command::Configure { queue, .. } => self.apply_configuration(queue, source, command),
+            _ => self.machine.apply(source, command, &mut self.effects),
+        };
         if applied == Applied::Gap {
             self.log_gap(source);
         }

@@ -233,11 +233,11 @@ async fn apply_request(
 ) -> Result<(), ApiError> {
     let cluster = &context.node().cluster;
     let version = cluster.topology().policies_version();
-    apply(context, document, vhost).await?;
+    let result = apply(context, document, vhost).await;
     if cluster.topology().policies_version() != version {
-        cluster.await_policies().await;
+        policies::await_in_effect(context).await;
     }
-    Ok(())
+    result
 }
 
 async fn apply(

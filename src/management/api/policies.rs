@@ -10,6 +10,8 @@ use super::error::ApiError;
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult, json as values, limits, no_effect, put_response};
 use leveret_base::text::mask_uri;
+use leveret_cluster::Cluster;
+use leveret_core::deadline::allow_wait;
 use leveret_endpoint::BrokerUri;
 use leveret_federation::{POLICY_KEYS, UPSTREAM_SETS, UPSTREAMS, Upstream, set_members};
 use leveret_pubsub::topics::{SUBSCRIPTIONS, Subscription, TOPICS, Topic};
@@ -148,7 +150,7 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult
     context
         .change_topology(TopologyCommand::Settings(delete))
         .await?;
-    context.node().cluster.await_policies().await;
+    await_in_effect(context).await;
     Ok(ApiResponse::NoContent)
 }
 
@@ -161,8 +163,21 @@ pub async fn write(context: &Context, vhost: &str, name: &str) -> HandlerResult 
     let body = context.request.object()?;
     let policy = parse_policy(vhost, name, &body)?;
     put_policy(context, scope, policy).await?;
-    context.node().cluster.await_policies().await;
+    await_in_effect(context).await;
     put_response(existed)
+}
+
+/// Waits until the current policies are in effect, and warns about the broker sets for which that is not known.
+pub async fn await_in_effect(context: &Context) {
+    // The policy is stored, so the request must not time out.
+    allow_wait(2 * Cluster::POLICY_TIMEOUT);
+    let late = context.node().cluster.await_policies().await;
+    let warning = |set| {
+        format!(
+            "broker set {set} has not responded, so its queues may still follow the old policies"
+        )
+    };
+    context.warn(late.into_iter().map(warning));
 }
 
 /// Stores a policy, and warns about its keys that have no effect.

@@ -101,7 +101,22 @@ impl Caller {
                 .await?;
             return Ok((self.declare_ok(&record).await?, None));
         }
-        let (record, created) = self.declare_record(request).await?;
+        let (record, created) = self.declare_record(request.clone()).await?;
+        match self.complete_declaration(record, created).await {
+            // The queue was being deleted, so a new one takes its name.
+            Err(error) if error.code == ErrorCode::NotFound => {
+                let (record, created) = self.declare_record(request).await?;
+                self.complete_declaration(record, created).await
+            }
+            result => result,
+        }
+    }
+
+    async fn complete_declaration(
+        &self,
+        record: QueueRecord,
+        created: bool,
+    ) -> Result<(ChannelAnswer, Option<QueueId>), BrokerError> {
         let exclusive_queue = record.exclusive.map(|_| record.id);
         if !created {
             return Ok((self.declare_ok(&record).await?, exclusive_queue));
@@ -118,6 +133,7 @@ impl Caller {
         ))
     }
 
+    /// Creates a queue in its broker sets. If that queue has been deleted there, it removes the record and fails with 404.
     pub(crate) async fn create_queue_parts(&self, record: &QueueRecord) -> Result<(), BrokerError> {
         let (queue, config) = (record.id, self.node.queue_config(record));
         if config.groups || config.fair {
@@ -127,11 +143,19 @@ impl Caller {
             }
         }
         let config = Box::new(config);
-        let create_queue_parts = Command::Create {
-            queue,
-            config: config.clone(),
-        };
-        self.request_all_parts(record, &create_queue_parts).await?;
+        let create = self.node.cluster.creation_of(record, config.clone());
+        if self.request_all_parts(record, &create).await? == [Reply::NoQueue] {
+            self.node.cluster.sync_topology().await?;
+            return match self.node.record_of(queue) {
+                // The broker set has deleted what a move has left behind.
+                Some(current) if current.parts != record.parts => Ok(()),
+                _ => {
+                    self.change_topology(TopologyCommand::DeleteQueue { id: queue })
+                        .await?;
+                    Err(no_queue(&record.name, &self.vhost))
+                }
+            };
+        }
         tracing::debug!(
             vhost = &*record.vhost,
             queue = record.name,
@@ -269,7 +293,7 @@ impl Caller {
                     self.create_queue_parts(record).await?;
                 }
                 Some(current) => return Box::pin(self.declare_ok(&current)).await,
-                None => {}
+                None => return Err(no_queue(&record.name, &self.vhost)),
             }
         }
         let (mut messages, mut consumers) = (0, 0);

@@ -101,8 +101,7 @@ impl ControlPlane {
                 .await
                 .map(|()| PeerResponse::Acknowledged),
             PeerRequest::AwaitPolicies => {
-                self.cluster.await_policies_here().await;
-                Ok(PeerResponse::Acknowledged)
+                Ok(PeerResponse::Sets(self.cluster.await_policies_here().await))
             }
             PeerRequest::Stats(question) => {
                 Ok(self.cluster.stats_service().handle_request(question).await)

@@ -1,18 +1,19 @@
 //! Repair of queues whose state in a broker set disagrees with the topology.
 //!
 //! Declaring, deleting and moving a queue each take steps in the topology and in a set. A client that gives up, a node that fails
-//! or a restore from a backup can leave them half done. The topology is authoritative. Each set's leader compares its set with it,
-//! and repairs a difference that two consecutive checks have found, so that operations in progress are left alone.
+//! or a restore from a backup can leave them half done. The topology is authoritative, except that a queue which its only set has deleted
+//! stays deleted. Each set's leader compares its set with the topology, and repairs a difference
+//! that two consecutive checks have found, so that operations in progress are left alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::run::sets::Cluster;
-use leveret_base::{HashMap, QueueId, SetId};
-use leveret_queue::set::{Command, PartChange};
+use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
+use leveret_queue::set::{Command, PartChange, QueueConfig};
 use leveret_replication::set_handle::SetHandle;
-use leveret_topology::Topology;
+use leveret_topology::{QueueRecord, Topology, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -75,10 +76,47 @@ pub async fn run(cluster: Arc<Cluster>) {
             let (found, epoch) = find_repairs(&cluster, set, &queues_of(handle));
             for (queue, repair) in found.intersection(&before) {
                 tracing::info!(%set, %queue, ?repair, "completing an interrupted queue declaration, deletion or move");
-                handle.push(&repair_command(&cluster, *queue, *repair, epoch));
-                handle.kick();
+                match repair_command(&cluster, *queue, *repair, epoch) {
+                    Command::Declare { queue: id, .. }
+                        if handle.with(|replica| replica.machine().has_deleted(id))
+                            == Some(true) =>
+                    {
+                        remove_record(&cluster, set, id).await;
+                    }
+                    command => {
+                        handle.push(&command);
+                        handle.kick();
+                    }
+                }
             }
             suspected.insert(set, &found - &before);
+        }
+    }
+}
+
+/// Completes the deletion of a queue that `set` has deleted, if that is its only set.
+async fn remove_record(cluster: &Cluster, set: SetId, id: QueueId) {
+    let is_only_set = |record: &QueueRecord| record.sets().eq([set]);
+    if cluster
+        .topology()
+        .read(|topology| topology.queue_by_id(id).is_some_and(is_only_set))
+    {
+        drop(
+            cluster
+                .submit_topology_command(&TopologyCommand::DeleteQueue { id })
+                .await,
+        );
+    }
+}
+
+impl Cluster {
+    /// Returns the command that creates a queue in its broker sets. If a queue has only one, that set's deletion of it is final.
+    #[must_use]
+    pub fn creation_of(&self, record: &QueueRecord, config: Box<QueueConfig>) -> Command {
+        let (queue, level) = (record.id, self.topology().read(|topology| topology.level()));
+        match record.parts.len() == 1 && level >= ClusterLevel::SEVENTH {
+            true => Command::Declare { queue, config },
+            false => Command::Create { queue, config },
         }
     }
 }
@@ -105,10 +143,9 @@ pub(super) fn repair_command(
         change,
     };
     match (repair, &record) {
-        (QueueRepair::Create, Some(record)) => Command::Create {
-            queue,
-            config: Box::new(cluster.config_of(record)),
-        },
+        (QueueRepair::Create, Some(record)) => {
+            cluster.creation_of(record, Box::new(cluster.config_of(record)))
+        }
         (QueueRepair::Open, _) => change(PartChange::Open),
         (QueueRepair::Release, _) => change(PartChange::Release { active: None }),
         (QueueRepair::Delete | QueueRepair::Create, _) => Command::Delete {

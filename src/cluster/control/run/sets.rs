@@ -138,6 +138,7 @@ pub struct Cluster {
     presence: Presence,
     load: LoadMonitor,
     stats_service: StatsService,
+    applied_policies: policies::AppliedPolicies,
     /// The nodes that the controller may replace. Empty unless this node leads the topology.
     lost_nodes: Mutex<BTreeSet<NodeId>>,
 }
@@ -163,6 +164,7 @@ impl Cluster {
             pipe,
             supervisor,
             lifecycle: Lifecycle::default(),
+            applied_policies: policies::AppliedPolicies::default(),
             load: LoadMonitor::new(
                 &options,
                 Arc::clone(&topology.shared),

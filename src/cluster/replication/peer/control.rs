@@ -88,8 +88,8 @@ pub enum PeerRequest {
         /// The set that the queue leaves.
         set: SetId,
     },
-    /// Catch up with the topology, and wait until the queues of the sets that this node leads follow its policies. The response is
-    /// `Acknowledged`. Releases up to 0.3.0 refuse it.
+    /// Catch up with the topology, and wait until the queues of the sets that this node leads follow its policies.
+    /// Releases up to 0.3.0 refuse it.
     AwaitPolicies,
     /// Lets the controller schedule a queue again that an operator has placed.
     Release {
@@ -120,8 +120,10 @@ pub enum PeerResponse {
     },
     /// The response to `Join`: the new node's ID and the cluster's members.
     Joined(NodeId, Formation),
-    /// The successful response to `CheckIn`, `Identify`, `Flush` and `AwaitPolicies`.
+    /// The successful response to `CheckIn`, `Identify` and `Flush`.
     Acknowledged,
+    /// The response to `AwaitPolicies`: the sets whose queues follow them.
+    Sets(Vec<SetId>),
     /// The response to `Level`.
     Level(ClusterLevel),
     /// The response to `LastSeen`.
@@ -143,6 +145,17 @@ pub enum PeerResponse {
 
 fn put_text(out: &mut Vec<u8>, text: &str) {
     out.put_blob(text.as_bytes());
+}
+
+fn put_sets(out: &mut Vec<u8>, sets: &[SetId]) {
+    out.put_varint(sets.len() as u64);
+    sets.iter().for_each(|set| out.put_u32_le(set.0));
+}
+
+fn get_sets(reader: &mut Reader<'_>) -> Result<Vec<SetId>, Truncated> {
+    (0..reader.varint()?)
+        .map(|_| reader.u32().map(SetId))
+        .collect()
 }
 
 fn put_formation(out: &mut Vec<u8>, formation: &Formation) {
@@ -222,10 +235,7 @@ impl PeerRequest {
                 out.put_u8(6);
                 put_text(&mut out, vhost);
                 put_text(&mut out, queue);
-                out.put_varint(sets.len() as u64);
-                for set in sets {
-                    out.put_u32_le(set.0);
-                }
+                put_sets(&mut out, sets);
                 out.put_u32_le(*parts);
             }
             Self::Flush { set } => {
@@ -299,10 +309,7 @@ impl PeerRequest {
             },
             6 => {
                 let (vhost, queue) = (reader.text()?, reader.text()?);
-                let mut sets = Vec::new();
-                for _ in 0..reader.varint()? {
-                    sets.push(SetId(reader.u32()?));
-                }
+                let sets = get_sets(&mut reader)?;
                 Self::Place {
                     vhost,
                     queue,
@@ -355,6 +362,10 @@ impl PeerResponse {
                 put_formation(&mut out, formation);
             }
             Self::Acknowledged => out.put_u8(5),
+            Self::Sets(sets) => {
+                out.put_u8(41);
+                put_sets(&mut out, sets);
+            }
             Self::Level(level) => {
                 out.put_u8(6);
                 out.put_u8(level.0);
@@ -425,6 +436,7 @@ impl PeerResponse {
                 LoadCodec::get(&mut reader)?,
             ),
             5 => Self::Acknowledged,
+            41 => Self::Sets(get_sets(&mut reader)?),
             6 => Self::Level(ClusterLevel(reader.u8()?)),
             7 => {
                 let incarnation = reader.varint()?;

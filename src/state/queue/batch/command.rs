@@ -54,6 +54,7 @@ const ANNOTATE: u8 = 39;
 const EXPORT_FORWARDED: u8 = 40;
 const ANNOUNCE_SEND: u8 = 41;
 const DETACH: u8 = 42;
+const DECLARE: u8 = 43;
 
 /// Encodes any command except a publish, which the builder writes together with its message.
 pub(super) fn encode(out: &mut BytesMut, command: &Command) {
@@ -63,6 +64,11 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
         }
         Command::Create { queue, config } => {
             out.put_u8(CREATE);
+            out.put_varint(queue.0);
+            encode_config(out, config);
+        }
+        Command::Declare { queue, config } => {
+            out.put_u8(DECLARE);
             out.put_varint(queue.0);
             encode_config(out, config);
         }
@@ -331,6 +337,10 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
 pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Command>, Truncated> {
     Ok(Some(match opcode {
         CREATE => Command::Create {
+            queue: get_queue(reader)?,
+            config: decode_config(reader)?,
+        },
+        DECLARE => Command::Declare {
             queue: get_queue(reader)?,
             config: decode_config(reader)?,
         },

@@ -253,6 +253,10 @@ fn every_command_round_trips() {
         ..QueueConfig::default()
     };
     let commands = [
+        Command::Declare {
+            queue: QueueId(1),
+            config: Box::new(queue_config.clone()),
+        },
         Command::Create {
             queue: QueueId(1),
             config: Box::new(queue_config.clone()),

@@ -24,6 +24,11 @@ pub enum Command {
         queue: QueueId,
         config: Box<QueueConfig>,
     },
+    /// Like `Create`, but replies [`Reply::NoQueue`] if the broker set has deleted this queue. From [`ClusterLevel::SEVENTH`] on.
+    Declare {
+        queue: QueueId,
+        config: Box<QueueConfig>,
+    },
     /// Replaces the configuration of a queue (a policy changed).
     Configure {
         queue: QueueId,

@@ -15,6 +15,7 @@ use std::ops::Bound;
 
 use super::dead_letters::DeadLetters;
 use super::deduplication::ForwardedMessages;
+use super::deleted::RecentDeletions;
 use super::lease::Timer;
 use super::legacy::{OldRule, Rules};
 use super::page_access::PageAccess;
@@ -66,9 +67,7 @@ pub struct SetMachine {
     pub(super) opened: BTreeSet<(PipeId, SessionId)>,
     /// Queues whose partition in this broker set was retired.
     pub(super) moved: BTreeSet<QueueId>,
-    /// The queues that were deleted last, oldest first. A publish to any other unknown queue is refused. Below feature level 7, snapshots
-    /// lack this list. Replicas may then disagree on such a refusal, which changes no state.
-    pub(super) deleted: VecDeque<QueueId>,
+    pub(super) deleted: RecentDeletions,
     /// The pending dead letters of deleted queues (from feature level 7 on). No entry is empty.
     pub(super) orphaned: BTreeMap<QueueId, DeadLetters>,
     /// For each node that was declared lost: its incarnation, and how often that has happened ([`Self::epoch`]).
@@ -99,7 +98,7 @@ impl SetMachine {
             members: BTreeSet::new(),
             opened: BTreeSet::new(),
             moved: BTreeSet::new(),
-            deleted: VecDeque::new(),
+            deleted: RecentDeletions::default(),
             orphaned: BTreeMap::new(),
             epochs: BTreeMap::new(),
             forwarded: ForwardedMessages::default(),
@@ -143,14 +142,18 @@ impl SetMachine {
         }
     }
 
-    /// Begins an entry: advances the clock, pages indexes that exceed their budget, and fires a bounded number of due timers.
+    /// Begins an entry: advances the clock, fires a bounded number of due timers, and pages indexes that exceed their budget.
     pub fn begin(&mut self, meta: Meta, effects: &mut Effects) {
         if self.page_error().is_some() {
             return;
         }
         self.index = self.index.max(meta.index);
         self.context.now = self.context.now.max(meta.now);
+        self.fire_due_timers(effects);
         self.enforce_index_budget();
+    }
+
+    fn fire_due_timers(&mut self, effects: &mut Effects) {
         let mut budget = limits::DEADLINES_PER_APPLY_MAX;
         while budget > 0 {
             let Some(&(at, timer)) = self.context.timers.first() else {

@@ -7,6 +7,7 @@ mod capacity;
 mod command;
 mod dead_letters;
 mod deduplication;
+mod deleted;
 mod effect;
 mod enqueue;
 mod held;

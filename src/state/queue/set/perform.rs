@@ -14,9 +14,6 @@ use super::queue::Queue;
 use super::{Command, Credit, Rewind, Source, receiver_of};
 use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
 
-/// The number of deleted queues for which publishes that were already under way are still confirmed.
-const DELETED_QUEUES_MAX: usize = 1024;
-
 impl SetMachine {
     pub(super) fn perform(
         &mut self,
@@ -135,7 +132,10 @@ impl SetMachine {
                 positions,
                 effects,
             ),
-            Command::Create { queue, config } => self.create(queue, *config),
+            Command::Declare { queue, .. } if self.has_deleted(queue) => Reply::NoQueue,
+            Command::Create { queue, config } | Command::Declare { queue, config } => {
+                self.create(queue, *config)
+            }
             Command::Configure { queue, config } => self.configure(queue, *config, effects),
             Command::Delete {
                 queue,
@@ -253,10 +253,11 @@ impl SetMachine {
 
     pub(super) fn create(&mut self, id: QueueId, config: QueueConfig) -> Reply {
         self.moved.remove(&id);
+        self.deleted.remove(id);
         let config = config.normalized();
         if !self.queues.contains_key(&id) {
             let mut queue = Queue::new(id, self.shared_config(id, config), self.context.now);
-            // A queue is created again if the topology never learned of its deletion.
+            // A move can bring a queue back.
             *queue.dead_letters_mut() = self.orphaned.remove(&id).unwrap_or_default();
             queue.touch(&mut self.context);
             self.queues.insert(id, Box::new(queue));
@@ -320,7 +321,7 @@ impl SetMachine {
                 // The queue no longer exists anywhere, so late publishes are dropped as for any deleted queue.
                 self.moved.remove(&id);
             }
-            self.remember_deleted(id);
+            self.deleted.insert(id);
             return Reply::Count(0);
         };
         let has_waiting = !self.rules.include(OldRule::OnlyReadyMessagesCount)
@@ -357,21 +358,12 @@ impl SetMachine {
         Reply::Count(self.delete(id, effects))
     }
 
-    fn remember_deleted(&mut self, id: QueueId) {
-        if !self.deleted.contains(&id) {
-            if self.deleted.len() >= DELETED_QUEUES_MAX {
-                self.deleted.pop_front();
-            }
-            self.deleted.push_back(id);
-        }
-    }
-
     /// Deletes a queue with all its messages except the dead letters, and cancels its consumers. Returns the number of ready messages.
     pub(super) fn delete(&mut self, id: QueueId, effects: &mut Effects) -> u64 {
         let Some(mut queue) = self.queues.remove(&id) else {
             return 0;
         };
-        self.remember_deleted(id);
+        self.deleted.insert(id);
         let count = queue.close(&mut self.context, effects);
         self.release_purged_pages();
         let mut touched = Vec::new();

@@ -1,45 +1,49 @@
 //! Applies changed policies and queue settings to existing queues.
 //!
-//! Each set's leader does this, so a change reaches every queue even if the node that received it has failed. After a policy or leadership
-//! change, one task compares the queue records with the state machines, and sends [`Command::Configure`] where they differ. It needs no
-//! durable state, and repeating it is harmless. If only the settings of a few queues changed, only those are compared.
+//! Each set's leader does this, so a change reaches every queue even if the node that received it has failed. One task compares the queue
+//! records with the state machines, and sends [`Command::Configure`] where they differ. It needs no durable state, and repeating it is
+//! harmless. After a policy or leadership change, it compares all queues. Otherwise it compares those whose settings have changed, and
+//! those that any node has just created or configured, because that command may have been outdated.
 //!
-//! A queue that the state machine does not know yet is checked up to [`ATTEMPTS_MAX`] times, and then left to the operation that creates
-//! it. [`leveret_topology`] decides which policy applies.
-//!
-//! The node that received a change waits for the leaders before it answers. It sends no configuration itself, because a delayed one could
-//! overwrite a newer one.
+//! The node that received a policy change waits for the leaders before it answers. [`leveret_topology`] decides which policy applies.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::time::timeout;
 
 use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, QueueConfig};
-use leveret_topology::QueueRecord;
+use leveret_topology::{NodeRecord, QueueRecord};
 
 use crate::run::sets::Cluster;
-use leveret_replication::peer::control::PeerRequest;
+use crate::run::sets::placement::has_quorum;
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::set_handle::SetHandle;
 
 /// The interval at which leadership is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(1_000);
-const ATTEMPTS_MAX: u32 = 5;
 /// The number of queues compared under one hold of the state machine's lock.
 const CHUNK_SIZE: usize = 256;
-/// The longest wait for a changed policy to reach the queues. After that, the leaders apply it in the background.
-const AWAIT_TIMEOUT: Duration = Duration::from_secs(5);
-const AWAIT_INTERVAL: Duration = Duration::from_millis(5);
+/// A set that does not apply commands within this time is tried again later, so that it does not hold up the others.
+const SET_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause before the nodes are asked again about a set that had no leader.
+const ASK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The versions with which a set was last synchronised.
+/// For each set that this node leads, the version of the policies that all its queues follow.
+pub(super) type AppliedPolicies = tokio::sync::watch::Sender<BTreeMap<SetId, u64>>;
+
+/// The progress of one set.
 #[derive(Clone, Copy, Default)]
 struct SyncState {
-    /// The version of the policies, and the set's feature level.
+    /// The version of the policies and the set's feature level, when all queues were last compared.
     version: Option<(u64, ClusterLevel)>,
     /// The version of the last change to a queue's settings.
     settings_version: u64,
-    attempts: u32,
+    /// Whether the set may not have applied this node's commands yet. A comparison would then be misleading.
+    has_unapplied: bool,
 }
 
 /// Runs until the node stops.
@@ -48,78 +52,26 @@ pub async fn run(cluster: Arc<Cluster>) {
     let mut states: HashMap<SetId, SyncState> = HashMap::default();
     loop {
         let version = cluster.topology.policies_version();
-        for (set, handle) in cluster.sets() {
-            let entry = states.entry(set).or_default();
-            if !leads(set, handle) {
-                *entry = SyncState::default();
-                continue;
+        let syncs = cluster.sets().map(|(set, handle)| {
+            let (cluster, mut state) = (&cluster, states.remove(&set).unwrap_or_default());
+            async move {
+                if synchronise(cluster, set, handle, version, &mut state)
+                    .await
+                    .is_none()
+                {
+                    state.version = None;
+                }
+                (set, state)
             }
-            let level = handle.with(|replica| replica.machine().level());
-            let version = (version, level.unwrap_or_default());
-            let settings_version = cluster.topology.read(|topology| {
-                topology
-                    .queue_table()
-                    .settings_changed_since(entry.settings_version)
-            });
-            let (settings_version, changed) = settings_version;
-            let changed = changed.filter(|_| entry.version == Some(version));
-            if changed.as_ref().is_some_and(Vec::is_empty) {
-                continue;
-            }
-            let Some(complete) = configure(&cluster, set, handle, changed.as_deref()).await else {
-                continue;
-            };
-            entry.attempts += 1;
-            if complete || entry.attempts >= ATTEMPTS_MAX {
-                *entry = SyncState {
-                    version: Some(version),
-                    settings_version,
-                    attempts: 0,
-                };
-            }
-        }
+        });
+        states = join_all(syncs).await.into_iter().collect();
+        let applied = states
+            .iter()
+            .filter_map(|(set, state)| Some((*set, state.version?.0)));
+        cluster.applied_policies.send_replace(applied.collect());
         tokio::select! {
             more = changed.changed() => if more.is_err() { return },
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
-        }
-    }
-}
-
-impl Cluster {
-    /// Returns the current configuration for a queue's state machine.
-    #[must_use]
-    pub fn config_of(&self, record: &QueueRecord) -> QueueConfig {
-        let level = self.topology.read(|topology| topology.level());
-        record.config(&self.options.queue_defaults, level)
-    }
-
-    /// Waits until the reachable nodes route by the current policies and their queues follow them, so that a client's next request finds
-    /// them in effect.
-    pub async fn await_policies(&self) {
-        let (nodes, unreachable) = (self.records().0, self.neighbours.unreachable_ids());
-        let peers = nodes
-            .iter()
-            .filter(|node| node.id != self.pipe.node && !unreachable.contains(&node.id));
-        let requests = peers.map(|node| {
-            let request = PeerRequest::AwaitPolicies.encode();
-            self.options.links.control(&node.address, request)
-        });
-        let responses = tokio::time::timeout(AWAIT_TIMEOUT, join_all(requests));
-        drop(tokio::join!(responses, self.await_policies_here()));
-    }
-
-    /// This node's share of [`Self::await_policies`].
-    pub(in crate::run) async fn await_policies_here(&self) {
-        let applied = async {
-            // A node that does not serve yet catches up with the topology before it accepts clients.
-            if self.lifecycle().is_serving() && self.try_sync_topology().await {
-                for (set, handle) in self.sets() {
-                    await_configured(self, set, handle).await;
-                }
-            }
-        };
-        if tokio::time::timeout(AWAIT_TIMEOUT, applied).await.is_err() {
-            tracing::debug!("a changed policy has not reached all queues yet");
         }
     }
 }
@@ -128,36 +80,55 @@ fn leads(set: SetId, handle: &SetHandle) -> bool {
     set.is_local() || handle.group().is_some_and(|group| group.is_leader())
 }
 
-/// Waits until no queue of the set differs from its record, or this node no longer leads the set.
-async fn await_configured(cluster: &Cluster, set: SetId, handle: &SetHandle) {
-    let mut pending: Option<Vec<QueueId>> = None;
-    while leads(set, handle) {
-        let (differing, _) = find_differences(cluster, set, handle, pending.as_deref()).await;
-        if differing.is_empty() {
-            return;
-        }
-        pending = Some(differing.into_iter().map(|(queue, _)| queue).collect());
-        tokio::time::sleep(AWAIT_INTERVAL).await;
-    }
-}
-
-/// Reconfigures the set's queues that differ from their records, or only those in `only`. Returns whether the state machine knew all of
-/// them, or `None` if this node's copy of the topology may be out of date.
-async fn configure(
+/// Makes a set's queues follow their records, which have at least this `version` of the policies. Returns `None` if this node does not
+/// lead the set, or could not finish.
+async fn synchronise(
     cluster: &Cluster,
     set: SetId,
     handle: &SetHandle,
-    only: Option<&[QueueId]>,
-) -> Option<bool> {
-    let (suspected, complete) = find_differences(cluster, set, handle, only).await;
-    if suspected.is_empty() {
-        return Some(complete);
+    version: u64,
+    state: &mut SyncState,
+) -> Option<()> {
+    let (level, reconfigured) =
+        handle.with(|replica| (replica.machine().level(), replica.take_reconfigured()))?;
+    leads(set, handle).then_some(())?;
+    await_applied(cluster, set, state).await?;
+    let (settings_version, changed) = cluster.topology.read(|topology| {
+        topology
+            .queue_table()
+            .settings_changed_since(state.settings_version)
+    });
+    let mut only = changed.filter(|_| state.version == Some((version, level)));
+    if let Some(only) = &mut only {
+        only.extend(reconfigured);
     }
-    // An earlier leader may have applied newer policies than this node knows. An old length limit or TTL would drop messages.
-    cluster.try_sync_topology().await.then_some(())?;
-    let suspected: Vec<QueueId> = suspected.into_iter().map(|(queue, _)| queue).collect();
-    let (differing, _) = find_differences(cluster, set, handle, Some(&suspected)).await;
-    for chunk in differing.chunks(CHUNK_SIZE) {
+    let suspected = find_differences(cluster, set, handle, only.as_deref()).await;
+    if !suspected.is_empty() {
+        // An earlier leader may have applied newer policies than this node knows. An old length limit or TTL would drop messages.
+        cluster.try_sync_topology().await.then_some(())?;
+        let suspected: Vec<QueueId> = suspected.into_iter().map(|(queue, _)| queue).collect();
+        let differing = find_differences(cluster, set, handle, Some(&suspected)).await;
+        state.has_unapplied = true;
+        configure(handle, &differing).await;
+        await_applied(cluster, set, state).await?;
+    }
+    (state.version, state.settings_version) = (Some((version, level)), settings_version);
+    Some(())
+}
+
+async fn await_applied(cluster: &Cluster, set: SetId, state: &mut SyncState) -> Option<()> {
+    if state.has_unapplied {
+        timeout(SET_TIMEOUT, cluster.round_trip(set))
+            .await
+            .ok()?
+            .ok()?;
+        state.has_unapplied = false;
+    }
+    Some(())
+}
+
+async fn configure(handle: &SetHandle, queues: &[(QueueId, QueueConfig)]) {
+    for chunk in queues.chunks(CHUNK_SIZE) {
         for (queue, config) in chunk.iter().cloned() {
             let config = Box::new(config);
             let pushed = handle.push(&Command::Configure { queue, config });
@@ -167,17 +138,15 @@ async fn configure(
         handle.kick();
         tokio::task::yield_now().await;
     }
-    Some(complete)
 }
 
-/// Returns the queues that differ from their records, each with the configuration that it should have, and whether the state machine knew
-/// all queues.
+/// Returns the set's queues that differ from their records, each with the configuration that it should have.
 async fn find_differences(
     cluster: &Cluster,
     set: SetId,
     handle: &SetHandle,
     only: Option<&[QueueId]>,
-) -> (Vec<(QueueId, QueueConfig)>, bool) {
+) -> Vec<(QueueId, QueueConfig)> {
     let defaults = &cluster.options.queue_defaults;
     let wanted: Vec<(QueueId, QueueConfig)> = cluster.topology.read(|topology| {
         let wanted = |queue: &QueueRecord| {
@@ -192,18 +161,101 @@ async fn find_differences(
             }
         }
     });
-    let (mut differing, mut complete) = (Vec::new(), true);
+    let mut differing = Vec::new();
     for chunk in wanted.chunks(CHUNK_SIZE) {
         handle.with(|replica| {
-            for (queue, config) in chunk {
-                match replica.machine().queue_config(*queue) {
-                    Some(known) if known == config => {}
-                    Some(_) => differing.push((*queue, config.clone())),
-                    None => complete = false,
-                }
-            }
+            let differs = |(queue, config): &&(QueueId, QueueConfig)| {
+                replica
+                    .machine()
+                    .queue_config(*queue)
+                    .is_some_and(|known| known != config)
+            };
+            differing.extend(chunk.iter().filter(differs).cloned());
         });
         tokio::task::yield_now().await;
     }
-    (differing, complete)
+    differing
+}
+
+impl Cluster {
+    /// The longest wait for a changed policy to reach the queues. After that, the leaders apply it in the background.
+    pub const POLICY_TIMEOUT: Duration = Duration::from_secs(5);
+
+    /// Returns the current configuration for a queue's state machine.
+    #[must_use]
+    pub fn config_of(&self, record: &QueueRecord) -> QueueConfig {
+        let level = self.topology.read(|topology| topology.level());
+        record.config(&self.options.queue_defaults, level)
+    }
+
+    /// Waits until the reachable nodes route by the current policies and the queues follow them, so that a client's next request finds
+    /// them in effect. Returns the broker sets that have not confirmed this.
+    pub async fn await_policies(&self) -> Vec<SetId> {
+        let (mut nodes, sets) = self.records();
+        let unreachable = self.neighbours.unreachable_ids();
+        nodes.retain(|node| !unreachable.contains(&node.id));
+        // A node of an earlier release does not answer.
+        let can_all_answer =
+            self.topology.read(|topology| topology.level()) >= ClusterLevel::SEVENTH;
+        let confirmed = parking_lot::Mutex::new(BTreeSet::new());
+        let is_confirmed = |set: SetId| !can_all_answer || confirmed.lock().contains(&set);
+        let ask_until_confirmed = async {
+            loop {
+                join_all(nodes.iter().map(|node| async {
+                    let sets = self.ask_for_policies(node).await;
+                    confirmed.lock().extend(sets);
+                }))
+                .await;
+                if sets
+                    .iter()
+                    .all(|set| is_confirmed(set.id) || !has_quorum(&set.members, &unreachable))
+                {
+                    return;
+                }
+                tokio::time::sleep(ASK_INTERVAL).await;
+            }
+        };
+        drop(timeout(Self::POLICY_TIMEOUT, ask_until_confirmed).await);
+        sets.iter()
+            .map(|set| set.id)
+            .filter(|set| !is_confirmed(*set))
+            .collect()
+    }
+
+    async fn ask_for_policies(&self, node: &NodeRecord) -> Vec<SetId> {
+        if node.id == self.pipe.node {
+            return self.await_policies_here().await;
+        }
+        let request = PeerRequest::AwaitPolicies.encode();
+        let response = self.options.links.control(&node.address, request).await;
+        match response.map(|bytes| PeerResponse::decode(&bytes)) {
+            Ok(Ok(PeerResponse::Sets(sets))) => sets,
+            _ => Vec::new(),
+        }
+    }
+
+    /// Waits until the sets that this node leads follow the current policies, and returns those that do.
+    pub(in crate::run) async fn await_policies_here(&self) -> Vec<SetId> {
+        // A node that does not serve yet catches up with the topology before it accepts clients.
+        if !self.lifecycle().is_serving() || !self.try_sync_topology().await {
+            return Vec::new();
+        }
+        let (version, mut applied) = (
+            self.topology.policies_version(),
+            self.applied_policies.subscribe(),
+        );
+        let is_current =
+            |applied: &BTreeMap<SetId, u64>, set: &SetId| applied.get(set) >= Some(&version);
+        let all_led = applied.wait_for(|applied| {
+            self.sets()
+                .all(|(set, handle)| is_current(applied, &set) || !leads(set, handle))
+        });
+        drop(timeout(Self::POLICY_TIMEOUT, all_led).await);
+        let applied = applied.borrow();
+        applied
+            .keys()
+            .copied()
+            .filter(|set| is_current(&applied, set))
+            .collect()
+    }
 }

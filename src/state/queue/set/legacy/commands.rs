@@ -95,7 +95,9 @@ fn remove_later_options(command: &mut Command, level: ClusterLevel) {
         return;
     }
     match command {
-        Command::Create { config, .. } | Command::Configure { config, .. } => {
+        Command::Create { config, .. }
+        | Command::Declare { config, .. }
+        | Command::Configure { config, .. } => {
             remove_later_settings(config, level);
         }
         Command::Enqueue(run) => run.fair = false,

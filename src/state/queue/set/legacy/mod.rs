@@ -47,6 +47,8 @@ pub(super) enum OldRule {
     PurgeReadsAllPages,
     /// The size of a message in a stream is that of its body.
     StreamsCountOnlyBodies,
+    /// A declaration creates a queue again although its deletion is about to reach the topology.
+    DeclarationRevivesDeletedQueue,
 }
 
 impl OldRule {
@@ -68,7 +70,8 @@ impl OldRule {
             | Self::GetsOvertakeUnmarked
             | Self::NoIndexBudget
             | Self::PurgeReadsAllPages
-            | Self::StreamsCountOnlyBodies => ClusterLevel::SEVENTH,
+            | Self::StreamsCountOnlyBodies
+            | Self::DeclarationRevivesDeletedQueue => ClusterLevel::SEVENTH,
         }
     }
 }

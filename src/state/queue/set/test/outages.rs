@@ -167,6 +167,25 @@ fn replicas_agree_on_the_deleted_queues_once_snapshots_hold_them() {
     assert_eq!(restored.digest(), set.machine.digest());
 }
 
+#[test]
+fn only_a_move_brings_a_deleted_queue_back() {
+    let mut set = with_deleted_queue(ClusterLevel::SEVENTH);
+    let (queue, config) = (Q, Box::new(plain()));
+    let declare = Command::Declare {
+        queue,
+        config: config.clone(),
+    };
+    assert!(matches!(
+        set.run(declare.clone())[..],
+        [Effect::Reply(_, Reply::NoQueue)]
+    ));
+    set.run(Command::Create { queue, config });
+    assert!(matches!(
+        set.run(declare)[..],
+        [Effect::Reply(_, Reply::Done)]
+    ));
+}
+
 fn with_deleted_queue(level: ClusterLevel) -> TestSet {
     let mut set = at_level(level, plain());
     set.run(Command::Delete {

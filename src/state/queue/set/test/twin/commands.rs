@@ -159,8 +159,16 @@ impl ReferenceModel {
                 self.returns.entry(node).or_default().1 += 1;
                 Reply::Done
             }
-            Command::Create { queue, config } => {
+            Command::Declare { queue, .. }
+                if self.seventh
+                    && self.deleted.contains(&queue)
+                    && !self.moved.contains(&queue) =>
+            {
+                Reply::NoQueue
+            }
+            Command::Create { queue, config } | Command::Declare { queue, config } => {
                 let now = self.now;
+                self.deleted.remove(&queue);
                 self.moved.remove(&queue);
                 self.queues.entry(queue).or_insert_with(|| {
                     let levels = [self.second, self.fourth, self.fifth, self.sixth];

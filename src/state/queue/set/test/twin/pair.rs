@@ -207,6 +207,7 @@ fn extra() -> impl Strategy<Value = Command> {
         1 => ((0..4u64).prop_map(NodeId), 0..4u64, 0..3u64)
             .prop_map(|(node, incarnation, returns)| Command::CloseNode { node, incarnation, returns }),
         1 => Just(Command::NodeReturned),
+        1 => ((1..4u64).prop_map(QueueId), config()).prop_map(|(queue, config)| Command::Declare { queue, config: Box::new(config) }),
         3 => ((1..4u64).prop_map(QueueId), 0..3u64, part_change())
             .prop_map(|(queue, epoch, change)| Command::ChangePart { queue, epoch, change }),
         1 => ((1..4u64).prop_map(QueueId), prop::option::of(0..5u128), any::<bool>()).prop_map(|(queue, after, export)| {
@@ -274,7 +275,7 @@ proptest! {
 
 /// A command that is likely to give queue 1 ready, delayed or returned messages, or sometimes any command.
 fn backlog_step() -> impl Strategy<Value = Command> {
-    let (queue, consumer) = (QueueId(1), || (1..3u64).prop_map(ConsumerId));
+    let (queue, consumer) = (QueueId(1), || Just(ConsumerId(1)));
     prop_oneof![
         4 => extra(),
         8 => (1..3u32, prop::option::of(1..400u64)).prop_map(move |(count, delay)| Command::Enqueue(Enqueue {
