@@ -1,8 +1,8 @@
 //! Queue index pages, stored as `pages/<id>.page` and framed like a snapshot, with magic "LVRTPAG" and version 1.
 //!
 //! A page is written without a sync, so a snapshot that refers to it must call [`PageFiles::snapshot_prepare`] first. A discarded page is
-//! kept until a later snapshot is durable, because the previous snapshot may refer to it. A page that cannot be written
-//! stays in memory, and no snapshot succeeds until it has been.
+//! kept until a later snapshot is durable, because the previous snapshot may refer to it. While the disk is full, a new page
+//! waits in memory. Only a snapshot that needs it writes it then, from the disk's reserve and without a copy.
 //!
 //! Each page has an unsynced copy, `<id>.page.copy`. A queue's index cannot be rebuilt from its messages, so a corrupt page
 //! is restored from the copy.
@@ -24,6 +24,8 @@ use super::snapshot_file::{add_checksum, read_checked};
 use super::{Log, LogError};
 
 const MAGIC: &[u8; 8] = b"LVRTPAG\x01";
+/// A disk with less free space counts as full.
+const FREE_BYTES_MIN: u64 = 1 << 20;
 
 #[derive(Debug, Default)]
 struct State {
@@ -127,7 +129,12 @@ impl PageFiles {
 
     /// Stores a page; durable after the next [`PageFiles::snapshot_prepare`].
     pub fn write(&self, id: u64, bytes: &[u8]) {
-        let written = self.write_files(id, bytes);
+        let written = match self.has_room() {
+            true => self.write_files(id, bytes),
+            false => Err(LogError::DiskFull {
+                path: self.path(id),
+            }),
+        };
         let mut state = self.state.lock();
         if let Err(error) = written {
             if state.unwritten.is_empty() {
@@ -139,13 +146,19 @@ impl PageFiles {
         state.pending_removal.remove(&id);
     }
 
+    fn has_room(&self) -> bool {
+        self.disk.space(&self.dir).free >= FREE_BYTES_MIN
+    }
+
     fn write_files(&self, id: u64, bytes: &[u8]) -> Result<(), LogError> {
         self.check_not_poisoned()?;
         let path = self.path(id);
         let sealed = add_checksum(MAGIC, bytes);
         write_atomically(&*self.disk, &path, &sealed, None)
             .map_err(|error| LogError::io(&path, error))?;
-        self.write_unsynced(&self.copy_path(id), &sealed)?;
+        if self.has_room() {
+            self.write_unsynced(&self.copy_path(id), &sealed)?;
+        }
         let mut state = self.state.lock();
         state.unsynced.insert(id);
         state.unwritten.remove(&id);
@@ -281,7 +294,11 @@ impl PageFiles {
         }
         let unsynced: Vec<u64> = {
             let mut state = self.state.lock();
-            std::mem::take(&mut state.unsynced).into_iter().collect()
+            let unsynced = std::mem::take(&mut state.unsynced);
+            unsynced
+                .difference(&state.pending_removal)
+                .copied()
+                .collect()
         };
         let synced = self.sync_all(&unsynced, &poisoned);
         if synced.is_err() {

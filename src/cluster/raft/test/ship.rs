@@ -76,7 +76,6 @@ impl Machine for PagedMachine {
         self.applied += 1;
         if self.applied.is_multiple_of(PAGE_EVERY) {
             let files = self.files.as_ref().unwrap();
-            // Ignore the error: the replica learns of a failed disk through its log.
             files.0.write(self.applied, &Self::page(self.applied));
             self.pages.insert(self.applied);
         }

@@ -4,7 +4,7 @@
 //! is the same on every node, and counts runs instead of allocated bytes.
 //!
 //! The budget excludes the page that each queue is consuming, and the delayed and returned messages of queues with message groups. An
-//! index that is too small for a page stays in memory, so very many queues can exceed the budget by about 2 KB each.
+//! index that is too small for a page stays in memory, so very many queues can exceed the budget by up to 10 KB each.
 
 use std::cmp::Reverse;
 
@@ -28,6 +28,8 @@ pub struct IndexBudget {
     pub(super) kept_runs: usize,
     /// The most runs in a page of sorted runs.
     pub(super) page_runs: usize,
+    /// The number of written pages after which the rest is left to the next entry, so that the broker set is not held up.
+    pub(super) pages_per_entry: u64,
 }
 
 impl IndexBudget {
@@ -39,6 +41,7 @@ impl IndexBudget {
         added_runs_min: 64,
         kept_runs: 32,
         page_runs: RUNS_MAX,
+        pages_per_entry: 16,
     };
 
     /// A budget under which a few messages are paged, for tests.
@@ -49,6 +52,7 @@ impl IndexBudget {
         added_runs_min: 1,
         kept_runs: 1,
         page_runs: 3,
+        pages_per_entry: 4,
     };
 
     /// Returns the estimated memory of a run in this index, and the fewest runs that are worth paging.
@@ -76,7 +80,7 @@ impl SetMachine {
         {
             return;
         }
-        store.growth = 0;
+        let (growth, first_id) = (std::mem::take(&mut store.growth), store.next_id);
         let (mut used, mut candidates) = (0, Vec::new());
         for (id, queue) in &self.queues {
             queue.memory_use(|index, runs| {
@@ -96,6 +100,11 @@ impl SetMachine {
             self.queues
                 .get_mut(&id)
                 .and_then(|queue| queue.page_out(index, store));
+            if store.next_id - first_id >= budget.pages_per_entry {
+                // The timer makes sure that there is a next entry.
+                store.growth = growth;
+                return self.context.arm_garbage_timer();
+            }
         }
     }
 }

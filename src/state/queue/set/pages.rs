@@ -1,6 +1,6 @@
 //! Cold index pages: most of a long backlog's index is stored outside the state machine.
 //!
-//! A page is written once, read once (or again by compaction, purge and a stream's readers), and discarded. Its bytes depend only on the
+//! A page never changes, and is discarded when its runs return to memory or to another page. Its bytes depend only on the
 //! commands, so every replica writes the same page under the same ID.
 //!
 //! The format is little-endian:
@@ -16,6 +16,7 @@
 //! | After the runs | | Only in a page of [sorted runs](super::sorted): each run's due time and delivery state |
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -74,14 +75,14 @@ pub(super) struct PageRef {
 }
 
 impl PageRef {
+    /// The positions that the page may hold.
+    pub fn positions(&self) -> Range<Position> {
+        Position::new(self.index_min, 0)..Position::new(self.index_max + 1, 0)
+    }
+
     /// Whether the page may hold one of these positions.
     pub fn may_hold(&self, positions: &BTreeSet<Position>) -> bool {
-        if positions.is_empty() {
-            return false;
-        }
-        let from = Position::new(self.index_min, 0);
-        let to = Position::new(self.index_max + 1, 0);
-        positions.range(from..to).next().is_some()
+        !positions.is_empty() && positions.range(self.positions()).next().is_some()
     }
 
     /// Whether the page may hold a message of entries `from..=to`.

@@ -4,9 +4,9 @@
 //! ready index is not rewritten: it records a tombstone until the message reaches the head ([`super::backlog::ready`]). A picked message
 //! that is requeued is delivered first, like any returned message, but a delayed one waits for its due time again.
 //!
-//! A queue has at most [`limits::REMOVED_AHEAD_MAX`] tombstones, after which picks are refused. A pick reads a limited number of index
-//! pages that may hold the messages, and scans the delayed messages only for those not found elsewhere. `leveret_core` decides what happens
-//! to picked messages.
+//! A queue has at most [`limits::REMOVED_AHEAD_MAX`] tombstones, after which picks are refused. A pick reads a limited number of the ready
+//! index's pages. For messages that it has not found elsewhere, it scans the delayed ones, and may then read all their pages.
+//! `leveret_core` decides what happens to picked messages.
 
 use super::effect::{Effects, Reply};
 use super::lease::Piece;

@@ -72,6 +72,7 @@ pub(super) struct QueueContext {
     pub garbage: Vec<StreamIndex>,
     /// The pages of purged messages, which are released incrementally too.
     pub purged_pages: VecDeque<PageRef>,
+    /// The deadline of the timer that releases both, and that continues the paging of indexes.
     pub garbage_armed: Option<Millis>,
     pub annotations: super::AnnotatedMessages,
     /// The streams whose readers must be woken. This is not replicated state.

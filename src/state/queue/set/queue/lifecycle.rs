@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::set::command::QueueConfig;
 use crate::set::effect::{Effect, Effects};
+use crate::set::queue::tracked::TrackedMessages;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
 use leveret_base::Millis;
 
@@ -58,6 +59,7 @@ impl Queue {
     /// Drops the waiting messages and the timers, and cancels the consumers. Returns the number of ready messages.
     pub fn close(&mut self, context: &mut QueueContext, effects: &mut Effects) -> u64 {
         self.close_pool(false, context, effects);
+        self.tracked = TrackedMessages::default();
         let count = self.purge(context);
         self.discard_history(context);
         self.purge_delayed(context);

@@ -11,7 +11,7 @@ use crate::set::queue::{Queue, QueueContext};
 use crate::set::sorted::SortedRuns;
 use leveret_base::{Millis, Position};
 
-/// Maximum index pages read for one command: a million runs.
+/// The most pages of undelivered and retained messages that one command reads.
 const PAGES_MAX: usize = 256;
 
 /// Where a message was found.

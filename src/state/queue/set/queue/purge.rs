@@ -31,12 +31,13 @@ impl Queue {
     }
 
     fn release(&mut self, runs: &SortedRuns, context: &mut QueueContext) {
-        if !self.tracked.is_empty() {
-            runs.visit(
-                context.store.get_mut(),
-                |_, _| true,
-                |piece| self.tracked.forget(&piece),
-            );
+        for region in runs.regions() {
+            let reads_page = region
+                .page()
+                .is_some_and(|page| self.tracked.may_be_in(page));
+            for (_, piece) in region.runs(context.store.get_mut(), reads_page) {
+                self.tracked.forget(&piece);
+            }
         }
         runs.in_memory()
             .for_each(|(_, piece)| context.release_entries(&piece));

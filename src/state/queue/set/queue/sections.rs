@@ -32,7 +32,7 @@ pub(in crate::set) enum QueueSection {
     FairQueuing,
     Pool,
     StreamTracking,
-    /// The delayed and returned messages after the first that are paged.
+    /// The paged delayed and returned messages.
     SortedPages,
 }
 

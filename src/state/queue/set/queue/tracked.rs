@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use crate::set::lease::Piece;
+use crate::set::pages::PageRef;
 use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
 use leveret_base::{Millis, Position};
@@ -36,6 +37,12 @@ fields!(TrackedMessages { receipts, picked });
 impl TrackedMessages {
     pub fn is_empty(&self) -> bool {
         self.receipts.is_empty() && self.picked.is_empty()
+    }
+
+    /// Returns whether the page may hold a tracked message.
+    pub fn may_be_in(&self, page: &PageRef) -> bool {
+        self.receipts.range(page.positions()).next().is_some()
+            || self.picked.range(page.positions()).next().is_some()
     }
 
     pub fn receipts(&self) -> &BTreeMap<Position, ReturnedReceipt> {

@@ -266,21 +266,17 @@ impl SortedRuns {
         iter::once((None, self.front.in_memory.len())).chain(later)
     }
 
-    /// Moves the runs of a region to pages. The first region keeps a few.
+    /// Moves the runs of a region to pages. The first region keeps its first runs, and gives up only as many as one entry may page.
     pub fn page_out(&mut self, region: Option<DueKey>, store: &mut PageContext) {
-        let budget = store.pages.budget();
+        let (budget, front) = (store.pages.budget(), &mut self.front.in_memory);
         let runs = match region {
             Some(key) => self.take_region(key, store),
             None => {
-                let all = std::mem::take(&mut self.front.in_memory);
-                let mut runs = all.iter();
-                self.front
-                    .in_memory
-                    .extend(runs.by_ref().take(budget.kept_runs));
-                runs.collect()
+                let count = front.len().saturating_sub(budget.kept_runs);
+                front.take_last(count.min(budget.page_runs * budget.pages_per_entry as usize))
             }
         };
-        // Equal pages leave no small one that would be rewritten for few runs.
+        // With pages of equal size, none is small.
         let pages = runs.len().div_ceil(budget.page_runs).max(1);
         for page in runs.chunks(runs.len().div_ceil(pages).max(1)) {
             self.later

@@ -123,6 +123,10 @@ impl PackedMap {
             let first = self.leaves.pop_first().map(|(_, leaf)| leaf);
             self.leaves.insert(key, first.unwrap_or_default());
         }
+        let is_in_last_leaf = self
+            .leaves
+            .last_key_value()
+            .is_some_and(|(last, _)| *last <= key);
         let Some((_, leaf)) = self.leaves.range_mut(..=key).next_back() else {
             unreachable!("the first leaf starts at or before every key");
         };
@@ -138,7 +142,7 @@ impl PackedMap {
         self.len += 1;
         if leaf.bytes.len() > LEAF_BYTES_MAX {
             // When runs arrive in order, the old leaf stays full.
-            let cut = if offset == leaf.last {
+            let cut = if is_in_last_leaf && offset == leaf.last {
                 offset
             } else {
                 LEAF_BYTES_MAX / 2
@@ -146,6 +150,22 @@ impl PackedMap {
             let rest = leaf.split_off(cut);
             self.leaves.extend(rest);
         }
+    }
+
+    /// Removes the last `count` runs, and returns them in order.
+    pub fn take_last(&mut self, count: usize) -> Vec<DuePiece> {
+        let mut runs = Vec::new();
+        while runs.len() < count
+            && let Some((_, leaf)) = self.leaves.pop_last()
+        {
+            let start = runs.len();
+            runs.extend(leaf.runs_from(0).map(|(_, run)| run));
+            runs[start..].reverse();
+        }
+        self.len -= runs.len();
+        self.extend(runs.drain(count.min(runs.len())..));
+        runs.reverse();
+        runs
     }
 
     pub fn remove(&mut self, key: DueKey) -> Option<DuePiece> {

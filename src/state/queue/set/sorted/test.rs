@@ -73,7 +73,11 @@ proptest! {
             let run = (Millis(due), Piece { failed, ..piece(index, 0, 1) });
             let key = key_of(&run);
             prop_assert_eq!(packed.at_or_before(key), map.range(..=key).next_back().map(|(_, run)| *run));
-            if action == 0 {
+            if index % 50 == 0 {
+                let mut last: Vec<_> = iter::from_fn(|| Some(map.pop_last()?.1)).take(usize::from(action) * 7).collect();
+                last.reverse();
+                prop_assert_eq!(packed.take_last(usize::from(action) * 7), last);
+            } else if action == 0 {
                 prop_assert_eq!(packed.remove(key), map.remove(&key));
             } else {
                 packed.insert(run);

@@ -70,7 +70,9 @@ fn mixed_backlog(level: ClusterLevel) -> (TestSet, Vec<u64>) {
         consumer: ConsumerId(1),
     });
     set.settle(1, 1, 40, Outcome::Requeue { failed: false });
-    set.tick(0);
+    for _ in 0..5 {
+        set.tick(1);
+    }
     due.sort_unstable();
     (set, due.into_iter().map(|(_, index)| index).collect())
 }
@@ -123,6 +125,10 @@ fn earlier_feature_level_has_no_budget_until_it_is_raised() {
         level: ClusterLevel::SEVENTH,
     });
     set.tick(0);
+    assert_eq!(set.machine.page_ids().count(), 4);
+    while set.machine.next_deadline() == Some(Millis(set.now + 1)) {
+        set.tick(1);
+    }
     assert!(set.machine.page_ids().count() > 20);
 }
 
