@@ -60,7 +60,7 @@ async fn auto_delete_queue_that_is_declared_again_keeps_its_new_messages() {
         .unwrap();
     let site = Site::of(&broker);
     eventually(3 * RESPONSE_TIMEOUT, || {
-        (site.list("queues").len() <= 1).then_some(())
+        (site.list("queues").len() == 1).then_some(())
     });
     assert_eq!(depth(broker.url(), &last).await, 1);
 }

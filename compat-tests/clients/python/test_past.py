@@ -187,7 +187,8 @@ def test_a_message_can_be_published_for_later_to_any_exchange(connection, channe
     put(channel, queue, b"now")
     assert drained(channel, queue) == [b"now"]
     put(channel, queue, b"delayed", headers={"x-delay": 300})
-    put(channel, queue, b"due", headers={"x-deliver-at": int(time.time() * 1000) + 300})
+    at = int(time.time() * 1000) + 300
+    put(channel, queue, b"due", headers={"x-deliver-at": at})
     got = []
     collect(channel, queue, got, auto_ack=True)
     until(connection, lambda: len(got) == 2)

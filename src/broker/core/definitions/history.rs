@@ -63,11 +63,14 @@ impl Caller {
             sets,
             user: String::new(),
         });
-        let TopologyReply::Queue { record, .. } = self.change_topology(declare).await? else {
-            return Err(BrokerError::shutdown());
-        };
-        self.create_queue_parts(&record).await?;
-        Ok(*record)
+        while let TopologyReply::Queue { record, .. } =
+            self.change_topology(declare.clone()).await?
+        {
+            if self.create_queue_parts(&record).await? {
+                return Ok(*record);
+            }
+        }
+        Err(BrokerError::shutdown())
     }
 
     /// Deletes the history queues of removed exchanges.

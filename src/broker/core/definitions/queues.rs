@@ -17,7 +17,9 @@ use leveret_topology::{
     TopologyReply, check_owner,
 };
 
+use crate::definitions::queue_settings::APPLY_TIMEOUT;
 use crate::node::caller::Caller;
+use crate::node::deadline::optional_step;
 use crate::node::random_name;
 use crate::node::rejected::PendingDeadLetters;
 use crate::node::replies::ReplyRegistry;
@@ -99,42 +101,64 @@ impl Caller {
                         .cloned()
                 })
                 .await?;
-            return Ok((self.declare_ok(&record).await?, None));
+            let answer = self.declare_ok(&record).await?;
+            return Ok((
+                answer.ok_or_else(|| no_queue(&record.name, &self.vhost))?,
+                None,
+            ));
         }
-        let (record, created) = self.declare_record(request.clone()).await?;
-        match self.complete_declaration(record, created).await {
-            // The queue was being deleted, so a new one takes its name.
-            Err(error) if error.code == ErrorCode::NotFound => {
-                let (record, created) = self.declare_record(request).await?;
-                self.complete_declaration(record, created).await
+        loop {
+            let (record, created) = self.declare_record(request.clone()).await?;
+            if let Some(answer) = self.complete_declaration(&record, created).await? {
+                return Ok((answer, record.exclusive.map(|_| record.id)));
             }
-            result => result,
         }
     }
 
+    /// The second step of a declaration. Returns `None` if the queue was being deleted. Its record is then gone, and the caller declares a
+    /// new queue.
     async fn complete_declaration(
         &self,
-        record: QueueRecord,
+        record: &QueueRecord,
         created: bool,
-    ) -> Result<(ChannelAnswer, Option<QueueId>), BrokerError> {
-        let exclusive_queue = record.exclusive.map(|_| record.id);
+    ) -> Result<Option<ChannelAnswer>, BrokerError> {
         if !created {
-            return Ok((self.declare_ok(&record).await?, exclusive_queue));
+            return self.declare_ok(record).await;
         }
         self.node.stats.queues_created.inc();
-        self.create_queue_parts(&record).await?;
-        Ok((
-            ChannelAnswer::QueueDeclared {
-                queue: record.name,
-                messages: 0,
-                consumers: 0,
-            },
-            exclusive_queue,
-        ))
+        let exists = self.create_queue_parts(record).await?;
+        Ok(exists.then(|| ChannelAnswer::QueueDeclared {
+            queue: record.name.clone(),
+            messages: 0,
+            consumers: 0,
+        }))
     }
 
-    /// Creates a queue in its broker sets. If that queue has been deleted there, it removes the record and fails with 404.
-    pub(crate) async fn create_queue_parts(&self, record: &QueueRecord) -> Result<(), BrokerError> {
+    /// Like [`Self::complete_declaration`], for a caller that needs no counts. It therefore does not wait long for an existing queue.
+    pub(crate) async fn ensure_queue_exists(
+        &self,
+        record: &QueueRecord,
+        created: bool,
+    ) -> Result<bool, BrokerError> {
+        let completed = self.complete_declaration(record, created);
+        if created {
+            return Ok(completed.await?.is_some());
+        }
+        // A node that is starting has just compared its broker sets with the topology.
+        if !self.node.cluster.lifecycle().is_serving() {
+            return Ok(true);
+        }
+        match optional_step(tokio::time::timeout(APPLY_TIMEOUT, completed)).await {
+            Some(Ok(answer)) => Ok(answer?.is_some()),
+            _ => Ok(true),
+        }
+    }
+
+    /// Creates a queue in its broker sets. If that queue has been deleted there, it removes the record and returns false.
+    pub(crate) async fn create_queue_parts(
+        &self,
+        record: &QueueRecord,
+    ) -> Result<bool, BrokerError> {
         let (queue, config) = (record.id, self.node.queue_config(record));
         if config.groups || config.fair {
             // A broker set that is still at a lower feature level would create the queue without these features.
@@ -148,11 +172,11 @@ impl Caller {
             self.node.cluster.sync_topology().await?;
             return match self.node.record_of(queue) {
                 // The broker set has deleted what a move has left behind.
-                Some(current) if current.parts != record.parts => Ok(()),
+                Some(current) if current.parts != record.parts => Ok(true),
                 _ => {
                     self.change_topology(TopologyCommand::DeleteQueue { id: queue })
                         .await?;
-                    Err(no_queue(&record.name, &self.vhost))
+                    Ok(false)
                 }
             };
         }
@@ -162,7 +186,8 @@ impl Caller {
             "queue declared"
         );
         // A policy change in the meantime could not be applied, because the queue did not exist in its broker sets yet.
-        self.configure_queue_parts(queue, Some(config)).await
+        self.configure_queue_parts(queue, Some(config)).await?;
+        Ok(true)
     }
 
     /// Waits until the cluster supports message groups, if a new queue requests them. They cannot be enabled later, so the declaration
@@ -279,7 +304,8 @@ impl Caller {
         }
     }
 
-    async fn declare_ok(&self, record: &QueueRecord) -> Result<ChannelAnswer, BrokerError> {
+    /// Returns `None` if the queue has been deleted.
+    async fn declare_ok(&self, record: &QueueRecord) -> Result<Option<ChannelAnswer>, BrokerError> {
         let inspect = Command::Inspect {
             queue: record.id,
             touch: true,
@@ -290,10 +316,12 @@ impl Caller {
             self.node.cluster.sync_topology().await?;
             match self.node.record_of(record.id) {
                 Some(current) if current.parts == record.parts => {
-                    self.create_queue_parts(record).await?;
+                    if !self.create_queue_parts(record).await? {
+                        return Ok(None);
+                    }
                 }
                 Some(current) => return Box::pin(self.declare_ok(&current)).await,
-                None => return Err(no_queue(&record.name, &self.vhost)),
+                None => return Ok(None),
             }
         }
         let (mut messages, mut consumers) = (0, 0);
@@ -313,11 +341,11 @@ impl Caller {
             consumers = 0;
         }
         let messages = saturating_count(messages);
-        Ok(ChannelAnswer::QueueDeclared {
+        Ok(Some(ChannelAnswer::QueueDeclared {
             queue: record.name.clone(),
             messages,
             consumers,
-        })
+        }))
     }
 
     /// Handles `queue.purge`.

@@ -111,12 +111,12 @@ impl DirectClient {
             auto_delete,
             arguments,
         };
-        let (record, created) = self.0.declare_record(request).await?;
-        if created {
-            self.0.node.stats.queues_created.inc();
-            self.0.create_queue_parts(&record).await?;
+        loop {
+            let (record, created) = self.0.declare_record(request.clone()).await?;
+            if self.0.ensure_queue_exists(&record, created).await? {
+                return Ok(());
+            }
         }
-        Ok(())
     }
 
     /// Performs `queue.delete`. Deleting a missing queue succeeds.
@@ -264,12 +264,10 @@ impl DirectClient {
             sets,
             user: String::new(),
         });
-        if let TopologyReply::Queue { record, created } = self.0.change_topology(command).await?
-            && created
-        {
-            self.0.node.stats.queues_created.inc();
-            self.0.create_queue_parts(&record).await?;
-        }
+        while let TopologyReply::Queue { record, created } =
+            self.0.change_topology(command.clone()).await?
+            && !self.0.ensure_queue_exists(&record, created).await?
+        {}
         Ok(())
     }
 

@@ -95,7 +95,7 @@ pub async fn run(cluster: Arc<Cluster>) {
 }
 
 /// Completes the deletion of a queue that `set` has deleted, if that is its only set.
-async fn remove_record(cluster: &Cluster, set: SetId, id: QueueId) {
+pub(super) async fn remove_record(cluster: &Cluster, set: SetId, id: QueueId) {
     let is_only_set = |record: &QueueRecord| record.sets().eq([set]);
     if cluster
         .topology()

@@ -25,8 +25,9 @@ impl LinkProgress {
         self.until == 0
     }
 
+    /// Returns whether all allowed messages have passed, and [`Self::allow`] would withhold no credit.
     pub fn is_used_up(&self) -> bool {
-        self.passed >= self.until
+        self.passed >= self.until && self.unreadable <= UNREADABLE_RENEWED_MAX
     }
 
     /// Returns the last delivery number that the broker set may lease for this credit. A drain is not renewed by [`Self::pass`].
@@ -66,6 +67,7 @@ mod test {
             link.unreadable += 1;
         }
         assert_eq!(link.allow(1, false), link.passed);
+        assert!(!link.is_used_up(), "a drain would be repeated for ever");
         link.unreadable -= 1;
         assert_eq!(link.allow(1, false), link.passed + 1);
     }

@@ -35,7 +35,8 @@ impl Lifecycle {
     }
 
     /// Returns whether the replicas that this node had at startup are running.
-    pub(crate) fn is_serving(&self) -> bool {
+    #[must_use]
+    pub fn is_serving(&self) -> bool {
         self.is_serving.load(Ordering::Acquire)
     }
 

@@ -17,7 +17,7 @@ use crate::run::sets::{Cluster, StartError};
 use futures_util::future::try_join_all;
 use leveret_base::PipeId;
 use leveret_base::SetId;
-use leveret_queue::set::{MemoryPages, SetMachine};
+use leveret_queue::set::{Command, MemoryPages, Reply, SetMachine};
 use leveret_replication::local_set::{LocalSet, SpillOptions};
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::peer::HostedSet;
@@ -125,7 +125,7 @@ impl Startup {
         }
     }
 
-    /// Deletes the queues of `sets` that have no record, and creates those that have only a record.
+    /// Deletes the queues of `sets` that have no record, and creates those that have only a record, or else completes their deletion.
     async fn match_records(&self, sets: &[SetId]) -> Result<(), SetUnavailable> {
         let hosted = self.cluster.sets().filter(|(set, _)| sets.contains(set));
         let hosted: Vec<_> = hosted
@@ -137,17 +137,18 @@ impl Startup {
         for (set, handle, queues) in hosted {
             let (repairs, epoch) = queue_repair::find_repairs(&self.cluster, set, &queues);
             for (queue, repair) in repairs {
-                pending.push(handle.send_request(&queue_repair::repair_command(
-                    &self.cluster,
-                    queue,
-                    repair,
-                    epoch,
-                )));
+                let command = queue_repair::repair_command(&self.cluster, queue, repair, epoch);
+                let is_declaration = matches!(command, Command::Declare { .. });
+                pending.push((set, queue, is_declaration, handle.send_request(&command)));
             }
         }
-        for reply in pending {
-            reply.reply().await?;
+        let mut deleted = Vec::new();
+        for (set, queue, is_declaration, reply) in pending {
+            if reply.reply().await? == Reply::NoQueue && is_declaration {
+                deleted.push(queue_repair::remove_record(&self.cluster, set, queue));
+            }
         }
+        join_all(deleted).await;
         Ok(())
     }
 
