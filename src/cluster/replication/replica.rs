@@ -436,6 +436,7 @@ impl SetReplica {
         let applied = match command {
             Command::Create { queue, .. }
             | Command::Declare { queue, .. }
+            | Command::ConfigureAt { queue, .. }
             | Command::Configure { queue, .. } => self.apply_configuration(queue, source, command),
             _ => self.machine.apply(source, command, &mut self.effects),
         };

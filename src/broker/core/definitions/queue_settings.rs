@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use leveret_base::{BrokerError, QueueId};
-use leveret_queue::set::{Command, QueueConfig};
+use leveret_queue::set::{QueueConfig, Reply};
 
 use crate::node::caller::Caller;
 
@@ -18,14 +18,20 @@ impl Caller {
         queue: QueueId,
         mut sent: Option<Box<QueueConfig>>,
     ) -> Result<(), BrokerError> {
-        let topology = self.node.topology();
-        while let Some(record) = topology.read(|topology| topology.queue_by_id(queue).cloned()) {
-            let config = Box::new(self.node.queue_config(&record));
-            if sent.replace(config.clone()).as_ref() == Some(&config) {
+        while let Some((record, config, command)) = self.node.cluster.configuration_of(queue) {
+            if sent.as_deref() == Some(&config) {
                 break;
             }
-            let configure = Command::Configure { queue, config };
-            self.request_all_parts(&record, &configure).await?;
+            sent = Some(Box::new(config));
+            if self
+                .request_all_parts(&record, &command)
+                .await?
+                .contains(&Reply::Late)
+            {
+                // A set's leader knows a newer topology.
+                self.node.cluster.topology_barrier().await?;
+                sent = None;
+            }
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use crate::set::{Command, Outcome, ReceiptClaim, ReceiveOptions, Rewind};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, ConsumerId, Millis, NodeId, Position, QueueId, SessionId};
 
-use super::config::{decode_config, decode_consumer, encode_config, encode_consumer};
+use super::config::{decode_config, decode_consumer, encode_consumer, put_configuration};
 use super::part::{get_change, put_change};
 use super::reader::get_u128;
 use super::tracking::{get_action, put_action};
@@ -55,6 +55,8 @@ const EXPORT_FORWARDED: u8 = 40;
 const ANNOUNCE_SEND: u8 = 41;
 const DETACH: u8 = 42;
 const DECLARE: u8 = 43;
+const CONFIGURE_AT: u8 = 44;
+const REQUIRE_EPOCH: u8 = 45;
 
 /// Encodes any command except a publish, which the builder writes together with its message.
 pub(super) fn encode(out: &mut BytesMut, command: &Command) {
@@ -62,20 +64,20 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
         Command::Enqueue(_) | Command::EnqueueDeduplicated(_) => {
             unreachable!("publishes are written with their message")
         }
-        Command::Create { queue, config } => {
-            out.put_u8(CREATE);
-            out.put_varint(queue.0);
-            encode_config(out, config);
+        Command::Create { queue, config } => put_configuration(out, CREATE, *queue, config),
+        Command::Declare { queue, config } => put_configuration(out, DECLARE, *queue, config),
+        Command::Configure { queue, config } => put_configuration(out, CONFIGURE, *queue, config),
+        Command::ConfigureAt {
+            queue,
+            epoch,
+            config,
+        } => {
+            put_configuration(out, CONFIGURE_AT, *queue, config);
+            out.put_varint(*epoch);
         }
-        Command::Declare { queue, config } => {
-            out.put_u8(DECLARE);
-            out.put_varint(queue.0);
-            encode_config(out, config);
-        }
-        Command::Configure { queue, config } => {
-            out.put_u8(CONFIGURE);
-            out.put_varint(queue.0);
-            encode_config(out, config);
+        Command::RequireEpoch { epoch } => {
+            out.put_u8(REQUIRE_EPOCH);
+            out.put_varint(*epoch);
         }
         Command::Delete {
             queue,
@@ -343,6 +345,14 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
         DECLARE => Command::Declare {
             queue: get_queue(reader)?,
             config: decode_config(reader)?,
+        },
+        CONFIGURE_AT => Command::ConfigureAt {
+            queue: get_queue(reader)?,
+            config: decode_config(reader)?,
+            epoch: reader.varint()?,
+        },
+        REQUIRE_EPOCH => Command::RequireEpoch {
+            epoch: reader.varint()?,
         },
         CONFIGURE => Command::Configure {
             queue: get_queue(reader)?,

@@ -27,6 +27,18 @@ fn decode_timeout_action(byte: u8) -> Result<TimeoutAction, Truncated> {
     }
 }
 
+/// Encodes the start of a command that creates or configures a queue.
+pub(super) fn put_configuration(
+    out: &mut BytesMut,
+    opcode: u8,
+    queue: leveret_base::QueueId,
+    config: &QueueConfig,
+) {
+    out.put_u8(opcode);
+    out.put_varint(queue.0);
+    encode_config(out, config);
+}
+
 pub(super) fn encode_config(out: &mut BytesMut, config: &QueueConfig) {
     let needs_second_level = config.retain.is_some() || config.deduplication.is_some();
     let version = match config.receive_limit.is_some() {

@@ -253,6 +253,12 @@ fn every_command_round_trips() {
         ..QueueConfig::default()
     };
     let commands = [
+        Command::RequireEpoch { epoch: u64::MAX },
+        Command::ConfigureAt {
+            queue: QueueId(1),
+            epoch: 7,
+            config: Box::new(queue_config.clone()),
+        },
         Command::Declare {
             queue: QueueId(1),
             config: Box::new(queue_config.clone()),

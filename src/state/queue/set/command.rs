@@ -29,6 +29,15 @@ pub enum Command {
         queue: QueueId,
         config: Box<QueueConfig>,
     },
+    /// Like `Configure`, for a configuration that was read from the topology at this epoch. Replies [`Reply::Late`] if that is below the
+    /// epoch of the last `RequireEpoch`. From [`ClusterLevel::SEVENTH`] on.
+    ConfigureAt {
+        queue: QueueId,
+        epoch: u64,
+        config: Box<QueueConfig>,
+    },
+    /// Keeps delayed configurations from before this epoch from taking effect. From [`ClusterLevel::SEVENTH`] on.
+    RequireEpoch { epoch: u64 },
     /// Replaces the configuration of a queue (a policy changed).
     Configure {
         queue: QueueId,

@@ -68,6 +68,8 @@ pub struct SetMachine {
     /// Queues whose partition in this broker set was retired.
     pub(super) moved: BTreeSet<QueueId>,
     pub(super) deleted: RecentDeletions,
+    /// See [`Command::RequireEpoch`].
+    pub(super) required_epoch: u64,
     /// The pending dead letters of deleted queues (from feature level 7 on). No entry is empty.
     pub(super) orphaned: BTreeMap<QueueId, DeadLetters>,
     /// For each node that was declared lost: its incarnation, and how often that has happened ([`Self::epoch`]).
@@ -99,6 +101,7 @@ impl SetMachine {
             opened: BTreeSet::new(),
             moved: BTreeSet::new(),
             deleted: RecentDeletions::default(),
+            required_epoch: 0,
             orphaned: BTreeMap::new(),
             epochs: BTreeMap::new(),
             forwarded: ForwardedMessages::default(),

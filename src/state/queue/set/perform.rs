@@ -132,6 +132,14 @@ impl SetMachine {
                 positions,
                 effects,
             ),
+            Command::RequireEpoch { epoch } => {
+                self.required_epoch = epoch;
+                Reply::Done
+            }
+            Command::ConfigureAt { epoch, .. } if epoch < self.required_epoch => Reply::Late,
+            Command::ConfigureAt { queue, config, .. } => {
+                return self.perform(source, skip, Command::Configure { queue, config }, effects);
+            }
             Command::Declare { queue, .. } if self.has_deleted(queue) => Reply::NoQueue,
             Command::Create { queue, config } | Command::Declare { queue, config } => {
                 self.create(queue, *config)

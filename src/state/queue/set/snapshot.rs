@@ -15,7 +15,7 @@
 //! | | | Per queue, its lease pool; the numbers of recently forwarded messages |
 //! | From version 12 | | The announced deliveries of no-ack consumers; recently deleted queues; the dead letters of deleted queues |
 //! | | | The consumers whose read-ahead messages have been overtaken |
-//! | | | Per queue, the pages of delayed and returned messages; the purged pages; the growth of the indexes |
+//! | | | Per queue, the pages of delayed and returned messages; the purged pages; the growth of the indexes; the required epoch |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
 //! Version 9 ([`GROUPS`]) was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
@@ -337,6 +337,7 @@ impl SetMachine {
         self.put_queues(QueueSection::SortedPages, out);
         self.context.purged_pages.put(out);
         self.context.store.growth().put(out);
+        self.required_epoch.put(out);
     }
 
     fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -357,6 +358,7 @@ impl SetMachine {
         self.get_queues(QueueSection::SortedPages, from)?;
         self.context.purged_pages = Stored::get(from)?;
         self.context.store.get_mut().growth = Stored::get(from)?;
+        self.required_epoch = Stored::get(from)?;
         Ok(())
     }
 

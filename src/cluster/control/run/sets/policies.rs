@@ -3,7 +3,8 @@
 //! Each set's leader does this, so a change reaches every queue even if the node that received it has failed. One task compares the queue
 //! records with the state machines, and sends [`Command::Configure`] where they differ. It needs no durable state, and repeating it is
 //! harmless. After a policy or leadership change, it compares all queues. Otherwise it compares those whose settings have changed, and
-//! those that any node has just created or configured, because that command may have been outdated.
+//! those that any node has just created or configured, because that command may have been outdated. From feature level 7
+//! on, it first makes the set refuse configurations from before the change.
 //!
 //! The node that received a policy change waits for the leaders before it answers. [`leveret_topology`] decides which policy applies.
 
@@ -12,11 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
-use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
+use leveret_base::{ClusterLevel, QueueId, SetId};
 use leveret_queue::set::{Command, QueueConfig};
-use leveret_topology::{NodeRecord, QueueRecord};
+use leveret_topology::{NodeRecord, QueueRecord, SetRecord};
 
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
@@ -27,13 +30,13 @@ use leveret_replication::set_handle::SetHandle;
 const CHECK_INTERVAL: Duration = Duration::from_millis(1_000);
 /// The number of queues compared under one hold of the state machine's lock.
 const CHUNK_SIZE: usize = 256;
-/// A set that does not apply commands within this time is tried again later, so that it does not hold up the others.
-const SET_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node reports the sets that follow the policies after at most this time, which leaves time for its response.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The pause before the nodes are asked again about a set that had no leader.
 const ASK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// For each set that this node leads, the version of the policies that all its queues follow.
-pub(super) type AppliedPolicies = tokio::sync::watch::Sender<BTreeMap<SetId, u64>>;
+pub(super) type AppliedPolicies = watch::Sender<BTreeMap<SetId, u64>>;
 
 /// The progress of one set.
 #[derive(Clone, Copy, Default)]
@@ -42,36 +45,43 @@ struct SyncState {
     version: Option<(u64, ClusterLevel)>,
     /// The version of the last change to a queue's settings.
     settings_version: u64,
-    /// Whether the set may not have applied this node's commands yet. A comparison would then be misleading.
-    has_unapplied: bool,
 }
 
-/// Runs until the node stops.
+/// Runs until the node stops. Each set has a loop of its own, so that a slow one does not hold up the others.
 pub async fn run(cluster: Arc<Cluster>) {
-    let mut changed = cluster.topology.changes();
-    let mut states: HashMap<SetId, SyncState> = HashMap::default();
+    let (mut changed, rounds) = (cluster.topology.changes(), watch::Sender::new(()));
+    let (mut known, mut loops) = (BTreeSet::new(), FuturesUnordered::new());
     loop {
-        let version = cluster.topology.policies_version();
-        let syncs = cluster.sets().map(|(set, handle)| {
-            let (cluster, mut state) = (&cluster, states.remove(&set).unwrap_or_default());
-            async move {
-                if synchronise(cluster, set, handle, version, &mut state)
-                    .await
-                    .is_none()
-                {
-                    state.version = None;
-                }
-                (set, state)
-            }
-        });
-        states = join_all(syncs).await.into_iter().collect();
-        let applied = states
-            .iter()
-            .filter_map(|(set, state)| Some((*set, state.version?.0)));
-        cluster.applied_policies.send_replace(applied.collect());
+        let new = cluster.sets().filter(|(set, _)| known.insert(*set));
+        loops.extend(new.map(|(set, handle)| follow(&cluster, set, handle, rounds.subscribe())));
         tokio::select! {
             more = changed.changed() => if more.is_err() { return },
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            Some(()) = loops.next() => {}
+        }
+        rounds.send_replace(());
+    }
+}
+
+async fn follow(
+    cluster: &Cluster,
+    set: SetId,
+    handle: &SetHandle,
+    mut rounds: watch::Receiver<()>,
+) {
+    let mut state = SyncState::default();
+    loop {
+        state = synchronise(cluster, set, handle, state)
+            .await
+            .unwrap_or_default();
+        cluster
+            .applied_policies
+            .send_modify(|applied| match state.version {
+                Some((version, _)) => drop(applied.insert(set, version)),
+                None => drop(applied.remove(&set)),
+            });
+        if rounds.changed().await.is_err() {
+            return;
         }
     }
 }
@@ -80,58 +90,63 @@ fn leads(set: SetId, handle: &SetHandle) -> bool {
     set.is_local() || handle.group().is_some_and(|group| group.is_leader())
 }
 
-/// Makes a set's queues follow their records, which have at least this `version` of the policies. Returns `None` if this node does not
-/// lead the set, or could not finish.
+/// Makes a set's queues follow their records. Returns `None` if this node does not lead the set, or could not finish.
 async fn synchronise(
     cluster: &Cluster,
     set: SetId,
     handle: &SetHandle,
-    version: u64,
-    state: &mut SyncState,
-) -> Option<()> {
+    before: SyncState,
+) -> Option<SyncState> {
     let (level, reconfigured) =
         handle.with(|replica| (replica.machine().level(), replica.take_reconfigured()))?;
     leads(set, handle).then_some(())?;
-    await_applied(cluster, set, state).await?;
-    let (settings_version, changed) = cluster.topology.read(|topology| {
-        topology
+    let version = Some((cluster.topology.policies_version(), level));
+    let ((settings_version, only), epoch) = cluster.topology.read_with_epoch(|topology| {
+        let (settings_version, changed) = topology
             .queue_table()
-            .settings_changed_since(state.settings_version)
+            .settings_changed_since(before.settings_version);
+        let mut only = changed.filter(|_| before.version == version);
+        if let Some(only) = &mut only {
+            only.retain(|id| {
+                topology
+                    .queue_by_id(*id)
+                    .is_some_and(|queue| queue.has_part_in(set))
+            });
+        }
+        (settings_version, only)
     });
-    let mut only = changed.filter(|_| state.version == Some((version, level)));
-    if let Some(only) = &mut only {
-        only.extend(reconfigured);
+    if level >= ClusterLevel::SEVENTH && only.as_ref().is_none_or(|only| !only.is_empty()) {
+        // A queue may look right now, although an older configuration is on its way.
+        handle
+            .request(&Command::RequireEpoch { epoch })
+            .await
+            .ok()?;
     }
+    let reconfigured = reconfigured
+        .into_iter()
+        .chain(handle.with(|replica| replica.take_reconfigured())?);
+    let only = only.map(|only| only.into_iter().chain(reconfigured).collect::<Vec<_>>());
     let suspected = find_differences(cluster, set, handle, only.as_deref()).await;
     if !suspected.is_empty() {
         // An earlier leader may have applied newer policies than this node knows. An old length limit or TTL would drop messages.
         cluster.try_sync_topology().await.then_some(())?;
-        let suspected: Vec<QueueId> = suspected.into_iter().map(|(queue, _)| queue).collect();
-        let differing = find_differences(cluster, set, handle, Some(&suspected)).await;
-        state.has_unapplied = true;
-        configure(handle, &differing).await;
-        await_applied(cluster, set, state).await?;
+        configure(cluster, handle, &suspected).await;
+        // The next comparison would be misleading before these commands have been applied.
+        cluster.round_trip(set).await.ok()?;
     }
-    (state.version, state.settings_version) = (Some((version, level)), settings_version);
-    Some(())
+    Some(SyncState {
+        version,
+        settings_version,
+    })
 }
 
-async fn await_applied(cluster: &Cluster, set: SetId, state: &mut SyncState) -> Option<()> {
-    if state.has_unapplied {
-        timeout(SET_TIMEOUT, cluster.round_trip(set))
-            .await
-            .ok()?
-            .ok()?;
-        state.has_unapplied = false;
-    }
-    Some(())
-}
-
-async fn configure(handle: &SetHandle, queues: &[(QueueId, QueueConfig)]) {
+async fn configure(cluster: &Cluster, handle: &SetHandle, queues: &[QueueId]) {
     for chunk in queues.chunks(CHUNK_SIZE) {
-        for (queue, config) in chunk.iter().cloned() {
-            let config = Box::new(config);
-            let pushed = handle.push(&Command::Configure { queue, config });
+        for (_, _, command) in chunk
+            .iter()
+            .filter_map(|queue| cluster.configuration_of(*queue))
+        {
+            let pushed = handle.push(&command);
             // If this node is declared lost, the next leader configures the queue from newer policies.
             handle.outbox().abandon_if_fenced([pushed.seq]);
         }
@@ -140,13 +155,13 @@ async fn configure(handle: &SetHandle, queues: &[(QueueId, QueueConfig)]) {
     }
 }
 
-/// Returns the set's queues that differ from their records, each with the configuration that it should have.
+/// Returns the set's queues that differ from their records.
 async fn find_differences(
     cluster: &Cluster,
     set: SetId,
     handle: &SetHandle,
     only: Option<&[QueueId]>,
-) -> Vec<(QueueId, QueueConfig)> {
+) -> Vec<QueueId> {
     let defaults = &cluster.options.queue_defaults;
     let wanted: Vec<(QueueId, QueueConfig)> = cluster.topology.read(|topology| {
         let wanted = |queue: &QueueRecord| {
@@ -165,12 +180,10 @@ async fn find_differences(
     for chunk in wanted.chunks(CHUNK_SIZE) {
         handle.with(|replica| {
             let differs = |(queue, config): &&(QueueId, QueueConfig)| {
-                replica
-                    .machine()
-                    .queue_config(*queue)
-                    .is_some_and(|known| known != config)
+                let known = replica.machine().queue_config(*queue);
+                known.is_some_and(|known| known != config)
             };
-            differing.extend(chunk.iter().filter(differs).cloned());
+            differing.extend(chunk.iter().filter(differs).map(|(queue, _)| *queue));
         });
         tokio::task::yield_now().await;
     }
@@ -188,6 +201,26 @@ impl Cluster {
         record.config(&self.options.queue_defaults, level)
     }
 
+    /// Returns a queue's record, its current configuration, and the command that applies that.
+    #[must_use]
+    pub fn configuration_of(&self, queue: QueueId) -> Option<(QueueRecord, QueueConfig, Command)> {
+        let (found, epoch) = self.topology.read_with_epoch(|topology| {
+            Some((topology.queue_by_id(queue)?.clone(), topology.level()))
+        });
+        let (record, level) = found?;
+        let current = record.config(&self.options.queue_defaults, level);
+        let config = Box::new(current.clone());
+        let command = match level >= ClusterLevel::SEVENTH {
+            true => Command::ConfigureAt {
+                queue,
+                epoch,
+                config,
+            },
+            false => Command::Configure { queue, config },
+        };
+        Some((record, current, command))
+    }
+
     /// Waits until the reachable nodes route by the current policies and the queues follow them, so that a client's next request finds
     /// them in effect. Returns the broker sets that have not confirmed this.
     pub async fn await_policies(&self) -> Vec<SetId> {
@@ -197,29 +230,31 @@ impl Cluster {
         // A node of an earlier release does not answer.
         let can_all_answer =
             self.topology.read(|topology| topology.level()) >= ClusterLevel::SEVENTH;
-        let confirmed = parking_lot::Mutex::new(BTreeSet::new());
-        let is_confirmed = |set: SetId| !can_all_answer || confirmed.lock().contains(&set);
-        let ask_until_confirmed = async {
+        let confirmed = watch::Sender::new(BTreeSet::new());
+        let is_confirmed = |confirmed: &BTreeSet<SetId>, set: &SetRecord| {
+            !can_all_answer || confirmed.contains(&set.id)
+        };
+        let is_complete = |confirmed: &BTreeSet<SetId>| {
+            sets.iter()
+                .all(|set| is_confirmed(confirmed, set) || !has_quorum(&set.members, &unreachable))
+        };
+        let ask_until_confirmed = join_all(nodes.iter().map(|node| async {
             loop {
-                join_all(nodes.iter().map(|node| async {
-                    let sets = self.ask_for_policies(node).await;
-                    confirmed.lock().extend(sets);
-                }))
-                .await;
-                if sets
-                    .iter()
-                    .all(|set| is_confirmed(set.id) || !has_quorum(&set.members, &unreachable))
+                let answered = self.ask_for_policies(node).await;
+                confirmed.send_modify(|confirmed| confirmed.extend(answered));
+                if timeout(ASK_INTERVAL, confirmed.subscribe().wait_for(is_complete))
+                    .await
+                    .is_ok()
                 {
                     return;
                 }
-                tokio::time::sleep(ASK_INTERVAL).await;
             }
-        };
+        }));
         drop(timeout(Self::POLICY_TIMEOUT, ask_until_confirmed).await);
-        sets.iter()
-            .map(|set| set.id)
-            .filter(|set| !is_confirmed(*set))
-            .collect()
+        let late = sets
+            .iter()
+            .filter(|set| !is_confirmed(&confirmed.borrow(), set));
+        late.map(|set| set.id).collect()
     }
 
     async fn ask_for_policies(&self, node: &NodeRecord) -> Vec<SetId> {
@@ -250,7 +285,7 @@ impl Cluster {
             self.sets()
                 .all(|(set, handle)| is_current(applied, &set) || !leads(set, handle))
         });
-        drop(timeout(Self::POLICY_TIMEOUT, all_led).await);
+        drop(timeout(REPORT_TIMEOUT, all_led).await);
         let applied = applied.borrow();
         applied
             .keys()

@@ -59,6 +59,7 @@ impl SetMachine {
             {
                 Reply::Late
             }
+            Command::RequireEpoch { .. } if is_below(ClusterLevel::SEVENTH) => Reply::Done,
             Command::Detach { .. } if is_below(ClusterLevel::SEVENTH) => {
                 return ControlFlow::Break(None);
             }

@@ -186,6 +186,25 @@ fn only_a_move_brings_a_deleted_queue_back() {
     ));
 }
 
+#[test]
+fn delayed_configuration_does_not_bring_back_an_old_limit() {
+    let mut set = at_level(ClusterLevel::SEVENTH, plain());
+    set.run(Command::RequireEpoch { epoch: 5 });
+    for (epoch, kept) in [(4, 3), (5, 1)] {
+        let config = Box::new(QueueConfig {
+            max_length: Some(1),
+            ..plain()
+        });
+        set.run(Command::ConfigureAt {
+            queue: Q,
+            epoch,
+            config,
+        });
+        set.publish(3);
+        assert_eq!(set.machine.totals().ready, kept);
+    }
+}
+
 fn with_deleted_queue(level: ClusterLevel) -> TestSet {
     let mut set = at_level(level, plain());
     set.run(Command::Delete {

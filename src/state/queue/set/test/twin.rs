@@ -193,6 +193,7 @@ struct ReferenceModel {
     sixth: bool,
     /// Feature level 7.
     seventh: bool,
+    required_epoch: u64,
     /// The read-only consumers that got messages in this step.
     readers: BTreeSet<ConsumerId>,
     queues: BTreeMap<QueueId, ModelQueue>,

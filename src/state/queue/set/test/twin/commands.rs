@@ -18,6 +18,14 @@ impl ReferenceModel {
             self.recall_pool(queue);
         }
         let reply = match command {
+            Command::RequireEpoch { epoch } => {
+                self.required_epoch = if self.seventh { epoch } else { 0 };
+                Reply::Done
+            }
+            Command::ConfigureAt { epoch, .. } if epoch < self.required_epoch => Reply::Late,
+            Command::ConfigureAt { queue, config, .. } => {
+                return self.apply(source, Command::Configure { queue, config });
+            }
             Command::OpenPool { queue, pool, size } => {
                 return self.open_pool(source.pipe, queue, pool, size);
             }
