@@ -166,9 +166,19 @@ impl Caller {
                 self.node.send_feature_level(self.set(set)?);
             }
         }
-        let config = Box::new(config);
-        let create = self.node.cluster.creation_of(record, config.clone());
-        if self.request_all_parts(record, &create).await? == [Reply::NoQueue] {
+        let (config, replies) = loop {
+            let (config, create) = self
+                .node
+                .cluster
+                .creation_of(record, record.parts.len() > 1);
+            let replies = self.request_all_parts(record, &create).await?;
+            if !replies.contains(&Reply::Late) {
+                break (Box::new(config), replies);
+            }
+            // A set's leader knows a newer topology.
+            self.node.cluster.topology_barrier().await?;
+        };
+        if replies == [Reply::NoQueue] {
             self.node.cluster.sync_topology().await?;
             return match self.node.record_of(queue) {
                 // The broker set has deleted what a move has left behind.

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::run::sets::Cluster;
-use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
-use leveret_queue::set::{Command, PartChange, QueueConfig};
+use leveret_base::{HashMap, QueueId, SetId};
+use leveret_queue::set::{Command, PartChange};
 use leveret_replication::set_handle::SetHandle;
 use leveret_topology::{QueueRecord, Topology, TopologyCommand};
 
@@ -77,10 +77,11 @@ pub async fn run(cluster: Arc<Cluster>) {
             for (queue, repair) in found.intersection(&before) {
                 tracing::info!(%set, %queue, ?repair, "completing an interrupted queue declaration, deletion or move");
                 match repair_command(&cluster, *queue, *repair, epoch) {
-                    Command::Declare { queue: id, .. }
-                        if handle.with(|replica| replica.machine().has_deleted(id))
-                            == Some(true) =>
-                    {
+                    Command::Declare {
+                        queue: id,
+                        may_revive: false,
+                        ..
+                    } if handle.with(|replica| replica.machine().has_deleted(id)) == Some(true) => {
                         remove_record(&cluster, set, id).await;
                     }
                     command => {
@@ -109,18 +110,6 @@ pub(super) async fn remove_record(cluster: &Cluster, set: SetId, id: QueueId) {
     }
 }
 
-impl Cluster {
-    /// Returns the command that creates a queue in its broker sets. If a queue has only one, that set's deletion of it is final.
-    #[must_use]
-    pub fn creation_of(&self, record: &QueueRecord, config: Box<QueueConfig>) -> Command {
-        let (queue, level) = (record.id, self.topology().read(|topology| topology.level()));
-        match record.parts.len() == 1 && level >= ClusterLevel::SEVENTH {
-            true => Command::Declare { queue, config },
-            false => Command::Create { queue, config },
-        }
-    }
-}
-
 /// Returns the repairs that `set` needs, and the epoch for them. `queues` must have been read before the topology.
 pub(super) fn find_repairs(cluster: &Cluster, set: SetId, queues: &Queues) -> (Repairs, u64) {
     cluster
@@ -144,7 +133,7 @@ pub(super) fn repair_command(
     };
     match (repair, &record) {
         (QueueRepair::Create, Some(record)) => {
-            cluster.creation_of(record, Box::new(cluster.config_of(record)))
+            cluster.creation_of(record, record.parts.len() > 1).1
         }
         (QueueRepair::Open, _) => change(PartChange::Open),
         (QueueRepair::Release, _) => change(PartChange::Release { active: None }),

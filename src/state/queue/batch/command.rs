@@ -7,56 +7,10 @@ use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, ConsumerId, Millis, NodeId, Position, QueueId, SessionId};
 
 use super::config::{decode_config, decode_consumer, encode_consumer, put_configuration};
+use super::opcodes::*;
 use super::part::{get_change, put_change};
 use super::reader::get_u128;
 use super::tracking::{get_action, put_action};
-
-pub(super) const PUBLISH: u8 = 1;
-pub(super) const OPAQUE: u8 = 2;
-const CREATE: u8 = 3;
-const CONFIGURE: u8 = 4;
-const DELETE: u8 = 5;
-const PURGE: u8 = 6;
-const INSPECT: u8 = 7;
-const SUBSCRIBE: u8 = 8;
-const UNSUBSCRIBE: u8 = 9;
-const GRANT: u8 = 10;
-const LIMIT_CHANNEL: u8 = 11;
-const GET: u8 = 12;
-const SETTLE: u8 = 13;
-const CLOSE_SESSION: u8 = 14;
-const OPEN_PIPE: u8 = 15;
-const DEAD_LETTERED: u8 = 16;
-const TICK: u8 = 17;
-const RETIRE: u8 = 19;
-/// Opcode 18 is retired: it was an unconditional variant of this command.
-const CLOSE_NODE: u8 = 20;
-const NODE_RETURNED: u8 = 21;
-const ENABLE_LEVEL: u8 = 22;
-const REWIND: u8 = 23;
-const SETTLE_BY_RECEIPT: u8 = 24;
-const RECEIVE: u8 = 25;
-/// A settlement by receipt that includes a claim.
-const SETTLE_BY_RECEIPT_CLAIMED: u8 = 26;
-const PICK: u8 = 27;
-const READ_AHEAD: u8 = 28;
-const RECALL: u8 = 29;
-const CHANGE_PART: u8 = 30;
-const INSPECT_PART: u8 = 31;
-const EXPORT_WINDOW: u8 = 32;
-const PURGE_ALL: u8 = 33;
-const OPEN_POOL: u8 = 34;
-const RESIZE_POOL: u8 = 35;
-const CLAIM: u8 = 36;
-const SET_CREDIT: u8 = 37;
-const TRACK_STREAM: u8 = 38;
-const ANNOTATE: u8 = 39;
-const EXPORT_FORWARDED: u8 = 40;
-const ANNOUNCE_SEND: u8 = 41;
-const DETACH: u8 = 42;
-const DECLARE: u8 = 43;
-const CONFIGURE_AT: u8 = 44;
-const REQUIRE_EPOCH: u8 = 45;
 
 /// Encodes any command except a publish, which the builder writes together with its message.
 pub(super) fn encode(out: &mut BytesMut, command: &Command) {
@@ -65,7 +19,16 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             unreachable!("publishes are written with their message")
         }
         Command::Create { queue, config } => put_configuration(out, CREATE, *queue, config),
-        Command::Declare { queue, config } => put_configuration(out, DECLARE, *queue, config),
+        Command::Declare {
+            queue,
+            epoch,
+            may_revive,
+            config,
+        } => {
+            put_configuration(out, DECLARE, *queue, config);
+            out.put_varint(*epoch);
+            out.put_flag(*may_revive);
+        }
         Command::Configure { queue, config } => put_configuration(out, CONFIGURE, *queue, config),
         Command::ConfigureAt {
             queue,
@@ -75,9 +38,10 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             put_configuration(out, CONFIGURE_AT, *queue, config);
             out.put_varint(*epoch);
         }
-        Command::RequireEpoch { epoch } => {
+        Command::RequireEpoch { epoch, replaces } => {
             out.put_u8(REQUIRE_EPOCH);
             out.put_varint(*epoch);
+            out.put_varint(*replaces);
         }
         Command::Delete {
             queue,
@@ -345,6 +309,8 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
         DECLARE => Command::Declare {
             queue: get_queue(reader)?,
             config: decode_config(reader)?,
+            epoch: reader.varint()?,
+            may_revive: reader.flag()?,
         },
         CONFIGURE_AT => Command::ConfigureAt {
             queue: get_queue(reader)?,
@@ -353,6 +319,7 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
         },
         REQUIRE_EPOCH => Command::RequireEpoch {
             epoch: reader.varint()?,
+            replaces: reader.varint()?,
         },
         CONFIGURE => Command::Configure {
             queue: get_queue(reader)?,

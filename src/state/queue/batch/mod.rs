@@ -34,6 +34,7 @@ mod config;
 mod extract;
 mod merge;
 mod message;
+mod opcodes;
 mod part;
 mod reader;
 mod tracking;

@@ -4,7 +4,7 @@ use crate::set::{Command, DeduplicationKey, OriginalPublish, PublishIdentity};
 use leveret_base::coding::{Reader, Truncated};
 use leveret_base::{Millis, NodeId, PipeId, QueueId, SourceSequence};
 
-use super::{HEADER_SIZE, MAGIC_BATCH, VERSION, command};
+use super::{HEADER_SIZE, MAGIC_BATCH, VERSION, command, opcodes};
 
 /// An error decoding a batch. The log's CRC was valid, so the cause is a bug or an unknown version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -196,7 +196,7 @@ impl<'a> ChunkItems<'_, 'a> {
     #[inline]
     pub fn next_publish(&mut self) -> Result<Option<PublishItem<'a>>, BatchError> {
         let mut peek = self.reader;
-        if self.remaining == 0 || peek.u8()? != command::PUBLISH {
+        if self.remaining == 0 || peek.u8()? != opcodes::PUBLISH {
             return Ok(None);
         }
         (self.remaining, self.reader) = (self.remaining - 1, peek);
@@ -215,8 +215,8 @@ impl<'a> ChunkItems<'_, 'a> {
         self.remaining -= 1;
         let opcode = self.reader.u8()?;
         Ok(Some(match opcode {
-            command::PUBLISH => BatchItem::Publish(self.publish()?),
-            command::OPAQUE => BatchItem::Opaque(self.reader.blob()?),
+            opcodes::PUBLISH => BatchItem::Publish(self.publish()?),
+            opcodes::OPAQUE => BatchItem::Opaque(self.reader.blob()?),
             _ => match command::decode(opcode, &mut self.reader)? {
                 Some(command) => BatchItem::Command(command),
                 None => return Err(BatchError::Command(opcode)),

@@ -253,13 +253,18 @@ fn every_command_round_trips() {
         ..QueueConfig::default()
     };
     let commands = [
-        Command::RequireEpoch { epoch: u64::MAX },
+        Command::RequireEpoch {
+            epoch: u64::MAX,
+            replaces: 3,
+        },
         Command::ConfigureAt {
             queue: QueueId(1),
             epoch: 7,
             config: Box::new(queue_config.clone()),
         },
         Command::Declare {
+            epoch: 9,
+            may_revive: true,
             queue: QueueId(1),
             config: Box::new(queue_config.clone()),
         },

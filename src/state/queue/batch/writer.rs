@@ -14,7 +14,7 @@ use leveret_base::{Millis, PipeId, QueueId};
 
 use super::message::{self, MessageParts};
 use super::reader::{Batch, BatchError, BatchItem};
-use super::{CHUNK_HEADER_SIZE, HEADER_SIZE, MAGIC_BATCH, VERSION, command};
+use super::{CHUNK_HEADER_SIZE, HEADER_SIZE, MAGIC_BATCH, VERSION, command, opcodes};
 
 const SLAB_BYTES: usize = 2 * 1024 * 1024;
 /// Smaller payloads are copied into their own allocation, so that a mostly idle broker set needs no slab.
@@ -115,7 +115,7 @@ impl BatchBuilder {
         let size = parts.body_size();
         self.reserve(parts.properties.len() + size);
         let out = &mut self.buffer;
-        out.put_u8(command::PUBLISH);
+        out.put_u8(opcodes::PUBLISH);
         let PublishIdentity { key, sequence } = &options.identity;
         let flags = u8::from(options.ttl.is_some())
             | u8::from(options.priority.is_some()) << 1
@@ -170,7 +170,7 @@ impl BatchBuilder {
 
     /// Appends an encoded command of another state machine (the topology).
     pub fn opaque(&mut self, bytes: &[u8]) {
-        self.buffer.put_u8(command::OPAQUE);
+        self.buffer.put_u8(opcodes::OPAQUE);
         self.buffer.put_blob(bytes);
         self.commands += 1;
     }

@@ -24,9 +24,13 @@ pub enum Command {
         queue: QueueId,
         config: Box<QueueConfig>,
     },
-    /// Like `Create`, but replies [`Reply::NoQueue`] if the broker set has deleted this queue. From [`ClusterLevel::SEVENTH`] on.
+    /// Like `Create`, for a configuration that was read from the topology at this epoch. Replies [`Reply::NoQueue`] if the broker set has
+    /// deleted this queue, unless `may_revive` is set. For a new queue, replies [`Reply::Late`] as `ConfigureAt` does. From
+    /// [`ClusterLevel::SEVENTH`] on.
     Declare {
         queue: QueueId,
+        epoch: u64,
+        may_revive: bool,
         config: Box<QueueConfig>,
     },
     /// Like `Configure`, for a configuration that was read from the topology at this epoch. Replies [`Reply::Late`] if that is below the
@@ -36,8 +40,9 @@ pub enum Command {
         epoch: u64,
         config: Box<QueueConfig>,
     },
-    /// Keeps delayed configurations from before this epoch from taking effect. From [`ClusterLevel::SEVENTH`] on.
-    RequireEpoch { epoch: u64 },
+    /// Keeps delayed configurations from before this epoch from taking effect. It lowers the required epoch only if that is `replaces`,
+    /// which a topology that has lost entries needs. From [`ClusterLevel::SEVENTH`] on.
+    RequireEpoch { epoch: u64, replaces: u64 },
     /// Replaces the configuration of a queue (a policy changed).
     Configure {
         queue: QueueId,
@@ -247,6 +252,7 @@ impl Command {
                 | Self::Pick { .. }
                 | Self::Rewind { .. }
                 | Self::Configure { .. }
+                | Self::ConfigureAt { .. }
                 | Self::Retire { .. }
                 | Self::ChangePart { .. }
         )

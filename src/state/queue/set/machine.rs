@@ -291,6 +291,12 @@ impl SetMachine {
         of_queues.chain(garbage.map(|page| page.id)).chain(purged)
     }
 
+    /// See [`Command::RequireEpoch`].
+    #[must_use]
+    pub fn required_epoch(&self) -> u64 {
+        self.required_epoch
+    }
+
     /// Which entries still hold live messages.
     #[must_use]
     pub fn live(&self) -> &LiveMap {

@@ -132,16 +132,27 @@ impl SetMachine {
                 positions,
                 effects,
             ),
-            Command::RequireEpoch { epoch } => {
-                self.required_epoch = epoch;
+            Command::RequireEpoch { epoch, replaces } => {
+                if epoch > self.required_epoch || replaces == self.required_epoch {
+                    self.required_epoch = epoch;
+                }
                 Reply::Done
             }
             Command::ConfigureAt { epoch, .. } if epoch < self.required_epoch => Reply::Late,
             Command::ConfigureAt { queue, config, .. } => {
                 return self.perform(source, skip, Command::Configure { queue, config }, effects);
             }
-            Command::Declare { queue, .. } if self.has_deleted(queue) => Reply::NoQueue,
-            Command::Create { queue, config } | Command::Declare { queue, config } => {
+            Command::Declare {
+                queue,
+                may_revive: false,
+                ..
+            } if self.has_deleted(queue) => Reply::NoQueue,
+            Command::Declare { queue, epoch, .. }
+                if epoch < self.required_epoch && !self.has_queue(queue) =>
+            {
+                Reply::Late
+            }
+            Command::Create { queue, config } | Command::Declare { queue, config, .. } => {
                 self.create(queue, *config)
             }
             Command::Configure { queue, config } => self.configure(queue, *config, effects),

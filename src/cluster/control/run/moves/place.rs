@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{MoveError, QueueRules, QueueSnapshot};
-use crate::run::moves::Mover;
+use crate::run::moves::{Mover, STEP_TIMEOUT};
 use leveret_base::{QueueId, SetId};
-use leveret_queue::set::{Command, PartChange, PartStatus};
+use leveret_queue::set::{PartChange, PartStatus, Reply};
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_topology::{Part, PartState, QueueRecord, SchedulingCommand, TopologyCommand};
@@ -224,10 +224,16 @@ impl Mover {
         record: &QueueRecord,
         set: SetId,
     ) -> Result<(), MoveError> {
-        let (queue, config) = (record.id, Box::new(self.cluster.config_of(record)));
-        self.command_set(set, &Command::Create { queue, config })
-            .await
-            .map(drop)
+        let create = || self.cluster.creation_of(record, true).1;
+        while self.command_set(set, &create()).await? == Reply::Late {
+            // The set's leader knows a newer topology.
+            let synced = tokio::time::timeout(STEP_TIMEOUT, self.cluster.topology_barrier()).await;
+            synced
+                .ok()
+                .and_then(Result::ok)
+                .ok_or(MoveError::SetUnavailable(set))?;
+        }
+        Ok(())
     }
 
     /// Lets a partition take publishes and deliver. An earlier move may have left it sealed or held.

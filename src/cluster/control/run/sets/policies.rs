@@ -100,6 +100,11 @@ async fn synchronise(
     let (level, reconfigured) =
         handle.with(|replica| (replica.machine().level(), replica.take_reconfigured()))?;
     leads(set, handle).then_some(())?;
+    let required_epoch = || handle.with(|replica| replica.machine().required_epoch());
+    let replaces = required_epoch()?;
+    if cluster.topology.read_with_epoch(|_| ()).1 < replaces {
+        cluster.try_sync_topology().await.then_some(())?;
+    }
     let version = Some((cluster.topology.policies_version(), level));
     let ((settings_version, only), epoch) = cluster.topology.read_with_epoch(|topology| {
         let (settings_version, changed) = topology
@@ -118,7 +123,7 @@ async fn synchronise(
     if level >= ClusterLevel::SEVENTH && only.as_ref().is_none_or(|only| !only.is_empty()) {
         // A queue may look right now, although an older configuration is on its way.
         handle
-            .request(&Command::RequireEpoch { epoch })
+            .request(&Command::RequireEpoch { epoch, replaces })
             .await
             .ok()?;
     }
@@ -133,6 +138,8 @@ async fn synchronise(
         configure(cluster, handle, &suspected).await;
         // The next comparison would be misleading before these commands have been applied.
         cluster.round_trip(set).await.ok()?;
+        // Otherwise another leader has intervened, and the set may have refused them.
+        (required_epoch()? <= epoch).then_some(())?;
     }
     Some(SyncState {
         version,
@@ -219,6 +226,31 @@ impl Cluster {
             false => Command::Configure { queue, config },
         };
         Some((record, current, command))
+    }
+
+    /// Returns a queue's current configuration, and the command that creates the queue with it. Without `may_revive`, a broker set's
+    /// deletion of the queue is final, which is right only for its only set.
+    #[must_use]
+    pub fn creation_of(&self, record: &QueueRecord, may_revive: bool) -> (QueueConfig, Command) {
+        let (queue, defaults) = (record.id, &self.options.queue_defaults);
+        let ((current, level), epoch) = self.topology.read_with_epoch(|topology| {
+            let (record, level) = (
+                topology.queue_by_id(queue).unwrap_or(record),
+                topology.level(),
+            );
+            (record.config(defaults, level), level)
+        });
+        let config = Box::new(current.clone());
+        let command = match level >= ClusterLevel::SEVENTH {
+            true => Command::Declare {
+                queue,
+                epoch,
+                may_revive,
+                config,
+            },
+            false => Command::Create { queue, config },
+        };
+        (current, command)
     }
 
     /// Waits until the reachable nodes route by the current policies and the queues follow them, so that a client's next request finds

@@ -172,6 +172,8 @@ fn only_a_move_brings_a_deleted_queue_back() {
     let mut set = with_deleted_queue(ClusterLevel::SEVENTH);
     let (queue, config) = (Q, Box::new(plain()));
     let declare = Command::Declare {
+        epoch: 0,
+        may_revive: false,
         queue,
         config: config.clone(),
     };
@@ -189,7 +191,20 @@ fn only_a_move_brings_a_deleted_queue_back() {
 #[test]
 fn delayed_configuration_does_not_bring_back_an_old_limit() {
     let mut set = at_level(ClusterLevel::SEVENTH, plain());
-    set.run(Command::RequireEpoch { epoch: 5 });
+    // The second is that of a former leader.
+    for epoch in [5, 3] {
+        set.run(Command::RequireEpoch { epoch, replaces: 0 });
+    }
+    let declare = Command::Declare {
+        queue: QueueId(2),
+        epoch: 4,
+        may_revive: false,
+        config: Box::new(plain()),
+    };
+    assert!(matches!(
+        set.run(declare)[..],
+        [Effect::Reply(_, Reply::Late)]
+    ));
     for (epoch, kept) in [(4, 3), (5, 1)] {
         let config = Box::new(QueueConfig {
             max_length: Some(1),

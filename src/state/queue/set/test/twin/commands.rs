@@ -18,8 +18,13 @@ impl ReferenceModel {
             self.recall_pool(queue);
         }
         let reply = match command {
-            Command::RequireEpoch { epoch } => {
-                self.required_epoch = if self.seventh { epoch } else { 0 };
+            Command::RequireEpoch { epoch, replaces } => {
+                let kept = if replaces == self.required_epoch {
+                    0
+                } else {
+                    self.required_epoch
+                };
+                self.required_epoch = if self.seventh { epoch.max(kept) } else { 0 };
                 Reply::Done
             }
             Command::ConfigureAt { epoch, .. } if epoch < self.required_epoch => Reply::Late,
@@ -167,14 +172,19 @@ impl ReferenceModel {
                 self.returns.entry(node).or_default().1 += 1;
                 Reply::Done
             }
-            Command::Declare { queue, .. }
-                if self.seventh
-                    && self.deleted.contains(&queue)
-                    && !self.moved.contains(&queue) =>
-            {
+            Command::Declare {
+                queue,
+                may_revive: false,
+                ..
+            } if self.seventh && self.deleted.contains(&queue) && !self.moved.contains(&queue) => {
                 Reply::NoQueue
             }
-            Command::Create { queue, config } | Command::Declare { queue, config } => {
+            Command::Declare { queue, epoch, .. }
+                if epoch < self.required_epoch && !self.queues.contains_key(&queue) =>
+            {
+                Reply::Late
+            }
+            Command::Create { queue, config } | Command::Declare { queue, config, .. } => {
                 let now = self.now;
                 self.deleted.remove(&queue);
                 self.moved.remove(&queue);

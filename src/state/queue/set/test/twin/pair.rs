@@ -207,10 +207,11 @@ fn extra() -> impl Strategy<Value = Command> {
         1 => ((0..4u64).prop_map(NodeId), 0..4u64, 0..3u64)
             .prop_map(|(node, incarnation, returns)| Command::CloseNode { node, incarnation, returns }),
         1 => Just(Command::NodeReturned),
-        1 => (0..3u64).prop_map(|epoch| Command::RequireEpoch { epoch }),
+        1 => (0..3u64, 0..3u64).prop_map(|(epoch, replaces)| Command::RequireEpoch { epoch, replaces }),
         1 => ((1..4u64).prop_map(QueueId), 0..3u64, config())
             .prop_map(|(queue, epoch, config)| Command::ConfigureAt { queue, epoch, config: Box::new(config) }),
-        1 => ((1..4u64).prop_map(QueueId), config()).prop_map(|(queue, config)| Command::Declare { queue, config: Box::new(config) }),
+        1 => ((1..4u64).prop_map(QueueId), 0..3u64, any::<bool>(), config())
+            .prop_map(|(queue, epoch, may_revive, config)| Command::Declare { queue, epoch, may_revive, config: Box::new(config) }),
         3 => ((1..4u64).prop_map(QueueId), 0..3u64, part_change())
             .prop_map(|(queue, epoch, change)| Command::ChangePart { queue, epoch, change }),
         1 => ((1..4u64).prop_map(QueueId), prop::option::of(0..5u128), any::<bool>()).prop_map(|(queue, after, export)| {
