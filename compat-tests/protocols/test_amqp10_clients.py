@@ -34,7 +34,7 @@ def run(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def python(run):
-    run(sys.executable, "-m", "venv", "venv")
+    run(sys.executable, "-m", "venv", "venv", timeout=BUILD_DEADLINE)
     run("venv/bin/pip", "install", "-q", "-r", "requirements.txt", timeout=BUILD_DEADLINE)
     return ["venv/bin/python", "python_clients.py"]
 
