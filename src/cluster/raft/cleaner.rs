@@ -20,7 +20,7 @@ use super::block_job::{CleanerError, SuppliedEntries};
 use super::liveness::{LiveSlots, OpenSnapshot, uncovered_ranges};
 use super::machine::MachineError;
 pub(super) use host::{CleanerHost, NewestSnapshot, if_unpinned};
-use leveret_log::{BlockFileInfo, LogError};
+use leveret_log::{BlockFileInfo, Log, LogError};
 use plan::{CleanerPlan, CleanerStep, Conditions, FileKind, OldFile};
 pub(super) use steps::{FILE_COUNT_MAX, file_bytes_max};
 use steps::{Steps, delete_file};
@@ -57,6 +57,17 @@ pub(super) struct NextStep {
     pub at: Option<Instant>,
     /// Live messages that this replica cannot read. The caller passes the peers' copies to [`Cleaner::supply`].
     pub wanted: LiveSlots,
+}
+
+/// What the cleaner has measured of a log's oldest files. The sizes are those on the disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MeasuredFiles {
+    /// The first entry after these files.
+    pub end: u64,
+    /// Their size.
+    pub bytes: u64,
+    /// The part of it that live messages take.
+    pub live_bytes: u64,
 }
 
 /// The cleaner of one log.
@@ -185,6 +196,7 @@ impl Cleaner {
             files.push((file, count));
         }
         self.plan.list(&files, now);
+        self.host.note_measurements(self.measured_files());
         let installs = Some(self.host.log().installs());
         if newest.counts.allows_blocks && self.gaps_checked_after != installs {
             self.add_gaps(newest)?;
@@ -197,6 +209,23 @@ impl Cleaner {
             .filter(|(step, supplied)| !supplied.is_empty() && step.files().iter().all(is_listed));
         let conditions = self.conditions(newest, now);
         Ok(repeated.or_else(|| Some((self.plan.next(conditions)?, SuppliedEntries::new()))))
+    }
+
+    /// Sums up the findings, as far as the first file that has none.
+    fn measured_files(&self) -> MeasuredFiles {
+        let mut files = sealed_files(self.host.log());
+        files.sort_unstable();
+        let mut sum = MeasuredFiles::default();
+        for (file, bytes) in files {
+            let Some(found) = self.plan.finding(&file) else {
+                break;
+            };
+            let live_share = (found.live_bytes as f64 / found.bytes.max(1) as f64).min(1.0);
+            sum.end = sum.end.max(file.last + 1);
+            sum.bytes += bytes;
+            sum.live_bytes += (bytes as f64 * live_share) as u64;
+        }
+        sum
     }
 
     /// Has the entries examined that no file covers, because one may have been lost while the node was down.
@@ -229,14 +258,9 @@ impl Cleaner {
 
     /// Returns the sealed segments and the block files that may be cleaned.
     fn old_files(&self, newest: &NewestSnapshot) -> Vec<OldFile> {
-        let log = self.host.log();
-        let segments = log.segments().into_iter().filter(|one| one.sealed);
-        let segments = segments.map(|one| OldFile {
-            first: one.first,
-            kind: FileKind::Segment,
-            last: one.last,
-        });
-        let files = segments.chain(log.block_files().into_iter().map(block_file));
+        let files = sealed_files(self.host.log())
+            .into_iter()
+            .map(|(file, _)| file);
         files.filter(|file| file.last <= newest.last).collect()
     }
 
@@ -284,6 +308,26 @@ impl Cleaner {
         });
         files.iter().for_each(|file| self.plan.set_aside(*file));
     }
+}
+
+/// Returns the sealed segments and the block files, with their sizes.
+fn sealed_files(log: &Log) -> Vec<(OldFile, u64)> {
+    let segments = log.segments().into_iter().filter(|one| one.sealed);
+    let segments = segments.map(|one| {
+        (
+            OldFile {
+                first: one.first,
+                kind: FileKind::Segment,
+                last: one.last,
+            },
+            one.bytes,
+        )
+    });
+    let blocks = log
+        .block_files()
+        .into_iter()
+        .map(|file| (block_file(file), file.bytes));
+    segments.chain(blocks).collect()
 }
 
 fn block_file(BlockFileInfo { first, last, .. }: BlockFileInfo) -> OldFile {

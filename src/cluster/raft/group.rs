@@ -295,6 +295,12 @@ impl Group {
         &self.inner.shared.log
     }
 
+    /// Returns the cleaner's latest measurements.
+    #[must_use]
+    pub fn measured_files(&self) -> crate::MeasuredFiles {
+        *self.inner.shared.measured_files.lock()
+    }
+
     /// Takes a snapshot now, and waits until it is durable and the segments without live entries are deleted.
     ///
     /// # Errors

@@ -54,7 +54,7 @@ mod watch;
 mod wire;
 
 pub use backup::{BackupFrames, SetBackup, SetBackupError, restore};
-pub use cleaner::CleanerTurns;
+pub use cleaner::{CleanerTurns, MeasuredFiles};
 pub use direct_write::record_activity;
 pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupMetrics, Leadership, Tenure};

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::Leadership;
+use super::cleaner::MeasuredFiles;
 use super::liveness::LiveCounts;
 use super::machine::Machine;
 use super::options::OnFatal;
@@ -60,6 +61,7 @@ pub(super) struct GroupShared {
     pub(super) publishing: tokio::sync::Mutex<()>,
     /// Last entries of the snapshots being sent: see [`super::shipping::SnapshotPin`].
     pub(super) pins: Mutex<Vec<u64>>,
+    pub(super) measured_files: Mutex<MeasuredFiles>,
     /// Payload bytes applied since the newest snapshot: what a restart replays.
     pub(super) replay_bytes: AtomicU64,
     /// Notified when `replay_bytes` passes `snapshot_every_bytes`, or a snapshot is requested.
@@ -139,6 +141,7 @@ impl GroupShared {
             snapshot: Mutex::new(init.snapshot),
             publishing: tokio::sync::Mutex::default(),
             pins: Mutex::default(),
+            measured_files: Mutex::default(),
             replay_bytes: AtomicU64::new(0),
             snapshot_due: Notify::new(),
             snapshot_every_bytes: init.snapshot_every_bytes,

@@ -24,6 +24,9 @@ pub struct SetStatus {
     pub retiring: bool,
     /// The size of its log, on the leader if that is reachable.
     pub log_bytes: Option<u64>,
+    /// How that replica uses its disk. The topology has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_bytes: Option<DiskBytes>,
     /// Its members, including those that are joining or leaving.
     pub members: Vec<MemberStatus>,
     /// Its state, as in [`crate::balance::SetBalance`]. The topology has none.
@@ -35,6 +38,26 @@ pub struct SetStatus {
     /// Its average load, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub load: Option<SetLoad>,
+}
+
+/// The disk space of one replica of a broker set, or a queue's share of it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DiskBytes {
+    /// The space of the messages that are still needed.
+    pub live: u64,
+    /// The space of messages that are gone, which the node frees in the background.
+    pub reclaimable: u64,
+    /// The sum of both.
+    pub total: u64,
+}
+
+impl std::ops::AddAssign for DiskBytes {
+    fn add_assign(&mut self, other: Self) {
+        self.live += other.live;
+        self.reclaimable += other.reclaimable;
+        self.total += other.total;
+    }
 }
 
 /// A member of a broker set.
@@ -75,6 +98,9 @@ pub struct ReplicaStatus {
     pub applied: Option<u64>,
     /// The size of its log.
     pub log_bytes: Option<u64>,
+    /// How it uses its disk.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_bytes: Option<DiskBytes>,
     /// The node IDs of the voting members.
     pub voters: Vec<u64>,
     /// The node IDs of the members that do not vote.

@@ -19,6 +19,7 @@ mod connections;
 mod context;
 mod defaults;
 mod definitions;
+mod disk_usage;
 mod doctor;
 mod encoding;
 mod error;
@@ -183,6 +184,7 @@ pub struct Api {
     started: Instant,
     samples: Samples,
     pub(super) doctor: Doctor,
+    pub(super) disk_usages: disk_usage::DiskUsages,
     shovels: Arc<Shovels>,
     pub(super) federation: Arc<Federation>,
     pub(super) authentication: Arc<Authentication>,
@@ -226,6 +228,7 @@ impl Api {
             federation: Federation::new(Arc::clone(&node)),
             node,
             authentication,
+            disk_usages: disk_usage::DiskUsages::default(),
             names,
             limits,
             listeners: Mutex::new(listeners),

@@ -12,6 +12,7 @@ use super::history::{self, SampleRanges};
 use super::node_query::NodeQuery;
 use super::samples::{LENGTHS, QUEUE, SampledObject, queue_values};
 use super::{Api, Context, peers};
+use leveret_api_types::sets::DiskBytes;
 use leveret_base::{Clock, ConsumerId, NodeId, QueueId, SetId, WallClock};
 use leveret_cluster::Cluster;
 use leveret_queue::set::{ConsumerCapacity, QueueCounters, QueueStats};
@@ -50,6 +51,8 @@ pub struct QueueSummary {
     pub flow: QueueCounters,
     /// How many consumers can take a message.
     pub capacity: ConsumerCapacity,
+    /// The queue's share of the disk space of one replica.
+    pub disk: DiskBytes,
     /// Rates of the partitions on other nodes.
     pub rates: Vec<f32>,
     /// The requested samples of the partitions on other nodes: an object of `…_details` without their rates.
@@ -64,10 +67,11 @@ pub struct QueueSummary {
     pub held_remotely: bool,
 }
 
-type PartStats = (QueueStats, QueueCounters, ConsumerCapacity);
+type PartStats = (QueueStats, QueueCounters, ConsumerCapacity, DiskBytes);
 
 impl QueueSummary {
-    fn add_part(&mut self, (stats, flow, capacity): &PartStats) {
+    fn add_part(&mut self, (stats, flow, capacity, disk): &PartStats) {
+        self.disk += *disk;
         self.capacity += *capacity;
         let all = &mut self.stats;
         all.ready += stats.ready;
@@ -168,6 +172,7 @@ pub async fn collect(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSu
 fn read_local(api: &Api, set: SetId, queues: &[QueueId]) -> Option<Vec<PartStats>> {
     let now = WallClock.now();
     let handle = api.node.cluster.set(set)?;
+    let usage = api.disk_usages.of(handle);
     let mut all = Vec::with_capacity(queues.len());
     for chunk in queues.chunks(QUEUES_PER_LOCK) {
         handle.with(|replica| {
@@ -175,7 +180,13 @@ fn read_local(api: &Api, set: SetId, queues: &[QueueId]) -> Option<Vec<PartStats
             for queue in chunk {
                 let stats = machine.queue_stats(*queue).unwrap_or_default();
                 let flow = machine.queue_counters(*queue).unwrap_or_default();
-                all.push((stats, flow, machine.consumer_capacity(*queue, now)));
+                let disk = usage.map(|usage| usage.share_of(machine.stored_bytes_of(*queue)));
+                all.push((
+                    stats,
+                    flow,
+                    machine.consumer_capacity(*queue, now),
+                    disk.unwrap_or_default(),
+                ));
             }
         })?;
     }
@@ -261,7 +272,7 @@ async fn fetch_remote(
 pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Value {
     let row = |&(queue, set): &(u64, u32)| -> Option<Value> {
         let (queue, set) = (QueueId(queue), SetId(set));
-        let (stats, flow, capacity) = read_local(api, set, &[queue])?.pop()?;
+        let (stats, flow, capacity, disk) = read_local(api, set, &[queue])?.pop()?;
         let partitioned = api
             .node
             .cluster
@@ -299,6 +310,7 @@ pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Valu
             [capacity.available, capacity.active],
             local_samples(api, &object, &queue_values(&flow, &stats), ranges),
             partitioned && is_held(&api.node.cluster, set, queue),
+            disk,
         ]))
     };
     rows.iter()
@@ -367,7 +379,9 @@ fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
         available: number(3, 0).unwrap_or(consumers),
         active: number(3, 1).unwrap_or(consumers),
     };
-    Some(((stats, flow, capacity), rates.collect()))
+    // Nodes of release 0.3.0 do not send this value.
+    let disk = serde_json::from_value(row[6].clone()).unwrap_or_default();
+    Some(((stats, flow, capacity, disk), rates.collect()))
 }
 
 /// Counts the open connections on all nodes that have published to a queue.

@@ -431,6 +431,7 @@ fn add_details(context: &Context, row: &mut Value, record: &QueueRecord, summary
     for (name, value) in pairs {
         row[name] = json!(value);
     }
+    row["disk_bytes"] = json!(summary.disk);
     row["reductions_details"] = json!({"rate": 0.0});
     let owner = record
         .exclusive

@@ -41,6 +41,11 @@ pub fn local_replicas(api: &Api) -> Value {
             last: Some(one.last),
             applied: Some(one.applied),
             log_bytes: Some(one.log_bytes),
+            disk_bytes: api
+                .node
+                .cluster
+                .set(one.set)
+                .and_then(|handle| Some(api.disk_usages.of(handle)?.bytes)),
             voters: ids(&one.voters),
             learners: ids(&one.learners),
             progress: progress.collect(),
@@ -152,6 +157,7 @@ fn row(
         queues: set.queues,
         retiring: set.is_retiring,
         log_bytes: leader_replica.unwrap_or(newest).log_bytes,
+        disk_bytes: leader_replica.unwrap_or(newest).disk_bytes,
         members: members.collect(),
         ..SetStatus::default()
     }

@@ -8,6 +8,7 @@
 use super::health::age_seconds;
 use super::text::{FamilyKind, Metric, MetricsWriter, labels};
 use super::{MetricsState, ScrapeScope};
+use leveret_api_types::sets::DiskBytes;
 use leveret_base::{Clock, HashMap, Millis, QueueId, WallClock};
 use leveret_queue::set::{ConsumerCapacity, QueueCounters, QueueStats};
 use leveret_topology::QueueKind;
@@ -17,6 +18,7 @@ pub const FAMILIES: &[&str] = &[
     "queue_coarse_metrics",
     "queue_age_metrics",
     "queue_delay_metrics",
+    "queue_disk_metrics",
     "queue_past_metrics",
     "queue_metrics",
     "queue_delivery_metrics",
@@ -27,6 +29,7 @@ pub const DETAILED_FAMILIES: &[&str] = &[
     "queue_coarse_metrics",
     "queue_age_metrics",
     "queue_delay_metrics",
+    "queue_disk_metrics",
     "queue_past_metrics",
     "queue_consumer_count",
     "queue_metrics",
@@ -47,6 +50,7 @@ pub struct QueueMetricsRow {
     stats: QueueStats,
     flow: QueueCounters,
     capacity: ConsumerCapacity,
+    disk: DiskBytes,
     /// The arrival time of its oldest ready message.
     oldest_ready: Option<Millis>,
 }
@@ -128,6 +132,7 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
     );
     for (set, handle) in state.node.cluster.sets() {
         let is_leader = handle.group().is_none_or(|group| group.is_leader());
+        let usage = state.api.disk_usages.of(handle);
         for batch in handle.queue_stats() {
             let oldest_ready = match is_leader {
                 true => state
@@ -140,13 +145,19 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
             let capacities = handle.with(|replica| {
                 let (machine, now) = (replica.machine(), WallClock.now());
                 let led = batch.iter().filter(|_| is_leader);
-                led.map(|(id, ..)| machine.consumer_capacity(*id, now))
-                    .collect::<Vec<_>>()
+                let disk = |id| usage.map(|usage| usage.share_of(machine.stored_bytes_of(id)));
+                led.map(|(id, ..)| {
+                    (
+                        machine.consumer_capacity(*id, now),
+                        disk(*id).unwrap_or_default(),
+                    )
+                })
+                .collect::<Vec<_>>()
             });
             let mut capacities = capacities.into_iter().flatten();
             state.node.cluster.topology().read(|topology| {
                 for ((id, stats, flow), oldest_ready) in batch.into_iter().zip(oldest_ready) {
-                    let capacity = capacities.next().unwrap_or_default();
+                    let (capacity, disk) = capacities.next().unwrap_or_default();
                     let record = topology.queue_by_id(id);
                     let record =
                         record.filter(|record| scope.has_queue(&record.vhost, &record.name));
@@ -157,6 +168,7 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                     {
                         add_part(row, is_leader, &stats, &flow);
                         row.capacity += capacity;
+                        row.disk += disk;
                         row.leads_first |= leads_first;
                         row.oldest_ready = row.oldest_ready.into_iter().chain(oldest_ready).min();
                         continue;
@@ -184,6 +196,7 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                             QueueCounters::default()
                         },
                         capacity,
+                        disk,
                         oldest_ready,
                     });
                 }
@@ -253,6 +266,24 @@ const DELAYED: &[Metric<QueueMetricsRow, u64>] = &[(
     "Messages that are waiting for their delay to end; they do not count as ready",
     |row| row.stats.delayed,
 )];
+
+const DISK: &[Metric<QueueMetricsRow, u64>] = &[
+    (
+        "queue_disk_live_bytes",
+        "Disk space that the queue's messages take on one replica",
+        |row| row.disk.live,
+    ),
+    (
+        "queue_disk_reclaimable_bytes",
+        "The queue's share of the unused space in old files",
+        |row| row.disk.reclaimable,
+    ),
+    (
+        "queue_disk_bytes",
+        "Sum of the queue's live and reclaimable bytes",
+        |row| row.disk.total,
+    ),
+];
 
 /// Reported only for queues with retained or duplicate messages.
 const RETENTION: &[Metric<QueueMetricsRow, u64>] = &[
@@ -355,7 +386,10 @@ const PUBLISHED: &[Metric<QueueMetricsRow, u64>] = &[(
 pub fn write_family(text: &mut MetricsWriter, rows: &[QueueMetricsRow], family: &str) {
     let (per_queue, per_partition): (&[&[_]], &[&[_]]) = match family {
         "queue_coarse_metrics" => (&[], &[COARSE]),
-        "queue_age_metrics" | "queue_delay_metrics" | "queue_past_metrics" => (&[], &[]),
+        "queue_age_metrics"
+        | "queue_delay_metrics"
+        | "queue_disk_metrics"
+        | "queue_past_metrics" => (&[], &[]),
         "queue_consumer_count" => (&[CONSUMERS], &[]),
         "queue_metrics" => (&[CONSUMERS], &[DETAILED]),
         "queue_delivery_metrics" => (&[], &[DELIVERY]),
@@ -378,6 +412,7 @@ pub fn write_family(text: &mut MetricsWriter, rows: &[QueueMetricsRow], family: 
         "queue_metrics" => text.families(None, CAPACITY, led_rows),
         "queue_age_metrics" => text.families(Some("leveret_"), MESSAGE_AGE, led_rows),
         "queue_delay_metrics" => text.families(Some("leveret_"), DELAYED, led_rows),
+        "queue_disk_metrics" => text.families(Some("leveret_"), DISK, led_rows),
         "queue_past_metrics" => {
             let kept =
                 led_rows.filter(|(_, row)| row.stats.retained > 0 || row.flow.duplicates > 0);

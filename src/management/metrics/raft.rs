@@ -6,6 +6,7 @@
 
 use super::MetricsState;
 use super::text::{FamilyKind, Metric, MetricsWriter, labels};
+use leveret_api_types::sets::DiskBytes;
 use leveret_base::SetId;
 use leveret_cluster::{Group, GroupMetrics, MemberProgress, SetHandle};
 use leveret_queue::set::SetTotals;
@@ -179,6 +180,7 @@ pub fn write_leveret_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     let rows = label_sets.iter().map(String::as_str).zip(&replicas);
     text.families(LEVERET_PREFIX, LEVERET_METRICS, rows);
     syncs(text, &replicas);
+    disks(text, state);
     members(text, state);
     pipes(text, state);
     leases(text, state);
@@ -190,6 +192,36 @@ pub fn write_leveret_metrics(text: &mut MetricsWriter, state: &MetricsState) {
         help,
     );
     text.sample("", leveret_cluster::peer::messages_sent());
+}
+
+/// Writes the disk space of this node's replicas of broker sets.
+fn disks(text: &mut MetricsWriter, state: &MetricsState) {
+    const DISK: &[Metric<DiskBytes, u64>] = &[
+        (
+            "set_disk_live_bytes",
+            "Disk space that the replica's live messages take",
+            |bytes| bytes.live,
+        ),
+        (
+            "set_disk_reclaimable_bytes",
+            "Disk space of the replica's consumed, expired and purged messages",
+            |bytes| bytes.reclaimable,
+        ),
+        (
+            "set_disk_bytes",
+            "Size of the replica's segments and block files",
+            |bytes| bytes.total,
+        ),
+    ];
+    let sets = state.node.cluster.sets();
+    let rows: Vec<_> = sets
+        .filter_map(|(set, handle)| Some((label(set), state.api.disk_usages.of(handle)?.bytes)))
+        .collect();
+    text.families(
+        LEVERET_PREFIX,
+        DISK,
+        rows.iter().map(|(labels, bytes)| (labels.as_str(), bytes)),
+    );
 }
 
 /// Writes the histogram of the logs' group commit durations.

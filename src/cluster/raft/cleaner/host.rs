@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use super::MeasuredFiles;
 use crate::liveness::{ExtractSlots, LiveCounts, OpenSnapshot};
 use crate::machine::MachineError;
 use crate::shared::GroupShared;
@@ -38,6 +39,9 @@ pub(crate) trait CleanerHost: Send + Sync {
 
     /// Has the segment with this corrupt entry repaired, if that is possible.
     fn note_damage(&self, _index: u64) {}
+
+    /// Keeps the cleaner's measurements for the statistics.
+    fn note_measurements(&self, _files: MeasuredFiles) {}
 }
 
 /// Runs `work`, which adds or removes files, unless a snapshot is being sent.
@@ -84,5 +88,9 @@ impl CleanerHost for GroupShared {
 
     fn note_damage(&self, index: u64) {
         Self::note_damage(self, index);
+    }
+
+    fn note_measurements(&self, files: MeasuredFiles) {
+        *self.measured_files.lock() = files;
     }
 }

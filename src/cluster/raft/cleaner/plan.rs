@@ -132,6 +132,10 @@ impl CleanerPlan {
         self.files.remove(&file);
     }
 
+    pub(super) fn finding(&self, file: &OldFile) -> Option<Finding> {
+        self.files.get(file)?.best_known()
+    }
+
     pub(super) fn contains(&self, file: &OldFile) -> bool {
         self.files.contains_key(file)
     }

@@ -364,6 +364,12 @@ const details = (page, queue) =>
       ['Message body bytes', bytes(queue.message_bytes), 'Total size of the bodies of ready and unacknowledged messages.'],
       ['Bytes ready', bytes(queue.message_bytes_ready)],
       ['Bytes unacked', bytes(queue.message_bytes_unacknowledged)],
+      [
+        'Disk space',
+        queue.disk_bytes?.total > 0 &&
+          `${bytes(queue.disk_bytes.total)} (${bytes(queue.disk_bytes.live)} live, ${bytes(queue.disk_bytes.reclaimable)} reclaimable)`,
+        'The queue’s share of its broker set’s files, on each replica.',
+      ],
       ['Process memory', queue.memory > 0 && bytes(queue.memory)],
       ['Idle since', queue.idle_since && date(queue.idle_since)],
     ]),

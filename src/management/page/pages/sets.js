@@ -110,6 +110,8 @@ function list(page) {
       { id: 'load.message_bytes', label: 'Message bytes', number: true, format: bytes, hidden: true },
       { id: 'disk_used', label: 'Disk', title: 'Used share of the fullest member’s disk', number: true, format: percent },
       { id: 'log_bytes', label: 'Log size', title: 'Disk space used by the leader’s log', number: true, format: bytes },
+      { id: 'disk_bytes.live', label: 'Live', title: 'The part of the log that live messages take', number: true, format: bytes },
+      { id: 'disk_bytes.reclaimable', label: 'Reclaimable', title: 'The rest of the log', number: true, format: bytes },
       { id: 'term', label: 'Term', title: 'Raft term; increases with each leader election', number: true, hidden: true },
     ],
     empty: empty('There are no broker sets.', h('p', { class: 'hint' }, 'The first broker set is created with the first queue.')),

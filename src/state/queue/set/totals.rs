@@ -1,5 +1,9 @@
 //! Statistics for metrics. The sums over all queues are maintained incrementally, so reading them is O(1).
 
+use super::machine::SetMachine;
+use super::queue::Queue;
+use leveret_base::QueueId;
+
 /// Gauges summed over the queues of a broker set, and cumulative counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SetTotals {
@@ -124,4 +128,48 @@ pub struct QueueCounters {
     pub duplicates: u64,
     /// Leases that timed out.
     pub leases_expired: u64,
+}
+
+/// The disk space that a message with short names and few properties takes beside its body.
+const OVERHEAD_BYTES: u64 = 40;
+
+impl Queue {
+    fn stored_bytes(&self) -> u64 {
+        let size = |(count, bytes): (u64, u64)| bytes + count * OVERHEAD_BYTES;
+        let (stats, delayed, dead) = (self.stats(), self.delayed(), self.dead_letters());
+        let leased = if self.is_stream() {
+            0
+        } else {
+            size((stats.unsettled, stats.unsettled_bytes))
+        };
+        // The retained messages include the ready and leased ones.
+        let histories = self
+            .backlog()
+            .levels()
+            .iter()
+            .filter_map(|level| level.history.as_ref());
+        let retained: u64 = histories.map(|history| size(history.retained.size())).sum();
+        let visible = retained.max(size((stats.ready, stats.ready_bytes)) + leased);
+        visible
+            + size((
+                delayed.count() + dead.count(),
+                delayed.bytes() + dead.bytes(),
+            ))
+    }
+}
+
+impl SetMachine {
+    /// Estimates the uncompressed size of a queue's messages in all states.
+    #[must_use]
+    pub fn stored_bytes_of(&self, queue: QueueId) -> u64 {
+        self.queues
+            .get(&queue)
+            .map_or(0, |queue| queue.stored_bytes())
+    }
+
+    /// Returns the sum of [`Self::stored_bytes_of`]. O(queues).
+    #[must_use]
+    pub fn stored_bytes(&self) -> u64 {
+        self.queues.values().map(|queue| queue.stored_bytes()).sum()
+    }
 }
