@@ -85,6 +85,11 @@ pub trait Machine: Send + 'static {
     /// The whole state as bytes, as of the last applied entry. The apply path waits for it, so it must be quick.
     fn snapshot(&mut self) -> Vec<u8>;
 
+    /// Returns the size of the pages that a snapshot would have to write, because the disk was full.
+    fn unwritten_page_bytes(&self) -> u64 {
+        0
+    }
+
     /// Returns the page files that the snapshot refers to, if any. Called right after [`Self::snapshot`], under the same lock.
     fn pages(&mut self) -> Option<Box<dyn SnapshotPages>> {
         None

@@ -35,6 +35,10 @@ const CORE_WAIT_MAX: Duration = Duration::from_secs(5);
 const REACHABLE_WITHIN: Duration = Duration::from_secs(5);
 /// Delay after a failed segment repair. Each attempt reads a whole segment.
 const REPAIR_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// With free space for this many segments, a snapshot's size is not checked beforehand.
+const PLENTY_SEGMENTS: u64 = 4;
+/// A snapshot of at most the segment size divided by this may use the end of the reserve, because only a snapshot frees space.
+const SMALL_SNAPSHOT_SHARE: u64 = 32;
 /// The interval between checks for due work.
 const TICK: Duration = Duration::from_secs(1);
 
@@ -73,6 +77,8 @@ impl LogMaintenance {
         let mut last = Instant::now();
         let (mut next_repair, mut next_check) = (last, last + check_interval);
         let mut next_step: Option<Instant> = None;
+        // After a failure, the next attempt waits for the next check.
+        let mut has_failed = false;
         loop {
             let mut request = None;
             tokio::select! {
@@ -80,7 +86,7 @@ impl LogMaintenance {
                     Some(received) => request = Some(received),
                     None => return,
                 },
-                () = self.shared.snapshot_due.notified() => {}
+                () = self.shared.snapshot_due.notified(), if !has_failed => {}
                 () = self.shared.damage_found.notified() => {
                     clock.reset_immediately();
                     continue;
@@ -103,7 +109,7 @@ impl LogMaintenance {
                         continue;
                     }
                     next_check = Instant::now() + check_interval;
-                    if last.elapsed() < self.policy.every && !self.would_snapshot_free_space() {
+                    if !has_failed && last.elapsed() < self.policy.every && !self.would_snapshot_free_space() {
                         continue;
                     }
                 }
@@ -115,6 +121,7 @@ impl LogMaintenance {
             last = Instant::now();
             (next_step, next_check) = (Some(last), last + check_interval);
             clock.reset_immediately();
+            has_failed = result.is_err();
             if let Err(error) = &result {
                 tracing::warn!(set = %self.shared.set, %error, "failed to take a snapshot");
             }
@@ -199,6 +206,7 @@ impl LogMaintenance {
         };
         let snapshot_index = self.shared.snapshot_index();
         if snapshot_index.is_none_or(|index| index < applied) {
+            self.check_room_for_snapshot()?;
             self.raft.trigger().snapshot().await.map_err(stopped)?;
         }
         let index = self.wait_for_snapshot(applied).await?;
@@ -213,6 +221,23 @@ impl LogMaintenance {
         cleaned
             .await
             .map_err(|error| RaftError::Log(error.to_string()))
+    }
+
+    /// Refuses a large snapshot that the disk has no room for, because its failure would stop the node. Consumers then make it smaller.
+    fn check_room_for_snapshot(&self) -> Result<(), RaftError> {
+        let log = &self.shared.log;
+        if log.free_bytes() / PLENTY_SEGMENTS >= log.segment_size() {
+            return Ok(());
+        }
+        let mut machine = self.shared.machine.lock();
+        let bytes = machine.snapshot().len() as u64 + machine.unwritten_page_bytes();
+        drop(machine);
+        match bytes > log.segment_size() / SMALL_SNAPSHOT_SHARE {
+            true => log
+                .check_room(bytes)
+                .map_err(|error| RaftError::Snapshot(error.to_string())),
+            false => Ok(()),
+        }
     }
 
     /// Returns the lowest index that a reachable member has replicated, or at which a snapshot that is being sent ends.

@@ -43,6 +43,12 @@ impl SetPages {
         Box::new(Snapshot(self.clone()))
     }
 
+    /// See [`PageFiles::unwritten_bytes`].
+    #[must_use]
+    pub fn unwritten_bytes(&self) -> u64 {
+        self.0.unwritten_bytes()
+    }
+
     /// Removes all pages except `ids`, which the restored state refers to.
     pub fn retain(&self, ids: &BTreeSet<u64>) {
         if let Err(error) = self.0.retain(ids) {

@@ -230,9 +230,9 @@ impl SetReplica {
     pub fn set_leadership(&mut self, leading: bool) {
         self.leading = leading;
         if leading {
-            for letter in self.machine.pending_dead_letters() {
+            for (queue, id) in self.machine.queues_with_dead_letters() {
                 self.leader_effects
-                    .send(SetEffect::DeadLetter(self.set, letter));
+                    .send(SetEffect::DeadLetters(self.set, queue, id));
             }
         }
         self.deadline.set(self.machine.next_deadline());
@@ -529,6 +529,10 @@ impl Machine for SetReplica {
 
     fn snapshot(&mut self) -> Vec<u8> {
         self.machine.snapshot()
+    }
+
+    fn unwritten_page_bytes(&self) -> u64 {
+        self.pages.as_ref().map_or(0, SetPages::unwritten_bytes)
     }
 
     fn pages(&mut self) -> Option<Box<dyn SnapshotPages>> {

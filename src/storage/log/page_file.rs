@@ -146,6 +146,17 @@ impl PageFiles {
         state.pending_removal.remove(&id);
     }
 
+    /// Returns the size of the pages that wait in memory, and that the next snapshot must write.
+    #[must_use]
+    pub fn unwritten_bytes(&self) -> u64 {
+        let state = self.state.lock();
+        let needed = state
+            .unwritten
+            .iter()
+            .filter(|(id, _)| !state.discarded.contains(id) && !state.pending_removal.contains(id));
+        needed.map(|(_, bytes)| bytes.len() as u64).sum()
+    }
+
     fn has_room(&self) -> bool {
         self.disk.space(&self.dir).free >= FREE_BYTES_MIN
     }

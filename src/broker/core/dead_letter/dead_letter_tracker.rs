@@ -20,6 +20,9 @@ const RETRIED_ASIDE_MAX: usize = 256;
 /// Identifies a dead letter by its source broker set and queue, and its ID there.
 pub(crate) type DeadLetterKey = (SetId, QueueId, u64);
 
+/// The ID in the key of a retry that repeats a fetch. No dead letter has it.
+pub(crate) const FETCH: u64 = 0;
+
 /// The results of the earlier attempts to publish a dead letter.
 #[derive(Debug, Default)]
 struct Attempts {
@@ -38,6 +41,8 @@ struct QueueProgress {
     last: u64,
     /// Whether the state machine may have dead letters after `last`.
     more: bool,
+    /// Whether a fetch has failed, and its retry is not yet due.
+    is_fetch_postponed: bool,
     /// The pipe sequence number of the last command that releases a dead letter from the state machine.
     release_seq: u64,
 }
@@ -71,7 +76,17 @@ impl DeadLetterTracker {
         let progress = self.queues.get(&(set, queue))?;
         let aside = progress.retried_aside.len() + progress.waiting_aside.len();
         let active = progress.in_flight.len().saturating_sub(aside);
-        (progress.more && active <= max / 2).then(|| (progress.last, max - active))
+        (progress.more && !progress.is_fetch_postponed && active <= max / 2)
+            .then(|| (progress.last, max - active))
+    }
+
+    /// Makes a queue's next fetch wait for a retry with the ID [`FETCH`].
+    pub fn postpone_fetch(&mut self, set: SetId, queue: QueueId, at: Instant) {
+        self.queues
+            .entry((set, queue))
+            .or_default()
+            .is_fetch_postponed = true;
+        self.retry_at((set, queue, FETCH), at);
     }
 
     pub fn is_in_progress(&self, set: SetId, queue: QueueId) -> bool {
@@ -192,7 +207,14 @@ impl DeadLetterTracker {
             .retries
             .first_entry()
             .filter(|first| *first.key() <= now);
-        first.map_or_else(Vec::new, |first| first.remove())
+        let due = first.map_or_else(Vec::new, |first| first.remove());
+        for (set, queue, _) in due.iter().filter(|(.., id)| *id == FETCH) {
+            self.queues
+                .entry((*set, *queue))
+                .or_default()
+                .is_fetch_postponed = false;
+        }
+        due
     }
 }
 
@@ -231,6 +253,17 @@ mod test {
             }
         }
         assert!(started.into_iter().eq(1..=all));
+    }
+
+    #[test]
+    fn failed_fetch_is_repeated_when_its_retry_is_due() {
+        let (mut tracker, now) = (DeadLetterTracker::default(), Instant::now());
+        tracker.notify_pending((SET, QUEUE, 1));
+        tracker.postpone_fetch(SET, QUEUE, now);
+        tracker.notify_pending((SET, QUEUE, 2));
+        assert!(fetch(&mut tracker, 8, 1, 2).is_empty());
+        assert_eq!(tracker.take_due(now), [(SET, QUEUE, FETCH)]);
+        assert_eq!(fetch(&mut tracker, 8, 1, 2), [1, 2]);
     }
 
     #[test]

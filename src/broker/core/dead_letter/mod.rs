@@ -31,7 +31,7 @@ use leveret_topology::{Principal, QueueRecord, TopologyCommand};
 use crate::dead_letter::dead_letter_proof::TopologyProof;
 use crate::dead_letter::dead_letter_routing::{LetterRouter, Prepared};
 use crate::dead_letter::dead_letter_rules::{retains, warn_of_missing_target};
-use crate::dead_letter::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker};
+use crate::dead_letter::dead_letter_tracker::{DeadLetterKey, DeadLetterTracker, FETCH};
 use crate::dead_letter::delayed_routing::DelayedRouter;
 use crate::dead_letter::letter_route::{LetterRoute, UnfinishedRoutes};
 use crate::dead_letter::publishing::SentPublish;
@@ -155,7 +155,7 @@ impl Worker {
             let in_progress = |set, queue| self.retained.is_in_progress(set, queue);
             tokio::select! {
                 effect = effects.recv() => match effect {
-                    Some(SetEffect::DeadLetter(set, letter)) => self.add_letter(set, &letter),
+                    Some(SetEffect::DeadLetters(set, queue, id)) => self.add_letters((set, queue, id)),
                     Some(SetEffect::QueueGone(set, queue)) => self.queue_gone(set, queue).await,
                     None => return,
                 },
@@ -192,18 +192,18 @@ impl Worker {
         }
         for (set, handle) in node.cluster.sets() {
             let pending = handle.with(|replica| match replica.is_leader() {
-                true => replica.machine().pending_dead_letters(),
+                true => replica.machine().queues_with_dead_letters().collect(),
                 false => Vec::new(),
             });
-            for letter in pending.unwrap_or_default() {
-                self.add_letter(set, &letter);
+            for (queue, id) in pending.unwrap_or_default() {
+                self.add_letters((set, queue, id));
             }
         }
     }
 
-    fn add_letter(&mut self, set: SetId, letter: &DeadLetter) {
-        self.retained.notify_pending((set, letter.queue, letter.id));
-        self.begin_next(set, letter.queue);
+    fn add_letters(&mut self, last @ (set, queue, _): DeadLetterKey) {
+        self.retained.notify_pending(last);
+        self.begin_next(set, queue);
     }
 
     /// Takes a queue's next dead letters from its state machine, if there is room.
@@ -229,10 +229,14 @@ impl Worker {
         let next = self.node.cluster.set(set).and_then(|handle| {
             handle.with(|replica| match replica.is_leader() {
                 true => replica.machine().dead_letters_after(queue, last, room),
-                false => Vec::new(),
+                false => Ok(Vec::new()),
             })
         });
-        let next = next.unwrap_or_default();
+        let Ok(next) = next.unwrap_or(Ok(Vec::new())) else {
+            return self
+                .retained
+                .postpone_fetch(set, queue, Instant::now() + RETRY_AFTER);
+        };
         let ids: Vec<u64> = next.iter().map(|letter| letter.id).collect();
         self.retained.start(set, queue, &ids, room);
         self.ready
@@ -414,7 +418,7 @@ impl Worker {
     fn retry_due(&mut self) {
         for key in self.retained.take_due(Instant::now()) {
             self.proof.expire(key.0, key.1);
-            if !self.resume(key) {
+            if key.2 == FETCH || !self.resume(key) {
                 self.begin_next(key.0, key.1);
             }
         }
@@ -430,23 +434,30 @@ impl Worker {
         }
     }
 
-    /// Makes a dead letter ready again after a wait, and returns whether it still exists. If another node leads its set now, it is
-    /// checked again later.
+    /// Makes a dead letter ready again after a wait, and returns whether it still exists. If another node leads its set now, or its page
+    /// cannot be read, it is checked again later.
     fn resume(&mut self, key: DeadLetterKey) -> bool {
         let (set, queue, id) = key;
         let found = self.node.cluster.set(set).and_then(|handle| {
             handle.with(|replica| {
                 let next = replica.machine().dead_letters_after(queue, id - 1, 1);
-                let letter = next.first().copied().filter(|letter| letter.id == id);
-                (letter, replica.is_leader())
+                (
+                    next.map(|next| next.into_iter().find(|letter| letter.id == id)),
+                    replica.is_leader(),
+                )
             })
         });
         match found {
-            Some((Some(letter), true)) => self.ready.push_back((set, letter)),
-            Some((Some(_), false)) => self.retained.retry_at(key, Instant::now() + RETRY_AFTER),
-            Some((None, _)) | None => self.retained.finish(key, 0),
+            Some((Ok(Some(letter)), true)) => self.ready.push_back((set, letter)),
+            Some((Ok(Some(_)) | Err(_), _)) => {
+                self.retained.retry_at(key, Instant::now() + RETRY_AFTER)
+            }
+            Some((Ok(None), _)) | None => {
+                self.retained.finish(key, 0);
+                return false;
+            }
         }
-        matches!(found, Some((Some(_), _)))
+        true
     }
 
     fn handle_events(&mut self) {

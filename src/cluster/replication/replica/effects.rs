@@ -102,8 +102,11 @@ impl SetReplica {
                     self.buffer_for_pipe(pipe, index, PipeEvent::Available(queue));
                 }
                 Effect::DeadLetter(letter) if self.leading => {
-                    self.leader_effects
-                        .send(SetEffect::DeadLetter(self.set, letter));
+                    self.leader_effects.send(SetEffect::DeadLetters(
+                        self.set,
+                        letter.queue,
+                        letter.id,
+                    ));
                 }
                 Effect::QueueDeleted(queue) if self.leading => {
                     self.leader_effects

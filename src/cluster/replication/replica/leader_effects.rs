@@ -7,13 +7,12 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use leveret_base::{QueueId, SetId};
-use leveret_queue::set::DeadLetter;
 
 /// A task that a set's leader passes to the node's worker.
 #[derive(Debug)]
 pub enum SetEffect {
-    /// Route and publish this dead letter.
-    DeadLetter(SetId, DeadLetter),
+    /// Route and publish the queue's dead letters up to this ID.
+    DeadLetters(SetId, QueueId, u64),
     /// The queue's partition in this set has expired or was auto-deleted. Delete the queue from the topology.
     QueueGone(SetId, QueueId),
 }

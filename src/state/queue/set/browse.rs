@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use super::backlog::level::PriorityLevel;
 use super::backlog::ready::{ReadyIndex, for_each_live_run};
 use super::command::StreamStart;
+use super::dead_letters::reason_of;
 use super::lease::Piece;
 use super::machine::SetMachine;
 use super::page_access::PageContext;
@@ -107,12 +108,12 @@ impl BrowsePage {
         self.runs.push(run);
     }
 
-    /// Adds delayed or returned messages. `until` gets each run with its due time.
+    /// Adds sorted runs. `describe` gets each run with its due time.
     fn sorted(
         &mut self,
         runs: &SortedRuns,
         store: &mut PageContext,
-        until: impl Fn(Millis, &Piece) -> Millis,
+        describe: impl Fn(Millis, &Piece) -> BrowsedRun,
     ) {
         for region in runs.regions() {
             if self.is_full() || (region.page().is_some() && self.passes(region.messages())) {
@@ -122,13 +123,15 @@ impl BrowsePage {
                 if self.is_full() {
                     return;
                 }
-                self.add(BrowsedRun::from_piece(&piece, until(due, &piece)));
+                self.add(describe(due, &piece));
             }
         }
     }
 
     fn level(&mut self, at: u8, level: &PriorityLevel, store: &mut PageContext) {
-        self.sorted(&level.returned, store, |_, piece| piece.run.expires_at);
+        self.sorted(&level.returned, store, |_, piece| {
+            BrowsedRun::from_piece(piece, piece.run.expires_at)
+        });
         if let Some(history) = &level.history
             && let Some(replay) = &history.replay
         {
@@ -269,21 +272,14 @@ impl SetMachine {
                 }
             }
             MessageState::Leased => self.browse_leased(queue, &mut page),
-            MessageState::Delayed => page.sorted(queue.delayed().runs(), store, |due, _| due),
+            MessageState::Delayed => page.sorted(queue.delayed().runs(), store, |due, piece| {
+                BrowsedRun::from_piece(piece, due)
+            }),
             MessageState::Dead => {
-                for (position, reason, size) in queue.dead_letters().iter() {
-                    let run = Run {
-                        first: position,
-                        count: 1,
-                        size,
-                        expires_at: NEVER,
-                        group: 0,
-                    };
-                    page.add(BrowsedRun {
-                        death: Some(reason),
-                        ..BrowsedRun::from_piece(&Piece::new(run, 0), NEVER)
-                    });
-                }
+                page.sorted(queue.dead_letters().runs(), store, |_, piece| BrowsedRun {
+                    death: Some(reason_of(piece)),
+                    ..BrowsedRun::from_piece(piece, NEVER)
+                })
             }
             MessageState::Rewindable(time) => {
                 let mut outstanding = queue.outstanding(&self.context.consumers, store);

@@ -2,53 +2,94 @@
 //!
 //! From feature level 7 on, dead letters outlive their queue: deleting it moves them to `SetMachine::orphaned`.
 
-use std::collections::BTreeMap;
-
-use super::LiveMap;
 use super::effect::{DeadLetter, DeathReason};
+use super::lease::Piece;
 use super::legacy::OldRule;
 use super::machine::SetMachine;
-use super::stored::{In, Out, Stored, fields};
+use super::page_access::PageContext;
+use super::pages::{PageError, Run};
+use super::queue::QueueContext;
+use super::sorted::{DuePiece, SortedRuns};
+use super::stored::{In, Out, PutLen, Stored};
 use leveret_base::coding::Truncated;
-use leveret_base::{Millis, Position, QueueId, limits};
+use leveret_base::{Millis, Position, QueueId};
 
-/// The pending dead letters of one queue. Each holds a reference to its log entry in the [`LiveMap`].
-#[derive(Debug)]
+/// The pending dead letters of one queue. Each holds a reference to its log entry in the [`LiveMap`](super::LiveMap).
 pub(super) struct DeadLetters {
-    /// By ID, each with its body size.
-    pending: BTreeMap<u64, (Position, DeathReason, u32)>,
+    /// A run of one message for each. Its due time is the ID, its level the reason, and its expiry [`DeadLetter::expired_at`].
+    runs: SortedRuns,
+    count: u64,
     bytes: u64,
     next_id: u64,
-    /// When they expired: the first ID for each time. Snapshots have this from feature level 7 on.
-    times: BTreeMap<u64, Millis>,
 }
-
-fields!(
-    DeadLetters {
-        pending,
-        bytes,
-        next_id
-    } + { times }
-);
 
 impl Default for DeadLetters {
     fn default() -> Self {
         Self {
-            pending: BTreeMap::new(),
+            runs: SortedRuns::default(),
+            count: 0,
             bytes: 0,
             next_id: 1,
-            times: BTreeMap::new(),
         }
+    }
+}
+
+fn piece_of(first: Position, reason: DeathReason, size: u32, expires_at: Millis) -> Piece {
+    let run = Run {
+        first,
+        count: 1,
+        size,
+        expires_at,
+        group: 0,
+    };
+    Piece::new(run, reason as u8)
+}
+
+/// Returns the reason of a run in [`DeadLetters::runs`].
+pub(super) fn reason_of(piece: &Piece) -> DeathReason {
+    [
+        DeathReason::Expired,
+        DeathReason::MaxLen,
+        DeathReason::DeliveryLimit,
+    ]
+    .into_iter()
+    .find(|reason| *reason as u8 == piece.level)
+    .unwrap_or(DeathReason::Rejected)
+}
+
+/// This is all that a snapshot has below feature level 7.
+impl Stored for DeadLetters {
+    fn put(&self, out: &mut Out) {
+        self.runs.front().len().put_len(out);
+        for (id, piece) in self.runs.front().iter() {
+            (id.0, (piece.run.first, reason_of(&piece), piece.run.size)).put(out);
+        }
+        (self.bytes, self.next_id).put(out);
+    }
+
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let (mut runs, count) = (Vec::new(), from.varint()?);
+        for _ in 0..count {
+            let (id, (position, reason, size)) = Stored::get(from)?;
+            runs.push((Millis(id), piece_of(position, reason, size, Millis(0))));
+        }
+        let (bytes, next_id) = Stored::get(from)?;
+        Ok(Self {
+            runs: SortedRuns::of(runs),
+            count,
+            bytes,
+            next_id,
+        })
     }
 }
 
 impl DeadLetters {
     pub fn count(&self) -> u64 {
-        self.pending.len() as u64
+        self.count
     }
 
     pub fn is_empty(&self) -> bool {
-        self.pending.is_empty()
+        self.count == 0
     }
 
     /// The sum of the body sizes.
@@ -56,9 +97,13 @@ impl DeadLetters {
         self.bytes
     }
 
-    /// The position, reason and body size of each dead letter, oldest first.
-    pub fn iter(&self) -> impl Iterator<Item = (Position, DeathReason, u32)> + '_ {
-        self.pending.values().copied()
+    pub fn runs(&self) -> &SortedRuns {
+        &self.runs
+    }
+
+    /// The runs, for paging them.
+    pub fn runs_mut(&mut self) -> &mut SortedRuns {
+        &mut self.runs
     }
 
     /// Adds a message that is still live, and returns its ID.
@@ -68,97 +113,119 @@ impl DeadLetters {
         reason: DeathReason,
         size: u32,
         expired_at: Millis,
+        store: &mut PageContext,
     ) -> u64 {
         let id = self.next_id;
-        if self.expired_at(id) != expired_at {
-            self.times.insert(id, expired_at);
-        }
+        self.runs.insert(
+            Millis(id),
+            piece_of(position, reason, size, expired_at),
+            store,
+        );
         self.next_id += 1;
-        self.pending.insert(id, (position, reason, size));
+        self.count += 1;
         self.bytes += u64::from(size);
         id
     }
 
-    fn expired_at(&self, id: u64) -> Millis {
-        let time = self.times.range(..=id).next_back();
-        time.map_or(Millis(0), |(_, time)| *time)
+    /// Drops all dead letters. Those in pages are left to [`QueueContext::purged_pages`].
+    pub fn clear(&mut self, context: &mut QueueContext) {
+        context.release_runs(&std::mem::take(&mut self.runs));
+        (self.count, self.bytes) = (0, 0);
     }
 
-    /// Drops all dead letters.
-    pub fn clear(&mut self, live: &mut LiveMap) {
-        for (position, ..) in std::mem::take(&mut self.pending).into_values() {
-            live.remove(position, 1);
-        }
-        self.bytes = 0;
-        self.times.clear();
-    }
-
-    fn remove(&mut self, id: u64, live: &mut LiveMap) {
-        if let Some((position, _, size)) = self.pending.remove(&id) {
-            self.bytes -= u64::from(size);
-            live.remove(position, 1);
-            self.forget_time(id);
+    fn remove(&mut self, id: u64, context: &mut QueueContext) {
+        if let Some(piece) = self.runs.remove_due(Millis(id), context.store.get_mut()) {
+            self.count -= 1;
+            self.bytes -= piece.run.bytes();
+            context.release_entries(&piece);
         }
     }
 
-    /// Forgets the time of a removed dead letter, unless a pending one has the same.
-    fn forget_time(&mut self, id: u64) {
-        let Some((&first, _)) = self.times.range(..=id).next_back() else {
-            return;
-        };
-        let end = self
-            .times
-            .range(id + 1..)
-            .next()
-            .map_or(u64::MAX, |(end, _)| *end);
-        if self.pending.range(first..end).next().is_none() {
-            self.times.remove(&first);
-        }
+    /// Encodes what snapshots have from feature level 7 on.
+    fn put_seventh(&self, out: &mut Out) {
+        self.runs
+            .front()
+            .iter()
+            .for_each(|(_, piece)| piece.run.expires_at.put(out));
+        self.count.put(out);
+        self.runs.put_later(out);
     }
 
-    fn after(&self, queue: QueueId, id: u64) -> impl Iterator<Item = DeadLetter> + '_ {
-        let later = self.pending.range(id.saturating_add(1)..);
-        later.map(move |(&id, &(position, reason, _))| DeadLetter {
-            queue,
-            id,
-            position,
-            reason,
-            expired_at: self.expired_at(id),
-        })
+    fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        let times = self.runs.front().iter().map(|_| Millis::get(from));
+        let times: Vec<Millis> = times.collect::<Result<_, _>>()?;
+        self.set_expiry_times(times);
+        self.count = Stored::get(from)?;
+        self.runs.get_later(from)
+    }
+
+    /// Replaces the expiry times of dead letters that have not been paged.
+    fn set_expiry_times(&mut self, times: impl IntoIterator<Item = Millis>) {
+        let runs = self
+            .runs
+            .front()
+            .iter()
+            .zip(times)
+            .map(|((id, mut piece), time)| {
+                piece.run.expires_at = time;
+                (id, piece)
+            });
+        self.runs = SortedRuns::of(runs);
     }
 }
 
 impl SetMachine {
-    /// Returns the pending dead letters, for a new leader. For an at-least-once queue, returns only as many as may be in flight at once.
-    /// O(queues + dead letters).
-    #[must_use]
-    pub fn pending_dead_letters(&self) -> Vec<DeadLetter> {
-        let of_queues = self.queues.values().flat_map(|queue| {
-            let max = if queue.config().at_least_once {
-                limits::RETAINED_IN_FLIGHT_MAX
-            } else {
-                usize::MAX
-            };
-            queue.dead_letters().after(queue.id(), 0).take(max)
-        });
-        let orphaned = self.orphaned.iter();
-        let orphaned = orphaned.flat_map(|(queue, letters)| letters.after(*queue, 0));
-        of_queues.chain(orphaned).collect()
+    /// Returns each queue's dead letters, including those of deleted queues.
+    pub(super) fn all_dead_letters(&self) -> impl Iterator<Item = (QueueId, &DeadLetters)> + Clone {
+        let of_queues = self
+            .queues
+            .iter()
+            .map(|(id, queue)| (*id, queue.dead_letters()));
+        let orphaned = self.orphaned.iter().map(|(id, letters)| (*id, letters));
+        of_queues
+            .chain(orphaned)
+            .filter(|(_, letters)| !letters.is_empty())
     }
 
-    /// The next dead letters of a queue after the one with this ID, in order.
-    #[must_use]
-    pub fn dead_letters_after(&self, queue: QueueId, id: u64, max: usize) -> Vec<DeadLetter> {
-        let letters = self.dead_letters_of(queue).into_iter();
-        let later = letters.flat_map(|letters| letters.after(queue, id));
-        later.take(max).collect()
+    /// Returns the queues that have dead letters, each with its [`Self::last_dead_letter`].
+    pub fn queues_with_dead_letters(&self) -> impl Iterator<Item = (QueueId, u64)> + '_ {
+        self.all_dead_letters()
+            .map(|(queue, letters)| (queue, letters.next_id - 1))
     }
 
-    /// The ID of a queue's newest dead letter.
+    /// Returns the next dead letters of a queue after the one with this ID, in order.
+    ///
+    /// # Errors
+    /// [`PageError`] if a page cannot be read.
+    pub fn dead_letters_after(
+        &self,
+        queue: QueueId,
+        id: u64,
+        max: usize,
+    ) -> Result<Vec<DeadLetter>, PageError> {
+        let Some(letters) = self.dead_letters_of(queue) else {
+            return Ok(Vec::new());
+        };
+        let letter = |(id, piece): DuePiece| DeadLetter {
+            queue,
+            id: id.0,
+            position: piece.run.first,
+            reason: reason_of(&piece),
+            expired_at: piece.run.expires_at,
+        };
+        let runs = self.context.store.query(|store| {
+            letters
+                .runs
+                .starting_at(Millis(id.saturating_add(1)), max, store)
+        })?;
+        Ok(runs.into_iter().map(letter).collect())
+    }
+
+    /// Returns the last ID that a queue has given to a dead letter, if any is pending.
     #[must_use]
     pub fn last_dead_letter(&self, queue: QueueId) -> Option<u64> {
-        let (id, _) = self.dead_letters_of(queue)?.pending.last_key_value()?;
-        Some(*id)
+        let letters = self.dead_letters_of(queue)?;
+        (!letters.is_empty()).then(|| letters.next_id - 1)
     }
 
     /// Whether this broker set has neither the queue nor any of its dead letters.
@@ -172,20 +239,18 @@ impl SetMachine {
         existing.or_else(|| self.orphaned.get(&queue))
     }
 
-    /// Writes the times of all dead letters.
-    pub(super) fn put_expiry_times(&self, out: &mut Out) {
-        let of_queues = self
-            .queues
-            .values()
-            .map(|queue| (queue.id(), queue.dead_letters()));
-        let all = of_queues.chain(self.orphaned.iter().map(|(id, letters)| (*id, letters)));
-        let timed = all.filter(|(_, letters)| !letters.times.is_empty());
-        let timed = timed.map(|(id, letters)| (id, letters.times.clone()));
-        timed.collect::<Vec<_>>().put(out);
+    /// Encodes the expiry times and the pages of all dead letters.
+    pub(super) fn put_dead_letter_details(&self, out: &mut Out) {
+        self.all_dead_letters().count().put_len(out);
+        for (queue, letters) in self.all_dead_letters() {
+            queue.put(out);
+            letters.put_seventh(out);
+        }
     }
 
-    pub(super) fn get_expiry_times(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
-        for (id, times) in Vec::<(QueueId, BTreeMap<u64, Millis>)>::get(from)? {
+    pub(super) fn get_dead_letter_details(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        for _ in 0..from.varint()? {
+            let id = QueueId::get(from)?;
             let existing = self
                 .queues
                 .get_mut(&id)
@@ -193,24 +258,25 @@ impl SetMachine {
             existing
                 .or(self.orphaned.get_mut(&id))
                 .ok_or(Truncated)?
-                .times = times;
+                .get_seventh(from)?;
         }
         Ok(())
     }
 
     pub(super) fn forget_expiry_times(&mut self) {
         for queue in self.queues.values_mut() {
-            queue.dead_letters_mut().times.clear();
+            queue
+                .dead_letters_mut()
+                .set_expiry_times(std::iter::repeat(Millis(0)));
         }
     }
 
     /// Removes a dead letter that has been published.
     pub(super) fn remove_dead_letter(&mut self, queue: QueueId, id: u64) {
-        let live = &mut self.context.live;
         if let Some(queue) = self.queues.get_mut(&queue) {
-            queue.dead_letters_mut().remove(id, live);
+            queue.dead_letters_mut().remove(id, &mut self.context);
         } else if let Some(letters) = self.orphaned.get_mut(&queue) {
-            letters.remove(id, live);
+            letters.remove(id, &mut self.context);
             if letters.is_empty() {
                 self.orphaned.remove(&queue);
             }
@@ -220,36 +286,19 @@ impl SetMachine {
     /// Takes over the dead letters of a queue that is being deleted.
     pub(super) fn orphan_dead_letters(&mut self, queue: QueueId, mut letters: DeadLetters) {
         if self.rules.include(OldRule::DeadLettersGoWithTheirQueue) {
-            letters.clear(&mut self.context.live);
+            letters.clear(&mut self.context);
         }
         if !letters.is_empty() {
             self.orphaned.insert(queue, letters);
         }
     }
-}
 
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn dead_letters_keep_their_times_in_whichever_order_they_are_removed() {
-        let (mut letters, mut live) = (DeadLetters::default(), LiveMap::default());
-        let mut expected = BTreeMap::new();
-        for (index, time) in (1..).zip([5, 5, 6, 7, 7, 9]) {
-            let position = Position::new(index, 0);
-            live.add(position, 1);
-            let id = letters.push(position, DeathReason::Expired, 1, Millis(time));
-            expected.insert(id, Millis(time));
-        }
-        for id in [3, 1, 6, 5, 2, 4] {
-            letters.remove(id, &mut live);
-            expected.remove(&id);
-            let found = letters
-                .after(QueueId(1), 0)
-                .map(|one| (one.id, one.expired_at));
-            assert_eq!(found.collect::<BTreeMap<_, _>>(), expected);
-        }
-        assert!(letters.times.is_empty());
+    /// Returns all pending dead letters.
+    #[cfg(test)]
+    pub(super) fn pending_dead_letters(&self) -> Vec<DeadLetter> {
+        let queues = self.queues_with_dead_letters();
+        queues
+            .flat_map(|(queue, _)| self.dead_letters_after(queue, 0, usize::MAX).unwrap())
+            .collect()
     }
 }

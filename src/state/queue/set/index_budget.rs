@@ -59,12 +59,12 @@ impl IndexBudget {
     fn cost_of(self, index: QueueIndex) -> (usize, usize) {
         match index {
             QueueIndex::Ready(_) => (8, self.new_page_runs_min),
-            QueueIndex::Returned(_, None) | QueueIndex::Delayed(None) => {
-                (24, self.new_page_runs_min)
-            }
-            QueueIndex::Returned(_, Some(_)) | QueueIndex::Delayed(Some(_)) => {
-                (24, self.added_runs_min)
-            }
+            QueueIndex::Returned(_, None)
+            | QueueIndex::Delayed(None)
+            | QueueIndex::DeadLetters(None) => (24, self.new_page_runs_min),
+            QueueIndex::Returned(_, Some(_))
+            | QueueIndex::Delayed(Some(_))
+            | QueueIndex::DeadLetters(Some(_)) => (24, self.added_runs_min),
             QueueIndex::Retained(_) | QueueIndex::Stream => (40, self.new_page_runs_min),
         }
     }

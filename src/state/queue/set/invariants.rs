@@ -99,20 +99,12 @@ impl SetMachine {
                     .iter()
                     .all(|level| level.history.is_none())
             {
-                let dead = queue.dead_letters().iter();
-                dead.for_each(|(position, ..)| add(position, 1));
+                self.pieces(queue.dead_letters().runs())
+                    .for_each(|piece| add(piece.run.first, 1));
             } else {
                 // A rewind may have restored a message that is also a pending dead letter.
                 live += queue.dead_letters().count();
             }
-            assert_eq!(
-                queue.dead_letters().bytes(),
-                queue
-                    .dead_letters()
-                    .iter()
-                    .map(|o| u64::from(o.2))
-                    .sum::<u64>()
-            );
             let readers_may_wait = queue.config().pause.is_paused();
             assert!(
                 readers_may_wait || !queue.readers().has_runnable(),
@@ -177,6 +169,14 @@ impl SetMachine {
             .iter()
             .map(|retained| retained.size().0)
             .sum::<u64>();
+        for (id, letters) in self.all_dead_letters() {
+            let sum = |(count, bytes), piece: Piece| (count + 1, bytes + piece.run.bytes());
+            assert_eq!(
+                self.pieces(letters.runs()).fold((0, 0), sum),
+                (letters.count(), letters.bytes()),
+                "queue {id}"
+            );
+        }
         for (id, letters) in &self.orphaned {
             assert!(!letters.is_empty() && !self.has_queue(*id), "queue {id}");
             live += letters.count();

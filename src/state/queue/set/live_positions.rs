@@ -140,20 +140,18 @@ impl SetMachine {
         store: &mut PageContext,
         each: &mut dyn FnMut(u64, PositionRun, u32),
     ) {
-        let dead_letters = self
-            .queues
-            .iter()
-            .map(|(id, queue)| (id, queue.dead_letters()));
-        for (id, letters) in dead_letters.chain(&self.orphaned) {
-            for (position, _, size) in letters.iter() {
-                each(lane(*id, 0), PositionRun::single(position), size);
-            }
-        }
         let mut add =
             |lane: u64,
              &Run {
                  first, count, size, ..
              }: &Run| each(lane, PositionRun { first, count }, size);
+        for (id, letters) in self.all_dead_letters() {
+            letters.runs().visit(
+                store,
+                |_, page| page.overlaps(from, to),
+                |piece| add(lane(id, 0), &piece.run),
+            );
+        }
         for consumer in self.context.consumers.values() {
             for (_, lease) in consumer.leases.all() {
                 add(lane(lease.queue, 0), &lease.piece.run);

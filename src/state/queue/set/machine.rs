@@ -288,7 +288,11 @@ impl SetMachine {
             .flat_map(|stream| stream.pages());
         let purged = self.context.purged_pages.iter().map(|page| page.id);
         let of_queues = self.queues.values().flat_map(|queue| queue.page_ids());
-        of_queues.chain(garbage.map(|page| page.id)).chain(purged)
+        let dead = self
+            .all_dead_letters()
+            .flat_map(|(_, letters)| letters.runs().pages());
+        let others = garbage.map(|page| page.id).chain(dead.map(|page| page.id));
+        of_queues.chain(others).chain(purged)
     }
 
     /// See [`Command::RequireEpoch`].

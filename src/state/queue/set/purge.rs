@@ -23,7 +23,7 @@ impl SetMachine {
             return Reply::Count(0);
         }
         if queue.config().at_least_once {
-            queue.dead_letters_mut().clear(&mut self.context.live);
+            queue.dead_letters_mut().clear(&mut self.context);
         }
         queue.close_pool(false, &mut self.context, effects);
         let count = queue.purge(&mut self.context);

@@ -370,9 +370,13 @@ impl Queue {
         };
         for slot in 0..piece.run.count {
             let position = piece.run.first.plus(slot);
-            let id = self
-                .dead_letters
-                .push(position, reason, piece.run.size, expired_at);
+            let id = self.dead_letters.push(
+                position,
+                reason,
+                piece.run.size,
+                expired_at,
+                context.store.get_mut(),
+            );
             effects.push(Effect::DeadLetter(DeadLetter {
                 queue: self.id,
                 id,

@@ -330,7 +330,7 @@ impl SetMachine {
         announced.collect::<Vec<_>>().put(out);
         self.deleted.put(out);
         self.orphaned.put(out);
-        self.put_expiry_times(out);
+        self.put_dead_letter_details(out);
         let consumers = self.context.consumers.iter();
         let overtaken = consumers.filter_map(|(id, consumer)| consumer.is_overtaken.then_some(*id));
         overtaken.collect::<Vec<_>>().put(out);
@@ -347,7 +347,7 @@ impl SetMachine {
         }
         self.deleted = Stored::get(from)?;
         self.orphaned = Stored::get(from)?;
-        self.get_expiry_times(from)?;
+        self.get_dead_letter_details(from)?;
         for id in Vec::<ConsumerId>::get(from)? {
             self.context
                 .consumers

@@ -12,6 +12,7 @@ pub(in crate::set) enum QueueIndex {
     Retained(u8),
     Delayed(Option<DueKey>),
     Stream,
+    DeadLetters(Option<DueKey>),
 }
 
 impl Queue {
@@ -37,6 +38,9 @@ impl Queue {
                 .memory_use()
                 .for_each(|(region, runs)| each(QueueIndex::Delayed(region), runs));
         }
+        for (region, runs) in self.dead_letters.runs().memory_use() {
+            each(QueueIndex::DeadLetters(region), runs);
+        }
         if let Some(stream) = &self.stream {
             each(QueueIndex::Stream, stream.tail().len());
         }
@@ -57,12 +61,13 @@ impl Queue {
                 .retained
                 .page_out(store),
             QueueIndex::Delayed(region) => self.delayed.runs_mut().page_out(region, store),
+            QueueIndex::DeadLetters(region) => self.dead_letters.runs_mut().page_out(region, store),
             QueueIndex::Stream => self.stream.as_mut()?.page_out(store),
         }
         Some(())
     }
 
-    /// Returns the IDs of the queue's pages.
+    /// Returns the IDs of the queue's pages, except those of its dead letters.
     pub fn page_ids(&self) -> impl Iterator<Item = u64> + '_ {
         let levels = self.backlog.levels().iter();
         let of_levels = levels

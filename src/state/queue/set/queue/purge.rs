@@ -39,8 +39,15 @@ impl Queue {
                 self.tracked.forget(&piece);
             }
         }
+        context.release_runs(runs);
+    }
+}
+
+impl QueueContext {
+    /// Releases the references of runs that are being dropped.
+    pub(in crate::set) fn release_runs(&mut self, runs: &SortedRuns) {
         runs.in_memory()
-            .for_each(|(_, piece)| context.release_entries(&piece));
-        context.purged_pages.extend(runs.pages());
+            .for_each(|(_, piece)| self.release_entries(&piece));
+        self.purged_pages.extend(runs.pages());
     }
 }

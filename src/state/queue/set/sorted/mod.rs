@@ -1,5 +1,5 @@
-//! Runs in the order of their due time and position, with their delivery state. These are a queue's delayed messages, and the returned
-//! messages of a priority level, whose due time is [`AT_ONCE`].
+//! Runs in the order of their due time and position, with their delivery state. These are a queue's delayed messages, the returned
+//! messages of a priority level, whose due time is [`AT_ONCE`], and a queue's [dead letters](super::dead_letters).
 //!
 //! The keys are divided into regions. The first is entirely in memory, and is empty only if there is no other. Each later one has a page
 //! that begins with the region's key, and holds in memory the runs that were inserted since that page was written. An insertion therefore
@@ -62,13 +62,27 @@ impl SortedRegion {
         store: &mut PageContext,
         reads_page: bool,
     ) -> impl Iterator<Item = DuePiece> + use<'a> {
+        self.runs_from((AT_ONCE, Position(0)), store, reads_page)
+    }
+
+    /// Like [`Self::runs`], without those before `start`.
+    fn runs_from<'a>(
+        &'a self,
+        start: DueKey,
+        store: &mut PageContext,
+        reads_page: bool,
+    ) -> impl Iterator<Item = DuePiece> + use<'a> {
         let paged = self.page.filter(|_| reads_page).map(|page| {
             store.read_with(page.id, |run, details| {
                 Ok((Millis::get(details)?, Piece::get_state(run, details)?))
             })
         });
-        let mut paged = paged.unwrap_or_default().into_iter().peekable();
-        let mut in_memory = self.in_memory.iter().peekable();
+        let mut paged = paged
+            .unwrap_or_default()
+            .into_iter()
+            .skip_while(move |run| key_of(run) < start)
+            .peekable();
+        let mut in_memory = self.in_memory.iter_from(start).peekable();
         iter::from_fn(move || match (paged.peek(), in_memory.peek()) {
             (Some(one), Some(other)) if key_of(other) < key_of(one) => in_memory.next(),
             (None, _) => in_memory.next(),
@@ -109,6 +123,32 @@ pub(super) struct SortedRuns {
 }
 
 impl SortedRuns {
+    /// Creates runs that are all in memory.
+    pub fn of(runs: impl IntoIterator<Item = DuePiece>) -> Self {
+        let mut all = Self::default();
+        runs.into_iter()
+            .for_each(|run| all.front.in_memory.insert(run));
+        all
+    }
+
+    /// Returns the runs of the first region.
+    pub fn front(&self) -> &PackedMap {
+        &self.front.in_memory
+    }
+
+    /// Returns up to `max` runs that are due at or after `due`. No two runs may have the same due time.
+    pub fn starting_at(&self, due: Millis, max: usize, store: &mut PageContext) -> Vec<DuePiece> {
+        let key = (due, Position(u64::MAX));
+        let covering = self
+            .later
+            .range(..key)
+            .next_back()
+            .map_or(&self.front, |(_, region)| region);
+        let regions = iter::once(covering).chain(self.later.range(key..).map(|(_, region)| region));
+        let runs = regions.flat_map(|region| region.runs_from((due, Position(0)), store, true));
+        runs.take(max).collect()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.front.in_memory.is_empty()
     }
@@ -230,6 +270,24 @@ impl SortedRuns {
         }
         self.refill(store);
         Some(one)
+    }
+
+    /// Removes the message that is due at `due`. No other may have that due time.
+    pub fn remove_due(&mut self, due: Millis, store: &mut PageContext) -> Option<Piece> {
+        let key = (due, Position(u64::MAX));
+        let find = |all: &mut Self| {
+            all.memory_at(key)
+                .at_or_before(key)
+                .filter(|(when, _)| *when == due)
+        };
+        let (_, piece) = find(self).or_else(|| {
+            let (&region, _) = self.later.range(..=key).next_back()?;
+            self.load(region, store);
+            find(self)
+        })?;
+        self.memory_at(key).remove((due, piece.run.first));
+        self.refill(store);
+        Some(piece)
     }
 
     fn refill(&mut self, store: &mut PageContext) {

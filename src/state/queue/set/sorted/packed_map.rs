@@ -106,6 +106,21 @@ impl PackedMap {
         runs.map(|(_, run)| run)
     }
 
+    /// Returns the runs whose keys are at least `start`.
+    pub fn iter_from(&self, start: DueKey) -> impl Iterator<Item = DuePiece> + '_ {
+        let first = self
+            .leaves
+            .range(..=start)
+            .next_back()
+            .map_or(start, |(key, _)| *key);
+        let runs = self
+            .leaves
+            .range(first..)
+            .flat_map(|(_, leaf)| leaf.runs_from(0));
+        runs.map(|(_, run)| run)
+            .skip_while(move |run| key_of(run) < start)
+    }
+
     /// Returns the last run whose key is at most `key`.
     pub fn at_or_before(&self, key: DueKey) -> Option<DuePiece> {
         let mut leaves = self.leaves.range(..=key).rev();

@@ -168,9 +168,9 @@ fn at_least_once_dead_letters_count_towards_the_limit_until_forwarded() {
         consumer: ConsumerId(1),
     });
     assert_eq!(refused(set.publish(2)), 1, "two dead, one ready");
-    let first = set.machine.dead_letters_after(Q, 0, 1);
+    let first = set.machine.dead_letters_after(Q, 0, 1).unwrap();
     assert_eq!(first.len(), 1);
-    let rest = set.machine.dead_letters_after(Q, first[0].id, 9);
+    let rest = set.machine.dead_letters_after(Q, first[0].id, 9).unwrap();
     assert_eq!(rest.len(), 1);
     set.run(Command::DeadLettered {
         queue: Q,

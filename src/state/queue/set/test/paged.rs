@@ -118,6 +118,66 @@ fn paged_messages_are_browsed_and_delivered_in_order() {
 }
 
 #[test]
+fn paged_dead_letters_keep_their_details_and_are_removed_in_any_order() {
+    let pages = TinyPages::default();
+    let config = QueueConfig {
+        dead_letters: true,
+        message_ttl: Some(Millis(2)),
+        ..plain()
+    };
+    let mut set = TestSet::with_pages(config, Box::new(pages.clone()));
+    set.run(Command::EnableLevel {
+        level: ClusterLevel::SEVENTH,
+    });
+    let mut expected = Vec::new();
+    for _ in 0..60 {
+        set.run(message(Q, Position::new(set.index + 1, 0), None));
+        expected.extend(set.tick(3).into_iter().filter_map(|effect| match effect {
+            Effect::DeadLetter(letter) => Some(letter),
+            _ => None,
+        }));
+    }
+    assert!(expected.len() == 60 && pages.ids().len() > 15);
+    let (runs, _) = set
+        .machine
+        .browse(Q, MessageState::Dead, 31, 1)
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        (runs[0].first, runs[0].death),
+        (expected[31].position, Some(DeathReason::Expired))
+    );
+    while !expected.is_empty() {
+        if expected.len() == 30 {
+            set.run(Command::Delete {
+                queue: Q,
+                if_unused: false,
+                if_empty: false,
+            });
+        }
+        set.machine =
+            SetMachine::restore(&set.machine.snapshot(), Box::new(pages.clone())).unwrap();
+        assert_eq!(set.machine.page_ids().collect::<BTreeSet<_>>(), pages.ids());
+        assert_eq!(
+            set.machine.live_positions(0, u64::MAX).unwrap().len(),
+            expected.len()
+        );
+        let at = 1_000_003 % expected.len();
+        let id = expected.remove(at).id;
+        set.run(Command::DeadLettered { queue: Q, id });
+        assert_eq!(set.machine.pending_dead_letters(), expected);
+        assert!(
+            set.machine
+                .dead_letters_after(Q, id, 4)
+                .unwrap()
+                .iter()
+                .eq(expected[at..].iter().take(4))
+        );
+    }
+    assert!(pages.ids().is_empty() && set.machine.has_nothing_of(Q));
+}
+
+#[test]
 fn earlier_feature_level_has_no_budget_until_it_is_raised() {
     let (mut set, _) = mixed_backlog(ClusterLevel::SIXTH);
     assert_eq!(set.machine.page_ids().count(), 0);
