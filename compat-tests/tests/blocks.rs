@@ -4,16 +4,18 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use compat_tests::{Broker, binary, eventually, skip_on_external_broker};
+use compat_tests::{Broker, binary, eventually, eventually_async, skip_on_external_broker};
 use futures_util::StreamExt;
 use lapin::Channel;
 use lapin::options::{
-    BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions, QueueBindOptions,
-    QueueDeclareOptions,
+    BasicAckOptions, BasicConsumeOptions, BasicGetOptions, BasicPublishOptions, BasicQosOptions,
+    QueueBindOptions, QueueDeclareOptions,
 };
 use lapin::types::{AMQPValue, FieldTable};
 use tokio::time::timeout;
 
+use crate::common::load::depth;
+use crate::common::site::Site;
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
 
 const QUEUES: usize = 40;
@@ -112,6 +114,31 @@ fn backup(broker: &Broker) -> Result<Vec<u8>, String> {
     }
 }
 
+/// Checks the figures of a node whose `padding` is all but consumed, and whose first queues are drained.
+fn assert_reports_disk_space(broker: &Broker) {
+    let site = Site::of(broker);
+    let bytes_of = |path: &str, name: &str| {
+        let row = site
+            .list(path)
+            .into_iter()
+            .find(|row| row["name"] == name)
+            .unwrap();
+        ["live", "reclaimable", "total"].map(|field| row["disk_bytes"][field].as_u64().unwrap())
+    };
+    eventually(CLEAN_TIMEOUT, || {
+        let [live, reclaimable, total] = bytes_of("leveret/sets", "set 1");
+        assert_eq!(live + reclaimable, total);
+        // The bodies compress well.
+        ((1..4 << 20).contains(&live) && reclaimable > 32 << 20).then_some(())
+    });
+    assert!(bytes_of("queues", "9")[0] > 0 && bytes_of("queues", "1") == [0; 3]);
+    assert!(
+        broker
+            .metrics()
+            .contains("leveret_set_disk_live_bytes{set=\"1\"}")
+    );
+}
+
 fn first_file(set: &Path, kind: &str) -> Option<String> {
     let names = std::fs::read_dir(set)
         .ok()?
@@ -161,6 +188,7 @@ async fn interleaved_queues_are_read_separately_from_the_log_and_from_blocks() {
     eventually(CLEAN_TIMEOUT, || {
         (first_file(&set, ".seg") > oldest).then_some(())
     });
+    assert_reports_disk_space(&broker);
     broker.kill();
     let file = set.join(first_file(&set, ".blk").unwrap());
     let aside = broker.data_dir().join("aside");
@@ -171,8 +199,20 @@ async fn interleaved_queues_are_read_separately_from_the_log_and_from_blocks() {
         broker.log().contains("is missing").then_some(())
     });
     broker.kill();
-    std::fs::rename(aside, file).unwrap();
+    std::fs::rename(&aside, &file).unwrap();
     broker.restart();
+    std::fs::rename(&file, &aside).unwrap();
+    let connection = connect(broker.url()).await;
+    let channel = connection.create_channel().await.unwrap();
+    channel
+        .basic_get("9".into(), BasicGetOptions { no_ack: true })
+        .await
+        .unwrap_err();
+    std::fs::rename(aside, file).unwrap();
+    eventually_async(RESPONSE_TIMEOUT, || async {
+        (depth(broker.url(), "9").await as usize == EACH).then_some(())
+    })
+    .await;
     let restored = crate::backup::restore_and_start(&backup(&broker).unwrap());
     let connection = connect(restored.url()).await;
     assert_delivers(&connection.create_channel().await.unwrap(), "9", 9).await;

@@ -1,9 +1,10 @@
-//! A queue that is declared again while the broker deletes it automatically is a new queue, which that deletion does not affect.
+//! The automatic deletion of a queue affects neither a queue that is still in use, nor one that was declared again meanwhile.
 
+use compat_tests::cluster::{ClusterSpec, TestCluster};
 use compat_tests::{Broker, eventually, skip_on_external_broker};
-use lapin::Channel;
-use lapin::options::{BasicConsumeOptions, QueueDeclareOptions};
-use lapin::types::FieldTable;
+use lapin::options::{BasicCancelOptions, BasicConsumeOptions, QueueDeclareOptions};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::{Channel, Consumer};
 
 use crate::common::load::depth;
 use crate::common::site::Site;
@@ -12,14 +13,75 @@ use crate::common::{RESPONSE_TIMEOUT, connect, publish_confirmed};
 /// The broker removes their records one by one.
 const QUEUES: usize = 200;
 
-async fn declare(channel: &Channel, name: &str) -> u32 {
+async fn declare(channel: &Channel, name: &str, partitions: i32) -> u32 {
     let options = QueueDeclareOptions {
         durable: true,
         auto_delete: true,
         ..QueueDeclareOptions::default()
     };
-    let queue = channel.queue_declare(name.into(), options, FieldTable::default());
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-parts".into(), AMQPValue::LongInt(partitions));
+    let queue = channel.queue_declare(name.into(), options, arguments);
     queue.await.unwrap().consumer_count()
+}
+
+async fn consume(channel: &Channel, name: &str) -> Consumer {
+    let consumer = channel.basic_consume(
+        name.into(),
+        name.into(),
+        BasicConsumeOptions::default(),
+        FieldTable::default(),
+    );
+    consumer.await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_partition_does_not_delete_a_queue_whose_consumer_has_not_reached_it() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = TestCluster::new(&ClusterSpec {
+        settings: vec![("consumer_disconnected_timeout", "900000".to_owned())],
+        ..ClusterSpec::default()
+    });
+    cluster.start_all();
+    cluster.wait_balanced();
+    let (slow, other) = (
+        connect(&cluster.url(2)).await,
+        connect(&cluster.url(0)).await,
+    );
+    let slow = slow.create_channel().await.unwrap();
+    declare(&slow, "work", 1).await;
+    let _consumer = consume(&slow, "work").await;
+
+    cluster.pause(2);
+    eventually(6 * RESPONSE_TIMEOUT, || {
+        cluster
+            .run_cluster_command(0, &["spread", "work", "2"])
+            .ok()
+    });
+    let other = other.create_channel().await.unwrap();
+    declare(&other, "work", 1).await;
+    let _visitor = consume(&other, "work").await;
+    other
+        .basic_cancel("work".into(), BasicCancelOptions::default())
+        .await
+        .unwrap();
+    assert_eq!(declare(&other, "work", 1).await, 1);
+    cluster.unpause(2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitioned_queue_that_is_declared_again_keeps_its_new_messages() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let cluster = TestCluster::start();
+    cluster.wait_balanced();
+    let address = cluster.management_address(0);
+    let (host, port) = address.rsplit_once(':').unwrap();
+    let site = Site::new(host, 0, port.parse().unwrap());
+    redeclare_during_deletion(&cluster.url(0), &site, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -28,7 +90,11 @@ async fn auto_delete_queue_that_is_declared_again_keeps_its_new_messages() {
         return;
     }
     let broker = Broker::start();
-    let (leaving, staying) = (connect(broker.url()).await, connect(broker.url()).await);
+    redeclare_during_deletion(broker.url(), &Site::of(&broker), 1).await;
+}
+
+async fn redeclare_during_deletion(url: &str, site: &Site, partitions: i32) {
+    let (leaving, staying) = (connect(url).await, connect(url).await);
     let (old, new) = (
         leaving.create_channel().await.unwrap(),
         staying.create_channel().await.unwrap(),
@@ -38,18 +104,12 @@ async fn auto_delete_queue_that_is_declared_again_keeps_its_new_messages() {
         .unwrap();
     let mut consumers = Vec::new();
     for name in (1..=QUEUES).map(|number| number.to_string()) {
-        declare(&old, &name).await;
-        let consumer = old.basic_consume(
-            name.into(),
-            "".into(),
-            BasicConsumeOptions::default(),
-            FieldTable::default(),
-        );
-        consumers.push(consumer.await.unwrap());
+        declare(&old, &name, partitions).await;
+        consumers.push(consume(&old, &name).await);
     }
     let last = QUEUES.to_string();
     let redeclare = async {
-        while declare(&new, &last).await > 0 {}
+        while declare(&new, &last, partitions).await > 0 {}
         assert!(publish_confirmed(&new, &last, b"job").await.unwrap());
     };
     let both = async { tokio::join!(leaving.close(200, "".into()), redeclare) };
@@ -58,9 +118,8 @@ async fn auto_delete_queue_that_is_declared_again_keeps_its_new_messages() {
         .unwrap()
         .0
         .unwrap();
-    let site = Site::of(&broker);
     eventually(3 * RESPONSE_TIMEOUT, || {
         (site.list("queues").len() == 1).then_some(())
     });
-    assert_eq!(depth(broker.url(), &last).await, 1);
+    assert_eq!(depth(url, &last).await, 1);
 }

@@ -28,7 +28,7 @@ use leveret_base::coding::{Reader, Writer};
 use leveret_base::{ClusterLevel, Digest, NodeId, QueueId, SessionId};
 
 const VERSION: u8 = 7;
-/// The format without deleted queues.
+/// The format without deleted queues and home sets.
 const VERSION_WITH_LAYOUT: u8 = 6;
 /// The format without pause states.
 const VERSION_WITH_KEYS: u8 = 5;
@@ -85,6 +85,7 @@ impl Topology {
             self.scheduling.encode(&mut out);
             if self.level >= ClusterLevel::SEVENTH {
                 self.deleted.encode(&mut out);
+                self.queues.encode_homes(&mut out);
             }
             self.mqtt.encode(&mut out);
         }
@@ -154,6 +155,7 @@ impl Topology {
             topology.scheduling.decode(reader)?;
             if version == VERSION {
                 topology.deleted = DeletedQueues::decode(reader, &topology)?;
+                topology.queues.decode_homes(reader)?;
             }
             topology.mqtt = super::MqttState::decode(reader)?;
         }
@@ -295,6 +297,7 @@ pub(super) fn get_queue(
         auto_delete,
         kind,
         arguments: arguments.into(),
+        home: parts[0].set,
         parts,
         node,
         incarnation,

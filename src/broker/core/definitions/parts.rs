@@ -1,6 +1,8 @@
 //! Sends an operation on a whole queue to each of its partitions.
 
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId};
+use std::borrow::Borrow;
+
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId, SetId};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::QueueRecord;
 
@@ -14,20 +16,47 @@ impl Caller {
         record: &QueueRecord,
         command: &Command,
     ) -> Result<Vec<Reply>, BrokerError> {
+        let replies = self.request_parts(record, |_| command).await?;
+        Ok(replies.into_iter().map(|(_, reply)| reply).collect())
+    }
+
+    /// Like [`Self::request_all_parts`], with a command for each broker set.
+    pub(super) async fn request_parts<C: Borrow<Command>>(
+        &self,
+        record: &QueueRecord,
+        command_for: impl Fn(SetId) -> C,
+    ) -> Result<Vec<(SetId, Reply)>, BrokerError> {
         let mut pending = Vec::new();
         for set in self.node.usable_sets(record) {
-            pending.push(self.set(set)?.send_request(command));
+            pending.push(self.set(set)?.send_request(command_for(set).borrow()));
         }
         let mut replies = Vec::with_capacity(pending.len());
         for answer in pending {
-            replies.extend(
-                self.node
-                    .unless_skipped(record.id, answer.set(), answer.reply())
-                    .await
-                    .transpose()?,
-            );
+            let set = answer.set();
+            if let Some(reply) = self
+                .node
+                .unless_skipped(record.id, set, answer.reply())
+                .await
+            {
+                replies.push((set, reply?));
+            }
         }
         Ok(replies)
+    }
+
+    /// Like [`Self::request_parts`], for commands with a configuration. They are repeated if a set's leader knows a newer topology.
+    pub(super) async fn send_configurations(
+        &self,
+        record: &QueueRecord,
+        command_for: impl Fn(SetId) -> Command,
+    ) -> Result<Vec<(SetId, Reply)>, BrokerError> {
+        loop {
+            let replies = self.request_parts(record, &command_for).await?;
+            if replies.iter().all(|(_, reply)| *reply != Reply::Late) {
+                return Ok(replies);
+            }
+            self.node.cluster.topology_barrier().await?;
+        }
     }
 
     /// Like [`Self::request_all_parts`], for a command that must not leave out a partition.

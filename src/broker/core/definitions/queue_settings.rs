@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use leveret_base::{BrokerError, QueueId};
-use leveret_queue::set::{QueueConfig, Reply};
+use leveret_queue::set::QueueConfig;
 
 use crate::node::caller::Caller;
 
@@ -18,20 +18,15 @@ impl Caller {
         queue: QueueId,
         mut sent: Option<Box<QueueConfig>>,
     ) -> Result<(), BrokerError> {
-        while let Some((record, config, command)) = self.node.cluster.configuration_of(queue) {
-            if sent.as_deref() == Some(&config) {
+        let cluster = &self.node.cluster;
+        while let Some(record) = self.node.record_of(queue) {
+            let config = Some(Box::new(cluster.config_of(&record)));
+            if sent == config {
                 break;
             }
-            sent = Some(Box::new(config));
-            if self
-                .request_all_parts(&record, &command)
-                .await?
-                .contains(&Reply::Late)
-            {
-                // A set's leader knows a newer topology.
-                self.node.cluster.topology_barrier().await?;
-                sent = None;
-            }
+            sent = config;
+            self.send_configurations(&record, |set| cluster.configuration_of(&record, set))
+                .await?;
         }
         Ok(())
     }

@@ -154,36 +154,32 @@ impl Caller {
         }
     }
 
-    /// Creates a queue in its broker sets. If that queue has been deleted there, it removes the record and returns false.
+    /// Creates a queue in its broker sets. If its home set has deleted it, this removes the record and returns false.
     pub(crate) async fn create_queue_parts(
         &self,
         record: &QueueRecord,
     ) -> Result<bool, BrokerError> {
-        let (queue, config) = (record.id, self.node.queue_config(record));
+        let (queue, config) = (record.id, Box::new(self.node.queue_config(record)));
         if config.groups || config.fair {
             // A broker set that is still at a lower feature level would create the queue without these features.
             for set in record.sets() {
                 self.node.send_feature_level(self.set(set)?);
             }
         }
-        let (config, replies) = loop {
-            let (config, create) = self
-                .node
-                .cluster
-                .creation_of(record, record.parts.len() > 1);
-            let replies = self.request_all_parts(record, &create).await?;
-            if !replies.contains(&Reply::Late) {
-                break (Box::new(config), replies);
-            }
-            // A set's leader knows a newer topology.
-            self.node.cluster.topology_barrier().await?;
-        };
-        if replies == [Reply::NoQueue] {
+        let creation = |set| self.node.cluster.creation_of(record, set);
+        if self
+            .send_configurations(record, creation)
+            .await?
+            .contains(&(record.home, Reply::NoQueue))
+        {
             self.node.cluster.sync_topology().await?;
             return match self.node.record_of(queue) {
                 // The broker set has deleted what a move has left behind.
-                Some(current) if current.parts != record.parts => Ok(true),
+                Some(current) if current.home != record.home => {
+                    Box::pin(self.create_queue_parts(&current)).await
+                }
                 _ => {
+                    self.drop_parts(queue);
                     self.change_topology(TopologyCommand::DeleteQueue { id: queue })
                         .await?;
                     Ok(false)
@@ -320,8 +316,8 @@ impl Caller {
             queue: record.id,
             touch: true,
         };
-        let replies = self.request_all_parts(record, &inspect).await?;
-        if !replies.is_empty() && replies.iter().all(|reply| *reply == Reply::NoQueue) {
+        let replies = self.request_parts(record, |_| &inspect).await?;
+        if replies.contains(&(record.home, Reply::NoQueue)) {
             // The queue may have moved or been deleted. Otherwise its declaration was interrupted, so complete the second step here.
             self.node.cluster.sync_topology().await?;
             match self.node.record_of(record.id) {
@@ -335,7 +331,7 @@ impl Caller {
             }
         }
         let (mut messages, mut consumers) = (0, 0);
-        for reply in replies {
+        for (_, reply) in replies {
             if let Reply::Counts {
                 ready,
                 consumers: attached,

@@ -6,7 +6,7 @@ use leveret_base::{BrokerError, ErrorCode};
 use leveret_client::{ChannelAnswer, Lease};
 use leveret_cluster::{ReadError, SetHandle};
 use leveret_queue::batch;
-use leveret_queue::set::{Delivery, Reply};
+use leveret_queue::set::{Command, Delivery, Reply};
 use leveret_topology::{QueueKind, QueueRecord};
 
 use crate::node::caller::Caller;
@@ -42,12 +42,21 @@ impl Caller {
                 return Err(BrokerError::new(ErrorCode::ResourceError, text));
             }
         };
-        self.get_ok(
-            (handle, handle.load(delivery.run()).await),
-            (&delivery, ready),
-            record,
-            no_ack,
-        )
+        let payload = handle.load(delivery.run()).await;
+        if no_ack && !payload.as_ref().is_err_and(ReadError::may_pass) {
+            // Otherwise the error closes the holder, which returns the message to its queue.
+            let sent = Command::Grant {
+                consumer: delivery.consumer,
+                add: 1,
+            };
+            if handle.outbox().set().is_local() {
+                handle.push(&sent);
+                handle.kick();
+            } else {
+                handle.outbox().push_deferred(&sent);
+            }
+        }
+        self.get_ok((handle, payload), (&delivery, ready), record, no_ack)
     }
 
     pub(crate) fn get_empty(&self, record: &QueueRecord) -> ChannelAnswer {

@@ -1,7 +1,7 @@
 //! Repair of queues whose state in a broker set disagrees with the topology.
 //!
 //! Declaring, deleting and moving a queue each take steps in the topology and in a set. A client that gives up, a node that fails
-//! or a restore from a backup can leave them half done. The topology is authoritative, except that a queue which its only set has deleted
+//! or a restore from a backup can leave them half done. The topology is authoritative, except that a queue which its home set has deleted
 //! stays deleted. Each set's leader compares its set with the topology, and repairs a difference
 //! that two consecutive checks have found, so that operations in progress are left alone.
 
@@ -9,11 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
+use tokio::time::timeout;
+
 use crate::run::sets::Cluster;
 use leveret_base::{HashMap, QueueId, SetId};
-use leveret_queue::set::{Command, PartChange};
+use leveret_queue::set::{Command, PartChange, Reply};
+use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::set_handle::SetHandle;
-use leveret_topology::{QueueRecord, Topology, TopologyCommand};
+use leveret_topology::{Topology, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -74,34 +78,51 @@ pub async fn run(cluster: Arc<Cluster>) {
                 continue;
             }
             let (found, epoch) = find_repairs(&cluster, set, &queues_of(handle));
-            for (queue, repair) in found.intersection(&before) {
+            let repairs = &found & &before;
+            for (queue, repair) in &repairs {
                 tracing::info!(%set, %queue, ?repair, "completing an interrupted queue declaration, deletion or move");
-                match repair_command(&cluster, *queue, *repair, epoch) {
-                    Command::Declare {
-                        queue: id,
-                        may_revive: false,
-                        ..
-                    } if handle.with(|replica| replica.machine().has_deleted(id)) == Some(true) => {
-                        remove_record(&cluster, set, id).await;
-                    }
-                    command => {
-                        handle.push(&command);
-                        handle.kick();
-                    }
-                }
             }
+            // The next checks find what is left.
+            drop(
+                timeout(
+                    CHECK_INTERVAL,
+                    repair(&cluster, set, handle, repairs, epoch),
+                )
+                .await,
+            );
             suspected.insert(set, &found - &before);
         }
     }
 }
 
-/// Completes the deletion of a queue that `set` has deleted, if that is its only set.
+/// Carries out repairs. If a missing queue turns out to be deleted, this completes its deletion.
+pub(super) async fn repair(
+    cluster: &Cluster,
+    set: SetId,
+    handle: &SetHandle,
+    repairs: Repairs,
+    epoch: u64,
+) -> Result<(), SetUnavailable> {
+    let requests = repairs.into_iter().map(|(queue, repair)| {
+        let pending = handle.send_request(&repair_command(cluster, set, queue, repair, epoch));
+        async move {
+            if pending.reply().await? == Reply::NoQueue && repair == QueueRepair::Create {
+                remove_record(cluster, set, queue).await;
+            }
+            Ok(())
+        }
+    });
+    try_join_all(requests).await.map(drop)
+}
+
+/// Completes the deletion of a queue that `set` has deleted, if that is its home.
 pub(super) async fn remove_record(cluster: &Cluster, set: SetId, id: QueueId) {
-    let is_only_set = |record: &QueueRecord| record.sets().eq([set]);
-    if cluster
-        .topology()
-        .read(|topology| topology.queue_by_id(id).is_some_and(is_only_set))
-    {
+    let is_home = |topology: &Topology| {
+        topology
+            .queue_by_id(id)
+            .is_some_and(|record| record.home == set)
+    };
+    if cluster.topology().read(is_home) {
         drop(
             cluster
                 .submit_topology_command(&TopologyCommand::DeleteQueue { id })
@@ -117,8 +138,9 @@ pub(super) fn find_repairs(cluster: &Cluster, set: SetId, queues: &Queues) -> (R
         .read_with_epoch(|topology| differences(topology, set, queues))
 }
 
-pub(super) fn repair_command(
+fn repair_command(
     cluster: &Cluster,
+    set: SetId,
     queue: QueueId,
     repair: QueueRepair,
     epoch: u64,
@@ -132,9 +154,7 @@ pub(super) fn repair_command(
         change,
     };
     match (repair, &record) {
-        (QueueRepair::Create, Some(record)) => {
-            cluster.creation_of(record, record.parts.len() > 1).1
-        }
+        (QueueRepair::Create, Some(record)) => cluster.creation_of(record, set),
         (QueueRepair::Open, _) => change(PartChange::Open),
         (QueueRepair::Release, _) => change(PartChange::Release { active: None }),
         (QueueRepair::Delete | QueueRepair::Create, _) => Command::Delete {

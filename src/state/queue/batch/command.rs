@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, BytesMut};
 
-use crate::set::{Command, Outcome, ReceiptClaim, ReceiveOptions, Rewind};
+use crate::set::{Command, IfMissing, Outcome, ReceiptClaim, ReceiveOptions, Rewind};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, ConsumerId, Millis, NodeId, Position, QueueId, SessionId};
 
@@ -22,12 +22,12 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
         Command::Declare {
             queue,
             epoch,
-            may_revive,
+            if_missing,
             config,
         } => {
             put_configuration(out, DECLARE, *queue, config);
             out.put_varint(*epoch);
-            out.put_flag(*may_revive);
+            out.put_u8(*if_missing as u8);
         }
         Command::Configure { queue, config } => put_configuration(out, CONFIGURE, *queue, config),
         Command::ConfigureAt {
@@ -310,7 +310,12 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
             queue: get_queue(reader)?,
             config: decode_config(reader)?,
             epoch: reader.varint()?,
-            may_revive: reader.flag()?,
+            if_missing: match reader.u8()? {
+                0 => IfMissing::CreateUnlessDeleted,
+                1 => IfMissing::Create,
+                2 => IfMissing::OnlyReport,
+                _ => return Err(Truncated),
+            },
         },
         CONFIGURE_AT => Command::ConfigureAt {
             queue: get_queue(reader)?,

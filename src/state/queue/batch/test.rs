@@ -264,7 +264,7 @@ fn every_command_round_trips() {
         },
         Command::Declare {
             epoch: 9,
-            may_revive: true,
+            if_missing: crate::set::IfMissing::OnlyReport,
             queue: QueueId(1),
             config: Box::new(queue_config.clone()),
         },

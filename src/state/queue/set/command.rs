@@ -2,6 +2,7 @@
 
 #[cfg(doc)]
 use super::Reply;
+use super::deleted::IfMissing;
 use super::part::PartChange;
 use super::tracking::TrackingAction;
 #[cfg(doc)]
@@ -24,13 +25,12 @@ pub enum Command {
         queue: QueueId,
         config: Box<QueueConfig>,
     },
-    /// Like `Create`, for a configuration that was read from the topology at this epoch. Replies [`Reply::NoQueue`] if the broker set has
-    /// deleted this queue, unless `may_revive` is set. For a new queue, replies [`Reply::Late`] as `ConfigureAt` does. From
-    /// [`ClusterLevel::SEVENTH`] on.
+    /// Like `Create`, for a configuration that was read from the topology at this epoch. For a new queue, replies [`Reply::Late`] as
+    /// `ConfigureAt` does. From [`ClusterLevel::SEVENTH`] on.
     Declare {
         queue: QueueId,
         epoch: u64,
-        may_revive: bool,
+        if_missing: IfMissing,
         config: Box<QueueConfig>,
     },
     /// Like `Configure`, for a configuration that was read from the topology at this epoch. Replies [`Reply::Late`] if that is below the

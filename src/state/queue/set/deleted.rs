@@ -1,4 +1,4 @@
-//! The queues that a broker set has deleted recently.
+//! The queues that a broker set has deleted.
 //!
 //! A broker set deletes a queue before the topology removes its record. Meanwhile, the set confirms and drops publishes to that queue, and
 //! does not let a declaration create it again. It refuses a publish to any other unknown queue.
@@ -7,20 +7,35 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::command::QueueConfig;
+use super::effect::Reply;
 use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::stored::{In, Out, Stored};
 use leveret_base::QueueId;
 use leveret_base::coding::Truncated;
 
-/// The most queues that are remembered. All queues of a broker set may be deleted at once.
+/// The most queues that are remembered one by one.
 const QUEUES_MAX: usize = 65_536;
+
+/// What a declaration does if the broker set does not have the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfMissing {
+    /// Reply [`Reply::NoQueue`] if the set has deleted the queue, and otherwise create it.
+    CreateUnlessDeleted = 0,
+    /// Create it in any case.
+    Create = 1,
+    /// Reply [`Reply::NoQueue`] if the set has deleted the queue, and otherwise [`Reply::Done`].
+    OnlyReport = 2,
+}
 
 /// The IDs of the queues that were deleted last.
 #[derive(Default)]
 pub(super) struct RecentDeletions {
     oldest_first: VecDeque<QueueId>,
     ids: BTreeSet<QueueId>,
+    /// Every ID that had to leave the list is below this one.
+    forgotten_below: u64,
 }
 
 impl RecentDeletions {
@@ -36,6 +51,7 @@ impl RecentDeletions {
             && let Some(oldest) = self.oldest_first.pop_front()
         {
             self.ids.remove(&oldest);
+            self.forgotten_below = self.forgotten_below.max(oldest.0.saturating_add(1));
         }
     }
 
@@ -54,21 +70,41 @@ impl RecentDeletions {
 impl Stored for RecentDeletions {
     fn put(&self, out: &mut Out) {
         self.oldest_first.put(out);
+        self.forgotten_below.put(out);
     }
     fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
         let mut deletions = Self::default();
         Vec::get(from)?
             .into_iter()
             .for_each(|id| deletions.insert(id));
+        deletions.forgotten_below = Stored::get(from)?;
         Ok(deletions)
     }
 }
 
 impl SetMachine {
-    /// Returns whether this broker set has recently deleted the queue, other than for a move.
-    #[must_use]
-    pub fn has_deleted(&self, id: QueueId) -> bool {
-        self.deleted.contains(&id)
+    pub(super) fn declare(
+        &mut self,
+        id: QueueId,
+        epoch: u64,
+        if_missing: IfMissing,
+        config: QueueConfig,
+    ) -> Reply {
+        match if_missing {
+            _ if self.has_queue(id) => Reply::Done,
+            IfMissing::CreateUnlessDeleted | IfMissing::OnlyReport if self.has_deleted(id) => {
+                Reply::NoQueue
+            }
+            IfMissing::OnlyReport => Reply::Done,
+            _ if epoch < self.required_epoch => Reply::Late,
+            _ => self.create(id, config),
+        }
+    }
+
+    /// Returns whether this broker set has deleted a queue that it lacks, other than for a move. IDs increase, so a queue that is older
+    /// than a forgotten one counts as deleted. If it was never created here, it has no messages here either.
+    fn has_deleted(&self, id: QueueId) -> bool {
+        (self.deleted.contains(&id) || id.0 < self.deleted.forgotten_below)
             && !self.moved.contains(&id)
             && !self.rules.include(OldRule::DeclarationRevivesDeletedQueue)
     }

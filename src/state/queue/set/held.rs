@@ -69,7 +69,8 @@ impl Consumer {
             let leases = self.leases.all();
             deliveries.extend(leases.map(|(no, lease)| lease.piece.delivery(id, *no)));
             let mut no = self.next_no - self.in_flight.messages();
-            for piece in self.in_flight.iter() {
+            // The message of a get comes only with its reply.
+            for piece in self.in_flight.iter().filter(|_| !self.is_get_holder) {
                 deliveries.push(piece.delivery(id, no));
                 no += u64::from(piece.run.count);
             }

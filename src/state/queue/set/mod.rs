@@ -53,6 +53,7 @@ pub use command::{
     Rewind, Source, StreamRules, StreamStart, TimeoutAction,
 };
 pub use deduplication::WindowEntry;
+pub use deleted::IfMissing;
 pub use effect::{
     DeadLetter, DeathReason, Delivery, Effect, Effects, EndedLease, ReceivedRun, Refusal, Reply,
     Rewound, TimedOut,

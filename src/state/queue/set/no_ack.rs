@@ -2,6 +2,8 @@
 //!
 //! The queue keeps such a consumer's messages until its node reports them as sent. The node announces deliveries before it sends them. If
 //! the node is lost, the announced ones may have reached the client and are dropped, and the others return to the queue.
+//!
+//! The message of a get counts as announced. Its node reports it as sent once it has read it.
 
 use super::command::Outcome;
 use super::effect::{Effects, Reply};
@@ -23,7 +25,10 @@ impl SetMachine {
         let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return;
         };
-        let unannounced = (consumer.next_no - 1).saturating_sub(consumer.announced);
+        let unannounced = match consumer.is_get_holder {
+            true => 0,
+            false => (consumer.next_no - 1).saturating_sub(consumer.announced),
+        };
         let announced = consumer.in_flight.messages().saturating_sub(unannounced);
         consumer.purged_unsent = consumer.purged_unsent.max(announced);
         // An AMQP 1.0 link with settled deliveries has leases, which its node acknowledges after sending.

@@ -144,17 +144,11 @@ impl SetMachine {
             }
             Command::Declare {
                 queue,
-                may_revive: false,
-                ..
-            } if self.has_deleted(queue) => Reply::NoQueue,
-            Command::Declare { queue, epoch, .. }
-                if epoch < self.required_epoch && !self.has_queue(queue) =>
-            {
-                Reply::Late
-            }
-            Command::Create { queue, config } | Command::Declare { queue, config, .. } => {
-                self.create(queue, *config)
-            }
+                epoch,
+                if_missing,
+                config,
+            } => self.declare(queue, epoch, if_missing, *config),
+            Command::Create { queue, config } => self.create(queue, *config),
             Command::Configure { queue, config } => self.configure(queue, *config, effects),
             Command::Delete {
                 queue,
@@ -410,6 +404,8 @@ impl SetMachine {
         consumer.leases.take_queue(queue.id(), &mut taken);
         if !consumer.is_get_holder {
             consumer.attached = false;
+        }
+        if consumer.queue == queue.id() {
             consumer.purged_unsent = 0;
             for piece in std::mem::take(&mut consumer.in_flight).0 {
                 let count = u64::from(piece.run.count);
@@ -462,7 +458,8 @@ impl SetMachine {
         {
             return Reply::Late;
         }
-        let got = queue.get(holder, no_ack, &mut self.context, effects);
+        let keeps_unsent = !self.rules.include(OldRule::NoAckGetRemovesUnreadMessage);
+        let got = queue.get(holder, (no_ack, keeps_unsent), &mut self.context, effects);
         if got.is_some() {
             // Drop the expired messages right behind it, so that they do not count as ready.
             queue.next_priority(&mut self.context, effects);

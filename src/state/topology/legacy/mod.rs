@@ -41,6 +41,8 @@ pub(crate) enum TopologyRule {
     ExchangesOutliveTheirNode,
     /// An outage does not count towards the expiry of an MQTT session.
     OutageIsNoAbsence,
+    /// Only a queue's oldest partition expires or auto-deletes it.
+    HomeSetDeletesQueue,
 }
 
 impl TopologyRule {
@@ -60,7 +62,8 @@ impl TopologyRule {
             | Self::InternalQueuesHaveNoPolicy
             | Self::DeadLettersOutliveTheirQueue
             | Self::ExchangesOutliveTheirNode
-            | Self::OutageIsNoAbsence => ClusterLevel::SEVENTH,
+            | Self::OutageIsNoAbsence
+            | Self::HomeSetDeletesQueue => ClusterLevel::SEVENTH,
         };
         level >= introduced
     }

@@ -85,7 +85,7 @@ mod test {
     use super::RetirementStep::{Begin, Cancel, Remove};
     use super::*;
     use crate::test::{declare, none, open, queue, run};
-    use crate::{MembersCommand, Part, PartState, SetRecord, TopologyCommand};
+    use crate::{MembersCommand, Part, PartState, QueueDefaults, SetRecord, TopologyCommand};
     use leveret_base::{ClusterLevel, NodeId};
 
     /// Applies a command after encoding and decoding it, and continues from a snapshot. Returns whether the command succeeded.
@@ -154,6 +154,32 @@ mod test {
             state: PartState::Active,
         }];
         assert!(!change(topology, MembersCommand::SetParts { queue, parts }));
+    }
+
+    #[test]
+    fn only_the_oldest_partition_deletes_its_queue() {
+        let (topology, level) = (&mut with_two_sets(), ClusterLevel::SEVENTH);
+        assert!(change(topology, MembersCommand::EnableLevel { level }));
+        let mut declaration = queue("temporary", none());
+        declaration.auto_delete = true;
+        let queue = declare(topology, declaration).unwrap();
+        for (sets, deleting) in [(&[2, 1][..], 1), (&[2], 2), (&[1, 2], 2)] {
+            let parts = sets
+                .iter()
+                .map(|set| Part {
+                    set: SetId(*set),
+                    state: PartState::Active,
+                })
+                .collect();
+            assert!(change(topology, MembersCommand::SetParts { queue, parts }));
+            let record = topology.queue_by_id(queue).unwrap();
+            let deletes = |set: &SetId| {
+                record
+                    .config_in(*set, &QueueDefaults::default(), level)
+                    .auto_delete
+            };
+            assert!(record.sets().filter(deletes).eq([SetId(deleting)]));
+        }
     }
 
     #[test]

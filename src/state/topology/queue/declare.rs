@@ -92,6 +92,7 @@ impl Topology {
             auto_delete: declare.auto_delete,
             kind,
             arguments: arguments.into(),
+            home: parts[0].set,
             parts,
             node: declare.node,
             incarnation: declare.incarnation,

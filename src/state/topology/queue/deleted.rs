@@ -127,6 +127,7 @@ impl DeletedQueues {
         let record = QueueRecord {
             id,
             parts: queue.parts.clone(),
+            home: queue.home,
             node: queue.node,
             incarnation: queue.incarnation,
             effective: None,

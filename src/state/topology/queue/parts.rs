@@ -3,8 +3,9 @@
 use bytes::BufMut;
 
 use crate::command::{CodecError, TopologyReply};
-use crate::queue::record::{Part, PartState};
-use crate::{Topology, precondition};
+use crate::legacy::TopologyRule;
+use crate::queue::record::{Part, PartState, QueueRecord};
+use crate::{QueueTable, Topology, precondition};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, QueueId, SetId};
 
@@ -31,6 +32,9 @@ impl Topology {
         }
         let mut record = record.clone();
         record.parts = parts;
+        if !record.has_part_in(record.home) || !self.follows(TopologyRule::HomeSetDeletesQueue) {
+            record.home = record.parts[0].set;
+        }
         self.insert_queue(record.clone());
         // A new partition may have been created before the latest pause or change of settings.
         self.queues.note_settings_change(queue);
@@ -40,6 +44,27 @@ impl Topology {
             record: Box::new(record),
             created: false,
         })
+    }
+}
+
+impl QueueTable {
+    /// Writes the home sets that are not that of the first partition.
+    pub(crate) fn encode_homes(&self, out: &mut Vec<u8>) {
+        let differs = |queue: &&QueueRecord| queue.sets().next() != Some(queue.home);
+        out.put_varint(self.all().filter(differs).count() as u64);
+        for queue in self.all().filter(differs) {
+            out.put_varint(queue.id.0);
+            out.put_u32_le(queue.home.0);
+        }
+    }
+
+    pub(crate) fn decode_homes(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
+        for _ in 0..reader.varint()? {
+            let (queue, home) = (QueueId(reader.varint()?), SetId(reader.u32()?));
+            let record = self.change(queue, |record| record.home = home);
+            record.ok_or(CodecError::Inconsistent)?;
+        }
+        Ok(())
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use crate::legacy::TopologyRule;
 use crate::policy::{EffectivePolicy, stricter_limit};
 use crate::queue::arguments::max_age;
 use crate::queue::lease_timeout::CONSUMER_TIMEOUT_DEFAULT;
@@ -138,6 +139,9 @@ pub struct QueueRecord {
     pub arguments: Arc<FieldTable>,
     /// Its partitions, at least one. From feature level 6 on, draining partitions come first, oldest first.
     pub parts: Vec<Part>,
+    /// The broker set of its oldest partition. That partition has seen every consumer and every use, so it alone expires or auto-deletes
+    /// the queue. Once this set has deleted the queue, the deletion is final.
+    pub home: SetId,
     /// The node that declared it.
     pub node: NodeId,
     /// That node's incarnation.
@@ -310,6 +314,21 @@ impl QueueRecord {
         let message_ttl = || self.min_of_argument_and_policy("message-ttl").map(Millis);
         crate::legacy::limit_to_level(&mut config, level, message_ttl);
         config.normalized()
+    }
+
+    /// Like [`Self::config`], for the partition in `set`.
+    #[must_use]
+    pub fn config_in(
+        &self,
+        set: SetId,
+        defaults: &QueueDefaults,
+        level: ClusterLevel,
+    ) -> QueueConfig {
+        let mut config = self.config(defaults, level);
+        if set != self.home && TopologyRule::HomeSetDeletesQueue.holds_at(level) {
+            (config.expires, config.auto_delete) = (None, false);
+        }
+        config
     }
 
     /// Whether it was declared with a single active consumer.

@@ -212,10 +212,11 @@ impl Log {
         )
     }
 
-    /// Opens the file that covers entry `index`.
+    /// Opens the file that covers entry `index`. With `is_missing_damage`, a missing file counts as corrupt.
     fn open_block_file(
         &self,
         index: u64,
+        is_missing_damage: bool,
     ) -> Result<(Arc<dyn DiskFile>, PathBuf, BlockFileInfo), LogError> {
         loop {
             let info = self.block_file_of(index).ok_or(LogError::Gone { index })?;
@@ -224,7 +225,7 @@ impl Log {
                 Ok(file) => return Ok((file, path, info)),
                 // The file was replaced or deleted after it was looked up.
                 Err(_) if self.block_file_of(index) != Some(info) => {}
-                Err(error) if error.kind() == ErrorKind::NotFound => {
+                Err(error) if is_missing_damage && error.kind() == ErrorKind::NotFound => {
                     return Err(damaged_file(path, info));
                 }
                 Err(error) => return Err(LogError::io(&path, error)),
@@ -237,7 +238,7 @@ impl Log {
     /// # Errors
     /// [`LogError::Gone`] if there is no such file; [`LogError::Damaged`], [`LogError::Io`].
     pub fn block_reader(&self, index: u64) -> Result<BlockReader, LogError> {
-        let (file, path, info) = self.open_block_file(index)?;
+        let (file, path, info) = self.open_block_file(index, true)?;
         BlockReader::open(file, path, info)
     }
 
@@ -246,7 +247,7 @@ impl Log {
     /// # Errors
     /// As [`Self::block_reader`].
     pub fn read_block_file(&self, index: u64) -> Result<Bytes, LogError> {
-        let (file, path, info) = self.open_block_file(index)?;
+        let (file, path, info) = self.open_block_file(index, true)?;
         let bytes = file
             .size()
             .and_then(|size| read_exact(&*file, size as usize, 0));
@@ -290,7 +291,11 @@ impl Log {
             }
             let reader = match &mut reader {
                 Some(reader) => reader,
-                None => reader.insert(self.block_reader(position.index())?),
+                None => {
+                    // The file may come back, and a consumer without acknowledgements drops a corrupt message.
+                    let (file, path, info) = self.open_block_file(position.index(), false)?;
+                    reader.insert(BlockReader::open(file, path, info)?)
+                }
             };
             shared.counters.disk_reads.fetch_add(1, Relaxed);
             let stored = reader.run_at(position)?;

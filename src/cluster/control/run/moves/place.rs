@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{MoveError, QueueRules, QueueSnapshot};
-use crate::run::moves::{Mover, STEP_TIMEOUT};
+use crate::run::moves::Mover;
 use leveret_base::{QueueId, SetId};
 use leveret_queue::set::{PartChange, PartStatus, Reply};
 use leveret_replication::outbox::SetUnavailable;
@@ -224,16 +224,17 @@ impl Mover {
         record: &QueueRecord,
         set: SetId,
     ) -> Result<(), MoveError> {
-        let create = || self.cluster.creation_of(record, true).1;
-        while self.command_set(set, &create()).await? == Reply::Late {
-            // The set's leader knows a newer topology.
-            let synced = tokio::time::timeout(STEP_TIMEOUT, self.cluster.topology_barrier()).await;
-            synced
-                .ok()
-                .and_then(Result::ok)
-                .ok_or(MoveError::SetUnavailable(set))?;
+        loop {
+            match self
+                .command_set(set, &self.cluster.creation_of(record, set))
+                .await?
+            {
+                // The set's leader knows a newer topology.
+                Reply::Late => self.catch_up_topology().await?,
+                Reply::NoQueue => return Err(MoveError::Deleted),
+                _ => return Ok(()),
+            }
         }
-        Ok(())
     }
 
     /// Lets a partition take publishes and deliver. An earlier move may have left it sealed or held.

@@ -9,7 +9,8 @@ use tokio::time::Instant;
 
 use super::MoveError;
 use crate::run::moves::Mover;
-use leveret_base::{HashMap, NodeId, QueueId, SetId};
+use crate::run::queue_repair::remove_record;
+use leveret_base::{ClusterLevel, HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::set_handle::SetHandle;
@@ -28,8 +29,9 @@ pub(super) struct Drain {
     since: Instant,
     /// The time since which the partition has been empty, as far as this node knows.
     empty_since: Instant,
-    /// A topology log index at which the partition was already draining.
-    announced: Option<u64>,
+    /// The version of the queues' partitions, and a topology log index that includes it. Every node must know the other partitions too,
+    /// because one of them may become the queue's home.
+    announced: Option<(u64, u64)>,
 }
 
 fn drains_in(record: &QueueRecord, set: SetId) -> bool {
@@ -84,7 +86,9 @@ impl Mover {
                 continue;
             }
             let applied = || self.cluster.topology_group().metrics().applied.unwrap_or(0);
-            let announced = *drain.announced.get_or_insert_with(applied);
+            let parts = self.cluster.topology().parts_version();
+            drain.announced.take_if(|(known, _)| *known != parts);
+            let (_, announced) = *drain.announced.get_or_insert_with(|| (parts, applied()));
             if indexes.is_none() {
                 indexes = Some(self.topology_indexes().await);
             }
@@ -132,6 +136,18 @@ impl Mover {
             .await?;
         if !matches!(retired, Reply::Count(_) | Reply::NoQueue) {
             return Ok(());
+        }
+        if retired == Reply::NoQueue
+            && set == record.home
+            && self.cluster.topology().read(|topology| topology.level()) >= ClusterLevel::SEVENTH
+            && self
+                .command_set(set, &self.cluster.creation_of(record, set))
+                .await?
+                == Reply::NoQueue
+        {
+            // No other partition may take the place of a home that has deleted the queue.
+            remove_record(&self.cluster, set, id).await;
+            return Err(MoveError::Deleted);
         }
         let mut parts = record.parts.clone();
         parts.retain(|part| part.set != set);

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use leveret_base::{ClusterLevel, QueueId, SetId};
-use leveret_queue::set::{Command, QueueConfig};
+use leveret_queue::set::{Command, IfMissing, QueueConfig};
 use leveret_topology::{NodeRecord, QueueRecord, SetRecord};
 
 use crate::run::sets::Cluster;
@@ -135,7 +135,7 @@ async fn synchronise(
     if !suspected.is_empty() {
         // An earlier leader may have applied newer policies than this node knows. An old length limit or TTL would drop messages.
         cluster.try_sync_topology().await.then_some(())?;
-        configure(cluster, handle, &suspected).await;
+        configure(cluster, set, handle, &suspected).await;
         // The next comparison would be misleading before these commands have been applied.
         cluster.round_trip(set).await.ok()?;
         // Otherwise another leader has intervened, and the set may have refused them.
@@ -147,13 +147,15 @@ async fn synchronise(
     })
 }
 
-async fn configure(cluster: &Cluster, handle: &SetHandle, queues: &[QueueId]) {
+async fn configure(cluster: &Cluster, set: SetId, handle: &SetHandle, queues: &[QueueId]) {
+    let record_of = |queue: &QueueId| {
+        cluster
+            .topology
+            .read(|topology| topology.queue_by_id(*queue).cloned())
+    };
     for chunk in queues.chunks(CHUNK_SIZE) {
-        for (_, _, command) in chunk
-            .iter()
-            .filter_map(|queue| cluster.configuration_of(*queue))
-        {
-            let pushed = handle.push(&command);
+        for record in chunk.iter().filter_map(record_of) {
+            let pushed = handle.push(&cluster.configuration_of(&record, set));
             // If this node is declared lost, the next leader configures the queue from newer policies.
             handle.outbox().abandon_if_fenced([pushed.seq]);
         }
@@ -172,7 +174,7 @@ async fn find_differences(
     let defaults = &cluster.options.queue_defaults;
     let wanted: Vec<(QueueId, QueueConfig)> = cluster.topology.read(|topology| {
         let wanted = |queue: &QueueRecord| {
-            let config = || queue.config(defaults, topology.level());
+            let config = || queue.config_in(set, defaults, topology.level());
             queue.has_part_in(set).then(|| (queue.id, config()))
         };
         match only {
@@ -208,49 +210,57 @@ impl Cluster {
         record.config(&self.options.queue_defaults, level)
     }
 
-    /// Returns a queue's record, its current configuration, and the command that applies that.
-    #[must_use]
-    pub fn configuration_of(&self, queue: QueueId) -> Option<(QueueRecord, QueueConfig, Command)> {
-        let (found, epoch) = self.topology.read_with_epoch(|topology| {
-            Some((topology.queue_by_id(queue)?.clone(), topology.level()))
-        });
-        let (record, level) = found?;
-        let current = record.config(&self.options.queue_defaults, level);
-        let config = Box::new(current.clone());
-        let command = match level >= ClusterLevel::SEVENTH {
-            true => Command::ConfigureAt {
-                queue,
-                epoch,
-                config,
-            },
-            false => Command::Configure { queue, config },
-        };
-        Some((record, current, command))
-    }
-
-    /// Returns a queue's current configuration, and the command that creates the queue with it. Without `may_revive`, a broker set's
-    /// deletion of the queue is final, which is right only for its only set.
-    #[must_use]
-    pub fn creation_of(&self, record: &QueueRecord, may_revive: bool) -> (QueueConfig, Command) {
-        let (queue, defaults) = (record.id, &self.options.queue_defaults);
-        let ((current, level), epoch) = self.topology.read_with_epoch(|topology| {
-            let (record, level) = (
-                topology.queue_by_id(queue).unwrap_or(record),
+    /// Returns the current configuration of a queue's partition and, from feature level 7 on, its epoch.
+    fn dated_config(&self, record: &QueueRecord, set: SetId) -> (Box<QueueConfig>, Option<u64>) {
+        let ((config, level), epoch) = self.topology.read_with_epoch(|topology| {
+            let (current, level) = (
+                topology.queue_by_id(record.id).unwrap_or(record),
                 topology.level(),
             );
-            (record.config(defaults, level), level)
+            (
+                current.config_in(set, &self.options.queue_defaults, level),
+                level,
+            )
         });
-        let config = Box::new(current.clone());
-        let command = match level >= ClusterLevel::SEVENTH {
-            true => Command::Declare {
+        (
+            Box::new(config),
+            (level >= ClusterLevel::SEVENTH).then_some(epoch),
+        )
+    }
+
+    /// Returns the command that gives a queue's partition in `set` its current configuration.
+    #[must_use]
+    pub fn configuration_of(&self, record: &QueueRecord, set: SetId) -> Command {
+        let queue = record.id;
+        match self.dated_config(record, set) {
+            (config, Some(epoch)) => Command::ConfigureAt {
                 queue,
                 epoch,
-                may_revive,
                 config,
             },
-            false => Command::Create { queue, config },
+            (config, None) => Command::Configure { queue, config },
+        }
+    }
+
+    /// Returns the command that creates a queue's partition in `set`. The queue's home set replies `NoQueue` if it has deleted the queue.
+    #[must_use]
+    pub fn creation_of(&self, record: &QueueRecord, set: SetId) -> Command {
+        let if_missing = match set == record.home {
+            // The partition may just have been retired.
+            true if record.active_sets().all(|active| active != set) => IfMissing::OnlyReport,
+            true => IfMissing::CreateUnlessDeleted,
+            false => IfMissing::Create,
         };
-        (current, command)
+        let queue = record.id;
+        match self.dated_config(record, set) {
+            (config, Some(epoch)) => Command::Declare {
+                queue,
+                epoch,
+                if_missing,
+                config,
+            },
+            (config, None) => Command::Create { queue, config },
+        }
     }
 
     /// Waits until the reachable nodes route by the current policies and the queues follow them, so that a client's next request finds

@@ -17,7 +17,7 @@ use crate::run::sets::{Cluster, StartError};
 use futures_util::future::try_join_all;
 use leveret_base::PipeId;
 use leveret_base::SetId;
-use leveret_queue::set::{Command, MemoryPages, Reply, SetMachine};
+use leveret_queue::set::{MemoryPages, SetMachine};
 use leveret_replication::local_set::{LocalSet, SpillOptions};
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::peer::HostedSet;
@@ -133,23 +133,11 @@ impl Startup {
             .collect();
         // A queue that another node created just now has a record, but this copy of the topology may be behind.
         self.cluster.topology_barrier().await?;
-        let mut pending = Vec::new();
-        for (set, handle, queues) in hosted {
+        let repaired = hosted.into_iter().map(|(set, handle, queues)| {
             let (repairs, epoch) = queue_repair::find_repairs(&self.cluster, set, &queues);
-            for (queue, repair) in repairs {
-                let command = queue_repair::repair_command(&self.cluster, queue, repair, epoch);
-                let is_declaration = matches!(command, Command::Declare { .. });
-                pending.push((set, queue, is_declaration, handle.send_request(&command)));
-            }
-        }
-        let mut deleted = Vec::new();
-        for (set, queue, is_declaration, reply) in pending {
-            if reply.reply().await? == Reply::NoQueue && is_declaration {
-                deleted.push(queue_repair::remove_record(&self.cluster, set, queue));
-            }
-        }
-        join_all(deleted).await;
-        Ok(())
+            queue_repair::repair(&self.cluster, set, handle, repairs, epoch)
+        });
+        try_join_all(repaired).await.map(drop)
     }
 
     /// Describes the state of a set for the log.

@@ -39,6 +39,8 @@ pub(super) enum OldRule {
     OutageCountsAsDisuse,
     /// The messages that a lost node was sending to a no-ack consumer return to their queue.
     NoAckDeliveriesMayRepeat,
+    /// A get without acknowledgements removes its message before the node has read it.
+    NoAckGetRemovesUnreadMessage,
     /// Recalled messages that a get has overtaken are not marked as redelivered.
     GetsOvertakeUnmarked,
     /// An index is paged only by its own size, and those of delayed and returned messages never are.
@@ -67,6 +69,7 @@ impl OldRule {
             | Self::DeadLettersGoWithTheirQueue
             | Self::OutageCountsAsDisuse
             | Self::NoAckDeliveriesMayRepeat
+            | Self::NoAckGetRemovesUnreadMessage
             | Self::GetsOvertakeUnmarked
             | Self::NoIndexBudget
             | Self::PurgeReadsAllPages

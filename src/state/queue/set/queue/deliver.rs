@@ -286,11 +286,11 @@ impl Queue {
         delivery
     }
 
-    /// Takes one message for basic.get.
+    /// Takes one message for basic.get. With `keeps_unsent`, a holder that does not acknowledge keeps it until its node has read it.
     pub fn get(
         &mut self,
         id: ConsumerId,
-        no_ack: bool,
+        (no_ack, keeps_unsent): (bool, bool),
         context: &mut QueueContext,
         effects: &mut Effects,
     ) -> Option<Delivery> {
@@ -300,6 +300,11 @@ impl Queue {
         };
         if let Some(holder) = context.consumers.get_mut(&id) {
             holder.no_ack = no_ack;
+            if no_ack && keeps_unsent && holder.queue == self.id {
+                holder.in_flight.push(piece);
+                context.live.add(piece.run.first, 1);
+                self.holders.insert(id);
+            }
         }
         self.count_get(no_ack, context);
         Some(self.lease(id, piece, context))

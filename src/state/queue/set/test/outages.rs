@@ -1,6 +1,7 @@
 //! The effects of an outage, a crash or a restore on queues and their consumers.
 
 use super::script::{Q, TestSet, plain};
+use crate::set::IfMissing;
 use crate::set::*;
 use leveret_base::*;
 
@@ -112,6 +113,37 @@ fn only_unannounced_deliveries_of_a_no_ack_consumer_return_after_a_crash() {
 }
 
 #[test]
+fn unread_message_of_a_no_ack_get_returns_after_a_close_but_not_after_a_crash() {
+    for (crashes, ready) in [(false, 2), (true, 1)] {
+        let mut set = at_level(ClusterLevel::SEVENTH, plain());
+        set.publish(3);
+        let (consumer, session) = (ConsumerId(1), SessionId(1));
+        // The first message is leased, the second is read, and the third is not.
+        for no_ack in [false, true, true] {
+            set.run(Command::Get {
+                queue: Q,
+                holder: consumer,
+                session,
+                channel: 1,
+                no_ack,
+            });
+        }
+        set.run(Command::Grant { consumer, add: 1 });
+        match crashes {
+            true => restart(&mut set),
+            false => drop(set.run(Command::CloseSession {
+                session,
+                channel: None,
+            })),
+        }
+        assert_eq!(
+            (set.machine.totals().ready, set.machine.live().total()),
+            (ready, ready)
+        );
+    }
+}
+
+#[test]
 fn announced_leases_do_not_return_after_a_crash() {
     let mut set = at_level(ClusterLevel::SEVENTH, plain());
     set.consume(1, 5);
@@ -173,7 +205,7 @@ fn only_a_move_brings_a_deleted_queue_back() {
     let (queue, config) = (Q, Box::new(plain()));
     let declare = Command::Declare {
         epoch: 0,
-        may_revive: false,
+        if_missing: IfMissing::CreateUnlessDeleted,
         queue,
         config: config.clone(),
     };
@@ -189,6 +221,21 @@ fn only_a_move_brings_a_deleted_queue_back() {
 }
 
 #[test]
+fn deletion_stays_final_after_any_number_of_later_deletions() {
+    let mut set = with_deleted_queue(ClusterLevel::SEVENTH);
+    for queue in (10..70_000).map(QueueId) {
+        set.machine.delete_if(queue, false, false, &mut Vec::new());
+    }
+    let pages = Box::new(MemoryPages::default());
+    let mut restored = SetMachine::restore(&set.machine.snapshot(), pages).unwrap();
+    let mut declare = |queue| restored.declare(queue, 0, IfMissing::CreateUnlessDeleted, plain());
+    assert_eq!(
+        [declare(Q), declare(QueueId(70_000))],
+        [Reply::NoQueue, Reply::Done]
+    );
+}
+
+#[test]
 fn delayed_configuration_does_not_bring_back_an_old_limit() {
     let mut set = at_level(ClusterLevel::SEVENTH, plain());
     // The second is that of a former leader.
@@ -198,7 +245,7 @@ fn delayed_configuration_does_not_bring_back_an_old_limit() {
     let declare = Command::Declare {
         queue: QueueId(2),
         epoch: 4,
-        may_revive: false,
+        if_missing: IfMissing::CreateUnlessDeleted,
         config: Box::new(plain()),
     };
     assert!(matches!(

@@ -516,8 +516,8 @@ impl ReferenceModel {
             if consumer.queue == queue && consumer.read.is_some() && consumer.attached {
                 self.seen.cancelled.insert(id);
             }
-            if consumer.queue == queue && !consumer.getter {
-                consumer.attached = false;
+            if consumer.queue == queue {
+                consumer.attached &= consumer.getter;
                 consumer.in_flight.clear();
             }
             if any_ended {

@@ -1,6 +1,7 @@
 //! Command handling in the reference model.
 
 use super::*;
+use crate::set::IfMissing;
 
 impl ReferenceModel {
     pub(super) fn apply(&mut self, source: Source, command: Command) {
@@ -174,11 +175,15 @@ impl ReferenceModel {
             }
             Command::Declare {
                 queue,
-                may_revive: false,
+                if_missing: IfMissing::CreateUnlessDeleted | IfMissing::OnlyReport,
                 ..
             } if self.seventh && self.deleted.contains(&queue) && !self.moved.contains(&queue) => {
                 Reply::NoQueue
             }
+            Command::Declare {
+                if_missing: IfMissing::OnlyReport,
+                ..
+            } => Reply::Done,
             Command::Declare { queue, epoch, .. }
                 if epoch < self.required_epoch && !self.queues.contains_key(&queue) =>
             {

@@ -44,7 +44,7 @@ impl ReferenceModel {
             for id in self.members(session, None) {
                 let c = self.consumers.get_mut(&id).unwrap();
                 for (message, no) in c.in_flight.iter_mut().rev().zip((1..c.next_no).rev()) {
-                    message.purged |= no <= c.announced;
+                    message.purged |= c.getter || no <= c.announced;
                 }
                 let announced = c.announced;
                 if announced > 0 {
@@ -250,7 +250,15 @@ impl ReferenceModel {
             return Reply::GotNothing;
         };
         let message = self.take_next(queue, index);
-        let delivery = self.lease(queue, holder, message);
+        let delivery = self.lease(queue, holder, message.clone());
+        let getter = self.consumers.get_mut(&holder).unwrap();
+        if no_ack && self.seventh && getter.queue == queue {
+            getter.in_flight.push(Message {
+                delivered: true,
+                tracked: None,
+                ..message
+            });
+        }
         self.next_unexpired(queue);
         self.dispatch(queue);
         Reply::Got {

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use super::super::paged::TinyPages;
 use super::super::random::{command, config, outcome};
 use super::*;
+use crate::set::IfMissing::{Create, CreateUnlessDeleted, OnlyReport};
 
 /// A wait of this length counts as an outage.
 const OUTAGE_MS: u64 = 12;
@@ -150,7 +151,10 @@ impl Pair {
             self.model.stats()
         );
         for (queue, dead) in &self.model.orphaned {
-            let kept = self.machine.dead_letters_after(*queue, 0, usize::MAX);
+            let kept = self
+                .machine
+                .dead_letters_after(*queue, 0, usize::MAX)
+                .unwrap();
             assert_eq!(kept.len(), dead.len(), "deleted queue {queue}");
         }
         for ModelLease { queue, message, .. } in &self.model.leases {
@@ -210,8 +214,8 @@ fn extra() -> impl Strategy<Value = Command> {
         1 => (0..3u64, 0..3u64).prop_map(|(epoch, replaces)| Command::RequireEpoch { epoch, replaces }),
         1 => ((1..4u64).prop_map(QueueId), 0..3u64, config())
             .prop_map(|(queue, epoch, config)| Command::ConfigureAt { queue, epoch, config: Box::new(config) }),
-        1 => ((1..4u64).prop_map(QueueId), 0..3u64, any::<bool>(), config())
-            .prop_map(|(queue, epoch, may_revive, config)| Command::Declare { queue, epoch, may_revive, config: Box::new(config) }),
+        1 => ((1..4u64).prop_map(QueueId), 0..3u64, proptest::sample::select(&[Create, CreateUnlessDeleted, OnlyReport]), config())
+            .prop_map(|(queue, epoch, if_missing, config)| Command::Declare { queue, epoch, if_missing, config: Box::new(config) }),
         3 => ((1..4u64).prop_map(QueueId), 0..3u64, part_change())
             .prop_map(|(queue, epoch, change)| Command::ChangePart { queue, epoch, change }),
         1 => ((1..4u64).prop_map(QueueId), prop::option::of(0..5u128), any::<bool>()).prop_map(|(queue, after, export)| {
