@@ -123,3 +123,25 @@ test('all users can see policies, and tags determine which they can change', asy
   const maker = await visit(t, '#/policies', { as: await user(t, 'policymaker') });
   assert.deepEqual([await count(maker, 'policies'), await count(maker, 'operator-policies')], [1, 0]);
 });
+
+test('the broker’s warnings about a saved or deleted policy are shown as text', async (t) => {
+  const name = await policy(t, 'warned', { pattern: `^${unique('none')}$`, definition: { 'max-length': 5 } });
+  const page = await visit(t, `#/${at(name)}`, { expected: ['404'] });
+  // Mock a broker with two warnings for each change.
+  const warnings = (method) => [`${method}: set 2 has not applied it, yet`, `${method}: <b>é</b>`];
+  await page.route(`**/api/${at(name)}`, async (route) => {
+    const method = route.request().method();
+    if (method === 'GET') return route.continue();
+    const headers = { 'x-leveret-warning': warnings(method).map(encodeURIComponent).join(', ') };
+    return route.fulfill({ response: await route.fetch(), headers });
+  });
+  const dismiss = async (method) => {
+    for (const text of warnings(method)) await page.getByTestId('toast-warn').filter({ hasText: text }).getByLabel('Close').click();
+  };
+  await page.locator('details').evaluateAll((all) => all.forEach((one) => (one.open = true)));
+  await page.locator('[data-testid^=submit-]').click();
+  await dismiss('PUT');
+  await page.getByTestId('delete').click();
+  await page.getByTestId('confirm').click();
+  await dismiss('DELETE');
+});

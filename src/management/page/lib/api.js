@@ -1,4 +1,5 @@
 // Client for the management API. Paths are relative to the page, and requests carry the credentials of the logged-in user.
+import { toast } from './dialog.js';
 
 /** An error response, with the broker's reason as its message. */
 export class ApiError extends Error {
@@ -258,6 +259,7 @@ export class Api {
     } finally {
       clearTimeout(timer);
     }
+    for (const warning of warnings(response)) toast(`Warning: ${warning}`, 'warn');
     if (response.ok) return result;
     const reason = Array.isArray(result?.reason) ? result.reason.join('; ') : result?.reason;
     throw new ApiError(
@@ -267,6 +269,9 @@ export class Api {
     );
   }
 }
+
+/** The broker's warnings about a change. The browser joins the percent-encoded headers with commas. @param {Response} response */
+const warnings = (response) => response.headers.get('x-leveret-warning')?.split(', ').map(decodeURIComponent) ?? [];
 
 /** @param {string} text */
 function parseBody(text) {

@@ -6,7 +6,7 @@ import { number } from './format.js';
 
 const toasts = element(h('div', { class: 'toasts', role: 'status', 'aria-live': 'polite' }));
 
-/** @param {Child} text @param {'good' | 'bad'} [kind] */
+/** @param {Child} text @param {'good' | 'warn' | 'bad'} [kind] */
 export function toast(text, kind = 'good') {
   if (!toasts.isConnected) document.body.append(toasts);
   const close = () => one.remove();
@@ -19,7 +19,7 @@ export function toast(text, kind = 'good') {
     ),
   );
   toasts.append(one);
-  // Error toasts stay until the user closes them.
+  // Warnings and errors stay until the user closes them.
   if (kind === 'good') setTimeout(close, 6000);
 }
 
