@@ -138,7 +138,7 @@ test('selected queues are purged and deleted after a confirmation that counts th
   await rows(page, 2);
   await page.getByLabel('Select all queues').check();
   await page.getByTestId('action-queues').filter({ hasText: 'Purge' }).click();
-  await page.getByTestId('dialog').getByText('2 messages').waitFor();
+  await page.getByTestId('dialog').getByText('2 ready messages').waitFor();
   await page.getByTestId('confirm').click();
   await until(async () => (await messages(`${prefix}.a`)) === 0 && (await messages(`${prefix}.b`)) === 0);
   await page.getByTestId('action-queues').first().waitFor({ state: 'detached' });

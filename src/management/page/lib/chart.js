@@ -17,7 +17,7 @@ import { recall, remember } from './store.js';
  * @typedef {object} Series
  * @property {string} label
  * @property {Details | undefined} details
- * @property {number} [now] the current value of a gauge; without it, the series is a counter and is shown as a rate
+ * @property {number | null} [now] the current value of a gauge, or null if unknown; a counter has none, and is shown as a rate
  * @property {string} [title]
  *
  * @typedef {{ at: number, value: number }} Point
@@ -185,7 +185,7 @@ export function charts(page, scope, about) {
           : eventsAtCursor.map((event) => event.what).join(', ');
       /** @param {{ series: Series, points: Point[] }} line */
       const valueAt = ({ series, points }) =>
-        cursorTime === null ? (series.now ?? series.details?.rate) : points.find((point) => point.at === cursorTime)?.value;
+        cursorTime === null ? currentValue(series) : points.find((point) => point.at === cursorTime)?.value;
       /** @param {{ series: Series, points: Point[] }} line */
       const valueText = (line) => {
         const value = valueAt(line);
@@ -255,7 +255,9 @@ export function charts(page, scope, about) {
             'span',
             { class: 'when' },
             cursorTime === null
-              ? tooFewSamples && 'Collecting samples…'
+              ? lines.every(({ series }) => series.now === null)
+                ? 'Unknown'
+                : tooFewSamples && 'Collecting samples…'
               : [
                   formatTime(cursorTime),
                   eventText ? h('strong', ` ${eventText}`) : cursorTime < last && `, ${ageText(last - cursorTime)} ago`,
@@ -424,12 +426,15 @@ export const seriesOf = (object, metrics) =>
     label,
     title,
     details: pick(object, `${path}_details`),
-    ...(counted ? { now: pick(object, path) ?? 0 } : {}),
+    ...(counted ? { now: pick(object, path) ?? null } : {}),
   }));
+
+/** A gauge's value or a counter's rate. @param {Series} series */
+const currentValue = ({ now, details }) => (now === undefined ? details?.rate : now) ?? undefined;
 
 /** Returns the points of a series, oldest first. Counters are converted to rates per second. @param {Series} series @returns {Point[]} */
 function pointsOf({ details, now }) {
-  const samples = [...(details?.samples ?? [])].sort((a, b) => a.timestamp - b.timestamp);
+  const samples = (details?.samples ?? []).filter(({ sample }) => typeof sample === 'number').sort((a, b) => a.timestamp - b.timestamp);
   if (now !== undefined) return samples.map(({ timestamp, sample }) => ({ at: timestamp, value: sample }));
   return samples.slice(1).flatMap(({ timestamp, sample }, at) => {
     const before = samples[at];

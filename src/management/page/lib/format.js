@@ -67,11 +67,17 @@ export const COUNT_HELP = {
   delayed: 'Messages whose delay has not elapsed. They count neither as ready nor in the total',
 };
 
-/** Every message that deleting this queue would lose. @param {any} queue */
-export const storedMessages = (queue) => (queue.messages ?? 0) + (queue.messages_delayed ?? 0);
+/** The sum, or NaN if any value is unknown. @param {any[]} values @returns {number} */
+export const sum = (values) => values.reduce((total, value) => total + (value ?? NaN), 0);
+
+/** Every message that deleting this queue would lose, or NaN if that is unknown. @param {any} queue */
+export const storedMessages = (queue) => sum([queue.messages, queue.messages_delayed ?? 0]);
 
 /** “3 messages”, “1 message” @param {number} count @param {string} one @param {string} [many] */
 export const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
+
+/** Like `plural`, for a count in a sentence that may be unknown. @param {number} count @param {string} one */
+export const countOf = (count, one) => (isMissing(count) ? `an unknown number of ${one}s` : plural(count, one));
 
 /** The singular of a list's label, such as “queues” or “policies”. @param {string} many */
 export const singular = (many) => many.replace(/ies$/, 'y').replace(/s$/, '');

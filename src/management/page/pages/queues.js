@@ -7,12 +7,13 @@ import { addQueueForm } from '../lib/declare.js';
 import { act, actEach, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
-import { bytes, COUNT_HELP, date, number, plural, rate, storedMessages } from '../lib/format.js';
+import { bytes, COUNT_HELP, countOf, date, number, plural, rate, storedMessages, sum } from '../lib/format.js';
 import { moveCounterField, trackTransfer } from '../lib/transfer.js';
 import { publishForm, messageCard } from '../lib/message.js';
 import { args, badge, empty, facts, link, section, to } from '../lib/components.js';
 import { partialBadge, partialNotice, partitionsSection } from '../lib/partitions.js';
 import { pauseControls } from '../lib/pause.js';
+import { confirmPurge, purge } from '../lib/purge.js';
 import { destinationField, requireQueue, mayPublish, queueTabs, subscriptionNote } from '../lib/queue.js';
 import { notLoaded } from '../lib/secondary.js';
 import { settings } from '../lib/settings.js';
@@ -93,34 +94,38 @@ const features = (queue) => [
   otherArguments(queue) && badge('Args', '', otherArguments(queue)),
 ];
 
+/** The question before an action on the selected queues. @param {string} verb @param {any[]} queues */
+function bulkQuestion(verb, queues) {
+  const action = `${verb} ${plural(queues.length, 'queue')}`;
+  const first = queues.slice(0, 8).map((queue) => queue.name);
+  const names = first.join(', ') + (queues.length > first.length ? ` and ${number(queues.length - first.length)} more` : '');
+  return { title: `${action}?`, action, names, type: queues.length > 20 ? String(queues.length) : undefined };
+}
+
 /** @param {Page} page */
 function list(page) {
-  /** @param {string} title @param {(queue: any) => string} where @param {string} done */
-  const bulk = (title, where, done) => async (/** @type {any[]} */ queues) => {
-    const messages = queues.reduce((sum, queue) => sum + storedMessages(queue), 0);
-    const names =
-      queues
-        .slice(0, 8)
-        .map((queue) => queue.name)
-        .join(', ') + (queues.length > 8 ? ` and ${number(queues.length - 8)} more` : '');
-    const text = [
-      h('p', names),
-      h('p', h('strong', plural(messages, 'message')), ' will be lost.'),
-      queues.some((queue) => queue.counts_partial) && h('p', 'This number may leave out the messages in unavailable partitions.'),
-    ];
-    if (
-      !(await confirm({
-        title: `${title} ${plural(queues.length, 'queue')}?`,
-        text,
-        action: `${title} ${plural(queues.length, 'queue')}`,
-        type: queues.length > 20 ? String(queues.length) : undefined,
-      }))
-    )
-      return false;
+  /** @param {any[]} chosen */
+  const purgeAll = async (chosen) => {
+    const choice = await confirmPurge(chosen, bulkQuestion('Purge', chosen));
+    if (!choice) return false;
     return actEach(
-      queues,
-      (queue) => page.api.delete(where(queue)),
-      (count) => `${count} ${done}.`,
+      chosen,
+      (queue) => purge(page, queue, choice),
+      (count) => `${count} purged.`,
+    );
+  };
+  /** @param {any[]} chosen */
+  const deleteAll = async (chosen) => {
+    const { names, ...question } = bulkQuestion('Delete', chosen);
+    const text = [
+      h('p', `This deletes ${names}, with `, h('strong', countOf(sum(chosen.map(storedMessages)), 'message')), '.'),
+      chosen.some((queue) => queue.counts_partial) && h('p', 'This number may leave out the messages in unavailable partitions.'),
+    ];
+    if (!(await confirm({ ...question, text }))) return false;
+    return actEach(
+      chosen,
+      (queue) => page.api.delete(path`queues/${queue.vhost}/${queue.name}`),
+      (count) => `${count} deleted.`,
     );
   };
   const queues = table(page, {
@@ -200,13 +205,13 @@ function list(page) {
       {
         label: 'Purge',
         allowed: ({ vhost, name, type }) => type !== 'stream' && page.may('read', vhost, name),
-        run: bulk('Purge', (queue) => path`queues/${queue.vhost}/${queue.name}/contents`, 'purged'),
+        run: purgeAll,
       },
       {
         label: 'Delete',
         danger: true,
         allowed: ({ vhost, name }) => page.may('configure', vhost, name),
-        run: bulk('Delete', (queue) => path`queues/${queue.vhost}/${queue.name}`, 'deleted'),
+        run: deleteAll,
       },
     ],
   });
@@ -236,31 +241,24 @@ function queuePage(page) {
   const partitions = partitionsSection(page);
   const streamClients = streamSections(page, vhost, name);
 
-  const purge = async () => {
+  const purgeQueue = async () => {
     // Load the current counts, because those from the last refresh may be stale.
     const queue = await page.api.get(at);
-    const text = [
-      h(
-        'p',
-        h('strong', plural(queue.messages_ready, 'ready message')),
-        queue.messages_delayed > 0 && [' and ', h('strong', plural(queue.messages_delayed, 'delayed message'))],
-        ` in ${name} will be lost. `,
-        queue.messages_unacknowledged > 0 && `${plural(queue.messages_unacknowledged, 'unacknowledged message')} will not be purged.`,
-      ),
-    ];
-    if (await confirm({ title: `Purge ${name}?`, text, action: 'Purge messages' }))
-      await act(() => page.api.delete(`${at}/contents`), `Queue ${name} purged.`);
+    const choice = await confirmPurge([queue], { title: `Purge ${name}?`, names: name, action: 'Purge messages' });
+    if (choice) await act(() => purge(page, queue, choice), `Queue ${name} purged.`);
     page.refresh();
   };
   const remove = async () => {
     const queue = await page.api.get(at);
     const text = [
-      h('p', h('strong', plural(storedMessages(queue), 'message')), ` in ${name} will be lost, and the queue’s bindings will be deleted.`),
+      h('p', `This deletes ${name}, with its bindings and `, h('strong', countOf(storedMessages(queue), 'message')), '.'),
       queue.counts_partial && h('p', 'The messages in its unavailable partition will also be lost.'),
       queue.consumers > 0 && h('p', `${plural(queue.consumers, 'consumer')} will be cancelled.`),
     ];
+    // An unknown count calls for the same care as a large one.
+    const type = storedMessages(queue) <= 1000 && !queue.counts_partial ? undefined : name;
     if (
-      (await confirm({ title: `Delete ${name}?`, text, action: 'Delete queue', type: storedMessages(queue) > 1000 ? name : undefined })) &&
+      (await confirm({ title: `Delete ${name}?`, text, action: 'Delete queue', type })) &&
       (await act(() => page.api.delete(at), `Queue ${name} deleted.`))
     )
       page.go('#/queues');
@@ -304,7 +302,7 @@ function queuePage(page) {
           h(
             'div',
             { class: 'buttons' },
-            canConsume && h('button', { 'data-testid': 'purge', onclick: () => act(purge) }, 'Purge messages'),
+            canConsume && h('button', { 'data-testid': 'purge', onclick: () => act(purgeQueue) }, 'Purge messages'),
             canDelete && h('button', { class: 'danger', 'data-testid': 'delete', onclick: () => act(remove) }, 'Delete queue'),
           ),
           { open: false },

@@ -24,7 +24,7 @@ const SAMPLE_SIZE = 1000;
 function redrive(page) {
   const { vhost, name } = page.params;
   const transfer = trackTransfer(page, vhost, `redrive ${name}`);
-  const ready = async () => (await page.api.get(path`queues/${vhost}/${name}`, { columns: 'messages_ready' })).messages_ready ?? 0;
+  const ready = async () => (await page.api.get(path`queues/${vhost}/${name}`, { columns: 'messages_ready' })).messages_ready;
   /** The source queues of the sampled messages, or null until they are loaded. @type {SourceQueue[] | null} */
   let sources = null;
   let sampled = 0;
@@ -107,6 +107,7 @@ function redrive(page) {
       if (where === 'queue') await requireQueue(page, vhost, destination);
       const count = await ready();
       const live = (sources ?? []).filter((row) => !isDead(row)).reduce((sum, row) => sum + row.messages, 0);
+      if (count === undefined) throw new Error('The number of ready messages is unknown. Check that the queue is available.');
       if (count === 0) throw new Error('The queue has no ready messages.');
       const text =
         where === 'queue'

@@ -172,7 +172,9 @@ function rewind(page) {
             'Retained',
             consumed > 0
               ? link(queueTabHref(vhost, name, 'messages', { state: 'consumed' }), plural(consumed, 'consumed message'))
-              : 'no consumed messages',
+              : Number.isNaN(consumed)
+                ? 'unknown'
+                : 'no consumed messages',
           ],
           ['Queued', `${plural(queue.messages_ready, 'ready message')}, ${number(queue.messages_unacknowledged)} unacked`],
         ]),

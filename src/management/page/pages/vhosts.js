@@ -4,7 +4,7 @@ import { charts, counterSeries } from '../lib/chart.js';
 import { act, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
-import { bytes, number, plural, rate, storedMessages } from '../lib/format.js';
+import { bytes, countOf, number, plural, rate, storedMessages } from '../lib/format.js';
 import { describeLimits, limitsForm } from '../lib/limits.js';
 import { badge, facts, link, section } from '../lib/components.js';
 import { permissionsEditor } from '../lib/permissions.js';
@@ -165,7 +165,7 @@ function vhostPage(page) {
     const text = [
       h(
         'p',
-        h('strong', plural(queues.total_count, 'queue'), ' with ', plural(storedMessages(vhost), 'message')),
+        h('strong', plural(queues.total_count, 'queue'), queues.total_count > 0 && [' with ', countOf(storedMessages(vhost), 'message')]),
         ' will be deleted, along with all exchanges, bindings, policies and permissions of this virtual host.',
       ),
       h('p', 'Its connections will be closed.'),
