@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { binary, stopCluster, startCluster } from './cluster.mjs';
-import { onCleanup, path, unique, until, visit } from './harness.mjs';
+import { assertAccessible, onCleanup, path, unique, until, visit } from './harness.mjs';
 
 const skip = binary ? false : 'LEVERET_BIN is not set';
 /** The browser logs this error for each request to a node that is down or still starting. */
@@ -23,6 +23,10 @@ test('when one of three nodes is killed, the UI shows it as down and the others 
     const status = (await node.api('GET', path`queues/quorum/${'/'}/${name}/status`).catch(() => null)) ?? [];
     return status.some((row) => row['Raft State'] === 'leader' && row['Node Name'] !== dead.name);
   }, 'the others have a leader');
+  await page.evaluate(() => (location.hash = '#/'));
+  await page.getByRole('heading', { name: 'The cluster is degraded' }).waitFor();
+  await page.getByTestId('outage').getByText(`forget_cluster_node ${dead.name}`).waitFor();
+  await page.getByTestId('finding').filter({ hasText: 'it has been unreachable' }).waitFor({ state: 'detached' });
   await page.evaluate((to) => (location.hash = to), `#/${path`queues/${'/'}/${name}`}`);
   await page.locator('[data-testid=section-queue-publish] > summary').click();
   await page.getByTestId('field-payload').fill('two are enough');
@@ -34,7 +38,7 @@ test('when one of three nodes is killed, the UI shows it as down and the others 
   await node.waitForNodes(3);
 });
 
-test('without quorum the overview names the nodes that are down and the broker sets without a leader', { skip }, async (t) => {
+test('without quorum the overview shows one entry with the cause, the effect and the next step', { skip }, async (t) => {
   const [node, ...others] = await startCluster();
   const name = unique('waits');
   await node.api('PUT', path`queues/${'/'}/${name}`, { durable: true });
@@ -46,13 +50,23 @@ test('without quorum the overview names the nodes that are down and the broker s
   });
   const voters = (set) => set.members.filter(({ state }) => state === 'leader' || state === 'follower').length;
   await until(async () => (await node.api('GET', 'leveret/sets')).every((set) => voters(set) === 3), 'every set has three voters');
-  const sets = await node.api('GET', 'leveret/sets');
   await Promise.all(others.map((other) => other.stop('SIGKILL')));
   const page = await visit(t, '#/', { base: node.base, expected, refresh: 1 });
   for (const other of others) await page.getByTestId('nodes-down').getByRole('link', { name: other.name }).waitFor();
-  for (const { id } of sets) await page.getByTestId(`leaderless-${id}`).getByText('1 of 3 replicas reachable').waitFor();
-  await page.getByTestId('attention').getByRole('listitem').filter({ hasText: name }).getByText('unavailable (').waitFor();
-  assert.ok(await page.getByTestId('chart-lengths').isVisible());
+  await page
+    .getByTestId('leaderless')
+    .getByText(/^The topology and \d+ broker sets? have no leader\. An election needs/)
+    .waitFor();
+  await page.getByTestId('queues-unavailable').getByRole('link', { name }).waitFor();
+  await page.getByTestId('outage').getByText('Start or reconnect at least 1 of these nodes').waitFor();
+  await page
+    .getByTestId('attention')
+    .getByText(/no quorum|unreachable|unavailable/)
+    .first()
+    .waitFor({ state: 'detached' });
+  await page.getByTestId('chart-lengths').getByText('Unknown').waitFor();
+  assert.match(await page.getByTestId('chart-lengths').getByRole('slider').getAttribute('aria-valuetext'), /Total –/);
+  await assertAccessible(page);
   for (const other of others) other.start();
   await page.getByTestId('outage').waitFor({ state: 'detached' });
   await node.waitForNodes(3);

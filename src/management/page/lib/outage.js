@@ -1,72 +1,156 @@
-// The outage banner: nodes that are down, and broker sets that have no leader.
+// An outage as one entry: its cause, its effect and the next step.
 import { h } from './dom.js';
-import { plural } from './format.js';
-import { badge, link, to } from './components.js';
+import { plural, sum } from './format.js';
+import { facts, link, to } from './components.js';
+
+/** @typedef {import('./dom.js').Child} Child */
 
 /** A follower still names a leader that has just become unreachable. @param {any} set */
 export const leaderless = (set) =>
   !set.leader || set.members.some((/** @type {any} */ member) => member.node === set.leader && member.state === 'away');
 
 /** @param {any} set */
-function consequence(set) {
-  const reachable = set.members.filter((/** @type {any} */ member) => member.state !== 'away').length;
-  const queues = plural(set.queues, 'queue');
-  const effect =
-    set.id === 0
-      ? 'Queues, exchanges and users cannot be changed'
-      : set.state === 'unavailable' && set.queues > 0
-        ? `The messages of ${queues} are unavailable, and queues that can fail over take new messages in other sets`
-        : `${queues} unavailable`;
-  return `${effect}; ${reachable} of ${plural(set.members.length, 'replica')} reachable.`;
-}
+const hasMajority = (set) => 2 * set.members.filter((/** @type {any} */ member) => member.state !== 'away').length > set.members.length;
+
+/** @param {any} set */
+const isTopology = (set) => set.id === 0;
+
+/** @param {Child[]} items */
+const commaSeparated = (items) => items.map((item, at) => [at > 0 && ', ', item]);
 
 /**
- * Renders nothing while the cluster is healthy.
+ * @typedef {object} Outage
+ * @property {string[]} down the nodes that are down or unreachable
+ * @property {any[]} sets the broker sets without a leader
+ * @property {boolean} topology whether the topology has no leader
+ * @property {boolean} electing whether everything that lacks a leader has the majority to elect one
+ * @property {boolean} setsKnown whether the state of the broker sets is known
+ */
+
+/**
+ * Returns null while the cluster is healthy.
  * @param {any[]} [nodes] the response of `nodes`
  * @param {any[] | null} [sets] the response of `leveret/sets`
+ * @returns {Outage | null}
  */
-export function outage(nodes = [], sets) {
+export function findOutage(nodes = [], sets) {
   const withoutLeader = (sets ?? []).filter(leaderless);
   // Either response is enough to name the nodes.
   const unreachable = (sets ?? []).flatMap((set) => set.members).filter((member) => member.state === 'away' && member.node);
   const down = [
     ...new Set([...nodes.filter((node) => !node.running).map((node) => node.name), ...unreachable.map((member) => member.node)]),
   ];
-  if (withoutLeader.length === 0 && down.length === 0) return false;
-  return h(
-    'section',
-    { class: 'attention outage', 'aria-label': 'Outage', 'data-testid': 'outage' },
-    h(
-      'h2',
-      withoutLeader.length > 0
-        ? `Outage: ${plural(withoutLeader.length, 'broker set has', 'broker sets have')} no leader`
-        : 'The cluster is degraded',
-    ),
+  if (withoutLeader.length === 0 && down.length === 0) return null;
+  return {
+    down,
+    sets: withoutLeader.filter((set) => !isTopology(set)),
+    topology: withoutLeader.some(isTopology),
+    electing: withoutLeader.every(hasMajority),
+    setsKnown: Boolean(sets),
+  };
+}
+
+/** @param {Outage} found */
+const lacksLeader = (found) => found.topology || found.sets.length > 0;
+
+/** Whether the outage's entry says what a health check finding says. @param {Outage | null} found @param {any} finding */
+export const covers = (found, finding) =>
+  found !== null && (finding.kind === 'majority' ? lacksLeader(found) : finding.kind === 'node' && found.down.includes(finding.about));
+
+/** @param {Outage} found */
+function cause(found) {
+  const { down, sets, topology, electing } = found;
+  const subject = [topology && 'The topology', sets.length > 0 && plural(sets.length, 'broker set')].filter(Boolean).join(' and ');
+  const verb = sets.length + Number(topology) > 1 ? 'have' : 'has';
+  return [
     down.length > 0 &&
       h(
         'p',
         { 'data-testid': 'nodes-down' },
         `${plural(down.length, 'node is', 'nodes are')} down or unreachable: `,
-        down.map((name, at) => [at > 0 && ', ', link(to.node(name), name)]),
+        commaSeparated(down.map((name) => link(to.node(name), name))),
+        '.',
       ),
-    withoutLeader.length > 0 && [
-      h(
-        'ul',
-        { class: 'findings' },
-        withoutLeader.map((set) =>
-          h(
-            'li',
-            { key: set.id, 'data-testid': `leaderless-${set.id}` },
-            badge('no leader', 'bad'),
-            h('div', h('strong', link('#/sets', set.id === 0 ? 'Topology' : `Broker set ${set.id}`)), ' ', consequence(set)),
-          ),
-        ),
-      ),
+    lacksLeader(found) &&
       h(
         'p',
-        { class: 'hint' },
-        'A broker set needs a majority of its replicas to elect a leader. Start the nodes that are down, or repair the network.',
+        { 'data-testid': 'leaderless' },
+        link('#/sets', subject),
+        ` ${verb} no leader`,
+        electing ? ', although a majority of the replicas is reachable.' : '. An election needs a majority of the replicas.',
       ),
-    ],
-  );
+  ];
 }
+
+/** @param {Outage} found @param {any[]} queues */
+function effect(found, queues) {
+  const { down, sets, topology, setsKnown } = found;
+  const affected = sum(sets.map((set) => set.queues));
+  const sentences = [
+    // A queue can have partitions in several broker sets, so the sum is an upper limit.
+    affected > 0 && `Messages are unavailable in ${sets.length > 1 && affected > 1 ? 'up to ' : ''}${plural(affected, 'queue')}.`,
+    !topology &&
+      sets.some((set) => set.state === 'unavailable' && set.queues > 0) &&
+      'Queues that can fail over take new messages in other broker sets.',
+    topology && 'Queues, exchanges, users and policies cannot be changed.',
+    setsKnown && !lacksLeader(found) && 'Every broker set has a leader, so replicated queues are available.',
+    down.length > 0 && 'Queues that exist only on an unreachable node are unavailable.',
+    down.length > 0 && setsKnown && 'Totals and charts leave out unreachable nodes, even for the time before the outage.',
+  ];
+  return [
+    h('p', sentences.filter(Boolean).join(' ')),
+    queues.length > 0 &&
+      h(
+        'p',
+        { 'data-testid': 'queues-unavailable' },
+        'The affected queues include ',
+        commaSeparated(queues.map((queue) => link(to.queue(queue.vhost, queue.name), queue.name))),
+        '.',
+      ),
+  ];
+}
+
+/** Prefers the advice of the health checks, which is more specific. @param {Outage} found @param {any[]} findings */
+function nextStep(found, findings) {
+  const advice = findings.find((finding) => finding.kind === 'majority' && covers(found, finding))?.next;
+  if (advice) return advice;
+  if (found.down.length === 0) return 'An election takes a few seconds. If this persists, read the logs of the nodes.';
+  const only = found.down.length === 1 && !lacksLeader(found) && findings.find((finding) => covers(found, finding))?.next;
+  return only || 'Start the nodes that are down, or repair the network. Their logs may show the reason.';
+}
+
+/** @param {any[]} findings */
+const details = (findings) =>
+  findings.length > 0 &&
+  h(
+    'details',
+    h('summary', 'Details from the health checks'),
+    h(
+      'ul',
+      { class: 'findings' },
+      findings.map(({ about, what }) => h('li', h('p', h('strong', about), `: ${what}`))),
+    ),
+  );
+
+/**
+ * Renders an outage that `findOutage` returned.
+ * @param {Outage | null} found
+ * @param {any[]} [findings] the health check findings, most severe first
+ * @param {any[]} [queues] some of the unavailable queues
+ */
+export const outageEntry = (found, findings = [], queues = []) =>
+  found !== null &&
+  h(
+    'section',
+    { class: 'attention outage', 'aria-label': 'Outage', 'data-testid': 'outage' },
+    h('h2', lacksLeader(found) ? 'Outage' : 'The cluster is degraded'),
+    facts([
+      ['Cause', cause(found)],
+      ['Effect', effect(found, queues)],
+      ['Next step', nextStep(found, findings)],
+    ]),
+    details(findings.filter((finding) => covers(found, finding))),
+  );
+
+/** Renders nothing while the cluster is healthy. @param {any[]} [nodes] @param {any[] | null} [sets] */
+export const outage = (nodes, sets) => outageEntry(findOutage(nodes, sets));

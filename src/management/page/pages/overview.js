@@ -6,7 +6,7 @@ import { confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { age, bytes, number, plural, rate, singular } from '../lib/format.js';
-import { outage } from '../lib/outage.js';
+import { covers, findOutage, outageEntry } from '../lib/outage.js';
 import { badge, download, facts, link, meter, section, to } from '../lib/components.js';
 import { pin, pins } from '../lib/pins.js';
 import { notLoaded } from '../lib/secondary.js';
@@ -89,13 +89,18 @@ function overview(page) {
     ]);
     // A broker that has `leveret/doctor` can also peek at messages.
     if (doctor && watched) await page.secondary('dead letters', () => dead.check(watched.fullest.filter(lacksConsumers)));
-    const down = outage(members, sets);
+    const down = findOutage(members, sets);
+    const findings = doctor ? doctor.findings : alarms(members ?? []);
+    const remaining = findings.filter((/** @type {any} */ finding) => !covers(down, finding));
+    const queues = down && watched ? withoutUnavailable(watched) : watched;
     const healthy = !down && ![members, sets, doctor, watched, slow].includes(undefined);
     const { queue_totals: totals = {}, message_stats: stats = {}, churn_rates: churn = {} } = now;
+    // Only the leader of a broker set counts its messages.
+    const backlog = down?.sets.some((set) => set.queues > 0) ? {} : totals;
     return [
       h('div', { class: 'title' }, h('h1', 'Overview'), chart.selector()),
-      down,
-      attention(doctor ? doctor.findings : alarms(members ?? []), { ...watched, slow }, members ?? [], dead.has, healthy),
+      outageEntry(down, findings, watched?.unavailable.filter(isUnavailable)),
+      attention(remaining, { ...queues, slow }, members ?? [], dead.has, healthy),
       h(
         'ul',
         { class: 'tiles' },
@@ -107,7 +112,7 @@ function overview(page) {
           ),
         ),
       ),
-      h('div', { class: 'charts' }, chart.lengths(totals), chart.rates(stats, RATES)),
+      h('div', { class: 'charts' }, chart.lengths(backlog), chart.rates(stats, RATES)),
       pinned && pinned.length > 0 && section('pinned', 'Pinned charts', h('div', { class: 'charts' }, pinned), { count: pinned.length }),
       canMonitor && section('nodes', 'Nodes', members ? nodes.show(members) : notLoaded(), { count: members?.length }),
       section(
@@ -193,6 +198,13 @@ const queuesBy = async (page, sort, filter) =>
     })
   ).items;
 
+/** @param {any} queue */
+const isUnavailable = (queue) => ['down', 'minority'].includes(queue.state);
+
+/** Removes the queues that an outage's entry accounts for. @param {Record<string, any[]>} watched */
+const withoutUnavailable = (watched) =>
+  Object.fromEntries(Object.entries(watched).map(([key, queues]) => [key, queues.filter((queue) => !isUnavailable(queue))]));
+
 /** Whether a queue has ready messages but no consumers. @param {any} queue */
 const lacksConsumers = (queue) => queue.messages_ready > 0 && queue.consumers === 0 && queue.type !== 'stream' && !queue.subscription;
 
@@ -229,7 +241,6 @@ function alarms(nodes) {
   const finding = (node, what, next) => ({ severity: 'critical', about: node.name, what, next });
   return nodes.flatMap((node) =>
     [
-      !node.running && finding(node, 'The node is down or unreachable.', 'Start the node, or check its log.'),
       node.mem_alarm &&
         finding(
           node,
@@ -303,7 +314,7 @@ function attention(findings, { fullest = [], growing = [], redelivering = [], un
             'li',
             { key: `${one.kind} ${one.about} ${at}`, 'data-testid': 'finding' },
             badge(one.severity, one.severity === 'critical' ? 'bad' : 'warn'),
-            h('div', h('p', h('strong', subjectLink(one.about, nodes)), ' ', one.what), one.next && h('p', { class: 'hint' }, one.next)),
+            h('div', h('p', h('strong', subjectLink(one.about, nodes)), ': ', one.what), one.next && h('p', { class: 'hint' }, one.next)),
           ),
         ),
       ),
@@ -319,7 +330,7 @@ function attention(findings, { fullest = [], growing = [], redelivering = [], un
             h(
               'span',
               { class: 'hint' },
-              queue.messages !== undefined && plural(queue.messages, 'message'),
+              !isUnavailable(queue) && queue.messages !== undefined && plural(queue.messages, 'message'),
               queue.messages_details?.rate >= 1 && `, +${rate(queue.messages_details.rate)}`,
             ),
             h(
