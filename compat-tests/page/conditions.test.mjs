@@ -54,3 +54,26 @@ test('search conditions also work for connections, channels and exchanges', { sk
   await until(async () => (await links.allTextContents()).every((name) => name === 'amq.match'), 'only that one is listed');
   await links.first().waitFor();
 });
+
+test('a search that matches no name offers the other columns', { skip }, async (t) => {
+  const name = unique('sensor-kitchen');
+  await client(t, name);
+  const page = await visit(t, '#/connections');
+  await page.getByTestId('search-connections').fill(name);
+  await page.getByTestId('other-columns').getByRole('button', { name: 'Client name' }).click();
+  await page.getByRole('cell', { name, exact: true }).waitFor();
+  assert.equal(await page.getByTestId('search-connections').inputValue(), `client~${name}`);
+});
+
+test('a list that is searched in the browser matches the text that its cells show', async (t) => {
+  const page = await visit(t, '#/exchanges');
+  const connections = [
+    { name: 'first', state: 'running', held: 'maintenance' },
+    { name: 'second', state: 'running' },
+  ];
+  await page.route('**/api/connections', (route) => route.fulfill({ json: connections.map((one) => ({ ...one, user: 'app' })) }));
+  await page.evaluate(() => (location.hash = '#/connections?by=user&of=app'));
+  await page.getByTestId('search-connections').fill('publishing blocked');
+  await page.getByTestId('count-connections').getByText('1 of 2').waitFor();
+  await page.getByRole('link', { name: 'first' }).waitFor();
+});

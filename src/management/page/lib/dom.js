@@ -39,6 +39,14 @@ export function h(tag, ...rest) {
   return new VNode(tag, plain ? /** @type {Props} */ (first) : {}, /** @type {Child[]} */ (plain ? rest.slice(1) : rest));
 }
 
+/** The text that a description shows. @param {Child} child @returns {string} */
+export function textOf(child) {
+  if (Array.isArray(child)) return child.map(textOf).join('');
+  if (child instanceof VNode) return textOf(child.children);
+  if (child instanceof Node) return child.textContent ?? '';
+  return typeof child === 'string' || typeof child === 'number' ? String(child) : '';
+}
+
 /**
  * Creates a real element immediately, for callers that keep a reference to it.
  * @param {VNode} item

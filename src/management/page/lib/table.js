@@ -8,6 +8,7 @@ import { open, toast } from './dialog.js';
 import { element, h, render } from './dom.js';
 import { filter } from './filter.js';
 import { number, pick, plural, singular, text } from './format.js';
+import { cellMatches, otherColumnSearches } from './search.js';
 import { compare, matcher } from './sorting.js';
 import { recall, remember } from './store.js';
 import { choose as chooseView } from './views.js';
@@ -204,7 +205,7 @@ export function table(page, options) {
     rows = parsed
       ? all.filter(parsed.matches)
       : matches
-        ? all.filter((row) => texts.some((column) => matches(text(valueOf(column, row)))))
+        ? all.filter((row) => texts.some((column) => cellMatches(column, row, matches)))
         : [...all];
     if (by) rows.sort((a, b) => compare(valueOf(by, a), valueOf(by, b)) * (reverse ? -1 : 1));
     total = all.length;
@@ -235,6 +236,12 @@ export function table(page, options) {
       arrange();
       draw();
     }
+  }
+
+  /** @param {string} words */
+  function searchFor(words) {
+    pattern = words;
+    applyQuery();
   }
 
   function scrolled() {
@@ -431,6 +438,7 @@ export function table(page, options) {
             'div',
             { class: 'empty' },
             total > 0 || pattern ? h('p', `No ${label} match “${pattern}”.`) : (options.empty ?? h('p', `There are no ${label}.`)),
+            total > 0 && !local && !regex && !conditions() && otherColumnSearches(pattern, visible(), options.fields ?? {}, searchFor),
           )
         : scroller,
       below && count > 0 && toolbar(),

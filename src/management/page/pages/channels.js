@@ -40,6 +40,7 @@ const FIELDS = {
   vhost: 'vhost',
   user: 'user',
   node: 'node',
+  state: 'state',
   consumers: 'consumer_count',
   prefetch: 'prefetch_count',
   unacked: 'messages_unacknowledged',
