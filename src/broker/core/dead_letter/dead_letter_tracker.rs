@@ -17,6 +17,9 @@ use leveret_base::{QueueId, SetId};
 /// The maximum number of a queue's set-aside dead letters that are being retried. The others take turns with them.
 const RETRIED_ASIDE_MAX: usize = 256;
 
+/// With this many set aside, a queue's further dead letters wait in its state machine, which pages them.
+const WAITING_ASIDE_MAX: usize = 65_536;
+
 /// Identifies a dead letter by its source broker set and queue, and its ID there.
 pub(crate) type DeadLetterKey = (SetId, QueueId, u64);
 
@@ -76,7 +79,8 @@ impl DeadLetterTracker {
         let progress = self.queues.get(&(set, queue))?;
         let aside = progress.retried_aside.len() + progress.waiting_aside.len();
         let active = progress.in_flight.len().saturating_sub(aside);
-        (progress.more && !progress.is_fetch_postponed && active <= max / 2)
+        let has_room = active <= max / 2 && aside < WAITING_ASIDE_MAX;
+        (progress.more && !progress.is_fetch_postponed && has_room)
             .then(|| (progress.last, max - active))
     }
 
@@ -253,6 +257,20 @@ mod test {
             }
         }
         assert!(started.into_iter().eq(1..=all));
+    }
+
+    #[test]
+    fn number_of_dead_letters_that_are_set_aside_is_bounded() {
+        let (mut tracker, now, mut last) = (DeadLetterTracker::default(), Instant::now(), 0);
+        tracker.notify_pending((SET, QUEUE, 100_000));
+        while let ids @ [.., newest] = &fetch(&mut tracker, 512, 1, 100_000)[..] {
+            ids.iter()
+                .for_each(|id| tracker.set_aside((SET, QUEUE, *id), now));
+            last = *newest;
+        }
+        assert_eq!(last, WAITING_ASIDE_MAX as u64);
+        tracker.finish((SET, QUEUE, 1), 1);
+        assert_eq!(fetch(&mut tracker, 512, 1, 100_000)[0], last + 1);
     }
 
     #[test]

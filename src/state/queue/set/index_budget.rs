@@ -82,14 +82,21 @@ impl SetMachine {
         }
         let (growth, first_id) = (std::mem::take(&mut store.growth), store.next_id);
         let (mut used, mut candidates) = (0, Vec::new());
+        let mut add = |id, index, runs| {
+            let (run_bytes, runs_min) = budget.cost_of(index);
+            used += runs * run_bytes;
+            if runs >= runs_min {
+                candidates.push((Reverse(runs * run_bytes), id, index));
+            }
+        };
         for (id, queue) in &self.queues {
-            queue.memory_use(|index, runs| {
-                let (run_bytes, runs_min) = budget.cost_of(index);
-                used += runs * run_bytes;
-                if runs >= runs_min {
-                    candidates.push((Reverse(runs * run_bytes), *id, index));
-                }
-            });
+            queue.memory_use(|index, runs| add(*id, index, runs));
+        }
+        for (id, letters) in &self.orphaned {
+            letters
+                .runs()
+                .memory_use()
+                .for_each(|(region, runs)| add(*id, QueueIndex::DeadLetters(region), runs));
         }
         candidates.sort_unstable();
         for (Reverse(bytes), id, index) in candidates {
@@ -100,6 +107,11 @@ impl SetMachine {
             self.queues
                 .get_mut(&id)
                 .and_then(|queue| queue.page_out(index, store));
+            if let (Some(letters), QueueIndex::DeadLetters(region)) =
+                (self.orphaned.get_mut(&id), index)
+            {
+                letters.runs_mut().page_out(region, store);
+            }
             if store.next_id - first_id >= budget.pages_per_entry {
                 // The timer makes sure that there is a next entry.
                 store.growth = growth;
