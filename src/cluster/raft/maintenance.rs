@@ -276,6 +276,7 @@ impl LogMaintenance {
             }
             if requested_at.elapsed() > CORE_WAIT_MAX {
                 // The core may have been busy with another snapshot, which ends before `index`.
+                self.check_room_for_snapshot()?;
                 self.raft.trigger().snapshot().await.map_err(stopped)?;
                 requested_at = Instant::now();
             }

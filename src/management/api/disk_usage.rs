@@ -13,6 +13,9 @@ use leveret_cluster::SetHandle;
 /// A measurement visits every queue of its broker set, so it is reused for this long.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
+/// The estimated size of messages omits their properties. It is assumed to be too low by at most this factor.
+const UNDERESTIMATE_MAX: u64 = 32;
+
 /// The disk space of one replica.
 #[derive(Clone, Copy, Debug)]
 pub struct SetDiskUsage {
@@ -41,8 +44,8 @@ impl SetDiskUsage {
         })?;
         let recent_live =
             share(stored, recent_messages, messages).min(total.saturating_sub(old.bytes));
-        // The measurements are those of the last snapshot.
-        let old_live = if messages == 0 { 0 } else { old.live_bytes };
+        // The measurements are those of the last snapshot, so they may include messages that have been purged since.
+        let old_live = old.live_bytes.min(stored.saturating_mul(UNDERESTIMATE_MAX));
         let live = (old_live + recent_live).min(total);
         let reclaimable = total - live;
         Some(Self {
