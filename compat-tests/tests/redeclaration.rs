@@ -2,6 +2,7 @@
 
 use compat_tests::cluster::{ClusterSpec, TestCluster};
 use compat_tests::{Broker, eventually, skip_on_external_broker};
+use futures_util::StreamExt;
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Consumer};
@@ -72,16 +73,69 @@ async fn new_partition_does_not_delete_a_queue_whose_consumer_has_not_reached_it
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn moving_queue_is_deleted_with_its_last_consumer_and_not_before() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let cluster = TestCluster::start();
+    cluster.wait_balanced();
+    let connections = [
+        connect(&cluster.url(0)).await,
+        connect(&cluster.url(1)).await,
+    ];
+    let (first, second) = (
+        connections[0].create_channel().await.unwrap(),
+        connections[1].create_channel().await.unwrap(),
+    );
+    first
+        .confirm_select(lapin::options::ConfirmSelectOptions::default())
+        .await
+        .unwrap();
+    let move_to = |name: &str, set| {
+        eventually(3 * RESPONSE_TIMEOUT, || {
+            cluster.run_cluster_command(0, &["move", name, set]).ok()
+        })
+    };
+    for name in ["a", "b", "c", "d", "e", "f"] {
+        declare(&first, name, 1).await;
+        move_to(name, "1");
+        // The unacknowledged message keeps the old partition.
+        assert!(publish_confirmed(&first, name, b"job").await.unwrap());
+        let mut old = consume(&first, name).await;
+        tokio::time::timeout(RESPONSE_TIMEOUT, old.next())
+            .await
+            .unwrap();
+        move_to(name, "2");
+        let _new = consume(&second, name).await;
+        first
+            .basic_cancel(name.into(), BasicCancelOptions::default())
+            .await
+            .unwrap();
+        assert_eq!(declare(&first, name, 1).await, 1, "{name}");
+        second
+            .basic_cancel(name.into(), BasicCancelOptions::default())
+            .await
+            .unwrap();
+    }
+    eventually(3 * RESPONSE_TIMEOUT, || {
+        site_of(&cluster).list("queues").is_empty().then_some(())
+    });
+}
+
+fn site_of(cluster: &TestCluster) -> Site {
+    let address = cluster.management_address(0);
+    let (host, port) = address.rsplit_once(':').unwrap();
+    Site::new(host, 0, port.parse().unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_queue_that_is_declared_again_keeps_its_new_messages() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
     let cluster = TestCluster::start();
     cluster.wait_balanced();
-    let address = cluster.management_address(0);
-    let (host, port) = address.rsplit_once(':').unwrap();
-    let site = Site::new(host, 0, port.parse().unwrap());
-    redeclare_during_deletion(&cluster.url(0), &site, 3).await;
+    redeclare_during_deletion(&cluster.url(0), &site_of(&cluster), 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

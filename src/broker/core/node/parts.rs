@@ -52,7 +52,7 @@ impl Broker {
     }
 
     /// Restarts the `x-expires` timer of every partition of a queue that a client reads. The client may need only one of them, but the
-    /// whole queue is deleted when any of them expires.
+    /// whole queue is deleted when its home expires, or below feature level 7 when any partition does.
     pub(crate) fn touch_parts(&self, record: &QueueRecord) {
         if record.parts.len() == 1 || self.queue_config(record).expires.is_none() {
             return;

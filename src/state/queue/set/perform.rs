@@ -303,7 +303,12 @@ impl SetMachine {
         let Some((queue, config)) = self.queues.get_mut(&id).zip(config) else {
             return Reply::NoQueue;
         };
-        queue.configure(config, &mut self.context, effects);
+        if config.auto_delete && queue.is_abandoned() {
+            self.delete(id, effects);
+            effects.push(Effect::QueueDeleted(id));
+        } else {
+            queue.configure(config, &mut self.context, effects);
+        }
         Reply::Done
     }
 

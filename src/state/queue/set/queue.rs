@@ -136,6 +136,8 @@ pub(super) struct Queue {
     /// The consumers and holders that may have leases from this queue.
     holders: BTreeSet<ConsumerId>,
     last_used: Millis,
+    /// Whether its last use was the departure of its last consumer.
+    is_abandoned: bool,
     counters: QueueCounters,
     timers: QueueTimers,
     deduplication: Option<Box<DeduplicationWindow>>,
@@ -163,6 +165,7 @@ impl Queue {
             subscribers: Subscribers::default(),
             holders: BTreeSet::new(),
             last_used: now,
+            is_abandoned: false,
             counters: QueueCounters::default(),
             timers: QueueTimers::default(),
             deduplication: None,
@@ -518,7 +521,7 @@ impl Queue {
 
     /// Marks the queue as used, and restarts the `x-expires` timer if it has no consumers.
     pub fn touch(&mut self, context: &mut QueueContext) {
-        self.last_used = context.now;
+        (self.last_used, self.is_abandoned) = (context.now, false);
         if let Some(expires) = self.config.expires
             && self.subscribers.attached().is_empty()
         {

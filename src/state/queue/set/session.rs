@@ -95,7 +95,17 @@ impl SetMachine {
         queue.dispatch(&mut self.context, effects);
     }
 
-    /// Detaches a consumer. Returns its queue if that must now be auto-deleted.
+    /// Detaches a consumer whose client has left. Returns its queue if that must now be auto-deleted.
+    fn leave(&mut self, id: ConsumerId) -> Option<QueueId> {
+        let id = self.detach(id)?;
+        let queue = self.queues.get_mut(&id)?;
+        if !self.rules.include(OldRule::NewHomeForgetsLastConsumer) {
+            queue.abandon();
+        }
+        queue.config().auto_delete.then_some(id)
+    }
+
+    /// Detaches a consumer. Returns its queue if that has no other.
     pub(super) fn detach(&mut self, id: ConsumerId) -> Option<QueueId> {
         let consumer = self.context.consumers.get_mut(&id)?;
         if !consumer.attached {
@@ -108,7 +118,10 @@ impl SetMachine {
             return None;
         }
         queue.detach(id, &mut self.context);
-        (queue.config().auto_delete && queue.subscribers().attached().is_empty())
+        queue
+            .subscribers()
+            .attached()
+            .is_empty()
             .then_some(queue.id())
     }
 
@@ -118,7 +131,7 @@ impl SetMachine {
             .consumers
             .get(&id)
             .map(|consumer| consumer.queue);
-        let deleted = self.detach(id);
+        let deleted = self.leave(id);
         if let Some(deleted_queue) = deleted {
             self.delete(deleted_queue, effects);
             effects.push(Effect::QueueDeleted(deleted_queue));
@@ -170,7 +183,7 @@ impl SetMachine {
         effects: &mut Effects,
     ) -> Vec<QueueId> {
         let members = self.members_of(session, channel);
-        let deleted: Vec<QueueId> = members.iter().filter_map(|id| self.detach(*id)).collect();
+        let deleted: Vec<QueueId> = members.iter().filter_map(|id| self.leave(*id)).collect();
         let mut touched = BTreeSet::new();
         for queue in &deleted {
             self.delete(*queue, effects);

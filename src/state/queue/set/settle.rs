@@ -162,13 +162,14 @@ impl SetMachine {
             timeout: consumer.visibility.unwrap_or(config.visibility),
         }));
         // The lease may have ended during an outage. If the consumer's node is running, it cancels the consumer itself.
-        if config.auto_delete
+        let auto_delete = config.auto_delete;
+        if auto_delete
             && queue.subscribers().attached() == [id]
             && !self.rules.include(OldRule::OutageCountsAsDisuse)
         {
             return None;
         }
-        self.detach(id)
+        self.detach(id).filter(|_| auto_delete)
     }
 
     /// Passes each ended lease to `each`, then returns the credit and dispatches further messages.

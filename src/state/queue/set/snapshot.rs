@@ -338,6 +338,7 @@ impl SetMachine {
         self.context.purged_pages.put(out);
         self.context.store.growth().put(out);
         self.required_epoch.put(out);
+        self.put_queues(QueueSection::Abandoned, out);
     }
 
     fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -359,7 +360,7 @@ impl SetMachine {
         self.context.purged_pages = Stored::get(from)?;
         self.context.store.get_mut().growth = Stored::get(from)?;
         self.required_epoch = Stored::get(from)?;
-        Ok(())
+        self.get_queues(QueueSection::Abandoned, from)
     }
 
     fn rearm(&mut self) {

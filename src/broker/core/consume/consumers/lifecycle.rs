@@ -7,7 +7,7 @@ use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, QueueId, SetId
 use leveret_client::{ChannelAnswer, ConsumeRequest};
 use leveret_cluster::{Event, PendingReply};
 use leveret_queue::set::{Command, Reply};
-use leveret_topology::{Part, PartState, Permission, TopologyCommand};
+use leveret_topology::{Part, PartState, Permission, QueueRecord, TopologyCommand};
 
 use crate::consume::consumer::{ConsumerSettings, ConsumerStage, LocalConsumer};
 use crate::consume::consumers::Consumers;
@@ -86,13 +86,32 @@ impl Consumers {
         id: ConsumerId,
         answer: ChannelAnswer,
     ) {
+        if matches!(answer, ChannelAnswer::Consuming { .. })
+            && let Some(attached) = self.attach_to_home(io, id)
+        {
+            return io.tasks.spawn(async move {
+                let answer = attached.reply().await.map_or_else(
+                    |_| ChannelAnswer::Failed(BrokerError::shutdown()),
+                    |_| answer,
+                );
+                Some(Posted::Consumer(
+                    id,
+                    ConsumerResult::Subscribed(channel, answer),
+                ))
+            });
+        }
         match (
             &answer,
             self.subscribers.get_mut(&id).zip(self.all.get_mut(&id)),
         ) {
             (ChannelAnswer::Consuming { tag, .. }, Some((subscriber, consumer))) => {
                 subscriber.emit_created(io, consumer, tag);
-                consumer.open(&mut io.work);
+                for id in subscriber.ids() {
+                    self.all
+                        .get_mut(&id)
+                        .into_iter()
+                        .for_each(|one| one.open(&mut io.work));
+                }
                 self.attach_to_parts(io, id, |_| true);
             }
             // After a hard error, the broker set may or may not have the consumer. Closing the connection removes it either way.
@@ -100,6 +119,50 @@ impl Consumers {
             _ => {}
         }
         io.frontend.answer_channel(channel, answer);
+    }
+
+    /// Attaches a new consumer to its queue's home, if that could otherwise delete the queue as unused. The reply follows the subscription.
+    fn attach_to_home(&mut self, io: &mut ClientIo, main: ConsumerId) -> Option<PendingReply> {
+        let (queue, subscriber) = (
+            self.all.get(&main)?.leases().queue(),
+            self.subscribers.get(&main)?,
+        );
+        let record = io.node.topology().read(|topology| {
+            topology
+                .queue_by_id(queue)
+                .filter(|record| !subscriber.is_attached_to(record.home))
+                .cloned()
+        })?;
+        if !io.node.queue_config(&record).deletes_itself() {
+            return None;
+        }
+        self.attach_to_part(io, main, &record, record.home)?
+            .await_consume_ok();
+        io.send_request(
+            record.home,
+            &Command::Inspect {
+                queue,
+                touch: false,
+            },
+        )
+    }
+
+    fn attach_to_part(
+        &mut self,
+        io: &mut ClientIo,
+        main: ConsumerId,
+        record: &QueueRecord,
+        set: SetId,
+    ) -> Option<&mut LocalConsumer> {
+        let (consumer, subscriber) = self.all.get(&main).zip(self.subscribers.get_mut(&main))?;
+        let (channel, settings) = (consumer.leases().channel(), Arc::clone(consumer.settings()));
+        let leases = HeldLeases::register(io, channel, record, set, settings.has_receipts);
+        let id = leases.id();
+        let mut part = LocalConsumer::new(io, leases, settings, Some(main));
+        part.attach(io);
+        subscriber.add_part(set, id);
+        cancel_if_part_missing(io, set, record.id, id);
+        Some(self.all.entry(id).or_insert(Box::new(part)))
     }
 
     /// Attaches every open consumer to the new partitions of its queue, if queue placement has changed.
@@ -127,7 +190,6 @@ impl Consumers {
         let Some(record) = io.node.record_of(consumer.leases().queue()) else {
             return;
         };
-        let (channel, settings) = (consumer.leases().channel(), Arc::clone(consumer.settings()));
         let usable = io.node.usable_sets(&record);
         let wanted = record
             .parts
@@ -140,16 +202,11 @@ impl Consumers {
         let needs_credit = consumer
             .link()
             .is_some_and(|link| link.is_new() || !missing.is_empty());
+        let has_credit = subscriber.credit > Some(0);
         for set in missing {
-            let leases = HeldLeases::register(io, channel, &record, set, settings.has_receipts);
-            let id = leases.id();
-            let mut part = LocalConsumer::new(io, leases, Arc::clone(&settings), Some(main));
-            part.attach(io);
-            self.all.insert(id, Box::new(part));
-            subscriber.add_part(set, id);
-            cancel_if_part_missing(io, set, record.id, id);
+            self.attach_to_part(io, main, &record, set);
         }
-        if needs_credit && subscriber.credit > Some(0) {
+        if needs_credit && has_credit {
             self.request_leases(io, main, None);
         }
     }

@@ -14,7 +14,7 @@ use leveret_base::{ClusterLevel, HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::set_handle::SetHandle;
-use leveret_topology::{PartState, QueueRecord};
+use leveret_topology::{Part, PartState, QueueRecord};
 
 /// A partition drains for at least this long, so that publishes that were routed to it can arrive.
 const DRAIN_MIN: Duration = Duration::from_secs(2);
@@ -29,9 +29,9 @@ pub(super) struct Drain {
     since: Instant,
     /// The time since which the partition has been empty, as far as this node knows.
     empty_since: Instant,
-    /// The version of the queues' partitions, and a topology log index that includes it. Every node must know the other partitions too,
+    /// The queue's partitions, and a topology log index at which it had them. Every node must know the other partitions too,
     /// because one of them may become the queue's home.
-    announced: Option<(u64, u64)>,
+    announced: Option<(Vec<Part>, u64)>,
 }
 
 fn drains_in(record: &QueueRecord, set: SetId) -> bool {
@@ -86,9 +86,11 @@ impl Mover {
                 continue;
             }
             let applied = || self.cluster.topology_group().metrics().applied.unwrap_or(0);
-            let parts = self.cluster.topology().parts_version();
+            let Ok(parts) = self.queue_snapshot(queue).map(|queue| queue.record.parts) else {
+                continue;
+            };
             drain.announced.take_if(|(known, _)| *known != parts);
-            let (_, announced) = *drain.announced.get_or_insert_with(|| (parts, applied()));
+            let announced = drain.announced.get_or_insert_with(|| (parts, applied())).1;
             if indexes.is_none() {
                 indexes = Some(self.topology_indexes().await);
             }
@@ -121,7 +123,8 @@ impl Mover {
         self.catch_up_topology().await?;
         let queue = self.queue_snapshot(id)?;
         let record = &queue.record;
-        if !drains_in(record, set) {
+        if !drains_in(record, set) || (set == record.home && !self.can_replace_home(record).await?)
+        {
             return Ok(());
         }
         if self.supports_ordered_moves() {
@@ -154,6 +157,31 @@ impl Mover {
         self.replace_parts(record, parts).await?;
         tracing::info!(queue = %record.title(), %set, "removed the drained partition of a queue from its old broker set");
         Ok(())
+    }
+
+    /// Returns whether the partition that would become the queue's home has all its consumers. This counts as a use of that partition, so
+    /// that only a later departure deletes the queue.
+    async fn can_replace_home(&self, record: &QueueRecord) -> Result<bool, MoveError> {
+        let next = record.sets().find(|set| *set != record.home);
+        let Some(next) = next.filter(|_| self.cluster.config_of(record).deletes_itself()) else {
+            return Ok(true);
+        };
+        let mut counts = [0; 2];
+        for (count, (set, touch)) in counts.iter_mut().zip([(next, true), (record.home, false)]) {
+            if let Reply::Counts { consumers, .. } = self
+                .command_set(
+                    set,
+                    &Command::Inspect {
+                        queue: record.id,
+                        touch,
+                    },
+                )
+                .await?
+            {
+                *count = consumers;
+            }
+        }
+        Ok(counts[0] >= counts[1])
     }
 
     /// The topology index that each other node has applied; 0 if it does not respond.

@@ -64,7 +64,7 @@ impl QueueRules {
             retains,
             deduplicates,
             single_active: config.single_active,
-            deletes_itself: config.auto_delete || config.expires.is_some(),
+            deletes_itself: config.deletes_itself(),
             failover: record.failover_mode(),
         }
     }

@@ -41,6 +41,8 @@ pub(super) enum OldRule {
     NoAckDeliveriesMayRepeat,
     /// A get without acknowledgements removes its message before the node has read it.
     NoAckGetRemovesUnreadMessage,
+    /// A partition that gains `auto_delete` does not delete a queue whose last consumer has just left.
+    NewHomeForgetsLastConsumer,
     /// Recalled messages that a get has overtaken are not marked as redelivered.
     GetsOvertakeUnmarked,
     /// An index is paged only by its own size, and those of delayed and returned messages never are.
@@ -70,6 +72,7 @@ impl OldRule {
             | Self::OutageCountsAsDisuse
             | Self::NoAckDeliveriesMayRepeat
             | Self::NoAckGetRemovesUnreadMessage
+            | Self::NewHomeForgetsLastConsumer
             | Self::GetsOvertakeUnmarked
             | Self::NoIndexBudget
             | Self::PurgeReadsAllPages

@@ -11,6 +11,14 @@ use leveret_base::Millis;
 /// An at-least-once queue that has dead letters when it would expire counts as used for this long.
 const DEAD_LETTER_GRACE: Millis = Millis(1_000);
 
+impl QueueConfig {
+    /// Returns whether the queue is deleted when it is no longer used.
+    #[must_use]
+    pub fn deletes_itself(&self) -> bool {
+        self.auto_delete || self.expires.is_some()
+    }
+}
+
 impl Queue {
     pub fn configure(
         &mut self,
@@ -29,6 +37,16 @@ impl Queue {
         self.elect_active(context);
         self.touch(context);
         self.dispatch(context, effects);
+    }
+
+    /// Notes that the last consumer has left. The queue's home may be retiring at this moment, and this partition then deletes the queue
+    /// when it takes over.
+    pub fn abandon(&mut self) {
+        self.is_abandoned = true;
+    }
+
+    pub fn is_abandoned(&self) -> bool {
+        self.is_abandoned
     }
 
     /// Handles the `x-expires` timer. Returns whether the queue must be deleted, and otherwise arms the timer again if that is needed.

@@ -34,6 +34,7 @@ pub(in crate::set) enum QueueSection {
     StreamTracking,
     /// The paged delayed and returned messages.
     SortedPages,
+    Abandoned,
 }
 
 /// The other fields are stored in later sections.
@@ -96,6 +97,7 @@ impl Queue {
             QueueSection::Pause => config.pause != PauseState::INITIAL,
             QueueSection::FairQueuing => config.fair || self.backlog.has_lanes(),
             QueueSection::Pool => self.pool.is_some(),
+            QueueSection::Abandoned => self.is_abandoned,
             QueueSection::StreamTracking => self.tracking.is_some(),
             QueueSection::SortedPages => {
                 let returned = self.backlog.levels().iter().map(|level| &level.returned);
@@ -138,6 +140,7 @@ impl Queue {
                 self.backlog.put_lanes(out);
             }
             QueueSection::Pool => self.pool.put(out),
+            QueueSection::Abandoned => {}
             QueueSection::StreamTracking => self.tracking.put(out),
             QueueSection::SortedPages => {
                 self.delayed.runs().put_later(out);
@@ -192,6 +195,7 @@ impl Queue {
                 self.backlog.get_lanes(from)?;
             }
             QueueSection::Pool => self.pool = Stored::get(from)?,
+            QueueSection::Abandoned => self.is_abandoned = true,
             QueueSection::StreamTracking => self.tracking = Stored::get(from)?,
             QueueSection::SortedPages if self.backlog.has_groups() => return Err(Truncated),
             QueueSection::SortedPages => {

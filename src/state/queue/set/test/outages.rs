@@ -236,6 +236,38 @@ fn deletion_stays_final_after_any_number_of_later_deletions() {
 }
 
 #[test]
+fn new_home_deletes_a_queue_whose_last_consumer_has_just_left() {
+    let consumer = ConsumerId(1);
+    let (cancel, shutdown) = (
+        Command::Unsubscribe { consumer },
+        Command::Detach { consumer },
+    );
+    let declaration = Command::Inspect {
+        queue: Q,
+        touch: true,
+    };
+    for (commands, stays) in [
+        (vec![cancel.clone()], false),
+        (vec![shutdown], true),
+        (vec![cancel, declaration], true),
+    ] {
+        let mut set = at_level(ClusterLevel::SEVENTH, plain());
+        set.consume(1, 1);
+        commands
+            .into_iter()
+            .for_each(|command| drop(set.run(command)));
+        set.machine =
+            SetMachine::restore(&set.machine.snapshot(), Box::new(MemoryPages::default())).unwrap();
+        let config = Box::new(QueueConfig {
+            auto_delete: true,
+            ..plain()
+        });
+        set.run(Command::Configure { queue: Q, config });
+        assert_eq!(set.machine.has_queue(Q), stays);
+    }
+}
+
+#[test]
 fn delayed_configuration_does_not_bring_back_an_old_limit() {
     let mut set = at_level(ClusterLevel::SEVENTH, plain());
     // The second is that of a former leader.

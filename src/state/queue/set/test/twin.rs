@@ -82,6 +82,7 @@ struct ModelQueue {
     active: Option<ConsumerId>,
     exclusive: Option<ConsumerId>,
     last_used: u64,
+    abandoned: bool,
     /// In a stream: the next message's offset.
     next_offset: u64,
     /// Every message that became visible, in that order, with `since` set.
@@ -216,7 +217,7 @@ impl ReferenceModel {
         if self.seventh {
             self.now = self.now.max(now);
             for q in self.queues.values_mut() {
-                q.last_used = self.now;
+                q.touch(self.now);
             }
         }
     }
@@ -323,7 +324,8 @@ impl ReferenceModel {
         if self.seventh && config.auto_delete && self.queues[&consumer.queue].attached == [id] {
             return None;
         }
-        self.detach(id)
+        let auto_delete = self.queues[&consumer.queue].config.auto_delete;
+        self.detach(id).filter(|_| auto_delete)
     }
 
     /// The earliest timer event.

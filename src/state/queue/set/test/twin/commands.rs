@@ -204,6 +204,11 @@ impl ReferenceModel {
             }
             Command::Configure { queue, config } => match self.queues.get_mut(&queue) {
                 None => Reply::NoQueue,
+                Some(q) if q.abandoned && config.auto_delete => {
+                    self.delete(queue);
+                    self.seen.deleted.insert(queue);
+                    Reply::Done
+                }
                 Some(q) => {
                     let stream_rules = q.is_stream().then(|| config.stream.unwrap_or_default());
                     let (groups, pause) = (q.config.groups, q.config.pause);
@@ -223,7 +228,7 @@ impl ReferenceModel {
                         q.deduplication_keys.clear();
                     }
                     q.schedule_retention(self.now);
-                    q.last_used = self.now;
+                    q.touch(self.now);
                     self.dispatch(queue);
                     Reply::Done
                 }
@@ -295,7 +300,9 @@ impl ReferenceModel {
                 match self.queues.get_mut(&queue) {
                     None => Reply::NoQueue,
                     Some(q) => {
-                        q.last_used = if touch { self.now } else { q.last_used };
+                        if touch {
+                            q.touch(self.now);
+                        }
                         let consumers = q.attached.len() as u32;
                         Reply::Counts {
                             ready: q.ready_count(),
@@ -312,7 +319,7 @@ impl ReferenceModel {
             } => self.subscribe(source, consumer, queue, config),
             Command::Unsubscribe { consumer } => {
                 let queue = self.consumers.get(&consumer).map(|c| c.queue);
-                let deleted = self.detach(consumer);
+                let deleted = self.leave(consumer);
                 if let Some(gone) = deleted {
                     self.delete(gone);
                     self.seen.deleted.insert(gone);

@@ -3,7 +3,15 @@
 use super::*;
 
 impl ReferenceModel {
-    /// Detaches a consumer. Returns its queue if that must now be auto-deleted.
+    /// Detaches a consumer whose client has left. Returns its queue if that must now be auto-deleted.
+    pub(super) fn leave(&mut self, id: ConsumerId) -> Option<QueueId> {
+        let queue = self.detach(id)?;
+        let q = self.queues.get_mut(&queue).unwrap();
+        q.abandoned = self.seventh;
+        q.config.auto_delete.then_some(queue)
+    }
+
+    /// Detaches a consumer. Returns its queue if that has no other.
     pub(super) fn detach(&mut self, id: ConsumerId) -> Option<QueueId> {
         let consumer = self.consumers.get_mut(&id).filter(|c| c.attached)?;
         consumer.attached = false;
@@ -20,8 +28,8 @@ impl ReferenceModel {
             q.active = None;
         }
         q.exclusive = q.exclusive.filter(|other| *other != id);
-        q.last_used = self.now;
-        let last = q.config.auto_delete && q.attached.is_empty();
+        q.touch(self.now);
+        let last = q.attached.is_empty();
         if self.queues[&queue].active.is_none() {
             self.elect(queue);
         }
@@ -61,7 +69,7 @@ impl ReferenceModel {
 
     pub(super) fn close(&mut self, session: SessionId, channel: Option<u16>) -> Vec<QueueId> {
         let members = self.members(session, channel);
-        let deleted: Vec<_> = members.iter().filter_map(|id| self.detach(*id)).collect();
+        let deleted: Vec<_> = members.iter().filter_map(|id| self.leave(*id)).collect();
         // Collect these first, because deleting a queue removes the consumers that have no leases left.
         let mut touched: BTreeSet<QueueId> = members
             .iter()
@@ -188,6 +196,7 @@ impl ReferenceModel {
         }
         let q = self.queues.get_mut(&queue).unwrap();
         q.attached.push(id);
+        q.abandoned = false;
         q.ring
             .entry(Reverse(config.priority))
             .or_default()
@@ -231,7 +240,7 @@ impl ReferenceModel {
         let Some(q) = self.queues.get_mut(&queue) else {
             return Reply::NoQueue;
         };
-        q.last_used = now;
+        q.touch(now);
         self.opened.insert((source.pipe, session));
         let fresh = ModelConsumer::getter(queue, session, channel);
         self.consumers.entry(holder).or_insert(fresh).config.no_ack = no_ack;
@@ -280,7 +289,7 @@ impl ReferenceModel {
         let Some(q) = self.queues.get_mut(&queue).filter(|q| !q.is_stream()) else {
             return Reply::NoQueue;
         };
-        q.last_used = now;
+        q.touch(now);
         let own = self.consumers.entry(holder);
         let own = own.or_insert_with(|| ModelConsumer::getter(queue, SessionId(0), 0));
         own.config.visibility = options.visibility.or(Some(q.config.visibility));

@@ -125,7 +125,7 @@ impl ReferenceModel {
             consumer.next_no = no;
             if consumer.getter {
                 consumer.config.no_ack = no_ack;
-                self.queues.get_mut(&queue).unwrap().last_used = self.now;
+                self.queues.get_mut(&queue).unwrap().touch(self.now);
             }
             self.lease(queue, id, message);
         } else {

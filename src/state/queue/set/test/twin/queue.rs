@@ -3,6 +3,10 @@
 use super::*;
 
 impl ModelQueue {
+    pub(super) fn touch(&mut self, now: u64) {
+        (self.last_used, self.abandoned) = (now, false);
+    }
+
     pub(super) fn holds_any(&self) -> bool {
         !(self.ready_count() == 0 && self.delayed.is_empty() && self.dead.is_empty())
     }
@@ -24,6 +28,7 @@ impl ModelQueue {
             active: None,
             exclusive: None,
             last_used: now,
+            abandoned: false,
             next_offset: 0,
             retained: Vec::new(),
             previous_replay: None,
