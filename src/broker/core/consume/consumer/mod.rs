@@ -202,11 +202,6 @@ impl LocalConsumer {
             .push(self.leases.set(), &self.subscribe_command());
     }
 
-    /// Holds the deliveries of a further partition until [`Self::open`].
-    pub fn await_consume_ok(&mut self) {
-        self.stage = ConsumerStage::Opening;
-    }
-
     /// Starts the deliveries after consume-ok.
     pub fn open(&mut self, work: &mut WorkQueue) {
         self.stage = ConsumerStage::Open;

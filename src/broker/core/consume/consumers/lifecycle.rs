@@ -7,7 +7,7 @@ use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, QueueId, SetId
 use leveret_client::{ChannelAnswer, ConsumeRequest};
 use leveret_cluster::{Event, PendingReply};
 use leveret_queue::set::{Command, Reply};
-use leveret_topology::{Part, PartState, Permission, QueueRecord, TopologyCommand};
+use leveret_topology::{Part, PartState, Permission, TopologyCommand};
 
 use crate::consume::consumer::{ConsumerSettings, ConsumerStage, LocalConsumer};
 use crate::consume::consumers::Consumers;
@@ -34,7 +34,16 @@ impl Consumers {
             .caller
             .find_queue(&request.queue, Permission::Read)?;
         let settings = ConsumerSettings::new(&io.context.caller, channel, request, &record)?;
-        let (set, no_ack, is_exclusive) = (record.set(), request.no_ack, settings.config.exclusive);
+        // The home must know of the consumer before its client does, or it could delete the queue as unused.
+        let needs_home = record.parts.len() > 1 && io.node.queue_config(&record).deletes_itself();
+        let set = if needs_home {
+            record.home
+        } else {
+            record.set()
+        };
+        let (no_ack, needs_reply) = (request.no_ack, needs_home || settings.config.exclusive);
+        let may_retire = record.active_sets().all(|active| active != set);
+        let retry = may_retire.then(|| Box::new(request.clone()));
         let handle = io.context.caller.set(set)?;
         let leases = HeldLeases::register(io, channel, &record, set, settings.has_receipts);
         let consumer = leases.id();
@@ -48,14 +57,23 @@ impl Consumers {
         self.may_drop |= no_ack && set.is_local();
         count_consumers(io, 1);
         let (node, tag) = (Arc::clone(&io.node), tag_or_generated(&request.tag));
-        io.tasks.spawn(async move {
-            let reply = if is_exclusive {
+        io.tasks.spawn_abandonable(async move {
+            let reply = if needs_reply {
                 reply.reply().await
             } else {
                 // After a failover, the consumer attaches to the new partition, and to this one when its set returns.
                 let reply = node.unless_skipped(record.id, set, reply.reply()).await;
                 reply.unwrap_or(Ok(Reply::Subscribed))
             };
+            if let (Ok(Reply::NoQueue), Some(request)) = (&reply, retry) {
+                let has_changed = node.topology().until(|topology| {
+                    topology
+                        .queue_by_id(record.id)
+                        .is_none_or(|now| now.home != set)
+                });
+                drop(tokio::time::timeout(TOPOLOGY_UPDATE_TIMEOUT, has_changed).await);
+                return Posted::Consumer(consumer, ConsumerResult::HomeGone(channel, request));
+            }
             let answer = match reply {
                 Ok(Reply::Subscribed) => ChannelAnswer::Consuming {
                     consumer,
@@ -71,12 +89,24 @@ impl Consumers {
                 Ok(_) => ChannelAnswer::Failed(no_queue(&record.name, &record.vhost)),
                 Err(_) => ChannelAnswer::Failed(BrokerError::shutdown()),
             };
-            Some(Posted::Consumer(
-                consumer,
-                ConsumerResult::Subscribed(channel, answer),
-            ))
+            Posted::Consumer(consumer, ConsumerResult::Subscribed(channel, answer))
         });
         Ok(())
+    }
+
+    /// Repeats a `basic.consume` whose partition had been retired or deleted.
+    pub(super) fn subscribe_again(
+        &mut self,
+        io: &mut ClientIo,
+        channel: ChannelId,
+        id: ConsumerId,
+        request: &ConsumeRequest,
+    ) {
+        self.forget(io, id);
+        if let Err(error) = self.subscribe(io, channel, request) {
+            io.frontend
+                .answer_channel(channel, ChannelAnswer::Failed(error));
+        }
     }
 
     pub(super) fn on_subscribed(
@@ -86,32 +116,13 @@ impl Consumers {
         id: ConsumerId,
         answer: ChannelAnswer,
     ) {
-        if matches!(answer, ChannelAnswer::Consuming { .. })
-            && let Some(attached) = self.attach_to_home(io, id)
-        {
-            return io.tasks.spawn(async move {
-                let answer = attached.reply().await.map_or_else(
-                    |_| ChannelAnswer::Failed(BrokerError::shutdown()),
-                    |_| answer,
-                );
-                Some(Posted::Consumer(
-                    id,
-                    ConsumerResult::Subscribed(channel, answer),
-                ))
-            });
-        }
         match (
             &answer,
             self.subscribers.get_mut(&id).zip(self.all.get_mut(&id)),
         ) {
             (ChannelAnswer::Consuming { tag, .. }, Some((subscriber, consumer))) => {
                 subscriber.emit_created(io, consumer, tag);
-                for id in subscriber.ids() {
-                    self.all
-                        .get_mut(&id)
-                        .into_iter()
-                        .for_each(|one| one.open(&mut io.work));
-                }
+                consumer.open(&mut io.work);
                 self.attach_to_parts(io, id, |_| true);
             }
             // After a hard error, the broker set may or may not have the consumer. Closing the connection removes it either way.
@@ -119,50 +130,6 @@ impl Consumers {
             _ => {}
         }
         io.frontend.answer_channel(channel, answer);
-    }
-
-    /// Attaches a new consumer to its queue's home, if that could otherwise delete the queue as unused. The reply follows the subscription.
-    fn attach_to_home(&mut self, io: &mut ClientIo, main: ConsumerId) -> Option<PendingReply> {
-        let (queue, subscriber) = (
-            self.all.get(&main)?.leases().queue(),
-            self.subscribers.get(&main)?,
-        );
-        let record = io.node.topology().read(|topology| {
-            topology
-                .queue_by_id(queue)
-                .filter(|record| !subscriber.is_attached_to(record.home))
-                .cloned()
-        })?;
-        if !io.node.queue_config(&record).deletes_itself() {
-            return None;
-        }
-        self.attach_to_part(io, main, &record, record.home)?
-            .await_consume_ok();
-        io.send_request(
-            record.home,
-            &Command::Inspect {
-                queue,
-                touch: false,
-            },
-        )
-    }
-
-    fn attach_to_part(
-        &mut self,
-        io: &mut ClientIo,
-        main: ConsumerId,
-        record: &QueueRecord,
-        set: SetId,
-    ) -> Option<&mut LocalConsumer> {
-        let (consumer, subscriber) = self.all.get(&main).zip(self.subscribers.get_mut(&main))?;
-        let (channel, settings) = (consumer.leases().channel(), Arc::clone(consumer.settings()));
-        let leases = HeldLeases::register(io, channel, record, set, settings.has_receipts);
-        let id = leases.id();
-        let mut part = LocalConsumer::new(io, leases, settings, Some(main));
-        part.attach(io);
-        subscriber.add_part(set, id);
-        cancel_if_part_missing(io, set, record.id, id);
-        Some(self.all.entry(id).or_insert(Box::new(part)))
     }
 
     /// Attaches every open consumer to the new partitions of its queue, if queue placement has changed.
@@ -190,6 +157,7 @@ impl Consumers {
         let Some(record) = io.node.record_of(consumer.leases().queue()) else {
             return;
         };
+        let (channel, settings) = (consumer.leases().channel(), Arc::clone(consumer.settings()));
         let usable = io.node.usable_sets(&record);
         let wanted = record
             .parts
@@ -202,11 +170,16 @@ impl Consumers {
         let needs_credit = consumer
             .link()
             .is_some_and(|link| link.is_new() || !missing.is_empty());
-        let has_credit = subscriber.credit > Some(0);
         for set in missing {
-            self.attach_to_part(io, main, &record, set);
+            let leases = HeldLeases::register(io, channel, &record, set, settings.has_receipts);
+            let id = leases.id();
+            let mut part = LocalConsumer::new(io, leases, Arc::clone(&settings), Some(main));
+            part.attach(io);
+            self.all.insert(id, Box::new(part));
+            subscriber.add_part(set, id);
+            cancel_if_part_missing(io, set, record.id, id);
         }
-        if needs_credit && has_credit {
+        if needs_credit && subscriber.credit > Some(0) {
             self.request_leases(io, main, None);
         }
     }

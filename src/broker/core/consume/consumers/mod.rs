@@ -299,6 +299,9 @@ impl Consumers {
             (ConsumerResult::Subscribed(channel, answer), _) => {
                 self.on_subscribed(io, channel, id, answer)
             }
+            (ConsumerResult::HomeGone(channel, request), _) => {
+                self.subscribe_again(io, channel, id, &request)
+            }
             (ConsumerResult::Unsubscribed(channel), _) => {
                 io.frontend.answer_channel(channel, ChannelAnswer::Done);
                 self.detach(io, id);
