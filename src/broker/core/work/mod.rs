@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use leveret_base::{ChannelId, ConsumerId, QueueId, SetId};
-use leveret_client::{ChannelAnswer, ConsumeRequest, CreditReport, Frontend, SettleOutcome};
+use leveret_client::{ChannelAnswer, CreditReport, Frontend, SettleOutcome};
 use leveret_cluster::PendingReply;
 use leveret_queue::set::{Command, Delivery, StreamView};
 
@@ -64,8 +64,8 @@ pub(crate) enum Posted {
 pub(crate) enum ConsumerResult {
     /// The answer to its `basic.consume`.
     Subscribed(ChannelId, ChannelAnswer),
-    /// This `basic.consume` found that the queue's draining home no longer has the queue.
-    HomeGone(ChannelId, Box<ConsumeRequest>),
+    /// Its `basic.consume` found that the queue's draining home no longer has the queue.
+    HomeGone(ChannelId),
     /// Its `basic.cancel` has detached it.
     Unsubscribed(ChannelId),
     /// The broker sets have applied its link credit, and have this many ready messages.

@@ -153,6 +153,10 @@ impl LocalConsumer {
         self.is_revoked = true;
     }
 
+    pub fn is_revoked(&self) -> bool {
+        self.is_revoked
+    }
+
     /// Returns whether other consumers may have received these messages, because the broker set has taken them back. It does not take back
     /// those that count as consumed before they are sent.
     pub fn has_lost(&self, io: &ClientIo, delivery: &Delivery) -> bool {

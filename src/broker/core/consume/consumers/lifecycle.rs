@@ -43,7 +43,6 @@ impl Consumers {
         };
         let (no_ack, needs_reply) = (request.no_ack, needs_home || settings.config.exclusive);
         let may_retire = record.active_sets().all(|active| active != set);
-        let retry = may_retire.then(|| Box::new(request.clone()));
         let handle = io.context.caller.set(set)?;
         let leases = HeldLeases::register(io, channel, &record, set, settings.has_receipts);
         let consumer = leases.id();
@@ -52,7 +51,7 @@ impl Consumers {
         self.all.insert(consumer, Box::new(main));
         self.subscribers.insert(
             consumer,
-            Box::new(Subscriber::new(set, consumer, request.credit)),
+            Box::new(Subscriber::new(set, consumer, Some(request))),
         );
         self.may_drop |= no_ack && set.is_local();
         count_consumers(io, 1);
@@ -65,14 +64,14 @@ impl Consumers {
                 let reply = node.unless_skipped(record.id, set, reply.reply()).await;
                 reply.unwrap_or(Ok(Reply::Subscribed))
             };
-            if let (Ok(Reply::NoQueue), Some(request)) = (&reply, retry) {
+            if may_retire && reply == Ok(Reply::NoQueue) {
                 let has_changed = node.topology().until(|topology| {
                     topology
                         .queue_by_id(record.id)
                         .is_none_or(|now| now.home != set)
                 });
                 drop(tokio::time::timeout(TOPOLOGY_UPDATE_TIMEOUT, has_changed).await);
-                return Posted::Consumer(consumer, ConsumerResult::HomeGone(channel, request));
+                return Posted::Consumer(consumer, ConsumerResult::HomeGone(channel));
             }
             let answer = match reply {
                 Ok(Reply::Subscribed) => ChannelAnswer::Consuming {
@@ -94,16 +93,28 @@ impl Consumers {
         Ok(())
     }
 
-    /// Repeats a `basic.consume` whose partition had been retired or deleted.
+    /// Repeats a `basic.consume` whose partition was retired or deleted before the client had its answer.
     pub(super) fn subscribe_again(
         &mut self,
         io: &mut ClientIo,
         channel: ChannelId,
         id: ConsumerId,
-        request: &ConsumeRequest,
     ) {
+        let request = self
+            .subscribers
+            .get_mut(&id)
+            .and_then(|one| one.request.take());
         self.forget(io, id);
-        if let Err(error) = self.subscribe(io, channel, request) {
+        let ended = || {
+            channel_error(
+                ErrorCode::NotFound,
+                "the consumer was cancelled while it subscribed".to_owned(),
+            )
+        };
+        if let Err(error) = request
+            .ok_or_else(ended)
+            .and_then(|request| self.subscribe(io, channel, &request))
+        {
             io.frontend
                 .answer_channel(channel, ChannelAnswer::Failed(error));
         }
@@ -116,11 +127,16 @@ impl Consumers {
         id: ConsumerId,
         answer: ChannelAnswer,
     ) {
+        let is_revoked = self.all.get(&id).is_some_and(|one| one.is_revoked());
+        if is_revoked && matches!(answer, ChannelAnswer::Consuming { .. }) {
+            return self.subscribe_again(io, channel, id);
+        }
         match (
             &answer,
             self.subscribers.get_mut(&id).zip(self.all.get_mut(&id)),
         ) {
             (ChannelAnswer::Consuming { tag, .. }, Some((subscriber, consumer))) => {
+                subscriber.request = None;
                 subscriber.emit_created(io, consumer, tag);
                 consumer.open(&mut io.work);
                 self.attach_to_parts(io, id, |_| true);
@@ -287,6 +303,10 @@ impl Consumers {
             return;
         };
         consumer.revoke();
+        if consumer.stage() == ConsumerStage::Opening {
+            // The client has no consume-ok yet, so the subscription is repeated.
+            return;
+        }
         let (channel, queue, main) = (
             consumer.leases().channel(),
             consumer.leases().queue(),

@@ -299,9 +299,7 @@ impl Consumers {
             (ConsumerResult::Subscribed(channel, answer), _) => {
                 self.on_subscribed(io, channel, id, answer)
             }
-            (ConsumerResult::HomeGone(channel, request), _) => {
-                self.subscribe_again(io, channel, id, &request)
-            }
+            (ConsumerResult::HomeGone(channel), _) => self.subscribe_again(io, channel, id),
             (ConsumerResult::Unsubscribed(channel), _) => {
                 io.frontend.answer_channel(channel, ChannelAnswer::Done);
                 self.detach(io, id);

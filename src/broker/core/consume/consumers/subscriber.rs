@@ -1,6 +1,7 @@
 //! A consumer as its client knows it, across all partitions of its queue.
 
 use leveret_base::{ConsumerId, SetId};
+use leveret_client::ConsumeRequest;
 
 use crate::consume::consumer::LocalConsumer;
 use crate::consume::count_consumers;
@@ -16,16 +17,19 @@ pub(super) struct Subscriber {
     parts: Vec<(SetId, ConsumerId)>,
     /// The remaining link credit, if its client grants that.
     pub credit: Option<u32>,
+    /// Its `basic.consume`, until that has been answered.
+    pub request: Option<Box<ConsumeRequest>>,
     /// The event to emit at its end, if its start was reported to the event exchange.
     deletion_event: Option<BrokerEvent>,
 }
 
 impl Subscriber {
-    pub fn new(set: SetId, main: ConsumerId, credit: Option<u32>) -> Self {
+    pub fn new(set: SetId, main: ConsumerId, request: Option<&ConsumeRequest>) -> Self {
         Self {
             main,
             parts: vec![(set, main)],
-            credit,
+            credit: request.and_then(|request| request.credit),
+            request: request.cloned().map(Box::new),
             deletion_event: None,
         }
     }

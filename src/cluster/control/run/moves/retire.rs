@@ -123,7 +123,13 @@ impl Mover {
         self.catch_up_topology().await?;
         let queue = self.queue_snapshot(id)?;
         let record = &queue.record;
-        if !drains_in(record, set) || (set == record.home && !self.can_replace_home(record).await?)
+        if !drains_in(record, set) {
+            return Ok(());
+        }
+        let hands_over = set == record.home && self.cluster.config_of(record).deletes_itself();
+        let next_home = record.sets().find(|other| hands_over && *other != set);
+        if let Some(next) = next_home
+            && !self.can_replace_home(record, next).await?
         {
             return Ok(());
         }
@@ -152,6 +158,12 @@ impl Mover {
             remove_record(&self.cluster, set, id).await;
             return Err(MoveError::Deleted);
         }
+        if let Some(next) = next_home {
+            // A consumer may have subscribed since the check. Its node either learns of the retirement before it sends consume-ok, or has
+            // already sent the subscription to the next home.
+            self.cluster.flush_all(set).await?;
+            self.cluster.flush_all(next).await?;
+        }
         let mut parts = record.parts.clone();
         parts.retain(|part| part.set != set);
         self.replace_parts(record, parts).await?;
@@ -161,11 +173,7 @@ impl Mover {
 
     /// Returns whether the partition that would become the queue's home has all its consumers. This counts as a use of that partition, so
     /// that only a later departure deletes the queue.
-    async fn can_replace_home(&self, record: &QueueRecord) -> Result<bool, MoveError> {
-        let next = record.sets().find(|set| *set != record.home);
-        let Some(next) = next.filter(|_| self.cluster.config_of(record).deletes_itself()) else {
-            return Ok(true);
-        };
+    async fn can_replace_home(&self, record: &QueueRecord, next: SetId) -> Result<bool, MoveError> {
         let mut counts = [0; 2];
         for (count, (set, touch)) in counts.iter_mut().zip([(next, true), (record.home, false)]) {
             if let Reply::Counts { consumers, .. } = self
