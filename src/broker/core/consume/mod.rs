@@ -136,6 +136,7 @@ impl Receivers {
         drop(self.consumers.end_no_ack(io, |leases| leases.set() == set));
         io.context.push(set, &close_session(io, ChannelScope::All));
         self.gets.revoke_where(io, |leases| leases.set() == set);
+        self.consumers.revoke_opening(set);
         for consumer in lost {
             self.consumers.on_cancelled(io, consumer);
         }

@@ -286,13 +286,22 @@ impl Consumers {
         subscriber.end(io);
     }
 
+    /// Has the subscriptions repeated that have no answer yet, because the connection has closed its session in `set` behind them.
+    pub(in crate::consume) fn revoke_opening(&mut self, set: SetId) {
+        let is_opening = |one: &&mut Box<LocalConsumer>| {
+            one.stage() == ConsumerStage::Opening && one.leases().set() == set
+        };
+        self.all
+            .values_mut()
+            .filter(is_opening)
+            .for_each(|one| one.revoke());
+    }
+
     /// Handles a set's cancellation of a consumer, after any deliveries that must still be sent.
     pub(in crate::consume) fn cancel_after_held(&mut self, io: &mut ClientIo, id: ConsumerId) {
-        if self
-            .all
-            .get(&id)
-            .is_some_and(|one| !one.postpones_cancellation(io))
-        {
+        if self.all.get(&id).is_some_and(|one| {
+            one.stage() == ConsumerStage::Opening || !one.postpones_cancellation(io)
+        }) {
             self.on_cancelled(io, id);
         }
     }

@@ -174,6 +174,8 @@ impl Mover {
     /// Returns whether the partition that would become the queue's home has all its consumers. This counts as a use of that partition, so
     /// that only a later departure deletes the queue.
     async fn can_replace_home(&self, record: &QueueRecord, next: SetId) -> Result<bool, MoveError> {
+        // New consumers wait from the retirement until every node has responded, so it does not begin while one is silent.
+        self.cluster.flush_all(next).await?;
         let mut counts = [0; 2];
         for (count, (set, touch)) in counts.iter_mut().zip([(next, true), (record.home, false)]) {
             if let Reply::Counts { consumers, .. } = self
