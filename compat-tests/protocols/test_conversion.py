@@ -16,6 +16,7 @@ import pytest
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
+import paho_support
 from processes import DEADLINE, wait_for
 from stomp_fixtures import ACCESS_KEY
 
@@ -73,8 +74,7 @@ class MqttClient:
         self.paho.connect_timeout = self.timeout
         self.paho.connect("127.0.0.1", clients.node.ports["mqtt"], keepalive=600)
         self.paho.loop_start()
-        clients.stack.callback(self.paho.loop_stop)
-        clients.stack.callback(self.paho.disconnect)
+        clients.stack.callback(paho_support.disconnect, self.paho)
         assert self.answers.get(timeout=self.timeout) == 0
 
     def subscribe(self, topic):

@@ -14,6 +14,7 @@ import pytest
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
+import paho_support
 from mqtt_wire import V5, V31, V311
 from processes import DEADLINE
 
@@ -54,8 +55,7 @@ class PahoClient(contextlib.AbstractContextManager):
         self.paho.publish(*arguments).wait_for_publish(DEADLINE)
 
     def __exit__(self, *_):
-        self.paho.disconnect()
-        self.paho.loop_stop()
+        paho_support.disconnect(self.paho)
 
 
 @pytest.mark.parametrize(("version", "transport"), [(V31, "tcp"), (V311, "tcp"), (V5, "tcp"), (V5, "websockets")])
