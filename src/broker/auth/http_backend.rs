@@ -131,7 +131,8 @@ fn parse_response(status: u16, body: &str) -> BackendResult<Vec<String>> {
             "the service responded with HTTP status {status}"
         )));
     }
-    let mut words = body.split_whitespace();
+    // Other kinds of white space are part of a tag.
+    let mut words = body.trim_ascii().split(' ').filter(|word| !word.is_empty());
     match words
         .next()
         .unwrap_or_default()
@@ -253,7 +254,23 @@ impl RemotePermissions for HttpPermissions {
                 .map(|id| ("client_id", id)),
         );
         let form = encode_form(form);
-        Box::pin(async move { self.backend.ask(path, form).await.map(|_| true.into()) })
+        Box::pin(async move {
+            self.backend
+                .ask(path, form)
+                .await
+                .and_then(|words| decision_of(&words))
+        })
+    }
+}
+
+/// Judges the words after `allow` in the response to a permission check.
+fn decision_of(words: &[String]) -> BackendResult<AccessDecision> {
+    if words.is_empty() {
+        Ok(true.into())
+    } else {
+        Err(BackendRefusal::failed(
+            "the service's response has further words after 'allow'",
+        ))
     }
 }
 
@@ -284,6 +301,20 @@ mod test {
                 "{status} {body}"
             );
         }
+    }
+
+    #[test]
+    fn only_a_plain_space_separates_tags() {
+        for space in ['\u{a0}', '\u{3000}', '\t'] {
+            let tag = format!("Helpdesk{space}administrator");
+            assert_eq!(parse_response(200, &format!("allow {tag}")), Ok(vec![tag]));
+        }
+    }
+
+    #[test]
+    fn permission_needs_allow_without_further_words() {
+        let is_granted = |body| decision_of(&parse_response(200, body).unwrap()).is_ok();
+        assert_eq!(["allow\n", "allow = false"].map(is_granted), [true, false]);
     }
 
     #[test]

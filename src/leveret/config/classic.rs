@@ -135,6 +135,10 @@ impl ClassicSettings {
 
     fn value(&mut self, path: &str, value: &ErlangTerm) {
         let key = conf_key(path);
+        // Any TLS options can have this function. Without it, a node would accept the certificates that it rejects.
+        if key.ends_with(".verify_fun") {
+            return self.assign(path, "ssl_options.verify_fun".to_owned(), value.to_string());
+        }
         if !leads_to_keys(&key) {
             return self.add_note(path, UNKNOWN);
         }
@@ -389,6 +393,16 @@ mod tests {
             "rabbitmq_shovel.shovels",
         ];
         assert_eq!(noted, want);
+    }
+
+    #[test]
+    fn scope_with_a_space_stays_one_scope() {
+        let text = r#"[{rabbitmq_auth_backend_oauth2, [{scope_aliases, #{<<"dev">> => [<<"r.read:*/* test">>, <<"r.tag:x">>]}}]}]."#;
+        let classic = ClassicSettings::file("x", text).unwrap();
+        assert_eq!(
+            assignments(&classic),
+            ["auth_oauth2.scope_aliases.dev = r.read:*/*%20test r.tag:x"]
+        );
     }
 
     #[test]

@@ -59,6 +59,16 @@ fn entries(map: &ErlangTerm, value: fn(&ErlangTerm) -> Option<String>) -> Option
     members(map).iter().map(entry).collect()
 }
 
+/// Translates the scopes of an alias. Each member of a list is one scope, so its own spaces are escaped.
+fn alias_scopes(scopes: &ErlangTerm) -> Option<String> {
+    scalar(scopes).or_else(|| {
+        let escaped = members(scopes)
+            .iter()
+            .map(|scope| Some(scalar(scope)?.replace(' ', "%20")));
+        Some(escaped.collect::<Option<Vec<_>>>()?.join(" "))
+    })
+}
+
 /// Returns the assignments for `key`, if it is one of these settings.
 pub(super) fn convert(key: &str, value: &ErlangTerm) -> Option<Assignments> {
     match key {
@@ -77,20 +87,15 @@ pub(super) fn convert(key: &str, value: &ErlangTerm) -> Option<Assignments> {
                 ("password".to_owned(), scalar(password)?),
             ])
         }
-        _ if key.starts_with("auth_ldap.queries.") => {
+        // A misspelt query becomes an unknown key. Ignoring it would leave the default, which admits everyone.
+        _ if key.starts_with("auth_ldap.queries.")
+            || (key.starts_with("auth_ldap.") && key.ends_with("_query")) =>
+        {
             Some(vec![(String::new(), value.to_string())])
         }
         _ if !key.starts_with("auth_oauth2.") => None,
         _ if key.ends_with(".signing_keys") => entries(value, signing_key),
-        _ if key.ends_with(".scope_aliases") => entries(value, |scopes| {
-            Some(
-                members(scopes)
-                    .iter()
-                    .map(scalar)
-                    .collect::<Option<Vec<_>>>()?
-                    .join(" "),
-            )
-        }),
+        _ if key.ends_with(".scope_aliases") => entries(value, alias_scopes),
         _ => None,
     }
 }

@@ -129,7 +129,10 @@ pub(super) fn scopes_of(
     let expanded = names
         .iter()
         .flat_map(|name| match server.scope_aliases.get(name) {
-            Some(scopes) => scopes.split_whitespace().collect(),
+            Some(scopes) => scopes
+                .split(' ')
+                .filter(|scope| !scope.is_empty())
+                .collect(),
             None => vec![name.as_str()],
         });
     let prefix = server

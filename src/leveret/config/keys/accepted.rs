@@ -109,6 +109,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
     )
     .named(&["local.max_credit operating_mode"]),
     ignored("amqp10_client.*", "shovels do not speak AMQP 1.0"),
+    refused("ssl_options.verify_fun", "certificates cannot be verified by an Erlang function, in any TLS options"),
     refused(
         "trust_store.*",
         "clients' certificates are verified by `ssl_options.cacertfile` alone",

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Remark, ignored, set, text};
+use super::{ConfigKey, Remark, ignored, refused, set, text};
 
 const FIXED: &str = "connections to other brokers use TLS 1.2 or 1.3 with fixed options, and check the host name with wildcards";
-const FIXED_NAMES: &str = "bypass_pem_cache cacerts.$name cert ciphers.$n client_renegotiation crl_check crl_sources.$n \
+const FIXED_NAMES: &str = "bypass_pem_cache cert ciphers.$n client_renegotiation crl_sources.$n \
                            crl_sources.$n.path crl_sources.$n.timeout depth dh dhfile fail_if_no_peer_cert groups.$n \
                            honor_cipher_order honor_ecc_order hostname_verification key.DSAPrivateKey key.PrivateKeyInfo \
                            key.RSAPrivateKey log_alert log_level psk_identity reuse_session reuse_sessions \
@@ -83,6 +83,17 @@ pub(super) static TLS: &[ConfigKey] = &[
             "none" => Ok(None),
             _ => server_name(d, name, v),
         },
+    ),
+    set(
+        "amqp_client.ssl_options.crl_check",
+        "false",
+        "",
+        "revocation lists are not supported",
+        |_, _, v| super::auth::revocation_check(v),
+    ),
+    refused(
+        "amqp_client.ssl_options.cacerts.$name",
+        "put the CA certificates into the file that `cacertfile` names",
     ),
     ignored("amqp_client.ssl_options", "`none` is the default"),
     ignored("amqp_client.ssl_options.*", FIXED).named(&[FIXED_NAMES]),

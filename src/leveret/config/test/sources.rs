@@ -287,3 +287,52 @@ fn erlang_cookie_is_the_default_cluster_secret() {
     let case = case.env("RABBITMQ_ERLANG_COOKIE", "GHI");
     assert_eq!(secret(&case, "").unwrap(), "GHI");
 }
+
+#[test]
+fn unsupported_restriction_in_erlang_terms_is_an_error() {
+    for (application, setting, key) in [
+        (
+            "rabbitmq_trust_store",
+            r#"{directory, "/x"}"#,
+            "trust_store.directory",
+        ),
+        (
+            "rabbit",
+            "{ssl_options, [{verify_fun, {pins, check}}]}",
+            "verify_fun",
+        ),
+        (
+            "amqp_client",
+            "{ssl_options, [{verify_fun, {pins, check}}]}",
+            "verify_fun",
+        ),
+        (
+            "amqp_client",
+            "{ssl_options, [{crl_check, true}]}",
+            "crl_check",
+        ),
+        (
+            "amqp_client",
+            r#"{ssl_options, [{cacerts, [<<"x">>]}]}"#,
+            "cacerts",
+        ),
+        (
+            "rabbitmq_auth_backend_ldap",
+            "{vhost_acess_query, {constant, false}}",
+            "vhost_acess_query",
+        ),
+    ] {
+        let case = Case::new();
+        let advanced = case.directory.path().join("a.config");
+        fs::write(&advanced, format!("[{{{application}, [{setting}]}}].")).unwrap();
+        let case = case.env(
+            "RABBITMQ_ADVANCED_CONFIG_FILE",
+            &advanced.display().to_string(),
+        );
+        let problems = case
+            .load("auth_backends.1 = ldap\nauth_ldap.servers.1 = localhost")
+            .expect_err(key)
+            .to_string();
+        assert!(problems.contains(key), "{problems}");
+    }
+}

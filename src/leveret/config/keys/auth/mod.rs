@@ -153,7 +153,7 @@ const TLS_OTHER: &str = "cert client_renegotiation depth dh dhfile fail_if_no_pe
                          hostname_verification key.DSAPrivateKey key.PrivateKeyInfo key.RSAPrivateKey log_alert psk_identity \
                          reuse_sessions secure_renegotiate server_name_indication sni versions.$n customize_hostname_check.$n";
 
-fn revocation_check(value: &str) -> Result<Remark, Expected> {
+pub(super) fn revocation_check(value: &str) -> Result<Remark, Expected> {
     match value {
         "false" => Ok(None),
         _ => Err("false, because revocation lists are not checked".to_owned()),
