@@ -137,7 +137,7 @@ impl Connection {
         }
     }
 
-    /// Processes the work queue until it is empty or has to wait: for room in the output buffer, for a body from disk, or for a broker set
+    /// Processes the work queue until it is empty or has to wait: for room in the output buffer, for bodies from disk, or for a broker set
     /// to confirm the leases of a node that was unreachable for so long that they may have been revoked.
     fn process_work_queue(&mut self) {
         while self.io.frontend.has_room() {
@@ -161,7 +161,10 @@ impl Connection {
                         Some(delivery)
                     };
                     if let Some(rest) = rest {
-                        return io.work.push_front(Work::Deliver(set, rest, body));
+                        io.work.push_front(Work::Deliver(set, rest, body));
+                        if !io.work.waits_for_read(rest.consumer) {
+                            return;
+                        }
                     }
                 }
             }

@@ -1,4 +1,4 @@
-//! The disk reads of one connection. There are at most two: one for its next deliveries, and one for later ones. Each fetches the messages
+//! The disk reads of one consumer. There are at most two: one for its next deliveries, and one for later ones. Each fetches the messages
 //! of many deliveries, because a queue's messages may be scattered over the log.
 
 use std::collections::BTreeMap;
@@ -68,7 +68,7 @@ impl BodyRead {
     }
 }
 
-/// The reads for a connection's deliveries.
+/// The reads for a consumer's deliveries.
 #[derive(Debug, Default)]
 pub(super) struct BodyLoader {
     /// The read that the next delivery waits for.
@@ -94,17 +94,16 @@ impl BodyLoader {
         (found == set && PositionRun { first, count }.contains(wanted)).then_some(payload)
     }
 
-    /// Frees the results of all reads.
-    #[inline]
-    pub fn clear(&mut self) {
-        (self.ahead, self.loaded) = Default::default();
+    /// Returns whether it has the result of a read.
+    pub fn has_read(&self) -> bool {
+        !self.loaded.is_empty()
     }
 
     pub fn read_ahead(&mut self, read: Option<BodyRead>) {
         self.ahead = read;
     }
 
-    /// Takes over the read ahead if it begins with this run, and returns whether its result is there. Otherwise the connection waits for
+    /// Takes over the read ahead if it begins with this run, and returns whether its result is there. Otherwise the consumer waits for
     /// it. A read that has failed is dropped, because the reason may no longer apply.
     #[inline]
     pub fn take_ahead(&mut self, (set, run): SetRun) -> bool {
@@ -115,7 +114,7 @@ impl BodyLoader {
             return false;
         };
         if !ahead.task.is_finished() {
-            self.awaited.get_or_insert(ahead);
+            self.wait_for(ahead);
             return false;
         }
         let Some(Ok(Ok(loaded))) = ahead.task.now_or_never() else {
@@ -125,12 +124,12 @@ impl BodyLoader {
         true
     }
 
-    /// Makes the connection wait for a read.
+    /// Makes the consumer wait for a read.
     pub fn wait_for(&mut self, read: BodyRead) {
-        self.awaited = Some(read);
+        (self.awaited, self.loaded) = (Some(read), LoadedRuns::new());
     }
 
-    /// Polls the read that the connection waits for, and returns its first run. Without one, it never completes.
+    /// Polls the read that the consumer waits for, and returns its first run. Without one, it never completes.
     pub fn poll_read(
         &mut self,
         context: &mut Context<'_>,
@@ -148,6 +147,15 @@ impl BodyLoader {
 #[cfg(test)]
 mod test {
     use super::*;
+
+    impl BodyRead {
+        /// Starts a read that succeeds once `wait` has ended.
+        pub fn after(first: SetRun, wait: impl Future + Send + 'static) -> Self {
+            let loaded = [((first.0, first.1.first), (first.1.count, Bytes::new()))];
+            let task = tokio::spawn(wait.map(|_| Ok(loaded.into())));
+            Self { first, task }
+        }
+    }
 
     fn run(set: u32, slot: u32, count: u32) -> SetRun {
         let first = Position::new(5, slot);

@@ -8,6 +8,7 @@
 
 mod loader;
 mod queue;
+mod reads;
 mod tasks;
 
 use std::sync::Arc;
@@ -99,6 +100,20 @@ pub(crate) enum Work {
         queue: String,
     },
     Posted(Posted),
+}
+
+impl Work {
+    /// Returns the consumer whose earlier work this must follow.
+    fn consumer(&self) -> Option<ConsumerId> {
+        match self {
+            Self::Deliver(_, Delivery { consumer, .. }, _)
+            | Self::Next(consumer)
+            | Self::Announce(consumer)
+            | Self::ReadStream(consumer)
+            | Self::Posted(Posted::Consumer(consumer, _)) => Some(*consumer),
+            Self::Get { .. } | Self::Posted(_) => None,
+        }
+    }
 }
 
 /// Everything through which the parts of a connection act. They receive this, and not each other.

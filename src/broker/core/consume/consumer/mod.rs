@@ -236,10 +236,7 @@ impl LocalConsumer {
             self.leases.close_pool(&io.node);
         }
         if self.settings.config.keep_leases {
-            let queued = io
-                .work
-                .deliveries()
-                .filter(|run| run.consumer == self.leases.id());
+            let queued = io.work.deliveries(self.leases.id());
             let unsent = queued.chain(self.held.iter().map(|(run, _)| run));
             for delivery in unsent.copied().collect::<Vec<_>>() {
                 self.requeue(io, &delivery);
@@ -514,7 +511,7 @@ impl LocalConsumer {
             .buffered()
             .next()
             .is_some_and(|first| first.first_no != next_no);
-        if may_overtake && work.deliveries().any(|delivery| delivery.consumer == id) {
+        if may_overtake && work.deliveries(id).next().is_some() {
             // An earlier delivery was queued while this work waited, as it does behind a disk read.
             work.push(Work::Next(id));
             return None;

@@ -193,6 +193,7 @@ impl Consumers {
             part.attach(io);
             self.all.insert(id, Box::new(part));
             subscriber.add_part(set, id);
+            io.work.add_part(id, main);
             cancel_if_part_missing(io, set, record.id, id);
         }
         if needs_credit && subscriber.credit > Some(0) {
@@ -353,6 +354,7 @@ impl Consumers {
             subscriber.end(io);
         }
         if let Some(consumer) = self.all.remove(&id) {
+            io.work.remove_part(id);
             consumer.unregister(io);
         }
     }

@@ -251,7 +251,7 @@ impl Consumers {
 
     /// Fills a consumer's prefetch with pooled messages before `end`, once it has no other deliveries.
     pub fn claim(&mut self, io: &mut ClientIo, id: ConsumerId, end: u64) {
-        if io.work.deliveries().any(|delivery| delivery.consumer == id) {
+        if io.work.deliveries(id).next().is_some() {
             return io.work.push(Work::Next(id));
         }
         if let Some(consumer) = self.all.get_mut(&id)
