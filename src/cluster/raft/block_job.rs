@@ -21,6 +21,29 @@ pub(super) fn message_bytes_min(live: &LiveRun) -> u64 {
     u64::from(live.size) + MESSAGE_OVERHEAD_BYTES
 }
 
+/// Joins adjacent runs of a lane, because each stored run costs about 50 bytes. Their messages must have similar sizes, because a file's
+/// index counts the same size for all messages of a run.
+fn joined(runs: &[LiveRun]) -> impl Iterator<Item = LiveRun> {
+    let mut runs = runs.iter().peekable();
+    std::iter::from_fn(move || {
+        let first = runs.next()?;
+        let (mut all, mut rank, size) = (*first, first.rank, message_bytes_min(first));
+        while let Some(next) = runs.next_if(|next| {
+            (next.run.first, next.run.first.index(), next.lane)
+                == (all.run.end(), all.run.first.index(), all.lane)
+                && next.rank.wrapping_sub(rank) <= 1
+                && message_bytes_min(next).abs_diff(size) <= size / 4 + 32
+        }) {
+            (all.run.count, all.size, rank) = (
+                all.run.count + next.run.count,
+                all.size.max(next.size),
+                next.rank,
+            );
+        }
+        Some(all)
+    })
+}
+
 /// Payloads that the log cannot provide, by the index of their entry.
 pub(super) type SuppliedEntries = BTreeMap<u64, Bytes>;
 
@@ -84,7 +107,7 @@ impl<'a> BlockJob<'a> {
         let (mut previous, mut portion) = (None, 0u64);
         snapshot.visit(first, last, |runs| {
             portion += 1;
-            for live in runs {
+            for live in joined(runs) {
                 let index = live.run.first.index();
                 let is_full = self.builder.memory() + self.unreadable_bytes >= bytes_max;
                 if previous
@@ -95,7 +118,7 @@ impl<'a> BlockJob<'a> {
                     last = index - 1;
                     return false;
                 }
-                self.add(live, portion << 32 | u64::from(live.rank));
+                self.add(&live, portion << 32 | u64::from(live.rank));
             }
             true
         })?;
@@ -174,5 +197,35 @@ impl<'a> BlockJob<'a> {
             .as_mut()
             .map_err(|error| error.clone())?
             .payloads(run)
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use leveret_base::Position;
+
+    #[test]
+    fn only_similar_messages_that_are_read_in_a_row_share_a_run() {
+        let live = |(slot, size, lane, rank)| LiveRun {
+            run: PositionRun::single(Position::new(1, slot)),
+            size,
+            lane,
+            rank,
+        };
+        let runs = [
+            (0, 100, 1, 0),
+            (1, 130, 1, 1),
+            (2, 90, 1, 2),
+            (3, 900, 1, 3),
+            (4, 900, 2, 4),
+            (5, 900, 2, 9),
+            (7, 900, 2, 10),
+        ];
+        assert!(
+            joined(&runs.map(live))
+                .map(|live| live.run.count)
+                .eq([3, 1, 1, 1, 1])
+        );
     }
 }

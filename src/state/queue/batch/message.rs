@@ -258,6 +258,11 @@ pub(super) fn find_record(payload: &[u8], slot: u32) -> Option<usize> {
     match magic {
         MAGIC_BATCH if slot < slots => word(slot as usize).map(|offset| offset as usize),
         MAGIC_COMPACTED => {
+            // The slots are usually consecutive.
+            let guess = slot.checked_sub(word(0)?)?;
+            if guess < slots && word(guess as usize * 2)? == slot {
+                return word(guess as usize * 2 + 1).map(|offset| offset as usize);
+            }
             let (mut low, mut high) = (0usize, slots as usize);
             while low < high {
                 let middle = low.midpoint(high);

@@ -11,7 +11,7 @@
 //! | 36 | 4 | CRC of bytes 0..36 |
 //! | 40 | | The frames; the frame table, with the offset of each frame and of the table itself (u32 each); a copy of bytes 0..40 |
 //!
-//! A frame is a CRC u32, a codec u8 (0 none, 1 LZ4 block), the size of the content u32, and the encoded content. The CRC covers the rest of
+//! A frame is a CRC u32, a codec u8 (0 none, 2 zstd), the size of the content u32, and the encoded content. The CRC covers the rest of
 //! the frame. It is seeded with the frame's number, so it also reveals a corrupt frame table. The frames are, in this order:
 //!
 //! | Frame | Content |
@@ -24,6 +24,7 @@
 //! The copies keep one corrupt byte from making the whole file unreadable.
 
 use bytes::{BufMut, Bytes};
+use zstd::bulk::Compressor;
 
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{Position, PositionRun};
@@ -32,7 +33,8 @@ const MAGIC: &[u8; 8] = b"LVRTBLK\x01";
 pub(super) const FILE_HEADER_BYTES: usize = 40;
 const FRAME_HEADER_BYTES: usize = 9;
 const PLAIN: u8 = 0;
-const LZ4: u8 = 1;
+const ZSTD: u8 = 2;
+const ZSTD_LEVEL: i32 = 1;
 
 /// A block ends when its content has reached this size. It is small because a consumer of one message reads a whole block, and because the
 /// cache must hold one block for each queue that is being consumed.
@@ -135,9 +137,9 @@ pub(super) fn decode_frame(number: u32, frame: &Bytes) -> Result<Bytes, Truncate
     let encoded = frame.slice(FRAME_HEADER_BYTES..);
     let content = match codec {
         PLAIN => Some(encoded),
-        LZ4 if size <= COMPRESSED_BYTES_MAX => lz4_flex::block::decompress(&encoded, size)
-            .ok()
-            .map(Bytes::from),
+        ZSTD if size <= COMPRESSED_BYTES_MAX => {
+            zstd::bulk::decompress(&encoded, size).ok().map(Bytes::from)
+        }
         _ => None,
     };
     content
@@ -261,6 +263,7 @@ impl BlockFileBuilder {
             file: vec![0; FILE_HEADER_BYTES],
             offsets: Vec::new(),
             content: Vec::new(),
+            compressor: Compressor::new(ZSTD_LEVEL).ok(),
         };
         self.runs
             .sort_unstable_by_key(|added| (added.lane, added.rank, added.indexed.run.first));
@@ -316,15 +319,19 @@ struct FrameWriter {
     offsets: Vec<usize>,
     /// The content of the next frame.
     content: Vec<u8>,
+    compressor: Option<Compressor<'static>>,
 }
 
 impl FrameWriter {
     fn end_frame(&mut self) {
         let (start, content) = (self.file.len(), &self.content);
-        let compressed =
-            (content.len() <= COMPRESSED_BYTES_MAX).then(|| lz4_flex::block::compress(content));
+        let compressor = self
+            .compressor
+            .as_mut()
+            .filter(|_| content.len() <= COMPRESSED_BYTES_MAX);
+        let compressed = compressor.and_then(|compressor| compressor.compress(content).ok());
         let (codec, encoded) = match &compressed {
-            Some(compressed) if compressed.len() < content.len() => (LZ4, compressed),
+            Some(compressed) if compressed.len() < content.len() => (ZSTD, compressed),
             _ => (PLAIN, content),
         };
         self.file.put_u32_le(0);
