@@ -522,7 +522,7 @@ pub(super) fn get_varint_u32(reader: &mut Reader<'_>) -> Result<u32, Truncated> 
     u32::try_from(reader.varint()?).map_err(|_| Truncated)
 }
 
-fn encode_outcome(out: &mut BytesMut, outcome: Outcome) {
+pub(crate) fn encode_outcome(out: &mut impl BufMut, outcome: Outcome) {
     match outcome {
         Outcome::Ack => out.put_u8(0),
         Outcome::Requeue { failed: false } => out.put_u8(1),
@@ -536,7 +536,7 @@ fn encode_outcome(out: &mut BytesMut, outcome: Outcome) {
     }
 }
 
-fn decode_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Truncated> {
+pub(crate) fn decode_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Truncated> {
     Ok(match reader.u8()? {
         0 => Outcome::Ack,
         1 => Outcome::Requeue { failed: false },

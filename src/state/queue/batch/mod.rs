@@ -41,6 +41,7 @@ mod tracking;
 mod writer;
 
 pub use annotations::{get_annotations, put_annotations};
+pub(crate) use command::{decode_outcome, encode_outcome};
 pub use extract::{extract, extract_by_reading, message_count};
 pub use merge::merge;
 pub use message::{

@@ -204,7 +204,8 @@ impl BrowsePage {
                 continue;
             }
             next += std::mem::take(&mut self.skip);
-            let Some(span) = retained.find(next, store) else {
+            next = retained.skip_removed(next);
+            let Some(span) = retained.find(next, store).filter(|_| next < until) else {
                 return;
             };
             let run = Run {
@@ -336,7 +337,7 @@ impl SetMachine {
             for (no, lease) in consumer.leases.all() {
                 if lease.queue == queue.id() {
                     page.add(BrowsedRun {
-                        holder: Some((*id, *no)),
+                        holder: Some((*id, no)),
                         ..BrowsedRun::from_piece(&lease.piece, lease.deadline)
                     });
                 }

@@ -37,7 +37,7 @@ impl std::ops::AddAssign for ConsumerCapacity {
 impl Consumer {
     /// See [`STUCK_AFTER`]. Leases that were extended are not counted as old, because their consumer is still working on them.
     fn is_stuck(&self, queue_visibility: Millis, now: Millis) -> bool {
-        let Some((first_no, oldest)) = self.leases.plain.first_key_value() else {
+        let Some((first_no, oldest)) = self.leases.plain.first() else {
             return false;
         };
         let delivered_at = oldest

@@ -9,6 +9,7 @@ use super::machine::SetMachine;
 use super::page_access::PageContext;
 use super::pages::{PageError, Run};
 use super::queue::QueueContext;
+use super::rescue::LostPages;
 use super::sorted::{DuePiece, SortedRuns};
 use super::stored::{In, Out, PutLen, Stored};
 use leveret_base::coding::Truncated;
@@ -131,6 +132,13 @@ impl DeadLetters {
     pub fn clear(&mut self, context: &mut QueueContext) {
         context.release_runs(&std::mem::take(&mut self.runs));
         (self.count, self.bytes) = (0, 0);
+    }
+
+    /// Removes the lost pages, and returns the number of their messages.
+    pub fn give_up_pages(&mut self, lost: &LostPages, store: &mut PageContext) -> u64 {
+        let (count, bytes) = self.runs.give_up_pages(lost, store);
+        (self.count, self.bytes) = (self.count - count, self.bytes - bytes);
+        count
     }
 
     fn remove(&mut self, id: u64, context: &mut QueueContext) {

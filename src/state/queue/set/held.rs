@@ -67,7 +67,7 @@ impl Consumer {
         let mut deliveries: Vec<Delivery> = Vec::new();
         if self.cursor.is_none() && !self.read_only {
             let leases = self.leases.all();
-            deliveries.extend(leases.map(|(no, lease)| lease.piece.delivery(id, *no)));
+            deliveries.extend(leases.map(|(no, lease)| lease.piece.delivery(id, no)));
             let mut no = self.next_no - self.in_flight.messages();
             // The message of a get comes only with its reply.
             for piece in self.in_flight.iter().filter(|_| !self.is_get_holder) {

@@ -1,6 +1,6 @@
 //! Exhaustive checks of the invariants that hold after every command. For tests only: they walk the entire state.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use super::backlog::history::History;
 use super::backlog::ready::for_each_live_run;
@@ -118,7 +118,10 @@ impl SetMachine {
             }
             self.check_tracked(queue);
             let mut locking = leased.clone();
-            locking.extend(queue.retries());
+            locking.extend(
+                self.pieces(queue.delayed().runs())
+                    .filter(|piece| piece.acquired > 0),
+            );
             queue.backlog().check_groups(&locking);
             let unsettled = leased.iter().map(|p| u64::from(p.run.count)).sum::<u64>();
             assert_eq!(queue.unsettled().count(), unsettled, "queue {id}");
@@ -137,6 +140,7 @@ impl SetMachine {
             }
             if !queue.is_stream()
                 && queue.config().overflow == Overflow::DropHead
+                && !self.context.unfinished.requeues_to(*id)
                 && let Some(max) = queue.config().max_length
             {
                 let own = ready - replay;
@@ -269,21 +273,29 @@ impl SetMachine {
                 .all()
                 .map(|(_, l)| u64::from(l.piece.run.count))
                 .sum::<u64>();
+            let is_settling = self.context.unfinished.has_consumer(consumer.queue, *id);
             assert_eq!(consumer.unsettled, held, "consumer {id}");
-            if let (Credit::Prefetch(limit), false) = (consumer.credit, consumer.is_get_holder) {
+            if let (Credit::Prefetch(limit), false) =
+                (consumer.credit, consumer.is_get_holder || is_settling)
+            {
                 assert!(
                     consumer.no_ack || held <= u64::from(limit + limits::LEASES_AHEAD_MAX),
                     "consumer {id} holds {held}"
                 );
             }
-            if let Some(at) = consumer.leases.earliest().filter(|at| *at != NEVER) {
+            assert!(!is_settling || self.context.garbage_armed.is_some());
+            if let Some(at) = consumer
+                .leases
+                .earliest()
+                .filter(|at| *at != NEVER && !is_settling)
+            {
                 assert!(
                     consumer.armed.is_some_and(|armed| armed <= at),
                     "consumer {id} is not armed"
                 );
             }
             let member = (consumer.session, consumer.channel, *id);
-            let unowned = consumer.keep_leases || *id == receiver_of(consumer.queue);
+            let unowned = is_settling || consumer.keep_leases || *id == receiver_of(consumer.queue);
             let detached = unowned && consumer.session == SessionId(0);
             assert!(
                 self.members.contains(&member) != detached,
@@ -352,25 +364,28 @@ fn check_replay(history: &History) -> (u64, u64) {
     (replay.remaining, replay.remaining_bytes)
 }
 
-/// Checks that a stream's offsets are contiguous, and returns its message count and bytes. Passes the decoded runs to `add`.
+/// Checks that a stream's offsets skip only whole pages, and returns its message count and bytes. Passes the decoded runs to `add`.
 fn check_stream(stream: &StreamIndex, add: &mut dyn FnMut(Position, u32)) -> (u64, u64) {
-    let (mut next, mut bytes) = (stream.first(), 0);
-    let mut spans = |list: &VecDeque<OffsetRun>, next: &mut u64| {
-        for span in list {
-            assert_eq!(span.offset, *next);
-            *next = span.end();
-            bytes += span.run.bytes();
-            add(span.run.first, span.run.count);
-        }
+    let (mut next, mut size) = (stream.first(), (0, 0));
+    let mut follow = |offset: u64, count: u64, bytes: u64| {
+        assert_eq!(offset, stream.skip_removed(next));
+        (next, size) = (offset + count, (size.0 + count, size.1 + bytes));
     };
-    spans(stream.head(), &mut next);
-    let mut paged = 0;
-    for page in stream.pages() {
-        assert_eq!(page.offset, next);
-        next += page.messages;
-        paged += page.bytes;
-    }
-    spans(stream.tail(), &mut next);
+    let mut decoded = |span: &OffsetRun| {
+        add(span.run.first, span.run.count);
+        (span.offset, u64::from(span.run.count), span.run.bytes())
+    };
+    let mut parts: Vec<_> = stream.head().iter().map(&mut decoded).collect();
+    parts.extend(
+        stream
+            .pages()
+            .iter()
+            .map(|page| (page.offset, page.messages, page.bytes)),
+    );
+    parts.extend(stream.tail().iter().map(decoded));
+    parts
+        .into_iter()
+        .for_each(|(offset, count, bytes)| follow(offset, count, bytes));
     assert_eq!(next, stream.next_offset());
-    (stream.next_offset() - stream.first(), bytes + paged)
+    size
 }

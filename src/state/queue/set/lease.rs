@@ -4,10 +4,11 @@
 //! number, so the first is the earliest and an ack never moves a timer. A lease that was extended, or whose deadline is earlier than the
 //! previous one, is kept in a separate ordered structure.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use super::command::{Credit, TimeoutAction};
 use super::effect::Delivery;
+use super::lease_map::{LeaseMap, NumberedLease};
 use super::pages::{NEVER, Run};
 use smallvec::SmallVec;
 
@@ -104,10 +105,10 @@ pub(super) struct LeasedRun {
 }
 
 /// A consumer's leases, by delivery number.
-#[derive(Clone, Debug, Default)]
+#[derive(Default)]
 pub(super) struct Leases {
-    pub plain: BTreeMap<u64, LeasedRun>,
-    pub extended: BTreeMap<u64, LeasedRun>,
+    pub plain: LeaseMap,
+    pub extended: LeaseMap,
     pub by_deadline: BTreeSet<(Millis, u64)>,
     pub last_deadline: Millis,
 }
@@ -123,19 +124,7 @@ impl Leases {
             return;
         }
         self.last_deadline = lease.deadline;
-        if let Some(mut last) = self.plain.last_entry() {
-            let start = *last.key();
-            let old = last.get_mut();
-            if start + u64::from(old.piece.run.count) == no
-                && old.queue == lease.queue
-                && old.deadline == lease.deadline
-                && old.piece.is_continued_by(&lease.piece)
-            {
-                old.piece.run.count += lease.piece.run.count;
-                return;
-            }
-        }
-        self.plain.insert(no, lease);
+        self.plain.push(no, lease);
     }
 
     pub fn push_extended(&mut self, no: u64, lease: LeasedRun) {
@@ -145,7 +134,7 @@ impl Leases {
 
     /// The earliest deadline.
     pub fn earliest(&self) -> Option<Millis> {
-        let plain = self.plain.first_key_value().map(|(_, l)| l.deadline);
+        let plain = self.plain.first().map(|(_, l)| l.deadline);
         let extended = self.by_deadline.first().map(|(at, _)| *at);
         match (plain, extended) {
             (Some(a), Some(b)) => Some(a.min(b)),
@@ -155,62 +144,93 @@ impl Leases {
 
     /// The log index of the message with the lowest delivery number.
     pub fn first(&self) -> Option<u64> {
-        let firsts = [&self.plain, &self.extended].map(BTreeMap::first_key_value);
-        let first = firsts.into_iter().flatten().min_by_key(|(no, _)| **no);
+        let firsts = [&self.plain, &self.extended].map(LeaseMap::first);
+        let first = firsts.into_iter().flatten().min_by_key(|(no, _)| *no);
         first.map(|(_, lease)| lease.piece.run.first.index())
     }
 
     /// Takes the leases of `first ..= last`, in order of number.
     pub fn take(&mut self, first: u64, last: u64, out: &mut TakenLeases) {
-        take_range(&mut self.plain, first, last, out, &mut |_, _, _| {});
-        if !self.extended.is_empty() {
-            let order = &mut self.by_deadline;
-            take_range(
-                &mut self.extended,
-                first,
-                last,
-                out,
-                &mut |no, lease, rest| {
-                    order.remove(&(lease.deadline, no));
-                    for no in rest.into_iter().flatten() {
-                        order.insert((lease.deadline, no));
-                    }
-                },
-            );
-            out.sort_unstable_by_key(|(no, _)| *no);
+        self.take_some(first, last, usize::MAX, out);
+    }
+
+    /// Like [`Self::take`], but stops after `runs_max` runs. Returns the next delivery number if leases of the range remain.
+    pub fn take_some(
+        &mut self,
+        mut first: u64,
+        last: u64,
+        mut runs_max: usize,
+        out: &mut TakenLeases,
+    ) -> Option<u64> {
+        let maps = [&self.plain, &self.extended];
+        let mut next = maps.map(|map| map.holding(first).or_else(|| map.at_or_after(first)));
+        loop {
+            let is_extended =
+                next[1].is_some_and(|(no, _)| next[0].is_none_or(|(plain, _)| no < plain));
+            let (no, mut lease) = next[usize::from(is_extended)].filter(|(no, _)| *no <= last)?;
+            first = first.max(no);
+            if runs_max == 0 {
+                return Some(first);
+            }
+            runs_max -= 1;
+            let (map, mut deadlines) = if is_extended {
+                self.by_deadline.remove(&(lease.deadline, no));
+                (&mut self.extended, Some(&mut self.by_deadline))
+            } else {
+                (&mut self.plain, None)
+            };
+            map.remove(no);
+            let mut keep = |no, rest: LeasedRun| {
+                map.insert(no, rest);
+                if let Some(deadlines) = &mut deadlines {
+                    deadlines.insert((rest.deadline, no));
+                }
+            };
+            let end = no + u64::from(lease.piece.run.count);
+            if no < first {
+                let piece = lease.piece.split((first - no) as u32);
+                keep(no, LeasedRun { piece, ..lease });
+            }
+            if end - 1 > last {
+                let mut after = lease;
+                lease.piece = after.piece.split((last - first + 1) as u32);
+                keep(last + 1, after);
+            }
+            out.push((first, lease));
+            if end > last {
+                return None;
+            }
+            next[usize::from(is_extended)] = map.at_or_after(end);
         }
     }
 
     /// The position of the message with this delivery number, if its lease is active.
     pub fn position(&self, no: u64) -> Option<Position> {
-        let in_run = |leases: &BTreeMap<u64, LeasedRun>| {
-            let (first, lease) = leases.range(..=no).next_back()?;
-            let run = lease.piece.run;
-            let at = u32::try_from(no - first).ok()?;
-            (at < run.count).then(|| run.first.plus(at))
-        };
-        in_run(&self.plain).or_else(|| in_run(&self.extended))
+        let (first, lease) = self
+            .plain
+            .holding(no)
+            .or_else(|| self.extended.holding(no))?;
+        Some(lease.piece.run.first.plus((no - first) as u32))
     }
 
     /// Takes one lease that ends at or before `at`.
-    pub fn take_due(&mut self, at: Millis) -> Option<(u64, LeasedRun)> {
+    pub fn take_due(&mut self, at: Millis) -> Option<NumberedLease> {
         if let Some(&(deadline, no)) = self.by_deadline.first()
             && deadline <= at
         {
             self.by_deadline.pop_first();
-            return self.extended.remove_entry(&no);
+            return self.extended.remove(no);
         }
-        let (_, first) = self.plain.first_key_value()?;
-        if first.deadline <= at {
-            self.plain.pop_first()
-        } else {
-            None
-        }
+        let (no, _) = self
+            .plain
+            .first()
+            .filter(|(_, lease)| lease.deadline <= at)?;
+        self.plain.remove(no)
     }
 
     /// Iterates over the plain leases and then the extended ones, each by delivery number.
-    pub fn all(&self) -> impl Iterator<Item = (&u64, &LeasedRun)> {
-        self.plain.iter().chain(&self.extended)
+    pub fn all(&self) -> impl Iterator<Item = NumberedLease> {
+        self.plain.iter().chain(self.extended.iter())
     }
 
     /// Takes the leases of `queue`.
@@ -218,7 +238,7 @@ impl Leases {
         let numbers: Vec<(u64, u32)> = self
             .all()
             .filter(|(_, lease)| lease.queue == queue)
-            .map(|(no, lease)| (*no, lease.piece.run.count))
+            .map(|(no, lease)| (no, lease.piece.run.count))
             .collect();
         for (no, count) in numbers {
             self.take(no, no + u64::from(count) - 1, out);
@@ -227,50 +247,7 @@ impl Leases {
 }
 
 /// Leased runs that were removed, each with its first delivery number. Settling one message must not allocate.
-pub(super) type TakenLeases = SmallVec<[(u64, LeasedRun); 2]>;
-
-/// Moves the leases `first..=last` to `out`. Calls `on_split` for each affected run, with its old number, the run, and the numbers of its
-/// remainders.
-fn take_range(
-    leases: &mut BTreeMap<u64, LeasedRun>,
-    first: u64,
-    last: u64,
-    out: &mut TakenLeases,
-    on_split: &mut dyn FnMut(u64, &LeasedRun, [Option<u64>; 2]),
-) {
-    let mut from = leases
-        .range(..=first)
-        .next_back()
-        .map_or(first, |(no, _)| *no);
-    while from <= last
-        && let Some((&no, &lease)) = leases.range(from..=last).next()
-    {
-        let end = no + u64::from(lease.piece.run.count);
-        from = end;
-        if end <= first {
-            continue;
-        }
-        leases.remove(&no);
-        let mut rest = [None; 2];
-        let mut middle = lease;
-        let mut start = no;
-        if no < first {
-            let mut before = lease;
-            before.piece = middle.piece.split((first - no) as u32);
-            leases.insert(no, before);
-            rest[0] = Some(no);
-            start = first;
-        }
-        if end - 1 > last {
-            let mut after = middle;
-            middle.piece = after.piece.split((last - start + 1) as u32);
-            leases.insert(last + 1, after);
-            rest[1] = Some(last + 1);
-        }
-        on_split(no, &lease, rest);
-        out.push((start, middle));
-    }
-}
+pub(super) type TakenLeases = SmallVec<[NumberedLease; 2]>;
 
 /// Runs that were delivered without a lease and are not yet written to the socket, in order.
 #[derive(Clone, Debug, Default)]
@@ -340,7 +317,6 @@ impl InFlightRuns {
 }
 
 /// A consumer, or the holder of a channel's basic.get leases.
-#[derive(Clone, Debug)]
 pub(super) struct Consumer {
     pub queue: QueueId,
     pub session: SessionId,
@@ -382,6 +358,11 @@ pub(super) struct Consumer {
 }
 
 impl Consumer {
+    /// Returns whether its channel has closed, and it remains only for an [unfinished](super::unfinished) requeue.
+    pub fn is_closed(&self) -> bool {
+        self.session == SessionId(0) && !(self.keep_leases || self.is_get_holder || self.attached)
+    }
+
     /// Number of messages that it can get, ignoring its channel's limit.
     pub fn available_credit(&self) -> u64 {
         let credit = match self.credit {

@@ -108,22 +108,7 @@ impl SetMachine {
                     }
                 },
             );
-            // Garbage is still counted, but is never read again.
-            for history in &self.context.garbage {
-                history.visit(from, to, store, |run| found += u64::from(run.count));
-            }
-            for page in self
-                .context
-                .purged_pages
-                .iter()
-                .filter(|page| page.overlaps(from, to))
-            {
-                let runs = store
-                    .read(page.id)
-                    .into_iter()
-                    .filter(|run| (from..=to).contains(&run.first.index()));
-                found += runs.map(|run| u64::from(run.count)).sum::<u64>();
-            }
+            self.visit_garbage(from, to, store, |run| found += u64::from(run.count));
         })?;
         match self.context.live.count(from, to) {
             counted if counted == found => Ok(merge(wanted)),
@@ -131,9 +116,33 @@ impl SetMachine {
         }
     }
 
+    /// Calls `each` with the runs in entries `from..=to` that are still counted, but are never read again.
+    pub(super) fn visit_garbage(
+        &self,
+        from: u64,
+        to: u64,
+        store: &mut PageContext,
+        mut each: impl FnMut(&Run),
+    ) {
+        for history in &self.context.garbage {
+            history.visit(from, to, store, &mut each);
+        }
+        for page in self
+            .context
+            .purged_pages
+            .iter()
+            .filter(|page| page.overlaps(from, to))
+        {
+            let runs = store.read(page.id);
+            runs.iter()
+                .filter(|run| (from..=to).contains(&run.first.index()))
+                .for_each(&mut each);
+        }
+    }
+
     /// Calls `each` with the lane and the body size of every reference to a message in entries `from..=to`, and of some outside them. A
     /// queue's messages come roughly in the order in which they will be read.
-    fn visit_live(
+    pub(super) fn visit_live(
         &self,
         from: u64,
         to: u64,

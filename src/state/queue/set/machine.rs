@@ -21,6 +21,7 @@ use super::legacy::{OldRule, Rules};
 use super::page_access::PageAccess;
 use super::queue::QueueTimer;
 use super::queue::{Queue, QueueContext};
+use super::unfinished::UnfinishedSettlements;
 use super::{
     Command, Effect, Effects, Enqueue, LiveMap, PageError, Pages, PublishIdentity, QueueConfig,
     QueueCounters, QueueStats, SetTotals, Source,
@@ -117,6 +118,7 @@ impl SetMachine {
                 retained_bytes: 0,
                 garbage: Vec::new(),
                 purged_pages: VecDeque::new(),
+                unfinished: UnfinishedSettlements::default(),
                 garbage_armed: None,
                 annotations: super::AnnotatedMessages::default(),
                 appended_streams: BTreeSet::new(),
@@ -200,7 +202,10 @@ impl SetMachine {
                     queue.dispatch(&mut self.context, effects);
                 }
             }
-            Timer::Garbage => self.context.collect_garbage(budget),
+            Timer::Garbage => {
+                self.context.collect_garbage(budget);
+                self.continue_settlements(None, effects);
+            }
             Timer::Recall(id) => self.end_contention(id, effects),
             Timer::PoolRecall(id) => self.revoke_pool(id, effects),
         }

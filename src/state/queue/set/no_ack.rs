@@ -13,7 +13,12 @@ use leveret_base::ConsumerId;
 
 impl SetMachine {
     pub(super) fn announce_send(&mut self, id: ConsumerId, until: u64) -> Reply {
-        let Some(consumer) = self.context.consumers.get_mut(&id) else {
+        let Some(consumer) = self
+            .context
+            .consumers
+            .get_mut(&id)
+            .filter(|one| !one.is_closed())
+        else {
             return Reply::NoQueue;
         };
         consumer.announced = consumer.announced.max(until);

@@ -4,10 +4,10 @@
 //! the first run, and finding or appending the last run of a leaf, decode only one run.
 
 use std::collections::BTreeMap;
+use std::marker::PhantomData;
 use std::ops::Range;
 
-use super::{DueKey, DuePiece, key_of};
-use crate::set::stored::Stored;
+use super::stored::{In, Out, PutLen, Stored};
 use leveret_base::coding::{Reader, Truncated};
 
 /// The size at which a leaf is split.
@@ -15,21 +15,36 @@ const LEAF_BYTES_MAX: usize = 448;
 /// A leaf's capacity grows in steps of this size.
 const CAPACITY_STEP: usize = 64;
 
-#[derive(Default)]
-struct Leaf {
+/// A run that contains its key.
+pub(super) trait Keyed: Stored {
+    type Key: Copy + Ord;
+
+    fn key(&self) -> Self::Key;
+}
+
+struct Leaf<T> {
     bytes: Vec<u8>,
     /// The offset of the last run.
     last: usize,
+    runs: PhantomData<T>,
 }
 
 /// A run, and the range of its bytes in a leaf.
-type LocatedRun = (Range<usize>, DuePiece);
+type LocatedRun<T> = (Range<usize>, T);
 
-impl Leaf {
-    fn runs_from(&self, mut offset: usize) -> impl Iterator<Item = LocatedRun> + '_ {
+impl<T: Keyed> Leaf<T> {
+    fn new(bytes: Vec<u8>, last: usize) -> Self {
+        Self {
+            bytes,
+            last,
+            runs: PhantomData,
+        }
+    }
+
+    fn runs_from(&self, mut offset: usize) -> impl Iterator<Item = LocatedRun<T>> + '_ {
         std::iter::from_fn(move || {
             let mut reader = Reader::new(self.bytes.get(offset..).filter(|rest| !rest.is_empty())?);
-            let run = DuePiece::get(&mut reader)
+            let run = T::get(&mut reader)
                 .unwrap_or_else(|Truncated| unreachable!("a run in memory is invalid"));
             let start = offset;
             offset += reader.offset();
@@ -37,14 +52,14 @@ impl Leaf {
         })
     }
 
-    fn at_or_before(&self, key: DueKey) -> Option<LocatedRun> {
-        let precedes = |(_, run): &LocatedRun| key_of(run) <= key;
+    fn at_or_before(&self, key: T::Key) -> Option<LocatedRun<T>> {
+        let precedes = |(_, run): &LocatedRun<T>| run.key() <= key;
         let last = self.runs_from(self.last).next().filter(precedes);
         last.or_else(|| self.runs_from(0).take_while(precedes).last())
     }
 
     /// Inserts a run at `offset`.
-    fn insert(&mut self, offset: usize, run: &DuePiece) {
+    fn insert(&mut self, offset: usize, run: &T) {
         let before = self.bytes.len();
         if self.bytes.capacity() - before < CAPACITY_STEP / 2 {
             self.bytes.reserve_exact(CAPACITY_STEP);
@@ -75,24 +90,39 @@ impl Leaf {
     }
 
     /// Splits off the runs that begin at or after `offset`, and returns them with their key.
-    fn split_off(&mut self, offset: usize) -> Option<(DueKey, Self)> {
+    fn split_off(&mut self, offset: usize) -> Option<(T::Key, Self)> {
         let (Range { start, .. }, run) =
             self.runs_from(0).find(|(range, _)| range.start >= offset)?;
         let (bytes, last) = (self.bytes.split_off(start), self.last - start);
         self.bytes.shrink_to_fit();
         self.find_last();
-        Some((key_of(&run), Self { bytes, last }))
+        Some((run.key(), Self::new(bytes, last)))
     }
 }
 
-/// Runs by due time and position.
-#[derive(Default)]
-pub(in crate::set) struct PackedMap {
-    leaves: BTreeMap<DueKey, Leaf>,
+/// Runs in the order of their keys.
+pub(super) struct PackedMap<T: Keyed> {
+    leaves: BTreeMap<T::Key, Leaf<T>>,
     len: usize,
 }
 
-impl PackedMap {
+impl<T: Keyed> Default for PackedMap<T> {
+    fn default() -> Self {
+        Self {
+            leaves: BTreeMap::new(),
+            len: 0,
+        }
+    }
+}
+
+impl<T: Keyed> PackedMap<T> {
+    /// Encodes the runs, without their number.
+    pub fn put_runs(&self, out: &mut Out) {
+        self.leaves
+            .values()
+            .for_each(|leaf| out.extend_from_slice(&leaf.bytes));
+    }
+
     pub fn len(&self) -> usize {
         self.len
     }
@@ -101,13 +131,13 @@ impl PackedMap {
         self.len == 0
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = DuePiece> + '_ {
+    pub fn iter(&self) -> impl Iterator<Item = T> + '_ {
         let runs = self.leaves.values().flat_map(|leaf| leaf.runs_from(0));
         runs.map(|(_, run)| run)
     }
 
     /// Returns the runs whose keys are at least `start`.
-    pub fn iter_from(&self, start: DueKey) -> impl Iterator<Item = DuePiece> + '_ {
+    pub fn iter_from(&self, start: T::Key) -> impl Iterator<Item = T> + '_ {
         let first = self
             .leaves
             .range(..=start)
@@ -118,25 +148,26 @@ impl PackedMap {
             .range(first..)
             .flat_map(|(_, leaf)| leaf.runs_from(0));
         runs.map(|(_, run)| run)
-            .skip_while(move |run| key_of(run) < start)
+            .skip_while(move |run| run.key() < start)
     }
 
     /// Returns the last run whose key is at most `key`.
-    pub fn at_or_before(&self, key: DueKey) -> Option<DuePiece> {
+    pub fn at_or_before(&self, key: T::Key) -> Option<T> {
         let mut leaves = self.leaves.range(..=key).rev();
         Some(leaves.find_map(|(_, leaf)| leaf.at_or_before(key))?.1)
     }
 
     /// Inserts a run, or replaces the one with its key.
-    pub fn insert(&mut self, run: DuePiece) {
-        let key = key_of(&run);
+    pub fn insert(&mut self, run: T) {
+        let key = run.key();
         if self
             .leaves
             .first_key_value()
             .is_none_or(|(first, _)| *first > key)
         {
             let first = self.leaves.pop_first().map(|(_, leaf)| leaf);
-            self.leaves.insert(key, first.unwrap_or_default());
+            self.leaves
+                .insert(key, first.unwrap_or_else(|| Leaf::new(Vec::new(), 0)));
         }
         let is_in_last_leaf = self
             .leaves
@@ -146,7 +177,7 @@ impl PackedMap {
             unreachable!("the first leaf starts at or before every key");
         };
         let offset = match leaf.at_or_before(key) {
-            Some((range, other)) if key_of(&other) == key => {
+            Some((range, other)) if other.key() == key => {
                 leaf.remove(range.clone());
                 self.len -= 1;
                 range.start
@@ -168,7 +199,7 @@ impl PackedMap {
     }
 
     /// Removes the last `count` runs, and returns them in order.
-    pub fn take_last(&mut self, count: usize) -> Vec<DuePiece> {
+    pub fn take_last(&mut self, count: usize) -> Vec<T> {
         let mut runs = Vec::new();
         while runs.len() < count
             && let Some((_, leaf)) = self.leaves.pop_last()
@@ -183,12 +214,12 @@ impl PackedMap {
         runs
     }
 
-    pub fn remove(&mut self, key: DueKey) -> Option<DuePiece> {
+    pub fn remove(&mut self, key: T::Key) -> Option<T> {
         let (&leaf_key, leaf) = self.leaves.range_mut(..=key).next_back()?;
         let last = leaf.runs_from(leaf.last).next();
-        let found = last.filter(|(_, run)| key_of(run) <= key);
-        let found = found.or_else(|| leaf.runs_from(0).find(|(_, run)| key_of(run) >= key));
-        let (range, run) = found.filter(|(_, run)| key_of(run) == key)?;
+        let found = last.filter(|(_, run)| run.key() <= key);
+        let found = found.or_else(|| leaf.runs_from(0).find(|(_, run)| run.key() >= key));
+        let (range, run) = found.filter(|(_, run)| run.key() == key)?;
         leaf.remove(range);
         self.len -= 1;
         if leaf.bytes.is_empty() {
@@ -198,19 +229,34 @@ impl PackedMap {
     }
 }
 
-impl Extend<DuePiece> for PackedMap {
-    fn extend<I: IntoIterator<Item = DuePiece>>(&mut self, runs: I) {
+impl<T: Keyed> Stored for PackedMap<T> {
+    fn put(&self, out: &mut Out) {
+        self.len.put_len(out);
+        self.put_runs(out);
+    }
+
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let mut map = Self::default();
+        for _ in 0..from.varint()? {
+            map.insert(Stored::get(from)?);
+        }
+        Ok(map)
+    }
+}
+
+impl<T: Keyed> Extend<T> for PackedMap<T> {
+    fn extend<I: IntoIterator<Item = T>>(&mut self, runs: I) {
         runs.into_iter().for_each(|run| self.insert(run));
     }
 }
 
 #[cfg(test)]
-impl PackedMap {
+impl<T: Keyed> PackedMap<T> {
     /// Estimates the allocated bytes, assuming that the map's nodes are half full.
     pub(super) fn allocated_bytes(&self) -> usize {
         let leaves = self.leaves.values();
         leaves
-            .map(|leaf| leaf.bytes.capacity() + 2 * size_of::<(DueKey, Leaf)>())
+            .map(|leaf| leaf.bytes.capacity() + 2 * size_of::<(T::Key, Leaf<T>)>())
             .sum()
     }
 }

@@ -28,6 +28,7 @@ impl SetMachine {
         {
             return;
         }
+        self.settle_before(&command, effects);
         self.recall_pool_for(&command, effects);
         let reply = match command {
             Command::Enqueue(run) => {
@@ -216,7 +217,8 @@ impl SetMachine {
                 effects,
             ),
             Command::CloseSession { session, channel } => {
-                let deleted = self.close(session, channel, effects);
+                let mut budget = self.lease_step();
+                let deleted = self.close(session, channel, &mut budget, effects);
                 Reply::Closed { deleted }
             }
         };
@@ -320,9 +322,10 @@ impl SetMachine {
             queue.touch(&mut self.context);
         }
         let stats = queue.stats();
+        let requeuing = self.requeuing(id).min(stats.unsettled);
         Reply::Counts {
-            ready: stats.ready,
-            unsettled: stats.unsettled,
+            ready: stats.ready + requeuing,
+            unsettled: stats.unsettled - requeuing,
             consumers: stats.consumers,
         }
     }
@@ -378,6 +381,7 @@ impl SetMachine {
 
     /// Deletes a queue with all its messages except the dead letters, and cancels its consumers. Returns the number of ready messages.
     pub(super) fn delete(&mut self, id: QueueId, effects: &mut Effects) -> u64 {
+        self.complete_settlements(id, effects);
         let Some(mut queue) = self.queues.remove(&id) else {
             return 0;
         };

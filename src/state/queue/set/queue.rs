@@ -40,6 +40,7 @@ use super::page_access::PageAccess;
 use super::pages::{NEVER, PageRef};
 use super::stream::StreamIndex;
 use super::tracking::StreamTracking;
+use super::unfinished::UnfinishedSettlements;
 use super::{LiveMap, QueueCounters, QueueStats, SetTotals};
 use delays::Delays;
 use leveret_base::{ConsumerId, Millis, QueueId, SessionId, limits};
@@ -72,7 +73,8 @@ pub(super) struct QueueContext {
     pub garbage: Vec<StreamIndex>,
     /// The pages of purged messages, which are released incrementally too.
     pub purged_pages: VecDeque<PageRef>,
-    /// The deadline of the timer that releases both, and that continues the paging of indexes.
+    pub unfinished: UnfinishedSettlements,
+    /// The deadline of the timer that continues all three, and the paging of indexes.
     pub garbage_armed: Option<Millis>,
     pub annotations: super::AnnotatedMessages,
     /// The streams whose readers must be woken. This is not replicated state.
@@ -490,12 +492,6 @@ impl Queue {
             return 0;
         }
         self.backlog.len()
-    }
-
-    /// The delayed messages that wait for a retry and lock their groups. A queue with groups does not page them.
-    pub fn retries(&self) -> impl Iterator<Item = Piece> {
-        let delayed = self.delayed.runs().in_memory().map(|(_, piece)| piece);
-        delayed.filter(|piece| piece.acquired > 0)
     }
 
     /// Number of messages of `size` bytes that fit within the length limits.

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::Source;
-use super::command::{Command, ConsumerConfig};
+use super::command::{Command, ConsumerConfig, Outcome};
 use super::effect::{Effect, Effects, Reply};
 use super::lease::TakenLeases;
 use super::lease::{ChannelLimit, Consumer, InFlightRuns, Leases};
@@ -180,6 +180,7 @@ impl SetMachine {
         &mut self,
         session: SessionId,
         channel: Option<u16>,
+        budget: &mut usize,
         effects: &mut Effects,
     ) -> Vec<QueueId> {
         let members = self.members_of(session, channel);
@@ -190,7 +191,7 @@ impl SetMachine {
             effects.push(Effect::QueueDeleted(*queue));
         }
         for id in &members {
-            self.release(*id, &mut touched, effects);
+            self.release(*id, budget, &mut touched, effects);
         }
         let to = channel.map_or((0, u16::MAX), |channel| (channel, channel));
         let limits: Vec<_> = self
@@ -211,9 +212,20 @@ impl SetMachine {
         deleted
     }
 
-    pub(super) fn release(
+    /// Keeps a detached consumer beyond the end of its session, until its last lease ends.
+    fn outlive_session(&mut self, id: ConsumerId) {
+        if let Some(consumer) = self.context.consumers.get_mut(&id) {
+            self.members
+                .remove(&(consumer.session, consumer.channel, id));
+            (consumer.session, consumer.limited, consumer.is_get_holder) =
+                (SessionId(0), false, false);
+        }
+    }
+
+    fn release(
         &mut self,
         id: ConsumerId,
+        budget: &mut usize,
         touched: &mut BTreeSet<QueueId>,
         effects: &mut Effects,
     ) {
@@ -222,19 +234,19 @@ impl SetMachine {
         };
         touched.insert(consumer.queue);
         if consumer.keep_leases && !consumer.leases.is_empty() {
-            // The consumer no longer belongs to a session, and is removed with its last lease.
-            let member = (consumer.session, consumer.channel, id);
-            (consumer.session, consumer.limited) = (SessionId(0), false);
-            self.members.remove(&member);
-            return;
+            return self.outlive_session(id);
         }
         let read_only = consumer.read_only;
-        let mut taken = TakenLeases::new();
-        consumer.leases.take(0, u64::MAX, &mut taken);
         // Only the first unsettled message counts as failed. The client was working on it, and the others were only prefetched.
         let all_fail =
             consumer.is_get_holder || self.rules.include(OldRule::EveryPrefetchedMessageFails);
         let mut to_fail = if all_fail { u32::MAX } else { 1 };
+        let (mut taken, outcome) = (TakenLeases::new(), Outcome::Requeue { failed: all_fail });
+        let is_unfinished = self.begin_settlement(id, (0, u64::MAX), outcome, budget, &mut taken);
+        let count: u64 = taken
+            .iter()
+            .map(|(_, lease)| u64::from(lease.piece.run.count))
+            .sum();
         for (_, lease) in taken {
             if read_only {
                 self.context.release_entries(&lease.piece);
@@ -252,19 +264,27 @@ impl SetMachine {
                 let failed = to_fail > 0;
                 to_fail = to_fail.saturating_sub(rest.run.count);
                 queue.requeue(rest, failed, &mut self.context, effects);
-                queue.remove_holder(id);
+                if !is_unfinished {
+                    queue.remove_holder(id);
+                }
             }
         }
         self.requeue_unsent(id, effects);
-        self.remove_consumer(id);
+        if is_unfinished {
+            self.outlive_session(id);
+            self.return_credit(id, count, &mut Vec::new());
+        } else {
+            self.remove_consumer(id);
+        }
     }
 
     /// Releases everything held by the older incarnations of a node that has restarted.
     pub(super) fn release_older(&mut self, pipe: PipeId, effects: &mut Effects) {
         let before = pipe.incarnation.saturating_sub(1);
         self.stop_waiting(pipe.node, before, false, effects);
+        let mut budget = self.lease_step();
         for session in self.sessions_before(pipe) {
-            self.close_lost_session(session, self.is_durable, effects);
+            self.close_lost_session(session, self.is_durable, &mut budget, effects);
         }
         self.revoke_pools_before(pipe, effects);
     }
@@ -281,12 +301,13 @@ impl SetMachine {
             node,
             incarnation: incarnation.saturating_add(1),
         };
+        let mut budget = self.lease_step();
         for session in self.sessions_before(end) {
             let members = self.members_of(session, None);
             effects.extend(members.into_iter().map(Effect::Cancelled));
             // A node of a restored backup counts as one that has left. The clients of an unreachable node had time to use another.
             let has_left = incarnation == Command::ALL_INCARNATIONS;
-            self.close_lost_session(session, self.is_durable && has_left, effects);
+            self.close_lost_session(session, self.is_durable && has_left, &mut budget, effects);
         }
         self.revoke_pools_before(end, effects);
     }
@@ -297,6 +318,7 @@ impl SetMachine {
         &mut self,
         session: SessionId,
         keeps_queues: bool,
+        budget: &mut usize,
         effects: &mut Effects,
     ) {
         for id in self.members_of(session, None) {
@@ -307,7 +329,7 @@ impl SetMachine {
                 self.detach(id);
             }
         }
-        self.close(session, None, effects);
+        self.close(session, None, budget, effects);
     }
 
     fn sessions_before(&self, end: PipeId) -> BTreeSet<SessionId> {

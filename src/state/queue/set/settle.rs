@@ -23,23 +23,37 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         let requested = last.checked_sub(first).map_or(0, |n| n.saturating_add(1));
-        let late = &mut self.context.totals.late_settles;
-        let Some(consumer) = self.context.consumers.get_mut(&id) else {
-            *late = late.saturating_add(requested);
-            return;
-        };
-        let mut taken = TakenLeases::new();
-        if requested > 0 {
-            consumer.leases.take(first, last, &mut taken);
+        let (mut budget, mut taken) = (self.lease_step(), TakenLeases::new());
+        if requested > 0
+            && !self.begin_settlement(id, (first, last), outcome, &mut budget, &mut taken)
+        {
+            let count: u64 = taken
+                .iter()
+                .map(|(_, lease)| u64::from(lease.piece.run.count))
+                .sum();
+            let late = &mut self.context.totals.late_settles;
+            *late = late.saturating_add(requested - count);
         }
-        let count: u64 = taken
-            .iter()
-            .map(|(_, l)| u64::from(l.piece.run.count))
-            .sum();
-        *late = late.saturating_add(requested - count);
-        if let (Outcome::Extend { visibility }, false) = (outcome, consumer.read_only) {
+        self.apply_outcome(id, &taken, outcome, effects);
+    }
+
+    /// Ends or extends leases that were taken from a consumer.
+    pub(super) fn apply_outcome(
+        &mut self,
+        id: ConsumerId,
+        taken: &[(u64, LeasedRun)],
+        outcome: Outcome,
+        effects: &mut Effects,
+    ) {
+        if let Outcome::Extend { visibility } = outcome
+            && let Some(consumer) = self
+                .context
+                .consumers
+                .get_mut(&id)
+                .filter(|one| !one.read_only)
+        {
             let deadline = self.context.now.plus(visibility);
-            for (no, lease) in taken {
+            for &(no, lease) in taken {
                 consumer
                     .leases
                     .push_extended(no, LeasedRun { deadline, ..lease });
@@ -53,11 +67,11 @@ impl SetMachine {
             return;
         }
         if let Outcome::Requeue { .. } = outcome {
-            self.track_returned(id, &taken);
+            self.track_returned(id, taken);
         }
         self.end_leases(
             id,
-            &taken,
+            taken,
             effects,
             |queue, piece, context, effects| match outcome {
                 Outcome::Requeue { failed } => queue.requeue(piece, failed, context, effects),
@@ -80,11 +94,11 @@ impl SetMachine {
         claim: Option<ReceiptClaim>,
         effects: &mut Effects,
     ) -> Reply {
-        let held = |one: &&Consumer| {
+        let held = |one: &&mut Consumer| {
             let position = one.leases.position(no).filter(|_| !one.read_only);
             position.is_some_and(|position| claim.is_none_or(|claim| claim.position == position))
         };
-        let Some(consumer) = self.context.consumers.get(&id).filter(held) else {
+        let Some(consumer) = self.context.consumers.get_mut(&id).filter(held) else {
             return claim.map_or(Reply::Late, |claim| {
                 self.settle_expired_receipt(id, no, outcome, claim, effects)
             });
@@ -96,7 +110,9 @@ impl SetMachine {
         if consumer.session != SessionId(0) && !matches!(outcome, Outcome::Extend { .. }) {
             effects.push(Effect::SettledByReceipt(id, no));
         }
-        self.settle(id, no, no, outcome, effects);
+        let mut taken = TakenLeases::new();
+        consumer.leases.take(no, no, &mut taken);
+        self.apply_outcome(id, &taken, outcome, effects);
         Reply::Done
     }
 
@@ -111,6 +127,10 @@ impl SetMachine {
             return;
         };
         consumer.armed = None;
+        if self.context.unfinished.has_consumer(consumer.queue, id) {
+            // The end of the settlement arms the timer again.
+            return;
+        }
         let mut taken = TakenLeases::new();
         while *budget > 0
             && let Some(lease) = consumer.leases.take_due(at)

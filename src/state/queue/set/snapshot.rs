@@ -16,6 +16,7 @@
 //! | From version 12 | | The announced deliveries of no-ack consumers; recently deleted queues; the dead letters of deleted queues |
 //! | | | The consumers whose read-ahead messages have been overtaken |
 //! | | | Per queue, the pages of delayed and returned messages; the purged pages; the growth of the indexes; the required epoch |
+//! | | | The unfinished settlements; the queues whose last consumer has just left |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
 //! Version 9 ([`GROUPS`]) was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
@@ -338,6 +339,7 @@ impl SetMachine {
         self.context.purged_pages.put(out);
         self.context.store.growth().put(out);
         self.required_epoch.put(out);
+        self.context.unfinished.put(out);
         self.put_queues(QueueSection::Abandoned, out);
     }
 
@@ -360,6 +362,7 @@ impl SetMachine {
         self.context.purged_pages = Stored::get(from)?;
         self.context.store.get_mut().growth = Stored::get(from)?;
         self.required_epoch = Stored::get(from)?;
+        self.context.unfinished = Stored::get(from)?;
         self.get_queues(QueueSection::Abandoned, from)
     }
 

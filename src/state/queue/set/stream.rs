@@ -5,9 +5,10 @@
 //! records its first offset and its time range, so a seek by offset or time takes two binary searches and at most one page read. A few
 //! recently read pages per broker set stay decoded.
 //!
-//! Offsets and times increase through `head`, `middle` and `tail`, and offsets are contiguous. A run's `expires_at` holds its arrival time
-//! here, because only the stream's retention rules expire messages. `head` holds at most one page, `tail` less than two, and the cache
-//! [`limits::STREAM_PAGES_HOT_MAX`] per broker set. Consumers and retention are in queue/stream_rules.rs.
+//! Offsets and times increase through `head`, `middle` and `tail`. Offsets are contiguous, unless a [rescue](super::rescue) has removed a
+//! page. A run's `expires_at` holds its arrival time here, because only the stream's retention rules expire messages. `head` holds at most
+//! one page, `tail` less than two, and the cache [`limits::STREAM_PAGES_HOT_MAX`] per broker set. Consumers and retention are in
+//! queue/stream_rules.rs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use super::command::StreamStart;
 use super::page_access::PageContext;
 use super::pages::{PageRef, RUNS_MAX, Run};
+use super::rescue::LostPages;
 use super::stored::{In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
 use leveret_base::{ConsumerId, Millis, limits};
@@ -273,6 +275,29 @@ impl StreamIndex {
         found.filter(|span| offset < span.end())
     }
 
+    /// Returns the offset of the first message at or after `offset`. At the end, that is a future message.
+    pub fn skip_removed(&self, offset: u64) -> u64 {
+        let head = self
+            .head
+            .front()
+            .filter(|_| self.head.back().is_some_and(|last| offset < last.end()));
+        let page = || {
+            self.middle.get(
+                self.middle
+                    .partition_point(|page| page.offset + page.messages <= offset),
+            )
+        };
+        let start = head
+            .map(|span| span.offset)
+            .or_else(|| page().map(|page| page.offset));
+        let tail = self.tail.front().map_or(self.next, |span| span.offset);
+        offset.max(start.unwrap_or(tail))
+    }
+
+    pub fn give_up_pages(&mut self, lost: &LostPages) {
+        self.middle.retain(|page| !lost.contains(&page.id));
+    }
+
     /// The offset a reader begins at.
     pub fn seek(&self, start: StreamStart, now: Millis, store: &mut PageContext) -> u64 {
         match start {
@@ -310,9 +335,9 @@ impl StreamIndex {
     /// The number of messages and their body bytes. O(pages).
     pub fn size(&self) -> (u64, u64) {
         let decoded = self.head.iter().chain(&self.tail);
-        let decoded: u64 = decoded.map(|span| span.run.bytes()).sum();
-        let paged: u64 = self.middle.iter().map(|page| page.bytes).sum();
-        (self.next - self.first(), decoded + paged)
+        let decoded = decoded.map(|span| (u64::from(span.run.count), span.run.bytes()));
+        let all = decoded.chain(self.middle.iter().map(|page| (page.messages, page.bytes)));
+        all.fold((0, 0), |sum, part| (sum.0 + part.0, sum.1 + part.1))
     }
 
     /// Body bytes of the messages from offset `from` up to `to`. O(pages); reads at most two.

@@ -158,7 +158,7 @@ impl SetMachine {
                     .seek(start, context.now, store)
                     .min(stream.next_offset()),
             };
-            let start = start.max(view.first);
+            let start = stream.skip_removed(start);
             view.next = start;
             while view.runs.len() < RUNS_MAX
                 && view.next - start < MESSAGES_MAX
@@ -168,11 +168,21 @@ impl SetMachine {
                     break;
                 };
                 let skipped = (view.next - span.offset) as u32;
-                view.runs.push(StreamRun {
-                    offset: view.next,
-                    first: span.run.first.plus(skipped),
-                    count: span.run.count - skipped,
-                });
+                let (first, count) = (span.run.first.plus(skipped), span.run.count - skipped);
+                match view.runs.last_mut() {
+                    // The index divides an entry wherever the size changes, which does not matter to a reader.
+                    Some(last)
+                        if last.first.index() == first.index()
+                            && last.first.plus(last.count) == first =>
+                    {
+                        last.count += count
+                    }
+                    _ => view.runs.push(StreamRun {
+                        offset: view.next,
+                        first,
+                        count,
+                    }),
+                }
                 view.next = span.end();
             }
         }

@@ -8,10 +8,12 @@
 //! A consumer gets one message of a group at a time. An HTTP receive gets as many as are available, in order, and the group stays locked
 //! until all of them are deleted or visible again.
 //!
-//! Returned and skipped messages are stored individually, and are never paged. The ready index has no message after `last`. At most
-//! [`limits::GROUP_BLOCKED_MAX`] messages are skipped, and the messages behind them wait, whatever their group. Two groups may have the
-//! same key, and then block each other. A queue with groups has one priority level and retains no messages. The broker computes group keys
-//! (`leveret_core`).
+//! Returned and skipped messages are stored individually. Only those before their first page are indexed by group, and that page is read
+//! when none of them can be delivered. The ready index has no message after `last`. The messages behind [`limits::GROUP_BLOCKED_MAX`]
+//! blocked ones wait, whatever their group.
+//!
+//! Two groups may have the same key, and then block each other. A queue with groups has one priority level and retains no messages. The
+//! broker computes group keys (`leveret_core`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +24,9 @@ use crate::set::lease::Piece;
 use crate::set::page_access::PageContext;
 use crate::set::pages::Run;
 use crate::set::queue::QueueContext;
-use crate::set::sorted::AT_ONCE;
+use crate::set::sorted::{AT_ONCE, SortedRuns};
+use crate::set::stored::{In, Out, Stored};
+use leveret_base::coding::Truncated;
 use leveret_base::{Position, limits};
 
 /// The message group state of one queue.
@@ -30,7 +34,9 @@ use leveret_base::{Position, limits};
 pub(super) struct MessageGroups {
     /// For each locked group, the number of messages that lock it.
     locked: BTreeMap<u32, u64>,
-    /// The returned and skipped messages, by group.
+    /// The position at which the pages of the returned messages begin.
+    paged_from: Option<Position>,
+    /// The returned and skipped messages before that, by group.
     waiting: BTreeSet<(u32, Position)>,
     /// The first waiting message of each unlocked group.
     eligible: BTreeSet<Position>,
@@ -42,7 +48,7 @@ pub(super) struct MessageGroups {
 
 /// Returns the returned or skipped message at this position.
 fn waiting_piece(level: &PriorityLevel, at: Option<Position>) -> Option<Piece> {
-    let (_, piece) = level.returned.unpaged().at_or_before((AT_ONCE, at?))?;
+    let (_, piece) = level.returned.front().at_or_before((AT_ONCE, at?))?;
     (Some(piece.run.first) == at).then_some(piece)
 }
 
@@ -68,7 +74,32 @@ impl MessageGroups {
         }
     }
 
+    /// Updates the index after returned messages may have moved to or from pages.
+    fn follow_paging(&mut self, returned: &SortedRuns) {
+        let paged_from = returned.front_end().map(|(_, at)| at);
+        match (
+            std::mem::replace(&mut self.paged_from, paged_from),
+            paged_from,
+        ) {
+            (before, Some(now)) if before.is_none_or(|before| now < before) => {
+                self.waiting.retain(|(_, at)| *at < now);
+                self.eligible.retain(|at| *at < now);
+            }
+            (Some(before), now) if now != Some(before) => self.index_from(before, returned),
+            _ => {}
+        }
+    }
+
+    fn index_from(&mut self, start: Position, returned: &SortedRuns) {
+        for (_, piece) in returned.front().iter_from((AT_ONCE, start)) {
+            self.add_waiting(piece.run.group, piece.run.first);
+        }
+    }
+
     fn add_waiting(&mut self, group: u32, at: Position) {
+        if self.paged_from.is_some_and(|paged_from| at >= paged_from) {
+            return;
+        }
         self.change(group, |groups| {
             groups.waiting.insert((group, at));
         });
@@ -117,50 +148,40 @@ impl MessageGroups {
     fn next(&mut self, level: &mut PriorityLevel, store: &mut PageContext) -> Option<Piece> {
         let more = self
             .receiving
-            .and_then(|group| self.next_in_group(group, level, store));
-        more.or_else(|| self.next_in_any_group(level, store))
+            .and_then(|group| self.next_in(Some(group), level, store));
+        more.or_else(|| self.next_in(None, level, store))
     }
 
-    fn next_in_group(
+    /// The next message of this group, or of any unlocked one.
+    fn next_in(
         &mut self,
-        group: u32,
+        group: Option<u32>,
         level: &mut PriorityLevel,
         store: &mut PageContext,
     ) -> Option<Piece> {
+        let skipped_max = group.map_or(limits::GROUP_BLOCKED_MAX, |_| limits::GROUP_LOOKAHEAD_MAX);
         loop {
-            let waiting = self.first(group);
-            let ready = level.ready.front(store);
-            let Some(run) = ready.filter(|run| waiting.is_none_or(|at| run.first < at)) else {
-                return waiting_piece(level, waiting);
-            };
-            if run.group == group {
-                return Some(Piece::new(run, 0));
+            let waiting =
+                group.map_or_else(|| self.eligible.first().copied(), |group| self.first(group));
+            let end = waiting.or(self.paged_from);
+            let may_skip = level.returned.front().len() < skipped_max;
+            match level
+                .ready
+                .front(store)
+                .filter(|run| end.is_none_or(|end| run.first < end))
+            {
+                Some(run)
+                    if group.map_or(!self.is_locked(run.group), |group| run.group == group) =>
+                {
+                    return Some(Piece::new(run, 0));
+                }
+                Some(run) if may_skip => self.skip_message(level, run, store),
+                None if may_skip && waiting.is_none() && self.paged_from.is_some() => {
+                    level.returned.extend_front(store);
+                    self.follow_paging(&level.returned);
+                }
+                _ => return waiting_piece(level, waiting),
             }
-            if level.returned.unpaged().len() >= limits::GROUP_LOOKAHEAD_MAX {
-                return waiting_piece(level, waiting);
-            }
-            self.skip_message(level, run, store);
-        }
-    }
-
-    fn next_in_any_group(
-        &mut self,
-        level: &mut PriorityLevel,
-        store: &mut PageContext,
-    ) -> Option<Piece> {
-        loop {
-            let waiting = self.eligible.first().copied();
-            let ready = level.ready.front(store);
-            let Some(run) = ready.filter(|run| waiting.is_none_or(|at| run.first < at)) else {
-                return waiting_piece(level, waiting);
-            };
-            if !self.is_locked(run.group) {
-                return Some(Piece::new(run, 0));
-            }
-            if level.returned.unpaged().len() >= limits::GROUP_BLOCKED_MAX {
-                return waiting_piece(level, waiting);
-            }
-            self.skip_message(level, run, store);
         }
     }
 }
@@ -227,6 +248,7 @@ impl Backlog {
                 .is_some()
             {
                 groups.remove_waiting(group, first);
+                groups.follow_paging(&level.returned);
             } else {
                 level.ready.advance(piece.run.count);
                 level.trim(context.store.get_mut());
@@ -273,11 +295,19 @@ impl Backlog {
         }
     }
 
+    /// Updates the groups after returned messages may have moved to or from pages.
+    pub(in crate::set) fn follow_paging(&mut self) {
+        if let Some((groups, level)) = self.groups.as_mut().zip(self.levels.first()) {
+            groups.follow_paging(&level.returned);
+        }
+    }
+
     /// Clears the waiting messages when the queue is purged.
     pub(super) fn clear_waiting(&mut self) {
         if let Some(groups) = &mut self.groups {
             groups.waiting.clear();
             groups.eligible.clear();
+            groups.paged_from = None;
         }
     }
 
@@ -311,7 +341,7 @@ impl Backlog {
         self.has_groups() && self.head(0, store).is_none()
     }
 
-    /// The last message in the ready index of a queue with groups. A snapshot stores nothing else about the groups.
+    /// The last message in the ready index of a queue with groups.
     pub(in crate::set) fn last_grouped(&self) -> Option<Position> {
         Some(self.groups.as_ref()?.last)
     }
@@ -323,16 +353,30 @@ impl Backlog {
             ..MessageGroups::default()
         }));
         locked.iter().for_each(|piece| self.lock_group(piece));
-        let Some(groups) = &mut self.groups else {
-            return;
-        };
-        for (_, piece) in self
-            .levels
-            .iter()
-            .flat_map(|level| level.returned.in_memory())
-        {
-            groups.add_waiting(piece.run.group, piece.run.first);
+        self.index_returned();
+    }
+
+    fn index_returned(&mut self) {
+        self.clear_waiting();
+        if let Some((groups, level)) = self.groups.as_mut().zip(self.levels.first()) {
+            groups.follow_paging(&level.returned);
+            groups.index_from(Position(0), &level.returned);
         }
+    }
+
+    /// Encodes the locks, which cannot be rebuilt without reading the pages of the delayed messages.
+    pub(super) fn put_group_locks(&self, out: &mut Out) {
+        if let Some(groups) = &self.groups {
+            groups.locked.put(out);
+        }
+    }
+
+    pub(super) fn get_group_locks(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        if let Some(groups) = &mut self.groups {
+            groups.locked = Stored::get(from)?;
+        }
+        self.index_returned();
+        Ok(())
     }
 }
 
@@ -349,7 +393,7 @@ impl Backlog {
         let returned = self
             .levels
             .iter()
-            .flat_map(|level| level.returned.unpaged().iter());
+            .flat_map(|level| level.returned.front().iter());
         let returned: Vec<_> = returned.map(|(_, piece)| piece).collect();
         assert!(returned.iter().all(|piece| piece.run.count == 1));
         let waiting = returned

@@ -10,6 +10,7 @@ pub(super) mod history;
 pub(super) mod level;
 mod packed_runs;
 pub(super) mod ready;
+mod rescue;
 mod rewind;
 mod sections;
 #[cfg(test)]
@@ -206,7 +207,9 @@ impl Backlog {
             level
                 .returned
                 .remove(AT_ONCE, position, context.store.get_mut())
-        })?;
+        });
+        self.follow_paging();
+        let piece = piece?;
         self.on_returned_removed(&piece);
         self.count_out(&piece, context);
         Some(piece)

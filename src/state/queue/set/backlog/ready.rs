@@ -15,6 +15,7 @@ use std::collections::{BTreeSet, VecDeque};
 use super::packed_runs::PackedRuns;
 use crate::set::page_access::PageContext;
 use crate::set::pages::{PageRef, RUNS_MAX, Run};
+use crate::set::rescue::LostPages;
 use leveret_base::Position;
 
 /// The messages of one priority level that were never delivered.
@@ -186,6 +187,17 @@ impl ReadyIndex {
             !has_tombstones
         });
         pages
+    }
+
+    /// Removes the lost pages, and the tombstones of their messages.
+    pub fn give_up_pages(&mut self, lost: &LostPages, store: &mut PageContext) {
+        self.middle.retain(|page| !lost.contains(&page.id));
+        self.messages = self.count_messages();
+        let (all, mut kept) = (std::mem::take(&mut self.tombstones), BTreeSet::new());
+        self.visit(0, u64::MAX, store, |run| {
+            kept.extend(all.range(run.first..run.first.plus(run.count)))
+        });
+        self.tombstones = kept;
     }
 
     /// Passes the runs of entries `from..=to` to `each`, without tombstoned messages. Reads only the pages that may hold some.

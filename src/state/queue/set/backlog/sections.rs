@@ -75,12 +75,14 @@ impl Backlog {
         self.levels
             .iter()
             .for_each(|level| level.returned.put_later(out));
+        self.put_group_locks(out);
     }
 
     pub(in crate::set) fn get_paged_returned(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
         self.levels
             .iter_mut()
-            .try_for_each(|level| level.returned.get_later(from))
+            .try_for_each(|level| level.returned.get_later(from))?;
+        self.get_group_locks(from)
     }
 
     pub(in crate::set) fn put_lanes(&self, out: &mut Out) {

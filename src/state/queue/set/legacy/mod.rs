@@ -49,6 +49,8 @@ pub(super) enum OldRule {
     NoIndexBudget,
     /// A purge reads and releases all its pages in one step.
     PurgeReadsAllPages,
+    /// A settlement or a close ends all its leases in one step.
+    SettlementEndsAllLeasesAtOnce,
     /// The size of a message in a stream is that of its body.
     StreamsCountOnlyBodies,
     /// A declaration creates a queue again although its deletion is about to reach the topology.
@@ -76,6 +78,7 @@ impl OldRule {
             | Self::GetsOvertakeUnmarked
             | Self::NoIndexBudget
             | Self::PurgeReadsAllPages
+            | Self::SettlementEndsAllLeasesAtOnce
             | Self::StreamsCountOnlyBodies
             | Self::DeclarationRevivesDeletedQueue => ClusterLevel::SEVENTH,
         }

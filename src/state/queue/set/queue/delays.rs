@@ -2,6 +2,7 @@
 
 use crate::set::lease::Piece;
 use crate::set::page_access::PageContext;
+use crate::set::rescue::LostPages;
 use crate::set::sorted::SortedRuns;
 use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
@@ -60,6 +61,13 @@ impl Delays {
         let piece = self.runs.remove(due, position, store)?;
         self.subtract(&piece);
         Some(piece)
+    }
+
+    /// Removes the lost pages, and returns the number of their messages.
+    pub fn give_up_pages(&mut self, lost: &LostPages, store: &mut PageContext) -> u64 {
+        let (count, bytes) = self.runs.give_up_pages(lost, store);
+        (self.count, self.bytes) = (self.count - count, self.bytes - bytes);
+        count
     }
 
     fn subtract(&mut self, piece: &Piece) {

@@ -16,9 +16,12 @@ impl Queue {
         self.config.pause.is_paused() || self.part.is_held()
     }
 
-    /// Whether the queue is paused or held, or waits for messages that were leased ahead or pooled.
+    /// Whether the queue is paused or held, or waits for messages that were leased ahead, pooled or requeued.
     pub fn withholds_deliveries(&self, context: &QueueContext) -> bool {
-        self.is_paused_or_held() || self.awaits_recall(context) || self.pooled() > 0
+        self.is_paused_or_held()
+            || self.awaits_recall(context)
+            || self.pooled() > 0
+            || context.unfinished.requeues_to(self.id)
     }
 
     pub fn next_consumer(&mut self, context: &mut QueueContext) -> Option<(ConsumerId, u64, bool)> {
@@ -113,12 +116,14 @@ impl Queue {
                 self.subscribers.rotate(context.priority_of(id));
             }
         }
-        self.fill_pool(context, effects);
-        if self.pool.is_none() {
-            self.dispatch_read_ahead(context, effects);
-        }
-        if self.config.overflow == Overflow::DropHead {
-            self.drop_overflow(context, effects);
+        if !context.unfinished.requeues_to(self.id) {
+            self.fill_pool(context, effects);
+            if self.pool.is_none() {
+                self.dispatch_read_ahead(context, effects);
+            }
+            if self.config.overflow == Overflow::DropHead {
+                self.drop_overflow(context, effects);
+            }
         }
         self.arm_expiry_timer(context);
         self.dispatch_to_readers(context, effects);

@@ -1,7 +1,9 @@
 //! The indexes of a queue that can move to pages, for the [budget](crate::set::index_budget).
 
+use crate::set::IndexBudget;
 use crate::set::page_access::PageContext;
-use crate::set::queue::Queue;
+use crate::set::queue::{Queue, QueueContext};
+use crate::set::rescue::{LostPages, QueueLoss};
 use crate::set::sorted::DueKey;
 
 /// An index of a queue, or a region of one. Those of the backlog have the index of their priority level.
@@ -9,6 +11,8 @@ use crate::set::sorted::DueKey;
 pub(in crate::set) enum QueueIndex {
     Ready(u8),
     Returned(u8, Option<DueKey>),
+    /// The first region of the returned messages, in a queue that also indexes them by group.
+    Grouped,
     Retained(u8),
     Delayed(Option<DueKey>),
     Stream,
@@ -17,26 +21,25 @@ pub(in crate::set) enum QueueIndex {
 
 impl Queue {
     /// Passes each index to `each`, with the number of its runs that are in memory and not about to be consumed.
-    pub fn memory_use(&self, mut each: impl FnMut(QueueIndex, usize)) {
-        // The state of the groups is rebuilt from these messages, before pages can be read.
-        let pages_sorted_runs = !self.backlog.has_groups();
+    pub fn memory_use(&self, budget: IndexBudget, mut each: impl FnMut(QueueIndex, usize)) {
         for (at, level) in (0..=u8::MAX).zip(self.backlog.levels()) {
             each(QueueIndex::Ready(at), level.ready.tail.len());
-            if pages_sorted_runs {
-                level
-                    .returned
-                    .memory_use()
-                    .for_each(|(region, runs)| each(QueueIndex::Returned(at, region), runs));
+            for (region, runs) in level.returned.memory_use() {
+                if region.is_none() && self.backlog.has_groups() {
+                    each(
+                        QueueIndex::Grouped,
+                        runs.saturating_sub(budget.kept_grouped_runs),
+                    );
+                } else {
+                    each(QueueIndex::Returned(at, region), runs);
+                }
             }
             if let Some(history) = &level.history {
                 each(QueueIndex::Retained(at), history.retained.tail().len());
             }
         }
-        if pages_sorted_runs {
-            self.delayed
-                .runs()
-                .memory_use()
-                .for_each(|(region, runs)| each(QueueIndex::Delayed(region), runs));
+        for (region, runs) in self.delayed.runs().memory_use() {
+            each(QueueIndex::Delayed(region), runs);
         }
         for (region, runs) in self.dead_letters.runs().memory_use() {
             each(QueueIndex::DeadLetters(region), runs);
@@ -53,6 +56,14 @@ impl Queue {
             QueueIndex::Returned(at, region) => {
                 self.backlog.level_mut(at)?.returned.page_out(region, store)
             }
+            QueueIndex::Grouped => {
+                let kept = store.pages.budget().kept_grouped_runs;
+                self.backlog
+                    .level_mut(0)?
+                    .returned
+                    .page_out_front(kept, store);
+                self.backlog.follow_paging();
+            }
             QueueIndex::Retained(at) => self
                 .backlog
                 .level_mut(at)?
@@ -65,6 +76,40 @@ impl Queue {
             QueueIndex::Stream => self.stream.as_mut()?.page_out(store),
         }
         Some(())
+    }
+
+    /// Removes the lost pages from every index.
+    pub fn give_up_pages(&mut self, lost: &LostPages, context: &mut QueueContext) -> QueueLoss {
+        let mut messages = self
+            .dead_letters
+            .give_up_pages(lost, context.store.get_mut());
+        let (ready, retained) = (self.backlog.len(), self.backlog.retained_count());
+        if self.page_ids().any(|id| lost.contains(&id)) {
+            if self.backlog.history_needs(lost) {
+                self.discard_history(context);
+            }
+            let of_stream = self.stream.as_mut().map(|stream| {
+                stream.give_up_pages(lost);
+                stream.size()
+            });
+            self.backlog
+                .give_up_pages(lost, of_stream.unwrap_or_default(), context);
+            messages += self.delayed.give_up_pages(lost, context.store.get_mut());
+            if let Some(last) = self.backlog.last_grouped() {
+                let mut delayed = Vec::new();
+                self.delayed.runs().visit(
+                    context.store.get_mut(),
+                    |_, _| true,
+                    |piece| delayed.push(piece),
+                );
+                self.backlog
+                    .rebuild_groups(last, &self.locking_runs(delayed, context));
+            }
+        }
+        QueueLoss {
+            messages: messages + ready - self.backlog.len(),
+            retained: retained - self.backlog.retained_count(),
+        }
     }
 
     /// Returns the IDs of the queue's pages, except those of its dead letters.

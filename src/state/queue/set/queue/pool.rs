@@ -145,7 +145,7 @@ impl Queue {
             .and_then(|pool| pool.take(1, context));
         let may_claim = |one: &&mut Consumer| {
             let takes_leases = one.is_get_holder || !(one.no_ack || one.read_only);
-            one.queue == self.id && one.next_no <= no && takes_leases
+            one.queue == self.id && one.next_no <= no && takes_leases && !one.is_closed()
         };
         match (piece, context.consumers.get_mut(&id).filter(may_claim)) {
             (Some(piece), Some(consumer)) => {

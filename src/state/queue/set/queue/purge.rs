@@ -21,10 +21,11 @@ impl Queue {
 
     /// Removes all delayed messages, including those that wait for a retry.
     pub fn purge_delayed(&mut self, context: &mut QueueContext) {
-        for piece in self.retries().collect::<Vec<_>>() {
-            self.backlog.unlock_group(&piece);
-        }
         let delayed = std::mem::take(&mut self.delayed);
+        if let Some(last) = self.backlog.last_grouped() {
+            self.backlog
+                .rebuild_groups(last, &self.locking_runs([], context));
+        }
         self.release(delayed.runs(), context);
         self.timers
             .disarm(&mut context.timers, self.id, QueueTimer::Delayed);

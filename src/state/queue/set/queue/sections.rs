@@ -32,7 +32,7 @@ pub(in crate::set) enum QueueSection {
     FairQueuing,
     Pool,
     StreamTracking,
-    /// The paged delayed and returned messages.
+    /// The paged delayed and returned messages, and the locks of message groups.
     SortedPages,
     Abandoned,
 }
@@ -172,7 +172,8 @@ impl Queue {
             }
             QueueSection::Groups => {
                 self.config_mut().groups = true;
-                let locking = self.locking_runs(context);
+                let delayed = self.delayed.runs().in_memory().map(|(_, piece)| piece);
+                let locking = self.locking_runs(delayed, context);
                 self.backlog.rebuild_groups(Stored::get(from)?, &locking);
             }
             QueueSection::Originals => self
@@ -197,7 +198,6 @@ impl Queue {
             QueueSection::Pool => self.pool = Stored::get(from)?,
             QueueSection::Abandoned => self.is_abandoned = true,
             QueueSection::StreamTracking => self.tracking = Stored::get(from)?,
-            QueueSection::SortedPages if self.backlog.has_groups() => return Err(Truncated),
             QueueSection::SortedPages => {
                 self.delayed.runs_mut().get_later(from)?;
                 self.backlog.get_paged_returned(from)?;
@@ -210,8 +210,12 @@ impl Queue {
         Arc::make_mut(&mut self.config)
     }
 
-    /// Returns the runs that lock their groups: the leased ones, and those that wait for a retry.
-    fn locking_runs(&self, context: &QueueContext) -> Vec<Piece> {
+    /// Returns the runs that lock their groups: the leased ones, and those of `delayed` that wait for a retry.
+    pub(super) fn locking_runs(
+        &self,
+        delayed: impl IntoIterator<Item = Piece>,
+        context: &QueueContext,
+    ) -> Vec<Piece> {
         let holders = self
             .holders
             .iter()
@@ -221,7 +225,9 @@ impl Queue {
             .flat_map(|one| one.leases.all());
         let leases = leases.filter(|(_, lease)| lease.queue == self.id);
         let leased = leases.map(|(_, lease)| lease.piece);
-        leased.chain(self.retries()).collect()
+        leased
+            .chain(delayed.into_iter().filter(|piece| piece.acquired > 0))
+            .collect()
     }
 
     /// Saves memory by sharing the other queue's configuration, if that is equal.

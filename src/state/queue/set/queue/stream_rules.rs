@@ -72,7 +72,7 @@ impl Queue {
         while let Some(consumer) = context.consumers.get(&id)
             && let Some(cursor) = consumer.cursor
         {
-            let at = cursor.max(stream.first());
+            let at = stream.skip_removed(cursor);
             if at >= stream.next_offset() {
                 stream.add_waiting(id);
                 return;

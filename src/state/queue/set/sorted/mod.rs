@@ -7,7 +7,6 @@
 //!
 //! Only the [budget](super::index_budget) writes pages. A page returns to memory when it reaches the front, or loses a message.
 
-mod packed_map;
 #[cfg(test)]
 mod test;
 
@@ -15,12 +14,13 @@ use std::collections::BTreeMap;
 use std::iter;
 
 use super::lease::Piece;
+use super::packed_map::{Keyed, PackedMap};
 use super::page_access::PageContext;
 use super::pages::PageRef;
+use super::rescue::LostPages;
 use super::stored::{In, Out, PutLen, Stored, fields};
 use leveret_base::coding::Truncated;
 use leveret_base::{Millis, Position};
-use packed_map::PackedMap;
 
 /// The due time of a returned message.
 pub(super) const AT_ONCE: Millis = Millis(0);
@@ -28,8 +28,12 @@ pub(super) const AT_ONCE: Millis = Millis(0);
 pub(super) type DueKey = (Millis, Position);
 pub(super) type DuePiece = (Millis, Piece);
 
-fn key_of((due, piece): &DuePiece) -> DueKey {
-    (*due, piece.run.first)
+impl Keyed for DuePiece {
+    type Key = DueKey;
+
+    fn key(&self) -> DueKey {
+        (self.0, self.1.run.first)
+    }
 }
 
 /// The runs in a range of keys.
@@ -38,7 +42,7 @@ pub(super) struct SortedRegion {
     page: Option<PageRef>,
     /// Whether a run in the page has a history offset.
     pages_retained_runs: bool,
-    in_memory: PackedMap,
+    in_memory: PackedMap<DuePiece>,
 }
 
 fields!(SortedRegion {
@@ -80,11 +84,11 @@ impl SortedRegion {
         let mut paged = paged
             .unwrap_or_default()
             .into_iter()
-            .skip_while(move |run| key_of(run) < start)
+            .skip_while(move |run| run.key() < start)
             .peekable();
         let mut in_memory = self.in_memory.iter_from(start).peekable();
         iter::from_fn(move || match (paged.peek(), in_memory.peek()) {
-            (Some(one), Some(other)) if key_of(other) < key_of(one) => in_memory.next(),
+            (Some(one), Some(other)) if other.key() < one.key() => in_memory.next(),
             (None, _) => in_memory.next(),
             _ => paged.next(),
         })
@@ -132,7 +136,7 @@ impl SortedRuns {
     }
 
     /// Returns the runs of the first region.
-    pub fn front(&self) -> &PackedMap {
+    pub fn front(&self) -> &PackedMap<DuePiece> {
         &self.front.in_memory
     }
 
@@ -187,14 +191,20 @@ impl SortedRuns {
         }
     }
 
-    /// Returns all runs, for a queue whose runs are never paged.
-    pub fn unpaged(&self) -> &PackedMap {
-        assert!(self.later.is_empty(), "the runs have been paged");
-        &self.front.in_memory
+    /// Returns the key at which the first region ends, unless it is the only one.
+    pub fn front_end(&self) -> Option<DueKey> {
+        self.later.keys().next().copied()
+    }
+
+    /// Joins the second region to the first.
+    pub fn extend_front(&mut self, store: &mut PageContext) {
+        if let Some(key) = self.front_end() {
+            self.load(key, store);
+        }
     }
 
     /// Returns the runs in memory of the region that covers `key`.
-    fn memory_at(&mut self, key: DueKey) -> &mut PackedMap {
+    fn memory_at(&mut self, key: DueKey) -> &mut PackedMap<DuePiece> {
         let later = self.later.range_mut(..=key).next_back();
         &mut later
             .map_or(&mut self.front, |(_, region)| region)
@@ -212,7 +222,7 @@ impl SortedRuns {
         let runs = self.memory_at((due, piece.run.first));
         let end = (due, piece.run.first.plus(piece.run.count));
         let mut neighbour = runs.at_or_before(end);
-        if let Some(after) = neighbour.filter(|after| key_of(after) == end) {
+        if let Some(after) = neighbour.filter(|after| after.key() == end) {
             if piece.is_continued_by(&after.1) {
                 piece.run.count += after.1.run.count;
                 runs.remove(end);
@@ -291,10 +301,8 @@ impl SortedRuns {
     }
 
     fn refill(&mut self, store: &mut PageContext) {
-        while self.front.in_memory.is_empty()
-            && let Some((&key, _)) = self.later.first_key_value()
-        {
-            self.load(key, store);
+        while self.is_empty() && !self.later.is_empty() {
+            self.extend_front(store);
         }
     }
 
@@ -324,29 +332,53 @@ impl SortedRuns {
         iter::once((None, self.front.in_memory.len())).chain(later)
     }
 
-    /// Moves the runs of a region to pages. The first region keeps its first runs, and gives up only as many as one entry may page.
+    /// Moves the runs of a region to pages.
     pub fn page_out(&mut self, region: Option<DueKey>, store: &mut PageContext) {
-        let (budget, front) = (store.pages.budget(), &mut self.front.in_memory);
-        let runs = match region {
-            Some(key) => self.take_region(key, store),
-            None => {
-                let count = front.len().saturating_sub(budget.kept_runs);
-                front.take_last(count.min(budget.page_runs * budget.pages_per_entry as usize))
+        match region {
+            Some(key) => {
+                let runs = self.take_region(key, store);
+                self.write_pages(&runs, store);
             }
-        };
+            None => self.page_out_front(store.pages.budget().kept_runs, store),
+        }
+    }
+
+    /// Moves as many runs of the first region to pages as one entry may page, except the first `kept`.
+    pub fn page_out_front(&mut self, kept: usize, store: &mut PageContext) {
+        let (budget, front) = (store.pages.budget(), &mut self.front.in_memory);
+        let count = front.len().saturating_sub(kept);
+        let runs = front.take_last(count.min(budget.page_runs * budget.pages_per_entry as usize));
+        self.write_pages(&runs, store);
+    }
+
+    fn write_pages(&mut self, runs: &[DuePiece], store: &mut PageContext) {
+        let budget = store.pages.budget();
         // With pages of equal size, none is small.
         let pages = runs.len().div_ceil(budget.page_runs).max(1);
         for page in runs.chunks(runs.len().div_ceil(pages).max(1)) {
             self.later
-                .insert(key_of(&page[0]), SortedRegion::paged(page, store));
+                .insert(page[0].key(), SortedRegion::paged(page, store));
         }
+    }
+
+    /// Removes the lost pages. Returns the number and the size of their messages.
+    pub fn give_up_pages(&mut self, lost: &LostPages, store: &mut PageContext) -> (u64, u64) {
+        let (mut keys, mut count, mut bytes) = (Vec::new(), 0, 0);
+        for (key, region) in &mut self.later {
+            if let Some(page) = region.page.take_if(|page| lost.contains(&page.id)) {
+                (count, bytes) = (count + page.messages, bytes + page.bytes);
+                keys.push(*key);
+            }
+        }
+        keys.into_iter().for_each(|key| self.load(key, store));
+        (count, bytes)
     }
 
     /// Encodes the first region as a map from `key` to [`Piece`]. Snapshots have the others from feature level 7 on.
     pub fn put_front<K: Stored>(&self, key: impl Fn(DueKey) -> K, out: &mut Out) {
         self.front.in_memory.len().put_len(out);
         for run in self.front.in_memory.iter() {
-            (key(key_of(&run)), run.1).put(out);
+            (key(run.key()), run.1).put(out);
         }
     }
 
@@ -382,19 +414,5 @@ impl Stored for SortedRuns {
     }
     fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
         Self::get_front(|key| key, from)
-    }
-}
-
-impl Stored for PackedMap {
-    fn put(&self, out: &mut Out) {
-        self.len().put_len(out);
-        self.iter().for_each(|run| run.put(out));
-    }
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        let mut map = Self::default();
-        for _ in 0..from.varint()? {
-            map.insert(Stored::get(from)?);
-        }
-        Ok(map)
     }
 }

@@ -71,7 +71,7 @@ proptest! {
         let (mut packed, mut map) = (PackedMap::default(), BTreeMap::new());
         for (due, index, failed, action) in steps {
             let run = (Millis(due), Piece { failed, ..piece(index, 0, 1) });
-            let key = key_of(&run);
+            let key = run.key();
             prop_assert_eq!(packed.at_or_before(key), map.range(..=key).next_back().map(|(_, run)| *run));
             if index % 50 == 0 {
                 let mut last: Vec<_> = iter::from_fn(|| Some(map.pop_last()?.1)).take(usize::from(action) * 7).collect();
@@ -117,9 +117,9 @@ proptest! {
                     runs = SortedRuns::get(&mut reader).unwrap();
                     runs.get_later(&mut reader).unwrap();
                 }
-                _ if singly((due, new)).any(|one| map.contains_key(&key_of(&one))) => {}
+                _ if singly((due, new)).any(|one| map.contains_key(&one.key())) => {}
                 _ => {
-                    map.extend(singly((due, new)).map(|one| (key_of(&one), one.1)));
+                    map.extend(singly((due, new)).map(|one| (one.key(), one.1)));
                     match action % 2 {
                         0 => runs.insert(due, new, store),
                         _ => runs.insert_joined(due, new, store),

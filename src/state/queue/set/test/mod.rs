@@ -17,10 +17,12 @@ mod random;
 mod read_ahead;
 mod readers;
 mod received;
+mod rescued;
 pub(super) mod script;
 mod streams;
 mod tracking;
 mod twin;
+mod unfinished;
 mod unreadable;
 
 use proptest::test_runner::{Config as ProptestConfig, RngSeed};

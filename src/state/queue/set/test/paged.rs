@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use super::groups::{delivered_entries, publish, publish_delayed};
 use super::script::{Q, TestSet, delivered, plain};
 use crate::Meta;
 use crate::set::*;
@@ -15,9 +16,29 @@ use leveret_base::*;
 pub(in crate::set) struct TinyPages {
     pages: MemoryPages,
     ids: Arc<Mutex<BTreeSet<u64>>>,
+    settles_in_steps: bool,
 }
 
 impl TinyPages {
+    /// Returns pages with which a settlement of a few leases takes several entries.
+    pub fn settling_in_steps() -> Self {
+        Self {
+            settles_in_steps: true,
+            ..Self::default()
+        }
+    }
+
+    /// Returns an independent copy without one page.
+    pub fn without(&self, id: u64) -> Self {
+        let mut copy = Self {
+            pages: self.pages.copy(),
+            ids: Arc::new(Mutex::new(self.ids())),
+            ..*self
+        };
+        copy.discard(id);
+        copy
+    }
+
     pub fn ids(&self) -> BTreeSet<u64> {
         self.ids.lock().clone()
     }
@@ -37,7 +58,37 @@ impl Pages for TinyPages {
     }
     fn prefetch(&mut self, _id: u64) {}
     fn budget(&self) -> IndexBudget {
-        IndexBudget::TINY
+        let mut budget = IndexBudget::TINY;
+        if !self.settles_in_steps {
+            budget.lease_runs = usize::MAX;
+        }
+        budget
+    }
+}
+
+impl TestSet {
+    /// Creates the queue at the newest feature level.
+    pub(super) fn newest(config: QueueConfig, pages: &TinyPages) -> Self {
+        let mut set = Self::with_pages(plain(), Box::new(pages.clone()));
+        set.run(Command::EnableLevel {
+            level: ClusterLevel::NEWEST,
+        });
+        set.run(Command::Delete {
+            queue: Q,
+            if_unused: false,
+            if_empty: false,
+        });
+        set.run(Command::Create {
+            queue: Q,
+            config: Box::new(config),
+        });
+        set
+    }
+
+    pub(super) fn restart_with(&mut self, pages: &TinyPages) {
+        self.machine =
+            SetMachine::restore(&self.machine.snapshot(), Box::new(pages.clone())).unwrap();
+        self.machine.check();
     }
 }
 
@@ -175,6 +226,48 @@ fn paged_dead_letters_keep_their_details_and_are_removed_in_any_order() {
         );
     }
     assert!(pages.ids().is_empty() && set.machine.has_nothing_of(Q));
+}
+
+#[test]
+fn paged_messages_of_groups_keep_their_order_and_their_locks() {
+    let pages = TinyPages::default();
+    let delayed_retry = Some(DelayedRetry {
+        failed: true,
+        returned: true,
+        min: Millis(5000),
+        max: Millis(5000),
+    });
+    let mut set = TestSet::newest(
+        QueueConfig {
+            groups: true,
+            delayed_retry,
+            ..plain()
+        },
+        &pages,
+    );
+    let groups: Vec<u32> = (1..=10).collect();
+    let first = publish(&mut set, &groups);
+    for number in 0..50 {
+        publish_delayed(
+            &mut set,
+            1 + number % 10,
+            Some(Millis(1000 - u64::from(number))),
+        );
+    }
+    set.consume(1, 10);
+    set.settle(1, 1, 10, Outcome::Requeue { failed: true });
+    for _ in 0..10 {
+        assert_eq!(set.tick(200), [], "every group waits for a retry");
+        set.restart_with(&pages);
+        assert!(pages.ids().len() > 5);
+    }
+    let mut order = delivered_entries(&set.tick(3000));
+    for no in 11..=70 {
+        order.extend(delivered_entries(&set.settle(1, no, no, Outcome::Ack)));
+        set.restart_with(&pages);
+    }
+    assert_eq!(order, Vec::from_iter(first..first + 60));
+    assert_eq!((pages.ids().len(), set.machine.live().total()), (0, 0));
 }
 
 #[test]

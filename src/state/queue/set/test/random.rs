@@ -3,6 +3,7 @@
 
 use proptest::prelude::*;
 
+use super::paged::TinyPages;
 use super::twin::{claim_one, received, split_runs};
 use crate::Meta;
 use crate::set::*;
@@ -322,6 +323,32 @@ impl Driver {
 
 proptest! {
     #![proptest_config(super::proptest_config())]
+
+    #[test]
+    fn settlements_in_steps_keep_the_invariants_and_snapshots_change_nothing(
+        first in prop::collection::vec(config(), QUEUES as usize),
+        steps in prop::collection::vec((command(), 0..2u64), 1..150),
+    ) {
+        let pages = [TinyPages::settling_in_steps(), TinyPages::settling_in_steps()];
+        let mut drivers = pages.clone().map(|pages| Driver::new(SetMachine::new(Box::new(pages))));
+        let create = (1..).zip(first).map(|(id, config)| Command::Create { queue: QueueId(id), config: Box::new(config) });
+        let setup = [Command::OpenPipe, Command::EnableLevel { level: ClusterLevel::NEWEST }].into_iter().chain(create);
+        let mut now = 1000;
+        for (index, (mut command, wait)) in (1..).zip(setup.map(|command| (command, 0)).chain(steps)) {
+            now += wait;
+            if let Command::Enqueue(run) = &mut command {
+                run.first = Position::new(index, 0);
+            }
+            for driver in &mut drivers {
+                driver.effects.clear();
+                driver.begin(index, now);
+                driver.apply(command.clone());
+            }
+            let bytes = drivers[0].machine.snapshot();
+            prop_assert_eq!((&drivers[0].effects, &bytes), (&drivers[1].effects, &drivers[1].machine.snapshot()));
+            drivers[0].machine = SetMachine::restore(&bytes, Box::new(pages[0].clone())).unwrap();
+        }
+    }
 
     #[test]
     fn runs_behave_like_single_messages_and_snapshots_change_nothing(

@@ -83,3 +83,11 @@ fn corrupt_page_stops_the_state_machine() {
     assert_eq!(set.machine.live_positions(0, u64::MAX), Err(failure.into()));
     assert_eq!(set.machine.page_error(), Some(failure));
 }
+
+#[test]
+fn rescue_gives_up_no_page_after_a_read_error() {
+    let (set, error) = paged_set(plain());
+    let failure = PageError::Unreadable { id: 1 };
+    *error.lock() = Some(failure);
+    assert_eq!(set.machine.without_lost_pages().unwrap_err(), failure);
+}

@@ -1,0 +1,53 @@
+//! A backlog's side of a [rescue](crate::set::rescue).
+
+use super::Backlog;
+use crate::set::pages::Run;
+use crate::set::queue::QueueContext;
+use crate::set::rescue::LostPages;
+
+impl Backlog {
+    /// Returns whether a history cannot be used without these pages. Its offsets also count the messages of the ready index.
+    pub(in crate::set) fn history_needs(&self, lost: &LostPages) -> bool {
+        self.levels.iter().any(|level| {
+            level.history.as_ref().is_some_and(|history| {
+                history
+                    .retained
+                    .pages()
+                    .iter()
+                    .any(|page| lost.contains(&page.id))
+                    || level
+                        .ready
+                        .middle
+                        .iter()
+                        .any(|page| lost.contains(&page.id))
+            })
+        })
+    }
+
+    /// Removes the lost pages, and counts the messages again. `of_stream` has the number and the size of a stream's messages.
+    pub(in crate::set) fn give_up_pages(
+        &mut self,
+        lost: &LostPages,
+        of_stream: (u64, u64),
+        context: &mut QueueContext,
+    ) {
+        let (mut count, mut bytes) = (
+            self.replay_count + of_stream.0,
+            self.replay_bytes + of_stream.1,
+        );
+        let mut add =
+            |run: &Run| (count, bytes) = (count + u64::from(run.count), bytes + run.bytes());
+        let store = context.store.get_mut();
+        for level in &mut self.levels {
+            level.returned.give_up_pages(lost, store);
+            level.ready.give_up_pages(lost, store);
+            level.trim(store);
+            level
+                .returned
+                .visit(store, |_, _| true, |piece| add(&piece.run));
+            level.ready.visit(0, u64::MAX, store, &mut add);
+        }
+        context.totals.ready -= std::mem::replace(&mut self.count, count) - count;
+        context.totals.ready_bytes -= std::mem::replace(&mut self.bytes, bytes) - bytes;
+    }
+}

@@ -1,0 +1,98 @@
+//! Removes lost index pages from a state, so that a broker set's only replica can start again.
+//!
+//! Nothing else records which messages a page held. They are given up, and all counts are corrected. This is not a command: it changes a
+//! snapshot while the node is stopped.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::machine::SetMachine;
+use super::{LiveMap, PageError, pages};
+use leveret_base::QueueId;
+
+/// The IDs of the pages that are corrupt or missing.
+pub(super) type LostPages = BTreeSet<u64>;
+
+/// The messages of one queue that were given up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueLoss {
+    /// The number of ready and delayed messages, and of pending dead letters.
+    pub messages: u64,
+    /// The number of messages that a rewind can no longer restore.
+    pub retained: u64,
+}
+
+/// The result of [`SetMachine::without_lost_pages`].
+#[derive(Debug)]
+pub struct RescuedState {
+    /// The new snapshot.
+    pub snapshot: Vec<u8>,
+    /// The number of lost pages.
+    pub pages: usize,
+    /// The queues that have lost messages.
+    pub losses: BTreeMap<QueueId, QueueLoss>,
+}
+
+impl SetMachine {
+    /// Reads every page, and gives up those that are corrupt or missing. Returns `None` if all are intact.
+    ///
+    /// # Errors
+    /// [`PageError::Unreadable`], because a read error does not prove that a page is lost.
+    pub fn without_lost_pages(mut self) -> Result<Option<RescuedState>, PageError> {
+        let lost = self.find_lost_pages()?;
+        if lost.is_empty() {
+            return Ok(None);
+        }
+        let (context, mut losses) = (&mut self.context, BTreeMap::new());
+        for (id, queue) in &mut self.queues {
+            losses.insert(*id, queue.give_up_pages(&lost, context));
+        }
+        self.orphaned.retain(|id, letters| {
+            let messages = letters.give_up_pages(&lost, context.store.get_mut());
+            losses.insert(
+                *id,
+                QueueLoss {
+                    messages,
+                    retained: 0,
+                },
+            );
+            !letters.is_empty()
+        });
+        losses.retain(|_, loss| *loss != QueueLoss::default());
+        context.purged_pages.retain(|page| !lost.contains(&page.id));
+        for retained in &mut context.garbage {
+            retained.give_up_pages(&lost);
+        }
+        self.context.live = self.count_live()?;
+        Ok(Some(RescuedState {
+            snapshot: self.snapshot(),
+            pages: lost.len(),
+            losses,
+        }))
+    }
+
+    fn find_lost_pages(&mut self) -> Result<LostPages, PageError> {
+        let mut lost = LostPages::new();
+        for id in self.page_ids().collect::<Vec<_>>() {
+            let read = self.context.store.get_mut().pages.read(id);
+            match read.and_then(|bytes| pages::decode(id, &bytes).map(drop)) {
+                Ok(()) => {}
+                Err(PageError::Damaged { .. } | PageError::Missing { .. }) => _ = lost.insert(id),
+                Err(error @ PageError::Unreadable { .. }) => return Err(error),
+            }
+        }
+        Ok(lost)
+    }
+
+    fn count_live(&self) -> Result<LiveMap, PageError> {
+        self.context.store.query(|store| {
+            let mut live = LiveMap::default();
+            self.visit_live(0, u64::MAX, store, &mut |_, run, _| {
+                live.add(run.first, run.count.into())
+            });
+            self.visit_garbage(0, u64::MAX, store, |run| {
+                live.add(run.first, run.count.into())
+            });
+            live
+        })
+    }
+}

@@ -1,0 +1,146 @@
+//! Settlements that take several entries.
+
+use super::groups::{delivered_entries, publish};
+use super::paged::TinyPages;
+use super::script::{Q, TestSet, plain};
+use crate::set::*;
+use leveret_base::*;
+
+const REQUEUE: Outcome = Outcome::Requeue { failed: false };
+const CLOSE: Command = Command::CloseSession {
+    session: SessionId(1),
+    channel: None,
+};
+
+/// Returns a queue with 20 messages that consumer 1 holds and 5 ready ones, and the entry of the first.
+fn leased(config: QueueConfig, pages: &TinyPages) -> (TestSet, u64) {
+    let mut set = TestSet::newest(config, pages);
+    set.consume(1, 20);
+    let first = publish(&mut set, &[0; 25]);
+    set.run(Command::Unsubscribe {
+        consumer: ConsumerId(1),
+    });
+    (set, first)
+}
+
+fn reply(set: &mut TestSet, command: Command) -> Reply {
+    match set.run(command).pop() {
+        Some(Effect::Reply(_, reply)) => reply,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn requeued_messages_return_in_steps_and_are_neither_overtaken_nor_dropped() {
+    let nack = Command::Settle {
+        consumer: ConsumerId(1),
+        first: 1,
+        last: 20,
+        outcome: REQUEUE,
+    };
+    for command in [nack, CLOSE] {
+        let pages = TinyPages::settling_in_steps();
+        let (mut set, first) = leased(
+            QueueConfig {
+                max_length: Some(5),
+                ..plain()
+            },
+            &pages,
+        );
+        set.run(command);
+        let mut effects = set.consume(2, 100);
+        for steps in (1..10).rev() {
+            assert_eq!(set.machine.totals().unsettled, 2 * steps);
+            let counts = reply(
+                &mut set,
+                Command::Inspect {
+                    queue: Q,
+                    touch: false,
+                },
+            );
+            assert_eq!(
+                counts,
+                Reply::Counts {
+                    ready: 25,
+                    unsettled: 0,
+                    consumers: 1
+                }
+            );
+            set.restart_with(&pages);
+            effects.extend(set.tick(1));
+        }
+        assert_eq!(
+            delivered_entries(&effects),
+            Vec::from_iter(first..first + 25)
+        );
+        assert_eq!(set.machine.unsettled(ConsumerId(1)), None);
+    }
+}
+
+#[test]
+fn acknowledged_messages_do_not_return_at_a_timeout_or_a_close() {
+    for command in [Command::Tick, CLOSE] {
+        let (mut set, first) = leased(plain(), &TinyPages::settling_in_steps());
+        set.settle(1, 1, 18, Outcome::Ack);
+        set.run(command);
+        (0..10).for_each(|_| drop(set.tick(1000)));
+        assert_eq!(
+            delivered_entries(&set.consume(2, 100)),
+            Vec::from_iter(first + 18..first + 25)
+        );
+    }
+}
+
+#[test]
+fn gets_and_purges_see_the_messages_that_are_being_requeued() {
+    let (mut set, first) = leased(plain(), &TinyPages::settling_in_steps());
+    set.run(CLOSE);
+    for index in first..first + 5 {
+        let get = Command::Get {
+            queue: Q,
+            holder: ConsumerId(2),
+            session: SessionId(2),
+            channel: 1,
+            no_ack: false,
+        };
+        assert!(
+            matches!(reply(&mut set, get), Reply::Got { delivery, .. } if delivery.first.index() == index)
+        );
+    }
+    assert_eq!(
+        reply(&mut set, Command::Purge { queue: Q }),
+        Reply::Count(20)
+    );
+}
+
+#[test]
+fn rejected_messages_are_dead_lettered_although_their_queue_expires() {
+    let (mut set, _) = leased(
+        QueueConfig {
+            expires: Some(Millis(1)),
+            ..plain()
+        },
+        &TinyPages::settling_in_steps(),
+    );
+    set.settle(1, 1, 20, Outcome::Reject);
+    set.tick(1);
+    assert_eq!(
+        (
+            set.machine.has_queue(Q),
+            set.machine.pending_dead_letters().len()
+        ),
+        (false, 20)
+    );
+}
+
+#[test]
+fn earlier_feature_level_ends_all_leases_at_once() {
+    let mut set = TestSet::with_pages(plain(), Box::new(TinyPages::settling_in_steps()));
+    set.run(Command::EnableLevel {
+        level: ClusterLevel::SIXTH,
+    });
+    set.consume(1, 20);
+    publish(&mut set, &[0; 20]);
+    set.run(CLOSE);
+    assert_eq!(set.machine.totals().ready, 20);
+}

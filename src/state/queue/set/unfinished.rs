@@ -1,0 +1,247 @@
+//! Settlements that are too large for one log entry (from feature level 7 on).
+//!
+//! One nack, a closed channel or a lost node can end millions of leases. A command ends only
+//! [some of them](super::IndexBudget::lease_runs), and each later entry continues, so that the other queues of the broker set are not held
+//! up. Clients see the same result as if the command had ended all:
+//!
+//! - The remaining leases do not time out, and a later settlement that includes some of them waits.
+//! - During a requeue, their queue delivers nothing to consumers and drops nothing at its length limit. No message is therefore overtaken.
+//! - A command that takes or removes the queue's messages first continues or completes the settlements.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
+
+use super::command::{Command, Outcome};
+use super::effect::Effects;
+use super::lease::{TakenLeases, Timer};
+use super::legacy::OldRule;
+use super::machine::SetMachine;
+use super::queue::QueueContext;
+use super::stored::{In, Out, Stored, fields};
+use crate::batch;
+use leveret_base::coding::Truncated;
+use leveret_base::{ConsumerId, QueueId};
+
+/// Each consumer may end this fraction of a step even if others have used the step up. A few leases therefore never wait.
+const STEP_SHARE: usize = 256;
+
+/// The leases of a settlement that have not ended yet.
+#[derive(Clone, Copy)]
+struct RemainingLeases {
+    first: u64,
+    last: u64,
+    outcome: Outcome,
+}
+
+fields!(RemainingLeases {
+    first,
+    last,
+    outcome
+});
+
+impl RemainingLeases {
+    fn is_requeue(&self) -> bool {
+        matches!(self.outcome, Outcome::Requeue { .. })
+    }
+}
+
+/// The unfinished settlements of a broker set. Each list is in the order of its commands, and is not empty.
+#[derive(Default)]
+pub(super) struct UnfinishedSettlements {
+    by_consumer: BTreeMap<(QueueId, ConsumerId), VecDeque<RemainingLeases>>,
+}
+
+fields!(UnfinishedSettlements { by_consumer });
+
+fn keys_of(queue: QueueId) -> RangeInclusive<(QueueId, ConsumerId)> {
+    (queue, ConsumerId(0))..=(queue, ConsumerId(u64::MAX))
+}
+
+impl UnfinishedSettlements {
+    pub fn is_empty(&self) -> bool {
+        self.by_consumer.is_empty()
+    }
+
+    fn of_queue(&self, queue: QueueId) -> impl Iterator<Item = &RemainingLeases> {
+        self.by_consumer
+            .range(keys_of(queue))
+            .flat_map(|(_, waiting)| waiting)
+    }
+
+    /// Returns whether messages are about to return to this queue.
+    pub fn requeues_to(&self, queue: QueueId) -> bool {
+        !self.is_empty() && self.of_queue(queue).any(RemainingLeases::is_requeue)
+    }
+
+    fn overlaps(&self, key: (QueueId, ConsumerId), first: u64, last: u64) -> bool {
+        let mut waiting = self.by_consumer.get(&key).into_iter().flatten();
+        waiting.any(|remaining| remaining.first <= last && first <= remaining.last)
+    }
+
+    pub fn has_consumer(&self, queue: QueueId, consumer: ConsumerId) -> bool {
+        self.by_consumer.contains_key(&(queue, consumer))
+    }
+}
+
+impl SetMachine {
+    /// Returns the number of leased runs that one command or timer may end.
+    pub(super) fn lease_step(&mut self) -> usize {
+        if self.rules.include(OldRule::SettlementEndsAllLeasesAtOnce) {
+            return usize::MAX;
+        }
+        self.context.store.get_mut().pages.budget().lease_runs
+    }
+
+    /// Moves the leases of a settlement to `taken`, as far as `budget` allows. Returns whether it has left some to later entries.
+    pub(super) fn begin_settlement(
+        &mut self,
+        id: ConsumerId,
+        (first, last): (u64, u64),
+        outcome: Outcome,
+        budget: &mut usize,
+        taken: &mut TakenLeases,
+    ) -> bool {
+        let share = self.lease_step().div_ceil(STEP_SHARE);
+        let Some(consumer) = self.context.consumers.get_mut(&id) else {
+            return false;
+        };
+        let runs_max = if consumer.read_only
+            || consumer.cursor.is_some()
+            || matches!(outcome, Outcome::Extend { .. })
+        {
+            // These move no message.
+            usize::MAX
+        } else if self
+            .context
+            .unfinished
+            .overlaps((consumer.queue, id), first, last)
+        {
+            0
+        } else {
+            share.max(*budget)
+        };
+        let next = consumer.leases.take_some(first, last, runs_max, taken);
+        *budget = budget.saturating_sub(taken.len());
+        let Some(first) = next else {
+            return false;
+        };
+        // The settlement does not apply to later deliveries.
+        let last = last.min(consumer.next_no - 1);
+        let waiting = self
+            .context
+            .unfinished
+            .by_consumer
+            .entry((consumer.queue, id));
+        waiting.or_default().push_back(RemainingLeases {
+            first,
+            last,
+            outcome,
+        });
+        self.context.arm_garbage_timer();
+        true
+    }
+
+    /// Takes one step for the settlements of a queue, or of any queue.
+    pub(super) fn continue_settlements(&mut self, queue: Option<QueueId>, effects: &mut Effects) {
+        let keys = queue.map_or(
+            (QueueId(0), ConsumerId(0))..=(QueueId(u64::MAX), ConsumerId(u64::MAX)),
+            keys_of,
+        );
+        let mut budget = self.lease_step();
+        while budget > 0
+            && let Some((&(queue, id), waiting)) = self
+                .context
+                .unfinished
+                .by_consumer
+                .range_mut(keys.clone())
+                .next()
+        {
+            let Some((remaining, consumer)) =
+                waiting.pop_front().zip(self.context.consumers.get_mut(&id))
+            else {
+                self.context.unfinished.by_consumer.remove(&(queue, id));
+                self.dispatch(queue, effects);
+                continue;
+            };
+            let mut taken = TakenLeases::new();
+            if let Some(first) =
+                consumer
+                    .leases
+                    .take_some(remaining.first, remaining.last, budget, &mut taken)
+            {
+                waiting.push_front(RemainingLeases { first, ..remaining });
+            }
+            budget -= taken.len().max(1);
+            if waiting.is_empty() {
+                self.context.unfinished.by_consumer.remove(&(queue, id));
+                if let Some(at) = consumer.leases.earliest() {
+                    QueueContext::arm(
+                        &mut self.context.timers,
+                        &mut consumer.armed,
+                        at,
+                        Timer::Leases(id),
+                    );
+                }
+            }
+            self.apply_outcome(id, &taken, remaining.outcome, effects);
+            self.dispatch(queue, effects);
+        }
+        if !self.context.unfinished.is_empty() {
+            self.context.arm_garbage_timer();
+        }
+    }
+
+    pub(super) fn complete_settlements(&mut self, queue: QueueId, effects: &mut Effects) {
+        while self.context.unfinished.of_queue(queue).next().is_some() {
+            self.continue_settlements(Some(queue), effects);
+        }
+    }
+
+    /// Advances the settlements whose results a command depends on.
+    pub(super) fn settle_before(&mut self, command: &Command, effects: &mut Effects) {
+        if self.context.unfinished.is_empty() {
+            return;
+        }
+        match *command {
+            Command::Get { queue, .. } | Command::Receive { queue, .. } => {
+                self.continue_settlements(Some(queue), effects)
+            }
+            Command::Purge { queue }
+            | Command::PurgeAll { queue }
+            | Command::Delete { queue, .. }
+            | Command::Pick { queue, .. }
+            | Command::Rewind { queue, .. } => self.complete_settlements(queue, effects),
+            _ => {}
+        }
+    }
+
+    /// Returns the number of a queue's leased messages that are about to be requeued.
+    pub(super) fn requeuing(&self, queue: QueueId) -> u64 {
+        let mut count = 0;
+        for ((_, id), waiting) in self.context.unfinished.by_consumer.range(keys_of(queue)) {
+            let mut unsettled = self
+                .context
+                .consumers
+                .get(id)
+                .map_or(0, |one| one.unsettled);
+            for remaining in waiting {
+                let ending = unsettled.min((remaining.last + 1).saturating_sub(remaining.first));
+                unsettled -= ending;
+                if remaining.is_requeue() {
+                    count += ending;
+                }
+            }
+        }
+        count
+    }
+}
+
+impl Stored for Outcome {
+    fn put(&self, out: &mut Out) {
+        batch::encode_outcome(out, *self);
+    }
+
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        batch::decode_outcome(from)
+    }
+}
