@@ -6,6 +6,7 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use crate::common::load::depth;
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent};
 use compat_tests::cluster::{ClusterSpec, TestCluster};
 use compat_tests::{Broker, binary, eventually, skip_on_external_broker};
@@ -166,6 +167,57 @@ fn single_node_is_rescued_by_discarding_corrupt_data() {
     });
     let again = rescue(&data, &["--damage-is-lost"]);
     assert!(!again.status.success(), "rescue must refuse a running node");
+}
+
+#[test]
+fn single_node_loses_only_the_messages_of_a_corrupt_index_page() {
+    if skip_on_external_broker("corrupting the data directory") {
+        return;
+    }
+    const BACKLOG: u32 = 10_000;
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let mut broker = Broker::start();
+    runtime.block_on(async {
+        fill(broker.url()).await;
+        let connection = connect(broker.url()).await;
+        let channel = channel_with_queue(&connection, "paged", FieldTable::default()).await;
+        let mut confirms = Vec::new();
+        for number in 0..BACKLOG as usize {
+            // Messages of different sizes do not share a run.
+            let (options, body) = (BasicPublishOptions::default(), &b"ab"[number % 2..]);
+            confirms.push(
+                channel
+                    .basic_publish("".into(), "paged".into(), options, body, persistent())
+                    .await
+                    .unwrap(),
+            );
+        }
+        for confirm in confirms {
+            assert!(confirm.await.unwrap().is_ack());
+        }
+    });
+    broker.stop();
+    let data = broker.data_dir().join("data");
+    for set in std::fs::read_dir(data.join("sets")).unwrap() {
+        for page in std::fs::read_dir(set.unwrap().path().join("pages"))
+            .into_iter()
+            .flatten()
+        {
+            std::fs::write(page.unwrap().path(), "corrupt").unwrap();
+        }
+    }
+    let output = || String::from_utf8(rescue(&data, &["--damage-is-lost"]).stdout).unwrap();
+    let first = output();
+    assert!(
+        first.contains("given up: 4096 messages of queue 'paged'"),
+        "{first}"
+    );
+    assert_eq!(output(), "Nothing is damaged.\n");
+    broker.restart();
+    runtime.block_on(async {
+        assert_messages(broker.url()).await;
+        assert_eq!(depth(broker.url(), "paged").await, BACKLOG - 4096);
+    });
 }
 
 /// Publishes increasing numbers until `stop` is set, and counts the confirms in `confirmed`.

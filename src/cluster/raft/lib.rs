@@ -65,7 +65,7 @@ pub use node_heartbeats::NodeHeartbeats;
 pub use options::{ACKNOWLEDGED_UNKNOWN, GroupOptions, OnFatal};
 pub use proposal::{Committed, ProposalReceipt};
 pub use rebuild::mark_for_rebuild;
-pub use rescue::{accept_damage, rescue};
+pub use rescue::{accept_damage, rescue, rewrite_snapshot};
 pub use spill::{Spill, SpillSnapshot, SpillTurn};
 pub use transport::{
     BoxFuture, BoxStream, Lane, NoPeersTransport, Peer, PeerFrame, Transport, TransportError,

@@ -138,6 +138,16 @@ pub fn mark_for_rebuild(disk: &dyn Disk, dir: &Path) -> Result<(), RaftError> {
     log::write_note(disk, dir, MARKER_FILE, &[]).map_err(|error| RaftError::Log(error.to_string()))
 }
 
+/// Undoes [`mark_for_rebuild`], if it was called. Blocks.
+pub(super) fn remove_mark(options: &GroupOptions) -> Result<(), RaftError> {
+    match options.disk.remove(&options.dir.join(MARKER_FILE)) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(RaftError::Log(format!("{MARKER_FILE}: {error}")))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Resumes an interrupted rebuild, or begins one that was requested before the restart.
 pub(super) async fn resume(options: &GroupOptions) -> Result<Option<ReplicaRebuild>, RaftError> {
     let (disk, dir) = (Arc::clone(&options.disk), options.dir.clone());

@@ -9,6 +9,7 @@
 //! broker set with the same ID.
 //!
 //! [`accept_damage`] is for a set's only replica when its log is corrupt. It discards the records from the corruption onwards.
+//! [`rewrite_snapshot`] lets the state machine of such a replica give up what it cannot read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use super::codec::{self, entry_record, log_id};
 use super::snapshot::DurableSnapshot;
 use super::store::{decode_vote, encode_vote};
 use super::types::{Entry, EntryContent, RaftMembers, Vote};
-use super::{GroupOptions, RaftError, repair};
+use super::{GroupOptions, MachineError, RaftError, rebuild, repair, snapshot};
 use leveret_base::NodeId;
 use leveret_log::{self as log, Log, LogError, Record};
 
@@ -30,12 +31,7 @@ use leveret_log::{self as log, Log, LogError, Record};
 /// [`RaftError::Log`] or [`RaftError::Snapshot`] if the replica is empty, or cannot be read or written.
 pub fn rescue(options: &GroupOptions, address: &str) -> Result<u64, RaftError> {
     let failed = |error: &dyn std::fmt::Display| RaftError::Log(error.to_string());
-    let opened = Log::open(
-        Arc::clone(&options.disk),
-        options.dir.clone(),
-        options.log.clone(),
-    );
-    let (log, _) = opened.map_err(|error| failed(&error))?;
+    let log = open_log(options)?;
     let snapshot = DurableSnapshot::newest(&log)?;
     let snapshot = snapshot.and_then(|(durable, _)| durable.meta.last_log_id);
     let last = log.last().or_else(|| log.purged());
@@ -117,4 +113,54 @@ pub fn accept_damage(options: &GroupOptions) -> Result<Vec<String>, RaftError> {
             Err(error) => return Err(RaftError::Log(error.to_string())),
         }
     }
+}
+
+fn open_log(options: &GroupOptions) -> Result<Log, RaftError> {
+    let opened = Log::open(
+        Arc::clone(&options.disk),
+        options.dir.clone(),
+        options.log.clone(),
+    );
+    Ok(opened.map_err(|error| RaftError::Log(error.to_string()))?.0)
+}
+
+/// Passes the state in a stopped replica's snapshot to `change`, and replaces it if that returns another. Blocks.
+///
+/// # Errors
+/// [`RaftError::Configuration`] if the state would then differ from that of other replicas. [`RaftError::Snapshot`] if `change` fails, and
+/// [`RaftError::Log`].
+pub fn rewrite_snapshot(
+    options: &GroupOptions,
+    change: impl FnOnce(&[u8]) -> Result<Option<Vec<u8>>, MachineError>,
+) -> Result<(), RaftError> {
+    let failed = |error: LogError| RaftError::Log(error.to_string());
+    let log = open_log(options)?;
+    if let Some((durable, state)) = DurableSnapshot::newest(&log)?
+        && let Some(state) =
+            change(&state).map_err(|error| RaftError::Snapshot(error.to_string()))?
+    {
+        if newest_members(&log, &durable)?.nodes().count() > 1 {
+            let reason =
+                "the broker set has other replicas; start the node, and it is rebuilt from them";
+            return Err(RaftError::Configuration(reason.into()));
+        }
+        log.write_snapshot(durable.name(), &snapshot::encode(&durable.meta, &state))
+            .map_err(failed)?;
+        rebuild::remove_mark(options)?;
+    }
+    log.close().map_err(failed)
+}
+
+/// Returns the last membership in the log, or else that of the snapshot.
+fn newest_members(log: &Log, snapshot: &DurableSnapshot) -> Result<RaftMembers, RaftError> {
+    let failed = |error: &dyn std::fmt::Display| RaftError::Log(error.to_string());
+    for index in (snapshot.name()..log.last_index().map_or(0, |last| last + 1)).rev() {
+        let record = log.get(index).map_err(|error| failed(&error))?;
+        let entry = codec::record_entry(index, &record.meta, record.payload)
+            .map_err(|error| failed(&error))?;
+        if let EntryContent::Members(members) = entry.payload {
+            return Ok(members);
+        }
+    }
+    Ok(snapshot.meta.last_membership.membership().clone())
 }

@@ -21,6 +21,7 @@ pub mod proposer;
 pub mod registry;
 pub mod remote;
 pub mod replica;
+pub mod rescue;
 pub mod ring;
 pub mod set_handle;
 pub mod table;

@@ -334,6 +334,17 @@ impl TopologyReplica {
     }
 }
 
+/// Restores a snapshot outside a running node.
+pub(crate) fn open_snapshot(
+    state: &[u8],
+) -> Result<(TopologyReplica, Arc<SharedTopology>), MachineError> {
+    let shared = Arc::<SharedTopology>::default();
+    let outbox = Outbox::new(SetId::TOPOLOGY, PipeId::default());
+    let mut replica = TopologyReplica::new(Arc::clone(&shared), Arc::new(outbox));
+    replica.restore(state)?;
+    Ok((replica, shared))
+}
+
 /// Converts a backup's topology snapshot into that of a new cluster, with one founding node and all definitions. Returns the snapshot, that
 /// node's ID and the cluster's.
 pub fn snapshot_for_new_cluster(
@@ -341,10 +352,7 @@ pub fn snapshot_for_new_cluster(
     random: u32,
     identity: (&str, &str, u64),
 ) -> Result<(Vec<u8>, NodeId, u64), MachineError> {
-    let shared = Arc::<SharedTopology>::default();
-    let outbox = Outbox::new(SetId::TOPOLOGY, PipeId::default());
-    let mut replica = TopologyReplica::new(Arc::clone(&shared), Arc::new(outbox));
-    replica.restore(state)?;
+    let (mut replica, shared) = open_snapshot(state)?;
     replica.pipes.clear();
     replica.epochs.clear();
     let founded = shared

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leveret::base::{NodeId, SetId};
+use leveret::cluster::PageRescue;
 use leveret::config::Config;
 use leveret::log::{Disk, ReservedDisk};
 use leveret::node::identity::{DataDirectory, StoredIdentity};
-use leveret::raft::{self, GroupOptions};
+use leveret::raft::{self, GroupOptions, RaftError};
 
 const WARNING: &str = "\
 Nothing was changed. Make a copy of the data directory, then run the command again with one of these options:
@@ -17,7 +18,8 @@ Nothing was changed. Make a copy of the data directory, then run the command aga
                    the other nodes confirmed but had not yet replicated to it are lost. Delete the other nodes' data directories:
                    if those nodes run again, they form a second cluster with the same messages.
 --damage-is-lost   Files of this node are corrupt, and it has no peers (a node with peers repairs itself when it starts). Each
-                   corrupt log is truncated at the damage: later publishes are lost, and later acknowledgements are undone.";
+                   corrupt log is truncated at the damage: later publishes are lost, and later acknowledgements are undone. The
+                   messages in a corrupt index page are lost too.";
 
 /// Recovers the node, which must be stopped, and returns a report.
 ///
@@ -73,15 +75,18 @@ pub fn rescue(
 }
 
 fn discard_damage(dir: &Path, node: NodeId, disk: &Arc<dyn Disk>) -> Result<String, String> {
-    let mut out = String::new();
+    let (mut out, mut pages) = (String::new(), PageRescue::default());
     for set in sets(&dir.join("sets"))? {
         let set_dir = dir.join("sets").join(set.0.to_string());
         let options = GroupOptions::new(set, node, set_dir, Arc::clone(disk));
-        let discarded = raft::accept_damage(&options);
-        let discarded = discarded.map_err(|error| format!("{out}set {set}: {error}"))?;
-        for contents in discarded {
-            out.push_str(&format!("set {set}: given up: {contents}\n"));
-        }
+        let mut report = |discarded: Result<Vec<String>, RaftError>| -> Result<(), String> {
+            for contents in discarded.map_err(|error| format!("{out}set {set}: {error}"))? {
+                out.push_str(&format!("set {set}: given up: {contents}\n"));
+            }
+            Ok(())
+        };
+        report(raft::accept_damage(&options))?;
+        report(pages.run(&options))?;
     }
     match out.is_empty() {
         true => Ok("Nothing is damaged.\n".to_owned()),

@@ -39,7 +39,8 @@ impl SetReplica {
             tracing::error!(
                 set = %self.set,
                 %fault,
-                "failed to read the broker set's index; aborting, and the replica will be rebuilt from its peers at the next start"
+                "failed to read the broker set's index; aborting, and the replica will be rebuilt from its peers at the next start. \
+                 If it has no peers, run `leveret rescue --damage-is-lost`"
             );
             if let Some(pages) = &self.pages {
                 pages.mark_replica_corrupt();
