@@ -12,7 +12,7 @@ impl PidFile {
     /// data directory is locked, so that a second start cannot replace the file of a running node. Returns the file if it must be deleted.
     ///
     /// # Errors
-    /// The specified file cannot be written.
+    /// The specified file cannot be written, for another reason than a full disk.
     pub fn write(loaded: &Loaded, by_default: bool) -> Result<Option<Self>, String> {
         let specified = loaded.process.pid_file.clone();
         let is_specified = specified.is_some();
@@ -23,10 +23,10 @@ impl PidFile {
         match directory.and_then(|()| std::fs::write(&path, std::process::id().to_string())) {
             Ok(()) if loaded.process.keep_pid_file => Ok(None),
             Ok(()) => Ok(Some(Self(path))),
-            Err(error) if is_specified => Err(format!(
-                "cannot write the PID file {}: {error}",
-                path.display()
-            )),
+            // Consumers can free space only if the node starts.
+            Err(error) if is_specified && error.kind() != std::io::ErrorKind::StorageFull => Err(
+                format!("cannot write the PID file {}: {error}", path.display()),
+            ),
             Err(error) => {
                 tracing::info!(file = %path.display(), %error, "running without a PID file; RABBITMQ_PID_FILE selects another location");
                 Ok(None)
