@@ -231,6 +231,12 @@ pub fn details(
             now.1,
         ));
     }
+    set_samples(&mut details, &points);
+    details
+}
+
+/// Sets the samples of an `X_details` object, and their averages. `points` has times in ms and values, newest first, and is not empty.
+pub fn set_samples(details: &mut Value, points: &[(u64, u64)]) {
     let sum: u64 = points.iter().map(|(_, value)| value).sum();
     details["avg"] = json!(sum as f64 / points.len() as f64);
     details["avg_rate"] = match (points.first(), points.last()) {
@@ -241,7 +247,6 @@ pub fn details(
         .iter()
         .map(|(at, value)| json!({"timestamp": at, "sample": value}))
         .collect();
-    details
 }
 
 /// Adds another node's statistics to `sum`. Numbers are added, objects are merged by key, and samples by timestamp.

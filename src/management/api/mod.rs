@@ -17,6 +17,7 @@ mod channels;
 mod configuration;
 mod connections;
 mod context;
+mod coverage;
 mod defaults;
 mod definitions;
 mod disk_usage;

@@ -402,7 +402,8 @@ pub async fn overview(context: &Context) -> HandlerResult {
         ranges: context.ranges,
     };
     let (mut sums, mut listeners, mut contexts) = (json!({}), Vec::new(), Vec::new());
-    for (_, _, overview) in peers::query_all(context, &request).await {
+    let responses = peers::query_all(context, &request).await;
+    for (_, _, overview) in &responses {
         history::add(&mut sums, &overview["sums"]);
         listeners.extend(
             overview["listeners"]
@@ -411,6 +412,9 @@ pub async fn overview(context: &Context) -> HandlerResult {
                 .unwrap_or_default(),
         );
         contexts.extend(overview["contexts"].as_array().cloned().unwrap_or_default());
+    }
+    if let Value::Object(lengths) = &mut sums["queue_totals"] {
+        super::coverage::remove_incomplete(lengths, responses.len());
     }
     let mut totals = json!({
         "connections": sums["objects"]["connections"],

@@ -12,11 +12,11 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
-use super::Api;
 use super::history::{
     GLOBAL, SAMPLE_INTERVAL_S, SampleHistory, SampleRange, SampleRanges, details,
 };
 use super::sample_state::{SampleState, watch};
+use super::{Api, coverage};
 use leveret_base::{Clock, HashMap, QueueId, SessionId, SetId, SystemClock};
 use leveret_cluster::SetHandle;
 use leveret_core::{Client, MessageCounter, MessageCounts, Stats, alarm};
@@ -383,12 +383,27 @@ impl Samples {
     /// `queue_totals` of the queues that this node leads.
     pub fn lengths(&self, api: &Api, ranges: SampleRanges) -> Map<String, Value> {
         let values = led_lengths(api);
-        self.table(
+        let mut table = self.table(
             &SampledObject::Node,
             (&LENGTHS, 21),
             &values,
             ranges.lengths,
-        )
+        );
+        table.extend(self.led_share(api, ranges));
+        table
+    }
+
+    /// The fields that [`coverage`] needs beside this node's lengths.
+    pub fn led_share(&self, api: &Api, ranges: SampleRanges) -> Map<String, Value> {
+        let share = [coverage::led_share(api)];
+        let mut table = self.table(
+            &SampledObject::Node,
+            (&[coverage::SHARE], 32),
+            &share,
+            ranges.lengths,
+        );
+        table.insert(coverage::REPORTS.to_owned(), json!(1));
+        table
     }
 
     /// This node's use of host resources.
@@ -498,15 +513,17 @@ fn gauges(api: &Api) -> [u64; 8] {
     ]
 }
 
-/// Returns the node's columns: messages from index 0, exchange totals from 12, churn from 14, lengths from 21 and gauges from 24.
-fn node_values(api: &Api) -> [u64; 32] {
+/// Returns the node's columns: messages from index 0, exchange totals from 12, churn from 14, lengths from 21 and gauges from 24. The last
+/// is the share of the broker sets that it leads.
+fn node_values(api: &Api) -> [u64; 33] {
     let stats = &api.node.stats;
-    let mut values = [0; 32];
+    let mut values = [0; 33];
     values[..12].copy_from_slice(&node_messages(stats));
     values[12] = stats.received.get();
     values[13] = stats.routed.get();
     values[14..21].copy_from_slice(&churn(stats));
     values[21..24].copy_from_slice(&led_lengths(api));
-    values[24..].copy_from_slice(&gauges(api));
+    values[24..32].copy_from_slice(&gauges(api));
+    values[32] = coverage::led_share(api);
     values
 }

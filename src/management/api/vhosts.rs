@@ -9,7 +9,9 @@ use super::error::ApiError;
 use super::history::{self, SampleRanges};
 use super::node_query::NodeQuery;
 use super::samples::{self, BYTES, LENGTHS, MESSAGES, SampledObject};
-use super::{Api, ApiResponse, Context, HandlerResult, list, peers, put_response, queue_settings};
+use super::{
+    Api, ApiResponse, Context, HandlerResult, coverage, list, peers, put_response, queue_settings,
+};
 use leveret_topology::{
     SettingsCommand, Topology, TopologyCommand, VhostSettings, default_account,
 };
@@ -124,8 +126,13 @@ async fn cluster_stats(context: &Context, vhost: Option<&str>) -> Value {
         vhost: vhost.map(str::to_owned),
         ranges: context.ranges,
     };
-    for (_, _, response) in peers::query_all(context, &request).await {
-        history::add(&mut sum, &response);
+    let responses = peers::query_all(context, &request).await;
+    for (_, _, response) in &responses {
+        history::add(&mut sum, response);
+    }
+    let rows = sum.as_object_mut().into_iter().flat_map(Map::values_mut);
+    for row in rows.filter_map(Value::as_object_mut) {
+        coverage::remove_incomplete(row, responses.len());
     }
     sum
 }
@@ -138,7 +145,7 @@ pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Valu
         names.map(Arc::from).collect()
     });
     let lengths = samples::lengths_by_vhost(api, vhost);
-    let mut rows = Map::new();
+    let (mut rows, share) = (Map::new(), api.samples.led_share(api, ranges));
     for name in names {
         let values = samples::vhost_values(&api.node.meters.vhost(&name));
         let local_stats = lengths.get(&name).copied().unwrap_or_default();
@@ -148,6 +155,7 @@ pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Valu
         let stats = store.table(&object, (&MESSAGES, 0), messages, ranges.msg_rates);
         let mut row = store.table(&object, (&BYTES, 12), bytes, ranges.data_rates);
         row.extend(store.table(&object, (&LENGTHS, 14), &local_stats, ranges.lengths));
+        row.extend(share.clone());
         row.insert("message_stats".to_owned(), Value::Object(stats));
         rows.insert(name.to_string(), Value::Object(row));
     }
