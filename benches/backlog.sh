@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Fills one queue with 100-byte messages and prints the node's memory use. Then kills the node and measures the time to the first delivery.
 #
-#   benches/backlog.sh [MESSAGES]
+#   benches/backlog.sh [MESSAGES [OPTION]...]
 #
+# Options for `leveret-bench`, such as `--queues 1000 --interleave --size-max 200`, change how the messages are published.
 # The default is 100 million messages, which take 15 GB. Environment variables: LEVERET, BENCH, PORT.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -24,7 +25,7 @@ start() {
 bench() { "${BENCH:-target/release/leveret-bench}" --port "$port" --pid "$pid" --queue-type quorum --size 100 "$@"; }
 
 start
-bench --publish-only --count "${1:-100000000}" --confirm 10000 | tail -n 4
+bench --publish-only --count "${1:-100000000}" --confirm 10000 "${@:2}" | tail -n 4
 awk '/^Vm(HWM|RSS)/ { printf "%s %.0f MB\n", $1, $2 / 1024 }' "/proc/$pid/status"
 killed=$(date +%s%N)
 kill -9 "$pid"

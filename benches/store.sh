@@ -31,9 +31,24 @@ unread_messages() {
   echo "$(disk_after_30_s); $((written * 100 / (48 * 30000 * 1024))) bytes written per 100 published"
 }
 
+mixed_backlogs() {
+  for _ in $(seq 30); do
+    fill --queue-prefix large --random --size 1000000 --count 10
+    fill --queue-prefix small --random --size 100 --count 5000
+    load --count 60000
+  done
+  disk_after_30_s
+}
+
+long_backlog() {
+  fill --random --count 1000000
+  sleep 100
+  echo "$(($(process_figure io write_bytes) * 100 / (1000000 * 1024))) bytes per 100 published"
+}
+
 purged_backlog() {
   for _ in $(seq 13); do
-    fill --queue-prefix kept --count 1000
+    fill --queue-prefix kept --random --count 1000
     fill --count 80000
   done
   load --purge --count 1
@@ -80,6 +95,24 @@ purge_pause() {
   echo "control $(longest_confirm --publish-only --count 1) ms, purge $(longest_confirm --purge --publish-only --count 1) ms"
 }
 
+requeue_pause() {
+  fill "${varied[@]}" --count 1000000
+  echo "$(longest_confirm --consume-only --requeue --prefetch 0 --count 1000000) ms"
+}
+
+# The second half shows the cost of a further message, without the newest files, whose size is constant.
+gzip_stream() {
+  local sizes=()
+  for _ in 1 2; do
+    load --stream --publish-only --gzip --confirm 20 --count 20000
+    sleep 100
+    sizes+=("$(du -sb --exclude reserve "$dir/$name" | cut -f1)")
+  done
+  load --stream --consume-only --count 20000000
+  echo "$((sizes[1] / 20000000)) bytes each, $(((sizes[1] - sizes[0]) / 10000000)) in the second half;" \
+    "$(field "$(< "$dir/report")" broker_cpu_us_per_message) us each to replay"
+}
+
 measure() { # title function
   local broker
   [[ $1 =~ ${CASES:-} ]] || return 0
@@ -95,9 +128,13 @@ measure() { # title function
 }
 
 measure 'Disk: 48 unread messages beside a busy queue' unread_messages
+measure 'Disk: 315 MB in large and small backlogs' mixed_backlogs
+measure 'Writes: a backlog of 1 GB' long_backlog
 measure 'Disk: 13 MB are left after a purge' purged_backlog
 measure 'Reads: 77 MB from 50 of 200 interleaved queues' interleaved_queues
 measure "Memory: $((scale * 5)) million messages in 1,000 queues" many_queues
 measure "Memory: $scale million requeued messages" requeued_messages
 measure "Memory: $scale million delayed messages" delayed_messages
 measure 'Longest confirm of another queue: 5 million messages are purged' purge_pause
+measure 'Longest confirm of another queue: 1 million messages are leased and requeued' requeue_pause
+protocol=stream plugin=stream measure 'Stream: 20 million log lines in gzip batches' gzip_stream

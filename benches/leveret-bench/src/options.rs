@@ -62,6 +62,9 @@ pub struct Options {
     /// Speak the stream protocol; consumers start at the first message
     #[arg(long, conflicts_with_all = NOT_FRAMED, conflicts_with_all = ["amqp10", "arguments", "prefetch", "ack_every"])]
     pub stream: bool,
+    /// Publish log lines with random trace IDs, in gzip batches of 500; --count and --confirm then count batches
+    #[arg(long, requires_all = ["stream", "publish_only"], conflicts_with = "size")]
+    pub gzip: bool,
     /// Virtual host
     #[arg(long, default_value = "/")]
     pub vhost: String,
@@ -86,6 +89,9 @@ pub struct Options {
     /// Vary the body size at random, up to this many bytes
     #[arg(long, conflicts_with_all = OTHER_PROTOCOLS)]
     pub size_max: Option<usize>,
+    /// Fill each body with random bytes, so that it cannot be compressed
+    #[arg(long, conflicts_with_all = OTHER_PROTOCOLS)]
+    pub random: bool,
     /// Give each message a random x-delay, between this many milliseconds and twice as many
     #[arg(long, conflicts_with_all = OTHER_PROTOCOLS)]
     pub delay: Option<u64>,

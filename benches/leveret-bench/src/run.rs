@@ -228,6 +228,11 @@ pub fn append_message(
         }
         None => body,
     };
+    if options.random {
+        for (word, at) in body.as_chunks_mut::<8>().0.iter_mut().zip(0..) {
+            *word = scramble(0, random.wrapping_add(at)).to_le_bytes();
+        }
+    }
     stamp(body, now, publisher, number);
     let in_turn = options.interleave.then(|| options.queue(number as u32));
     let queue = in_turn.as_deref().unwrap_or(queue);

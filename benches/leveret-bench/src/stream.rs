@@ -1,5 +1,9 @@
 //! A publisher and a consumer for the stream protocol.
 
+use std::hash::{BuildHasher, RandomState};
+use std::io::Write;
+
+use flate2::write::GzEncoder;
 use hdrhistogram::Histogram;
 
 use crate::connection::Error;
@@ -85,7 +89,41 @@ pub fn reset(options: &Options, deletes: bool, creates: bool) -> Result<(), Erro
     Ok(())
 }
 
+/// Returns the head and the data of a sub-entry batch with log lines.
+fn gzip_batch() -> std::io::Result<(Vec<u8>, Vec<u8>)> {
+    const GZIP_BATCH: u8 = 0x90;
+    const LINES: u16 = 500;
+    let (random, mut plain) = (RandomState::new(), Vec::new());
+    for number in 0..u32::from(LINES) {
+        let (at, trace) = (1_700_000_000 + number, random.hash_one(number));
+        let fields = r#""level": "INFO", "service": "checkout", "text": "request handled", "path": "/api/v1/orders""#;
+        let line = format!(r#"{{"at": {at}, {fields}, "trace": "{trace:016x}"}}"#);
+        plain.extend(
+            [
+                &length(line.len() + 8),
+                b"\0\x53\x75\xb0",
+                &length(line.len()),
+                line.as_bytes(),
+            ]
+            .concat(),
+        );
+    }
+    let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::default());
+    encoder.write_all(&plain)?;
+    Ok((
+        [
+            &[GZIP_BATCH][..],
+            &LINES.to_be_bytes(),
+            &length(plain.len()),
+        ]
+        .concat(),
+        encoder.finish()?,
+    ))
+}
+
 struct Publisher {
+    /// The sub-entry batch that is sent in place of each message.
+    batch: Option<(Vec<u8>, Vec<u8>)>,
     socket: FramedSocket,
     sent: u64,
     entries: Vec<u8>,
@@ -93,6 +131,10 @@ struct Publisher {
 
 impl FramedPublisher for Publisher {
     fn put_messages(&mut self, message: &[u8], count: u64) -> u64 {
+        let (head, message) = self
+            .batch
+            .as_ref()
+            .map_or((&[][..], message), |(head, data)| (head, data));
         let (end, batch) = (
             self.sent + count,
             BATCH_MAX.min(1 + 500_000 / message.len() as u64),
@@ -101,7 +143,7 @@ impl FramedPublisher for Publisher {
             let ids = self.sent..end.min(self.sent + batch);
             self.entries.clear();
             for id in ids.clone() {
-                [&id.to_be_bytes(), &length(message.len())[..], message]
+                [&id.to_be_bytes(), head, &length(message.len())[..], message]
                     .iter()
                     .for_each(|part| self.entries.extend_from_slice(part));
             }
@@ -146,6 +188,7 @@ pub fn publish(
     )?;
     framed::publish(
         Publisher {
+            batch: options.gzip.then(gzip_batch).transpose()?,
             socket,
             sent: 0,
             entries: Vec::new(),
