@@ -77,9 +77,18 @@ pub(super) struct BodyLoader {
     ahead: Option<BodyRead>,
     /// The result of the last read.
     loaded: LoadedRuns,
+    /// The body size of the delivery that the consumer last had to wait for, if it is known.
+    pub wanted_bytes: u64,
 }
 
 impl BodyLoader {
+    pub fn new(wanted_bytes: u64) -> Self {
+        Self {
+            wanted_bytes,
+            ..Self::default()
+        }
+    }
+
     #[inline]
     pub fn is_waiting(&self) -> bool {
         self.awaited.is_some()

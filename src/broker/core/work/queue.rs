@@ -292,7 +292,12 @@ impl WorkQueue {
                 }
             },
         };
-        if in_memory.is_none() && self.reads.park(main).is_some() {
+        if in_memory.is_none()
+            && self
+                .reads
+                .park(main, u64::from(delivery.size) * u64::from(delivery.count))
+                .is_some()
+        {
             self.park_queued();
             let buffered = buffered
                 .map(|delivery| (set, delivery.run()))
@@ -437,7 +442,7 @@ pub(crate) mod test {
     /// Parks a consumer with one delivery. If it is its turn, its read ends when the result is dropped.
     fn park(queue: &mut WorkQueue, consumer: u64) -> Option<oneshot::Sender<()>> {
         let (run, (end, ended)) = (delivery(consumer, 1, 1), oneshot::channel());
-        let loader = queue.reads.park(run.consumer);
+        let loader = queue.reads.park(run.consumer, 0);
         let is_reading =
             loader.map(|loader| loader.wait_for(BodyRead::after((SetId(1), run.run()), ended)));
         queue.push_front(Work::Deliver(SetId(1), run, None));
@@ -489,6 +494,15 @@ pub(crate) mod test {
             .unwrap();
         assert!(queue.pop().is_some() && park(&mut queue, 8).is_none());
         assert_eq!(pop_all(&mut queue), [(9, 1), (8, 1)]);
+    }
+
+    #[test]
+    fn only_two_consumers_read_large_messages_at_a_time() {
+        let mut reads = ConsumerReads::default();
+        assert_eq!(
+            [1, 2, 3].map(|id| reads.park(ConsumerId(id), 8 << 20).is_some()),
+            [true, true, false]
+        );
     }
 
     #[test]

@@ -13,6 +13,8 @@ use crate::work::Work;
 use crate::work::loader::{BodyLoader, SetRun};
 
 const READERS_MAX: usize = 8;
+/// Once two or more readers want this many bytes, no other starts.
+const WANTED_BYTES_MAX: u64 = 4 << 20;
 
 /// The parked work, and the reads that it waits for.
 #[derive(Debug, Default)]
@@ -21,7 +23,8 @@ pub(super) struct ConsumerReads {
     parked: BTreeMap<ConsumerId, VecDeque<Work>>,
     /// A reader without parked work is idle. It keeps its last result until another consumer needs its place.
     readers: Vec<(ConsumerId, BodyLoader)>,
-    waiting: VecDeque<ConsumerId>,
+    /// The consumers that wait for their turn, with the bytes that they want.
+    waiting: VecDeque<(ConsumerId, u64)>,
 }
 
 impl ConsumerReads {
@@ -77,7 +80,17 @@ impl ConsumerReads {
     }
 
     fn free_place(&self) -> Option<usize> {
-        let unused = Some(self.readers.len()).filter(|count| *count < READERS_MAX);
+        let wanted: u64 = self
+            .readers
+            .iter()
+            .map(|(_, loader)| loader.wanted_bytes)
+            .sum();
+        let count_max = if wanted < WANTED_BYTES_MAX {
+            READERS_MAX
+        } else {
+            2
+        };
+        let unused = Some(self.readers.len()).filter(|count| *count < count_max);
         unused.or_else(|| {
             self.readers
                 .iter()
@@ -91,17 +104,18 @@ impl ConsumerReads {
         {
             if place < self.readers.len() {
                 self.readers.remove(place);
+                continue;
             }
             self.readers.extend(
                 self.waiting
                     .pop_front()
-                    .map(|id| (id, BodyLoader::default())),
+                    .map(|(id, bytes)| (id, BodyLoader::new(bytes))),
             );
         }
     }
 
     /// Parks a consumer whose next messages are not in memory. Returns its loader if it must start a read now.
-    pub fn park(&mut self, consumer: ConsumerId) -> Option<&mut BodyLoader> {
+    pub fn park(&mut self, consumer: ConsumerId, bytes: u64) -> Option<&mut BodyLoader> {
         self.parked.entry(consumer).or_default();
         let is_contended = self.is_contended();
         if self
@@ -109,10 +123,12 @@ impl ConsumerReads {
             .is_none_or(|loader| is_contended && loader.has_read())
         {
             self.readers.retain(|(id, _)| *id != consumer);
-            self.waiting.push_back(consumer);
+            self.waiting.push_back((consumer, bytes));
             self.admit_waiting();
         }
-        self.loader(consumer).filter(|loader| !loader.is_waiting())
+        let loader = self.loader(consumer)?;
+        loader.wanted_bytes = bytes;
+        Some(loader).filter(|loader| !loader.is_waiting())
     }
 
     /// Returns parked work that no longer has to wait.
