@@ -124,20 +124,20 @@ fn open_log(options: &GroupOptions) -> Result<Log, RaftError> {
     Ok(opened.map_err(|error| RaftError::Log(error.to_string()))?.0)
 }
 
-/// Passes the state in a stopped replica's snapshot to `change`, and replaces it if that returns another. Blocks.
+/// Passes the state in a stopped replica's snapshot and its log's last index to `change`, which may return a new state. Blocks.
 ///
 /// # Errors
 /// [`RaftError::Configuration`] if the state would then differ from that of other replicas. [`RaftError::Snapshot`] if `change` fails, and
 /// [`RaftError::Log`].
 pub fn rewrite_snapshot(
     options: &GroupOptions,
-    change: impl FnOnce(&[u8]) -> Result<Option<Vec<u8>>, MachineError>,
+    change: impl FnOnce(&[u8], u64) -> Result<Option<Vec<u8>>, MachineError>,
 ) -> Result<(), RaftError> {
     let failed = |error: LogError| RaftError::Log(error.to_string());
     let log = open_log(options)?;
     if let Some((durable, state)) = DurableSnapshot::newest(&log)?
-        && let Some(state) =
-            change(&state).map_err(|error| RaftError::Snapshot(error.to_string()))?
+        && let Some(state) = change(&state, log.last_index().unwrap_or(0))
+            .map_err(|error| RaftError::Snapshot(error.to_string()))?
     {
         if newest_members(&log, &durable)?.nodes().count() > 1 {
             let reason =

@@ -25,7 +25,7 @@ impl PageRescue {
     pub fn run(&mut self, options: &GroupOptions) -> Result<Vec<String>, RaftError> {
         let failed = |error: &dyn std::fmt::Display| MachineError::new(error.to_string());
         let mut lines = Vec::new();
-        raft::rewrite_snapshot(options, |state| {
+        raft::rewrite_snapshot(options, |state, last_index| {
             if options.set == SetId::TOPOLOGY {
                 self.topology = open_snapshot(state)?.1;
                 return Ok(None);
@@ -35,7 +35,7 @@ impl PageRescue {
                 .map_err(|error| failed(&error))?;
             let machine = SetMachine::restore(state, Box::new(SetPages::new(files)))
                 .map_err(|error| failed(&error))?;
-            let rescued = machine.without_lost_pages().map_err(|error| {
+            let rescued = machine.without_lost_pages(last_index).map_err(|error| {
                 MachineError::new(format!(
                     "{error}; if the error is permanent, delete the page's files in {}",
                     dir.display()

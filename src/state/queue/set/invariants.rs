@@ -140,7 +140,7 @@ impl SetMachine {
             }
             if !queue.is_stream()
                 && queue.config().overflow == Overflow::DropHead
-                && !self.context.unfinished.requeues_to(*id)
+                && !(queue.is_rescued() || self.context.unfinished.requeues_to(*id))
                 && let Some(max) = queue.config().max_length
             {
                 let own = ready - replay;

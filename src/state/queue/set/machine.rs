@@ -76,6 +76,8 @@ pub struct SetMachine {
     /// For each node that was declared lost: its incarnation, and how often that has happened ([`Self::epoch`]).
     pub(super) epochs: BTreeMap<NodeId, (u64, u64)>,
     pub(super) forwarded: ForwardedMessages,
+    /// The last entry of the replay after a [rescue](super::rescue).
+    pub(super) rescued_until: Option<u64>,
     pub(super) context: QueueContext,
 }
 
@@ -106,6 +108,7 @@ impl SetMachine {
             orphaned: BTreeMap::new(),
             epochs: BTreeMap::new(),
             forwarded: ForwardedMessages::default(),
+            rescued_until: None,
             context: QueueContext {
                 now: Millis(0),
                 consumers: BTreeMap::new(),
@@ -154,6 +157,7 @@ impl SetMachine {
         }
         self.index = self.index.max(meta.index);
         self.context.now = self.context.now.max(meta.now);
+        self.end_rescue(effects);
         self.fire_due_timers(effects);
         self.enforce_index_budget();
     }

@@ -25,6 +25,7 @@ impl SetMachine {
         if self
             .adapt_to_level(source, &mut command, effects)
             .is_break()
+            || self.skips_after_rescue(&command)
         {
             return;
         }

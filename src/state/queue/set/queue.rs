@@ -140,6 +140,8 @@ pub(super) struct Queue {
     last_used: Millis,
     /// Whether its last use was the departure of its last consumer.
     is_abandoned: bool,
+    /// Whether it has lost messages in a [rescue](super::rescue) whose replay is not over.
+    is_rescued: bool,
     counters: QueueCounters,
     timers: QueueTimers,
     deduplication: Option<Box<DeduplicationWindow>>,
@@ -168,6 +170,7 @@ impl Queue {
             holders: BTreeSet::new(),
             last_used: now,
             is_abandoned: false,
+            is_rescued: false,
             counters: QueueCounters::default(),
             timers: QueueTimers::default(),
             deduplication: None,

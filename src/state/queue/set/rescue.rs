@@ -2,11 +2,15 @@
 //!
 //! Nothing else records which messages a page held. They are given up, and all counts are corrected. This is not a command: it changes a
 //! snapshot while the node is stopped.
+//!
+//! The node then replays the log after that snapshot. Its settlements name delivery numbers, which would now be those of other messages.
+//! A queue that has lost messages therefore gives up no others during that replay: it delivers nothing, refuses nothing, and ignores
+//! purges. The messages that were consumed since the snapshot are delivered again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::machine::SetMachine;
-use super::{LiveMap, PageError, pages};
+use super::{Command, Effects, LiveMap, PageError, pages};
 use leveret_base::QueueId;
 
 /// The IDs of the pages that are corrupt or missing.
@@ -33,11 +37,14 @@ pub struct RescuedState {
 }
 
 impl SetMachine {
-    /// Reads every page, and gives up those that are corrupt or missing. Returns `None` if all are intact.
+    /// Reads every page, and gives up those that are corrupt or missing. Returns `None` if all are intact. The log ends at `last_index`.
     ///
     /// # Errors
     /// [`PageError::Unreadable`], because a read error does not prove that a page is lost.
-    pub fn without_lost_pages(mut self) -> Result<Option<RescuedState>, PageError> {
+    pub fn without_lost_pages(
+        mut self,
+        last_index: u64,
+    ) -> Result<Option<RescuedState>, PageError> {
         let lost = self.find_lost_pages()?;
         if lost.is_empty() {
             return Ok(None);
@@ -62,12 +69,41 @@ impl SetMachine {
         for retained in &mut context.garbage {
             retained.give_up_pages(&lost);
         }
+        self.rescued_until = Some(last_index);
         self.context.live = self.count_live()?;
         Ok(Some(RescuedState {
             snapshot: self.snapshot(),
             pages: lost.len(),
             losses,
         }))
+    }
+
+    /// Returns whether the replay after a rescue must skip this command.
+    pub(super) fn skips_after_rescue(&self, command: &Command) -> bool {
+        self.rescued_until.is_some()
+            && match command {
+                Command::Get { queue, .. }
+                | Command::Purge { queue }
+                | Command::PurgeAll { queue }
+                | Command::DeadLettered { queue, .. } => self
+                    .queues
+                    .get(queue)
+                    .is_some_and(|queue| queue.is_rescued()),
+                _ => false,
+            }
+    }
+
+    /// Lets the rescued queues deliver again, once the replay is over.
+    pub(super) fn end_rescue(&mut self, effects: &mut Effects) {
+        if self
+            .rescued_until
+            .take_if(|until| *until < self.index)
+            .is_some()
+        {
+            for queue in self.queues.values_mut().filter(|queue| queue.is_rescued()) {
+                queue.end_rescue(&mut self.context, effects);
+            }
+        }
     }
 
     fn find_lost_pages(&mut self) -> Result<LostPages, PageError> {

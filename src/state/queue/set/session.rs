@@ -242,6 +242,10 @@ impl SetMachine {
             consumer.is_get_holder || self.rules.include(OldRule::EveryPrefetchedMessageFails);
         let mut to_fail = if all_fail { u32::MAX } else { 1 };
         let (mut taken, outcome) = (TakenLeases::new(), Outcome::Requeue { failed: all_fail });
+        // Behind earlier settlements, only the lease that fails ends now.
+        if let Some(no) = self.first_beyond_settlements(id) {
+            self.begin_settlement(id, (no, no), outcome, budget, &mut taken);
+        }
         let is_unfinished = self.begin_settlement(id, (0, u64::MAX), outcome, budget, &mut taken);
         let count: u64 = taken
             .iter()

@@ -95,7 +95,11 @@ impl SetMachine {
         effects: &mut Effects,
     ) -> Reply {
         let held = |one: &&mut Consumer| {
-            let position = one.leases.position(no).filter(|_| !one.read_only);
+            let is_settled = self.context.unfinished.overlaps((one.queue, id), no, no);
+            let position = one
+                .leases
+                .position(no)
+                .filter(|_| !(one.read_only || is_settled));
             position.is_some_and(|position| claim.is_none_or(|claim| claim.position == position))
         };
         let Some(consumer) = self.context.consumers.get_mut(&id).filter(held) else {

@@ -17,6 +17,7 @@
 //! | | | The consumers whose read-ahead messages have been overtaken |
 //! | | | Per queue, the pages of delayed and returned messages; the purged pages; the growth of the indexes; the required epoch |
 //! | | | The unfinished settlements; the queues whose last consumer has just left |
+//! | Only after a [rescue](super::rescue) | | The last entry of its replay, and the queues that have lost messages |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
 //! Version 9 ([`GROUPS`]) was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
@@ -114,6 +115,10 @@ impl SetMachine {
         if self.level() >= ClusterLevel::SEVENTH {
             self.put_seventh(&mut out);
         }
+        if let Some(until) = self.rescued_until {
+            until.put(&mut out);
+            self.put_queues(QueueSection::Rescued, &mut out);
+        }
         let crc = crc32fast::hash(&out);
         out.extend_from_slice(&crc.to_le_bytes());
         out
@@ -163,6 +168,10 @@ impl SetMachine {
         if version > SIXTH {
             let seventh = machine.get_seventh(&mut from);
             seventh.map_err(|_| SnapshotError::Damaged)?;
+        }
+        if !from.is_empty() {
+            let rescued = machine.get_rescued(&mut from);
+            rescued.map_err(|_| SnapshotError::Damaged)?;
         }
         machine.rearm();
         machine.share_configs();
@@ -364,6 +373,11 @@ impl SetMachine {
         self.required_epoch = Stored::get(from)?;
         self.context.unfinished = Stored::get(from)?;
         self.get_queues(QueueSection::Abandoned, from)
+    }
+
+    fn get_rescued(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        self.rescued_until = Some(Stored::get(from)?);
+        self.get_queues(QueueSection::Rescued, from)
     }
 
     fn rearm(&mut self) {

@@ -6,7 +6,7 @@
 //!
 //! - The remaining leases do not time out, and a later settlement that includes some of them waits.
 //! - During a requeue, their queue delivers nothing to consumers and drops nothing at its length limit. No message is therefore overtaken.
-//! - A command that takes or removes the queue's messages first continues or completes the settlements.
+//! - A command that takes or removes the queue's messages first completes the settlements. That does hold up the broker set.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -73,7 +73,7 @@ impl UnfinishedSettlements {
         !self.is_empty() && self.of_queue(queue).any(RemainingLeases::is_requeue)
     }
 
-    fn overlaps(&self, key: (QueueId, ConsumerId), first: u64, last: u64) -> bool {
+    pub fn overlaps(&self, key: (QueueId, ConsumerId), first: u64, last: u64) -> bool {
         let mut waiting = self.by_consumer.get(&key).into_iter().flatten();
         waiting.any(|remaining| remaining.first <= last && first <= remaining.last)
     }
@@ -141,6 +141,30 @@ impl SetMachine {
         true
     }
 
+    /// Returns the first lease of a consumer that has unfinished settlements, apart from the leases that these end.
+    pub(super) fn first_beyond_settlements(&mut self, id: ConsumerId) -> Option<u64> {
+        let consumer = self.context.consumers.get_mut(&id)?;
+        let (waiting, mut no) = (
+            self.context
+                .unfinished
+                .by_consumer
+                .get(&(consumer.queue, id))?,
+            0,
+        );
+        loop {
+            no = consumer
+                .leases
+                .take_some(no, u64::MAX, 0, &mut TakenLeases::new())?;
+            match waiting
+                .iter()
+                .find(|remaining| (remaining.first..=remaining.last).contains(&no))
+            {
+                Some(remaining) => no = remaining.last + 1,
+                None => return Some(no),
+            }
+        }
+    }
+
     /// Takes one step for the settlements of a queue, or of any queue.
     pub(super) fn continue_settlements(&mut self, queue: Option<QueueId>, effects: &mut Effects) {
         let keys = queue.map_or(
@@ -197,16 +221,24 @@ impl SetMachine {
         }
     }
 
-    /// Advances the settlements whose results a command depends on.
+    /// Completes the settlements whose results a command depends on.
     pub(super) fn settle_before(&mut self, command: &Command, effects: &mut Effects) {
         if self.context.unfinished.is_empty() {
             return;
         }
         match *command {
-            Command::Get { queue, .. } | Command::Receive { queue, .. } => {
-                self.continue_settlements(Some(queue), effects)
+            Command::SetCredit {
+                consumer,
+                drain: true,
+                ..
+            } => {
+                if let Some(consumer) = self.context.consumers.get(&consumer) {
+                    self.complete_settlements(consumer.queue, effects);
+                }
             }
-            Command::Purge { queue }
+            Command::Get { queue, .. }
+            | Command::Receive { queue, .. }
+            | Command::Purge { queue }
             | Command::PurgeAll { queue }
             | Command::Delete { queue, .. }
             | Command::Pick { queue, .. }

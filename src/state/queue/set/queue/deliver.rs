@@ -11,9 +11,9 @@ use crate::set::queue::{Queue, QueueContext, QueueTimer};
 use leveret_base::ConsumerId;
 
 impl Queue {
-    /// Whether the queue is paused, or this partition waits for the messages in the queue's previous broker set.
+    /// Whether the queue is paused or being rescued, or this partition waits for the messages in the queue's previous broker set.
     pub fn is_paused_or_held(&self) -> bool {
-        self.config.pause.is_paused() || self.part.is_held()
+        self.config.pause.is_paused() || self.part.is_held() || self.is_rescued
     }
 
     /// Whether the queue is paused or held, or waits for messages that were leased ahead, pooled or requeued.
@@ -116,7 +116,7 @@ impl Queue {
                 self.subscribers.rotate(context.priority_of(id));
             }
         }
-        if !context.unfinished.requeues_to(self.id) {
+        if !(self.is_rescued || context.unfinished.requeues_to(self.id)) {
             self.fill_pool(context, effects);
             if self.pool.is_none() {
                 self.dispatch_read_ahead(context, effects);

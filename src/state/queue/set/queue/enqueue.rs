@@ -61,7 +61,7 @@ impl Queue {
     }
 
     pub(super) fn refuses_when_full(&self) -> bool {
-        !self.is_stream() && self.config.overflow != Overflow::DropHead
+        !(self.is_stream() || self.is_rescued) && self.config.overflow != Overflow::DropHead
     }
 }
 

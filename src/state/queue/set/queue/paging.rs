@@ -1,10 +1,10 @@
 //! The indexes of a queue that can move to pages, for the [budget](crate::set::index_budget).
 
-use crate::set::IndexBudget;
 use crate::set::page_access::PageContext;
 use crate::set::queue::{Queue, QueueContext};
 use crate::set::rescue::{LostPages, QueueLoss};
 use crate::set::sorted::DueKey;
+use crate::set::{Effects, IndexBudget};
 
 /// An index of a queue, or a region of one. Those of the backlog have the index of their priority level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,6 +85,7 @@ impl Queue {
             .give_up_pages(lost, context.store.get_mut());
         let (ready, retained) = (self.backlog.len(), self.backlog.retained_count());
         if self.page_ids().any(|id| lost.contains(&id)) {
+            self.is_rescued = true;
             if self.backlog.history_needs(lost) {
                 self.discard_history(context);
             }
@@ -110,6 +111,15 @@ impl Queue {
             messages: messages + ready - self.backlog.len(),
             retained: retained - self.backlog.retained_count(),
         }
+    }
+
+    pub fn is_rescued(&self) -> bool {
+        self.is_rescued
+    }
+
+    pub fn end_rescue(&mut self, context: &mut QueueContext, effects: &mut Effects) {
+        self.is_rescued = false;
+        self.dispatch(context, effects);
     }
 
     /// Returns the IDs of the queue's pages, except those of its dead letters.

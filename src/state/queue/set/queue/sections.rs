@@ -35,6 +35,7 @@ pub(in crate::set) enum QueueSection {
     /// The paged delayed and returned messages, and the locks of message groups.
     SortedPages,
     Abandoned,
+    Rescued,
 }
 
 /// The other fields are stored in later sections.
@@ -98,6 +99,7 @@ impl Queue {
             QueueSection::FairQueuing => config.fair || self.backlog.has_lanes(),
             QueueSection::Pool => self.pool.is_some(),
             QueueSection::Abandoned => self.is_abandoned,
+            QueueSection::Rescued => self.is_rescued,
             QueueSection::StreamTracking => self.tracking.is_some(),
             QueueSection::SortedPages => {
                 let returned = self.backlog.levels().iter().map(|level| &level.returned);
@@ -140,7 +142,7 @@ impl Queue {
                 self.backlog.put_lanes(out);
             }
             QueueSection::Pool => self.pool.put(out),
-            QueueSection::Abandoned => {}
+            QueueSection::Abandoned | QueueSection::Rescued => {}
             QueueSection::StreamTracking => self.tracking.put(out),
             QueueSection::SortedPages => {
                 self.delayed.runs().put_later(out);
@@ -197,6 +199,7 @@ impl Queue {
             }
             QueueSection::Pool => self.pool = Stored::get(from)?,
             QueueSection::Abandoned => self.is_abandoned = true,
+            QueueSection::Rescued => self.is_rescued = true,
             QueueSection::StreamTracking => self.tracking = Stored::get(from)?,
             QueueSection::SortedPages => {
                 self.delayed.runs_mut().get_later(from)?;

@@ -1,6 +1,6 @@
 //! The rescue of a state that has lost an index page.
 
-use super::groups::{delivered_entries, publish_delayed};
+use super::groups::{delivered_entries, publish, publish_delayed};
 use super::paged::TinyPages;
 use super::script::{Q, TestSet, plain};
 use crate::set::*;
@@ -78,7 +78,7 @@ fn only_the_reported_messages_are_lost_whichever_page_is() {
         let snapshot = original.machine.snapshot();
         assert!(
             restore(&snapshot, &intact)
-                .without_lost_pages()
+                .without_lost_pages(original.index)
                 .unwrap()
                 .is_none()
         );
@@ -86,7 +86,7 @@ fn only_the_reported_messages_are_lost_whichever_page_is() {
         for id in intact.ids() {
             let pages = intact.without(id);
             let rescued = restore(&snapshot, &pages)
-                .without_lost_pages()
+                .without_lost_pages(original.index)
                 .unwrap()
                 .unwrap();
             let left = drain(&mut TestSet {
@@ -104,4 +104,32 @@ fn only_the_reported_messages_are_lost_whichever_page_is() {
             );
         }
     }
+}
+
+#[test]
+fn replayed_acknowledgements_of_lost_messages_remove_no_others() {
+    let pages = TinyPages::default();
+    let config = QueueConfig {
+        max_length: Some(10),
+        overflow: Overflow::RejectPublish,
+        ..plain()
+    };
+    let mut set = TestSet::newest(config, &pages);
+    let first = publish(&mut set, &[0; 10]);
+    let pages = pages.without(*pages.ids().first().unwrap());
+    let machine = SetMachine::restore(&set.machine.snapshot(), Box::new(pages.clone())).unwrap();
+    let rescued = machine.without_lost_pages(set.index + 8).unwrap().unwrap();
+    set.machine = SetMachine::restore(&rescued.snapshot, Box::new(pages)).unwrap();
+    // In the eight entries after the snapshot, a client consumed the first ten messages, and published five more.
+    set.consume(1, 10);
+    let later = publish(&mut set, &[0; 5]);
+    set.run(Command::Unsubscribe {
+        consumer: ConsumerId(1),
+    });
+    set.settle(1, 1, 10, Outcome::Ack);
+    let left = drain(&mut set);
+    assert!(
+        left[0] == first && left.ends_with(&Vec::from_iter(later..later + 5)),
+        "{left:?}"
+    );
 }

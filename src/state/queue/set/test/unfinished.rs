@@ -2,7 +2,7 @@
 
 use super::groups::{delivered_entries, publish};
 use super::paged::TinyPages;
-use super::script::{Q, TestSet, plain};
+use super::script::{Q, TestSet, dead, plain};
 use crate::set::*;
 use leveret_base::*;
 
@@ -93,7 +93,18 @@ fn acknowledged_messages_do_not_return_at_a_timeout_or_a_close() {
 
 #[test]
 fn gets_and_purges_see_the_messages_that_are_being_requeued() {
-    let (mut set, first) = leased(plain(), &TinyPages::settling_in_steps());
+    let (mut set, _) = leased(plain(), &TinyPages::settling_in_steps());
+    set.run(CLOSE);
+    assert_eq!(
+        reply(&mut set, Command::Purge { queue: Q }),
+        Reply::Count(25)
+    );
+
+    // The first message is delivered twice, so its lease is the last one.
+    let mut set = TestSet::newest(plain(), &TinyPages::settling_in_steps());
+    set.consume(1, 20);
+    let first = publish(&mut set, &[0; 20]);
+    set.settle(1, 1, 1, REQUEUE);
     set.run(CLOSE);
     for index in first..first + 5 {
         let get = Command::Get {
@@ -107,10 +118,6 @@ fn gets_and_purges_see_the_messages_that_are_being_requeued() {
             matches!(reply(&mut set, get), Reply::Got { delivery, .. } if delivery.first.index() == index)
         );
     }
-    assert_eq!(
-        reply(&mut set, Command::Purge { queue: Q }),
-        Reply::Count(20)
-    );
 }
 
 #[test]
@@ -143,4 +150,18 @@ fn earlier_feature_level_ends_all_leases_at_once() {
     publish(&mut set, &[0; 20]);
     set.run(CLOSE);
     assert_eq!(set.machine.totals().ready, 20);
+}
+
+#[test]
+fn close_behind_an_acknowledgement_fails_the_first_unsettled_message() {
+    let config = QueueConfig {
+        delivery_limit: Some(0),
+        ..plain()
+    };
+    let (mut set, first) = leased(config, &TinyPages::settling_in_steps());
+    set.settle(1, 1, 18, Outcome::Ack);
+    assert_eq!(
+        dead(&set.run(CLOSE)),
+        [((first + 18, 0), DeathReason::DeliveryLimit)]
+    );
 }

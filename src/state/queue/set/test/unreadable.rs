@@ -89,5 +89,5 @@ fn rescue_gives_up_no_page_after_a_read_error() {
     let (set, error) = paged_set(plain());
     let failure = PageError::Unreadable { id: 1 };
     *error.lock() = Some(failure);
-    assert_eq!(set.machine.without_lost_pages().unwrap_err(), failure);
+    assert_eq!(set.machine.without_lost_pages(0).unwrap_err(), failure);
 }
