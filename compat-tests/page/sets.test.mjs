@@ -13,3 +13,12 @@ test('a broker set shows the leader and members from the API', { skip }, async (
   await row.getByText('leader', { exact: true }).waitFor();
   await assertAccessible(page);
 });
+
+test('the lag of a broker set without a leader is shown as unknown', { skip }, async (t) => {
+  const [set] = await api('GET', 'leveret/sets');
+  const members = set.members.map((one) => ({ ...one, state: 'follower', entries_behind: null }));
+  const page = await visit(t, '#/exchanges');
+  await page.route('**/api/leveret/sets', (route) => route.fulfill({ json: [{ ...set, leader: null, members }] }));
+  await page.evaluate(() => (location.hash = '#/sets'));
+  await page.locator('[data-cell=behind]').getByText('–').waitFor();
+});

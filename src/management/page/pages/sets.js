@@ -37,8 +37,13 @@ const MODES = {
 /** @param {unknown} value */
 const percent = (value) => (typeof value === 'number' ? `${value}%` : '–');
 
-/** The lag of the slowest reachable member. @param {any} set */
-const lag = (set) => Math.max(0, ...set.members.map((/** @type {any} */ one) => one.entries_behind ?? 0));
+/** The lag of the slowest member, or undefined unless a leader reports the lag of all others. @param {any} set */
+function lag(set) {
+  /** @type {any[]} */
+  const followers = set.members.filter((/** @type {any} */ one) => one.state !== 'leader');
+  const lags = followers.map((one) => one.entries_behind);
+  return lags.every(Number.isFinite) ? Math.max(0, ...lags) : undefined;
+}
 
 /** @param {any} member */
 function member({ node, state, entries_behind: behind, silent_ms: unreachableMs }) {
