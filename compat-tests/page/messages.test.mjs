@@ -298,3 +298,20 @@ test('a long message that was consumed after listing is shown truncated and cann
   await page.getByTestId('payload').getByText('the beginning').waitFor();
   assert.equal(await page.getByTestId('download').count(), 0);
 });
+
+test('an AMQP 1.0 string body is shown as text', { skip }, async (t) => {
+  const name = await queue(t, 'strings');
+  const value = (head, text) => Buffer.from([0x00, 0x53, 0x77, ...head, ...Buffer.from(text)]);
+  await publish(name, value([0xa1, 7], 'grüße'), { type: 'amqp-1.0' });
+  await publish(name, value([0xb1, 0, 0, 4, 0], 'long'.repeat(256)), { type: 'amqp-1.0' });
+  await publish(name, value([0xa1, 5], 'other'));
+  const page = await visit(t, address(name));
+  await rows(page)
+    .getByText(/^longlong/)
+    .waitFor();
+  await rows(page).getByText('(binary)').waitFor();
+  await rows(page).filter({ hasText: 'grüße' }).getByRole('button').first().click();
+  await page.getByTestId('payload').getByText('grüße', { exact: true }).waitFor();
+  await page.getByLabel('Decode AMQP 1.0 string').uncheck();
+  await page.getByTestId('payload').getByText('00 53 77 a1 07').waitFor();
+});

@@ -5,7 +5,7 @@ import { h } from './dom.js';
 import { form } from './form.js';
 import { bytes } from './format.js';
 import { args, badge, facts } from './components.js';
-import { base64, bytesOf, gzip, pretty, textOf, gunzip } from './payload.js';
+import { amqp10String, base64, bytesOf, gzip, pretty, textOf, gunzip } from './payload.js';
 import { templates } from './templates.js';
 
 /**
@@ -16,6 +16,7 @@ import { templates } from './templates.js';
 /** Shows a message of `POST …/get` or of `leveret/…/messages`. @param {Message} message @param {number | string} key */
 export function messageCard(message, key) {
   const { headers, ...properties } = Array.isArray(message.properties) ? { headers: {} } : (message.properties ?? {});
+  const { text, note } = readable(message);
   return h(
     'article',
     { class: 'message', key, 'data-testid': 'message' },
@@ -25,14 +26,19 @@ export function messageCard(message, key) {
       ['Redelivered', message.redelivered && badge('yes', 'warn')],
       ['Properties', args(properties)],
       ['Headers', args(headers)],
-      ['Payload', `${bytes(message.payload_bytes)}${message.payload_encoding === 'base64' ? ', shown as base64' : ''}`],
+      ['Payload', `${bytes(message.payload_bytes)}${note}`],
     ]),
-    h('pre', { tabindex: 0 }, readable(message)),
+    h('pre', { tabindex: 0 }, text),
   );
 }
 
-/** The payload, pretty-printed if it is JSON. @param {Message} message */
-const readable = ({ payload, payload_encoding: encoding }) => (encoding === 'base64' ? payload : (pretty(payload) ?? payload));
+/** The payload, pretty-printed if it is JSON, and a note on its encoding. @param {Message} message */
+function readable(message) {
+  const string = amqp10String(message);
+  if (!string && message.payload_encoding === 'base64') return { text: message.payload, note: ', shown as base64' };
+  const text = string ? new TextDecoder().decode(string) : message.payload;
+  return { text: pretty(text) ?? text, note: string ? ', an AMQP 1.0 string' : '' };
+}
 
 /** @type {[string, string, ('string' | 'number')?][]} */
 const PROPERTIES = [

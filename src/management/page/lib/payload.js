@@ -2,7 +2,7 @@
 import { element, h, render } from './dom.js';
 import { bytes as size } from './format.js';
 
-/** @typedef {{ payload: string, payload_encoding: string }} EncodedPayload as the API returns it */
+/** @typedef {{ payload: string, payload_encoding: string, properties?: any }} EncodedPayload as the API returns it */
 
 /** Limits the decompressed size, because a small input can expand enormously. */
 const DECOMPRESSED_MAX = 32 << 20;
@@ -36,6 +36,19 @@ export function textOf(bytes) {
   } catch {
     return null;
   }
+}
+
+/** The descriptor of an AMQP 1.0 `amqp-value` section. */
+const AMQP_VALUE = [0x00, 0x53, 0x77];
+/** The size of the length field after the type codes `str8-utf8` and `str32-utf8`. @type {Record<number, number>} */
+const STRING_LENGTH_BYTES = { 0xa1: 1, 0xb1: 4 };
+
+/** The UTF-8 bytes of an AMQP 1.0 string body, which may be truncated, or null for any other body. @param {EncodedPayload} message */
+export function amqp10String(message) {
+  if (message.properties?.type !== 'amqp-1.0') return null;
+  const bytes = bytesOf(message);
+  const lengthBytes = AMQP_VALUE.every((byte, at) => bytes[at] === byte) && STRING_LENGTH_BYTES[bytes[AMQP_VALUE.length]];
+  return lengthBytes ? bytes.subarray(AMQP_VALUE.length + 1 + lengthBytes) : null;
 }
 
 /** Decompresses gzip data. Returns null for any other data. @param {Uint8Array<ArrayBuffer>} bytes */
@@ -110,8 +123,9 @@ let preferredFormat = '';
  */
 export async function payloadView(message, tools) {
   const raw = bytesOf(message);
-  const decompressed = await gunzip(raw);
-  let shownBytes = decompressed ?? raw;
+  const string = amqp10String(message);
+  const decoded = string ?? (await gunzip(raw));
+  let shownBytes = decoded ?? raw;
   const root = element(h('div', { class: 'payload', 'data-testid': 'payload' }));
 
   function draw() {
@@ -146,19 +160,19 @@ export async function payloadView(message, tools) {
             ),
           ),
         ),
-        decompressed &&
+        decoded &&
           h(
             'label',
             { class: 'check' },
             h('input', {
               type: 'checkbox',
-              checked: shownBytes === decompressed,
+              checked: shownBytes === decoded,
               onchange: (/** @type {Event} */ event) => {
-                shownBytes = /** @type {HTMLInputElement} */ (event.target).checked ? decompressed : raw;
+                shownBytes = /** @type {HTMLInputElement} */ (event.target).checked ? decoded : raw;
                 draw();
               },
             }),
-            ` Decompress gzip (${size(raw.length)} → ${size(decompressed.length)})`,
+            string ? ' Decode AMQP 1.0 string' : ` Decompress gzip (${size(raw.length)} → ${size(decoded.length)})`,
           ),
         h('span', { class: 'tools' }, tools),
       ),

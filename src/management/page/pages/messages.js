@@ -8,7 +8,7 @@ import { age, argument, bytes, date, number, plural, time } from '../lib/format.
 import { publishedHeaders, without } from '../lib/message.js';
 import { filteredMove, describeCount } from '../lib/moves.js';
 import { empty, link, to } from '../lib/components.js';
-import { bytesOf, textOf } from '../lib/payload.js';
+import { amqp10String, bytesOf, textOf } from '../lib/payload.js';
 import { isAddressable, selectionActions } from '../lib/selection.js';
 import { queueHeader, queueTabHref } from '../lib/queue.js';
 import { notLoaded } from '../lib/secondary.js';
@@ -317,7 +317,8 @@ function filterForm(parameters, go) {
 
 /** The start of the payload, on one line. @param {any} message */
 function preview(message) {
-  const text = textOf(bytesOf({ ...message, payload: message.payload.slice(0, 400) }));
+  const start = { ...message, payload: message.payload.slice(0, 400) };
+  const text = textOf(amqp10String(start) ?? bytesOf(start));
   return text === null ? '(binary)' : text.replace(/\s+/g, ' ').slice(0, 160);
 }
 
