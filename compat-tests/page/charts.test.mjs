@@ -1,7 +1,7 @@
 // lib/chart.js: behaviour that all charts share.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { assertAccessible, api, onCleanup, path, queue, unique, until, visit } from './harness.mjs';
+import { assertAccessible, api, navigate, onCleanup, path, queue, unique, until, visit } from './harness.mjs';
 
 const waitForLine = (page, id) =>
   page.waitForFunction((at) => document.querySelector(`[data-testid=chart-${at}] path.line`)?.getAttribute('d')?.includes('L'), id);
@@ -81,4 +81,23 @@ test('events appear as lines in charts and are described under the cursor', asyn
     before = valueText;
     return valueText.includes(name);
   }, 'the cursor describes the event');
+});
+
+test('a counter has the same colour on the overview and on a queue’s page', async (t) => {
+  const at = path`queues/${'/'}/${await queue(t, 'colours')}`;
+  const page = await visit(t, '#/exchanges');
+  const colours = [];
+  for (const [where, address] of [
+    ['overview', '#/'],
+    [at, `#/${at}`],
+  ]) {
+    const json = { ...(await api('GET', where)), message_stats: { ack: 1, ack_details: { rate: 1 } } };
+    await page.route(
+      (url) => url.pathname.endsWith(`/api/${where}`),
+      (route) => route.fulfill({ json }),
+    );
+    await navigate(page, () => page.evaluate((hash) => (location.hash = hash), address));
+    colours.push(await page.getByRole('button', { name: 'Consumer ack' }).locator('i').getAttribute('class'));
+  }
+  assert.equal(colours[0], colours[1]);
 });

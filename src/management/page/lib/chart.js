@@ -46,8 +46,6 @@ const MIN_DRAG = 0.02;
 const COUNTERS = {
   publish: ['Publish', 'Messages received from publishers'],
   confirm: ['Publisher confirm', 'Messages confirmed to publishers'],
-  return_unroutable: ['Unroutable (return)', 'Unroutable messages returned to the publisher because the mandatory flag was set'],
-  drop_unroutable: ['Unroutable (drop)', 'Unroutable messages dropped because the mandatory flag was not set'],
   deliver: ['Deliver (manual ack)', 'Messages delivered to consumers that use manual acknowledgements'],
   deliver_no_ack: ['Deliver (auto ack)', 'Messages delivered to consumers that use automatic acknowledgements'],
   ack: ['Consumer ack', 'Messages acknowledged by consumers'],
@@ -55,9 +53,19 @@ const COUNTERS = {
   get: ['Get (manual ack)', 'Messages fetched with basic.get and manual acknowledgement'],
   get_no_ack: ['Get (auto ack)', 'Messages fetched with basic.get and automatic acknowledgement'],
   get_empty: ['Get (empty)', 'Calls of basic.get that found the queue empty'],
+  return_unroutable: ['Unroutable (return)', 'Unroutable messages returned to the publisher because the mandatory flag was set'],
+  drop_unroutable: ['Unroutable (drop)', 'Unroutable messages dropped because the mandatory flag was not set'],
   disk_reads: ['Disk read', 'Messages read from disk'],
   disk_writes: ['Disk write', 'Messages written to disk'],
 };
+
+const COUNTER_LABELS = Object.values(COUNTERS).map(([label]) => label);
+
+/** The line style of each series. A counter has the same one in every chart of counters. @param {Series[]} series */
+function lineStyles(series) {
+  const styles = series.map(({ label }) => COUNTER_LABELS.indexOf(label));
+  return styles.includes(-1) ? [...series.keys()] : styles;
+}
 
 /** Returns the chart series for the given counters. @param {...string} keys @returns {[string, string, string?][]} */
 export const counterSeries = (...keys) => keys.map((key) => [key, ...COUNTERS[key]]);
@@ -154,7 +162,8 @@ export function charts(page, scope, about) {
     const one = { root, draw, series: /** @type {Series[]} */ ([]) };
 
     function draw() {
-      const described = one.series.map((series, at) => ({ series, at, points: pointsOf(series) }));
+      const styles = lineStyles(one.series);
+      const described = one.series.map((series, index) => ({ series, at: styles[index], points: pointsOf(series) }));
       // Omit the series that this broker does not report, unless that would omit all of them.
       const reported = described.filter(({ series }) => series.now !== undefined || series.details);
       const lines = reported.length > 0 ? reported : described;
