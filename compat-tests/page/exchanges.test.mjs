@@ -172,3 +172,16 @@ test('a management user can publish and test routing', async (t) => {
   await page.getByTestId('submit-route').click();
   await page.getByTestId('route').getByText('unroutable').waitFor();
 });
+
+test('bindings show an empty argument value, and a failed binding names the missing exchange', async (t) => {
+  const [name, missing] = [await queue(t, 'bound'), unique('missing')];
+  await api('POST', path`bindings/${'/'}/e/amq.headers/q/${name}`, { arguments: { region: '' } });
+  const page = await visit(t, `#/${path`queues/${'/'}/${name}`}`, { expected: ['404'] });
+  await page.locator('.section > summary').filter({ hasText: 'Bindings' }).click();
+  await page.getByTestId('table-bindings-destination').getByText('region ""').waitFor();
+  const form = page.getByTestId('add-binding-destination');
+  await form.locator('summary').first().click();
+  await form.getByTestId('field-other').fill(missing);
+  await form.getByTestId('submit-bind-destination').click();
+  await form.getByText(`Exchange ${missing} does not exist`).waitFor();
+});

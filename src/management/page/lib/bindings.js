@@ -87,7 +87,18 @@ export function bindings(page, { vhost, name, kind, end }) {
     ],
     send: async ({ type = kind === 'queue' ? 'q' : 'e', other: typed, routing_key, arguments: declaredArguments }) => {
       const [source, destination] = incoming ? [typed, name] : [name, typed];
-      await page.api.post(path`bindings/${vhost}/e/${source}/${type}/${destination}`, { routing_key, arguments: declaredArguments });
+      await page.api
+        .post(path`bindings/${vhost}/e/${source}/${type}/${destination}`, { routing_key, arguments: declaredArguments })
+        .catch(async (error) => {
+          if (error.status !== 404) throw error;
+          // The broker does not say which end is missing.
+          const sourceExists = await page.api.get(path`exchanges/${vhost}/${source}`).then(
+            () => true,
+            (failure) => (failure.status === 404 ? false : Promise.reject(error)),
+          );
+          const missing = sourceExists ? `${type === 'q' ? 'Queue' : 'Exchange'} ${destination}` : `Exchange ${source}`;
+          throw new Error(`${missing} does not exist in virtual host ${vhost}. Check the name, or declare it first.`);
+        });
       page.refresh();
       return 'Binding added.';
     },

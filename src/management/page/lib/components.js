@@ -123,7 +123,7 @@ export const args = (table) => {
     h(
       'ul',
       { class: 'args' },
-      entries.map(([key, value]) => h('li', { key }, h('span', key), ' ', h('code', argument(value)))),
+      entries.map(([key, value]) => h('li', { key }, h('span', key), ' ', h('code', argument(value) || '""'))),
     )
   );
 };
