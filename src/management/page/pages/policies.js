@@ -14,7 +14,7 @@ import { table } from '../lib/table.js';
 
 /** @type {import('../lib/page.js').PageModule} */
 export default {
-  nav: [{ label: 'Policies', href: '#/policies', group: 'Admin', order: 30, key: 'p' }],
+  nav: [{ label: 'Policies', href: '#/policies', order: 50, key: 'p' }],
   routes: {
     '#/policies': list,
     '#/policies/:vhost/:name': (page) => policyPage(page, 'policies'),
