@@ -42,7 +42,7 @@ test('search conditions also work for connections, channels and exchanges', { sk
     .getByText('1 of')
     .or(page.getByText('1 connection', { exact: true }))
     .waitFor();
-  await page.getByRole('cell', { name: prefix, exact: true }).waitFor();
+  await page.getByRole('link', { name: prefix, exact: true }).waitFor();
   await page.evaluate(() => (location.hash = '#/channels'));
   await page.getByTestId('search-channels').waitFor();
   const sent = await search(page, 'channels', 'unacked=0 unconfirmed<1');
@@ -55,13 +55,17 @@ test('search conditions also work for connections, channels and exchanges', { sk
   await links.first().waitFor();
 });
 
-test('a search that matches no name offers the other columns', { skip }, async (t) => {
+test('in a very long list, a search that matches no name offers the other columns', { skip }, async (t) => {
   const name = unique('sensor-kitchen');
   await client(t, name);
   const page = await visit(t, '#/connections');
+  await page.route(
+    (url) => url.searchParams.get('name') === name,
+    (route) => route.fulfill({ json: { items: [], filtered_count: 0, total_count: 50_000 } }),
+  );
   await page.getByTestId('search-connections').fill(name);
   await page.getByTestId('other-columns').getByRole('button', { name: 'Client name' }).click();
-  await page.getByRole('cell', { name, exact: true }).waitFor();
+  await page.getByRole('link', { name, exact: true }).waitFor();
   assert.equal(await page.getByTestId('search-connections').inputValue(), `client~${name}`);
 });
 
@@ -77,3 +81,66 @@ test('a list that is searched in the browser matches the text that its cells sho
   await page.getByTestId('count-connections').getByText('1 of 2').waitFor();
   await page.getByRole('link', { name: 'first' }).waitFor();
 });
+
+/** Opens a list for which the API returns these rows. */
+async function visitList(t, list, rows) {
+  const page = await visit(t, '#/exchanges', { refresh: 0 });
+  const paged = { items: rows.slice(0, 100), total_count: rows.length, filtered_count: rows.length };
+  await page.route(
+    (url) => url.pathname.endsWith(`/api/${list}`),
+    (route) => route.fulfill({ json: route.request().url().includes('page=') ? paged : rows }),
+  );
+  await page.evaluate((hash) => (location.hash = hash), `#/${list}`);
+  return page;
+}
+
+const LONG_NAME = 'warehouse_inventory_service_eu_west';
+const CLIENTS = [
+  { user_provided_name: `${LONG_NAME}_worker`, user: 'billing' },
+  { client_properties: { client_id: `${LONG_NAME}_sensor` } },
+  { container_id: `${LONG_NAME}_bridge` },
+];
+const connectionRow = (at) => ({
+  name: `10.0.0.1:${40_000 + at} -> 10.0.0.2:5672`,
+  user: 'app',
+  state: 'running',
+  protocol: 'AMQP 0-9-1',
+  ...CLIENTS[at],
+});
+const queueRow = (at) => ({
+  vhost: '/',
+  name: `${LONG_NAME}_${LONG_NAME}_${at}`,
+  type: 'quorum',
+  state: 'running',
+  policy: 'retries',
+  messages_delayed: 50,
+});
+
+test('plain words find a connection by its user, client ID or container ID', async (t) => {
+  const page = await visitList(t, 'connections', [0, 1, 2].map(connectionRow));
+  for (const [word, name] of [
+    ['billing', '_worker'],
+    ['sensor', '_sensor'],
+    ['bridge', '_bridge'],
+  ]) {
+    await page.getByTestId('search-connections').fill(word);
+    await page.getByTestId('count-connections').getByText('1 of 3').waitFor();
+    await page.getByRole('link', { name }).waitFor();
+  }
+});
+
+for (const [list, row, column] of [
+  ['connections', connectionRow, 'To client'],
+  ['queues', queueRow, 'Delayed'],
+])
+  for (const length of [3, 200])
+    test(`the column ${column} is in view in a list of ${length} ${list} with long names`, { skip }, async (t) => {
+      const page = await visitList(
+        t,
+        list,
+        Array.from({ length }, (_, at) => row(at)),
+      );
+      const overflow = (button) => button.getBoundingClientRect().right - button.closest('.scroller').getBoundingClientRect().right;
+      const heading = page.getByTestId(`table-${list}`).getByRole('button', { name: column, exact: true });
+      await until(async () => (await heading.evaluate(overflow)) <= 0, `${column} is in view`);
+    });

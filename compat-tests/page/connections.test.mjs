@@ -21,7 +21,7 @@ test('connections are listed and grouped by application', async (t) => {
     await rowOf(`${prefix}-${at}`);
   }
   const page = await visit(t, '#/connections');
-  await page.getByRole('cell', { name: `${prefix}-1`, exact: true }).waitFor();
+  await page.getByRole('link', { name: `${prefix}-1`, exact: true }).waitFor();
   await assertAccessible(page);
   await page.getByTestId('group-by').selectOption('name');
   const groups = page.getByTestId('table-connections-by-name');
@@ -82,7 +82,7 @@ test('a monitoring user can see the connections of others but cannot close them'
   await client(t, prefix);
   const { name } = await rowOf(prefix);
   const page = await visit(t, '#/connections', { as: await user(t, 'monitoring') });
-  await page.getByRole('cell', { name: prefix, exact: true }).waitFor();
+  await page.getByRole('link', { name: prefix, exact: true }).waitFor();
   assert.equal(await page.getByLabel('Select all connections').count(), 0);
   await page.goto(`${page.url().split('#')[0]}#/${path`connections/${name}`}`);
   await page.getByRole('heading', { name: prefix }).waitFor();
@@ -97,7 +97,7 @@ test('a management user can see and close only their own connections', async (t)
   await rowOf(own);
   await rowOf(other);
   const page = await visit(t, '#/connections', { as: reader });
-  await page.getByRole('cell', { name: own, exact: true }).waitFor();
-  assert.equal(await page.getByRole('cell', { name: other, exact: true }).count(), 0);
+  await page.getByRole('link', { name: own, exact: true }).waitFor();
+  assert.equal(await page.getByRole('link', { name: other, exact: true }).count(), 0);
   assert.equal(await page.getByLabel('Select all connections').count(), 1);
 });

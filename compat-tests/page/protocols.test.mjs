@@ -46,7 +46,7 @@ async function connectMqtt(t, clientId) {
   onCleanup(t, () => socket.destroy());
   for (const [type, ...body] of [
     [0x10, ...text('MQTT'), 4, 2, 0, 0, ...text(clientId)],
-    [0x82, 0, 1, ...text('a'), 0, ...text('b'), 1],
+    [0x82, 0, 1, ...text('a'), 0, ...text('b/+'), 1],
   ]) {
     // eslint-disable-next-line no-restricted-properties -- The rule is meant for `document.write`.
     socket.write(Buffer.from([type, body.length, ...body]));
@@ -109,14 +109,19 @@ describe('clients of other protocols', { skip }, () => {
     await connectMqtt(t, 'freezer');
     const page = await visit(t, '#/connections', { base: node.base });
     const cell = (name) => page.getByRole('cell', { name, exact: true });
-    await cell('freezer').waitFor();
-    await page.getByTestId('search-connections').fill('client_id~boil');
-    await cell('freezer').waitFor({ state: 'detached' });
-    await cell('boiler').waitFor();
+    const link = (name) => page.getByRole('link', { name, exact: true });
+    await link('freezer').waitFor();
+    await page.getByTestId('search-connections').fill('boil');
+    await link('freezer').waitFor({ state: 'detached' });
+    await link('boiler').waitFor();
     await page.goto(`${node.base}#/consumers`);
     await cell('mqtt-subscription-boilerqos0').waitFor();
     await page.getByRole('row').filter({ hasText: 'mqtt-subscription-boilerqos1' }).getByRole('link', { name: '(0)' }).click();
     await page.getByRole('heading', { name: 'boiler', exact: true }).waitFor();
+    const subscriptions = page.getByTestId('table-mqtt-subscriptions');
+    await subscriptions.getByRole('row', { name: 'a 0 mqtt-subscription-boilerqos0' }).getByRole('link').waitFor();
+    await subscriptions.getByRole('row', { name: 'b/+ 1 mqtt-subscription-boilerqos1' }).getByRole('link').waitFor();
+    assert.equal(await page.getByText('Authentication', { exact: true }).count(), 0);
     assert.equal(await page.getByTestId('section-connection-channels').count(), 0);
     await assertAccessible(page);
   });

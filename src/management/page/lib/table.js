@@ -2,6 +2,7 @@
 //
 // Rows come from `path`, sorted and filtered by the server if it can, or from `show(rows)`. The sort order, columns and search pattern are
 // remembered under `id`. Every table can export all of its rows as CSV.
+import { groups } from './columns.js';
 import { exportCsv } from './csv.js';
 import { glossary } from './components.js';
 import { open, toast } from './dialog.js';
@@ -25,6 +26,7 @@ import { choose as chooseView } from './views.js';
  * @property {(row: any) => Child} [show] renders the cell, instead of the formatted value
  * @property {boolean} [number] right-aligned, and sorted in descending order first
  * @property {boolean} [hidden] hidden until the user selects it
+ * @property {boolean} [merged] another column shows its value, so searches and CSV exports include it while it is hidden
  * @property {boolean} [sparse] shown by default only while a loaded row has a value in it
  * @property {boolean} [fixed] false disables sorting by this column
  * @property {string} [title] explains the column
@@ -48,6 +50,7 @@ import { choose as chooseView } from './views.js';
  * @property {Action[]} [actions]
  * @property {string[]} [narrow] the columns that a phone shows by default
  * @property {boolean} [search] false hides the search field
+ * @property {boolean} [searchCells] plain words match every text column, although the server matches only names
  * @property {import('./filter.js').Fields} [fields] the fields that search conditions can use, as in `ready>1000`
  * @property {import('./views.js').SavedView[]} [views] built-in views, offered alongside the user's saved views
  */
@@ -55,6 +58,8 @@ import { choose as chooseView } from './views.js';
 const PAGE_SIZE = 100;
 /** Tables with up to this many rows are rendered in full, and their rows can differ in height. */
 const MAX_UNVIRTUALISED = 100;
+/** `searchCells` loads the whole list at each refresh, so it applies only up to this many rows. */
+const MAX_CELL_SEARCH = 2000;
 const OVERSCAN = 12;
 const PHONE = matchMedia('(max-width: 760px)');
 
@@ -75,7 +80,7 @@ export function table(page, options) {
   let rows = [];
   /** All rows, if the whole list is held in the browser. @type {any[] | null} */
   let local = null;
-  /** Whether all rows were loaded because the server cannot evaluate the search conditions. */
+  /** Whether all rows were loaded because the server cannot evaluate the search. */
   let filteredLocally = false;
   let count = 0;
   let total = 0;
@@ -90,7 +95,7 @@ export function table(page, options) {
   /** Column widths only grow during scrolling, so that the layout does not jump. @type {Map<string, number>} */
   const widths = new Map();
 
-  const root = element(h('div', { class: 'table', 'data-testid': `table-${id}` }));
+  const root = element(h('div', { class: `table table-${id}`, 'data-testid': `table-${id}` }));
   const scroller = element(
     h('div', {
       class: 'scroller',
@@ -113,17 +118,18 @@ export function table(page, options) {
     return columnChoices[column.id] ?? (!column.hidden && fitsScreen && (!column.sparse || rows.some((row) => valueOf(column, row))));
   }
   const visible = () => columns.filter(isShown);
+  const included = () => columns.filter((column) => column.merged || isShown(column));
   /** @param {Column} column @param {any} row */
   const valueOf = (column, row) => (column.value ? column.value(row) : pick(row, column.id));
 
   /** The conditions in the search, if there are any. */
   const conditions = () => (options.fields && !regex ? filter(pattern, options.fields) : null);
 
-  /** Fetches all rows, with only the fields that are shown or used in conditions. @param {import('./filter.js').Filter} parsed */
+  /** Fetches all rows, with only the fields in use if there are conditions. @param {import('./filter.js').Filter | null} parsed */
   const fetchAll = (parsed) =>
     page.api.get(/** @type {() => string} */ (options.path)(), {
       ...options.query?.(),
-      columns: [...new Set(['vhost', 'name', 'messages', ...visible().map((column) => column.id), ...parsed.paths])].join(),
+      columns: parsed ? [...new Set(['vhost', 'name', 'messages', ...included().map(({ id }) => id), ...parsed.paths])].join() : undefined,
     });
 
   /** @param {number} at first page is 1 @param {number} [size] */
@@ -162,7 +168,9 @@ export function table(page, options) {
   async function load() {
     const startedAs = (generation += 1);
     const parsed = conditions();
-    if (parsed && !page.leveret) {
+    const searchesCells = options.searchCells && pattern && !parsed && (await fetchPage(1, 1)).total_count <= MAX_CELL_SEARCH;
+    if (startedAs !== generation) return root;
+    if (searchesCells || (parsed && !page.leveret)) {
       const all = await fetchAll(parsed);
       if (startedAs !== generation) return root;
       [local, filteredLocally] = [all, true];
@@ -201,7 +209,7 @@ export function table(page, options) {
     const by = columns.find((column) => column.id === sort);
     const parsed = conditions();
     const matches = matcher(pattern, regex);
-    const texts = columns.filter((column) => !column.number);
+    const texts = (filteredLocally ? included() : columns).filter((column) => !column.number);
     rows = parsed
       ? all.filter(parsed.matches)
       : matches
@@ -287,7 +295,7 @@ export function table(page, options) {
     }
   }
 
-  const csv = async () => exportCsv(id, visible(), await all(), valueOf);
+  const csv = async () => exportCsv(id, included(), await all(), valueOf);
 
   function chooseColumns() {
     /** @param {Column} column */
@@ -438,7 +446,7 @@ export function table(page, options) {
             'div',
             { class: 'empty' },
             total > 0 || pattern ? h('p', `No ${label} match “${pattern}”.`) : (options.empty ?? h('p', `There are no ${label}.`)),
-            total > 0 && !local && !regex && !conditions() && otherColumnSearches(pattern, visible(), options.fields ?? {}, searchFor),
+            total > 0 && !local && !regex && !conditions() && otherColumnSearches(pattern, included(), options.fields ?? {}, searchFor),
           )
         : scroller,
       below && count > 0 && toolbar(),
@@ -581,16 +589,4 @@ export function table(page, options) {
   }
 
   return { load, show, selected };
-}
-
-/** Groups adjacent columns that have the same `group`. @param {Column[]} columns @returns {[string, Column[]][]} */
-function groups(columns) {
-  /** @type {[string, Column[]][]} */
-  const found = [];
-  for (const column of columns) {
-    const group = column.group ?? '';
-    if (found.length > 0 && found[found.length - 1][0] === group) found[found.length - 1][1].push(column);
-    else found.push([group, [column]]);
-  }
-  return found;
 }

@@ -6,6 +6,7 @@ import { element, h } from '../lib/dom.js';
 import { age, argument, bytes, date, number, plural } from '../lib/format.js';
 import { badge, empty, facts, link, section, to } from '../lib/components.js';
 import { without } from '../lib/message.js';
+import { isMqtt, mqttSections } from '../lib/mqtt.js';
 import { notLoaded } from '../lib/secondary.js';
 import { isAmqp10, sessionSections } from '../lib/sessions.js';
 import { streamConnectionSections } from '../lib/streams.js';
@@ -38,8 +39,16 @@ const byteRate = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '
 /** @param {any} connection */
 const product = ({ client_properties: client = {} }) => [client.product, client.version].filter(Boolean).join(' ');
 
-/** The name that a client gave itself. For MQTT it is the client ID. @param {any} connection @returns {string | undefined} */
-const clientNameOf = ({ user_provided_name: name, client_properties: client }) => name ?? client?.connection_name ?? client?.client_id;
+/** A client's connection name, MQTT client ID or AMQP 1.0 container ID. @param {any} connection @returns {string | undefined} */
+const clientNameOf = ({ user_provided_name: name, client_properties: client, container_id: containerId }) =>
+  name ?? client?.connection_name ?? client?.client_id ?? containerId;
+
+/** The client's name above the connection's addresses, or only the addresses. @param {any} one */
+function nameCell(one) {
+  const name = clientNameOf(one);
+  if (!name) return link(to.connection(one.name), wrappedName(one.name));
+  return h('div', { class: 'two-lines' }, link(to.connection(one.name), name), ' ', h('small', wrappedName(one.name)));
+}
 
 /**
  * Derives an application name by masking numbers and hashes: worker-1 and worker-2 match, as do orders-7f9c4 and orders-b21d0.
@@ -57,10 +66,10 @@ const GROUPS = {
 
 /** @returns {import('../lib/table.js').Column[]} */
 const columns = () => [
-  { id: 'name', label: 'Name', show: (one) => link(to.connection(one.name), wrappedName(one.name)) },
-  { id: 'user_provided_name', label: 'Client name' },
-  { id: 'client_properties.client_id', label: 'Client ID', title: 'The client ID of an MQTT connection' },
-  { id: 'container_id', label: 'Container ID', title: 'The container ID of an AMQP 1.0 connection', sparse: true },
+  { id: 'name', label: 'Name', show: nameCell },
+  { id: 'user_provided_name', label: 'Client name', hidden: true, merged: true },
+  { id: 'client_properties.client_id', label: 'Client ID', title: 'The client ID of an MQTT connection', hidden: true, merged: true },
+  { id: 'container_id', label: 'Container ID', title: 'The container ID of an AMQP 1.0 connection', hidden: true, merged: true },
   { id: 'vhost', label: 'Virtual host', hidden: true },
   { id: 'node', label: 'Node', hidden: true },
   { id: 'user', label: 'User name' },
@@ -146,6 +155,7 @@ function list(page) {
     path: by ? undefined : () => where,
     columns: columns(),
     fields: by ? undefined : FIELDS,
+    searchCells: true,
     views: by ? undefined : VIEWS,
     actions: mayClose
       ? [
@@ -381,6 +391,7 @@ function connectionPage(page) {
     empty: empty('This connection has no open channels.'),
   });
   const sessions = sessionSections(page);
+  const subscriptions = mqttSections(page);
   const streamClients = streamConnectionSections(page);
   return async () => {
     const [connection, open] = await Promise.all([
@@ -420,8 +431,9 @@ function connectionPage(page) {
       ),
       section('connection-details', 'Details', details(connection)),
       protocolSections && (await protocolSections(connection)),
+      isMqtt(connection) && (await subscriptions(connection)),
       !protocolSections &&
-        !connection.protocol?.includes('MQTT') &&
+        !isMqtt(connection) &&
         section('connection-channels', 'Channels', open ? channels.show(open) : notLoaded(), { count: open?.length }),
       section(
         'connection-client',
@@ -498,7 +510,8 @@ const details = (one) =>
       ['Received from client', one.recv_oct !== undefined && bytes(one.recv_oct)],
       ['Sent to client', one.send_oct !== undefined && bytes(one.send_oct)],
       ['Heartbeat', one.timeout > 0 ? `${one.timeout} s` : one.timeout === 0 && 'off'],
-      ['Authentication', one.auth_mechanism],
+      // MQTT has no SASL mechanism, so the API reports `none` even after a login with a password.
+      ['Authentication', !isMqtt(one) && one.auth_mechanism],
       ['Frame max', one.frame_max > 0 && bytes(one.frame_max)],
       ['Channel limit', one.channel_max > 0 && number(one.channel_max)],
     ]),
