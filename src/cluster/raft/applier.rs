@@ -323,7 +323,7 @@ impl RaftSnapshotBuilder<RaftTypes> for SnapshotWriter {
         if let Some(pages) = pages {
             let shared = Arc::clone(&self.shared);
             // Pages are kept while a snapshot is being sent. The next published snapshot then frees them.
-            blocking(move || Ok(if_unpinned(&*shared, || pages.published()))).await?;
+            blocking(move || Ok(if_unpinned(&*shared, 0, || pages.published()))).await?;
         }
         Ok(snapshot)
     }

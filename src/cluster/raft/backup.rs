@@ -216,7 +216,8 @@ impl LeaderBackup {
     async fn prepare(&mut self) -> Result<u64, String> {
         let index = self.confirm_leadership(self.last_entry()?).await?;
         let shared = Arc::clone(self.group.shared());
-        let pin = blocking(move || Ok(SnapshotPin::new(&shared, index)));
+        // The last entry is not known before the capture.
+        let pin = blocking(move || Ok(SnapshotPin::new(&shared, u64::MAX)));
         self.pin = Some(pin.await.map_err(error_text)?);
         Ok(index)
     }
@@ -240,6 +241,7 @@ impl LeaderBackup {
         let state = machine.snapshot();
         snapshot.pages = machine.page_ids().into();
         drop(machine);
+        self.pin = Some(SnapshotPin::new(shared, last.index));
         self.captured = Some(Captured {
             snapshot,
             state,

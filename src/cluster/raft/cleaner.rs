@@ -4,7 +4,7 @@
 //! new entries or snapshots to finish. The cleaners of a node take turns, and pause after each step for as long as it took.
 //!
 //! A replica holds [`publishing`](crate::shared::GroupShared::publishing) during a step, so that the snapshot, its pages and the log stay
-//! as they are. No file is added or removed while a snapshot is being sent.
+//! as they are. The cleaner skips the files of a snapshot that is being sent.
 
 mod host;
 mod plan;
@@ -83,7 +83,7 @@ pub(super) struct Cleaner {
     /// The last step that could not read some messages, and the peers' copies once they have arrived.
     unreadable: Option<(CleanerStep, SuppliedEntries)>,
     is_disk_short: bool,
-    /// The number of installed snapshots when the cleaner last looked for missing files.
+    /// The [`CleanerHost::files_version`] when the cleaner last looked for missing files.
     gaps_checked_after: Option<u64>,
 }
 
@@ -138,10 +138,10 @@ impl Cleaner {
         let Some(newest) = self.host.newest_snapshot() else {
             return at(None);
         };
-        if if_unpinned(&*self.host, || ()).is_none() {
-            self.snapshot = None;
-            return at(Some(begin + PINNED_RETRY));
-        }
+        self.plan.pinned = self
+            .host
+            .pins()
+            .and_then(|pins| pins.lock().iter().map(|pin| pin.last).max());
         if self
             .retry_at
             .take_if(|retry_at| *retry_at <= begin)
@@ -151,6 +151,7 @@ impl Cleaner {
         }
         let (step, supplied) = match self.choose_step(&newest, begin) {
             Ok(Some(chosen)) => chosen,
+            Ok(None) if self.plan.pinned.is_some() => return at(Some(begin + PINNED_RETRY)),
             Ok(None) => {
                 (self.snapshot, self.is_disk_short) = (None, false);
                 let next_move = self
@@ -197,10 +198,10 @@ impl Cleaner {
         }
         self.plan.list(&files, now);
         self.host.note_measurements(self.measured_files());
-        let installs = Some(self.host.log().installs());
-        if newest.counts.allows_blocks && self.gaps_checked_after != installs {
+        let version = Some(self.host.files_version());
+        if newest.counts.allows_blocks && self.gaps_checked_after != version {
             self.add_gaps(newest)?;
-            self.gaps_checked_after = installs;
+            self.gaps_checked_after = version;
         }
         let is_listed = |file: &OldFile| self.plan.contains(file);
         let repeated = self
@@ -242,7 +243,7 @@ impl Cleaner {
 
     /// Returns whether the disk has room for moving a segment to blocks, which frees no space until its last step.
     fn has_room(&self) -> bool {
-        self.host.log().free_bytes() / 2 > self.host.log().segment_size()
+        !self.host.log().is_disk_short()
     }
 
     fn conditions(&self, newest: &NewestSnapshot, now: Instant) -> Conditions {
@@ -308,6 +309,20 @@ impl Cleaner {
         });
         files.iter().for_each(|file| self.plan.set_aside(*file));
     }
+}
+
+/// Deletes the oldest block file or purged segment, even if it has live messages. Returns whether it has done so. Blocks.
+pub(super) fn delete_oldest_file(host: &dyn CleanerHost) -> bool {
+    let oldest = || {
+        sealed_files(host.log())
+            .into_iter()
+            .map(|(file, _)| file)
+            .min()
+    };
+    let purged = host.log().purged().map(|(index, _)| index);
+    oldest().is_some_and(|file| {
+        Some(file.last) <= purged && delete_file(host, file).is_ok() && oldest() != Some(file)
+    })
 }
 
 /// Returns the sealed segments and the block files, with their sizes.

@@ -36,6 +36,7 @@ mod receiving;
 mod repair;
 mod request_handler;
 mod rescue;
+mod room;
 mod runtime;
 mod shared;
 mod shipping;

@@ -172,6 +172,7 @@ pub(super) fn uncovered_ranges(log: &Log, last: u64) -> Vec<(u64, u64)> {
         .map(|one| (one.first, one.last));
     let mut covered: Vec<_> = segments
         .chain(blocks)
+        .filter(|(first, _)| *first <= last)
         .chain([(last + 1, u64::MAX)])
         .collect();
     covered.sort_unstable();

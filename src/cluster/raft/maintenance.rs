@@ -29,6 +29,8 @@ const CHECKS_PER_INTERVAL: u32 = 4;
 /// The multiple of `keep_log_bytes` kept for reachable members that lag. Without it, a member that received a snapshot under load would
 /// immediately need another.
 const CATCH_UP_FACTOR: u64 = 16;
+/// The snapshot of a large replica takes longer to send, so it keeps up to its size divided by this.
+const CATCH_UP_SHARE: u64 = 3;
 /// Longest wait for the core to complete a snapshot or a purge.
 const CORE_WAIT_MAX: Duration = Duration::from_secs(5);
 /// A member that responded within this time counts as reachable.
@@ -80,13 +82,14 @@ impl LogMaintenance {
         // After a failure, the next attempt waits for the next check.
         let mut has_failed = false;
         loop {
-            let mut request = None;
+            let (mut request, mut purge_all) = (None, false);
             tokio::select! {
                 received = requests.recv() => match received {
                     Some(received) => request = Some(received),
                     None => return,
                 },
                 () = self.shared.snapshot_due.notified(), if !has_failed => {}
+                () = self.shared.room.wanted.notified(), if !has_failed => purge_all = true,
                 () = self.shared.damage_found.notified() => {
                     clock.reset_immediately();
                     continue;
@@ -114,7 +117,7 @@ impl LogMaintenance {
                     }
                 }
             }
-            let purge_all = request
+            purge_all |= request
                 .as_ref()
                 .is_some_and(|request: &SnapshotRequest| request.purge_all);
             let result = self.snapshot_and_purge(&cleaner, purge_all).await;
@@ -211,12 +214,14 @@ impl LogMaintenance {
         }
         let index = self.wait_for_snapshot(applied).await?;
         self.purge(index, purge_all).await?;
+        let log = self.shared.log.clone();
         let cleaned = self.with_cleaner(cleaner, move |cleaner| {
+            let mut freed = cleaner.delete_dead_files();
             if purge_all {
                 cleaner.hurry();
+                freed = freed.and(log.free_spares());
             }
-            let deleted = cleaner.delete_dead_files();
-            deleted.map_err(std::io::Error::other)
+            freed.map_err(std::io::Error::other)
         });
         cleaned
             .await
@@ -240,9 +245,17 @@ impl LogMaintenance {
         }
     }
 
-    /// Returns the lowest index that a reachable member has replicated, or at which a snapshot that is being sent ends.
+    /// Returns the lowest index from which a reachable member can continue with the log, also after a snapshot that it is receiving.
     fn slowest_position(&self) -> Option<u64> {
-        let sent = self.shared.pins.lock().iter().min().copied();
+        let sent = self
+            .shared
+            .pins
+            .lock()
+            .iter()
+            .filter(|pin| pin.is_for_replica)
+            .map(|pin| pin.last)
+            .min();
+        let purged = self.shared.log.purged().map_or(0, |(index, _)| index);
         let contact = last_contact(&self.shared, &self.raft).members;
         let metrics = self.raft.data_metrics();
         let current = metrics.borrow_watched();
@@ -255,7 +268,7 @@ impl LogMaintenance {
             reachable(id)?;
             matched.as_ref().map(|id| id.index)
         });
-        matched.chain(sent).min()
+        matched.chain(sent).filter(|index| *index >= purged).min()
     }
 
     /// Waits until openraft has a snapshot at or after `index`, and returns its last index.
@@ -293,7 +306,11 @@ impl LogMaintenance {
         let keep = self.policy.keep_log_bytes;
         let keeps = match purge_all {
             true => (0, keep),
-            false => (keep, keep.saturating_mul(CATCH_UP_FACTOR)),
+            false => (
+                keep,
+                keep.saturating_mul(CATCH_UP_FACTOR)
+                    .max(self.shared.log.stored_bytes() / CATCH_UP_SHARE),
+            ),
         };
         let Some(upto) = purge_upto(&segments, snapshot, keeps, self.slowest_position()) else {
             return Ok(());

@@ -28,6 +28,7 @@ use openraft::raft::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::room::NO_ROOM;
 use super::shared::GroupShared;
 use super::shipping::{self, ShippingProgress};
 use super::snapshot::{SnapshotHandle, SnapshotSource};
@@ -38,6 +39,11 @@ use leveret_base::NodeId;
 
 /// Maximum time without sending a frame, or between the last frame and the response, during which the receiver syncs and restores.
 const SNAPSHOT_STUCK_MAX: Duration = Duration::from_secs(60);
+
+/// After a snapshot that the member had no room for, the next waits for this multiple of the time that it took, within these limits.
+const NO_ROOM_PAUSE_FACTOR: u32 = 8;
+const NO_ROOM_PAUSE_MIN: Duration = Duration::from_secs(1);
+const NO_ROOM_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// Delay between attempts to connect to an unreachable member.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
@@ -192,17 +198,26 @@ impl NetSnapshot<RaftTypes> for MemberClient {
         let progress = Arc::new(ShippingProgress::default());
         let frames = shipping::frames(&self.shared, *durable, vote, &progress);
         let sent = self.transport.snapshot(&self.peer(), frames);
+        let (begin, mut cancel) = (Instant::now(), std::pin::pin!(cancel));
         let response = tokio::select! {
             response = sent => response,
             () = wait_until_stuck(&progress) => Err(TransportError("the transfer has stalled".into())),
-            closed = cancel => return Err(StreamingError::Closed(closed)),
+            closed = &mut cancel => return Err(StreamingError::Closed(closed)),
         };
         if let Some(reason) = progress.failure() {
             return Err(StreamingError::Network(NetworkError::from_string(reason)));
         }
         let response = response.map_err(|error| StreamingError::from(unreachable(error)))?;
-        let vote = wire::decode_snapshot_response(&response)
-            .map_err(|error| StreamingError::from(invalid_response(&error)))?;
+        let vote = wire::decode_snapshot_response(&response);
+        if matches!(&vote, Err(RaftResponseError::Peer(reason)) if reason == NO_ROOM) {
+            progress.unpin();
+            let pause = (begin.elapsed() * NO_ROOM_PAUSE_FACTOR)
+                .clamp(NO_ROOM_PAUSE_MIN, NO_ROOM_PAUSE_MAX);
+            if let Ok(closed) = tokio::time::timeout(pause, cancel).await {
+                return Err(StreamingError::Closed(closed));
+            }
+        }
+        let vote = vote.map_err(|error| StreamingError::from(invalid_response(&error)))?;
         Ok(SnapshotResponse::new(vote))
     }
 }

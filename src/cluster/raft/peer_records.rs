@@ -27,6 +27,9 @@ pub(super) struct PeerRecords {
 impl Group {
     /// Reads the applied entries in `first..end` that this replica still has.
     pub(super) async fn read_for_peer(&self, first: u64, end: u64) -> Result<PeerRecords, String> {
+        if self.shared().has_given_up_files() {
+            return Err("this replica has deleted its outdated files".to_owned());
+        }
         let applied = self.shared().applied_index().unwrap_or(0);
         let (log, extract) = (
             self.shared().log.clone(),

@@ -3,8 +3,9 @@
 //! A blocking thread unpacks the frames and stages the records and pages. The result is one handle, which openraft installs if it still
 //! needs the snapshot. Dropping the handle at any point removes the staged files.
 //!
-//! The replica's state does not change until the last frame has arrived and been verified, and only one transfer runs at a time. Memory
-//! holds one frame, one item and the state. [`leveret_log::StagedLog`] replaces the log itself.
+//! The replica's state does not change until the last frame has arrived and been verified, although it may delete old messages to
+//! [make room](super::room). Only one transfer runs at a time. Memory holds one frame, one item and the state.
+//! [`leveret_log::StagedLog`] replaces the log itself.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use futures_util::StreamExt;
 use tokio::sync::mpsc;
 
 use super::machine::PageStore;
+use super::room::NO_ROOM;
 use super::shared::GroupShared;
 use super::snapshot::{SnapshotHandle, decode};
 use super::transfer::{SnapshotPart, SnapshotUnpacker, TransferError};
@@ -64,6 +66,8 @@ enum ReceiveError {
     Transfer(#[from] TransferError),
     #[error(transparent)]
     Log(#[from] LogError),
+    #[error("{NO_ROOM}")]
+    NoRoom,
     #[error("page: {0}")]
     Page(#[from] std::io::Error),
     #[error("received index pages for a state machine that has none")]
@@ -187,7 +191,10 @@ fn receive_frames(
     frame: impl FnMut() -> Option<Bytes>,
 ) -> Result<Outcome, ReceiveError> {
     let store = || shared.machine.lock().page_store();
-    SnapshotReceiver::run(&shared.log, store, || *shared.vote.lock(), frame)
+    match SnapshotReceiver::run(&shared.log, store, Some(shared), frame) {
+        Err(ReceiveError::Log(LogError::DiskFull { .. })) => Err(ReceiveError::NoRoom),
+        outcome => outcome,
+    }
 }
 
 /// Stages a snapshot next to a log that no running replica uses.
@@ -196,7 +203,7 @@ pub(super) fn stage_snapshot(
     pages: Option<Arc<dyn PageStore>>,
     frame: impl FnMut() -> Option<Bytes>,
 ) -> Result<(Vote, SnapshotMeta, ReceivedSnapshot), String> {
-    match SnapshotReceiver::run(log, || pages, || None, frame).map_err(error_text)? {
+    match SnapshotReceiver::run(log, || pages, None, frame).map_err(error_text)? {
         Outcome::Complete(vote, meta, received) => Ok((vote, meta, *received)),
         Outcome::StaleSender(_) => Err("the sender is no longer the leader".to_owned()),
     }
@@ -210,11 +217,11 @@ struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    /// Receives and stages all frames. Stops early if `own_vote`, this replica's vote, is newer than the sender's.
+    /// Receives and stages all frames. Stops early if the vote of the running `replica` is newer than the sender's.
     fn run(
         log: &Log,
         store: impl FnOnce() -> Option<Arc<dyn PageStore>>,
-        own_vote: impl Fn() -> Option<Vote>,
+        replica: Option<&GroupShared>,
         mut frame: impl FnMut() -> Option<Bytes>,
     ) -> Result<Outcome, ReceiveError> {
         // Claim the log first, so that the pages of a concurrent transfer are not touched.
@@ -231,8 +238,13 @@ impl SnapshotReceiver {
             unpacker.take(&frame)?;
             while let Some(item) = unpacker.next()? {
                 receiver.add_part(item)?;
-                if let Some(vote) = receiver.newer_vote(own_vote()) {
+                if let Some(vote) =
+                    replica.and_then(|replica| receiver.newer_vote(*replica.vote.lock()))
+                {
                     return Ok(Outcome::StaleSender(vote));
+                }
+                if let Some((replica, (_, meta))) = replica.zip(receiver.head.as_ref()) {
+                    replica.make_room_for_snapshot(meta.last_log_id.map_or(0, |id| id.index));
                 }
             }
         }

@@ -6,14 +6,16 @@
 //! The sending side is in [`super::network`], and snapshots are received in [`super::receiving`].
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{StreamExt, stream};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendError, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, VoteResponse};
 
 use super::codec;
+use super::room::NO_ROOM;
+use super::types::{EntryContent, RaftTypes};
 use super::wire::{self, RaftRequest};
 use super::{BoxStream, Group};
 
@@ -75,13 +77,36 @@ impl Group {
     /// Handles a peer's stream of entries: see [`super::Transport::appends`].
     #[must_use]
     pub fn handle_appends(&self, frames: BoxStream<Bytes>) -> BoxStream<Bytes> {
+        let (shared, was_refused) = (Arc::clone(self.shared()), Arc::new(AtomicBool::new(false)));
+        let refused = Arc::clone(&was_refused);
+        let fits = move |request: &AppendEntriesRequest<RaftTypes>| {
+            let (shared, refused, bytes) = (
+                Arc::clone(&shared),
+                Arc::clone(&refused),
+                payload_bytes(request),
+            );
+            async move {
+                let fits = shared.admit_entries(bytes).await;
+                refused.store(!fits, Ordering::Release);
+                fits
+            }
+        };
+        let refusal = stream::iter(
+            std::iter::once_with(move || {
+                was_refused
+                    .load(Ordering::Acquire)
+                    .then(|| wire::put_failure(NO_ROOM))
+            })
+            .flatten(),
+        );
         let requests = frames
             .map(|frame| wire::decode_append(&frame))
             .take_while(readable)
-            .filter_map(|request| std::future::ready(request.ok()));
-        let responses = self.raft().stream_append(requests);
+            .filter_map(|request| std::future::ready(request.ok()))
+            .take_while(fits);
+        let responses = self.raft().stream_append(Box::pin(requests));
         let shared = Arc::clone(self.shared());
-        Box::pin(responses.map(move |response| match response {
+        let responses = responses.map(move |response| match response {
             Ok(response) => {
                 // An append from an older term does not count as contact with a leader.
                 if !matches!(response, Err(AppendError::HigherVote(_))) {
@@ -91,8 +116,17 @@ impl Group {
                 wire::put_append_response(&response)
             }
             Err(fatal) => wire::put_failure(&fatal.to_string()),
-        }))
+        });
+        Box::pin(responses.chain(refusal))
     }
+}
+
+fn payload_bytes(request: &AppendEntriesRequest<RaftTypes>) -> u64 {
+    let sizes = request.entries.iter().map(|entry| match &entry.payload {
+        EntryContent::Normal(payload) => payload.0.len() as u64,
+        EntryContent::Blank | EntryContent::Members(_) => 0,
+    });
+    sizes.sum()
 }
 
 fn readable<T>(request: &Result<T, codec::RaftCodecError>) -> std::future::Ready<bool> {

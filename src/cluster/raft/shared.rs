@@ -19,6 +19,8 @@ use super::machine::Machine;
 use super::options::OnFatal;
 use super::quiet::Quiet;
 use super::repair::Repairer;
+use super::room::FollowerRoom;
+use super::shipping::PinnedSnapshot;
 use super::snapshot::DurableSnapshot;
 use super::types::{LogId, Vote};
 use leveret_base::{NodeId, SetId};
@@ -59,8 +61,9 @@ pub(super) struct GroupShared {
     pub(super) snapshot: Mutex<Option<DurableSnapshot>>,
     /// Held while a snapshot is made durable and published, so that none replaces a newer one, and while the cleaner reads it.
     pub(super) publishing: tokio::sync::Mutex<()>,
-    /// Last entries of the snapshots being sent: see [`super::shipping::SnapshotPin`].
-    pub(super) pins: Mutex<Vec<u64>>,
+    /// The snapshots being sent: see [`super::shipping::SnapshotPin`].
+    pub(super) pins: Mutex<Vec<PinnedSnapshot>>,
+    pub(super) room: FollowerRoom,
     pub(super) measured_files: Mutex<MeasuredFiles>,
     /// Payload bytes applied since the newest snapshot: what a restart replays.
     pub(super) replay_bytes: AtomicU64,
@@ -141,6 +144,7 @@ impl GroupShared {
             snapshot: Mutex::new(init.snapshot),
             publishing: tokio::sync::Mutex::default(),
             pins: Mutex::default(),
+            room: FollowerRoom::default(),
             measured_files: Mutex::default(),
             replay_bytes: AtomicU64::new(0),
             snapshot_due: Notify::new(),

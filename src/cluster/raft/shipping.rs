@@ -4,8 +4,8 @@
 //! Of the few segments that are not purged yet, only the live entries are sent. The other files are sent in full: the cleaner keeps them
 //! dense, and a query for each would cost a walk through the whole state.
 //!
-//! While a [`SnapshotPin`] exists, no file or page is deleted. Memory holds a copy of the state, [`FRAMES_AHEAD`] frames, and one block
-//! file or one read of the log.
+//! While a [`SnapshotPin`] exists, no page is deleted, and the files with the snapshot's entries stay as they are. Memory holds a copy of
+//! the state, [`FRAMES_AHEAD`] frames, and one block file or one read of the log.
 //!
 //! The wire format is in [`super::transfer`], and the receiver in [`super::receiving`].
 
@@ -49,21 +49,40 @@ impl Pacer {
     }
 }
 
-/// Prevents the deletion of old files and pages, and the purging of entries after the snapshot.
-pub(super) struct SnapshotPin(Arc<GroupShared>, u64);
+/// A snapshot that is being sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PinnedSnapshot {
+    /// Its last entry.
+    pub last: u64,
+    /// Whether its receiver is a replica, which needs the later entries too.
+    pub is_for_replica: bool,
+}
+
+/// Prevents the deletion of pages, and changes to the files with a snapshot's entries.
+pub(super) struct SnapshotPin(Arc<GroupShared>, PinnedSnapshot);
 
 impl SnapshotPin {
-    /// Pins a snapshot that ends with entry `last`. Blocks until any running deletion or compaction has finished.
+    /// Pins the files up to entry `last`. Blocks until any running deletion or compaction has finished.
     pub(super) fn new(shared: &Arc<GroupShared>, last: u64) -> Self {
-        shared.pins.lock().push(last);
-        Self(Arc::clone(shared), last)
+        Self::of(
+            shared,
+            PinnedSnapshot {
+                last,
+                is_for_replica: false,
+            },
+        )
+    }
+
+    fn of(shared: &Arc<GroupShared>, snapshot: PinnedSnapshot) -> Self {
+        shared.pins.lock().push(snapshot);
+        Self(Arc::clone(shared), snapshot)
     }
 }
 
 impl Drop for SnapshotPin {
     fn drop(&mut self) {
         let mut pins = self.0.pins.lock();
-        if let Some(at) = pins.iter().position(|last| *last == self.1) {
+        if let Some(at) = pins.iter().position(|pinned| *pinned == self.1) {
             pins.swap_remove(at);
         }
     }
@@ -82,6 +101,11 @@ impl ShippingProgress {
     /// Frames the transport took so far.
     pub(super) fn taken(&self) -> u64 {
         self.taken.load(Ordering::Relaxed)
+    }
+
+    /// Releases the files of a snapshot that its receiver has refused.
+    pub(super) fn unpin(&self) {
+        self.pin.lock().take();
     }
 
     /// Returns the error with which the sender ended the stream, if any.
@@ -151,7 +175,14 @@ fn produce(
     progress: &ShippingProgress,
 ) {
     let last = durable.meta.last_log_id.map_or(0, |id| id.index);
-    *progress.pin.lock() = Some(SnapshotPin::new(shared, last));
+    let is_for_replica = state.is_none();
+    *progress.pin.lock() = Some(SnapshotPin::of(
+        shared,
+        PinnedSnapshot {
+            last,
+            is_for_replica,
+        },
+    ));
     // The frames must not end before a failure has been recorded.
     let _keeps_open = out.clone();
     let shipment = Shipment {
@@ -236,7 +267,12 @@ impl Shipment<'_> {
             true => Some(self.check_files(snapshot?)?),
             false => snapshot.ok(),
         };
-        for file in log.block_files() {
+        let last = self.durable.meta.last_log_id.map_or(0, |id| id.index);
+        for file in log
+            .block_files()
+            .into_iter()
+            .filter(|file| file.first <= last)
+        {
             self.send_block_file(file, snapshot.as_mut())?;
         }
         self.send_log(snapshot.as_mut())?;
@@ -349,7 +385,12 @@ impl Shipment<'_> {
                     from = first + 1;
                     continue;
                 }
-                Err(error) => return Err(error.into()),
+                Err(error) => {
+                    if let LogError::Damaged { first, .. } = error {
+                        shared.note_damage(first);
+                    }
+                    return Err(error.into());
+                }
             };
             from = batch.last().map_or(range.end, |last| last.index + 1);
             for mut record in batch {

@@ -219,6 +219,31 @@ impl Log {
         self.shared().disk.space(&self.shared().dir).free
     }
 
+    /// Returns the free space of the log's disk, with the part of its reserve that is not kept for leaders and for the next start.
+    #[must_use]
+    pub fn usable_bytes(&self) -> u64 {
+        let space = self.shared().disk.space(&self.shared().dir);
+        space.free.saturating_add(space.reserved)
+    }
+
+    /// Returns whether less than two segments are free.
+    #[must_use]
+    pub fn is_disk_short(&self) -> bool {
+        self.shared().spare.is_disk_short()
+    }
+
+    /// Frees the spare segments that the disk cannot afford. Blocks.
+    ///
+    /// # Errors
+    /// [`LogError::Io`].
+    pub fn free_spares(&self) -> Result<(), LogError> {
+        let shared = self.shared();
+        shared
+            .spare
+            .shrink()
+            .map_err(|error| LogError::io(&shared.dir, error))
+    }
+
     /// Returns the size at which a segment is sealed.
     #[must_use]
     pub fn segment_size(&self) -> u64 {
@@ -231,9 +256,8 @@ impl Log {
     /// [`LogError::DiskFull`].
     pub fn check_room(&self, size: u64) -> Result<(), LogError> {
         let shared = self.shared();
-        let space = shared.disk.space(&shared.dir);
         let for_writers = shared.options.segment_size_bytes / WRITERS_SHARE;
-        if space.free.saturating_add(space.reserved) < size + for_writers {
+        if self.usable_bytes() < size + for_writers {
             let path = shared.dir.clone();
             return Err(LogError::DiskFull { path });
         }

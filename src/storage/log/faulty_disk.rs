@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::disk::{Disk, DiskFile, OpenMode};
+use super::disk::{Disk, DiskFile, DiskSpace, OpenMode};
 
 const SECTOR: usize = 512;
 /// The extension of segment files.
@@ -393,6 +393,14 @@ impl DiskFile for FaultyFile {
 }
 
 impl Disk for FaultyDisk {
+    fn space(&self, _: &Path) -> DiskSpace {
+        let state = self.0.lock();
+        let free = state.capacity.map_or(u64::MAX, |max| {
+            max.saturating_sub(state.used_bytes()) as u64
+        });
+        DiskSpace { free, reserved: 0 }
+    }
+
     fn create_dir(&self, _: &Path) -> io::Result<()> {
         self.0.lock().check_power()
     }

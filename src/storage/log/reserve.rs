@@ -4,7 +4,7 @@
 //! file and repeats the whole write. The file is given up in small steps and only on demand, because another program may be filling the
 //! disk. For the same reason, it takes back the space of a deleted file at once.
 //!
-//! Compactions and snapshot transfers leave a quarter of it to the logs. The last eighth is kept for the next start.
+//! Followers, compactions and snapshot transfers leave a quarter of it to the leaders' logs. The last eighth is kept for the next start.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};

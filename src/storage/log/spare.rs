@@ -10,7 +10,7 @@
 //! Invariants:
 //! - At most `wanted` spares are kept, or [`RECYCLED_MAX`] while they are in use. The surplus is freed after [`UNUSED_TIMEOUT`], or after
 //!   [`IDLE_TIMEOUT`] if the log is hardly written.
-//! - A spare is created only if as much space stays free.
+//! - A spare is created only if as much space stays free. A deleted segment is freed at once while the disk is short of space.
 //! - Failing to create a spare is never an error for the log.
 //! - A deleted segment is overwritten or shortened only after its rename is durable. Otherwise a power cut could restore the changed file
 //!   under the segment's name.
@@ -141,6 +141,11 @@ impl SpareSegments {
         self.disk.rename(path, &temp_file).map(|()| temp_file)
     }
 
+    /// Returns whether less than two segments are free.
+    pub(super) fn is_disk_short(&self) -> bool {
+        self.disk.space(&self.dir).free / 2 <= self.size
+    }
+
     /// Turns a durably retired segment into a spare, or frees it if there are enough spares.
     pub(super) fn recycle(&self, path: PathBuf) -> io::Result<()> {
         let mut ready = self.ready.lock();
@@ -148,7 +153,7 @@ impl SpareSegments {
             true => self.wanted.max(RECYCLED_MAX),
             false => self.wanted,
         };
-        if ready.files.len() >= wanted {
+        if ready.files.len() >= wanted || self.is_disk_short() {
             drop(ready);
             return self.free(path);
         }
@@ -175,6 +180,7 @@ impl SpareSegments {
             && !control.large_writes
             && self.size > FREE_STEP_BYTES
             && control.to_free.len() < TO_FREE_MAX
+            && !self.is_disk_short()
         {
             control.to_free.push(path);
             self.control_changed.notify_one();
@@ -204,11 +210,12 @@ impl SpareSegments {
         Ok(())
     }
 
-    /// Frees the oldest spares in excess of `wanted`.
-    fn shrink(&self) -> io::Result<()> {
+    /// Frees the oldest spares in excess of `wanted`, or all of them if the disk is short of space.
+    pub(super) fn shrink(&self) -> io::Result<()> {
         let mut ready = self.ready.lock();
         ready.begun = 0;
-        let surplus = ready.files.len().saturating_sub(self.wanted);
+        let kept = if self.is_disk_short() { 0 } else { self.wanted };
+        let surplus = ready.files.len().saturating_sub(kept);
         let surplus: Vec<_> = ready.files.drain(..surplus).collect();
         self.ready_count.store(ready.files.len(), Relaxed);
         drop(ready);

@@ -8,6 +8,7 @@ use super::MeasuredFiles;
 use crate::liveness::{ExtractSlots, LiveCounts, OpenSnapshot};
 use crate::machine::MachineError;
 use crate::shared::GroupShared;
+use crate::shipping::PinnedSnapshot;
 use leveret_base::SetId;
 use leveret_log::Log;
 
@@ -32,9 +33,14 @@ pub(crate) trait CleanerHost: Send + Sync {
     /// Opens the newest snapshot, which has this name. Blocks.
     fn open_snapshot(&self, name: u64) -> Result<OpenSnapshot, MachineError>;
 
-    /// The snapshots that are being sent, if that can happen. No file is added or removed while there is one.
-    fn pins(&self) -> Option<&Mutex<Vec<u64>>> {
+    /// The snapshots that are being sent, if that can happen.
+    fn pins(&self) -> Option<&Mutex<Vec<PinnedSnapshot>>> {
         None
+    }
+
+    /// Returns a number that changes whenever files with live messages may have gone missing.
+    fn files_version(&self) -> u64 {
+        0
     }
 
     /// Has the segment with this corrupt entry repaired, if that is possible.
@@ -44,10 +50,16 @@ pub(crate) trait CleanerHost: Send + Sync {
     fn note_measurements(&self, _files: MeasuredFiles) {}
 }
 
-/// Runs `work`, which adds or removes files, unless a snapshot is being sent.
-pub(crate) fn if_unpinned<T>(host: &dyn CleanerHost, work: impl FnOnce() -> T) -> Option<T> {
+/// Runs `work`, which adds or removes files that begin at entry `first` or later, unless a snapshot with that entry is being sent.
+pub(crate) fn if_unpinned<T>(
+    host: &dyn CleanerHost,
+    first: u64,
+    work: impl FnOnce() -> T,
+) -> Option<T> {
     let pins = host.pins().map(Mutex::lock);
-    pins.as_ref().is_none_or(|pins| pins.is_empty()).then(work)
+    pins.as_ref()
+        .is_none_or(|pins| pins.iter().all(|pin| pin.last < first))
+        .then(work)
 }
 
 impl CleanerHost for GroupShared {
@@ -64,7 +76,7 @@ impl CleanerHost for GroupShared {
     }
 
     fn newest_snapshot(&self) -> Option<NewestSnapshot> {
-        let (purged, _) = self.log.purged()?;
+        let (purged, _) = self.log.purged().filter(|_| !self.has_given_up_files())?;
         let durable = self.snapshot.lock();
         let durable = durable.as_ref()?;
         Some(NewestSnapshot {
@@ -82,8 +94,12 @@ impl CleanerHost for GroupShared {
         )
     }
 
-    fn pins(&self) -> Option<&Mutex<Vec<u64>>> {
+    fn pins(&self) -> Option<&Mutex<Vec<PinnedSnapshot>>> {
         Some(&self.pins)
+    }
+
+    fn files_version(&self) -> u64 {
+        self.log.installs() + self.room.given_up_for()
     }
 
     fn note_damage(&self, index: u64) {

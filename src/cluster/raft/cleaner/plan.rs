@@ -104,6 +104,8 @@ impl KnownFile {
 pub(super) struct CleanerPlan {
     files: BTreeMap<OldFile, KnownFile>,
     last_number: u64,
+    /// The files that begin at or before this entry are being sent, and must stay as they are.
+    pub pinned: Option<u64>,
     /// Surveys and moves take turns, because either can keep the cleaner busy for hours.
     is_surveys_turn: bool,
 }
@@ -175,8 +177,15 @@ impl CleanerPlan {
             .for_each(|known| known.is_set_aside = false);
     }
 
+    fn is_available(&self, file: &OldFile, known: &KnownFile) -> bool {
+        !known.is_set_aside && self.pinned < Some(file.first)
+    }
+
     fn available(&self) -> impl Iterator<Item = (OldFile, &KnownFile)> + Clone {
-        let available = self.files.iter().filter(|(_, known)| !known.is_set_aside);
+        let available = self
+            .files
+            .iter()
+            .filter(|(file, known)| self.is_available(file, known));
         available.map(|(file, known)| (*file, known))
     }
 
@@ -251,8 +260,9 @@ impl CleanerPlan {
             if file.kind != FileKind::Blocks {
                 others_end = others_end.max(file.last + 1);
             }
-            let is_eligible =
-                file.kind == FileKind::Blocks && file.first >= others_end && !known.is_set_aside;
+            let is_eligible = file.kind == FileKind::Blocks
+                && file.first >= others_end
+                && self.is_available(file, known);
             let size = known.best_known().map(|found| found.live_bytes);
             let size = size.filter(|size| is_eligible && *size <= bytes_max);
             if size.is_none_or(|size| bytes + size > bytes_max || count + known.count > count_max) {

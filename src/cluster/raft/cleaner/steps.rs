@@ -19,9 +19,9 @@ pub(crate) fn file_bytes_max(log: &Log) -> u64 {
     (log.segment_size() / 4).min(16 << 20)
 }
 
-/// Deletes a file, unless a snapshot is being sent.
+/// Deletes a file, unless it is being sent.
 pub(super) fn delete_file(host: &dyn CleanerHost, file: OldFile) -> Result<(), LogError> {
-    let deleted = if_unpinned(host, || match file.kind {
+    let deleted = if_unpinned(host, file.first, || match file.kind {
         FileKind::Segment => host.log().delete_segment(file.first),
         FileKind::Blocks => host.log().delete_block_file(file.first),
         FileKind::Gap => Ok(()),
@@ -142,7 +142,7 @@ impl Steps<'_> {
                     job.build(self.snapshot, (first, end), file_bytes_max(self.host.log()))?
                 {
                     self.plan.hasten(segment);
-                    return self.add_file(&built);
+                    return self.add_file(segment, &built);
                 }
                 first = end + 1;
             }
@@ -159,16 +159,17 @@ impl Steps<'_> {
         };
         let job = BlockJob::new(self.host, self.supplied);
         match job.build(self.snapshot, (first.first, last.last), u64::MAX)? {
-            Some(built) => self.add_file(&built),
+            Some(built) => self.add_file(*first, &built),
             None => Ok(files
                 .iter()
                 .try_for_each(|file| delete_file(self.host, *file))?),
         }
     }
 
-    fn add_file(&mut self, built: &BuiltFile) -> Result<(), CleanerError> {
-        let Some(added) = if_unpinned(self.host, || self.host.log().add_block_file(&built.bytes))
-        else {
+    fn add_file(&mut self, source: OldFile, built: &BuiltFile) -> Result<(), CleanerError> {
+        let Some(added) = if_unpinned(self.host, source.first, || {
+            self.host.log().add_block_file(&built.bytes)
+        }) else {
             return Ok(());
         };
         let finding = Finding {
@@ -216,7 +217,7 @@ impl Steps<'_> {
                 ..finding
             })
         };
-        match if_unpinned(host, compact) {
+        match if_unpinned(host, segment.first, compact) {
             Some(Ok(finding)) => self.record(segment, finding),
             Some(Err(error)) => {
                 if let LogError::Damaged { first, .. } = error {

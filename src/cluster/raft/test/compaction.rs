@@ -20,6 +20,7 @@ use super::super::{
 };
 use super::{kill, options, wait_until};
 use leveret_base::{LiveRun, Position, PositionRun};
+use leveret_log::faulty_disk::FaultyDisk;
 use leveret_log::{LogError, SegmentInfo};
 
 /// Bytes of one slot.
@@ -416,4 +417,69 @@ async fn a_snapshot_whose_pages_cannot_be_synced_is_not_published_and_stops_the_
     assert_eq!(*done.lock(), [("sync", 0)]);
     assert_eq!(files(dir.path(), "snap"), 0);
     assert_eq!(reasons.lock().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn power_cut_at_any_write_of_the_cleaner_loses_no_message_and_no_space() {
+    for operations in 0.. {
+        let (disk, mut options) = (
+            FaultyDisk::new(operations),
+            group_options(Path::new("/set")),
+        );
+        options.disk = Arc::new(disk.clone());
+        options.log.direct = false;
+        options.log.spare_segments = 0;
+        options.on_fatal = Arc::new(|_, _| {});
+        let (group, machine) = run(&options).await;
+        let mut kept = BTreeMap::new();
+        for number in 0..70 {
+            let index = group.propose(body(number)).unwrap().await.unwrap().index;
+            // The first segment fills several block files, and the files of the next ones are merged.
+            let slots = match number {
+                0..12 => 0..SLOTS,
+                20 | 35 => 3..4,
+                _ => continue,
+            };
+            machine.lock().live.insert(index, vec![slots.clone()]);
+            kept.insert(index, (number, slots));
+        }
+        machine.lock().allows_blocks = true;
+        let pin = super::super::shipping::SnapshotPin::new(group.shared(), u64::MAX);
+        group.snapshot_now().await.unwrap();
+        disk.power_off_after(operations);
+        drop(pin);
+        drop(group.snapshot_now().await);
+        let is_clean = |group: &Group| {
+            let file_of = |at| {
+                group
+                    .log()
+                    .block_file_of(*kept.keys().nth_back(at).unwrap())
+            };
+            group.log().segments().iter().all(|one| !one.sealed) && file_of(0) == file_of(1)
+        };
+        wait_until(|| disk.is_off() || is_clean(&group)).await;
+        let was_interrupted = disk.is_off();
+        options.disk = Arc::new(disk.crash());
+        drop(group);
+
+        let (group, machine) = run(&options).await;
+        machine.lock().allows_blocks = true;
+        group.snapshot_now().await.unwrap();
+        wait_until(|| is_clean(&group)).await;
+        for (index, (number, slots)) in &kept {
+            let expected: Vec<_> = slots
+                .clone()
+                .flat_map(|slot| slot_bytes(*number, slot))
+                .collect();
+            let found = group.log().read_blocks(run_of(*index, slots)).unwrap();
+            assert!(
+                found.concat() == expected,
+                "entry {index} after {operations} operations"
+            );
+        }
+        kill(group).await;
+        if !was_interrupted {
+            return assert!(operations >= 10, "{operations}");
+        }
+    }
 }

@@ -1,5 +1,7 @@
 //! Tests that a replica behind the purged log receives the state, pages and bodies atomically.
 
+mod room;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
@@ -438,17 +440,23 @@ async fn replica_recovers_from_a_disk_failure_at_any_point_of_an_install() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn segments_are_kept_while_a_snapshot_is_sent() {
+async fn only_the_files_of_a_snapshot_are_kept_while_it_is_sent() {
     let wires = TestNetwork::default();
-    let (nodes, mut bodies, _) = prepared(&wires).await;
+    let (nodes, mut bodies, last) = prepared(&wires).await;
     let leader_node = leader(&nodes).await;
-    let pin = super::super::shipping::SnapshotPin::new(leader_node.group.shared(), 0);
-    let before = leader_node.group.log().segments();
+    let pin = super::super::shipping::SnapshotPin::new(leader_node.group.shared(), last);
+    let (before, pinned) = (leader_node.group.log().segments(), bodies.clone());
+    publish(leader_node, &mut bodies, 130..230).await;
     let upto = *bodies.keys().last().unwrap();
     forget(leader_node, &mut bodies, upto).await;
     leader_node.group.snapshot_now().await.unwrap();
     let first = |group: &Group| group.log().segments()[0].first;
-    assert_eq!(first(&leader_node.group), before[0].first);
+    assert!(
+        pinned
+            .keys()
+            .all(|index| read_body(&leader_node.group, *index).is_ok())
+    );
+    super::wait_until(|| read_body(&leader_node.group, last + 50).is_err()).await;
     drop(pin);
     forget(leader_node, &mut bodies, upto).await;
     leader_node.group.snapshot_now().await.unwrap();
@@ -482,7 +490,7 @@ async fn corrupt_block_file_is_repaired_from_a_peers_segments_or_blocks() {
         if round == 2 {
             move_first_segment(&peer.group, &bodies).await;
         }
-        let pin = super::super::shipping::SnapshotPin::new(node.group.shared(), 0);
+        let pin = super::super::shipping::SnapshotPin::new(node.group.shared(), last);
         damage_block_file(node, index, offset);
         let read = || node.group.log().read_block_file(index);
         assert!(matches!(read(), Err(LogError::Damaged { .. })));
