@@ -293,7 +293,11 @@ impl SetMachine {
 
     /// Takes over the dead letters of a queue that is being deleted.
     pub(super) fn orphan_dead_letters(&mut self, queue: QueueId, mut letters: DeadLetters) {
-        if self.rules.include(OldRule::DeadLettersGoWithTheirQueue) {
+        if self
+            .context
+            .rules
+            .include(OldRule::DeadLettersGoWithTheirQueue)
+        {
             letters.clear(&mut self.context);
         }
         if !letters.is_empty() {

@@ -106,6 +106,9 @@ impl SetMachine {
     fn has_deleted(&self, id: QueueId) -> bool {
         (self.deleted.contains(&id) || id.0 < self.deleted.forgotten_below)
             && !self.moved.contains(&id)
-            && !self.rules.include(OldRule::DeclarationRevivesDeletedQueue)
+            && !self
+                .context
+                .rules
+                .include(OldRule::DeclarationRevivesDeletedQueue)
     }
 }

@@ -15,7 +15,7 @@ impl SetMachine {
         self.queues
             .get(&queue)
             .is_some_and(|queue| queue.is_stream())
-            && !self.rules.include(OldRule::StreamsCountOnlyBodies)
+            && !self.context.rules.include(OldRule::StreamsCountOnlyBodies)
     }
 
     pub(super) fn enqueue(

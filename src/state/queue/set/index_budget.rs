@@ -33,8 +33,8 @@ pub struct IndexBudget {
     pub(super) page_runs: usize,
     /// The number of written pages after which the rest is left to the next entry, so that the broker set is not held up.
     pub(super) pages_per_entry: u64,
-    /// The number of ended runs of leases after which the rest is [left to the next entry](super::unfinished).
-    pub(super) lease_runs: usize,
+    /// The number of settled or dropped runs after which the rest is [left to the next entry](super::unfinished).
+    pub(super) step_runs: usize,
 }
 
 impl IndexBudget {
@@ -48,7 +48,7 @@ impl IndexBudget {
         kept_grouped_runs: limits::GROUP_BLOCKED_MAX + RUNS_MAX,
         page_runs: RUNS_MAX,
         pages_per_entry: 16,
-        lease_runs: 4096,
+        step_runs: 4096,
     };
 
     /// A budget under which a few messages are paged, for tests.
@@ -61,7 +61,7 @@ impl IndexBudget {
         kept_grouped_runs: 1,
         page_runs: 3,
         pages_per_entry: 4,
-        lease_runs: 2,
+        step_runs: 2,
     };
 
     /// Returns the estimated memory of a run in this index, and the fewest runs that are worth paging.
@@ -86,7 +86,7 @@ impl SetMachine {
         let store = self.context.store.get_mut();
         let budget = store.pages.budget();
         if store.growth < budget.check_every.max(self.queues.len() as u64)
-            || self.rules.include(OldRule::NoIndexBudget)
+            || self.context.rules.include(OldRule::NoIndexBudget)
         {
             return;
         }

@@ -140,7 +140,7 @@ impl SetMachine {
             }
             if !queue.is_stream()
                 && queue.config().overflow == Overflow::DropHead
-                && !(queue.is_rescued() || self.context.unfinished.requeues_to(*id))
+                && !queue.may_exceed_limit(&self.context)
                 && let Some(max) = queue.config().max_length
             {
                 let own = ready - replay;

@@ -149,6 +149,16 @@ impl Leases {
         first.map(|(_, lease)| lease.piece.run.first.index())
     }
 
+    /// The lowest delivery number from `no` on whose lease is active.
+    pub fn first_from(&self, no: u64) -> Option<u64> {
+        let next = [&self.plain, &self.extended]
+            .map(|map| map.holding(no).or_else(|| map.at_or_after(no)));
+        next.into_iter()
+            .flatten()
+            .map(|(first, _)| first.max(no))
+            .min()
+    }
+
     /// Takes the leases of `first ..= last`, in order of number.
     pub fn take(&mut self, first: u64, last: u64, out: &mut TakenLeases) {
         self.take_some(first, last, usize::MAX, out);

@@ -58,7 +58,6 @@ pub enum SnapshotError {
 /// All queues of one broker set.
 pub struct SetMachine {
     pub(super) index: u64,
-    pub(super) rules: Rules,
     /// False for a node's local set, which has no snapshots.
     pub(super) is_durable: bool,
     pub(super) pipes: BTreeMap<NodeId, Pipe>,
@@ -96,7 +95,6 @@ impl SetMachine {
     pub fn new(pages: Box<dyn Pages>) -> Self {
         Self {
             index: 0,
-            rules: Rules::INITIAL,
             is_durable: true,
             pipes: BTreeMap::new(),
             queues: BTreeMap::new(),
@@ -110,6 +108,7 @@ impl SetMachine {
             forwarded: ForwardedMessages::default(),
             rescued_until: None,
             context: QueueContext {
+                rules: Rules::INITIAL,
                 now: Millis(0),
                 consumers: BTreeMap::new(),
                 channels: BTreeMap::new(),
@@ -141,7 +140,7 @@ impl SetMachine {
     /// Restarts the `x-expires` timers, because no client could use a queue during an outage. Call it before [`Self::begin`] for a
     /// [`resumption`](crate::batch::resumption). O(queues).
     pub fn resume(&mut self, now: Millis) {
-        if self.rules.include(OldRule::OutageCountsAsDisuse) {
+        if self.context.rules.include(OldRule::OutageCountsAsDisuse) {
             return;
         }
         self.context.now = self.context.now.max(now);
@@ -219,7 +218,10 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
-        let keeps_dead_letters = !self.rules.include(OldRule::DeadLettersGoWithTheirQueue);
+        let keeps_dead_letters = !self
+            .context
+            .rules
+            .include(OldRule::DeadLettersGoWithTheirQueue);
         if !queue.on_expiry_timer(at, keeps_dead_letters, &mut self.context) {
             return;
         }

@@ -69,7 +69,7 @@ impl SetMachine {
             consumer.purged_unsent -= count;
             self.context.live.remove(purged.run.first, count);
         }
-        if self.rules.include(OldRule::UnsentMessagesAreLost) {
+        if self.context.rules.include(OldRule::UnsentMessagesAreLost) {
             return;
         }
         let unsent = std::mem::take(&mut consumer.in_flight);

@@ -181,7 +181,7 @@ impl SetMachine {
                 _ => {
                     self.close_node(node, incarnation, effects);
                     if incarnation == Command::ALL_INCARNATIONS
-                        && !self.rules.include(OldRule::LostNodeIsNotFenced)
+                        && !self.context.rules.include(OldRule::LostNodeIsNotFenced)
                     {
                         self.pipes.remove(&node);
                         self.epochs.remove(&node);
@@ -218,7 +218,7 @@ impl SetMachine {
                 effects,
             ),
             Command::CloseSession { session, channel } => {
-                let mut budget = self.lease_step();
+                let mut budget = self.context.step_runs();
                 let deleted = self.close(session, channel, &mut budget, effects);
                 Reply::Closed { deleted }
             }
@@ -339,14 +339,14 @@ impl SetMachine {
         effects: &mut Effects,
     ) -> Reply {
         let Some(queue) = self.queues.get(&id) else {
-            if !self.rules.include(OldRule::DeletedQueueStaysMoved) {
+            if !self.context.rules.include(OldRule::DeletedQueueStaysMoved) {
                 // The queue no longer exists anywhere, so late publishes are dropped as for any deleted queue.
                 self.moved.remove(&id);
             }
             self.deleted.insert(id);
             return Reply::Count(0);
         };
-        let has_waiting = !self.rules.include(OldRule::OnlyReadyMessagesCount)
+        let has_waiting = !self.context.rules.include(OldRule::OnlyReadyMessagesCount)
             && (queue.delayed().count() > 0 || !queue.dead_letters().is_empty());
         if if_empty && (queue.backlog().len() + queue.pooled() > 0 || has_waiting) {
             return Reply::NotEmpty;
@@ -366,13 +366,16 @@ impl SetMachine {
             let consumer = self.context.consumers.get(id);
             consumer.is_some_and(|consumer| !consumer.in_flight.is_empty())
         };
-        let any_in_flight = !self.rules.include(OldRule::UnsentMessagesAreLost)
+        let any_in_flight = !self.context.rules.include(OldRule::UnsentMessagesAreLost)
             && queue.holders().iter().any(has_in_flight);
         let held =
             stats.ready + stats.unsettled + stats.delayed + stats.dead_letters + stats.retained;
         // A late command must not retire a partition that has become active again.
-        let open =
-            !queue.part().is_sealed() && !self.rules.include(OldRule::UnsealedPartitionRetires);
+        let open = !queue.part().is_sealed()
+            && !self
+                .context
+                .rules
+                .include(OldRule::UnsealedPartitionRetires);
         if held > 0 || any_in_flight || open {
             return Reply::NotEmpty;
         }
@@ -459,16 +462,24 @@ impl SetMachine {
             self.context.totals.got_nothing += 1;
             return Reply::GotNothing;
         }
-        if !self.rules.include(OldRule::CompetitorsOvertakeReadAhead) {
+        if !self
+            .context
+            .rules
+            .include(OldRule::CompetitorsOvertakeReadAhead)
+        {
             queue.start_contention(&mut self.context);
         }
         if queue.awaits_recall(&self.context)
             || queue.pooled() > 0
+            || self.context.unfinished.requeues_to(queue_id)
             || (queue.part().is_held() && !queue.backlog().is_empty())
         {
             return Reply::Late;
         }
-        let keeps_unsent = !self.rules.include(OldRule::NoAckGetRemovesUnreadMessage);
+        let keeps_unsent = !self
+            .context
+            .rules
+            .include(OldRule::NoAckGetRemovesUnreadMessage);
         let got = queue.get(holder, (no_ack, keeps_unsent), &mut self.context, effects);
         if got.is_some() {
             // Drop the expired messages right behind it, so that they do not count as ready.

@@ -15,7 +15,7 @@ impl SetMachine {
         let can_open = |queue: &Queue| {
             queue.backlog().len() >= backlog && queue.accepts_pool(pipe, &self.context)
         };
-        !self.rules.include(OldRule::NoLeasePools)
+        !self.context.rules.include(OldRule::NoLeasePools)
             && self.queues.get(&queue).is_some_and(|queue| can_open(queue))
     }
 

@@ -65,7 +65,7 @@ impl SetMachine {
 
     /// Starts to release the pages that a purge or a deletion has left.
     pub(super) fn release_purged_pages(&mut self) {
-        if self.rules.include(OldRule::PurgeReadsAllPages) {
+        if self.context.rules.include(OldRule::PurgeReadsAllPages) {
             self.context.release_purged_pages(usize::MAX);
         } else if !self.context.purged_pages.is_empty() {
             self.context.arm_garbage_timer();

@@ -36,6 +36,7 @@ use super::dead_letters::DeadLetters;
 use super::deduplication::DeduplicationWindow;
 use super::effect::{DeadLetter, DeathReason, Effect, Effects};
 use super::lease::{ChannelLimit, Consumer, Piece, Timer};
+use super::legacy::Rules;
 use super::page_access::PageAccess;
 use super::pages::{NEVER, PageRef};
 use super::stream::StreamIndex;
@@ -59,6 +60,7 @@ pub(super) use timers::QueueTimer;
 
 /// The state shared by all queues of a broker set.
 pub(super) struct QueueContext {
+    pub rules: Rules,
     pub now: Millis,
     pub consumers: BTreeMap<ConsumerId, Consumer>,
     pub channels: BTreeMap<(SessionId, u16), ChannelLimit>,
@@ -142,6 +144,8 @@ pub(super) struct Queue {
     is_abandoned: bool,
     /// Whether it has lost messages in a [rescue](super::rescue) whose replay is not over.
     is_rescued: bool,
+    /// Its length and size after that. They raise its limits until it is within them again, because consumed messages have returned.
+    rescued_size: (u64, u64),
     counters: QueueCounters,
     timers: QueueTimers,
     deduplication: Option<Box<DeduplicationWindow>>,
@@ -171,6 +175,7 @@ impl Queue {
             last_used: now,
             is_abandoned: false,
             is_rescued: false,
+            rescued_size: (0, 0),
             counters: QueueCounters::default(),
             timers: QueueTimers::default(),
             deduplication: None,

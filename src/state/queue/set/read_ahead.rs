@@ -111,7 +111,7 @@ impl SetMachine {
             && consumer.leased_ahead() > 0
         {
             consumer.read_ahead = 0;
-            consumer.is_overtaken = !self.rules.include(OldRule::GetsOvertakeUnmarked);
+            consumer.is_overtaken = !self.context.rules.include(OldRule::GetsOvertakeUnmarked);
         }
         queue.dispatch(&mut self.context, effects);
     }

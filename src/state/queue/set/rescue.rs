@@ -78,7 +78,7 @@ impl SetMachine {
         }))
     }
 
-    /// Returns whether the replay after a rescue must skip this command.
+    /// Returns whether the replay after a rescue must skip this command. A deleted queue may have been rescued, and left dead letters.
     pub(super) fn skips_after_rescue(&self, command: &Command) -> bool {
         self.rescued_until.is_some()
             && match command {
@@ -88,7 +88,7 @@ impl SetMachine {
                 | Command::DeadLettered { queue, .. } => self
                     .queues
                     .get(queue)
-                    .is_some_and(|queue| queue.is_rescued()),
+                    .is_none_or(|queue| queue.is_rescued()),
                 _ => false,
             }
     }

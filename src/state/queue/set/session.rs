@@ -86,7 +86,10 @@ impl SetMachine {
             return;
         }
         if !queue.config().single_active
-            && !self.rules.include(OldRule::CompetitorsOvertakeReadAhead)
+            && !self
+                .context
+                .rules
+                .include(OldRule::CompetitorsOvertakeReadAhead)
         {
             queue.start_contention(&mut self.context);
         }
@@ -99,7 +102,11 @@ impl SetMachine {
     fn leave(&mut self, id: ConsumerId) -> Option<QueueId> {
         let id = self.detach(id)?;
         let queue = self.queues.get_mut(&id)?;
-        if !self.rules.include(OldRule::NewHomeForgetsLastConsumer) {
+        if !self
+            .context
+            .rules
+            .include(OldRule::NewHomeForgetsLastConsumer)
+        {
             queue.abandon();
         }
         queue.config().auto_delete.then_some(id)
@@ -238,8 +245,11 @@ impl SetMachine {
         }
         let read_only = consumer.read_only;
         // Only the first unsettled message counts as failed. The client was working on it, and the others were only prefetched.
-        let all_fail =
-            consumer.is_get_holder || self.rules.include(OldRule::EveryPrefetchedMessageFails);
+        let all_fail = consumer.is_get_holder
+            || self
+                .context
+                .rules
+                .include(OldRule::EveryPrefetchedMessageFails);
         let mut to_fail = if all_fail { u32::MAX } else { 1 };
         let (mut taken, outcome) = (TakenLeases::new(), Outcome::Requeue { failed: all_fail });
         // Behind earlier settlements, only the lease that fails ends now.
@@ -286,7 +296,7 @@ impl SetMachine {
     pub(super) fn release_older(&mut self, pipe: PipeId, effects: &mut Effects) {
         let before = pipe.incarnation.saturating_sub(1);
         self.stop_waiting(pipe.node, before, false, effects);
-        let mut budget = self.lease_step();
+        let mut budget = self.context.step_runs();
         for session in self.sessions_before(pipe) {
             self.close_lost_session(session, self.is_durable, &mut budget, effects);
         }
@@ -295,7 +305,7 @@ impl SetMachine {
 
     /// Releases everything held by a node that is considered lost. If it is still alive, its consumers are cancelled.
     pub(super) fn close_node(&mut self, node: NodeId, incarnation: u64, effects: &mut Effects) {
-        if !self.rules.include(OldRule::LostNodeIsNotFenced) {
+        if !self.context.rules.include(OldRule::LostNodeIsNotFenced) {
             let next = (incarnation, self.epoch(PipeId { node, incarnation }) + 1);
             let epoch = self.epochs.entry(node).or_default();
             *epoch = next.max(*epoch);
@@ -305,7 +315,7 @@ impl SetMachine {
             node,
             incarnation: incarnation.saturating_add(1),
         };
-        let mut budget = self.lease_step();
+        let mut budget = self.context.step_runs();
         for session in self.sessions_before(end) {
             let members = self.members_of(session, None);
             effects.extend(members.into_iter().map(Effect::Cancelled));
@@ -326,10 +336,14 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         for id in self.members_of(session, None) {
-            if !self.rules.include(OldRule::NoAckDeliveriesMayRepeat) {
+            if !self
+                .context
+                .rules
+                .include(OldRule::NoAckDeliveriesMayRepeat)
+            {
                 self.give_up_announced(id, effects);
             }
-            if keeps_queues && !self.rules.include(OldRule::OutageCountsAsDisuse) {
+            if keeps_queues && !self.context.rules.include(OldRule::OutageCountsAsDisuse) {
                 self.detach(id);
             }
         }

@@ -23,7 +23,7 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         let requested = last.checked_sub(first).map_or(0, |n| n.saturating_add(1));
-        let (mut budget, mut taken) = (self.lease_step(), TakenLeases::new());
+        let (mut budget, mut taken) = (self.context.step_runs(), TakenLeases::new());
         if requested > 0
             && !self.begin_settlement(id, (first, last), outcome, &mut budget, &mut taken)
         {
@@ -114,9 +114,7 @@ impl SetMachine {
         if consumer.session != SessionId(0) && !matches!(outcome, Outcome::Extend { .. }) {
             effects.push(Effect::SettledByReceipt(id, no));
         }
-        let mut taken = TakenLeases::new();
-        consumer.leases.take(no, no, &mut taken);
-        self.apply_outcome(id, &taken, outcome, effects);
+        self.settle(id, no, no, outcome, effects);
         Reply::Done
     }
 
@@ -189,7 +187,7 @@ impl SetMachine {
         let auto_delete = config.auto_delete;
         if auto_delete
             && queue.subscribers().attached() == [id]
-            && !self.rules.include(OldRule::OutageCountsAsDisuse)
+            && !self.context.rules.include(OldRule::OutageCountsAsDisuse)
         {
             return None;
         }
@@ -300,7 +298,7 @@ impl SetMachine {
 
     /// Removes a cancelled consumer whose last lease has ended.
     pub(super) fn remove_if_idle(&mut self, id: ConsumerId) {
-        let keeps_in_flight = !self.rules.include(OldRule::UnsentMessagesAreLost);
+        let keeps_in_flight = !self.context.rules.include(OldRule::UnsentMessagesAreLost);
         let idle = |c: &Consumer| {
             let all_sent = !keeps_in_flight || c.in_flight.is_empty();
             !c.attached && !c.is_get_holder && c.leases.is_empty() && all_sent

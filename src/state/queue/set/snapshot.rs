@@ -213,7 +213,7 @@ impl SetMachine {
 
     /// Decodes the section added in version 6 (feature level 2).
     fn get_second(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
-        self.rules = Rules::at(ClusterLevel(Stored::get(from)?));
+        self.context.rules = Rules::at(ClusterLevel(Stored::get(from)?));
         for _ in 0..from.varint()? {
             let id = ConsumerId::get(from)?;
             let consumer = self.context.consumers.get_mut(&id).ok_or(Truncated)?;

@@ -1,12 +1,13 @@
 //! Settlements that are too large for one log entry (from feature level 7 on).
 //!
 //! One nack, a closed channel or a lost node can end millions of leases. A command ends only
-//! [some of them](super::IndexBudget::lease_runs), and each later entry continues, so that the other queues of the broker set are not held
+//! [some of them](super::IndexBudget::step_runs), and each later entry continues, so that the other queues of the broker set are not held
 //! up. Clients see the same result as if the command had ended all:
 //!
 //! - The remaining leases do not time out, and a later settlement that includes some of them waits.
-//! - During a requeue, their queue delivers nothing to consumers and drops nothing at its length limit. No message is therefore overtaken.
-//! - A command that takes or removes the queue's messages first completes the settlements. That does hold up the broker set.
+//! - During a requeue, their queue delivers nothing and drops nothing at its length limit, so no message is overtaken. Gets and long polls
+//!   are repeated by their nodes.
+//! - A purge, a deletion, a rewind or the drain of a link first completes the settlements. That does hold up the broker set.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -83,15 +84,17 @@ impl UnfinishedSettlements {
     }
 }
 
-impl SetMachine {
-    /// Returns the number of leased runs that one command or timer may end.
-    pub(super) fn lease_step(&mut self) -> usize {
-        if self.rules.include(OldRule::SettlementEndsAllLeasesAtOnce) {
+impl QueueContext {
+    /// Returns the number of runs that one command or timer may settle, or drop from a full queue.
+    pub(super) fn step_runs(&mut self) -> usize {
+        if self.rules.include(OldRule::StepsAreUnlimited) {
             return usize::MAX;
         }
-        self.context.store.get_mut().pages.budget().lease_runs
+        self.store.get_mut().pages.budget().step_runs
     }
+}
 
+impl SetMachine {
     /// Moves the leases of a settlement to `taken`, as far as `budget` allows. Returns whether it has left some to later entries.
     pub(super) fn begin_settlement(
         &mut self,
@@ -101,7 +104,7 @@ impl SetMachine {
         budget: &mut usize,
         taken: &mut TakenLeases,
     ) -> bool {
-        let share = self.lease_step().div_ceil(STEP_SHARE);
+        let share = self.context.step_runs().div_ceil(STEP_SHARE);
         let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return false;
         };
@@ -142,8 +145,8 @@ impl SetMachine {
     }
 
     /// Returns the first lease of a consumer that has unfinished settlements, apart from the leases that these end.
-    pub(super) fn first_beyond_settlements(&mut self, id: ConsumerId) -> Option<u64> {
-        let consumer = self.context.consumers.get_mut(&id)?;
+    pub(super) fn first_beyond_settlements(&self, id: ConsumerId) -> Option<u64> {
+        let consumer = self.context.consumers.get(&id)?;
         let (waiting, mut no) = (
             self.context
                 .unfinished
@@ -152,9 +155,7 @@ impl SetMachine {
             0,
         );
         loop {
-            no = consumer
-                .leases
-                .take_some(no, u64::MAX, 0, &mut TakenLeases::new())?;
+            no = consumer.leases.first_from(no)?;
             match waiting
                 .iter()
                 .find(|remaining| (remaining.first..=remaining.last).contains(&no))
@@ -171,7 +172,7 @@ impl SetMachine {
             (QueueId(0), ConsumerId(0))..=(QueueId(u64::MAX), ConsumerId(u64::MAX)),
             keys_of,
         );
-        let mut budget = self.lease_step();
+        let mut budget = self.context.step_runs();
         while budget > 0
             && let Some((&(queue, id), waiting)) = self
                 .context
@@ -236,9 +237,7 @@ impl SetMachine {
                     self.complete_settlements(consumer.queue, effects);
                 }
             }
-            Command::Get { queue, .. }
-            | Command::Receive { queue, .. }
-            | Command::Purge { queue }
+            Command::Purge { queue }
             | Command::PurgeAll { queue }
             | Command::Delete { queue, .. }
             | Command::Pick { queue, .. }

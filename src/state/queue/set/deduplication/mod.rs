@@ -69,7 +69,14 @@ impl SetMachine {
     ) {
         let queue = self.queues.get_mut(&run.queue);
         if let Some(queue) = queue
-            && queue.record_key(source, run, key, self.rules, self.context.now, effects)
+            && queue.record_key(
+                source,
+                run,
+                key,
+                self.context.rules,
+                self.context.now,
+                effects,
+            )
         {
             return;
         }

@@ -49,8 +49,8 @@ pub(super) enum OldRule {
     NoIndexBudget,
     /// A purge reads and releases all its pages in one step.
     PurgeReadsAllPages,
-    /// A settlement or a close ends all its leases in one step.
-    SettlementEndsAllLeasesAtOnce,
+    /// A settlement or a close ends all its leases in one step, and a length limit drops all its messages in one.
+    StepsAreUnlimited,
     /// The size of a message in a stream is that of its body.
     StreamsCountOnlyBodies,
     /// A declaration creates a queue again although its deletion is about to reach the topology.
@@ -78,7 +78,7 @@ impl OldRule {
             | Self::GetsOvertakeUnmarked
             | Self::NoIndexBudget
             | Self::PurgeReadsAllPages
-            | Self::SettlementEndsAllLeasesAtOnce
+            | Self::StepsAreUnlimited
             | Self::StreamsCountOnlyBodies
             | Self::DeclarationRevivesDeletedQueue => ClusterLevel::SEVENTH,
         }
@@ -106,7 +106,7 @@ impl SetMachine {
     /// The feature level whose rules the state machine follows.
     #[must_use]
     pub fn level(&self) -> ClusterLevel {
-        self.rules.0
+        self.context.rules.0
     }
 
     /// Switches to the rules of a feature level. Outside a command, only a state machine that has no other replica may do so.
@@ -124,6 +124,6 @@ impl SetMachine {
             // The next entry checks the budget.
             self.context.store.get_mut().growth = u64::from(u32::MAX);
         }
-        self.rules = Rules(self.level().max(level));
+        self.context.rules = Rules(self.level().max(level));
     }
 }

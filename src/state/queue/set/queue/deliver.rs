@@ -8,7 +8,7 @@ use crate::set::effect::{DeathReason, Delivery, Effect, Effects};
 use crate::set::lease::{LeasedRun, Piece, Timer};
 use crate::set::pages::NEVER;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
-use leveret_base::ConsumerId;
+use leveret_base::{ConsumerId, Millis};
 
 impl Queue {
     /// Whether the queue is paused or being rescued, or this partition waits for the messages in the queue's previous broker set.
@@ -132,22 +132,57 @@ impl Queue {
         }
     }
 
-    pub(super) fn drop_overflow(&mut self, context: &mut QueueContext, effects: &mut Effects) {
-        let length_max = self.config.max_length.unwrap_or(u64::MAX);
-        let bytes_max = self.config.max_length_bytes.unwrap_or(u64::MAX);
+    /// Returns the number of messages and of bytes by which the queue exceeds its limits, if these are raised by `allowed`.
+    fn excess(&self, allowed: (u64, u64)) -> (u64, u64) {
+        let (length, bytes) = self.limited_size();
+        let over = |size: u64, max: Option<u64>, allowed| {
+            max.map_or(0, |max| size.saturating_sub(max).saturating_sub(allowed))
+        };
+        (
+            over(length, self.config.max_length, allowed.0),
+            over(bytes, self.config.max_length_bytes, allowed.1),
+        )
+    }
+
+    /// Returns whether the queue may be longer than its limit, because of a rescue, a requeue or a drop that takes several entries.
+    #[cfg(test)]
+    pub fn may_exceed_limit(&self, context: &QueueContext) -> bool {
+        let continues = self
+            .timers
+            .due(QueueTimer::MessageExpiry)
+            .is_some_and(|at| at <= context.now.plus(Millis(1)));
+        self.is_rescued
+            || self.rescued_size != (0, 0)
+            || context.unfinished.requeues_to(self.id)
+            || continues
+    }
+
+    /// Drops the messages beyond the length limits. If a new limit makes that too many for one step, the expiry timer continues.
+    fn drop_overflow(&mut self, context: &mut QueueContext, effects: &mut Effects) {
+        if self.excess((0, 0)) == (0, 0) {
+            self.rescued_size = (0, 0);
+            return;
+        }
+        let mut budget = context.step_runs();
         while self.backlog.regular_size().0 > 0 {
-            let (length, bytes) = self.limited_size();
-            if length <= length_max && bytes <= bytes_max {
+            let (over, over_bytes) = self.excess(self.rescued_size);
+            if (over, over_bytes) == (0, 0) {
                 return;
             }
+            if budget == 0 {
+                return self.arm(
+                    QueueTimer::MessageExpiry,
+                    context.now.plus(Millis(1)),
+                    context,
+                );
+            }
+            budget -= 1;
             let Some((level, max)) = self.backlog.level_to_drop(&self.config) else {
                 return;
             };
             let head = self.backlog.regular_head(level, context.store.get_mut());
             let size = head.map_or(1, |piece| u64::from(piece.run.size)).max(1);
-            let over = length.saturating_sub(length_max);
-            let over_bytes = bytes.saturating_sub(bytes_max).div_ceil(size);
-            let over = over.max(over_bytes).clamp(1, max);
+            let over = over.max(over_bytes.div_ceil(size)).clamp(1, max);
             let Some(piece) = self.backlog.take_regular(level, over, context) else {
                 return;
             };

@@ -83,6 +83,7 @@ impl Queue {
         let mut messages = self
             .dead_letters
             .give_up_pages(lost, context.store.get_mut());
+        self.is_rescued |= messages > 0;
         let (ready, retained) = (self.backlog.len(), self.backlog.retained_count());
         if self.page_ids().any(|id| lost.contains(&id)) {
             self.is_rescued = true;
@@ -119,6 +120,9 @@ impl Queue {
 
     pub fn end_rescue(&mut self, context: &mut QueueContext, effects: &mut Effects) {
         self.is_rescued = false;
+        if !(self.refuses_when_full() || self.is_stream()) {
+            self.rescued_size = self.limited_size();
+        }
         self.dispatch(context, effects);
     }
 

@@ -40,6 +40,9 @@ impl Queue {
         if self.is_paused_or_held() {
             return (runs, false);
         }
+        if context.unfinished.requeues_to(self.id) {
+            return (runs, true);
+        }
         let credit = context
             .consumers
             .get(&holder)

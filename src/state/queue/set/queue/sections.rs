@@ -99,7 +99,7 @@ impl Queue {
             QueueSection::FairQueuing => config.fair || self.backlog.has_lanes(),
             QueueSection::Pool => self.pool.is_some(),
             QueueSection::Abandoned => self.is_abandoned,
-            QueueSection::Rescued => self.is_rescued,
+            QueueSection::Rescued => self.is_rescued || self.rescued_size != (0, 0),
             QueueSection::StreamTracking => self.tracking.is_some(),
             QueueSection::SortedPages => {
                 let returned = self.backlog.levels().iter().map(|level| &level.returned);
@@ -142,7 +142,8 @@ impl Queue {
                 self.backlog.put_lanes(out);
             }
             QueueSection::Pool => self.pool.put(out),
-            QueueSection::Abandoned | QueueSection::Rescued => {}
+            QueueSection::Abandoned => {}
+            QueueSection::Rescued => (self.is_rescued, self.rescued_size).put(out),
             QueueSection::StreamTracking => self.tracking.put(out),
             QueueSection::SortedPages => {
                 self.delayed.runs().put_later(out);
@@ -199,7 +200,7 @@ impl Queue {
             }
             QueueSection::Pool => self.pool = Stored::get(from)?,
             QueueSection::Abandoned => self.is_abandoned = true,
-            QueueSection::Rescued => self.is_rescued = true,
+            QueueSection::Rescued => (self.is_rescued, self.rescued_size) = Stored::get(from)?,
             QueueSection::StreamTracking => self.tracking = Stored::get(from)?,
             QueueSection::SortedPages => {
                 self.delayed.runs_mut().get_later(from)?;

@@ -60,7 +60,7 @@ impl Pages for TinyPages {
     fn budget(&self) -> IndexBudget {
         let mut budget = IndexBudget::TINY;
         if !self.settles_in_steps {
-            budget.lease_runs = usize::MAX;
+            budget.step_runs = usize::MAX;
         }
         budget
     }

@@ -89,8 +89,13 @@ fn only_the_reported_messages_are_lost_whichever_page_is() {
                 .without_lost_pages(original.index)
                 .unwrap()
                 .unwrap();
+            let machine = restore(&rescued.snapshot, &pages);
+            assert!(
+                machine.skips_after_rescue(&Command::Purge { queue: Q }),
+                "page {id}"
+            );
             let left = drain(&mut TestSet {
-                machine: restore(&rescued.snapshot, &pages),
+                machine,
                 ..original
             });
             let lost = rescued.losses[&Q].messages as usize;
@@ -108,10 +113,19 @@ fn only_the_reported_messages_are_lost_whichever_page_is() {
 
 #[test]
 fn replayed_acknowledgements_of_lost_messages_remove_no_others() {
+    replay_after_rescue(Overflow::RejectPublish);
+}
+
+#[test]
+fn consumed_messages_that_return_push_out_no_others() {
+    replay_after_rescue(Overflow::DropHead);
+}
+
+fn replay_after_rescue(overflow: Overflow) {
     let pages = TinyPages::default();
     let config = QueueConfig {
         max_length: Some(10),
-        overflow: Overflow::RejectPublish,
+        overflow,
         ..plain()
     };
     let mut set = TestSet::newest(config, &pages);
@@ -119,7 +133,7 @@ fn replayed_acknowledgements_of_lost_messages_remove_no_others() {
     let pages = pages.without(*pages.ids().first().unwrap());
     let machine = SetMachine::restore(&set.machine.snapshot(), Box::new(pages.clone())).unwrap();
     let rescued = machine.without_lost_pages(set.index + 8).unwrap().unwrap();
-    set.machine = SetMachine::restore(&rescued.snapshot, Box::new(pages)).unwrap();
+    set.machine = SetMachine::restore(&rescued.snapshot, Box::new(pages.clone())).unwrap();
     // In the eight entries after the snapshot, a client consumed the first ten messages, and published five more.
     set.consume(1, 10);
     let later = publish(&mut set, &[0; 5]);
@@ -127,6 +141,8 @@ fn replayed_acknowledgements_of_lost_messages_remove_no_others() {
         consumer: ConsumerId(1),
     });
     set.settle(1, 1, 10, Outcome::Ack);
+    set.tick(1);
+    set.restart_with(&pages);
     let left = drain(&mut set);
     assert!(
         left[0] == first && left.ends_with(&Vec::from_iter(later..later + 5)),

@@ -114,6 +114,10 @@ fn gets_and_purges_see_the_messages_that_are_being_requeued() {
             channel: 1,
             no_ack: false,
         };
+        if index == first {
+            assert_eq!(reply(&mut set, get.clone()), Reply::Late);
+            (0..10).for_each(|_| drop(set.tick(1)));
+        }
         assert!(
             matches!(reply(&mut set, get), Reply::Got { delivery, .. } if delivery.first.index() == index)
         );
@@ -163,5 +167,24 @@ fn close_behind_an_acknowledgement_fails_the_first_unsettled_message() {
     assert_eq!(
         dead(&set.run(CLOSE)),
         [((first + 18, 0), DeathReason::DeliveryLimit)]
+    );
+}
+
+#[test]
+fn full_queue_drops_in_steps() {
+    let config = QueueConfig {
+        max_length: Some(5),
+        ..plain()
+    };
+    let pages = TinyPages::settling_in_steps();
+    let (mut set, first) = leased(config, &pages);
+    set.run(CLOSE);
+    (0..9).for_each(|_| drop(set.tick(1)));
+    assert!(set.machine.totals().unsettled == 0 && set.machine.totals().ready > 15);
+    set.restart_with(&pages);
+    (0..10).for_each(|_| drop(set.tick(1)));
+    assert_eq!(
+        delivered_entries(&set.consume(2, 100)),
+        Vec::from_iter(first + 20..first + 25)
     );
 }
