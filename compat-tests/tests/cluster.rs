@@ -19,6 +19,7 @@ mod pausing;
 mod policies;
 mod queue_statistics;
 mod shovelling;
+mod stalled_subscriber;
 mod stopping;
 
 use std::sync::Arc;

@@ -207,6 +207,33 @@ impl RawClient {
         })
     }
 
+    /// Returns the payload of the next content body frame, and skips all frames before it.
+    pub fn next_body(&mut self) -> Vec<u8> {
+        self.socket
+            .set_read_timeout(Some(RESPONSE_TIMEOUT))
+            .expect("a timeout");
+        loop {
+            let head = self.read_exactly(7);
+            let mut payload = self.read_exactly(
+                u32::from_be_bytes([head[3], head[4], head[5], head[6]]) as usize + 1,
+            );
+            payload.pop();
+            if head[0] == 3 {
+                return payload;
+            }
+        }
+    }
+
+    fn read_exactly(&mut self, count: usize) -> Vec<u8> {
+        let buffered = count.min(self.input.len());
+        let mut bytes = vec![0; count];
+        bytes[..buffered].copy_from_slice(self.input.drain(..buffered).as_slice());
+        self.socket
+            .read_exact(&mut bytes[buffered..])
+            .expect("a frame in time");
+        bytes
+    }
+
     /// The next method, which must be this one.
     pub fn expect(&mut self, id: (u16, u16)) -> Method {
         let found = self.poll(RESPONSE_TIMEOUT).expect("an answer in time");

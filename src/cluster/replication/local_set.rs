@@ -35,6 +35,8 @@ const TIMED_SWEEP_BYTES: usize = 4 * SWEEP_BYTES;
 /// The pause between those sweeps: at least a second, and so long that they take about one percent of a core.
 const TIMED_SWEEP_PAUSE_MIN: Duration = Duration::from_secs(1);
 const TIMED_SWEEP_PAUSE_PER_ENTRY: Duration = Duration::from_micros(10);
+/// Publishers wait while the live entries take this multiple of their limit, because they can be faster than the disk.
+const CONGESTION_FACTOR: usize = 3;
 
 /// An unreplicated set for this node's exclusive and non-durable queues.
 pub struct LocalSet {
@@ -74,6 +76,8 @@ struct Inner {
     live_bytes_max: usize,
     /// The live messages of the entries up to this one are on disk.
     last_spilled: u64,
+    /// Whether messages are moving to disk, so that waiting for room makes sense.
+    is_spilling: bool,
     unswept_bytes: usize,
     unswept_entries: usize,
     sweep_at_bytes: usize,
@@ -97,6 +101,7 @@ impl LocalSet {
             live_bytes: 0,
             live_bytes_max: usize::MAX,
             last_spilled: 0,
+            is_spilling: false,
             unswept_bytes: 0,
             unswept_entries: 0,
             sweep_at_bytes: SWEEP_BYTES,
@@ -121,6 +126,17 @@ impl LocalSet {
         while let Some(payload) = self.outbox.seal(inner.last) {
             self.apply(inner, detach_payload(payload));
         }
+    }
+
+    fn update_congestion(&self, inner: &Inner) {
+        self.outbox.set_congested(
+            inner.is_spilling && inner.live_bytes / CONGESTION_FACTOR > inner.live_bytes_max,
+        );
+    }
+
+    /// Completes when the set accepts more publishes.
+    pub async fn wait_for_room(&self) {
+        self.outbox.wait_for_room().await;
     }
 
     /// Applies a batch that another node sealed.
@@ -174,6 +190,7 @@ impl LocalSet {
             newly_dead
         });
         inner.live_bytes = bytes;
+        self.update_congestion(inner);
         if bytes > inner.live_bytes_max {
             self.is_full.notify_one();
         }
@@ -210,6 +227,7 @@ impl LocalSet {
             () = self.sweep_by_time() => {}
             () = spiller.run() => {}
         }
+        self.set_spilling(false);
         spiller.erase().await;
     }
 
@@ -270,7 +288,22 @@ mod test {
         purge_after_the_gets_of_a_peer(false).await;
     }
 
-    async fn purge_after_the_gets_of_a_peer(peer_reads: bool) {
+    #[tokio::test]
+    async fn publisher_waits_until_the_spill_has_caught_up() {
+        let set = start(false);
+        tokio::task::yield_now().await;
+        publish_megabytes(&set, 30);
+        while !set.inner.lock().is_spilling {
+            tokio::task::yield_now().await;
+        }
+        publish_megabytes(&set, 80);
+        assert!(!set.outbox.has_room());
+        set.wait_for_room().await;
+        assert!(set.inner.lock().live_bytes < 50 * SWEEP_BYTES);
+    }
+
+    /// Starts the set of node 1, with queue 1.
+    fn start(is_disk_short: bool) -> Arc<LocalSet> {
         let (node, queue) = (NodeId(1), QueueId(1));
         let pipe = PipeId {
             node,
@@ -288,13 +321,13 @@ mod test {
             Arc::clone(&outbox),
             registry,
             effects,
-            Arc::clone(&ring),
+            ring,
         );
         let set = Arc::new(LocalSet::new(Arc::clone(&outbox), replica, pages));
         let disk = Arc::new(leveret_log::faulty_disk::FaultyDisk::new(1));
         let spill = SpillOptions {
             files: leveret_raft::GroupOptions::new(SetId::local(node), node, "/spill".into(), disk),
-            is_disk_short: Box::new(|| true),
+            is_disk_short: Box::new(move || is_disk_short),
         };
         tokio::spawn(Arc::clone(&set).run(Supervisor::default(), spill));
         outbox.push(&Command::OpenPipe);
@@ -302,6 +335,10 @@ mod test {
             queue,
             config: Box::default(),
         });
+        set
+    }
+
+    fn publish_megabytes(set: &LocalSet, count: usize) {
         let parts = MessageParts {
             flags: MessageFlags::default(),
             exchange: b"",
@@ -310,10 +347,22 @@ mod test {
             properties: &[],
             body: &[Bytes::from(vec![0; SWEEP_BYTES])],
         };
-        for _ in 0..20 {
-            outbox.publish(&Arc::default(), &[queue], PublishOptions::default(), &parts);
+        for _ in 0..count {
+            set.outbox.publish(
+                &Arc::default(),
+                &[QueueId(1)],
+                PublishOptions::default(),
+                &parts,
+            );
             set.kick();
         }
+    }
+
+    async fn purge_after_the_gets_of_a_peer(peer_reads: bool) {
+        let (set, node, queue) = (start(true), NodeId(1), QueueId(1));
+        let (outbox, pipe) = (&set.outbox, set.outbox.pipe());
+        let read = |peer, after| set.with(|replica| replica.ring().read(peer, after, usize::MAX));
+        publish_megabytes(&set, 20);
         let held = || set.store.0.lock().values().map(Bytes::len).sum::<usize>();
         tokio::time::sleep(TIMED_SWEEP_PAUSE_MIN * 3).await;
         assert!(held() > 20 * SWEEP_BYTES);
@@ -339,13 +388,13 @@ mod test {
         assert_eq!(held() / SWEEP_BYTES, 5);
 
         if peer_reads {
-            let (_, sent) = ring.read(peer, 0, usize::MAX).unwrap();
-            assert!(ring.read(peer, sent, usize::MAX).unwrap().0.is_empty());
+            let (_, sent) = read(peer, 0).unwrap();
+            assert!(read(peer, sent).unwrap().0.is_empty());
         } else {
             tokio::time::sleep(UNWATCHED_MAX).await;
         }
         tokio::time::sleep(TIMED_SWEEP_PAUSE_MIN * 3).await;
         assert_eq!(held(), 0);
-        assert_eq!(ring.read(peer, 0, usize::MAX).is_some(), peer_reads);
+        assert_eq!(read(peer, 0).is_some(), peer_reads);
     }
 }

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::outbox::ReroutedPublish;
+use super::remote::held_bodies::HeldBodies;
 use leveret_base::{ConsumerId, QueueId, SessionId, SetId};
 use leveret_queue::set::{Delivery, HeldMessages, OriginalPublish, Refusal, TimedOut};
 
@@ -48,7 +49,7 @@ impl SkippedEntries {
 /// An event for a connection. Events arrive in the order in which the replica produced them.
 #[derive(Debug)]
 pub enum Event {
-    /// Messages were leased to one of the connection's consumers. If the set is remote or in memory, the event includes the slice of the
+    /// Messages were leased to one of the connection's consumers. If the set is remote or in memory, the event may include the slice of the
     /// entry that holds them.
     Deliver(SetId, Delivery, Option<Bytes>),
     /// The broker set rejected the publish with this sequence number.
@@ -87,6 +88,7 @@ pub struct Mailbox {
     pub(super) mark: AtomicU64,
     /// The broker sets whose pipes were full when the connection last appended to them.
     full: Mutex<Vec<SetId>>,
+    pub(super) bodies: HeldBodies,
 }
 
 #[derive(Debug, Default)]
@@ -104,6 +106,7 @@ impl Default for Mailbox {
             waiters: None,
             mark: AtomicU64::new(u64::MAX),
             full: Mutex::default(),
+            bodies: HeldBodies::default(),
         }
     }
 }

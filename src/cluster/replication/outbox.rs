@@ -60,6 +60,8 @@ pub struct Outbox<R> {
     pipe: PipeId,
     inner: Mutex<Batches<R>>,
     waiting_bytes: AtomicUsize,
+    /// Whether publishers must wait although the set applies their commands.
+    is_congested: AtomicBool,
     applied: AtomicU64,
     /// The applied sequence number at the last resend that a gap caused.
     gap: AtomicU64,
@@ -113,6 +115,7 @@ impl<R> Outbox<R> {
             pipe,
             inner: Mutex::default(),
             waiting_bytes: AtomicUsize::new(0),
+            is_congested: AtomicBool::new(false),
             applied: AtomicU64::new(0),
             gap: AtomicU64::new(u64::MAX),
             reopened_seq: AtomicU64::new(0),
@@ -314,6 +317,14 @@ impl<R> Outbox<R> {
     #[inline]
     pub fn has_room(&self) -> bool {
         self.waiting_bytes.load(Ordering::Relaxed) < limits::OUTBOX_BYTES_MAX
+            && !self.is_congested.load(Ordering::Relaxed)
+    }
+
+    /// Makes publishers wait as if the pipe were full, or lets them continue.
+    pub(crate) fn set_congested(&self, is_congested: bool) {
+        if self.is_congested.swap(is_congested, Ordering::AcqRel) && !is_congested {
+            self.room.notify_waiters();
+        }
     }
 
     /// Completes once there may be room again.

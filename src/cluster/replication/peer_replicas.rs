@@ -1,4 +1,4 @@
-//! Reads messages from a broker set's other replicas when the local copy is unreadable or was deleted.
+//! Reads messages from other nodes, if this node has no readable copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use leveret_base::{ClusterLevel, NodeId, PositionRun, SetId};
 use leveret_queue::batch;
 
 use super::peer::PeerLinks;
+use super::set_handle::ReadError;
 use super::topology_replica::SharedTopology;
 
 /// A replica that does not respond within this time is skipped, because a consumer is waiting for the message.
@@ -49,17 +50,27 @@ impl PeerReplicas {
         })
     }
 
-    /// Fetches a payload that holds these messages from the first replica with an intact copy.
-    pub async fn messages(&self, set: SetId, run: PositionRun) -> Option<Bytes> {
+    /// Returns whether the other nodes serve single runs, also of their local sets. Earlier releases serve only whole entries.
+    pub(crate) fn serve_runs(&self) -> bool {
+        self.topology.read(|topology| topology.level()) >= ClusterLevel::SEVENTH
+    }
+
+    /// Fetches a payload that holds these messages from the first node with an intact copy.
+    ///
+    /// # Errors
+    /// [`ReadError::Gone`] if the owner of a local set no longer has them, and otherwise [`ReadError::NoReplica`].
+    pub async fn messages(&self, set: SetId, run: PositionRun) -> Result<Bytes, ReadError> {
         let position = run.first;
-        // Earlier releases serve only whole entries.
-        let wanted = Some(run)
-            .filter(|_| self.topology.read(|topology| topology.level()) >= ClusterLevel::SEVENTH);
+        let wanted = Some(run).filter(|_| self.serve_runs());
         let members = self.topology.read(|topology| {
             let record = topology.members().set(set);
             record.map_or_else(Vec::new, |record| record.members.clone())
         });
-        for node in members.into_iter().filter(|node| *node != self.own_node) {
+        for node in members
+            .into_iter()
+            .chain(set.local_node())
+            .filter(|node| *node != self.own_node)
+        {
             let request = self.links.entry(node, set, position.index(), wanted);
             let Ok(response) = tokio::time::timeout(RESPONSE_TIMEOUT, request).await else {
                 tracing::warn!(%set, %node, ?position, "timed out fetching an entry from a peer");
@@ -67,16 +78,19 @@ impl PeerReplicas {
             };
             match response {
                 Ok(payload) if batch::message(&payload, position.slot()).is_ok() => {
-                    return Some(payload);
+                    return Ok(payload);
                 }
                 Ok(_) => {
                     tracing::warn!(%set, %node, ?position, "the peer's copy of the message is also corrupt")
+                }
+                Err(error) if set.is_local() && error.0.contains(&ReadError::Gone.to_string()) => {
+                    return Err(ReadError::Gone);
                 }
                 Err(error) => {
                     tracing::warn!(%set, %node, ?position, %error, "failed to fetch an entry from a peer")
                 }
             }
         }
-        None
+        Err(ReadError::NoReplica)
     }
 }

@@ -10,6 +10,7 @@
 //! Both tasks pause while a replica on this node does their work; see [`handover`].
 
 mod handover;
+pub(crate) mod held_bodies;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -34,12 +36,15 @@ use super::peer_replicas::PeerReplicas;
 use super::proposer::{self, ResendTimer};
 use super::registry::Registry;
 use super::ring::PipeEvent;
-use super::set_handle::SetHandle;
+use super::set_handle::{ReadError, SetHandle};
 
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_millis(500);
 /// Commands for another node's local set are failed after that node has been unreachable for this long.
 const OWNER_UNREACHABLE_MAX: Duration = Duration::from_secs(10);
+/// One fetch gets at most this many further runs, and about this many bytes if they are as large as the first.
+const FETCHED_RUNS_MAX: usize = 16;
+const FETCHED_BYTES: usize = 1 << 20;
 
 /// The client side of a broker set, or of another node's local set.
 pub struct RemoteSet {
@@ -138,9 +143,24 @@ impl RemoteSet {
         self.fetched_bodies.lock().remove(&position)
     }
 
-    /// Fetches a payload that holds these messages from a member.
-    pub async fn fetch_messages(&self, run: PositionRun) -> Option<Bytes> {
-        self.peers.messages(self.set(), run).await
+    /// Fetches a payload for `first` from a member, and payloads for some of the `later` runs.
+    ///
+    /// # Errors
+    /// No member has provided `first`.
+    pub async fn fetch_messages(
+        &self,
+        first: PositionRun,
+        later: &[PositionRun],
+    ) -> Result<Vec<Bytes>, ReadError> {
+        let first = self.peers.messages(self.set(), first).await?;
+        let later = later
+            .iter()
+            .take(FETCHED_RUNS_MAX.min(FETCHED_BYTES / first.len().max(1)));
+        let later: Vec<_> = later
+            .map(|run| self.peers.messages(self.set(), *run))
+            .collect();
+        let later = join_all(later).await.into_iter().map_while(Result::ok);
+        Ok(std::iter::once(first).chain(later).collect())
     }
 
     /// Stops watching a set that no longer exists, cancels its consumers, and fails all commands from now on.
@@ -364,6 +384,10 @@ impl RemoteSet {
             }
             PipeEvent::Deliver(delivery) => {
                 if let Some(mailbox) = self.registry.mailbox(delivery.consumer) {
+                    let is_kept = |body: &Bytes| {
+                        (!body.is_empty() && mailbox.bodies.has_room()) || !self.peers.serve_runs()
+                    };
+                    let body = body.filter(is_kept).map(|body| mailbox.bodies.hold(&body));
                     mailbox.post(Event::Deliver(self.set(), delivery, body));
                 }
             }

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use leveret_base::{Position, PositionRun, QueueId, SetId};
 use leveret_log::LogError;
-use leveret_queue::batch::{MessageParts, PublishOptions};
+use leveret_queue::batch::{self, MessageParts, PublishOptions};
 use leveret_queue::set::{Command, QueueCounters, QueueStats, Reply};
 use leveret_raft::Group;
 
@@ -310,10 +310,14 @@ impl SetHandle {
             }
             _ => {
                 let run = wanted.unwrap_or(PositionRun::single(Position::new(index, 0)));
-                self.read_applied(&[run])
+                let payload = self
+                    .read_applied(&[run])
                     .await?
                     .pop()
-                    .ok_or(ReadError::Gone)
+                    .ok_or(ReadError::Gone)?;
+                let part = wanted
+                    .and_then(|run| batch::extract(std::slice::from_ref(&payload), &[run.slots()]));
+                Ok(part.unwrap_or(payload))
             }
         }
     }
@@ -374,13 +378,7 @@ impl SetHandle {
         match (serving, fetched.filter(|body| !body.is_empty())) {
             (Some(replica), _) => replica.load_from_replica(runs).await,
             (None, Some(body)) => Ok(vec![body]),
-            // A replica that has stopped since then reported the position without the body.
-            (None, None) => Ok(vec![
-                remote
-                    .fetch_messages(run)
-                    .await
-                    .ok_or(ReadError::NoReplica)?,
-            ]),
+            (None, None) => remote.fetch_messages(run, &runs[1..]).await,
         }
     }
 
@@ -411,7 +409,7 @@ impl SetHandle {
             group.report_damage(index);
         }
         // A committed message has the same bytes on every replica.
-        match peers.messages(outbox.set(), run).await {
+        match peers.messages(outbox.set(), run).await.ok() {
             Some(payload) => {
                 tracing::warn!(set = %outbox.set(), index, %error, "an entry was read from another replica");
                 Ok(vec![payload])

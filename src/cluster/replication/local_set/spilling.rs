@@ -115,9 +115,12 @@ impl Spiller {
         let entries = self.set.excess_entries();
         if entries.is_empty() || (self.options.is_disk_short)() {
             self.is_paused = !entries.is_empty();
-            return;
+            return self.set.set_spilling(false);
         }
-        match self.write(entries).await {
+        self.set.set_spilling(true);
+        let written = self.write(entries).await;
+        self.set.set_spilling(written.is_ok());
+        match written {
             Ok(()) => self.is_paused = false,
             Err(error) if !std::mem::replace(&mut self.is_paused, true) => {
                 tracing::warn!(%error, "cannot move messages of exclusive and non-durable queues to disk; they stay in memory");
@@ -170,6 +173,12 @@ impl Spiller {
 }
 
 impl LocalSet {
+    pub(super) fn set_spilling(&self, is_spilling: bool) {
+        let mut inner = self.inner.lock();
+        inner.is_spilling = is_spilling;
+        self.update_congestion(&inner);
+    }
+
     /// Returns the oldest entries that have not been spilled, except for the newest half of the limit, if the limit is exceeded.
     fn excess_entries(&self) -> BTreeMap<u64, Bytes> {
         let inner = self.inner.lock();

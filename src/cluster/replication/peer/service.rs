@@ -466,6 +466,7 @@ async fn serve_pipe(
 
 async fn apply_batches(set: &LocalSet, mut messages: Messages) -> Status {
     loop {
+        set.wait_for_room().await;
         match messages.next().await {
             Ok(Some(message)) => set.apply_peer_batch(message),
             Ok(None) => return Status::cancelled("the peer closed the pipe"),

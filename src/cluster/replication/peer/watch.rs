@@ -7,9 +7,10 @@ use tonic::Status;
 
 use super::events::{PipeEvents, RunBodies, WatchHeader, WatchRequest};
 use super::hub::HostedSet;
+use crate::remote::held_bodies::HELD_BYTES_MAX;
 use crate::ring::PipeEvent;
 use crate::set_handle::SetHandle;
-use leveret_base::{NodeId, PositionRun};
+use leveret_base::{ClusterLevel, NodeId, PositionRun};
 use leveret_queue::batch;
 use leveret_queue::set::{Delivery, Reply};
 use leveret_raft::{Leadership, PeerFrame};
@@ -119,11 +120,35 @@ impl Watch {
         }
     }
 
+    /// Returns the index of the event from which deliveries are sent without their messages, because one entry can lease gigabytes. The
+    /// watcher fetches them when it needs them, which earlier releases cannot do.
+    fn end_of_sent_deliveries(&self, found: &[PipeEvent]) -> usize {
+        let mut bytes = 0;
+        let end = found.iter().position(|event| {
+            if let PipeEvent::Deliver(delivery) = event {
+                bytes += delivery.size as usize * delivery.count as usize;
+            }
+            bytes > HELD_BYTES_MAX
+        });
+        let can_fetch = |_: &usize| {
+            self.handle.with(|replica| replica.machine().level()) >= Some(ClusterLevel::SEVENTH)
+        };
+        end.filter(can_fetch).unwrap_or(found.len())
+    }
+
     async fn events(&self, found: Vec<PipeEvent>) -> PeerFrame {
         let mut events = Vec::with_capacity(found.len());
-        let runs: Vec<PositionRun> = found.iter().flat_map(runs_of).collect();
+        let end = self.end_of_sent_deliveries(&found);
+        let is_left_out =
+            |at: usize, event: &PipeEvent| at >= end && matches!(event, PipeEvent::Deliver(_));
+        let runs: Vec<PositionRun> = found
+            .iter()
+            .enumerate()
+            .filter(|(at, event)| !is_left_out(*at, event))
+            .flat_map(|(_, event)| runs_of(event))
+            .collect();
         let mut loaded = self.messages(&runs).await.into_iter();
-        for event in found {
+        for (at, event) in found.into_iter().enumerate() {
             if let PipeEvent::Deliver(delivery) | PipeEvent::Reply(_, Reply::Got { delivery, .. }) =
                 &event
                 && delivery.redelivered
@@ -136,6 +161,7 @@ impl Watch {
                 }));
             }
             let body = match &event {
+                _ if is_left_out(at, &event) => Bytes::new(),
                 PipeEvent::Reply(_, Reply::Received { .. } | Reply::Picked(_)) => {
                     let mut bodies = Vec::new();
                     for body in loaded.by_ref().take(runs_of(&event).len()) {
