@@ -129,7 +129,7 @@ impl HttpObjects {
                 tokio::time::timeout(KEY_TIMEOUT, api::store_configured_key(&self.api, key)).await
             else {
                 return Ok(Attempt::Postponed(
-                    "the metadata store did not respond".to_owned(),
+                    "the topology did not respond".to_owned(),
                 ));
             };
             if let Err(error) = stored {

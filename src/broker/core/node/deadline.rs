@@ -175,8 +175,8 @@ impl Broker {
             let noun = if sets.len() == 1 { "set" } else { "sets" };
             let (missing, named) = (missing.join(", "), sets.join(", "));
             let affected = match (lacks_quorum(&voters, &unreachable), sets.is_empty()) {
-                (true, true) => "the metadata store".to_owned(),
-                (true, false) => format!("the metadata store and broker {noun} {named}"),
+                (true, true) => "the topology".to_owned(),
+                (true, false) => format!("the topology and broker {noun} {named}"),
                 (false, false) => format!("broker {noun} {named}"),
                 (false, true) => {
                     return "replication is stalled, possibly by a lost quorum, a leader election or a slow disk".to_owned();

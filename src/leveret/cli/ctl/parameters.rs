@@ -138,7 +138,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "enable_feature_flag",
         "feature_flag",
         "opt-in experimental",
-        "Has no effect: feature flags are enabled automatically",
+        "Raises the cluster's feature level after an upgrade, without the usual wait",
         enable_feature_flag,
     ),
     spec(
