@@ -21,7 +21,7 @@ stop_brokers() {
   local one
   for one in "${started[@]}"; do kill "$one" 2>/dev/null || true; done
   for one in "${started[@]}"; do
-    for _ in $(seq 50); do kill -0 "$one" 2>/dev/null || break; sleep 0.2; done
+    for _ in $(seq 100); do kill -0 "$one" 2>/dev/null || break; sleep 0.2; done
     kill -9 "$one" 2>/dev/null || true
   done
   started=()

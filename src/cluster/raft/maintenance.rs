@@ -304,13 +304,11 @@ impl LogMaintenance {
     async fn purge(&self, snapshot: u64, purge_all: bool) -> Result<(), RaftError> {
         let segments = self.shared.log.segments();
         let keep = self.policy.keep_log_bytes;
+        let factor =
+            CATCH_UP_FACTOR.max(self.shared.log.stored_bytes() / CATCH_UP_SHARE / keep.max(1));
         let keeps = match purge_all {
             true => (0, keep),
-            false => (
-                keep,
-                keep.saturating_mul(CATCH_UP_FACTOR)
-                    .max(self.shared.log.stored_bytes() / CATCH_UP_SHARE),
-            ),
+            false => (keep, keep.saturating_mul(factor)),
         };
         let Some(upto) = purge_upto(&segments, snapshot, keeps, self.slowest_position()) else {
             return Ok(());

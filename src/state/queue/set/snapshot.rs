@@ -115,8 +115,10 @@ impl SetMachine {
         if self.level() >= ClusterLevel::SEVENTH {
             self.put_seventh(&mut out);
         }
-        if let Some(until) = self.rescued_until {
-            until.put(&mut out);
+        if self.rescued_until.is_some()
+            || self.queues.values().any(|queue| queue.has_raised_limits())
+        {
+            self.rescued_until.put(&mut out);
             self.put_queues(QueueSection::Rescued, &mut out);
         }
         let crc = crc32fast::hash(&out);
@@ -376,7 +378,7 @@ impl SetMachine {
     }
 
     fn get_rescued(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
-        self.rescued_until = Some(Stored::get(from)?);
+        self.rescued_until = Stored::get(from)?;
         self.get_queues(QueueSection::Rescued, from)
     }
 

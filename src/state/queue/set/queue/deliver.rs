@@ -152,7 +152,7 @@ impl Queue {
             .due(QueueTimer::MessageExpiry)
             .is_some_and(|at| at <= context.now.plus(Millis(1)));
         self.is_rescued
-            || self.rescued_size != (0, 0)
+            || self.has_raised_limits()
             || context.unfinished.requeues_to(self.id)
             || continues
     }

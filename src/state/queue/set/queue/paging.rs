@@ -118,6 +118,10 @@ impl Queue {
         self.is_rescued
     }
 
+    pub fn has_raised_limits(&self) -> bool {
+        self.rescued_size != (0, 0)
+    }
+
     pub fn end_rescue(&mut self, context: &mut QueueContext, effects: &mut Effects) {
         self.is_rescued = false;
         if !(self.refuses_when_full() || self.is_stream()) {

@@ -99,7 +99,7 @@ impl Queue {
             QueueSection::FairQueuing => config.fair || self.backlog.has_lanes(),
             QueueSection::Pool => self.pool.is_some(),
             QueueSection::Abandoned => self.is_abandoned,
-            QueueSection::Rescued => self.is_rescued || self.rescued_size != (0, 0),
+            QueueSection::Rescued => self.is_rescued || self.has_raised_limits(),
             QueueSection::StreamTracking => self.tracking.is_some(),
             QueueSection::SortedPages => {
                 let returned = self.backlog.levels().iter().map(|level| &level.returned);
