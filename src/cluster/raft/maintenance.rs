@@ -256,7 +256,9 @@ impl LogMaintenance {
             .map(|pin| pin.last)
             .min();
         let purged = self.shared.log.purged().map_or(0, |(index, _)| index);
-        let contact = last_contact(&self.shared, &self.raft).members;
+        let stuck = std::mem::take(&mut *self.shared.room.stuck_members.lock());
+        let mut contact = last_contact(&self.shared, &self.raft).members;
+        contact.retain(|node, _| !stuck.contains(node));
         let metrics = self.raft.data_metrics();
         let current = metrics.borrow_watched();
         let reachable = |id: &u64| {

@@ -116,6 +116,10 @@ fn unreachable(reason: impl ToString) -> RPCError<RaftTypes> {
     RPCError::Unreachable(Unreachable::from_string(reason))
 }
 
+fn is_no_room(error: &RaftResponseError) -> bool {
+    matches!(error, RaftResponseError::Peer(reason) if reason == NO_ROOM)
+}
+
 fn invalid_response(error: &RaftResponseError) -> RPCError<RaftTypes> {
     RPCError::Network(NetworkError::from_string(error))
 }
@@ -209,7 +213,7 @@ impl NetSnapshot<RaftTypes> for MemberClient {
         }
         let response = response.map_err(|error| StreamingError::from(unreachable(error)))?;
         let vote = wire::decode_snapshot_response(&response);
-        if matches!(&vote, Err(RaftResponseError::Peer(reason)) if reason == NO_ROOM) {
+        if vote.as_ref().is_err_and(is_no_room) {
             progress.unpin();
             let pause = (begin.elapsed() * NO_ROOM_PAUSE_FACTOR)
                 .clamp(NO_ROOM_PAUSE_MIN, NO_ROOM_PAUSE_MAX);
@@ -319,6 +323,7 @@ impl MemberClient {
         }));
         let responses = self.transport.appends(&self.peer(), self.lane, frames);
         let (limit, set, node) = (self.append_limit, self.shared.set, self.node);
+        let shared = Arc::clone(&self.shared);
         Box::pin(async move {
             let responses = tokio::time::timeout(limit, responses).await;
             let responses = responses.map_err(|_| unreachable("timed out opening a stream"))?;
@@ -335,8 +340,13 @@ impl MemberClient {
             let read = responses.map(move |response| {
                 received.answered();
                 match response {
-                    Ok(bytes) => wire::decode_append_response(&bytes)
-                        .map_err(|error| invalid_response(&error)),
+                    Ok(bytes) => wire::decode_append_response(&bytes).map_err(|error| {
+                        if is_no_room(&error) {
+                            shared.room.stuck_members.lock().insert(node);
+                            shared.room.wanted.notify_one();
+                        }
+                        invalid_response(&error)
+                    }),
                     Err(error) => Err(unreachable(error)),
                 }
             });

@@ -6,7 +6,7 @@
 //! The sending side is in [`super::network`], and snapshots are received in [`super::receiving`].
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -14,7 +14,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendError, VoteResponse};
 
 use super::codec;
-use super::room::NO_ROOM;
+use super::room::AppendAdmission;
 use super::types::{EntryContent, RaftTypes};
 use super::wire::{self, RaftRequest};
 use super::{BoxStream, Group};
@@ -77,37 +77,19 @@ impl Group {
     /// Handles a peer's stream of entries: see [`super::Transport::appends`].
     #[must_use]
     pub fn handle_appends(&self, frames: BoxStream<Bytes>) -> BoxStream<Bytes> {
-        let (shared, was_refused) = (Arc::clone(self.shared()), Arc::new(AtomicBool::new(false)));
-        let refused = Arc::clone(&was_refused);
-        let fits = move |request: &AppendEntriesRequest<RaftTypes>| {
-            let (shared, refused, bytes) = (
-                Arc::clone(&shared),
-                Arc::clone(&refused),
-                payload_bytes(request),
-            );
-            async move {
-                let fits = shared.admit_entries(bytes).await;
-                refused.store(!fits, Ordering::Release);
-                fits
-            }
-        };
-        let refusal = stream::iter(
-            std::iter::once_with(move || {
-                was_refused
-                    .load(Ordering::Acquire)
-                    .then(|| wire::put_failure(NO_ROOM))
-            })
-            .flatten(),
-        );
+        let admission = AppendAdmission::new(self.shared());
+        let (admitting, refusing) = (Arc::clone(&admission), Arc::clone(&admission));
+        let refusal = std::iter::once_with(move || refusing.refusal().map(wire::put_failure));
         let requests = frames
             .map(|frame| wire::decode_append(&frame))
             .take_while(readable)
             .filter_map(|request| std::future::ready(request.ok()))
-            .take_while(fits);
+            .take_while(move |request| Arc::clone(&admitting).admit(payload_bytes(request)));
         let responses = self.raft().stream_append(Box::pin(requests));
         let shared = Arc::clone(self.shared());
         let responses = responses.map(move |response| match response {
             Ok(response) => {
+                admission.on_response();
                 // An append from an older term does not count as contact with a leader.
                 if !matches!(response, Err(AppendError::HigherVote(_))) {
                     shared.record_leader_contact();
@@ -117,7 +99,7 @@ impl Group {
             }
             Err(fatal) => wire::put_failure(&fatal.to_string()),
         });
-        Box::pin(responses.chain(refusal))
+        Box::pin(responses.chain(stream::iter(refusal.flatten())))
     }
 }
 

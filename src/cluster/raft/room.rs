@@ -1,22 +1,36 @@
 //! Keeps what a leader sends from filling a follower's disk.
 //!
 //! The disk alarm blocks publishers, but a follower that was down has to catch up with what was published meanwhile. It refuses the entries
-//! that do not fit, and frees the space of those that it has applied. The leader sends the others again.
+//! that do not fit, and frees the space of those that it has applied. The leader sends the others again. If that does not help, it
+//! sends a snapshot, which leaves out the messages that have been consumed since.
 //!
 //! A snapshot is staged beside the old log. If the disk cannot hold both, the follower deletes its old messages. That is safe if its log
 //! ends before the snapshot: a quorum without this replica has committed the snapshot's entries, so this replica cannot be elected. If it
 //! later catches up without a snapshot, its cleaner fetches the missing messages from the other members.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::cleaner::delete_oldest_file;
 use super::shared::GroupShared;
+use super::{GroupOptions, RaftError};
+use leveret_base::NodeId;
+use leveret_log::{self as log, Log, LogError};
 
-/// The reason that a follower gives when it refuses entries or a snapshot.
+/// The reason that a follower gives when it refuses a snapshot, or has refused entries [`REFUSALS_MAX`] times in a row.
 pub(super) const NO_ROOM: &str = "the follower has too little disk space";
+const FREEING_SPACE: &str = "the follower is freeing disk space";
+const REFUSALS_MAX: u32 = 10;
+
+/// The note that holds [`FollowerRoom::given_up_for`].
+const MARKER_FILE: &str = "given-up";
+/// The entries that one stream has admitted and not yet written take at most the usable space divided by this.
+const UNWRITTEN_SHARE: u64 = 32;
 
 /// The time that a follower has to free space before it refuses entries. Meanwhile, they hold up the connection of all broker sets.
 const RECLAIM_WAIT: Duration = Duration::from_secs(1);
@@ -24,53 +38,146 @@ const RECLAIM_WAIT: Duration = Duration::from_secs(1);
 /// acknowledgements are, and leave room for a compaction.
 const MARGIN_FACTOR: u64 = 256;
 
-/// The state of a replica that is short of disk space.
+/// What a replica knows about its own and its followers' lack of disk space.
 #[derive(Default)]
 pub(super) struct FollowerRoom {
     /// Notified when the maintenance task should free as much space as it can.
     pub wanted: Notify,
     /// The last entry of the newest snapshot for which old files were deleted.
     given_up_for: AtomicU64,
-    /// The bytes that may be appended before the free space is checked again.
-    unchecked_bytes: AtomicU64,
-    /// Whether the last entries were refused. Only the first refusal in a row is logged.
-    pub is_refusing: AtomicBool,
+    /// The number of appends in a row that were refused.
+    pub refusals: AtomicU32,
+    /// On a leader, the members that have answered [`NO_ROOM`] since the last purge. It keeps no entries for them.
+    pub stuck_members: Mutex<BTreeSet<NodeId>>,
+}
+
+fn read_marker(disk: &dyn log::Disk, dir: &std::path::Path) -> Result<Option<u64>, LogError> {
+    let note = log::read_note(disk, dir, MARKER_FILE)?;
+    Ok(note.and_then(|bytes| Some(u64::from_le_bytes(*bytes.first_chunk()?))))
+}
+
+/// Returns whether a rescued replica, whose log ended with entry `last`, had deleted messages for a snapshot that it never got. It no
+/// longer waits for that snapshot. Blocks.
+///
+/// # Errors
+/// [`RaftError::Log`].
+pub fn accept_deleted_messages(options: &GroupOptions, last: u64) -> Result<bool, RaftError> {
+    let failed = |error: LogError| RaftError::Log(error.to_string());
+    let has_deleted = read_marker(&*options.disk, &options.dir).map_err(failed)? > Some(last);
+    if has_deleted {
+        log::remove_note(&*options.disk, &options.dir, MARKER_FILE).map_err(failed)?;
+    }
+    Ok(has_deleted)
 }
 
 impl FollowerRoom {
+    /// Blocks. If the marker is unreadable, the deleted files count as lost ones, which the cleaner looks for after each start.
+    pub fn open(log: &Log) -> Self {
+        let (disk, dir) = log.location();
+        Self {
+            given_up_for: read_marker(&*disk, &dir).ok().flatten().unwrap_or(0).into(),
+            ..Self::default()
+        }
+    }
+
     pub fn given_up_for(&self) -> u64 {
         self.given_up_for.load(Ordering::Acquire)
     }
 }
 
-impl GroupShared {
+#[derive(Default)]
+struct AdmissionState {
+    /// The payload bytes of each admitted request that has no response yet.
+    unwritten: VecDeque<u64>,
+    /// The bytes that may be admitted before the free space is checked again.
+    unchecked_bytes: u64,
+    refusal: Option<&'static str>,
+}
+
+/// Admits the requests of one stream of appends.
+pub(super) struct AppendAdmission {
+    shared: Arc<GroupShared>,
+    state: Mutex<AdmissionState>,
+    answered: Notify,
+}
+
+impl AppendAdmission {
+    pub fn new(shared: &Arc<GroupShared>) -> Arc<Self> {
+        Arc::new(Self {
+            shared: Arc::clone(shared),
+            state: Mutex::default(),
+            answered: Notify::new(),
+        })
+    }
+
     fn take_room(&self, bytes: u64) -> bool {
-        let (unchecked, segment) = (&self.room.unchecked_bytes, self.log.segment_size());
-        if let Some(rest) = unchecked.load(Ordering::Relaxed).checked_sub(bytes) {
-            unchecked.store(rest, Ordering::Relaxed);
-            return true;
-        }
-        let left = self.log.usable_bytes().saturating_sub(bytes);
-        unchecked.store(left.min(segment) / MARGIN_FACTOR, Ordering::Relaxed);
-        left >= (bytes * MARGIN_FACTOR).min(segment / 4)
-    }
-
-    /// Returns whether this follower may append payloads of this size. If they do not fit, it first tries to free space.
-    pub(super) async fn admit_entries(&self, bytes: u64) -> bool {
-        if bytes == 0 {
-            return true;
-        }
-        let fits = self.take_room(bytes) || {
-            self.room.wanted.notify_one();
-            tokio::time::sleep(RECLAIM_WAIT).await;
-            self.take_room(bytes)
+        let (mut state, log) = (self.state.lock(), &self.shared.log);
+        state.unchecked_bytes = match state.unchecked_bytes.checked_sub(bytes) {
+            Some(rest) => rest,
+            None => {
+                let (left, segment) =
+                    (log.usable_bytes().saturating_sub(bytes), log.segment_size());
+                if left < (bytes * MARGIN_FACTOR).min(segment / 4)
+                    || state.unwritten.iter().sum::<u64>() > left / UNWRITTEN_SHARE
+                {
+                    return false;
+                }
+                left.min(segment) / MARGIN_FACTOR
+            }
         };
-        if !self.room.is_refusing.swap(!fits, Ordering::Relaxed) && !fits {
-            tracing::warn!(set = %self.set, "this replica has too little disk space to catch up; free some space or enlarge the disk");
-        }
-        fits
+        state.unwritten.push_back(bytes);
+        true
     }
 
+    /// Returns whether a request with this many payload bytes may be appended. If it does not fit, this first waits for the earlier
+    /// requests, and then tries to free space.
+    pub async fn admit(self: Arc<Self>, bytes: u64) -> bool {
+        let (room, mut has_reclaimed) = (&self.shared.room, false);
+        loop {
+            let is_writing = !self.state.lock().unwritten.is_empty();
+            if self.take_room(bytes) {
+                if bytes > 0 {
+                    room.refusals.store(0, Ordering::Relaxed);
+                }
+                return true;
+            }
+            if is_writing {
+                // No response comes if the leader has closed the stream.
+                if tokio::time::timeout(RECLAIM_WAIT * REFUSALS_MAX, self.answered.notified())
+                    .await
+                    .is_err()
+                {
+                    break;
+                }
+            } else if std::mem::replace(&mut has_reclaimed, true) {
+                if room.refusals.fetch_add(1, Ordering::Relaxed) == 0 {
+                    let set = self.shared.set;
+                    tracing::warn!(%set, "this replica has too little disk space to catch up; free some space or enlarge the disk");
+                }
+                break;
+            } else {
+                room.wanted.notify_one();
+                tokio::time::sleep(RECLAIM_WAIT).await;
+            }
+        }
+        let is_stuck = room.refusals.load(Ordering::Relaxed) >= REFUSALS_MAX;
+        self.state.lock().refusal = Some(if is_stuck { NO_ROOM } else { FREEING_SPACE });
+        false
+    }
+
+    /// Notes that the oldest admitted request has its response.
+    pub fn on_response(&self) {
+        self.state.lock().unwritten.pop_front();
+        self.answered.notify_one();
+    }
+
+    /// Returns the reason if a request was refused.
+    pub fn refusal(&self) -> Option<&'static str> {
+        self.state.lock().refusal
+    }
+}
+
+impl GroupShared {
     /// Deletes old files while the disk is short of space for a snapshot that ends with entry `last`. Blocks.
     pub(super) fn make_room_for_snapshot(&self, last: u64) {
         let own_last = self.log.last().or_else(|| self.log.purged());
@@ -79,7 +186,13 @@ impl GroupShared {
         if !(is_behind && self.log.is_disk_short() && self.machine.lock().allows_blocks()) {
             return;
         }
-        if self.room.given_up_for.fetch_max(last, Ordering::AcqRel) < last {
+        if self.room.given_up_for() < last {
+            let (disk, dir) = self.log.location();
+            match log::write_note(&*disk, &dir, MARKER_FILE, &last.to_le_bytes()) {
+                Ok(()) => self.room.given_up_for.store(last, Ordering::Release),
+                Err(LogError::DiskFull { .. }) => return,
+                Err(error) => return self.fail(&error.to_string()),
+            }
             tracing::warn!(set = %self.set, "deleting this replica's outdated files to make room for the leader's snapshot");
             // Only purged segments can be deleted.
             self.room.wanted.notify_one();

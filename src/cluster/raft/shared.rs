@@ -137,6 +137,7 @@ impl GroupShared {
         Self {
             set: init.set,
             node: init.node,
+            room: FollowerRoom::open(&init.log),
             log: init.log,
             machine: init.machine,
             vote: Mutex::new(init.vote),
@@ -144,7 +145,6 @@ impl GroupShared {
             snapshot: Mutex::new(init.snapshot),
             publishing: tokio::sync::Mutex::default(),
             pins: Mutex::default(),
-            room: FollowerRoom::default(),
             measured_files: Mutex::default(),
             replay_bytes: AtomicU64::new(0),
             snapshot_due: Notify::new(),

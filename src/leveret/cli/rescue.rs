@@ -64,6 +64,14 @@ pub fn rescue(
             "its queues"
         };
         out.push_str(&format!("set {set}: {contents} up to entry {last}\n"));
+        if raft::accept_deleted_messages(&options, last)
+            .map_err(|error| format!("{out}set {set}: {error}"))?
+        {
+            out.push_str(&format!(
+                "set {set}: its oldest messages are lost, because this node had deleted them to make room for a newer copy. \
+                 Restore a backup, or purge its queues\n"
+            ));
+        }
     }
     out.push_str(
         "Queues of other broker sets are lost. Start the node, then remove each lost node (`leveret cluster status` lists them):\n",

@@ -33,7 +33,7 @@ pub fn read_note(disk: &dyn Disk, dir: &Path, name: &str) -> Result<Option<Bytes
 /// [`LogError::Io`], [`LogError::DiskFull`].
 pub fn write_note(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<(), LogError> {
     let path = dir.join(name);
-    // The flag is unused: a failed sync aborts the caller's startup before anything else is written.
+    // The flag is unused: the caller stops its replica after a failed sync.
     let poisoned = AtomicBool::new(false);
     write_atomically(disk, &path, &add_checksum(MAGIC, bytes), Some(&poisoned))
         .map_err(|error| LogError::io(&path, error))

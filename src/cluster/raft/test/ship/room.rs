@@ -33,15 +33,7 @@ async fn follower_refuses_entries_until_its_disk_has_room() {
     third.group.ready().await.unwrap();
     disk.leave_free(300_000);
     let last = publish_megabytes(leader_node, &mut bodies, 2).await;
-    wait_until(|| {
-        third
-            .group
-            .shared()
-            .room
-            .is_refusing
-            .load(Ordering::Relaxed)
-    })
-    .await;
+    wait_until(|| third.group.shared().room.refusals.load(Ordering::Relaxed) > 0).await;
     disk.clear_faults();
     third.group.wait_applied(last).await.unwrap();
     assert_all_present(&third.group, &third.machine, &bodies);
@@ -69,4 +61,17 @@ async fn outdated_replica_needs_no_room_for_two_copies() {
     wires.connect(NodeId(3), &group);
     wait_until(|| group.metrics().applied >= Some(last)).await;
     assert_all_present(&group, &machine, &bodies);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_without_room_for_consumed_messages_gets_a_snapshot() {
+    let (wires, disk, mut bodies) = (TestNetwork::default(), FaultyDisk::new(1), Bodies::new());
+    let nodes = start_two(&wires).await;
+    let leader_node = leader(&nodes).await;
+    let published = publish_megabytes(leader_node, &mut bodies, 30).await;
+    let last = forget(leader_node, &mut bodies, published).await;
+    disk.leave_free(12 << 20);
+    let third = join_on(&wires, &disk).await;
+    wait_until(|| third.group.metrics().applied >= Some(last)).await;
+    assert_eq!(third.machine.lock().restores, 1);
 }
