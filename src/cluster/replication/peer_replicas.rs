@@ -8,7 +8,7 @@ use bytes::Bytes;
 use leveret_base::{ClusterLevel, NodeId, PositionRun, SetId};
 use leveret_queue::batch;
 
-use super::peer::PeerLinks;
+use super::peer::{PeerLinks, UNREADABLE};
 use super::set_handle::ReadError;
 use super::topology_replica::SharedTopology;
 
@@ -55,12 +55,17 @@ impl PeerReplicas {
         self.topology.read(|topology| topology.level()) >= ClusterLevel::SEVENTH
     }
 
-    /// Fetches a payload that holds these messages from the first node with an intact copy.
+    /// Fetches a payload that holds these messages from the first node with an intact copy. `owner` is the incarnation of a local set.
     ///
     /// # Errors
-    /// [`ReadError::Gone`] if the owner of a local set no longer has them, and otherwise [`ReadError::NoReplica`].
-    pub async fn messages(&self, set: SetId, run: PositionRun) -> Result<Bytes, ReadError> {
-        let position = run.first;
+    /// [`ReadError::Gone`] if the owner of a local set no longer has them; [`ReadError::NoResponse`]; [`ReadError::NoReplica`].
+    pub async fn messages(
+        &self,
+        set: SetId,
+        run: PositionRun,
+        owner: Option<u64>,
+    ) -> Result<Bytes, ReadError> {
+        let (position, mut failure) = (run.first, ReadError::NoResponse);
         let wanted = Some(run).filter(|_| self.serve_runs());
         let members = self.topology.read(|topology| {
             let record = topology.members().set(set);
@@ -71,7 +76,7 @@ impl PeerReplicas {
             .chain(set.local_node())
             .filter(|node| *node != self.own_node)
         {
-            let request = self.links.entry(node, set, position.index(), wanted);
+            let request = self.links.entry(node, set, position.index(), wanted, owner);
             let Ok(response) = tokio::time::timeout(RESPONSE_TIMEOUT, request).await else {
                 tracing::warn!(%set, %node, ?position, "timed out fetching an entry from a peer");
                 continue;
@@ -81,16 +86,21 @@ impl PeerReplicas {
                     return Ok(payload);
                 }
                 Ok(_) => {
+                    failure = ReadError::NoReplica;
                     tracing::warn!(%set, %node, ?position, "the peer's copy of the message is also corrupt")
                 }
-                Err(error) if set.is_local() && error.0.contains(&ReadError::Gone.to_string()) => {
-                    return Err(ReadError::Gone);
-                }
                 Err(error) => {
+                    match error.0.strip_prefix(UNREADABLE) {
+                        Some(reason) if set.is_local() && reason == ReadError::Gone.to_string() => {
+                            return Err(ReadError::Gone);
+                        }
+                        Some(_) => failure = ReadError::NoReplica,
+                        None => {}
+                    }
                     tracing::warn!(%set, %node, ?position, %error, "failed to fetch an entry from a peer")
                 }
             }
         }
-        Err(ReadError::NoReplica)
+        Err(failure)
     }
 }

@@ -45,6 +45,8 @@ const OWNER_UNREACHABLE_MAX: Duration = Duration::from_secs(10);
 /// One fetch gets at most this many further runs, and about this many bytes if they are as large as the first.
 const FETCHED_RUNS_MAX: usize = 16;
 const FETCHED_BYTES: usize = 1 << 20;
+/// A fetch is repeated for this long while no node responds, because later deliveries would otherwise overtake its messages.
+const FETCH_RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// The client side of a broker set, or of another node's local set.
 pub struct RemoteSet {
@@ -59,6 +61,10 @@ pub struct RemoteSet {
     leader: watch::Sender<Option<NodeId>>,
     /// The last entry whose events have all been received.
     last_received: AtomicU64,
+    /// The incarnation of the local set that they came from.
+    owner: AtomicU64,
+    /// How often this node's consumers were lost.
+    losses: AtomicU64,
     /// Whether a watch is open.
     is_watching: AtomicBool,
     /// The replica that runs on this node.
@@ -119,6 +125,8 @@ impl RemoteSet {
             annotations: Mutex::default(),
             leader: watch::Sender::new(None),
             last_received: AtomicU64::new(0),
+            owner: AtomicU64::new(0),
+            losses: AtomicU64::new(0),
             is_watching: AtomicBool::new(false),
             attached: Mutex::default(),
             serving: ArcSwapOption::empty(),
@@ -152,12 +160,27 @@ impl RemoteSet {
         first: PositionRun,
         later: &[PositionRun],
     ) -> Result<Vec<Bytes>, ReadError> {
-        let first = self.peers.messages(self.set(), first).await?;
+        let owner = self
+            .set()
+            .is_local()
+            .then(|| self.owner.load(Ordering::Acquire));
+        let (begin, losses) = (Instant::now(), self.losses.load(Ordering::Acquire));
+        let may_retry = || {
+            self.peers.serve_runs()
+                && begin.elapsed() < FETCH_RETRY_MAX
+                && self.losses.load(Ordering::Acquire) == losses
+        };
+        let first = loop {
+            match self.peers.messages(self.set(), first, owner).await {
+                Err(ReadError::NoResponse) if may_retry() => tokio::time::sleep(RETRY_MAX).await,
+                fetched => break fetched?,
+            }
+        };
         let later = later
             .iter()
             .take(FETCHED_RUNS_MAX.min(FETCHED_BYTES / first.len().max(1)));
         let later: Vec<_> = later
-            .map(|run| self.peers.messages(self.set(), *run))
+            .map(|run| self.peers.messages(self.set(), *run, owner))
             .collect();
         let later = join_all(later).await.into_iter().map_while(Result::ok);
         Ok(std::iter::once(first).chain(later).collect())
@@ -328,6 +351,7 @@ impl RemoteSet {
         self.last_received.store(head.index, Ordering::Release);
         progress.after = Some(head.index);
         progress.owner = head.owner;
+        self.owner.store(head.owner, Ordering::Release);
         progress.last_received = Instant::now();
         self.set_leader(head.leader);
     }
@@ -353,6 +377,7 @@ impl RemoteSet {
     }
 
     fn notify_consumers_lost(&self) {
+        self.losses.fetch_add(1, Ordering::AcqRel);
         for mailbox in self.registry.mailboxes() {
             mailbox.post(Event::Lost(self.set()));
         }

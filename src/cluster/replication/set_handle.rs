@@ -35,6 +35,9 @@ pub enum ReadError {
     /// No other member of the set returned the entry.
     #[error("no replica could provide the message")]
     NoReplica,
+    /// No node with the entry could be reached.
+    #[error("no node that holds the message has responded")]
+    NoResponse,
     /// The read task ended early because the node is stopping.
     #[error("the node is shutting down")]
     Stopping,
@@ -46,7 +49,7 @@ impl ReadError {
     pub fn may_pass(&self) -> bool {
         matches!(
             self,
-            Self::Log(LogError::Io { .. }) | Self::NoReplica | Self::Stopping
+            Self::Log(LogError::Io { .. }) | Self::NoReplica | Self::NoResponse | Self::Stopping
         )
     }
 }
@@ -409,7 +412,7 @@ impl SetHandle {
             group.report_damage(index);
         }
         // A committed message has the same bytes on every replica.
-        match peers.messages(outbox.set(), run).await.ok() {
+        match peers.messages(outbox.set(), run, None).await.ok() {
             Some(payload) => {
                 tracing::warn!(set = %outbox.set(), index, %error, "an entry was read from another replica");
                 Ok(vec![payload])

@@ -348,7 +348,7 @@ impl PeerLinks {
     }
 
     /// The payload of an entry of `set`, or at least its `wanted` messages, from the replica on `node`. The request is the index, and then
-    /// their first slot and their count.
+    /// their first slot and their count. For a local set, its `owner`'s incarnation follows, because each one reuses the indexes.
     ///
     /// # Errors
     /// The node cannot be reached, or cannot read it either.
@@ -358,6 +358,7 @@ impl PeerLinks {
         set: SetId,
         index: u64,
         wanted: Option<PositionRun>,
+        owner: Option<u64>,
     ) -> Result<Bytes, TransportError> {
         let to = self.node_target(node)?;
         let words = wanted
@@ -368,6 +369,7 @@ impl PeerLinks {
                 .to_le_bytes()
                 .into_iter()
                 .chain(words.flat_map(u32::to_le_bytes))
+                .chain(wanted.and(owner).into_iter().flat_map(u64::to_le_bytes))
                 .collect(),
         ];
         self.call_unary(&to, ChannelKind::Snapshot, super::ENTRY, set, frame)

@@ -66,6 +66,9 @@ const NODE_SUSPECTED: &str = "/leveret.Peer/NodeSuspected";
 /// The error text with which every release rejects an unknown method.
 pub const NO_SUCH_METHOD: &str = "no such method";
 
+/// The start of the error text with which a node reports that it cannot read an entry.
+pub(crate) const UNREADABLE: &str = "cannot read the entry: ";
+
 const CLUSTER: HeaderName = HeaderName::from_static("x-leveret-cluster");
 const NODE: HeaderName = HeaderName::from_static("x-leveret-node");
 /// The intended recipient, because another node may have taken over the address.

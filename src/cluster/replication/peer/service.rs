@@ -48,7 +48,7 @@ use super::unauthenticated::Unauthenticated;
 use super::watch::watch;
 use super::{AUTH, CLUSTER, NODE, PeerSecurity, SET, TO};
 use crate::local_set::LocalSet;
-use crate::set_handle::SetHandle;
+use crate::set_handle::{ReadError, SetHandle};
 use leveret_base::coding::Reader;
 use leveret_base::{Position, PositionRun, SetId};
 use leveret_net::tls::CertificateRefused;
@@ -342,7 +342,9 @@ impl PeerService {
             super::ENTRY => {
                 let hosted = self.hosted(&head.headers)?;
                 let frame = require_message(messages.next().await?)?;
-                Ok(single_response(entry(&hosted, &frame).await?))
+                Ok(single_response(
+                    entry(&hosted, &frame, self.own.pipe().incarnation).await?,
+                ))
             }
             super::PIPE => {
                 let hosted = self.hosted(&head.headers)?;
@@ -417,11 +419,11 @@ fn until_first_error(messages: Messages) -> impl Stream<Item = Bytes> + Send {
 }
 
 /// Decodes the request of [`super::PeerLinks::entry`].
-fn decode_entry_request(request: &[u8]) -> Option<(u64, Option<PositionRun>)> {
+fn decode_entry_request(request: &[u8]) -> Option<(u64, Option<PositionRun>, Option<u64>)> {
     let mut reader = Reader::new(request);
     let index = reader.u64().ok().filter(|index| *index < 1 << 44)?;
     if reader.is_empty() {
-        return Some((index, None));
+        return Some((index, None, None));
     }
     let (slot, count) = (reader.u32().ok()?, reader.u32().ok()?);
     let fits = count > 0 && slot.checked_add(count)? <= Position::SLOTS_MAX;
@@ -432,17 +434,22 @@ fn decode_entry_request(request: &[u8]) -> Option<(u64, Option<PositionRun>)> {
                 first: Position::new(index, slot),
                 count,
             }),
+            reader.u64().ok(),
         )
     })
 }
 
-async fn entry(hosted: &HostedSet, request: &[u8]) -> Result<Bytes, Status> {
-    let (index, wanted) = decode_entry_request(request)
+async fn entry(hosted: &HostedSet, request: &[u8], incarnation: u64) -> Result<Bytes, Status> {
+    let (index, wanted, owner) = decode_entry_request(request)
         .ok_or_else(|| Status::invalid_argument("invalid request for an entry"))?;
     let handle = hosted.handle.as_ref();
     let handle = handle.ok_or_else(|| Status::invalid_argument("the topology has no messages"))?;
-    let payload = handle.load_from_this_node(index, wanted).await;
-    payload.map_err(|error| Status::data_loss(error.to_string()))
+    let payload = if hosted.group.is_none() && owner != Some(incarnation) {
+        Err(ReadError::Gone)
+    } else {
+        handle.load_from_this_node(index, wanted).await
+    };
+    payload.map_err(|error| Status::data_loss(format!("{}{error}", super::UNREADABLE)))
 }
 
 fn group(hosted: &HostedSet) -> Result<&Group, Status> {

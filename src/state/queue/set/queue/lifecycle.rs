@@ -26,6 +26,11 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
+        let limits =
+            |config: &QueueConfig| (config.max_length, config.max_length_bytes, config.overflow);
+        if limits(&config) != limits(&self.config) {
+            self.rescued_size = (0, 0);
+        }
         self.config = config;
         if self.config.retain.is_none() {
             self.discard_history(context);
