@@ -53,7 +53,7 @@ test('the preview shows the objects that a policy matches and the policies that 
   await part.getByTestId('field-priority').fill('4');
   await preview.getByTestId('equal').waitFor({ state: 'detached' });
   await assertAccessible(page);
-  await part.getByTestId('submit-add-policies').click();
+  await part.getByTestId('submit-add-policies').press('Enter');
   await until(() => api('GET', at(name)));
   assert.deepEqual(await api('GET', at(name)), {
     vhost: '/',
@@ -72,7 +72,7 @@ test('a policy is shown with the objects it matches, and can be updated and dele
   await page.getByTestId('effects').getByRole('link', { name: target }).waitFor();
   await page.locator('[data-testid=section-policy-update] > summary').click();
   await page.getByLabel('Value 1').fill('6');
-  await page.getByTestId('submit-edit-policies').click();
+  await page.getByTestId('submit-edit-policies').press('Enter');
   await until(async () => (await api('GET', at(name))).definition['max-length'] === 6);
   await page.locator('[data-testid=section-policy-delete] > summary').click();
   await page.getByTestId('delete').click();
@@ -91,6 +91,8 @@ test('operator policies are set by administrators', async (t) => {
   const part = await openAddForm(page, 'operator-policies');
   await part.getByTestId('field-name').fill(name);
   await part.getByTestId('field-pattern').fill('^no-such-queue$');
+  // The preview moves the button when it appears.
+  await part.getByTestId('preview').getByText('No existing queue').waitFor();
   await part.getByTestId('submit-add-operator-policies').click();
   await part.getByText('Add at least one key').waitFor();
   await part.getByLabel('Name 1').fill('dead-letter-exchange');
