@@ -1,4 +1,4 @@
-//! A subscriber that does not read, on another node than its queue.
+//! A subscriber that falls far behind, on another node than its queue.
 
 use std::net::TcpStream;
 
@@ -25,11 +25,19 @@ fn its_node_holds_few_of_its_messages_and_fetches_the_others_later() {
         client
     });
     let body = |number: u64| number.to_le_bytes().repeat(SIZE as usize / 8);
+    let mut received = 0;
     for number in 1..=COUNT {
         publisher.publish("news", &body(number));
         publisher.wait_confirmed(number);
         if number == COUNT / 5 {
             subscriber.consume_without_ack("news");
+        } else if number > COUNT / 5 && number % 5 == 0 {
+            // The broker disconnects a client that reads nothing for 30 seconds.
+            received += 1;
+            assert!(
+                subscriber.next_body() == body(received),
+                "message {received}"
+            );
         }
     }
     eventually(RESPONSE_TIMEOUT, || {
@@ -45,7 +53,7 @@ fn its_node_holds_few_of_its_messages_and_fetches_the_others_later() {
         .find_map(|line| line.strip_prefix("rabbitmq_process_resident_memory_bytes "));
     let resident: u64 = resident.unwrap().parse().unwrap();
     assert!(resident < COUNT * SIZE * 3 / 4, "{resident}");
-    for number in 1..=COUNT {
+    for number in received + 1..=COUNT {
         assert!(subscriber.next_body() == body(number), "message {number}");
     }
 }
