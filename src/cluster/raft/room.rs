@@ -38,7 +38,7 @@ const RECLAIM_WAIT: Duration = Duration::from_secs(1);
 /// acknowledgements are, and leave room for a compaction.
 const MARGIN_FACTOR: u64 = 256;
 
-/// What a replica knows about its own and its followers' lack of disk space.
+/// The state of a follower that is short of disk space, and a leader's list of such followers.
 #[derive(Default)]
 pub(super) struct FollowerRoom {
     /// Notified when the maintenance task should free as much space as it can.

@@ -66,7 +66,7 @@ impl PeerReplicas {
         owner: Option<u64>,
     ) -> Result<Bytes, ReadError> {
         let (position, mut failure) = (run.first, ReadError::NoResponse);
-        let wanted = Some(run).filter(|_| self.serve_runs());
+        let wanted = Some(run).filter(|_| set.is_local() || self.serve_runs());
         let members = self.topology.read(|topology| {
             let record = topology.members().set(set);
             record.map_or_else(Vec::new, |record| record.members.clone())

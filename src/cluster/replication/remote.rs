@@ -165,11 +165,8 @@ impl RemoteSet {
             .is_local()
             .then(|| self.owner.load(Ordering::Acquire));
         let (begin, losses) = (Instant::now(), self.losses.load(Ordering::Acquire));
-        let may_retry = || {
-            self.peers.serve_runs()
-                && begin.elapsed() < FETCH_RETRY_MAX
-                && self.losses.load(Ordering::Acquire) == losses
-        };
+        let may_retry =
+            || begin.elapsed() < FETCH_RETRY_MAX && self.losses.load(Ordering::Acquire) == losses;
         let first = loop {
             match self.peers.messages(self.set(), first, owner).await {
                 Err(ReadError::NoResponse) if may_retry() => tokio::time::sleep(RETRY_MAX).await,
@@ -410,7 +407,7 @@ impl RemoteSet {
             PipeEvent::Deliver(delivery) => {
                 if let Some(mailbox) = self.registry.mailbox(delivery.consumer) {
                     let is_kept = |body: &Bytes| {
-                        (!body.is_empty() && mailbox.bodies.has_room()) || !self.peers.serve_runs()
+                        !body.is_empty() && (mailbox.bodies.has_room() || !self.peers.serve_runs())
                     };
                     let body = body.filter(is_kept).map(|body| mailbox.bodies.hold(&body));
                     mailbox.post(Event::Deliver(self.set(), delivery, body));

@@ -30,13 +30,17 @@ pub fn read_note(disk: &dyn Disk, dir: &Path, name: &str) -> Result<Option<Bytes
 /// Creates or replaces the note `name`.
 ///
 /// # Errors
-/// [`LogError::Io`], [`LogError::DiskFull`].
+/// [`LogError::Io`], [`LogError::DiskFull`]; [`LogError::Poisoned`] if a sync has failed, after which the caller must stop its replica.
 pub fn write_note(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<(), LogError> {
     let path = dir.join(name);
-    // The flag is unused: the caller stops its replica after a failed sync.
     let poisoned = AtomicBool::new(false);
-    write_atomically(disk, &path, &add_checksum(MAGIC, bytes), Some(&poisoned))
-        .map_err(|error| LogError::io(&path, error))
+    write_atomically(disk, &path, &add_checksum(MAGIC, bytes), Some(&poisoned)).map_err(|error| {
+        if poisoned.into_inner() {
+            LogError::Poisoned
+        } else {
+            LogError::io(&path, error)
+        }
+    })
 }
 
 /// Removes a note.
