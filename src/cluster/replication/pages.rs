@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::runtime::Handle;
 
 use leveret_log::{Log, LogError, PageFiles};
 use leveret_queue::set::{IndexBudget, PageError, Pages};
@@ -13,23 +14,32 @@ use leveret_raft::{self as raft, PageStore, SnapshotPages};
 
 /// A handle to a broker set's index page files. Clones share the files.
 #[derive(Clone)]
-pub struct SetPages(Arc<PageFiles>);
+pub struct SetPages {
+    files: Arc<PageFiles>,
+    /// Reads ahead on another thread. The simulation and the offline commands have none.
+    runtime: Option<Handle>,
+}
 
 impl SetPages {
     /// Wraps page files that are already open.
     #[must_use]
     pub fn new(files: PageFiles) -> Self {
-        Self(Arc::new(files))
+        Self {
+            files: Arc::new(files),
+            runtime: Handle::try_current()
+                .ok()
+                .filter(|_| !cfg!(feature = "sim")),
+        }
     }
 
     /// Links the pages to the log, so that a failed sync of either stops both.
     pub fn bind(&self, log: &Log) {
-        self.0.bind(log);
+        self.files.bind(log);
     }
 
     /// Marks the replica as corrupt after a page was lost, so that the next start rebuilds it.
     pub fn mark_replica_corrupt(&self) {
-        let (disk, dir) = self.0.location();
+        let (disk, dir) = self.files.location();
         let dir = dir.parent().unwrap_or(dir);
         if let Err(error) = raft::mark_for_rebuild(disk, dir) {
             tracing::error!(%error, "failed to mark the replica as corrupt");
@@ -39,19 +49,26 @@ impl SetPages {
     /// Returns the pages that the snapshot just taken depends on.
     #[must_use]
     pub fn snapshot(&self) -> Box<dyn SnapshotPages> {
-        self.0.snapshot_begin();
+        self.files.snapshot_begin();
         Box::new(Snapshot(self.clone()))
     }
 
     /// See [`PageFiles::unwritten_bytes`].
     #[must_use]
     pub fn unwritten_bytes(&self) -> u64 {
-        self.0.unwritten_bytes()
+        self.files.unwritten_bytes()
+    }
+
+    /// Deletes a page to which no snapshot refers.
+    pub(crate) fn remove(&self, id: u64) {
+        if let Err(error) = self.files.remove(id) {
+            tracing::warn!(%error, "failed to delete an unused index page");
+        }
     }
 
     /// Removes all pages except `ids`, which the restored state refers to.
     pub fn retain(&self, ids: &BTreeSet<u64>) {
-        if let Err(error) = self.0.retain(ids) {
+        if let Err(error) = self.files.retain(ids) {
             tracing::warn!(%error, "failed to delete unused index pages");
         }
     }
@@ -59,19 +76,19 @@ impl SetPages {
 
 impl PageStore for SetPages {
     fn read(&self, id: u64) -> io::Result<Bytes> {
-        self.0.read(id).map_err(io::Error::other)
+        self.files.read(id).map_err(io::Error::other)
     }
 
     fn stage(&self, id: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.stage(id, bytes).map_err(io::Error::other)
+        self.files.stage(id, bytes).map_err(io::Error::other)
     }
 
     fn commit_staged(&self) -> io::Result<()> {
-        self.0.commit_staged().map_err(io::Error::other)
+        self.files.commit_staged().map_err(io::Error::other)
     }
 
     fn discard_staged(&self) {
-        if let Err(error) = self.0.discard_staged() {
+        if let Err(error) = self.files.discard_staged() {
             tracing::warn!(%error, "failed to delete the index pages of an interrupted snapshot transfer");
         }
     }
@@ -79,11 +96,11 @@ impl PageStore for SetPages {
 
 impl Pages for SetPages {
     fn write(&mut self, id: u64, bytes: &[u8]) {
-        self.0.write(id, bytes);
+        self.files.write(id, bytes);
     }
 
     fn read(&mut self, id: u64) -> Result<Vec<u8>, PageError> {
-        self.0
+        self.files
             .read(id)
             .map(|bytes| bytes.to_vec())
             .map_err(|error| {
@@ -99,11 +116,18 @@ impl Pages for SetPages {
     }
 
     fn discard(&mut self, id: u64) {
-        self.0.discard(id);
+        self.files.discard(id);
     }
 
     fn prefetch(&mut self, id: u64) {
-        self.0.prefetch(id);
+        if !self.files.announce_read(id) {
+            return;
+        }
+        let files = Arc::clone(&self.files);
+        match &self.runtime {
+            Some(runtime) => drop(runtime.spawn_blocking(move || files.read_ahead())),
+            None => files.read_ahead(),
+        }
     }
 
     fn budget(&self) -> IndexBudget {
@@ -118,11 +142,11 @@ struct Snapshot(SetPages);
 
 impl SnapshotPages for Snapshot {
     fn sync(&mut self) -> io::Result<()> {
-        self.0.0.snapshot_prepare().map_err(io::Error::other)
+        self.0.files.snapshot_prepare().map_err(io::Error::other)
     }
 
     fn published(self: Box<Self>) {
-        if let Err(error) = self.0.0.snapshot_done() {
+        if let Err(error) = self.0.files.snapshot_done() {
             tracing::warn!(%error, "failed to delete unused index pages");
         }
     }

@@ -10,7 +10,7 @@
 //! Pages from a peer or a backup are staged as `<id>.page.staged` and `<id>.page.copy.staged`. They are either committed together, or
 //! removed when the directory is next opened.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,14 +26,39 @@ use super::{Log, LogError};
 const MAGIC: &[u8; 8] = b"LVRTPAG\x01";
 /// A disk with less free space counts as full.
 const FREE_BYTES_MIN: u64 = 1 << 20;
+/// The most pages that are read ahead and not yet used. The oldest is dropped first, and is then in the operating system's cache.
+const READ_AHEAD_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 struct State {
+    /// The pages that will be needed soon, with their bytes once they have been read.
+    read_ahead: VecDeque<(u64, Option<Bytes>)>,
+    is_reading_ahead: bool,
     unwritten: BTreeMap<u64, Bytes>,
     unsynced: BTreeSet<u64>,
     discarded: BTreeSet<u64>,
     pending_removal: BTreeSet<u64>,
     staged: BTreeSet<u64>,
+}
+
+impl State {
+    fn in_memory(&self, id: u64) -> Option<Bytes> {
+        let read_ahead = || {
+            self.read_ahead
+                .iter()
+                .find(|(page, _)| *page == id)?
+                .1
+                .clone()
+        };
+        self.unwritten.get(&id).cloned().or_else(read_ahead)
+    }
+
+    /// Returns the next page to read ahead, or notes that the reader has finished.
+    fn next_to_read_ahead(&mut self) -> Option<u64> {
+        let next = self.read_ahead.iter().find(|(_, bytes)| bytes.is_none());
+        self.is_reading_ahead = next.is_some();
+        Some(next?.0)
+    }
 }
 
 /// The page files of one broker set. Each ID is written only once.
@@ -49,6 +74,17 @@ impl PageFiles {
     /// The name of the page directory, inside the log's directory.
     pub const DIRECTORY: &str = "pages";
 
+    /// Returns a handle to the pages in `dir`, without any I/O. New pages stay in memory unless the directory exists.
+    #[must_use]
+    pub fn new(disk: Arc<dyn Disk>, dir: PathBuf) -> Self {
+        Self {
+            disk,
+            dir,
+            state: Mutex::default(),
+            poisoned: Mutex::default(),
+        }
+    }
+
     /// Opens the pages in `dir`, and removes any staged ones.
     ///
     /// # Errors
@@ -56,12 +92,7 @@ impl PageFiles {
     pub fn open(disk: Arc<dyn Disk>, dir: PathBuf) -> Result<Self, LogError> {
         disk.create_dir(&dir)
             .map_err(|error| LogError::io(&dir, error))?;
-        let files = Self {
-            disk,
-            dir,
-            state: Mutex::default(),
-            poisoned: Mutex::default(),
-        };
+        let files = Self::new(disk, dir);
         let failed = |error| LogError::io(&files.dir, error);
         for name in files.disk.list(&files.dir).map_err(failed)? {
             if name.ends_with(".staged") {
@@ -110,6 +141,7 @@ impl PageFiles {
             }
         }
         let mut state = self.state.lock();
+        state.read_ahead.clear();
         state.unwritten.retain(|id, _| ids.contains(id));
         state.unsynced.retain(|id| ids.contains(id));
         state.discarded.retain(|id| ids.contains(id));
@@ -255,8 +287,8 @@ impl PageFiles {
     /// # Errors
     /// The page's [`LogError::Damaged`] or [`LogError::Io`], if the copy is unreadable too.
     pub fn read(&self, id: u64) -> Result<Bytes, LogError> {
-        if let Some(bytes) = self.state.lock().unwritten.get(&id) {
-            return Ok(bytes.clone());
+        if let Some(bytes) = self.state.lock().in_memory(id) {
+            return Ok(bytes);
         }
         let path = self.path(id);
         let error = match read_checked(&*self.disk, &path, MAGIC) {
@@ -276,12 +308,37 @@ impl PageFiles {
 
     /// Marks a page as unused. Its file is deleted after the next snapshot.
     pub fn discard(&self, id: u64) {
-        self.state.lock().discarded.insert(id);
+        let mut state = self.state.lock();
+        state.discarded.insert(id);
+        state.read_ahead.retain(|(page, _)| *page != id);
     }
 
-    /// Reads a page to load it into the operating system's page cache. Blocks.
-    pub fn prefetch(&self, id: u64) {
-        drop(self.read(id));
+    /// Notes that a page will be needed soon. Returns whether the caller must have [`Self::read_ahead`] called on another thread.
+    #[must_use]
+    pub fn announce_read(&self, id: u64) -> bool {
+        let mut state = self.state.lock();
+        if state.read_ahead.iter().any(|(page, _)| *page == id) {
+            return false;
+        }
+        if state.read_ahead.len() >= READ_AHEAD_MAX {
+            state.read_ahead.pop_front();
+        }
+        state.read_ahead.push_back((id, None));
+        !std::mem::replace(&mut state.is_reading_ahead, true)
+    }
+
+    /// Reads the announced pages into memory. An unreadable one is left to [`Self::read`]. Blocks.
+    pub fn read_ahead(&self) {
+        let next = || self.state.lock().next_to_read_ahead();
+        while let Some(id) = next() {
+            let bytes = read_checked(&*self.disk, &self.path(id), MAGIC).ok();
+            let pages = &mut self.state.lock().read_ahead;
+            match pages.iter().position(|(page, _)| *page == id) {
+                Some(at) if bytes.is_some() => pages[at].1 = bytes,
+                Some(at) => drop(pages.remove(at)),
+                None => {}
+            }
+        }
     }
 
     /// Records that a snapshot was just taken. It does not refer to the pages discarded so far.
@@ -338,19 +395,28 @@ impl PageFiles {
             let Some(id) = self.state.lock().pending_removal.first().copied() else {
                 return Ok(());
             };
-            for path in [self.path(id), self.copy_path(id)] {
-                match self.disk.remove(&path) {
-                    Err(error) if error.kind() != ErrorKind::NotFound => {
-                        return Err(LogError::io(&path, error));
-                    }
-                    _ => {}
-                }
-            }
-            let mut state = self.state.lock();
-            state.pending_removal.remove(&id);
-            state.unsynced.remove(&id);
-            state.unwritten.remove(&id);
+            self.remove(id)?;
         }
+    }
+
+    /// Deletes a page to which no snapshot refers.
+    ///
+    /// # Errors
+    /// [`LogError::Io`].
+    pub fn remove(&self, id: u64) -> Result<(), LogError> {
+        for path in [self.path(id), self.copy_path(id)] {
+            match self.disk.remove(&path) {
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    return Err(LogError::io(&path, error));
+                }
+                _ => {}
+            }
+        }
+        let mut state = self.state.lock();
+        state.pending_removal.remove(&id);
+        state.unsynced.remove(&id);
+        state.unwritten.remove(&id);
+        Ok(())
     }
 }
 
@@ -359,6 +425,21 @@ mod test {
     use super::super::LogOptions;
     use super::super::faulty_disk::FaultyDisk;
     use super::*;
+
+    #[test]
+    fn page_that_was_read_ahead_needs_no_disk() {
+        let disk = Arc::new(FaultyDisk::new(1));
+        let files = PageFiles::open(disk, "/pages".into()).unwrap();
+        let last = READ_AHEAD_MAX as u64;
+        for id in 0..=last {
+            files.write(id, b"page");
+            assert_eq!(files.announce_read(id), id == 0, "one reader suffices");
+        }
+        files.read_ahead();
+        (0..=last).for_each(|id| files.remove(id).unwrap());
+        assert!(files.read(0).is_err() && files.read(1).is_ok() && files.read(last).is_ok());
+        assert!(files.announce_read(0));
+    }
 
     #[test]
     fn a_failed_page_sync_poisons_the_log_before_and_after_the_page_files_are_bound_to_it() {

@@ -60,6 +60,15 @@ impl PageContext {
         })
     }
 
+    /// Has the page that follows `remaining` runs read in the background, so that a slow disk does not hold up the broker set. The request
+    /// is repeated at each power of two, because other queues may have displaced the page meanwhile.
+    #[inline]
+    pub fn approach(&mut self, page: Option<u64>, remaining: usize) {
+        if let Some(id) = page.filter(|_| remaining.is_power_of_two()) {
+            self.pages.prefetch(id);
+        }
+    }
+
     pub fn discard(&mut self, id: u64) {
         self.hot.retain(|(cached, _)| *cached != id);
         self.pages.discard(id);

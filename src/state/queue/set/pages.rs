@@ -129,7 +129,7 @@ pub trait Pages: Send {
     /// The state machine no longer needs the page. The implementation must keep it while a durable snapshot refers to it.
     fn discard(&mut self, id: u64);
 
-    /// The page will be read soon.
+    /// The page will be read soon. This must not block.
     fn prefetch(&mut self, id: u64);
 
     /// When indexes move to pages. It must be the same on all replicas, so only tests use another.

@@ -235,6 +235,7 @@ impl StreamIndex {
                 std::mem::swap(&mut self.head, &mut self.tail);
             }
         }
+        store.approach(self.middle.front().map(|page| page.id), self.head.len());
         self.head.front().copied()
     }
 
@@ -265,9 +266,9 @@ impl StreamIndex {
             let at = self.middle.partition_point(|page| page.offset <= offset);
             let page = self.middle.get(at.checked_sub(1)?)?;
             let spans = read_cached(page, store);
-            spans
-                .get(spans.partition_point(before).checked_sub(1)?)
-                .copied()
+            let index = spans.partition_point(before).checked_sub(1)?;
+            store.approach(self.middle.get(at).map(|page| page.id), spans.len() - index);
+            spans.get(index).copied()
         } else {
             let at = self.head.partition_point(before);
             self.head.get(at.checked_sub(1)?).copied()

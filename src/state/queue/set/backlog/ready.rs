@@ -136,13 +136,11 @@ impl ReadyIndex {
             if let Some(page) = self.middle.pop_front() {
                 self.head = store.read(page.id).into_iter().collect();
                 store.discard(page.id);
-                if let Some(next) = self.middle.front() {
-                    store.pages.prefetch(next.id);
-                }
             } else {
                 std::mem::swap(&mut self.head, &mut self.tail);
             }
         }
+        store.approach(self.middle.front().map(|page| page.id), self.head.len());
         self.head.front().copied()
     }
 

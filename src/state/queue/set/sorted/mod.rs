@@ -304,6 +304,10 @@ impl SortedRuns {
         while self.is_empty() && !self.later.is_empty() {
             self.extend_front(store);
         }
+        store.approach(
+            self.pages().next().map(|page| page.id),
+            self.front.in_memory.len(),
+        );
     }
 
     /// Removes a later region, and returns its runs.
