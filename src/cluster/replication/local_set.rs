@@ -6,6 +6,7 @@
 //! deliveries usually hold a reference to their entry, and another node's get keeps its entry until the reply has been sent. Beyond a
 //! limit, the oldest live messages [move to disk](spilling).
 
+mod pages;
 mod spilling;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,9 +19,10 @@ use tokio::sync::Notify;
 
 use leveret_base::{Clock, Millis, SystemClock};
 use leveret_queue::batch::{detach_payload, restamp};
-use leveret_queue::set::{Command, MemoryPages, Reply};
+use leveret_queue::set::{Command, Reply};
 use leveret_runtime::Supervisor;
 
+pub use self::pages::LocalPages;
 pub use self::spilling::SpillOptions;
 use self::spilling::Spiller;
 use super::message_reader::MessageReader;
@@ -44,7 +46,7 @@ pub struct LocalSet {
     deadline: Arc<Deadline>,
     inner: Mutex<Inner>,
     store: Arc<LocalEntries>,
-    pages: MemoryPages,
+    pages: LocalPages,
     /// The reader of the spilled messages, once there are some.
     spilled: OnceLock<Arc<MessageReader>>,
     /// Notified when the live entries exceed their limit.
@@ -87,7 +89,7 @@ struct Inner {
 impl LocalSet {
     /// Creates an empty set that applies the commands of `outbox` to `replica`, whose state machine has these `pages`.
     #[must_use]
-    pub fn new(outbox: Arc<Outbox<Reply>>, mut replica: SetReplica, pages: MemoryPages) -> Self {
+    pub fn new(outbox: Arc<Outbox<Reply>>, mut replica: SetReplica, pages: LocalPages) -> Self {
         replica.set_leadership(true);
         let deadline = replica.deadline();
         let store: Arc<LocalEntries> = Arc::default();
@@ -315,7 +317,10 @@ mod test {
             Arc::new(Registry::new(pipe)),
             Arc::new(EventRing::for_all(node)),
         );
-        let pages = MemoryPages::default();
+        let disk = Arc::new(leveret_log::faulty_disk::FaultyDisk::new(1));
+        let files =
+            leveret_raft::GroupOptions::new(SetId::local(node), node, "/spill".into(), disk);
+        let pages = LocalPages::create(&files);
         let replica = SetReplica::new(
             SetMachine::local(Box::new(pages.clone())),
             Arc::clone(&outbox),
@@ -324,9 +329,8 @@ mod test {
             ring,
         );
         let set = Arc::new(LocalSet::new(Arc::clone(&outbox), replica, pages));
-        let disk = Arc::new(leveret_log::faulty_disk::FaultyDisk::new(1));
         let spill = SpillOptions {
-            files: leveret_raft::GroupOptions::new(SetId::local(node), node, "/spill".into(), disk),
+            files,
             is_disk_short: Box::new(move || is_disk_short),
         };
         tokio::spawn(Arc::clone(&set).run(Supervisor::default(), spill));

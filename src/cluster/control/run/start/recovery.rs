@@ -17,8 +17,8 @@ use crate::run::sets::{Cluster, StartError};
 use futures_util::future::try_join_all;
 use leveret_base::PipeId;
 use leveret_base::SetId;
-use leveret_queue::set::{MemoryPages, SetMachine};
-use leveret_replication::local_set::{LocalSet, SpillOptions};
+use leveret_queue::set::SetMachine;
+use leveret_replication::local_set::{LocalPages, LocalSet, SpillOptions};
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::peer::HostedSet;
 use leveret_replication::replica::SetReplica;
@@ -213,7 +213,9 @@ impl Startup {
         let own = SetId::local(self.cluster.pipe().node);
         let outbox = self.cluster.open_pipe(own);
         let ring = Arc::new(EventRing::for_all(self.cluster.pipe().node));
-        let pages = MemoryPages::default();
+        let (options, cluster) = (self.cluster.options(), Arc::downgrade(&self.cluster));
+        let files = (options.group)(own, options.data_dir.join("spill"));
+        let pages = LocalPages::create(&files);
         let replica = SetReplica::new(
             SetMachine::local(Box::new(pages.clone())),
             Arc::clone(&outbox),
@@ -222,9 +224,8 @@ impl Startup {
             Arc::clone(&ring),
         );
         let set = Arc::new(LocalSet::new(Arc::clone(&outbox), replica, pages));
-        let (options, cluster) = (self.cluster.options(), Arc::downgrade(&self.cluster));
         let spill = SpillOptions {
-            files: (options.group)(own, options.data_dir.join("spill")),
+            files,
             is_disk_short: Box::new(move || {
                 cluster
                     .upgrade()
