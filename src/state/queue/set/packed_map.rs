@@ -157,6 +157,10 @@ impl<T: Keyed> PackedMap<T> {
         Some(leaves.find_map(|(_, leaf)| leaf.at_or_before(key))?.1)
     }
 
+    pub fn find(&self, key: T::Key) -> Option<T> {
+        self.at_or_before(key).filter(|run| run.key() == key)
+    }
+
     /// Inserts a run, or replaces the one with its key.
     pub fn insert(&mut self, run: T) {
         let key = run.key();

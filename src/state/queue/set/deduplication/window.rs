@@ -5,14 +5,14 @@
 //! its last one is a duplicate, except for its *gaps*: numbers that the queue is known not to have stored.
 //!
 //! Invariant (from feature level 6 on): the retry of a refused publish is never a duplicate.
-//! Limits: [`limits::DEDUPLICATION_KEYS_MAX`] keys per queue, about 100 bytes each; beyond that the oldest key is dropped.
+//! Limits: [`limits::DEDUPLICATION_KEYS_MAX`] keys per queue, about 80 bytes each; beyond that the oldest key is dropped.
 //! [`GAPS_MAX`] gaps per publisher. Exceeding either limit can cause a duplicate, never a loss.
 //! The broker derives keys from message properties (`leveret_core`).
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::collections::BTreeMap;
 
 use crate::set::command::{DeduplicationKey, OriginalPublish};
+use crate::set::packed_map::{Keyed, PackedMap};
 use crate::set::stored::{In, Out, Stored};
 use leveret_base::coding::Truncated;
 use leveret_base::{Millis, limits};
@@ -49,15 +49,31 @@ pub(in crate::set) enum PublishOutcome {
     Refused,
 }
 
-/// The keys that one queue remembers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+impl<T: Stored> Keyed for (u128, T) {
+    type Key = u128;
+
+    fn key(&self) -> u128 {
+        self.0
+    }
+}
+
+impl Keyed for (Millis, u128) {
+    type Key = Self;
+
+    fn key(&self) -> Self {
+        *self
+    }
+}
+
+/// The keys that one queue remembers. They stay encoded, so a snapshot only copies them.
+#[derive(Default)]
 pub(in crate::set) struct DeduplicationWindow {
     /// For each key, the time of its last use and its highest number.
-    keys: BTreeMap<u128, (Millis, u64)>,
-    /// The same keys, ordered by age.
-    ages: BTreeSet<(Millis, u128)>,
+    keys: PackedMap<(u128, (Millis, u64))>,
+    /// The same keys, ordered by age. After a restore, the first change builds this, because the cleaner's copy of the state does not need it.
+    ages: PackedMap<(Millis, u128)>,
     /// The id and sequence number of the first publish, which SQS and SNS report for a duplicate.
-    originals: BTreeMap<u128, OriginalPublish>,
+    originals: PackedMap<(u128, OriginalPublish)>,
     /// Gaps of the publishers that have any.
     gaps: BTreeMap<u128, Gaps>,
 }
@@ -68,18 +84,15 @@ impl Stored for DeduplicationWindow {
         self.keys.put(out);
     }
     fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        let keys: BTreeMap<u128, (Millis, u64)> = Stored::get(from)?;
-        let ages = keys.iter().map(|(name, (at, _))| (*at, *name)).collect();
         Ok(Self {
-            keys,
-            ages,
+            keys: Stored::get(from)?,
             ..Self::default()
         })
     }
 }
 
 impl DeduplicationWindow {
-    pub fn originals(&self) -> &BTreeMap<u128, OriginalPublish> {
+    pub fn originals(&self) -> &PackedMap<(u128, OriginalPublish)> {
         &self.originals
     }
 
@@ -99,10 +112,9 @@ impl DeduplicationWindow {
 
     /// Drops the keys that are older than `window`.
     pub fn expire(&mut self, window: Millis, now: Millis) {
-        while let Some(&(since, old)) = self.ages.first()
+        while let Some((since, old)) = self.oldest()
             && since.plus(window) <= now
         {
-            self.ages.pop_first();
             self.forget(old);
         }
     }
@@ -136,19 +148,22 @@ impl DeduplicationWindow {
         }
         self.insert(name, now, number.max(last.unwrap_or(0)));
         if let Some(first) = key.first.filter(|_| outcome != PublishOutcome::Refused) {
-            self.originals.insert(name, first);
+            self.originals.insert((name, first));
         }
     }
 
     /// Returns up to `max` keys whose names follow `after`.
     pub fn export(&self, after: Option<u128>, max: usize, now: Millis) -> Vec<WindowEntry> {
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let keys = self.keys.range((from, Bound::Unbounded)).take(max);
+        let keys = self
+            .keys
+            .iter_from(after.unwrap_or(0))
+            .filter(|(name, _)| Some(*name) > after)
+            .take(max);
         keys.map(|(name, (since, last))| WindowEntry {
-            name: *name,
-            age: now.since(*since),
-            last: *last,
-            gaps: self.gaps.get(name).cloned().unwrap_or_default(),
+            name,
+            age: now.since(since),
+            last,
+            gaps: self.gaps.get(&name).cloned().unwrap_or_default(),
         })
         .collect()
     }
@@ -171,24 +186,36 @@ impl DeduplicationWindow {
     }
 
     fn last(&self, name: u128) -> Option<u64> {
-        self.keys.get(&name).map(|(_, last)| *last)
+        self.keys.find(name).map(|(_, (_, last))| last)
+    }
+
+    fn oldest(&mut self) -> Option<(Millis, u128)> {
+        if self.ages.is_empty() {
+            let mut ages = Vec::from_iter(self.keys.iter().map(|(name, (since, _))| (since, name)));
+            ages.sort_unstable();
+            self.ages.extend(ages);
+        }
+        self.ages.iter().next()
     }
 
     fn insert(&mut self, name: u128, since: Millis, last: u64) {
-        if let Some((before, _)) = self.keys.get(&name) {
-            self.ages.remove(&(*before, name));
-        } else if self.keys.len() >= limits::DEDUPLICATION_KEYS_MAX
-            && let Some((_, oldest)) = self.ages.pop_first()
+        let oldest = self.oldest();
+        if let Some((_, (before, _))) = self.keys.find(name) {
+            self.ages.remove((before, name));
+        } else if let Some((_, oldest)) =
+            oldest.filter(|_| self.keys.len() >= limits::DEDUPLICATION_KEYS_MAX)
         {
             self.forget(oldest);
         }
-        self.keys.insert(name, (since, last));
+        self.keys.insert((name, (since, last)));
         self.ages.insert((since, name));
     }
 
     fn forget(&mut self, name: u128) {
-        self.keys.remove(&name);
-        self.originals.remove(&name);
+        if let Some((_, (since, _))) = self.keys.remove(name) {
+            self.ages.remove((since, name));
+        }
+        self.originals.remove(name);
         self.gaps.remove(&name);
     }
 
@@ -338,7 +365,7 @@ mod test {
         for entry in old.export(None, 10, Millis(104)) {
             new.import(&entry, Millis(5_000));
         }
-        assert_eq!(new.keys[&7], (Millis(4_996), 1));
+        assert_eq!(new.keys.find(7), Some((7, (Millis(4_996), 1))));
         let mut is_duplicate = |name, number| {
             publish(
                 &mut new,
@@ -364,6 +391,10 @@ mod test {
         assert_eq!(window.keys.len(), limits::DEDUPLICATION_KEYS_MAX);
         assert_eq!(window.ages.len(), limits::DEDUPLICATION_KEYS_MAX);
         assert_eq!(window.originals.len(), limits::DEDUPLICATION_KEYS_MAX);
+        assert!(
+            window.keys.allocated_bytes() + window.ages.allocated_bytes()
+                < 80 * limits::DEDUPLICATION_KEYS_MAX
+        );
         assert!(publish(&mut window, limit, 0, 1, PublishOutcome::Stored));
         assert!(!publish(&mut window, 0, 0, 1, PublishOutcome::Stored));
     }

@@ -69,8 +69,8 @@ impl Queue {
         seen_keys.expire(window, now);
         if seen_keys.is_duplicate(key) {
             self.counters.duplicates += 1;
-            let first = key.first.and(seen_keys.originals().get(&key.name));
-            effects.extend(first.map(|first| Effect::Duplicate(source, *first)));
+            let first = key.first.and(seen_keys.originals().find(key.name));
+            effects.extend(first.map(|(_, first)| Effect::Duplicate(source, first)));
             return true;
         }
         seen_keys.record(key, outcome, now);
