@@ -98,6 +98,7 @@ impl Load {
             first: Position::new(self.index, slot),
             count,
             size: 16,
+            overhead: 0,
             ttl: None,
             priority: None,
             delay: None,

@@ -380,6 +380,7 @@ impl SetReplica {
             first: Position::new(index, publish.slot),
             count: 1,
             size: size_of(counts_whole),
+            overhead: publish.whole_size.saturating_sub(size_of(counts_whole)),
             ttl: publish.ttl,
             priority: publish.priority,
             delay: publish.delay,
@@ -391,10 +392,12 @@ impl SetReplica {
                 let next = Enqueue {
                     first: open.first.plus(open.count),
                     count: 1,
+                    overhead: enqueue.overhead,
                     ..*open
                 };
                 if next == enqueue {
                     open.count += 1;
+                    open.overhead = open.overhead.saturating_add(enqueue.overhead);
                     return;
                 }
             }
@@ -418,6 +421,7 @@ impl SetReplica {
                 let enqueue = Enqueue {
                     queue,
                     size,
+                    overhead: publish.whole_size.saturating_sub(size),
                     ..enqueue
                 };
                 self.machine

@@ -13,7 +13,7 @@ use leveret_cluster::SetHandle;
 /// A measurement visits every queue of its broker set, so it is reused for this long.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
-/// The estimated size of messages omits their properties. It is assumed to be too low by at most this factor.
+/// The size of messages is estimated from the average size of their properties. It is assumed to be too low by at most this factor.
 const UNDERESTIMATE_MAX: u64 = 32;
 
 /// The disk space of one replica.

@@ -5,6 +5,7 @@ pub(crate) mod addresses;
 pub(crate) mod conditions;
 pub(crate) mod flush;
 pub(crate) mod handles;
+pub(crate) mod index_budget;
 pub(crate) mod keys;
 pub(crate) mod lifecycle;
 pub(crate) mod pause;

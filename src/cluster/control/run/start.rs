@@ -136,6 +136,10 @@ async fn start_groups(
     supervisor.spawn_cancellable("queue repair", crate::run::queue_repair::run(shared()));
     supervisor.spawn_cancellable("deleted queues", crate::run::deleted_queues::run(shared()));
     supervisor.spawn_cancellable("policies", policies::run(shared()));
+    supervisor.spawn_cancellable(
+        "index budget",
+        crate::run::sets::index_budget::run(shared()),
+    );
     supervisor.spawn_cancellable("access keys", keys::reseal(shared()));
     supervisor.spawn_cancellable(
         "watch nodes",

@@ -38,6 +38,10 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             put_configuration(out, CONFIGURE_AT, *queue, config);
             out.put_varint(*epoch);
         }
+        Command::ShareIndexBudget { shares } => {
+            out.put_u8(SHARE_INDEX_BUDGET);
+            out.put_u32_le(*shares);
+        }
         Command::RequireEpoch { epoch, replaces } => {
             out.put_u8(REQUIRE_EPOCH);
             out.put_varint(*epoch);
@@ -321,6 +325,9 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
             queue: get_queue(reader)?,
             config: decode_config(reader)?,
             epoch: reader.varint()?,
+        },
+        SHARE_INDEX_BUDGET => Command::ShareIndexBudget {
+            shares: reader.u32()?,
         },
         REQUIRE_EPOCH => Command::RequireEpoch {
             epoch: reader.varint()?,

@@ -46,3 +46,4 @@ pub(super) const DETACH: u8 = 42;
 pub(super) const DECLARE: u8 = 43;
 pub(super) const CONFIGURE_AT: u8 = 44;
 pub(super) const REQUIRE_EPOCH: u8 = 45;
+pub(super) const SHARE_INDEX_BUDGET: u8 = 46;

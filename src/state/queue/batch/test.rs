@@ -253,6 +253,7 @@ fn every_command_round_trips() {
         ..QueueConfig::default()
     };
     let commands = [
+        Command::ShareIndexBudget { shares: 25 },
         Command::RequireEpoch {
             epoch: u64::MAX,
             replaces: 3,

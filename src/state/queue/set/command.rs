@@ -43,6 +43,8 @@ pub enum Command {
     /// Keeps delayed configurations from before this epoch from taking effect. It lowers the required epoch only if that is `replaces`,
     /// which a topology that has lost entries needs. From [`ClusterLevel::SEVENTH`] on.
     RequireEpoch { epoch: u64, replaces: u64 },
+    /// Limits the indexes in memory to one of this many shares of a node's budget. From [`ClusterLevel::SEVENTH`] on.
+    ShareIndexBudget { shares: u32 },
     /// Replaces the configuration of a queue (a policy changed).
     Configure {
         queue: QueueId,
@@ -289,6 +291,8 @@ pub struct Enqueue {
     pub count: u32,
     /// Body size of each message, in bytes.
     pub size: u32,
+    /// The bytes that all of them together take apart from `size`.
+    pub overhead: u32,
     /// Per-message TTL (`expiration`), ms.
     pub ttl: Option<Millis>,
     /// The message's priority property.

@@ -1,7 +1,7 @@
 //! Keeps the indexes of all queues of a broker set within one memory budget (from feature level 7 on).
 //!
 //! Whenever they have grown by some runs, the largest indexes move to pages until the rest fits. Pages are replicated state, so the budget
-//! is the same on every node, and counts runs instead of allocated bytes.
+//! is the same on every replica, and counts runs instead of allocated bytes. It is the set's share of its busiest member's budget.
 //!
 //! The budget excludes the page that each queue is consuming, and the messages that a queue with message groups may skip. An
 //! index that is too small for a page stays in memory, so very many queues can exceed the budget by up to 10 KB each.
@@ -17,8 +17,8 @@ use leveret_base::limits;
 /// The limits by which indexes move to pages.
 #[derive(Clone, Copy, Debug)]
 pub struct IndexBudget {
-    /// The estimated memory that the indexes may take.
-    bytes: usize,
+    /// The estimated memory that the indexes of all sets of a node may take.
+    node_bytes: usize,
     /// The number of new runs after which the budget is checked. A check visits every queue, so it waits for at least one run per queue.
     check_every: u64,
     /// An index with fewer runs gets no new page, because each page is a file.
@@ -38,9 +38,12 @@ pub struct IndexBudget {
 }
 
 impl IndexBudget {
+    /// A node's budget is divided into at least this many shares, because the cost of a set's snapshot follows its share.
+    pub const SHARES_MIN: u32 = 8;
+
     /// The budget of a broker.
     pub const STANDARD: Self = Self {
-        bytes: 8 << 20,
+        node_bytes: 64 << 20,
         check_every: 16 * 1024,
         new_page_runs_min: 256,
         added_runs_min: 64,
@@ -53,7 +56,7 @@ impl IndexBudget {
 
     /// A budget under which a few messages are paged, for tests.
     pub const TINY: Self = Self {
-        bytes: 0,
+        node_bytes: 0,
         check_every: 1,
         new_page_runs_min: 2,
         added_runs_min: 1,
@@ -81,6 +84,12 @@ impl IndexBudget {
 }
 
 impl SetMachine {
+    /// See [`Command::ShareIndexBudget`](super::Command::ShareIndexBudget).
+    #[must_use]
+    pub fn budget_shares(&self) -> u32 {
+        self.budget_shares
+    }
+
     /// Moves indexes to pages if a check is due and finds the budget exceeded.
     pub(super) fn enforce_index_budget(&mut self) {
         let store = self.context.store.get_mut();
@@ -110,7 +119,7 @@ impl SetMachine {
         }
         candidates.sort_unstable();
         for (Reverse(bytes), id, index) in candidates {
-            if used <= budget.bytes {
+            if used <= budget.node_bytes / self.budget_shares as usize {
                 return;
             }
             used -= bytes;

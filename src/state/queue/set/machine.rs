@@ -70,6 +70,8 @@ pub struct SetMachine {
     pub(super) deleted: RecentDeletions,
     /// See [`Command::RequireEpoch`].
     pub(super) required_epoch: u64,
+    /// See [`Command::ShareIndexBudget`].
+    pub(super) budget_shares: u32,
     /// The pending dead letters of deleted queues (from feature level 7 on). No entry is empty.
     pub(super) orphaned: BTreeMap<QueueId, DeadLetters>,
     /// For each node that was declared lost: its incarnation, and how often that has happened ([`Self::epoch`]).
@@ -103,6 +105,7 @@ impl SetMachine {
             moved: BTreeSet::new(),
             deleted: RecentDeletions::default(),
             required_epoch: 0,
+            budget_shares: super::IndexBudget::SHARES_MIN,
             orphaned: BTreeMap::new(),
             epochs: BTreeMap::new(),
             forwarded: ForwardedMessages::default(),

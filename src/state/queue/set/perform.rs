@@ -134,6 +134,10 @@ impl SetMachine {
                 positions,
                 effects,
             ),
+            Command::ShareIndexBudget { shares } => {
+                self.budget_shares = shares.max(super::IndexBudget::SHARES_MIN);
+                Reply::Done
+            }
             Command::RequireEpoch { epoch, replaces } => {
                 if epoch > self.required_epoch || replaces == self.required_epoch {
                     self.required_epoch = epoch;

@@ -9,6 +9,7 @@ mod duplicates;
 mod enqueue;
 mod holders;
 mod lifecycle;
+mod overhead;
 pub(super) mod paging;
 pub(super) mod part;
 pub(super) mod pick;
@@ -45,6 +46,7 @@ use super::unfinished::UnfinishedSettlements;
 use super::{LiveMap, QueueCounters, QueueStats, SetTotals};
 use delays::Delays;
 use leveret_base::{ConsumerId, Millis, QueueId, SessionId, limits};
+use overhead::AverageOverhead;
 use part::PartFlags;
 use pool::Pool;
 use readers::HistoryReaders;
@@ -147,6 +149,7 @@ pub(super) struct Queue {
     /// Its length and size after that. They raise its limits until it is within them again, because consumed messages have returned.
     rescued_size: (u64, u64),
     counters: QueueCounters,
+    overhead: AverageOverhead,
     timers: QueueTimers,
     deduplication: Option<Box<DeduplicationWindow>>,
     readers: HistoryReaders,
@@ -176,6 +179,7 @@ impl Queue {
             is_abandoned: false,
             is_rescued: false,
             rescued_size: (0, 0),
+            overhead: AverageOverhead::default(),
             counters: QueueCounters::default(),
             timers: QueueTimers::default(),
             deduplication: None,

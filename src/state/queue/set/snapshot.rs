@@ -17,6 +17,7 @@
 //! | | | The consumers whose read-ahead messages have been overtaken |
 //! | | | Per queue, the pages of delayed and returned messages; the purged pages; the growth of the indexes; the required epoch |
 //! | | | The unfinished settlements; the queues whose last consumer has just left |
+//! | | | The shares of the index budget; per queue, the average overhead of a message |
 //! | Only after a [rescue](super::rescue) | | The last entry of its replay, and the queues that have lost messages |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
@@ -352,6 +353,8 @@ impl SetMachine {
         self.required_epoch.put(out);
         self.context.unfinished.put(out);
         self.put_queues(QueueSection::Abandoned, out);
+        self.budget_shares.put(out);
+        self.put_queues(QueueSection::Overhead, out);
     }
 
     fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -374,7 +377,9 @@ impl SetMachine {
         self.context.store.get_mut().growth = Stored::get(from)?;
         self.required_epoch = Stored::get(from)?;
         self.context.unfinished = Stored::get(from)?;
-        self.get_queues(QueueSection::Abandoned, from)
+        self.get_queues(QueueSection::Abandoned, from)?;
+        self.budget_shares = u32::get(from)?.max(super::IndexBudget::SHARES_MIN);
+        self.get_queues(QueueSection::Overhead, from)
     }
 
     fn get_rescued(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {

@@ -130,12 +130,9 @@ pub struct QueueCounters {
     pub leases_expired: u64,
 }
 
-/// The disk space that a message with short names and few properties takes beside its body.
-const OVERHEAD_BYTES: u64 = 40;
-
 impl Queue {
     fn stored_bytes(&self) -> u64 {
-        let size = |(count, bytes): (u64, u64)| bytes + count * OVERHEAD_BYTES;
+        let size = |(count, bytes): (u64, u64)| bytes + count * self.overhead_bytes();
         let (stats, delayed, dead) = (self.stats(), self.delayed(), self.dead_letters());
         let leased = if self.is_stream() {
             0

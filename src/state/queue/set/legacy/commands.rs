@@ -59,7 +59,11 @@ impl SetMachine {
             {
                 Reply::Late
             }
-            Command::RequireEpoch { .. } if is_below(ClusterLevel::SEVENTH) => Reply::Done,
+            Command::RequireEpoch { .. } | Command::ShareIndexBudget { .. }
+                if is_below(ClusterLevel::SEVENTH) =>
+            {
+                Reply::Done
+            }
             Command::Detach { .. } if is_below(ClusterLevel::SEVENTH) => {
                 return ControlFlow::Break(None);
             }

@@ -47,6 +47,8 @@ pub(super) enum OldRule {
     GetsOvertakeUnmarked,
     /// An index is paged only by its own size, and those of delayed and returned messages never are.
     NoIndexBudget,
+    /// A queue does not know the average size of its messages' properties.
+    OverheadIsUnknown,
     /// A purge reads and releases all its pages in one step.
     PurgeReadsAllPages,
     /// A settlement or a close ends all its leases in one step, and a length limit drops all its messages in one.
@@ -77,6 +79,7 @@ impl OldRule {
             | Self::NewHomeForgetsLastConsumer
             | Self::GetsOvertakeUnmarked
             | Self::NoIndexBudget
+            | Self::OverheadIsUnknown
             | Self::PurgeReadsAllPages
             | Self::StepsAreUnlimited
             | Self::StreamsCountOnlyBodies

@@ -6,6 +6,7 @@ use crate::set::Source;
 use crate::set::command::{Enqueue, Overflow};
 use crate::set::effect::{DeathReason, Effect, Effects, Refusal};
 use crate::set::lease::Piece;
+use crate::set::legacy::OldRule;
 use crate::set::pages::{NEVER, Run};
 use crate::set::queue::{Queue, QueueContext};
 use leveret_base::Millis;
@@ -20,6 +21,10 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
+        if !context.rules.include(OldRule::OverheadIsUnknown) {
+            let held = self.backlog.len() + self.unsettled.count() + self.delayed.count();
+            self.overhead.add(held, run.count, run.overhead);
+        }
         let ttl = match (self.config.message_ttl, run.ttl) {
             _ if self.is_stream() => None,
             (Some(a), Some(b)) => Some(a.min(b)),
@@ -58,6 +63,11 @@ impl Queue {
             }
         }
         refuse(self, Source { seq, ..source }, piece, context, effects);
+    }
+
+    /// Returns the average space that a message takes apart from its body.
+    pub fn overhead_bytes(&self) -> u64 {
+        self.overhead.bytes()
     }
 
     pub(super) fn refuses_when_full(&self) -> bool {

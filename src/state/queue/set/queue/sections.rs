@@ -8,6 +8,7 @@ use crate::set::command::QueueConfig;
 use crate::set::deduplication::DeduplicationWindow;
 use crate::set::lease::Piece;
 use crate::set::pause::PauseState;
+use crate::set::queue::overhead::AverageOverhead;
 use crate::set::queue::part::PartFlags;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
 use crate::set::stored::{In, Out, Stored};
@@ -35,6 +36,7 @@ pub(in crate::set) enum QueueSection {
     /// The paged delayed and returned messages, and the locks of message groups.
     SortedPages,
     Abandoned,
+    Overhead,
     Rescued,
 }
 
@@ -99,6 +101,7 @@ impl Queue {
             QueueSection::FairQueuing => config.fair || self.backlog.has_lanes(),
             QueueSection::Pool => self.pool.is_some(),
             QueueSection::Abandoned => self.is_abandoned,
+            QueueSection::Overhead => self.overhead != AverageOverhead::default(),
             QueueSection::Rescued => self.is_rescued || self.has_raised_limits(),
             QueueSection::StreamTracking => self.tracking.is_some(),
             QueueSection::SortedPages => {
@@ -143,6 +146,7 @@ impl Queue {
             }
             QueueSection::Pool => self.pool.put(out),
             QueueSection::Abandoned => {}
+            QueueSection::Overhead => self.overhead.put(out),
             QueueSection::Rescued => (self.is_rescued, self.rescued_size).put(out),
             QueueSection::StreamTracking => self.tracking.put(out),
             QueueSection::SortedPages => {
@@ -200,6 +204,7 @@ impl Queue {
             }
             QueueSection::Pool => self.pool = Stored::get(from)?,
             QueueSection::Abandoned => self.is_abandoned = true,
+            QueueSection::Overhead => self.overhead = Stored::get(from)?,
             QueueSection::Rescued => (self.is_rescued, self.rescued_size) = Stored::get(from)?,
             QueueSection::StreamTracking => self.tracking = Stored::get(from)?,
             QueueSection::SortedPages => {

@@ -34,6 +34,7 @@ fn message(set: &TestSet, group: u32) -> Enqueue {
         first,
         count: 1,
         size: 10,
+        overhead: 0,
         ttl: None,
         priority: None,
         delay: None,

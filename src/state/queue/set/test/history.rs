@@ -197,6 +197,7 @@ fn long_history_is_paged_out_and_rewinds_in_one_step() {
             first: Position::new(set.index, 0),
             count: 1,
             size: 10,
+            overhead: 0,
             ttl: None,
             priority: None,
             delay: None,

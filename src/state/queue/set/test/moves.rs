@@ -55,6 +55,7 @@ fn publish_with_id(set: &mut TestSet, name: u128) -> Vec<Effect> {
         first: Position::new(set.index + 1, 0),
         count: 1,
         size: 10,
+        overhead: 0,
         ttl: None,
         priority: None,
         delay: None,

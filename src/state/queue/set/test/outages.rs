@@ -389,6 +389,7 @@ fn queue_without_deduplication_checks_the_sequence_of_a_publish_with_a_key() {
                 first: Position::new(index, 0),
                 count: 1,
                 size: 1,
+                overhead: 0,
                 ttl: None,
                 priority: None,
                 delay: None,

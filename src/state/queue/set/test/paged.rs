@@ -98,6 +98,7 @@ fn message(queue: QueueId, first: Position, delay: Option<u64>) -> Command {
         first,
         count: 1,
         size: 20 + first.slot() % 100,
+        overhead: 0,
         ttl: None,
         priority: None,
         delay: delay.map(Millis),

@@ -188,7 +188,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         12 => (queue(), 1..9u32, 0..30u32, options).prop_map(|(queue, count, size, (ttl, priority, delay, group, fair))| {
             Command::Enqueue(Enqueue {
-                queue, first: Position::new(0, 0), count, size, ttl: ttl.map(Millis), priority,
+                queue, first: Position::new(0, 0), count, size, overhead: 0, ttl: ttl.map(Millis), priority,
                 delay: delay.filter(|at| *at > 5).map(Millis), group, fair,
             })
         }),

@@ -305,6 +305,7 @@ fn long_stream_is_paged_out_and_a_seek_reads_one_page() {
             first: Position::new(index, 0),
             count: 1,
             size: 10,
+            overhead: 0,
             ttl: None,
             priority: None,
             delay: None,

@@ -37,6 +37,7 @@ impl TestSet {
             first: Position::new(self.index + 1, 0),
             count: 1,
             size: 1,
+            overhead: 0,
             ttl: None,
             priority: None,
             delay: None,

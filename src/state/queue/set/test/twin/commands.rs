@@ -19,6 +19,7 @@ impl ReferenceModel {
             self.recall_pool(queue);
         }
         let reply = match command {
+            Command::ShareIndexBudget { .. } => Reply::Done,
             Command::RequireEpoch { epoch, replaces } => {
                 let kept = if replaces == self.required_epoch {
                     0
