@@ -11,6 +11,7 @@ use super::lease::{Consumer, InFlightRuns, Leases};
 use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::queue::Queue;
+use super::unfinished::PurgedMessages;
 use super::{Command, Credit, Rewind, Source, receiver_of};
 use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
 
@@ -352,7 +353,9 @@ impl SetMachine {
         };
         let has_waiting = !self.context.rules.include(OldRule::OnlyReadyMessagesCount)
             && (queue.delayed().count() > 0 || !queue.dead_letters().is_empty());
-        if if_empty && (queue.backlog().len() + queue.pooled() > 0 || has_waiting) {
+        if if_empty
+            && (queue.backlog().len() + queue.pooled() + self.requeuing(id) > 0 || has_waiting)
+        {
             return Reply::NotEmpty;
         }
         if if_unused && !queue.subscribers().attached().is_empty() {
@@ -389,12 +392,13 @@ impl SetMachine {
 
     /// Deletes a queue with all its messages except the dead letters, and cancels its consumers. Returns the number of ready messages.
     pub(super) fn delete(&mut self, id: QueueId, effects: &mut Effects) -> u64 {
+        let requeued = self.purge_requeues(id, PurgedMessages::Ready);
         self.complete_settlements(id, effects);
         let Some(mut queue) = self.queues.remove(&id) else {
             return 0;
         };
         self.deleted.insert(id);
-        let count = queue.close(&mut self.context, effects);
+        let count = requeued + queue.close(&mut self.context, effects);
         self.release_purged_pages();
         let mut touched = Vec::new();
         for holder in queue.holders().clone() {

@@ -6,11 +6,13 @@
 //!
 //! The purged messages in index pages are released by later entries, so that a long backlog does not hold up the other queues.
 
+use super::command::Outcome;
 use super::effect::{Effects, Reply};
 use super::lease::TakenLeases;
 use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::receiver_of;
+use super::unfinished::PurgedMessages;
 use leveret_base::{ConsumerId, QueueId};
 
 impl SetMachine {
@@ -28,6 +30,7 @@ impl SetMachine {
         queue.close_pool(false, &mut self.context, effects);
         let count = queue.purge(&mut self.context);
         let has_groups = queue.backlog().has_groups();
+        let count = count + self.purge_requeues(id, PurgedMessages::Ready);
         self.release_purged_pages();
         if has_groups {
             // Otherwise the groups would stay locked for an HTTP client that may have finished.
@@ -50,16 +53,31 @@ impl SetMachine {
         queue.discard_history(&mut self.context);
         let holders = queue.holders().clone();
         self.purge_ready(id, effects);
+        let mut budget = self.context.step_runs();
         for holder in holders {
             let consumer = self.context.consumers.get_mut(&holder);
             let Some(consumer) = consumer.filter(|consumer| !consumer.read_only) else {
                 continue;
             };
             consumer.purged_unsent = consumer.in_flight.messages();
-            if consumer.leases.all().any(|(_, lease)| lease.queue == id) {
+            if !consumer.leases.all().any(|(_, lease)| lease.queue == id) {
+                continue;
+            }
+            if consumer.is_get_holder && !self.context.unfinished.has_consumer(id, holder) {
                 self.purge_leases(holder, id, effects);
+            } else {
+                let mut taken = TakenLeases::new();
+                self.begin_settlement(
+                    holder,
+                    (0, u64::MAX),
+                    Outcome::Requeue { failed: false },
+                    &mut budget,
+                    &mut taken,
+                );
+                self.discard_leases(holder, &taken, effects);
             }
         }
+        self.purge_requeues(id, PurgedMessages::All);
         Reply::Count(count)
     }
 
@@ -78,7 +96,16 @@ impl SetMachine {
         if let Some(holder) = self.context.consumers.get_mut(&holder) {
             holder.leases.take_queue(queue, &mut taken);
         }
-        self.end_leases(holder, &taken, effects, |queue, piece, context, _| {
+        self.discard_leases(holder, &taken, effects);
+    }
+
+    pub(super) fn discard_leases(
+        &mut self,
+        holder: ConsumerId,
+        taken: &TakenLeases,
+        effects: &mut Effects,
+    ) {
+        self.end_leases(holder, taken, effects, |queue, piece, context, _| {
             queue.discard(&piece, context);
         });
     }

@@ -407,8 +407,20 @@ impl Queue {
     /// Returns an unsettled run from a consumer. It becomes visible again, is delayed, or is dead-lettered.
     pub fn requeue(
         &mut self,
+        piece: Piece,
+        failed: bool,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
+        self.requeue_unless_purged(piece, failed, false, context, effects);
+    }
+
+    /// Like [`Self::requeue`]. With `is_purged`, a message that would become ready is removed instead.
+    pub fn requeue_unless_purged(
+        &mut self,
         mut piece: Piece,
         failed: bool,
+        is_purged: bool,
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
@@ -434,13 +446,19 @@ impl Queue {
         }
         while self.tracked.has_picked() && piece.run.count > 1 {
             let one = piece.split(1);
-            self.delay_or_put_back(one, failed, context);
+            self.delay_or_put_back(one, failed, is_purged, context);
         }
-        self.delay_or_put_back(piece, failed, context);
+        self.delay_or_put_back(piece, failed, is_purged, context);
     }
 
     /// The last step of [`Self::requeue`]. A message that was picked before its due time is delayed again.
-    fn delay_or_put_back(&mut self, piece: Piece, failed: bool, context: &mut QueueContext) {
+    fn delay_or_put_back(
+        &mut self,
+        piece: Piece,
+        failed: bool,
+        is_purged: bool,
+        context: &mut QueueContext,
+    ) {
         if let Some(due) = self.tracked.take_picked(piece.run.first)
             && due > context.now
         {
@@ -462,7 +480,11 @@ impl Queue {
                 return;
             }
         }
-        self.put_back(piece, context);
+        if is_purged {
+            self.discard(&piece, context);
+        } else {
+            self.put_back(piece, context);
+        }
     }
 
     pub fn delay(&mut self, piece: Piece, due: Millis, context: &mut QueueContext) {

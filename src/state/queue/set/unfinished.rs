@@ -6,8 +6,9 @@
 //!
 //! - The remaining leases do not time out, and a later settlement that includes some of them waits.
 //! - During a requeue, their queue delivers nothing and drops nothing at its length limit, so no message is overtaken. Gets and long polls
-//!   are repeated by their nodes.
-//! - A purge, a deletion, a rewind or the drain of a link first completes the settlements. That does hold up the broker set.
+//!   are repeated by their nodes, and the drain of a link finds no message.
+//! - A purge marks the remaining leases, whose messages are then removed instead of requeued.
+//! - A deletion, a rewind or an action on selected messages first completes the settlements. That does hold up the broker set.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -26,23 +27,47 @@ use leveret_base::{ConsumerId, QueueId};
 /// Each consumer may end this fraction of a step even if others have used the step up. A few leases therefore never wait.
 const STEP_SHARE: usize = 256;
 
+/// The messages of a requeue that a later purge has removed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PurgedMessages {
+    None,
+    /// Those that are neither dead-lettered nor delayed for a retry.
+    Ready,
+    All,
+}
+
+impl Stored for PurgedMessages {
+    fn put(&self, out: &mut Out) {
+        (*self as u8).put(out);
+    }
+
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        [Self::None, Self::Ready, Self::All]
+            .get(usize::from(u8::get(from)?))
+            .copied()
+            .ok_or(Truncated)
+    }
+}
+
 /// The leases of a settlement that have not ended yet.
 #[derive(Clone, Copy)]
 struct RemainingLeases {
     first: u64,
     last: u64,
     outcome: Outcome,
+    purged: PurgedMessages,
 }
 
 fields!(RemainingLeases {
     first,
     last,
-    outcome
+    outcome,
+    purged
 });
 
 impl RemainingLeases {
     fn is_requeue(&self) -> bool {
-        matches!(self.outcome, Outcome::Requeue { .. })
+        matches!(self.outcome, Outcome::Requeue { .. }) && self.purged == PurgedMessages::None
     }
 }
 
@@ -139,6 +164,7 @@ impl SetMachine {
             first,
             last,
             outcome,
+            purged: PurgedMessages::None,
         });
         self.context.arm_garbage_timer();
         true
@@ -208,7 +234,17 @@ impl SetMachine {
                     );
                 }
             }
-            self.apply_outcome(id, &taken, remaining.outcome, effects);
+            match (remaining.outcome, remaining.purged) {
+                (Outcome::Requeue { failed }, PurgedMessages::Ready) => {
+                    self.end_leases(id, &taken, effects, |queue, piece, context, effects| {
+                        queue.requeue_unless_purged(piece, failed, true, context, effects);
+                    })
+                }
+                (Outcome::Requeue { .. }, PurgedMessages::All) => {
+                    self.discard_leases(id, &taken, effects)
+                }
+                (outcome, _) => self.apply_outcome(id, &taken, outcome, effects),
+            }
             self.dispatch(queue, effects);
         }
         if !self.context.unfinished.is_empty() {
@@ -224,26 +260,25 @@ impl SetMachine {
 
     /// Completes the settlements whose results a command depends on.
     pub(super) fn settle_before(&mut self, command: &Command, effects: &mut Effects) {
-        if self.context.unfinished.is_empty() {
-            return;
+        if let Command::Pick { queue, .. } | Command::Rewind { queue, .. } = *command {
+            self.complete_settlements(queue, effects);
         }
-        match *command {
-            Command::SetCredit {
-                consumer,
-                drain: true,
-                ..
-            } => {
-                if let Some(consumer) = self.context.consumers.get(&consumer) {
-                    self.complete_settlements(consumer.queue, effects);
-                }
-            }
-            Command::Purge { queue }
-            | Command::PurgeAll { queue }
-            | Command::Delete { queue, .. }
-            | Command::Pick { queue, .. }
-            | Command::Rewind { queue, .. } => self.complete_settlements(queue, effects),
-            _ => {}
+    }
+
+    /// Keeps the messages that are about to be requeued from returning, and returns their number.
+    pub(super) fn purge_requeues(&mut self, queue: QueueId, purged: PurgedMessages) -> u64 {
+        let count = self.requeuing(queue);
+        for (_, waiting) in self
+            .context
+            .unfinished
+            .by_consumer
+            .range_mut(keys_of(queue))
+        {
+            waiting
+                .iter_mut()
+                .for_each(|remaining| remaining.purged = purged.max(remaining.purged));
         }
+        count
     }
 
     /// Returns the number of a queue's leased messages that are about to be requeued.

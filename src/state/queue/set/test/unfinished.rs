@@ -188,3 +188,48 @@ fn full_queue_drops_in_steps() {
         Vec::from_iter(first + 20..first + 25)
     );
 }
+
+#[test]
+fn purge_removes_leased_messages_in_steps_and_keeps_later_ones() {
+    for (before, purge) in [
+        (CLOSE, Command::Purge { queue: Q }),
+        (CLOSE, Command::PurgeAll { queue: Q }),
+        (Command::Tick, Command::PurgeAll { queue: Q }),
+    ] {
+        let pages = TinyPages::settling_in_steps();
+        let (mut set, _) = leased(plain(), &pages);
+        set.run(before);
+        assert_eq!(reply(&mut set, purge), Reply::Count(25));
+        assert!(set.machine.totals().unsettled > 10);
+        set.restart_with(&pages);
+        set.run(CLOSE);
+        let later = publish(&mut set, &[0]);
+        (0..20).for_each(|_| drop(set.tick(1)));
+        assert_eq!(set.machine.totals().unsettled, 0);
+        assert_eq!(delivered_entries(&set.consume(2, 100)), [later]);
+    }
+}
+
+#[test]
+fn purge_keeps_requeued_messages_that_wait_for_a_retry() {
+    let retry = DelayedRetry {
+        failed: true,
+        returned: true,
+        min: Millis(500),
+        max: Millis(500),
+    };
+    let (mut set, first) = leased(
+        QueueConfig {
+            delayed_retry: Some(retry),
+            ..plain()
+        },
+        &TinyPages::settling_in_steps(),
+    );
+    set.run(CLOSE);
+    set.run(Command::Purge { queue: Q });
+    (0..20).for_each(|_| drop(set.tick(100)));
+    assert_eq!(
+        delivered_entries(&set.consume(2, 100)),
+        Vec::from_iter(first..first + 20)
+    );
+}
