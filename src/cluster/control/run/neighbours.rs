@@ -1,7 +1,7 @@
 //! Monitors the other members from the beginning of startup, and logs by name which become unreachable or come back. The log also shows an
 //! operator why a start is waiting.
 //!
-//! Once a second, each node sends its identity to the members that [`schedule`] selects ([`PeerRequest::Identify`]). The recipient compares
+//! Once a second, each node sends its identity to the members that [`schedule`] selects (`PeerRequest::Identify`). The recipient compares
 //! it with the topology. If the sender was removed from the cluster or has a stale data directory, both nodes log that. A node announces
 //! its shutdown, so that it is not reported as lost.
 //!
@@ -10,6 +10,7 @@
 //!
 //! [`crate::run::controller`] acts on unreachable nodes, and [`crate::run::elections`] logs leader changes.
 
+mod probe;
 mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +24,8 @@ use tokio::time::Instant;
 use crate::run::sets::ClusterOptions;
 use leveret_base::{ClusterLevel, NodeId, PipeId};
 use leveret_replication::peer::NodeIdentity;
-use leveret_replication::peer::control::{PeerRequest, PeerResponse};
-use leveret_replication::peer::{NODE_STARTING, PeerHub, PeerLinks};
+use leveret_replication::peer::control::PeerResponse;
+use leveret_replication::peer::{PeerHub, PeerLinks};
 use leveret_replication::topology_replica::SharedTopology;
 use leveret_runtime::Supervisor;
 use leveret_topology::{NodeRecord, Topology};
@@ -90,6 +91,8 @@ struct Neighbour {
     stopped_incarnation: Option<u64>,
     /// The time at which the first of the probes that it has missed was sent.
     silent_since: Option<Instant>,
+    /// Whether it has been logged that its calls take a relay.
+    is_relayed: bool,
 }
 
 impl Neighbour {
@@ -296,8 +299,10 @@ impl Neighbours {
         let watched = schedule::watched(self.own.node, &healthy);
         let in_turn = schedule::in_turn(self.own.node, &ids, round);
         let is_due = |node: &&NodeRecord| {
-            let in_doubt =
-                suspected || !healthy.contains(&node.id) || failed.contains(&node.address);
+            let in_doubt = suspected
+                || !healthy.contains(&node.id)
+                || failed.contains(&node.address)
+                || self.links.relay_to(&node.address).is_some();
             in_doubt || watched.contains(&node.id) || in_turn == Some(node.id)
         };
         let due: Vec<NodeRecord> = others.iter().filter(is_due).cloned().collect();
@@ -314,36 +319,6 @@ impl Neighbours {
             );
         }
         delay
-    }
-
-    async fn probe(&self, node: &NodeRecord, stopping: bool) -> (ProbeResult, String) {
-        let identity = NodeIdentity {
-            node: self.own.node,
-            name: self.name.clone(),
-            incarnation: self.own.incarnation,
-            announced: self.announced.load(Ordering::Acquire),
-            stopping,
-        };
-        let address = self.links.address(node.id);
-        let address = address.as_deref().unwrap_or(&node.address);
-        let request = self
-            .links
-            .control(address, PeerRequest::Identify(identity).encode());
-        let reason = match tokio::time::timeout(RESPONSE_TIMEOUT, request).await {
-            Ok(Ok(response)) => {
-                let last_result = match PeerResponse::decode(&response) {
-                    Ok(PeerResponse::Text(problem)) => ProbeResult::Rejected(problem),
-                    _ => ProbeResult::Reachable,
-                };
-                return (last_result, String::new());
-            }
-            Ok(Err(error)) if error.0.contains(NODE_STARTING) => {
-                return (ProbeResult::Reachable, String::new());
-            }
-            Ok(Err(error)) => error.0,
-            Err(_) => "timed out".to_owned(),
-        };
-        (ProbeResult::Unreachable(advice(&reason)), reason)
     }
 
     /// Probes every other member.
@@ -386,7 +361,7 @@ impl Neighbours {
         next_delay
     }
 
-    /// Handles [`PeerRequest::Identify`].
+    /// Handles `PeerRequest::Identify`.
     pub(super) fn handle_identify(&self, identity: &NodeIdentity) -> PeerResponse {
         let name = &identity.name;
         if identity.node == self.own.node {

@@ -64,6 +64,7 @@ async fn start_groups(
     for node in &options.membership.formation.nodes {
         options.links.set_address(node.id, &node.address);
     }
+    options.hub.links.get_or_init(|| options.links.clone());
     let (effects, receiver) = SetEffects::channel(SET_EFFECTS_MAX);
     let topology = Arc::new(SharedTopology::default());
     let outbox = Outbox::new(SetId::TOPOLOGY, pipe);

@@ -1,6 +1,6 @@
 //! The registry of replicas and handlers that this node serves to its peers.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -35,6 +35,8 @@ pub type ControlHandler = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
 pub struct PeerHub {
     sets: RwLock<HashMap<SetId, HostedSet>>,
     control: RwLock<Option<ControlHandler>>,
+    /// The connections over which this node relays its peers' calls.
+    pub links: OnceLock<super::PeerLinks>,
     /// Notified when a peer reports that a member has stopped responding to it.
     pub node_suspected: Notify,
 }

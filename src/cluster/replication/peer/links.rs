@@ -6,6 +6,8 @@
 //! Every request names its cluster and its sender, and carries proof of the shared secret. Requests to a broker set also name the intended
 //! recipient.
 
+mod transport;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,14 +25,13 @@ use tower_service::Service;
 use super::Membership;
 use super::executor::InlineExecutor;
 use super::frame::{self, Messages};
+use super::relay::{self, RelayRoute};
 use super::tls_io::TlsConnector;
 use super::{AUTH, CLUSTER, LoadedTls, NODE, PeerSecurity, SET, TO};
 use crate::vault::Vault;
 use leveret_base::{HashMap, NodeId, PipeId, PositionRun, SetId};
 use leveret_net::tls::describe_error;
-use leveret_raft::{
-    BoxFuture, BoxStream, Lane, NodeHeartbeats, Peer, PeerFrame, Transport, TransportError,
-};
+use leveret_raft::{BoxStream, NodeHeartbeats, Peer, PeerFrame, TransportError};
 
 /// Flow-control windows: a stream's, and a connection's. Several batches of the largest size fit.
 pub(super) const STREAM_WINDOW: u32 = 16 << 20;
@@ -44,7 +45,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Selects which of the connections to a node a call uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum ChannelKind {
+pub(super) enum ChannelKind {
     Urgent,
     Entries,
     Snapshot,
@@ -56,6 +57,7 @@ struct CallTarget {
     /// The expected node, or `None` for any node at the address.
     node: Option<NodeId>,
     address: String,
+    relay: Option<RelayRoute>,
 }
 
 /// The identity that this node presents to its peers.
@@ -103,6 +105,8 @@ struct Inner {
     channels: Mutex<Channels>,
     /// Node addresses from the topology. The addresses in a Raft membership may be older.
     addresses: RwLock<HashMap<NodeId, String>>,
+    /// The routes to the addresses that cannot be reached directly.
+    relays: RwLock<HashMap<String, RelayRoute>>,
     heartbeats: Arc<NodeHeartbeats>,
     /// The addresses to which a call has failed. They are a subset of those in `channels`.
     failed: Mutex<BTreeSet<String>>,
@@ -141,6 +145,7 @@ impl PeerLinks {
             security,
             channels: Mutex::new(channels),
             addresses: RwLock::default(),
+            relays: RwLock::default(),
             heartbeats: Arc::default(),
             failed: Mutex::default(),
         }))
@@ -183,12 +188,39 @@ impl PeerLinks {
         self.0.addresses.read().get(&node).cloned()
     }
 
+    /// Returns the route that calls to this address take, unless they go there directly.
+    #[must_use]
+    pub fn relay_to(&self, address: &str) -> Option<RelayRoute> {
+        self.0.relays.read().get(address).cloned()
+    }
+
+    /// Changes the route of calls to an address. The calls through an earlier relay fail.
+    pub fn set_relay(&self, address: &str, route: Option<RelayRoute>) {
+        let mut relays = self.0.relays.write();
+        let earlier = relays.remove(address);
+        relays.extend(route.map(|route| (address.to_owned(), route)));
+        drop(relays);
+        earlier.inspect(|earlier| earlier.closed.cancel());
+    }
+
+    /// Passes another node's call on to its recipient.
+    pub(super) async fn relay(
+        &self,
+        mut request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, TransportError> {
+        let (node, kind) = relay::unwrap(&mut request)
+            .ok_or_else(|| transport_error("invalid request for a relay"))?;
+        self.send(&self.node_target(node)?.address, kind, request)
+            .await
+    }
+
     fn node_target(&self, node: NodeId) -> Result<CallTarget, TransportError> {
         let address = self.address(node);
         let address =
             address.ok_or_else(|| transport_error(format!("node {node} has no address")))?;
         Ok(CallTarget {
             node: Some(node),
+            relay: self.relay_to(&address),
             address,
         })
     }
@@ -198,6 +230,7 @@ impl PeerLinks {
         self.node_target(peer.node).unwrap_or_else(|_| CallTarget {
             node: Some(peer.node),
             address: peer.address.clone(),
+            relay: None,
         })
     }
 
@@ -264,21 +297,37 @@ impl PeerLinks {
         set: SetId,
         body: Body,
     ) -> Result<Messages, TransportError> {
-        let mut channel = self.channel(&to.address, kind)?;
         let mut request = http::Request::new(body);
         *request.method_mut() = http::Method::POST;
         *request.version_mut() = http::Version::HTTP_2;
         *request.uri_mut() = http::Uri::from_static(method);
         *request.headers_mut() = self.headers(set, to.node);
+        let address = to.relay.as_ref().map_or(&to.address, |route| {
+            route.wrap(&mut request, method, kind);
+            &route.relay_address
+        });
+        let (head, body) = self.send(address, kind, request).await?.into_parts();
+        frame::check_grpc_status(&head.headers).map_err(|status| status_error(&status))?;
+        Ok(Messages::new(match to.relay.clone() {
+            Some(route) => route.guard(body),
+            None => body,
+        }))
+    }
+
+    async fn send(
+        &self,
+        address: &str,
+        kind: ChannelKind,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, TransportError> {
+        let mut channel = self.channel(address, kind)?;
         let failed = |error: tonic::transport::Error| {
-            self.0.failed.lock().insert(to.address.clone());
+            self.0.failed.lock().insert(address.to_owned());
             error_with_causes(&error)
         };
         let ready = std::future::poll_fn(|cx| channel.poll_ready(cx));
         ready.await.map_err(failed)?;
-        let response = channel.call(request).await.map_err(failed)?;
-        frame::check_grpc_status(response.headers()).map_err(|status| status_error(&status))?;
-        Ok(Messages::new(response.into_body()))
+        channel.call(request).await.map_err(failed)
     }
 
     async fn call_unary(
@@ -302,7 +351,22 @@ impl PeerLinks {
     /// # Errors
     /// Fails if the node is unreachable or rejects the call.
     pub async fn control(&self, address: &str, frame: Bytes) -> Result<Bytes, TransportError> {
-        self.call_control(address, ChannelKind::Urgent, frame).await
+        self.control_through(address, self.relay_to(address), frame)
+            .await
+    }
+
+    /// Like [`Self::control`], over this relay or directly.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable that way, or rejects the call.
+    pub async fn control_through(
+        &self,
+        address: &str,
+        relay: Option<RelayRoute>,
+        frame: Bytes,
+    ) -> Result<Bytes, TransportError> {
+        self.call_control(address, relay, ChannelKind::Urgent, frame)
+            .await
     }
 
     /// Like [`Self::control`], for large responses. It uses a separate connection, so that they do not delay votes.
@@ -310,18 +374,25 @@ impl PeerLinks {
     /// # Errors
     /// Fails if the node is unreachable or rejects the call.
     pub async fn control_bulk(&self, address: &str, frame: Bytes) -> Result<Bytes, TransportError> {
-        self.call_control(address, ChannelKind::Snapshot, frame)
-            .await
+        self.call_control(
+            address,
+            self.relay_to(address),
+            ChannelKind::Snapshot,
+            frame,
+        )
+        .await
     }
 
     async fn call_control(
         &self,
         address: &str,
+        relay: Option<RelayRoute>,
         kind: ChannelKind,
         frame: Bytes,
     ) -> Result<Bytes, TransportError> {
         let to = CallTarget {
             node: None,
+            relay,
             address: address.to_owned(),
         };
         let set = SetId::TOPOLOGY;
@@ -448,90 +519,5 @@ impl PeerLinks {
         let body = frame::body(once);
         self.call(&to, ChannelKind::Pipe, super::WATCH, set, body)
             .await
-    }
-}
-
-impl Transport for PeerLinks {
-    fn request(
-        &self,
-        to: &Peer,
-        lane: Lane,
-        frame: PeerFrame,
-    ) -> BoxFuture<Result<Bytes, TransportError>> {
-        let (links, set, to) = (self.clone(), to.set, self.peer_target(to));
-        let kind = channel_kind(lane);
-        Box::pin(async move {
-            links
-                .call_unary(&to, kind, super::REQUEST, set, frame)
-                .await
-        })
-    }
-
-    fn appends(
-        &self,
-        to: &Peer,
-        lane: Lane,
-        frames: BoxStream<PeerFrame>,
-    ) -> BoxFuture<Result<BoxStream<Result<Bytes, TransportError>>, TransportError>> {
-        let (links, set, to) = (self.clone(), to.set, self.peer_target(to));
-        let kind = channel_kind(lane);
-        Box::pin(async move {
-            let body = frame::body(frames.map(Ok::<_, tonic::Status>));
-            let responses = links.call(&to, kind, super::APPENDS, set, body).await?;
-            let responses = responses
-                .into_stream()
-                .map(|response| response.map_err(transport_error));
-            let boxed: BoxStream<Result<Bytes, TransportError>> = Box::pin(responses);
-            Ok(boxed)
-        })
-    }
-
-    fn snapshot(
-        &self,
-        to: &Peer,
-        frames: BoxStream<PeerFrame>,
-    ) -> BoxFuture<Result<Bytes, TransportError>> {
-        let (links, set, to) = (self.clone(), to.set, self.peer_target(to));
-        Box::pin(async move {
-            let body = frame::body(frames.map(Ok::<_, tonic::Status>));
-            let call = links.call(&to, ChannelKind::Snapshot, super::SNAPSHOT, set, body);
-            match call.await?.next().await.map_err(transport_error)? {
-                Some(message) => Ok(Bytes::from(message)),
-                None => Err(transport_error("the peer sent no response")),
-            }
-        })
-    }
-
-    fn node_heartbeats(&self) -> Option<Arc<NodeHeartbeats>> {
-        Some(Arc::clone(&self.0.heartbeats))
-    }
-
-    fn node_heartbeat(
-        &self,
-        to: &Peer,
-        request: Bytes,
-    ) -> BoxFuture<Result<Option<Bytes>, TransportError>> {
-        let (links, set, to) = (self.clone(), SetId::TOPOLOGY, self.peer_target(to));
-        Box::pin(async move {
-            let call = links.call_unary(
-                &to,
-                ChannelKind::Urgent,
-                super::HEARTBEAT,
-                set,
-                vec![request],
-            );
-            match call.await {
-                Err(error) if error.0.contains(super::NO_SUCH_METHOD) => Ok(None),
-                response => response.map(Some),
-            }
-        })
-    }
-}
-
-fn channel_kind(lane: Lane) -> ChannelKind {
-    match lane {
-        Lane::Urgent => ChannelKind::Urgent,
-        Lane::Appends => ChannelKind::Entries,
-        Lane::Snapshot => ChannelKind::Snapshot,
     }
 }

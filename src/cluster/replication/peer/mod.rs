@@ -13,6 +13,7 @@
 //! | `Control` | one control request | one response |
 //! | `Heartbeat` | the quiet sets that the sender leads | whether this node agrees, for each set |
 //! | `NodeSuspected` | empty; asks this node to probe all members | empty |
+//! | `Relay` | a call of another method, for a node that the sender cannot reach | that node's response |
 
 pub mod control;
 mod events;
@@ -24,6 +25,7 @@ mod identity;
 mod links;
 #[cfg(test)]
 mod rejection_test;
+mod relay;
 mod replies;
 mod service;
 mod stoppable_io;
@@ -38,6 +40,7 @@ pub use frame::{Messages, messages_sent};
 pub use hub::{HostedSet, PeerHub};
 pub use identity::{Membership, NodeIdentity};
 pub use links::{OwnIdentity, PeerLinks};
+pub use relay::RelayRoute;
 pub use service::NODE_STARTING;
 pub use service::{serve, serve_incoming};
 
@@ -61,6 +64,7 @@ const BACKUP: &str = "/leveret.Peer/Backup";
 const BACKUP_STEPS: &str = "/leveret.Peer/BackupSteps";
 const CONTROL: &str = "/leveret.Peer/Control";
 const HEARTBEAT: &str = "/leveret.Peer/Heartbeat";
+const RELAY: &str = "/leveret.Peer/Relay";
 const NODE_SUSPECTED: &str = "/leveret.Peer/NodeSuspected";
 
 /// The error text with which every release rejects an unknown method.

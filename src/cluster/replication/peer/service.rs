@@ -220,6 +220,14 @@ fn respond(
     from: RemoteAddress,
     request: http::Request<Incoming>,
 ) -> BoxFuture<'static, Result<http::Response<Body>, Infallible>> {
+    if request.uri().path() == super::RELAY {
+        return Box::pin(async move {
+            Ok(service
+                .relay(from, request.map(Body::new))
+                .await
+                .unwrap_or_else(Status::into_http))
+        });
+    }
     let is_brief = matches!(
         request.uri().path(),
         super::APPENDS | super::PIPE | super::WATCH | super::HEARTBEAT
@@ -247,7 +255,7 @@ fn grpc_response(responses: Responses) -> http::Response<Body> {
     response
 }
 
-fn numeric_header(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
+pub(super) fn numeric_header(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
@@ -289,6 +297,23 @@ impl PeerService {
             return Err(Status::failed_precondition(text));
         }
         Ok(())
+    }
+
+    async fn relay(
+        &self,
+        from: RemoteAddress,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, Status> {
+        self.admit(request.headers(), &from)?;
+        let links = self
+            .hub
+            .links
+            .get()
+            .ok_or_else(|| Status::unavailable("this node does not relay calls yet"))?;
+        links
+            .relay(request)
+            .await
+            .map_err(|error| Status::unavailable(error.0))
     }
 
     fn hosted(&self, headers: &HeaderMap) -> Result<HostedSet, Status> {
