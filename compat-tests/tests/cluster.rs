@@ -18,6 +18,7 @@ mod over_http;
 mod pausing;
 mod policies;
 mod queue_statistics;
+mod routing;
 mod shovelling;
 mod stalled_subscriber;
 mod stopping;

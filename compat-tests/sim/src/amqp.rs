@@ -196,6 +196,37 @@ impl Client {
         self.call((50, 10), &declare).await
     }
 
+    /// Adds or removes a binding to `amq.direct`.
+    pub async fn set_binding(&mut self, queue: &str, key: &str, exists: bool) -> Option<()> {
+        let mut bind = BytesMut::new();
+        bind.put_u16(0);
+        [queue, "amq.direct", key]
+            .iter()
+            .for_each(|name| short(&mut bind, name));
+        bind.extend(exists.then_some(0));
+        table(&mut bind, &[]);
+        self.call((50, if exists { 20 } else { 50 }), &bind).await
+    }
+
+    /// Publishes a mandatory message in confirm mode, and returns whether it was routed.
+    pub async fn is_routed(&mut self, exchange: &str, key: &str) -> Option<bool> {
+        let (mut publish, mut content, mut is_routed) = (BytesMut::new(), BytesMut::new(), true);
+        publish.put_u16(0);
+        short(&mut publish, exchange);
+        short(&mut publish, key);
+        publish.put_u8(1);
+        self.send(CHANNEL, (60, 40), &publish);
+        encode::content(&mut content, CHANNEL, FRAME_MAX, &[0, 0], b"probe");
+        self.write(&content);
+        loop {
+            match self.receive().await? {
+                Incoming::Reply((60, 50)) => is_routed = false,
+                Incoming::Confirm { .. } => return Some(is_routed),
+                _ => return None,
+            }
+        }
+    }
+
     /// queue.purge.
     pub async fn purge(&mut self, queue: &str) -> Option<()> {
         let mut purge = BytesMut::new();

@@ -15,7 +15,8 @@ use crate::node::{NodeRequest, Services};
 use crate::plan::Scenario;
 use crate::world::{Phase, World};
 use crate::{
-    amqp10, backup, consumer, links, mqtt, operator, publisher, removals, sqs, stream, transactions,
+    amqp10, backup, consumer, links, mqtt, operator, publisher, removals, routing, sqs, stream,
+    transactions,
 };
 
 /// The pause before a client retries.
@@ -56,6 +57,7 @@ pub async fn run_all(world: World) -> turmoil::Result {
         tokio::spawn(amqp10::run(world.clone()));
         tokio::spawn(stream::run(world.clone()));
         tokio::spawn(transactions::run(world.clone()));
+        tokio::spawn(routing::run(world.clone()));
         tokio::spawn(links::run(world.clone()));
     }
     for (index, queue) in world.plan.queues.iter().enumerate() {

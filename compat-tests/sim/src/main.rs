@@ -11,6 +11,7 @@
 //! - `SIM_TRACE=1` prints every event, and `SIM_LOG=leveret=debug` prints the nodes' logs.
 //! - `SIM_NODES` overrides the number of nodes in the scheduling scenario.
 //! - `SIM_IDLE=1` only measures the traffic between nodes that have default settings and no clients.
+//! - `SIM_WITHOUT_LEASES=1` turns topology leases off, so that the check of [`routing`] fails.
 //! - `SIM_KEEP` overrides the number of log bytes that are kept behind a snapshot.
 //!
 //! The simulation does not cover real sockets, TLS, initial peer discovery or older binaries.
@@ -34,6 +35,7 @@ mod plan;
 mod publisher;
 mod queues;
 mod removals;
+mod routing;
 mod run;
 mod socket;
 mod sqs;
@@ -131,6 +133,10 @@ fn run_seed(seed: u64) -> ExitCode {
     {
         return ExitCode::FAILURE;
     }
+    leveret::cluster::peer::wire::WITHOUT_LEASES.store(
+        env_number("SIM_WITHOUT_LEASES", 0) > 0,
+        std::sync::atomic::Ordering::Relaxed,
+    );
     let begun = uptime();
     if let Err(violation) = run::run(&world) {
         world.violation(violation);

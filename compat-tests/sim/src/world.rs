@@ -104,6 +104,8 @@ pub struct Counts {
     pub stream: u64,
     /// Transactions that were committed.
     pub commits: u64,
+    /// Publishes whose route was checked right after a change.
+    pub routed: u64,
     /// Deliveries of messages with a priority.
     pub prioritised: u64,
     /// Deliveries without acknowledgement.

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Any eight consecutive seeds cover all kinds of run. Seed 17 adds a disk that fails reads.
 const SEEDS: [u64; 12] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 17];
 /// Minimum totals over all seeds. A lower count means that a client or a check has stopped working.
-const MINIMUM_COUNTS: [(&str, u64); 24] = [
+const MINIMUM_COUNTS: [(&str, u64); 25] = [
     ("confirmed", 5_000),
     ("ordered", 2_000),
     ("retries", 500),
@@ -20,6 +20,7 @@ const MINIMUM_COUNTS: [(&str, u64); 24] = [
     ("amqp10", 100),
     ("stream", 300),
     ("commits", 100),
+    ("routed", 50),
     ("prioritised", 100),
     ("auto_acked", 100),
     ("linked", 100),
@@ -107,4 +108,18 @@ fn trace_is_determined_by_the_seed() {
     let (one, again, other) = (trace(10), trace(10), trace(9));
     assert_eq!(one, again);
     assert_ne!(one, other);
+}
+
+#[test]
+fn routing_check_fails_without_topology_leases() {
+    let settings = [
+        ("SIM_SEED", "10"),
+        ("SIM_SECONDS", "8"),
+        ("SIM_WITHOUT_LEASES", "1"),
+    ];
+    let output = Command::new(env!("CARGO_BIN_EXE_leveret-sim"))
+        .envs(settings)
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("outdated route"));
 }

@@ -101,8 +101,6 @@ pub enum ChannelRequest {
     /// Does nothing. The front end uses it to hold back a method until the publishes before it have been admitted or refused.
     /// Answer: `Done`, immediately.
     Pass,
-    /// Waits until the other reachable nodes route by the bindings that this node knows. Answer: `Done`.
-    AwaitPeers,
     /// Replaces the link credit of a consumer that has [`ConsumeRequest::credit`]. No answer, but a report is passed to
     /// [`crate::Frontend::credit_reported`], behind the deliveries that precede it.
     SetCredit {

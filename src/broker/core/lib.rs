@@ -37,6 +37,7 @@ pub use direct::receive::{ReceiptResult, ReceiveRequest, ReceivedMessage};
 pub use direct::send::{LONG_CONFIRM_TIMEOUT, PendingPublishes};
 pub use direct::{DirectClient, FetchedMessage, PublishFailure};
 pub use leveret_client::{Frontend, SettleOutcome};
+pub use leveret_cluster::LeaseStatus;
 pub use leveret_cluster::{DecryptedAccessKey, RunnerAssignments};
 pub use leveret_queue::set::{
     Overflow, QueueDemand, QueueStats, StreamQuery, StreamStart, StreamView, TrackingAction,

@@ -38,6 +38,7 @@ pub use run::sets::lifecycle::{LeaveReason, Lifecycle};
 pub use run::sets::pause::PauseError;
 pub use run::sets::report::{MemberProgress, ReplicaReport};
 pub use run::sets::stats::{NodeResponse, StatsService};
+pub use run::sets::topology_lease::{LeaseStatus, TopologyLease};
 pub use run::sets::{Cluster, ClusterOptions, StartError};
 pub use run::start::start;
 

@@ -174,11 +174,20 @@ impl Group {
         last_contact(self.shared(), self.raft())
     }
 
+    /// Returns the index of the last applied entry, or 0 if there is none.
+    #[must_use]
+    pub fn applied_index(&self) -> u64 {
+        self.shared().applied_index().unwrap_or(0)
+    }
+
     /// Waits until this replica has applied the entry of `index`.
     ///
     /// # Errors
     /// [`RaftError::Stopped`] if the replica stops first.
     pub async fn wait_applied(&self, index: u64) -> Result<(), RaftError> {
+        if self.shared().applied_index() >= Some(index) {
+            return Ok(());
+        }
         let core = self.raft().wait(None);
         let applied = core.applied_index_at_least(Some(index), "wait_applied");
         let mut state = self.leadership();

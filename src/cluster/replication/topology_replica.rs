@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, Millis, NodeId, PipeId, SetId};
@@ -34,6 +35,8 @@ pub struct SharedTopology {
     mqtt_progress: watch::Sender<(u64, u64, Option<Millis>)>,
     /// The state machine's clock, in milliseconds.
     clock: AtomicU64,
+    last_change: Mutex<Option<(u64, Instant)>>,
+    needs_lease: AtomicBool,
     /// Read-locked from routing a publish until it is in its outbox.
     publishers: RwLock<()>,
 }
@@ -106,8 +109,38 @@ impl SharedTopology {
         self.access_version.load(Ordering::Acquire)
     }
 
+    /// Returns the index of the last entry that changed the version, and the time at which this node applied it.
+    #[must_use]
+    pub fn last_change(&self) -> Option<(u64, Instant)> {
+        *self.last_change.lock()
+    }
+
+    /// Returns whether this copy is known to be current only under a lease. A single node needs none, and earlier releases grant none.
+    #[must_use]
+    #[inline]
+    pub fn needs_lease(&self) -> bool {
+        #[cfg(feature = "sim")]
+        if crate::peer::wire::WITHOUT_LEASES.load(Ordering::Relaxed) {
+            return false;
+        }
+        self.needs_lease.load(Ordering::Acquire)
+    }
+
+    /// Like [`Self::publish`], after a command of entry `index`. The first entry after a snapshot stands for the changes in that.
+    fn publish_entry(&self, topology: &Topology, index: u64) {
+        if topology.version() != self.version() || self.last_change().is_none() {
+            *self.last_change.lock() = Some((index, Instant::now()));
+        }
+        self.publish(topology);
+    }
+
     /// Updates the version counters that are read without the lock.
     fn publish(&self, topology: &Topology) {
+        let has_peers = topology.members().nodes().nth(1).is_some();
+        self.needs_lease.store(
+            has_peers && topology.level() >= ClusterLevel::SEVENTH,
+            Ordering::Release,
+        );
         let pairs = [
             (&self.parts_version, topology.parts_version()),
             (&self.policies_version, topology.policies_version()),
@@ -211,7 +244,7 @@ impl TopologyReplica {
         if batch.is_resumption() {
             let mut topology = self.shared.topology.write();
             topology.resume(meta.now);
-            self.shared.publish(&topology);
+            self.shared.publish_entry(&topology, index);
         }
         let sent_in = batch.epoch;
         while let Some((chunk, mut items)) = batch.next_chunk()? {
@@ -248,7 +281,7 @@ impl TopologyReplica {
                     let reply = {
                         let mut topology = self.shared.topology.write();
                         let reply = topology.apply(meta, command);
-                        self.shared.publish(&topology);
+                        self.shared.publish_entry(&topology, index);
                         reply
                     };
                     if pipe == self.outbox.pipe() {
@@ -323,6 +356,7 @@ impl TopologyReplica {
             let mut current = self.shared.topology.write();
             topology.continue_versions_of(&current);
             *current = topology;
+            *self.shared.last_change.lock() = None;
         }
         self.shared.read(|topology| self.shared.publish(topology));
         // Replies to commands in skipped entries will never arrive.

@@ -391,6 +391,7 @@ impl Running {
         self.cluster.yield_leaderships().await;
         self.stop_tasks(&self.core, "some background tasks did not stop in time")
             .await;
+        self.cluster.return_lease().await;
         if !self.peers.stop(PEERS_STOP_LIMIT).await {
             tracing::warn!("the listener for peers did not close in time");
         }

@@ -121,7 +121,7 @@ use super::NodeDescription;
 use super::host::ProcessHandle;
 use leveret_auth::Authentication;
 use leveret_base::text::percent_encode;
-use leveret_core::{Broker, ClaimedIdentity, alarm};
+use leveret_core::{Broker, ClaimedIdentity, LeaseStatus, alarm};
 use leveret_federation::Federation;
 use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_http::time_limits::{BodyError, TimeLimits, read_body};
@@ -534,6 +534,7 @@ async fn dispatch(
             .await
     };
     let limit = context.api.time_limits().request;
+    let lease = context.node().lease_status();
     let result = context.node().run_request(limit, disconnected, handler);
     let result = audit::audit_action(&context, route.audit_action(endpoint), async {
         result.await?
@@ -541,7 +542,15 @@ async fn dispatch(
     .await;
     *unreachable_nodes = std::mem::take(&mut *context.unreachable_nodes.lock());
     *warnings = std::mem::take(&mut *context.warnings.lock());
-    result
+    if !context.is_method("GET") {
+        context.node().await_visible_changes().await;
+    }
+    result.map_err(|error| match error.status {
+        StatusCode::NOT_FOUND if lease != LeaseStatus::Held => {
+            context.node().no_lease_error().into()
+        }
+        _ => error,
+    })
 }
 
 /// Responds with 201 if the object was created, or 204 if it already existed.

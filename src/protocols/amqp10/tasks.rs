@@ -143,7 +143,18 @@ pub(crate) fn start_task(
     );
     Box::pin(async move {
         match task {
-            Amqp10Task::FindQueue(name) => Amqp10Lookup::Queue(find_queue(&broker, &vhost, &name)),
+            Amqp10Task::FindQueue(name) => {
+                let exists = broker
+                    .authorized(&user, |topology| {
+                        topology.queue(&vhost, &name).map(drop).ok_or(())
+                    })
+                    .await;
+                Amqp10Lookup::Queue(
+                    exists
+                        .ok()
+                        .and_then(|()| find_queue(&broker, &vhost, &name)),
+                )
+            }
             Amqp10Task::CheckTarget(address) => {
                 let check = |topology: &Topology| {
                     let (exchange, _) = address.route();

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::Response;
-use futures_util::future::{BoxFuture, Either};
+use futures_util::future::{BoxFuture, Either, FutureExt, OptionFuture};
 
 use super::wire::{QueueRequest, WireProtocol};
 use super::{QueueApi, cmq, connection, health, sns, sqs};
+use leveret_core::LeaseStatus;
 use leveret_core::deadline::RequestTimeout;
 use leveret_http::web::{ClientAddress, WebListener, client_presence};
 
@@ -29,6 +30,30 @@ impl QueueApi {
         Box::pin(listener.run("queues over HTTP", serve))
     }
 
+    /// Runs a client's action if the topology's lease allows that. Without the lease, an error that `denies_existence` is not reported.
+    pub(super) fn run_client_action<T: Send + 'static, E: Send + 'static>(
+        self: &Arc<Self>,
+        action: &str,
+        handler: impl Future<Output = Result<T, E>> + Send + 'static,
+        denies_existence: fn(&E) -> bool,
+    ) -> impl Future<Output = Result<Result<T, E>, RequestTimeout>> + Send {
+        let lease = self.node.lease_status();
+        let result = OptionFuture::from(
+            lease
+                .allows_service()
+                .then(|| self.run_action(action, handler)),
+        );
+        result.map(move |result| {
+            let is_doubtful = |result: &Result<T, E>| {
+                lease != LeaseStatus::Held && result.as_ref().is_err_and(denies_existence)
+            };
+            result
+                .transpose()?
+                .filter(|result| !is_doubtful(result))
+                .ok_or_else(|| RequestTimeout(self.node.no_lease_error().text.to_string()))
+        })
+    }
+
     /// Runs the handler of an SQS, SNS or CMQ action within the request time limit.
     ///
     /// An action on messages is dropped as soon as its client disconnects, so that no message stays leased to a client that has
@@ -45,11 +70,8 @@ impl QueueApi {
         }
         let (api, (connected, disconnected)) = (Arc::clone(self), client_presence());
         let task = self.node.supervisor.spawn("queue request", async move {
-            let version = api.node.topology().version();
             let result = api.node.run_request(limit, disconnected, handler).await;
-            if result.is_ok() && api.node.topology().version() != version {
-                api.node.await_topology_on_peers().await;
-            }
+            api.node.await_visible_changes().await;
             result
         });
         Either::Right(async move {
@@ -74,6 +96,16 @@ pub(super) fn dispatch_request(
     if health::is_health_check(&request) {
         return Box::pin(ready(health::health_response(&queues)));
     }
+    if queues.node.lease_status() != LeaseStatus::Renewing {
+        return respond(queues, request);
+    }
+    Box::pin(async move {
+        queues.node.cluster.topology_lease().await_renewal().await;
+        respond(queues, request).await
+    })
+}
+
+fn respond(queues: Arc<QueueApi>, request: QueueRequest) -> BoxFuture<'static, Response<Body>> {
     match request.protocol() {
         WireProtocol::SqsJson | WireProtocol::SqsQuery => {
             Box::pin(sqs::sqs_response(queues, request))

@@ -330,9 +330,6 @@ impl StompSession {
                 routing_key,
                 arguments: FieldTable::default(),
             }));
-            if frame.header("receipt").is_some() {
-                self.request(ChannelRequest::AwaitPeers);
-            }
         }
         Ok(())
     }

@@ -86,16 +86,14 @@ async fn find(
             .access(user)
             .check_any_permission(vhost, Resource::Queue(name)),
     };
-    broker
-        .authorized(user, check)
-        .await
-        .map_err(|_| code::ACCESS_REFUSED)?;
-    let record = broker
-        .topology()
-        .read(|topology| topology.shared_queue(vhost, name).cloned());
-    record
-        .filter(|record| record.kind == QueueKind::Stream)
-        .ok_or(code::NO_STREAM)
+    let find = |topology: &Topology| {
+        check(topology).map_err(|_| code::ACCESS_REFUSED)?;
+        let record = topology
+            .shared_queue(vhost, name)
+            .filter(|record| record.kind == QueueKind::Stream);
+        record.cloned().ok_or(code::NO_STREAM)
+    };
+    broker.authorized(user, find).await
 }
 
 /// Waits until a member becomes active, or with `is_active` until it must resign. Returns `None` if the member has left.

@@ -3,6 +3,7 @@
 //! Checks run in RabbitMQ's order: permission, existence, ownership, then other rules.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use leveret_base::{BrokerError, ChannelId};
 use leveret_client::{BindingRequest, ChannelAnswer, QueueDeclaration};
@@ -27,8 +28,11 @@ impl DefinitionRequest<'_> {
         Answer: Future<Output = Result<ChannelAnswer, BrokerError>> + Send + 'static,
     {
         let (channel, work) = (self.channel, work(self.io.caller()));
+        let node = Arc::clone(&self.io.node);
         self.io.tasks.spawn_abandonable(async move {
-            Posted::Answer(channel, answer_or_failure(work.await))
+            let answer = answer_or_failure(work.await);
+            node.await_visible_changes().await;
+            Posted::Answer(channel, answer)
         });
     }
 
@@ -45,6 +49,7 @@ impl DefinitionRequest<'_> {
         };
         self.io.tasks.spawn(async move {
             let declared = caller.declare(request).await;
+            caller.node.await_visible_changes().await;
             let (answer, exclusive) =
                 declared.unwrap_or_else(|error| (ChannelAnswer::Failed(error), None));
             Some(Posted::Declared {

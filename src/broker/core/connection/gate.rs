@@ -15,8 +15,10 @@ use crate::node::limits::alarm::Alarm;
 pub(super) enum ResumeWhen {
     /// The topology is no longer at this version, in which a queue was being switched or had no disk space.
     TopologyChanges(u64),
-    /// This wait for an authentication backend or for the topology has ended.
+    /// This wait for an authentication backend has ended.
     Fetched(BoxedTask),
+    /// This wait for the topology's lease has ended.
+    Leased(BoxedTask),
     /// Nothing.
     Now,
 }
@@ -52,8 +54,6 @@ pub(super) struct Gate {
     waits_for_disk: bool,
     /// The outbox that was full when the front end last asked.
     full_outbox: Option<Arc<Outbox<Reply>>>,
-    /// Whether the current request has been paused for this node's topology to catch up.
-    has_awaited_topology: bool,
 }
 
 impl Gate {
@@ -108,14 +108,9 @@ impl Gate {
         !self.is_paused() && std::mem::take(&mut self.waits_for_disk)
     }
 
-    /// Returns whether the current request may wait for the topology. It may do so once.
-    pub fn take_topology_wait(&mut self) -> bool {
-        !std::mem::replace(&mut self.has_awaited_topology, true)
-    }
-
-    /// Notes that a resumed request has run. Unless it is paused again, the next one may wait for the topology.
-    pub fn end_retry(&mut self) {
-        self.has_awaited_topology &= self.is_paused();
+    #[inline]
+    pub fn waits_for_lease(&self) -> bool {
+        matches!(self.paused.as_deref(), Some((_, ResumeWhen::Leased(_))))
     }
 
     pub fn pause(&mut self, request: PausedRequest, when: ResumeWhen) {
@@ -135,7 +130,7 @@ impl Gate {
         match self.paused.as_deref()? {
             (_, ResumeWhen::TopologyChanges(version)) => Some(*version),
             (_, ResumeWhen::Now) => Some(u64::MAX),
-            (_, ResumeWhen::Fetched(_)) => None,
+            (_, ResumeWhen::Fetched(_) | ResumeWhen::Leased(_)) => None,
         }
     }
 
@@ -152,7 +147,9 @@ impl Gate {
             return false;
         };
         let has_ended = match when {
-            ResumeWhen::Fetched(fetch) => fetch.as_mut().poll(context).is_ready(),
+            ResumeWhen::Fetched(fetch) | ResumeWhen::Leased(fetch) => {
+                fetch.as_mut().poll(context).is_ready()
+            }
             _ => false,
         };
         if has_ended {

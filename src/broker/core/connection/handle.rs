@@ -194,7 +194,7 @@ impl<F: Frontend + 'static> ClientHandle<F> {
             frontend,
             ..
         } = &mut self.connection.io;
-        if !self.connection.gate.is_paused() {
+        if !self.connection.gate.is_paused() && node.lease_status().allows_service() {
             context.continue_run(node, channel, names, &mut |append| offer(frontend, append));
         }
     }
@@ -249,6 +249,12 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     #[inline]
     pub fn is_paused(&self) -> bool {
         self.connection.gate.is_paused()
+    }
+
+    /// Returns whether the paused request waits for a quorum. It must not run if its client leaves meanwhile.
+    #[inline]
+    pub fn waits_for_lease(&self) -> bool {
+        self.connection.gate.waits_for_lease()
     }
 
     /// Returns whether the front end must stop reading, because it [is paused](Self::is_paused) or has filled an outbox. If so,

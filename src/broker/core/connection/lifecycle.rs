@@ -112,9 +112,13 @@ impl Connection {
 
     /// Releases all of the session's resources. Its close or close-ok is sent afterwards.
     pub(super) fn close_all(&mut self) {
+        let node = (!self.exclusive.is_empty()).then(|| std::sync::Arc::clone(&self.io.node));
         let release = self.release();
         self.io.tasks.spawn(async move {
             release.await;
+            if let Some(node) = node {
+                node.await_visible_changes().await;
+            }
             Some(Posted::AllClosed)
         });
     }

@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 use leveret_base::{HashSet, QueueId};
 use leveret_client::{ChannelState, Frontend};
-use leveret_cluster::Event;
+use leveret_cluster::{Event, LeaseStatus};
 use leveret_topology::Principal;
 
 use crate::consume::Receivers;
@@ -49,6 +49,8 @@ pub(crate) struct Connection<F: ?Sized = dyn Frontend> {
     publisher: ChannelPublisher,
     receivers: Receivers,
     gate: Gate,
+    /// The status of the topology's lease when the current request began.
+    lease: LeaseStatus,
     registration: Registration,
     authorization: AuthorizationState,
     signals: NodeSignals,
@@ -71,6 +73,7 @@ impl<F> Connection<F> {
             publisher: ChannelPublisher::default(),
             receivers: Receivers::new(node),
             gate: Gate::default(),
+            lease: LeaseStatus::Renewing,
             registration: Registration::new(endpoints),
             authorization: AuthorizationState::default(),
             signals: NodeSignals::new(node.alarm.clone(), stopping, waker.clone()),

@@ -1,24 +1,21 @@
 //! Passes a connection's requests to its parts, in order.
 //!
 //! A request is paused while its queue is switched to another broker set, while its set's disks are full, or while it waits for a decision
-//! of the user's authentication backend or for this node's copy of the topology. The front end reads nothing further until then.
+//! of the user's authentication backend or for the topology's lease. The front end reads nothing further until then.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use leveret_base::{BrokerError, ChannelId, ErrorCode};
+use leveret_base::{BrokerError, ChannelId};
 use leveret_client::{ChannelAnswer, ChannelRequest, FailedOperation, PublishRequest, Settlement};
-use leveret_runtime::BoxedTask;
+use leveret_cluster::LeaseStatus;
 
 use crate::connection::Connection;
 use crate::connection::definitions::DefinitionRequest;
 use crate::connection::gate::{PausedRequest, ResumeWhen};
 use crate::connection::publisher::PublishWait;
 use crate::node::Broker;
+use crate::node::visibility::may_be_outdated;
 use crate::rules::answers::answer_or_failure;
-
-/// If the topology has not caught up after this time, for example because it has no quorum, this node answers from its own copy.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Connection {
     /// Starts a request, or queues it behind the paused one. `node` is passed so that its lock can be held while `self` is borrowed.
@@ -33,6 +30,19 @@ impl Connection {
                 | ChannelRequest::Publishes(_)
                 | ChannelRequest::Commit { .. }
         );
+        if publishes
+            || matches!(
+                request,
+                ChannelRequest::CheckPublish(_)
+                    | ChannelRequest::Consume(_)
+                    | ChannelRequest::Get { .. }
+            )
+        {
+            self.lease = node.lease_status();
+            if !self.lease.allows_service() && !node.supervisor.is_stopping() {
+                return self.retry(channel, request, self.better_lease());
+            }
+        }
         let _publishing = publishes.then(|| node.cluster.topology().publishing());
         self.dispatch(channel, request);
     }
@@ -44,12 +54,12 @@ impl Connection {
         match request {
             ChannelRequest::Publish(publish) => self.publish_each(channel, [publish]),
             ChannelRequest::Publishes(run) => {
-                if !io.context.append_run(channel, &run) {
+                if !(self.lease.allows_service() && io.context.append_run(channel, &run)) {
                     self.publish_each(channel, run.requests());
                 }
             }
             ChannelRequest::CheckPublish(publish) => {
-                if let Err(error) = self.publisher.check(io, channel, &publish) {
+                if let Err(error) = self.publisher.check(io, channel, &publish, self.lease) {
                     self.fail_or_retry(channel, error, ChannelRequest::CheckPublish(publish));
                 }
             }
@@ -85,10 +95,6 @@ impl Connection {
             }
             ChannelRequest::Close => self.close_channel(channel),
             ChannelRequest::Pass => io.frontend.answer_channel(channel, ChannelAnswer::Done),
-            ChannelRequest::AwaitPeers => definition(io).run(|caller| async move {
-                caller.node.await_topology_on_peers().await;
-                Ok(ChannelAnswer::Done)
-            }),
             ChannelRequest::DeclareQueue(request) => definition(io).declare_queue(request, false),
             ChannelRequest::DeclareGeneratedQueue(request) => {
                 definition(io).declare_queue(request, true)
@@ -133,7 +139,7 @@ impl Connection {
         while let Some(publish) = publishes.next() {
             let Some(result) = self
                 .publisher
-                .publish(&mut self.io, channel, &publish)
+                .publish(&mut self.io, channel, &publish, self.lease)
                 .transpose()
             else {
                 continue;
@@ -142,15 +148,13 @@ impl Connection {
             let paused = PausedRequest::new(channel, rest.collect());
             return match result {
                 Ok(wait) => self.pause(paused, wait),
-                Err(error) => match self
-                    .authorization
-                    .fetch_for(&self.io.context.caller.user, &error)
-                {
-                    Some(fetch) => self.gate.pause(paused, ResumeWhen::Fetched(fetch)),
-                    None => self
-                        .io
-                        .frontend
-                        .fail_channel(channel, error, FailedOperation::Publish),
+                Err(error) => match self.wait_after(error) {
+                    Ok(when) => self.gate.pause(paused, when),
+                    Err(error) => {
+                        self.io
+                            .frontend
+                            .fail_channel(channel, error, FailedOperation::Publish)
+                    }
                 },
             };
         }
@@ -192,32 +196,44 @@ impl Connection {
 
     /// Answers a request with its error. If the cause may be a missing decision or an outdated topology, waits and runs it again instead.
     fn fail_or_retry(&mut self, channel: ChannelId, error: BrokerError, request: ChannelRequest) {
-        let decision = self
-            .authorization
-            .fetch_for(&self.io.context.caller.user, &error);
-        let Some(fetch) = decision.or_else(|| self.catch_up_for(&error)) else {
-            return self
+        match self.wait_after(error) {
+            Ok(when) => self.retry(channel, request, when),
+            Err(error) => self
                 .io
                 .frontend
-                .answer_channel(channel, ChannelAnswer::Failed(error));
-        };
-        let mut paused = PausedRequest::new(channel, Vec::new());
-        paused.later.push((channel, request));
-        self.gate.pause(paused, ResumeWhen::Fetched(fetch));
+                .answer_channel(channel, ChannelAnswer::Failed(error)),
+        }
     }
 
-    /// Returns the wait for the topology, if the missing resource may just have been declared on another node. A request waits only once.
-    fn catch_up_for(&mut self, error: &BrokerError) -> Option<BoxedTask> {
-        if error.code != ErrorCode::NotFound
-            || self.io.node.cluster.topology_group().is_up_to_date()
-            || !self.gate.take_topology_wait()
-        {
-            return None;
+    fn retry(&mut self, channel: ChannelId, request: ChannelRequest, when: ResumeWhen) {
+        // A get that is repeated from the work queue can meet a paused request.
+        if !self.gate.is_paused() {
+            self.gate
+                .pause(PausedRequest::new(channel, Vec::new()), when);
         }
-        let node = Arc::clone(&self.io.node);
-        Some(Box::pin(async move {
-            _ = tokio::time::timeout(CATCH_UP_TIMEOUT, node.cluster.topology_barrier()).await;
-        }))
+        if let Some(later) = self.gate.later() {
+            later.push((channel, request));
+        }
+    }
+
+    /// Returns the wait after which a failed request may succeed, or else its error.
+    fn wait_after(&mut self, error: BrokerError) -> Result<ResumeWhen, BrokerError> {
+        match self
+            .authorization
+            .fetch_for(&self.io.context.caller.user, &error)
+        {
+            Some(fetch) => Ok(ResumeWhen::Fetched(fetch)),
+            None if self.lease == LeaseStatus::Held || !may_be_outdated(&error) => Err(error),
+            None if self.io.node.supervisor.is_stopping() => Err(self.io.node.no_lease_error()),
+            None => Ok(self.better_lease()),
+        }
+    }
+
+    fn better_lease(&self) -> ResumeWhen {
+        let (node, lease) = (Arc::clone(&self.io.node), self.lease);
+        ResumeWhen::Leased(Box::pin(
+            async move { node.await_better_lease(lease).await },
+        ))
     }
 
     /// Retries the paused request if the topology has changed, and then starts those that were queued behind it.
@@ -232,6 +248,7 @@ impl Connection {
         else {
             return;
         };
+        self.lease = node.lease_status();
         let publishing = node.cluster.topology().publishing();
         match paused.settlements {
             Some(settlements) => self.commit(paused.channel, paused.publishes, settlements),
@@ -240,7 +257,6 @@ impl Connection {
         drop(publishing);
         for (channel, request) in paused.later {
             self.request(&node, channel, request);
-            self.gate.end_retry();
         }
         if self.gate.end_wait_for_disk() {
             self.update_blocked();

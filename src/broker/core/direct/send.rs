@@ -10,11 +10,12 @@ use tokio::time::{Instant, timeout_at};
 
 use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, ChannelId, ErrorCode, SetId};
-use leveret_cluster::Event;
+use leveret_cluster::{Event, LeaseStatus};
 use leveret_queue::set::OriginalPublish;
 
 use crate::direct::{DirectClient, PublishFailure};
 use crate::node::Broker;
+use crate::node::visibility::may_be_outdated;
 use crate::publish::admission::{MessageOrigin, admit, alarm_error};
 use crate::publish::confirms::PublishResult;
 use crate::publish::context::ClientContext;
@@ -52,6 +53,8 @@ enum BlockReason {
     DiskAlarm,
     /// The broker addresses a queue that this node's copy of the topology lacks, and would drop the message.
     UnknownQueue,
+    /// The topology's lease has this status, which does not suffice.
+    NoLease(LeaseStatus),
 }
 
 /// Publications that are waiting for their confirms. Dropping this withdraws those that are still unconfirmed.
@@ -165,7 +168,13 @@ impl PendingPublishes {
             ttl_ms: admitted.ttl_ms,
             link: None,
         };
-        let route = context.route(&message)?;
+        let lease = context.caller.node.lease_status();
+        let route = match context.route_under(lease, &message) {
+            Err(error) if lease != LeaseStatus::Held && may_be_outdated(&error) => {
+                return Ok(Appended::Blocked(BlockReason::NoLease(lease)));
+            }
+            route => route?,
+        };
         if let Some(version) = route.switching {
             return Ok(Appended::Blocked(BlockReason::Switching(version)));
         }
@@ -283,6 +292,14 @@ impl DirectClient {
                         .await
                 }
                 BlockReason::DiskAlarm => Err(alarm_error("low on disk")),
+                BlockReason::NoLease(_) if node.supervisor.is_stopping() => {
+                    Err(node.no_lease_error())
+                }
+                BlockReason::NoLease(lease) => {
+                    Box::pin(timeout_at(pending.deadline, node.await_better_lease(lease)))
+                        .await
+                        .map_err(|_| node.no_lease_error())
+                }
                 BlockReason::UnknownQueue => {
                     pending.has_synced_topology = true;
                     node.sync_topology().await

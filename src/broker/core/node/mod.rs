@@ -18,6 +18,7 @@ pub(crate) mod rejected;
 pub(crate) mod replies;
 pub(crate) mod reply_relay;
 pub(crate) mod stream_access;
+pub(crate) mod visibility;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -67,8 +67,8 @@ impl Broker {
     }
 
     /// Waits until every reachable node has applied this node's version of the topology, or has failed to answer in time. Concurrent
-    /// callers share one request.
-    pub async fn await_topology_on_peers(&self) {
+    /// callers share one request. This stands in for topology leases below feature level 7.
+    pub(super) async fn await_topology_on_peers(&self) {
         let (cluster, wanted) = (&self.cluster, self.topology().version());
         let mut reached = self.version_on_peers.lock().await;
         let unreachable = cluster.unreachable_nodes();

@@ -73,6 +73,7 @@ impl ControlPlane {
             PeerRequest::Report => Ok(PeerResponse::Text(self.cluster.report())),
             PeerRequest::JoinOther { member } => Ok(self.members.join_other(member).await),
             PeerRequest::CheckIn { node } => Ok(self.cluster.handle_check_in(node)),
+            PeerRequest::Lease(request) => Ok(self.cluster.handle_lease_request(request).await),
             PeerRequest::Follow { set, node } => Ok(self.reconciler.handle_follow(set, node)),
             PeerRequest::ReleaseReplica(request) => {
                 Ok(self.reconciler.handle_release(request).await)

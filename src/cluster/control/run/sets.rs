@@ -17,6 +17,7 @@ pub(crate) mod replicas;
 pub(crate) mod report;
 pub(crate) mod stats;
 pub(crate) mod stop;
+pub(crate) mod topology_lease;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -46,6 +47,7 @@ use crate::run::sets::lifecycle::Lifecycle;
 use crate::run::sets::placement::Placement;
 use crate::run::sets::presence::Presence;
 use crate::run::sets::stats::StatsService;
+use crate::run::sets::topology_lease::TopologyLease;
 use leveret_replication::outbox::{Outbox, Reroutes, SetUnavailable};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::peer::{PeerHub, PeerLinks};
@@ -137,6 +139,7 @@ pub struct Cluster {
     placement: Placement,
     neighbours: Arc<Neighbours>,
     presence: Presence,
+    lease: TopologyLease,
     load: LoadMonitor,
     stats_service: StatsService,
     applied_policies: policies::AppliedPolicies,
@@ -170,6 +173,10 @@ impl Cluster {
                 &options,
                 Arc::clone(&topology.shared),
                 topology.group.clone(),
+            ),
+            lease: TopologyLease::new(
+                Arc::clone(&topology.shared),
+                (options.group)(SetId::TOPOLOGY, options.set_dir(SetId::TOPOLOGY)).heartbeat,
             ),
             topology: topology.shared,
             topology_outbox: topology.outbox,
@@ -206,6 +213,13 @@ impl Cluster {
     #[inline]
     pub fn topology(&self) -> &Arc<SharedTopology> {
         &self.topology
+    }
+
+    /// The lease under which that copy is current.
+    #[must_use]
+    #[inline]
+    pub fn topology_lease(&self) -> &TopologyLease {
+        &self.lease
     }
 
     /// The channel of leader effects for the node's worker.

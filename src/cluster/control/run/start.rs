@@ -103,6 +103,10 @@ async fn start_groups(
     ControlPlane::install(&cluster, &mover, &reconciler);
     let topology = || startup.topology_status();
     waits::log_slow_wait(topology, startup.register()).await?;
+    supervisor.spawn_cancellable(
+        "topology lease",
+        crate::run::sets::topology_lease::renewal::run(Arc::clone(&cluster)),
+    );
     waits::log_slow_wait(topology, levels.raise_new_cluster()).await?;
     waits::log_slow_wait(topology, crate::run::membership::profile::store(&cluster)).await?;
     startup.start_local().await?;

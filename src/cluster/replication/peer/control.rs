@@ -1,9 +1,13 @@
 //! Control requests and responses between nodes. Each is encoded as a version, a tag and the fields in order.
 
+mod lease;
 mod release;
+#[cfg(test)]
+mod test;
 
 use bytes::{BufMut, Bytes};
 
+pub use self::lease::{LeaseGrant, LeaseRequest};
 pub use self::release::ReleaseRequest;
 use super::NodeIdentity;
 use crate::load_report::{ClusterLoad, Decision, LoadCodec, LoadReport};
@@ -91,6 +95,8 @@ pub enum PeerRequest {
     /// Catch up with the topology, and wait until the queues of the sets that this node leads follow its policies.
     /// Releases up to 0.3.0 refuse it.
     AwaitPolicies,
+    /// See `run::sets::topology_lease`.
+    Lease(LeaseRequest),
     /// Lets the controller schedule a queue again that an operator has placed.
     Release {
         /// Vhost.
@@ -124,6 +130,8 @@ pub enum PeerResponse {
     Acknowledged,
     /// The response to `AwaitPolicies`: the sets whose queues follow them.
     Sets(Vec<SetId>),
+    /// The response to the renewal of a lease.
+    Lease(LeaseGrant),
     /// The response to `Level`.
     Level(ClusterLevel),
     /// The response to `LastSeen`.
@@ -242,6 +250,10 @@ impl PeerRequest {
                 out.put_u8(40);
                 out.put_u32_le(set.0);
             }
+            Self::Lease(request) => {
+                out.put_u8(42);
+                request.encode(&mut out);
+            }
             Self::AwaitPolicies => out.put_u8(41),
             Self::Load(report) => {
                 out.put_u8(80);
@@ -324,6 +336,7 @@ impl PeerRequest {
                 queue: reader.text()?,
             },
             41 => Self::AwaitPolicies,
+            42 => Self::Lease(LeaseRequest::decode(&mut reader)?),
             40 => Self::Flush {
                 set: SetId(reader.u32()?),
             },
@@ -362,6 +375,10 @@ impl PeerResponse {
                 put_formation(&mut out, formation);
             }
             Self::Acknowledged => out.put_u8(5),
+            Self::Lease(grant) => {
+                out.put_u8(42);
+                grant.encode(&mut out);
+            }
             Self::Sets(sets) => {
                 out.put_u8(41);
                 put_sets(&mut out, sets);
@@ -436,6 +453,7 @@ impl PeerResponse {
                 LoadCodec::get(&mut reader)?,
             ),
             5 => Self::Acknowledged,
+            42 => Self::Lease(LeaseGrant::decode(&mut reader)?),
             41 => Self::Sets(get_sets(&mut reader)?),
             6 => Self::Level(ClusterLevel(reader.u8()?)),
             7 => {
@@ -485,95 +503,4 @@ pub fn audit(request: &[u8], response: &[u8], from: &dyn std::fmt::Display) {
         _ => None,
     };
     audit::record("leveret cluster", from, &action, refused.as_deref());
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-    use leveret_topology::{NodeRecord, NodeState};
-
-    #[test]
-    fn requests_and_responses_round_trip_and_reject_truncation() {
-        let node = NodeRecord {
-            id: NodeId(3),
-            name: "rabbit@c".into(),
-            address: "c:25672".into(),
-            token: 9,
-            incarnation: 0,
-            state: NodeState::Active,
-        };
-        let formation = Formation {
-            cluster: 7,
-            nodes: vec![node],
-        };
-        let requests = [
-            PeerRequest::Hello,
-            PeerRequest::Join {
-                name: "rabbit@a".into(),
-                address: "a:1".into(),
-                token: 5,
-            },
-            PeerRequest::JoinOther {
-                member: "b:1".into(),
-            },
-            PeerRequest::Status,
-            PeerRequest::Report,
-            PeerRequest::CheckIn { node: NodeId(3) },
-            PeerRequest::Follow {
-                set: SetId(2),
-                node: NodeId(3),
-            },
-            PeerRequest::Level,
-            PeerRequest::LastSeen { node: NodeId(3) },
-            PeerRequest::Identify(NodeIdentity {
-                node: NodeId(3),
-                name: "rabbit@c".into(),
-                incarnation: 300,
-                announced: true,
-                stopping: false,
-            }),
-            PeerRequest::Drain {
-                node: "rabbit@a".into(),
-                drain: true,
-            },
-            PeerRequest::Forget {
-                node: "rabbit@a".into(),
-            },
-            PeerRequest::Place {
-                vhost: "/".into(),
-                queue: "q".into(),
-                sets: vec![SetId(2), SetId(1)],
-                parts: 2,
-            },
-            PeerRequest::Stats(Bytes::from_static(b"which")),
-        ];
-        for request in requests {
-            let bytes = request.encode();
-            assert_eq!(PeerRequest::decode(&bytes), Ok(request));
-            assert!((0..bytes.len()).all(|cut| PeerRequest::decode(&bytes[..cut]).is_err()));
-        }
-        let responses = [
-            PeerResponse::Hello {
-                name: "rabbit@a".into(),
-                token: 1,
-                peers: vec!["a:1".into(), "b:1".into()],
-                formed: Some(formation.clone()),
-            },
-            PeerResponse::Joined(NodeId(4), formation),
-            PeerResponse::Acknowledged,
-            PeerResponse::Level(ClusterLevel(2)),
-            PeerResponse::LastSeen {
-                incarnation: 4,
-                held: vec![(SetId(0), 7), (SetId(2), 900)],
-            },
-            PeerResponse::Text("{}".into()),
-            PeerResponse::Refused("no".into()),
-            PeerResponse::Stats(Bytes::from_static(b"these")),
-        ];
-        for response in responses {
-            let bytes = response.encode();
-            assert_eq!(PeerResponse::decode(&bytes), Ok(response));
-            assert!((0..bytes.len()).all(|cut| PeerResponse::decode(&bytes[..cut]).is_err()));
-        }
-    }
 }

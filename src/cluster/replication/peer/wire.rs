@@ -4,6 +4,7 @@ use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 use std::task::{Context, Poll};
 
 use hyper_util::rt::TokioIo;
@@ -24,6 +25,9 @@ pub type DialFuture = Pin<Box<dyn Future<Output = io::Result<PeerWire>> + Send>>
 
 /// The function that connects to `host:port`. It must be set once, before the first connection.
 pub static DIAL: OnceLock<fn(String) -> DialFuture> = OnceLock::new();
+
+/// Turns topology leases off, to show that the simulation's checker notices.
+pub static WITHOUT_LEASES: AtomicBool = AtomicBool::new(false);
 
 /// A channel over [`DIAL`], connected at first use.
 pub(super) fn connect(endpoint: &Endpoint) -> Channel {

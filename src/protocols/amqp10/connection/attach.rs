@@ -299,13 +299,10 @@ impl Amqp10Connection {
                 self.container_id,
                 pending.attach.field(0).text().unwrap_or_default()
             ));
-            let steps = [
-                pending.declare(&queue, true),
-                JobStep::channel(number, ChannelRequest::AwaitPeers),
-            ]
-            .into_iter()
-            .chain(is_consumer.then(|| pending.consume(&queue)))
-            .collect();
+            let steps = [pending.declare(&queue, true)]
+                .into_iter()
+                .chain(is_consumer.then(|| pending.consume(&queue)))
+                .collect();
             (pending.address, pending.temporary_queue) =
                 (Some(Address::Queue(queue.clone())), Some(queue));
             return Ok(steps);
@@ -326,12 +323,9 @@ impl Amqp10Connection {
                     routing_key,
                     arguments: FieldTable::default(),
                 };
-                let [bind, spread] = [ChannelRequest::BindQueue(bind), ChannelRequest::AwaitPeers]
-                    .map(|request| JobStep::channel(number, request));
                 let steps = vec![
                     pending.declare(&queue, true),
-                    bind,
-                    spread,
+                    JobStep::channel(number, ChannelRequest::BindQueue(bind)),
                     pending.consume(&queue),
                 ];
                 pending.temporary_queue = Some(queue);
@@ -378,14 +372,8 @@ impl Amqp10Connection {
             false => JobStep::task(Amqp10Task::CheckTarget(address.clone())),
         };
         let steps: Vec<_> = must_declare
-            .then(|| {
-                [
-                    pending.declare(queue, false),
-                    JobStep::channel(pending.session, ChannelRequest::AwaitPeers),
-                ]
-            })
+            .then(|| pending.declare(queue, false))
             .into_iter()
-            .flatten()
             .chain([last])
             .collect();
         self.start_job(steps, JobEnd::Attached(pending));

@@ -155,7 +155,6 @@ fn plan(
                     vec![
                         find(&queue),
                         request(ChannelRequest::DeclareQueue(declare)),
-                        request(ChannelRequest::AwaitPeers),
                         find(&queue),
                     ],
                     ManagementOperation::PutQueue,
@@ -202,10 +201,7 @@ fn plan(
                     arguments: arguments(),
                 };
                 (
-                    vec![
-                        request(ChannelRequest::DeclareExchange(declare)),
-                        request(ChannelRequest::AwaitPeers),
-                    ],
+                    vec![request(ChannelRequest::DeclareExchange(declare))],
                     ManagementOperation::PutExchange,
                 )
             }
@@ -239,10 +235,7 @@ fn plan(
                     name(key).map(|_| key.to_owned())?,
                 );
                 (
-                    vec![
-                        request(binding_request(ends, arguments(), true)),
-                        request(ChannelRequest::AwaitPeers),
-                    ],
+                    vec![request(binding_request(ends, arguments(), true))],
                     ManagementOperation::Bind,
                 )
             }

@@ -82,7 +82,9 @@ pub async fn cmq_response(queues: Arc<QueueApi>, request: QueueRequest) -> Respo
     drop(request);
     let cmq_response = match call {
         Ok(call) => queues
-            .run_action(call.action, call.perform())
+            .run_client_action(call.action, call.perform(), |failure| {
+                [error::NO_QUEUE.0, error::NO_MATCH.0].contains(&failure.kind.0)
+            })
             .await
             .unwrap_or_else(|timeout| Err(CmqError::new(error::INTERNAL, timeout.0))),
         Err(error) => Err(error),

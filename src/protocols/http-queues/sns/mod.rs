@@ -160,7 +160,11 @@ async fn certificate(queues: &Arc<QueueApi>, path: &str) -> Response<Body> {
 
 async fn perform(call: SnsCall) -> ActionResult {
     let queues = Arc::clone(&call.queues);
-    let result = queues.run_action(call.action, async move { call.dispatch().await });
+    let result = queues.run_client_action(
+        call.action,
+        async move { call.dispatch().await },
+        |failure| failure.status == 404,
+    );
     result
         .await
         .unwrap_or_else(|timeout| Err(SnsError::unavailable(timeout.0)))

@@ -110,7 +110,9 @@ pub async fn sqs_response(queues: Arc<QueueApi>, request: QueueRequest) -> Respo
         .find(|known| action_name == Some(*known));
     let sqs_response = match SqsCall::from_request(&queues, request, action) {
         Ok(call) => queues
-            .run_action(call.action, call.perform())
+            .run_client_action(call.action, call.perform(), |failure| {
+                [error::NO_QUEUE, error::NOT_FOUND].contains(&failure.kind)
+            })
             .await
             .unwrap_or_else(|timeout| Err(SqsError::new(error::UNAVAILABLE, timeout.0))),
         Err(error) => Err(error),

@@ -263,10 +263,7 @@ impl MqttSession {
                         .into_iter()
                         .map(|filter| MqttStep::Subscribe(Box::new(filter))),
                 );
-                self.steps.extend([
-                    MqttStep::Request(Box::new(ChannelRequest::AwaitPeers)),
-                    MqttStep::Acknowledge(id, true),
-                ]);
+                self.steps.push(MqttStep::Acknowledge(id, true));
             }
             ClientPacket::Unsubscribe(id, filters) => {
                 self.steps

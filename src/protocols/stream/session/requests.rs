@@ -30,13 +30,9 @@ pub(super) fn find(stream: &str, permission: Permission) -> NextStage {
     task(StreamTask::Find(vec![stream.to_owned()], Some(permission)))
 }
 
-/// Runs requests that change the topology, and waits until the other nodes know the result.
+/// Runs requests that change the topology.
 fn change(requests: Vec<ChannelRequest>) -> NextStage {
-    Ok(requests
-        .into_iter()
-        .chain([ChannelRequest::AwaitPeers])
-        .map(on_channel)
-        .collect())
+    Ok(requests.into_iter().map(on_channel).collect())
 }
 
 impl StageResults {

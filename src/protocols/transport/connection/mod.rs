@@ -176,7 +176,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 continue;
             }
             let (is_paused, is_backpressured) = (self.is_paused(), self.client.is_backpressured());
-            let is_blocked = self.session().is_blocked();
+            let is_blocked = self.session().is_blocked() || self.client.waits_for_lease();
             let io = self.client.frontend().io();
             let has_output =
                 !self.is_unwritable && (!io.output.bytes.is_empty() || wire.has_pending_output());

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use leveret_base::{BrokerError, ChannelId, ErrorCode, QueueId};
 use leveret_client::{ChannelAnswer, Frontend, OutgoingMessage, PublishRequest};
-use leveret_cluster::Event;
+use leveret_cluster::{Event, LeaseStatus};
 use leveret_queue::set::Command;
 
 use crate::node::Broker;
@@ -77,6 +77,7 @@ impl ChannelPublisher {
         io: &mut ClientIo,
         channel: ChannelId,
         publish: &PublishRequest,
+        lease: LeaseStatus,
     ) -> Result<Option<PublishWait>, BrokerError> {
         let ticket = publish
             .confirm
@@ -84,7 +85,7 @@ impl ChannelPublisher {
         if publish.exchange == RECEIPTS_EXCHANGE.as_bytes() {
             return receipts::publish(io, publish, ticket).map(|()| None);
         }
-        let route = io.context.route(&MessageRef::from(publish));
+        let route = io.context.route_under(lease, &MessageRef::from(publish));
         if let Some(wait) = route
             .as_ref()
             .ok()
@@ -92,8 +93,10 @@ impl ChannelPublisher {
         {
             return Ok(Some(wait));
         }
-        // A publish that waits for a permission is counted when it is retried.
-        if route.is_ok() || io.context.caller.user.remote().is_none() {
+        // A publish that waits for a permission or for the lease is counted when it is retried.
+        if route.is_ok()
+            || (lease == LeaseStatus::Held && io.context.caller.user.remote().is_none())
+        {
             io.context
                 .tally
                 .received(channel, publish.body.size, ticket.is_some());
@@ -176,8 +179,9 @@ impl ChannelPublisher {
         io: &mut ClientIo,
         channel: ChannelId,
         publish: &PublishRequest,
+        lease: LeaseStatus,
     ) -> Result<(), BrokerError> {
-        let route = io.context.route(&MessageRef::from(publish))?;
+        let route = io.context.route_under(lease, &MessageRef::from(publish))?;
         if let Some(index) = publish.confirm {
             self.transactions.remember_route(channel, index, route);
         }

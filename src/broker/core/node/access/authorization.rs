@@ -1,6 +1,7 @@
 //! Runs a permission check, and waits for the decisions that a remote backend has yet to make.
 
 use leveret_base::BrokerError;
+use leveret_cluster::LeaseStatus;
 use leveret_topology::{Permission, Principal, Resource, Topology};
 
 use crate::node::Broker;
@@ -8,6 +9,7 @@ use crate::node::caller::Caller;
 
 impl Broker {
     /// Runs a permission check under the topology's lock. If the user's backend is remote, first waits for the decisions that it needs.
+    /// The check waits for the [topology's lease](crate::node::visibility), except that it may succeed while the topology has no quorum.
     ///
     /// # Errors
     /// The error of `check`.
@@ -16,11 +18,21 @@ impl Broker {
         user: &Principal,
         check: impl Fn(&Topology) -> Result<T, E>,
     ) -> Result<T, E> {
-        user.with_decisions(
-            || std::future::ready(self.cluster.topology().read(&check)),
-            Result::is_err,
-        )
-        .await
+        loop {
+            let (lease, is_stopping) = (self.lease_status(), self.supervisor.is_stopping());
+            if lease.allows_service() || is_stopping {
+                let result = user
+                    .with_decisions(
+                        || std::future::ready(self.cluster.topology().read(&check)),
+                        Result::is_err,
+                    )
+                    .await;
+                if result.is_ok() || lease == LeaseStatus::Held || is_stopping {
+                    return result;
+                }
+            }
+            Box::pin(self.await_better_lease(lease)).await;
+        }
     }
 
     /// Waits until the user's backend has decided about a vhost. Call it before [`crate::ClientHandle::open`].

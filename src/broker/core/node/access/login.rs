@@ -196,6 +196,7 @@ impl Broker {
         if transport == LoginTransport::Request && recent_failures() >= FAILED_REQUESTS_MAX {
             return Err(LoginError::Throttled);
         }
+        self.cluster.topology_lease().await_renewal().await;
         let claim = self.claimed_identity(&request);
         let result = match &claim {
             Ok(claim) => self.authenticate_from(claim).await,

@@ -1,0 +1,183 @@
+//! Renews this node's lease at intervals and after each change. The same request reports that the node has applied the change.
+//!
+//! A node without a lease polls its peers, to learn whether the topology has no quorum or only this node lags.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+use super::LeaseStatus;
+use crate::run::sets::Cluster;
+use crate::run::sets::placement::has_quorum;
+use leveret_base::NodeId;
+use leveret_replication::peer::control::{LeaseRequest, PeerRequest, PeerResponse};
+
+const RENEWALS_PER_LEASE: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest time that a stopping node spends returning its lease.
+const RETURN_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Runs until the node stops.
+pub async fn run(cluster: Arc<Cluster>) {
+    tokio::join!(biased; cluster.keep_lease(), cluster.poll_without_lease());
+}
+
+impl Cluster {
+    fn renewal_interval(&self) -> Duration {
+        self.lease.duration / RENEWALS_PER_LEASE
+    }
+
+    async fn send_lease_request(
+        &self,
+        node: NodeId,
+        request: LeaseRequest,
+    ) -> Option<PeerResponse> {
+        if node == self.node() {
+            return Some(self.handle_lease_request(request).await);
+        }
+        let (links, request) = (&self.options.links, PeerRequest::Lease(request).encode());
+        let response = timeout(
+            self.renewal_interval(),
+            links.control(&links.address(node)?, request),
+        )
+        .await;
+        PeerResponse::decode(&response.ok()?.ok()?).ok()
+    }
+
+    async fn keep_lease(&self) {
+        let (mut changes, mut leadership) =
+            (self.topology.changes(), self.topology_group.leadership());
+        loop {
+            changes.mark_unchanged();
+            if !self.topology.needs_lease() {
+                self.lease.status_changed.notify_waiters();
+                _ = changes.changed().await;
+                continue;
+            }
+            let (awaited, begin) = (
+                self.topology.last_change().map_or(0, |(index, _)| index),
+                Instant::now(),
+            );
+            let term = leadership.borrow().term;
+            let visible = tokio::select! {
+                biased;
+                _ = leadership.wait_for(|state| state.term != term) => None,
+                visible = timeout(self.lease.duration, self.renew_lease(awaited)) => visible.ok().flatten(),
+            };
+            match visible {
+                Some(visible) if visible >= awaited => {
+                    _ = timeout_at(begin + self.renewal_interval(), changes.changed()).await
+                }
+                _ => sleep_until(begin + RETRY_DELAY).await,
+            }
+        }
+    }
+
+    /// Returns the last entry that is visible on all nodes, unless the renewal has failed.
+    async fn renew_lease(&self, awaited: u64) -> Option<u64> {
+        let (group, lease) = (&self.topology_group, &self.lease);
+        group.wait_applied(awaited).await.ok()?;
+        let (sent, request) = (
+            lease.begin.elapsed(),
+            LeaseRequest::Renew {
+                node: self.node(),
+                applied: group.applied_index(),
+                awaited,
+            },
+        );
+        let PeerResponse::Lease(grant) = self.send_lease_request(group.leader()?, request).await?
+        else {
+            return None;
+        };
+        lease
+            .visible
+            .send_modify(|visible| *visible = grant.visible.max(*visible));
+        group.wait_applied(grant.required).await.ok()?;
+        lease
+            .held_until
+            .fetch_max((sent + grant.validity).as_millis() as u64, Ordering::AcqRel);
+        *lease.polled.lock() = None;
+        lease.status_changed.notify_waiters();
+        Some(grant.visible)
+    }
+
+    async fn poll_without_lease(&self) {
+        let (lease, mut logged) = (&self.lease, LeaseStatus::Held);
+        loop {
+            // A node that has never held a lease is still starting.
+            if lease.status() != LeaseStatus::Held
+                && (lease.end() > lease.begin || self.lifecycle.is_serving())
+            {
+                let until = Instant::now() + lease.duration;
+                let status = self.poll_peers().await;
+                *lease.polled.lock() =
+                    Some((status, until)).filter(|_| lease.end() <= Instant::now());
+                lease.status_changed.notify_waiters();
+                if std::mem::replace(&mut logged, lease.status()) != logged {
+                    log_status(logged);
+                }
+            } else if std::mem::replace(&mut logged, LeaseStatus::Held) != logged {
+                log_status(logged);
+            }
+            sleep(POLL_INTERVAL).await;
+            sleep_until(lease.end()).await;
+        }
+    }
+
+    async fn poll_peers(&self) -> LeaseStatus {
+        let (nodes, sets) = self.records();
+        let responses = join_all(
+            nodes
+                .iter()
+                .map(|node| self.send_lease_request(node.id, LeaseRequest::Poll)),
+        )
+        .await;
+        if responses.contains(&Some(PeerResponse::Acknowledged)) {
+            return LeaseStatus::Renewing;
+        }
+        let silent = nodes
+            .iter()
+            .zip(responses)
+            .filter(|(_, response)| response.is_none());
+        let silent: BTreeSet<NodeId> = silent.map(|(node, _)| node.id).collect();
+        match sets.iter().any(|set| has_quorum(&set.members, &silent)) {
+            true => LeaseStatus::NoQuorum,
+            false => LeaseStatus::Isolated,
+        }
+    }
+
+    /// Returns the lease of a node whose tasks have stopped, so that changes need not wait for its end.
+    pub async fn return_lease(&self) {
+        self.lease.held_until.store(0, Ordering::Release);
+        if let Some(leader) = self
+            .topology_group
+            .leader()
+            .filter(|_| self.topology.needs_lease())
+        {
+            drop(
+                timeout(
+                    RETURN_TIMEOUT,
+                    self.send_lease_request(leader, LeaseRequest::Return(self.pipe)),
+                )
+                .await,
+            );
+        }
+    }
+}
+
+fn log_status(status: LeaseStatus) {
+    match status {
+        LeaseStatus::Held => tracing::info!("this node's definitions are up to date again"),
+        LeaseStatus::NoQuorum => tracing::info!(
+            "this node cannot confirm its definitions; unroutable messages and unknown names wait"
+        ),
+        LeaseStatus::Isolated | LeaseStatus::Renewing => {
+            tracing::info!("this node cannot confirm its definitions; its clients wait")
+        }
+    }
+}

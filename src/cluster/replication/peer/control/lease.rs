@@ -1,0 +1,89 @@
+//! The messages of topology leases (from feature level 7 on). All indexes are those of the topology's log.
+
+use std::time::Duration;
+
+use bytes::BufMut;
+
+use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::{NodeId, PipeId};
+
+/// A request about a topology lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseRequest {
+    /// Asks the leader for a [`LeaseGrant`].
+    Renew {
+        /// The sender.
+        node: NodeId,
+        /// The last entry that it has applied.
+        applied: u64,
+        /// The leader delays its response briefly, until this entry is visible on all nodes.
+        awaited: u64,
+    },
+    /// Tells the leader that this incarnation of a node has stopped serving clients.
+    Return(PipeId),
+    /// Asks whether the recipient holds a lease or grants them. If so, the response is `Acknowledged`.
+    Poll,
+}
+
+/// A lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseGrant {
+    /// The holder must apply this entry before it uses the lease.
+    pub required: u64,
+    /// Counts from the time at which the holder sent its request.
+    pub validity: Duration,
+    /// No node can use a lease without having applied this entry.
+    pub visible: u64,
+}
+
+impl LeaseRequest {
+    pub(super) fn encode(self, out: &mut Vec<u8>) {
+        let (tag, numbers): (u8, &[u64]) = match self {
+            Self::Renew {
+                node,
+                applied,
+                awaited,
+            } => (1, &[node.0, applied, awaited]),
+            Self::Return(pipe) => (2, &[pipe.node.0, pipe.incarnation]),
+            Self::Poll => (3, &[]),
+        };
+        out.put_u8(tag);
+        numbers.iter().for_each(|number| out.put_varint(*number));
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+        Ok(match reader.u8()? {
+            1 => Self::Renew {
+                node: NodeId(reader.varint()?),
+                applied: reader.varint()?,
+                awaited: reader.varint()?,
+            },
+            2 => Self::Return(PipeId {
+                node: NodeId(reader.varint()?),
+                incarnation: reader.varint()?,
+            }),
+            3 => Self::Poll,
+            _ => return Err(Truncated),
+        })
+    }
+}
+
+impl LeaseGrant {
+    pub(super) fn encode(self, out: &mut Vec<u8>) {
+        for number in [
+            self.required,
+            self.validity.as_millis() as u64,
+            self.visible,
+        ] {
+            out.put_varint(number);
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+        Ok(Self {
+            required: reader.varint()?,
+            validity: Duration::from_millis(reader.varint()?),
+            visible: reader.varint()?,
+        })
+    }
+}

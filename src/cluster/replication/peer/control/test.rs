@@ -1,0 +1,104 @@
+//! The encoding of control requests and responses.
+
+use super::*;
+use leveret_topology::{NodeRecord, NodeState};
+
+#[test]
+fn requests_and_responses_round_trip_and_reject_truncation() {
+    let node = NodeRecord {
+        id: NodeId(3),
+        name: "rabbit@c".into(),
+        address: "c:25672".into(),
+        token: 9,
+        incarnation: 0,
+        state: NodeState::Active,
+    };
+    let formation = Formation {
+        cluster: 7,
+        nodes: vec![node],
+    };
+    let requests = [
+        PeerRequest::Hello,
+        PeerRequest::Join {
+            name: "rabbit@a".into(),
+            address: "a:1".into(),
+            token: 5,
+        },
+        PeerRequest::JoinOther {
+            member: "b:1".into(),
+        },
+        PeerRequest::Status,
+        PeerRequest::Report,
+        PeerRequest::Lease(LeaseRequest::Renew {
+            node: NodeId(3),
+            applied: 9,
+            awaited: 7,
+        }),
+        PeerRequest::Lease(LeaseRequest::Return(leveret_base::PipeId {
+            node: NodeId(3),
+            incarnation: 2,
+        })),
+        PeerRequest::Lease(LeaseRequest::Poll),
+        PeerRequest::CheckIn { node: NodeId(3) },
+        PeerRequest::Follow {
+            set: SetId(2),
+            node: NodeId(3),
+        },
+        PeerRequest::Level,
+        PeerRequest::LastSeen { node: NodeId(3) },
+        PeerRequest::Identify(NodeIdentity {
+            node: NodeId(3),
+            name: "rabbit@c".into(),
+            incarnation: 300,
+            announced: true,
+            stopping: false,
+        }),
+        PeerRequest::Drain {
+            node: "rabbit@a".into(),
+            drain: true,
+        },
+        PeerRequest::Forget {
+            node: "rabbit@a".into(),
+        },
+        PeerRequest::Place {
+            vhost: "/".into(),
+            queue: "q".into(),
+            sets: vec![SetId(2), SetId(1)],
+            parts: 2,
+        },
+        PeerRequest::Stats(Bytes::from_static(b"which")),
+    ];
+    for request in requests {
+        let bytes = request.encode();
+        assert_eq!(PeerRequest::decode(&bytes), Ok(request));
+        assert!((0..bytes.len()).all(|cut| PeerRequest::decode(&bytes[..cut]).is_err()));
+    }
+    let responses = [
+        PeerResponse::Hello {
+            name: "rabbit@a".into(),
+            token: 1,
+            peers: vec!["a:1".into(), "b:1".into()],
+            formed: Some(formation.clone()),
+        },
+        PeerResponse::Joined(NodeId(4), formation),
+        PeerResponse::Acknowledged,
+        PeerResponse::Lease(LeaseGrant {
+            required: 9,
+            validity: std::time::Duration::from_secs(3),
+            visible: 7,
+        }),
+        PeerResponse::Level(ClusterLevel(2)),
+        PeerResponse::LastSeen {
+            incarnation: 4,
+            held: vec![(SetId(0), 7), (SetId(2), 900)],
+        },
+        PeerResponse::Text("{}".into()),
+        PeerResponse::Refused("no".into()),
+        PeerResponse::Stats(Bytes::from_static(b"these")),
+    ];
+    for response in responses {
+        let bytes = response.encode();
+        assert_eq!(PeerResponse::decode(&bytes), Ok(response));
+        assert!((0..bytes.len()).all(|cut| PeerResponse::decode(&bytes[..cut]).is_err()));
+    }
+}
