@@ -70,7 +70,7 @@ impl Keyed for (Millis, u128) {
 pub(in crate::set) struct DeduplicationWindow {
     /// For each key, the time of its last use and its highest number.
     keys: PackedMap<(u128, (Millis, u64))>,
-    /// The same keys, ordered by age. After a restore, the first change builds this, because the cleaner's copy of the state does not need it.
+    /// The same keys, ordered by age. After a restore, the first change builds this. The cleaner's copy does not need it.
     ages: PackedMap<(Millis, u128)>,
     /// The id and sequence number of the first publish, which SQS and SNS report for a duplicate.
     originals: PackedMap<(u128, OriginalPublish)>,

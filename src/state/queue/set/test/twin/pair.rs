@@ -231,7 +231,8 @@ fn extra() -> impl Strategy<Value = Command> {
             .prop_map(|(queue, to, dry_run)| Command::Rewind { queue, to, dry_run: dry_run == 0 }),
         2 => ((1..4u64).prop_map(QueueId), 0..6u128, 0..part::NUMBERS, 0..30u32).prop_map(|(queue, name, number, size)| {
             let run = Enqueue {
-                queue, first: Position::new(0, 0), count: 1, size, overhead: 0, ttl: None, priority: None, delay: None, group: 0, fair: false };
+                queue, first: Position::new(0, 0), count: 1, size, overhead: 0,
+                ttl: None, priority: None, delay: None, group: 0, fair: false };
             let key = (name < 3 || name == 5).then_some(DeduplicationKey { name: name % 3, number, first: None });
             let sequence = (name >= 3).then_some(leveret_base::SourceSequence { source: name.min(4), number });
             Command::publish(run, PublishIdentity { key, sequence })
@@ -288,7 +289,8 @@ fn backlog_step() -> impl Strategy<Value = Command> {
     prop_oneof![
         4 => extra(),
         8 => (1..3u32, prop::option::of(1..400u64)).prop_map(move |(count, delay)| Command::Enqueue(Enqueue {
-            queue, first: Position::new(0, 0), count, size: 5, overhead: 0, ttl: None, priority: None, delay: delay.map(Millis), group: 0, fair: false })),
+            queue, first: Position::new(0, 0), count, size: 5, overhead: 0,
+            ttl: None, priority: None, delay: delay.map(Millis), group: 0, fair: false })),
         1 => (consumer(), 1..20u32).prop_map(move |(consumer, prefetch)| {
             let config = ConsumerConfig { credit: Credit::Prefetch(prefetch), ..ModelConsumer::getter(queue, SessionId(consumer.0), 1).config };
             Command::Subscribe { consumer, queue, config }
@@ -306,7 +308,8 @@ fn pool_step() -> impl Strategy<Value = Command> {
     prop_oneof![
         3 => extra(),
         4 => (1..9u32).prop_map(move |count| Command::Enqueue(Enqueue {
-            queue, first: Position::new(0, 0), count, size: 5, overhead: 0, ttl: None, priority: None, delay: None, group: 0, fair: false })),
+            queue, first: Position::new(0, 0), count, size: 5, overhead: 0,
+            ttl: None, priority: None, delay: None, group: 0, fair: false })),
         2 => (1..4u64, 1..3u32).prop_map(move |(id, prefetch)| {
             let config = ConsumerConfig { credit: Credit::Prefetch(prefetch), ..ModelConsumer::getter(queue, SessionId(id), 1).config };
             Command::Subscribe { consumer: ConsumerId(id), queue, config }
