@@ -349,9 +349,8 @@ async fn a_replica_behind_the_purged_log_gets_every_live_body_and_every_page() {
     assert!(third.machine.lock().pages.len() >= 15);
     assert_eq!(staged(&OsDisk, &third.options.dir), Vec::<String>::new());
     assert_ne!(third.group.log().block_files(), []);
-    let live: usize = bodies.values().map(Bytes::len).sum();
-    // While the cleaner moves a segment to blocks, its bodies are stored twice.
-    super::wait_until(|| third.group.log().stored_bytes() < live as u64 + 64 * 1024).await;
+    let mut released = 1..*bodies.keys().next().unwrap();
+    assert!(released.all(|index| read_body(&third.group, index).is_err()));
 
     // The replica then compacts, continues and restarts like any other.
     let upto = *bodies.keys().nth(30).unwrap();
