@@ -37,7 +37,7 @@ const VERSION: u32 = 3;
 const VERSION_WITHOUT_LEVEL: u32 = 2;
 const LOCK_RETRY: Duration = Duration::from_millis(20);
 /// The subdirectories that hold messages, password hashes and keys.
-const PRIVATE_DIRS: [&str; 2] = ["sets", "trace"];
+const PRIVATE_DIRS: [&str; 3] = ["sets", "spill", "trace"];
 /// The other entries of a data directory, without their extensions.
 const OTHER_ENTRIES: [&str; 5] = ["lock", "node", "join", RESERVE_FILE, "lost+found"];
 

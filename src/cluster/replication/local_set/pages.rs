@@ -11,6 +11,9 @@ use leveret_raft::GroupOptions;
 
 use crate::pages::SetPages;
 
+/// The spill is erased when it is first needed, and that includes [`PageFiles::DIRECTORY`].
+const DIRECTORY: &str = "index";
+
 /// Deletes a page when it is dropped.
 struct PageGuard(SetPages, u64);
 
@@ -31,7 +34,7 @@ impl LocalPages {
     /// Starts without pages below the directory of `options`, and deletes those of an earlier process. Blocks.
     #[must_use]
     pub fn create(options: &GroupOptions) -> Self {
-        let dir = options.dir.join(PageFiles::DIRECTORY);
+        let dir = options.dir.join(DIRECTORY);
         let created = options.disk.create_dir(&dir);
         let files = SetPages::new(PageFiles::new(Arc::clone(&options.disk), dir));
         match created {
@@ -82,8 +85,8 @@ mod test {
     use leveret_base::{NodeId, SetId};
     use leveret_log::faulty_disk::FaultyDisk;
 
-    #[test]
-    fn page_stays_on_disk_until_the_last_snapshot_is_dropped() {
+    #[tokio::test]
+    async fn page_stays_on_disk_until_the_last_snapshot_is_dropped() {
         let options = GroupOptions::new(
             SetId::local(NodeId(1)),
             NodeId(1),
@@ -93,12 +96,13 @@ mod test {
         let has_files = || {
             !options
                 .disk
-                .list("/spill/pages".as_ref())
+                .list("/spill/index".as_ref())
                 .unwrap()
                 .is_empty()
         };
         let mut pages = LocalPages::create(&options);
         pages.write(1, b"page");
+        leveret_raft::Spill::erase(&options).await.unwrap();
         let mut snapshot = pages.copy();
         pages.discard(1);
         assert!(has_files() && snapshot.read(1).unwrap() == b"page");

@@ -29,7 +29,7 @@ impl SetReplica {
     #[cold]
     fn abort_after(&self, fault: PageError) -> ! {
         // A read error may pass. If it hit most replicas and each were rebuilt, none could start again.
-        if matches!(fault, PageError::Unreadable { .. }) {
+        if matches!(fault, PageError::Unreadable { .. }) || self.set.is_local() {
             tracing::error!(
                 set = %self.set,
                 %fault,

@@ -136,6 +136,10 @@ impl QueueContext {
             }
             store.discard(page.id);
         }
+        self.purged_pages
+            .iter()
+            .take(2 * PAGES_PER_ENTRY_MAX)
+            .for_each(|page| store.pages.prefetch(page.id));
     }
 
     /// Releases a few purged pages, and up to `budget` retained runs.
