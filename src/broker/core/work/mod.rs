@@ -71,6 +71,8 @@ pub(crate) enum ConsumerResult {
     Unsubscribed(ChannelId),
     /// The broker sets have applied its link credit, and have this many ready messages.
     CreditSet(CreditReport, u64),
+    /// Its drain must be repeated, because its queue is requeuing many messages.
+    DrainPostponed,
     /// The result of a read by its stream cursor of this generation.
     StreamRead(u32, Option<Box<StreamView>>),
     /// Its no-ack deliveries up to this number may be sent.

@@ -90,6 +90,17 @@ impl SetMachine {
         self.budget_shares
     }
 
+    /// Changes the set's share, and makes a check due.
+    pub(super) fn share_index_budget(&mut self, shares: u32) {
+        self.budget_shares = shares.max(IndexBudget::SHARES_MIN);
+        let store = self.context.store.get_mut();
+        store.growth += store
+            .pages
+            .budget()
+            .check_every
+            .max(self.queues.len() as u64);
+    }
+
     /// Moves indexes to pages if a check is due and finds the budget exceeded.
     pub(super) fn enforce_index_budget(&mut self) {
         let store = self.context.store.get_mut();

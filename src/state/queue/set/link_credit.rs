@@ -33,6 +33,9 @@ impl SetMachine {
         self.grant(id, 0, effects);
         if drain {
             self.set_window(id, 0);
+            if self.context.unfinished.requeues_to(queue) {
+                return Reply::Late;
+            }
         }
         self.inspect(queue, false)
     }

@@ -136,7 +136,7 @@ impl SetMachine {
                 effects,
             ),
             Command::ShareIndexBudget { shares } => {
-                self.budget_shares = shares.max(super::IndexBudget::SHARES_MIN);
+                self.share_index_budget(shares);
                 Reply::Done
             }
             Command::RequireEpoch { epoch, replaces } => {
@@ -354,7 +354,9 @@ impl SetMachine {
         let has_waiting = !self.context.rules.include(OldRule::OnlyReadyMessagesCount)
             && (queue.delayed().count() > 0 || !queue.dead_letters().is_empty());
         if if_empty
-            && (queue.backlog().len() + queue.pooled() + self.requeuing(id) > 0 || has_waiting)
+            && (queue.backlog().len() + queue.pooled() > 0
+                || self.context.unfinished.requeues_to(id)
+                || has_waiting)
         {
             return Reply::NotEmpty;
         }

@@ -6,7 +6,7 @@
 //!
 //! - The remaining leases do not time out, and a later settlement that includes some of them waits.
 //! - During a requeue, their queue delivers nothing and drops nothing at its length limit, so no message is overtaken. Gets and long polls
-//!   are repeated by their nodes, and the drain of a link finds no message.
+//!   are repeated by their nodes, and so is the drain of a link.
 //! - A purge marks the remaining leases, whose messages are then removed instead of requeued.
 //! - A deletion, a rewind or an action on selected messages first completes the settlements. That does hold up the broker set.
 

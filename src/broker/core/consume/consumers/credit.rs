@@ -92,8 +92,12 @@ impl Consumers {
         io.tasks.wait_for(async move {
             let mut total = 0;
             for reply in replies {
-                if let Some(Reply::Counts { ready, .. }) = node.unless_unavailable(reply).await {
-                    total += ready;
+                match node.unless_unavailable(reply).await {
+                    Some(Reply::Counts { ready, .. }) => total += ready,
+                    Some(Reply::Late) => {
+                        return Some(Posted::Consumer(main, ConsumerResult::DrainPostponed));
+                    }
+                    _ => {}
                 }
             }
             Some(Posted::Consumer(

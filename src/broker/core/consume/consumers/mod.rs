@@ -307,6 +307,9 @@ impl Consumers {
             (ConsumerResult::CreditSet(report, ready), _) => {
                 self.on_credit_set(io, id, report, ready)
             }
+            (ConsumerResult::DrainPostponed, _) => {
+                self.request_leases(io, id, Some(leveret_client::CreditReport::Drain))
+            }
             (ConsumerResult::Cancelled, _) => self.on_cancelled(io, id),
             (ConsumerResult::Unreadable(set, delivery), consumer) => {
                 io.requeue(set, &delivery);

@@ -70,7 +70,7 @@ impl Keyed for (Millis, u128) {
 pub(in crate::set) struct DeduplicationWindow {
     /// For each key, the time of its last use and its highest number.
     keys: PackedMap<(u128, (Millis, u64))>,
-    /// The same keys, ordered by age. After a restore, the first change builds this. The cleaner's copy does not need it.
+    /// The same keys, ordered by age.
     ages: PackedMap<(Millis, u128)>,
     /// The id and sequence number of the first publish, which SQS and SNS report for a duplicate.
     originals: PackedMap<(u128, OriginalPublish)>,
@@ -84,10 +84,14 @@ impl Stored for DeduplicationWindow {
         self.keys.put(out);
     }
     fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        Ok(Self {
+        let mut window = Self {
             keys: Stored::get(from)?,
             ..Self::default()
-        })
+        };
+        let mut ages = Vec::from_iter(window.keys.iter().map(|(name, (since, _))| (since, name)));
+        ages.sort_unstable();
+        window.ages.extend(ages);
+        Ok(window)
     }
 }
 
@@ -110,12 +114,21 @@ impl DeduplicationWindow {
         Ok(())
     }
 
-    /// Drops the keys that are older than `window`.
-    pub fn expire(&mut self, window: Millis, now: Millis) {
-        while let Some((since, old)) = self.oldest()
-            && since.plus(window) <= now
+    /// Drops up to `max` keys that are older than `window`, and also the key `name` if it is.
+    pub fn expire(&mut self, name: u128, max: usize, window: Millis, now: Millis) {
+        let has_expired = |since: Millis| since.plus(window) <= now;
+        for _ in 0..max {
+            match self.oldest() {
+                Some((since, old)) if has_expired(since) => self.forget(old),
+                _ => return,
+            }
+        }
+        if self
+            .keys
+            .find(name)
+            .is_some_and(|(_, (since, _))| has_expired(since))
         {
-            self.forget(old);
+            self.forget(name);
         }
     }
 
@@ -189,21 +202,16 @@ impl DeduplicationWindow {
         self.keys.find(name).map(|(_, (_, last))| last)
     }
 
-    fn oldest(&mut self) -> Option<(Millis, u128)> {
-        if self.ages.is_empty() {
-            let mut ages = Vec::from_iter(self.keys.iter().map(|(name, (since, _))| (since, name)));
-            ages.sort_unstable();
-            self.ages.extend(ages);
-        }
+    fn oldest(&self) -> Option<(Millis, u128)> {
         self.ages.iter().next()
     }
 
     fn insert(&mut self, name: u128, since: Millis, last: u64) {
-        let oldest = self.oldest();
         if let Some((_, (before, _))) = self.keys.find(name) {
             self.ages.remove((before, name));
-        } else if let Some((_, oldest)) =
-            oldest.filter(|_| self.keys.len() >= limits::DEDUPLICATION_KEYS_MAX)
+        } else if let Some((_, oldest)) = self
+            .oldest()
+            .filter(|_| self.keys.len() >= limits::DEDUPLICATION_KEYS_MAX)
         {
             self.forget(oldest);
         }
@@ -273,12 +281,21 @@ mod test {
             number,
             first,
         };
-        window.expire(Millis(10), Millis(at));
+        window.expire(name, 2, Millis(10), Millis(at));
         let duplicate = window.is_duplicate(key);
         if !duplicate {
             window.record(key, outcome, Millis(at));
         }
         duplicate
+    }
+
+    #[test]
+    fn expired_key_is_no_duplicate_before_its_turn_to_be_dropped() {
+        let mut window = DeduplicationWindow::default();
+        (0..10)
+            .for_each(|name| assert!(!publish(&mut window, name, 0, 100, PublishOutcome::Stored)));
+        assert!(!publish(&mut window, 9, 0, 110, PublishOutcome::Stored));
+        assert_eq!(window.keys.len(), 8);
     }
 
     #[test]

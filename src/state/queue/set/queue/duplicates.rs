@@ -8,6 +8,9 @@ use crate::set::queue::Queue;
 use crate::set::tracking::{StreamTracking, is_stream_publisher};
 use leveret_base::{Millis, SourceSequence};
 
+/// The most expired keys that one publish drops, so that the first after a long pause does not hold up the broker set.
+const EXPIRED_KEYS_MAX: usize = 64;
+
 impl Queue {
     /// Returns a stream's stored offsets, publishers and groups, and creates that state if it is missing.
     pub fn tracking_or_default(&mut self) -> &mut StreamTracking {
@@ -66,7 +69,12 @@ impl Queue {
             PublishOutcome::Stored
         };
         let seen_keys = self.deduplication.get_or_insert_default();
-        seen_keys.expire(window, now);
+        let max = if rules.include(OldRule::StepsAreUnlimited) {
+            usize::MAX
+        } else {
+            EXPIRED_KEYS_MAX
+        };
+        seen_keys.expire(key.name, max, window, now);
         if seen_keys.is_duplicate(key) {
             self.counters.duplicates += 1;
             let first = key.first.and(seen_keys.originals().find(key.name));

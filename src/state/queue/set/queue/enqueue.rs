@@ -21,7 +21,8 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        if !context.rules.include(OldRule::OverheadIsUnknown) {
+        let is_refused = self.refuses_when_full() && self.remaining_capacity(run.size) == 0;
+        if !(is_refused || context.rules.include(OldRule::OverheadIsUnknown)) {
             let held = self.backlog.len() + self.unsettled.count() + self.delayed.count();
             self.overhead.add(held, run.count, run.overhead);
         }

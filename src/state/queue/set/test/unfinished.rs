@@ -233,3 +233,21 @@ fn purge_keeps_requeued_messages_that_wait_for_a_retry() {
         Vec::from_iter(first..first + 20)
     );
 }
+
+#[test]
+fn drain_must_be_repeated_until_the_requeue_has_ended() {
+    let (mut set, _) = leased(plain(), &TinyPages::settling_in_steps());
+    set.run(CLOSE);
+    set.consume(2, 1);
+    let drain = Command::SetCredit {
+        consumer: ConsumerId(2),
+        until: 1,
+        drain: true,
+    };
+    assert_eq!(reply(&mut set, drain.clone()), Reply::Late);
+    (0..10).for_each(|_| drop(set.tick(1)));
+    assert!(matches!(
+        reply(&mut set, drain),
+        Reply::Counts { ready: 24, .. }
+    ));
+}
