@@ -293,7 +293,7 @@ fn idle_sockets_cannot_take_the_descriptors_that_the_log_needs() {
 }
 
 #[test]
-fn without_a_quorum_every_request_fails_with_the_cause_and_publishers_are_bounded() {
+fn without_a_quorum_every_request_fails_with_the_cause() {
     if skip_on_external_broker("requests without a quorum") {
         return;
     }
@@ -377,21 +377,48 @@ fn without_a_quorum_every_request_fails_with_the_cause_and_publishers_are_bounde
             "{cmq}"
         );
     });
+}
+
+#[test]
+fn publishers_to_a_set_without_a_quorum_are_bounded() {
+    if skip_on_external_broker("requests without a quorum") {
+        return;
+    }
+    let mut cluster = TestCluster::new(&ClusterSpec {
+        nodes: 5,
+        settings: vec![
+            ("leveret.http.request_timeout", "3s".to_owned()),
+            ("leveret.cluster.failover_after", "0".to_owned()),
+        ],
+        ..ClusterSpec::default()
+    });
+    cluster.start_all();
+    cluster.wait_balanced();
+    let node = Listeners {
+        management: cluster.management_address(0),
+        queues: cluster.http_address(0),
+    };
+    node.prepare();
+    // Broker set 3 is on the last three nodes.
+    eventually(RESPONSE_TIMEOUT * 2, || {
+        cluster.run_cluster_command(0, &["move", "q", "3"]).ok()
+    });
+    cluster.kill(3);
+    cluster.kill(4);
 
     // One of these fills the outbox, and another is refused without being appended.
     let large = message(&"x".repeat(2_200_000), &json!({}));
     eventually(RESPONSE_TIMEOUT, || {
         thread::scope(|scope| {
-            let publishers = [(); 6].map(|()| scope.spawn(|| api("POST", PUBLISH, large.clone())));
+            let publishers = [(); 6].map(|()| scope.spawn(|| node.api("POST", PUBLISH, &large)));
             let responses = publishers.map(|publisher| publisher.join().expect("a response"));
             assert!(
-                responses
-                    .iter()
-                    .all(|response| response.starts_with("HTTP/1.1 503")),
+                responses.iter().all(|(status, _)| *status == 503),
                 "{responses:?}"
             );
-            let refused = |response: &String| response.contains("too many unconfirmed messages");
-            responses.iter().any(refused).then_some(())
+            format!("{responses:?}")
+                .contains("too many unconfirmed messages")
+                .then_some(())
         })
     });
 }

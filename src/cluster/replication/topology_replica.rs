@@ -36,6 +36,8 @@ pub struct SharedTopology {
     /// The state machine's clock, in milliseconds.
     clock: AtomicU64,
     last_change: Mutex<Option<(u64, Instant)>>,
+    /// Whether no command has been applied since a snapshot was restored.
+    is_restored: AtomicBool,
     needs_lease: AtomicBool,
     /// Read-locked from routing a publish until it is in its outbox.
     publishers: RwLock<()>,
@@ -128,7 +130,7 @@ impl SharedTopology {
 
     /// Like [`Self::publish`], after a command of entry `index`. The first entry after a snapshot stands for the changes in that.
     fn publish_entry(&self, topology: &Topology, index: u64) {
-        if topology.version() != self.version() || self.last_change().is_none() {
+        if self.is_restored.swap(false, Ordering::Relaxed) || topology.version() != self.version() {
             *self.last_change.lock() = Some((index, Instant::now()));
         }
         self.publish(topology);
@@ -356,7 +358,7 @@ impl TopologyReplica {
             let mut current = self.shared.topology.write();
             topology.continue_versions_of(&current);
             *current = topology;
-            *self.shared.last_change.lock() = None;
+            self.shared.is_restored.store(true, Ordering::Relaxed);
         }
         self.shared.read(|topology| self.shared.publish(topology));
         // Replies to commands in skipped entries will never arrive.

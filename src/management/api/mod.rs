@@ -534,7 +534,17 @@ async fn dispatch(
             .await
     };
     let limit = context.api.time_limits().request;
-    let lease = context.node().lease_status();
+    let lease = match context.is_method("GET") {
+        true => context.node().lease_status(),
+        false => {
+            context
+                .node()
+                .cluster
+                .topology_lease()
+                .await_renewal()
+                .await
+        }
+    };
     let result = context.node().run_request(limit, disconnected, handler);
     let result = audit::audit_action(&context, route.audit_action(endpoint), async {
         result.await?

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::task::Context;
 
+use tokio::time::Instant;
+
 use leveret_base::ChannelId;
 use leveret_client::{ChannelRequest, PublishRequest, Settlement};
 use leveret_cluster::Outbox;
@@ -15,10 +17,10 @@ use crate::node::limits::alarm::Alarm;
 pub(super) enum ResumeWhen {
     /// The topology is no longer at this version, in which a queue was being switched or had no disk space.
     TopologyChanges(u64),
-    /// This wait for an authentication backend has ended.
+    /// This wait for an authentication backend or for the topology has ended.
     Fetched(BoxedTask),
-    /// This wait for the topology's lease has ended.
-    Leased(BoxedTask),
+    /// This wait for the topology's lease has ended. From the given time on, the request is dropped if its client has left.
+    Leased(BoxedTask, Instant),
     /// Nothing.
     Now,
 }
@@ -54,6 +56,8 @@ pub(super) struct Gate {
     waits_for_disk: bool,
     /// The outbox that was full when the front end last asked.
     full_outbox: Option<Arc<Outbox<Reply>>>,
+    /// Whether the current request has been paused for this node's topology to catch up.
+    has_awaited_topology: bool,
 }
 
 impl Gate {
@@ -109,8 +113,21 @@ impl Gate {
     }
 
     #[inline]
-    pub fn waits_for_lease(&self) -> bool {
-        matches!(self.paused.as_deref(), Some((_, ResumeWhen::Leased(_))))
+    pub fn abandonable_at(&self) -> Option<Instant> {
+        match self.paused.as_deref()? {
+            (_, ResumeWhen::Leased(_, at)) => Some(*at),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the current request may wait for the topology to catch up. It may do so once.
+    pub fn take_topology_wait(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_awaited_topology, true)
+    }
+
+    /// Notes that a resumed request has run. Unless it is paused again, the next one may wait for the topology.
+    pub fn end_retry(&mut self) {
+        self.has_awaited_topology &= self.is_paused();
     }
 
     pub fn pause(&mut self, request: PausedRequest, when: ResumeWhen) {
@@ -130,7 +147,7 @@ impl Gate {
         match self.paused.as_deref()? {
             (_, ResumeWhen::TopologyChanges(version)) => Some(*version),
             (_, ResumeWhen::Now) => Some(u64::MAX),
-            (_, ResumeWhen::Fetched(_) | ResumeWhen::Leased(_)) => None,
+            (_, ResumeWhen::Fetched(_) | ResumeWhen::Leased(..)) => None,
         }
     }
 
@@ -147,7 +164,7 @@ impl Gate {
             return false;
         };
         let has_ended = match when {
-            ResumeWhen::Fetched(fetch) | ResumeWhen::Leased(fetch) => {
+            ResumeWhen::Fetched(fetch) | ResumeWhen::Leased(fetch, _) => {
                 fetch.as_mut().poll(context).is_ready()
             }
             _ => false,

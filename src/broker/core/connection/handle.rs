@@ -251,10 +251,10 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.connection.gate.is_paused()
     }
 
-    /// Returns whether the paused request waits for a quorum. It must not run if its client leaves meanwhile.
+    /// If the paused request waits for the topology's lease, returns the time from which the connection must end once its client has left.
     #[inline]
-    pub fn waits_for_lease(&self) -> bool {
-        self.connection.gate.waits_for_lease()
+    pub fn abandonable_at(&self) -> Option<tokio::time::Instant> {
+        self.connection.gate.abandonable_at()
     }
 
     /// Returns whether the front end must stop reading, because it [is paused](Self::is_paused) or has filled an outbox. If so,

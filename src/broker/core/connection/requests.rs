@@ -5,7 +5,9 @@
 
 use std::sync::Arc;
 
-use leveret_base::{BrokerError, ChannelId};
+use tokio::time::Instant;
+
+use leveret_base::{BrokerError, ChannelId, ClusterLevel, ErrorCode};
 use leveret_client::{ChannelAnswer, ChannelRequest, FailedOperation, PublishRequest, Settlement};
 use leveret_cluster::LeaseStatus;
 
@@ -196,7 +198,10 @@ impl Connection {
 
     /// Answers a request with its error. If the cause may be a missing decision or an outdated topology, waits and runs it again instead.
     fn fail_or_retry(&mut self, channel: ChannelId, error: BrokerError, request: ChannelRequest) {
-        match self.wait_after(error) {
+        match self
+            .wait_after(error)
+            .or_else(|error| self.catch_up_for(error))
+        {
             Ok(when) => self.retry(channel, request, when),
             Err(error) => self
                 .io
@@ -205,7 +210,15 @@ impl Connection {
         }
     }
 
-    fn retry(&mut self, channel: ChannelId, request: ChannelRequest, when: ResumeWhen) {
+    fn retry(&mut self, channel: ChannelId, request: ChannelRequest, mut when: ResumeWhen) {
+        if let (
+            ChannelRequest::Get { .. } | ChannelRequest::Consume(_),
+            ResumeWhen::Leased(_, abandonable_at),
+        ) = (&request, &mut when)
+        {
+            // These must take no message for a client that has left.
+            *abandonable_at = Instant::now();
+        }
         // A get that is repeated from the work queue can meet a paused request.
         if !self.gate.is_paused() {
             self.gate
@@ -231,9 +244,26 @@ impl Connection {
 
     fn better_lease(&self) -> ResumeWhen {
         let (node, lease) = (Arc::clone(&self.io.node), self.lease);
-        ResumeWhen::Leased(Box::pin(
-            async move { node.await_better_lease(lease).await },
-        ))
+        // After a short interruption, the last packets of a client that has left still count.
+        let abandonable_at = node.cluster.lease_overdue_at();
+        ResumeWhen::Leased(
+            Box::pin(async move { node.await_better_lease(lease).await }),
+            abandonable_at,
+        )
+    }
+
+    /// Returns a wait for the topology, if a node of an earlier release may just have declared the missing resource.
+    fn catch_up_for(&mut self, error: BrokerError) -> Result<ResumeWhen, BrokerError> {
+        if error.code != ErrorCode::NotFound
+            || self.io.node.level() >= ClusterLevel::SEVENTH
+            || !self.gate.take_topology_wait()
+        {
+            return Err(error);
+        }
+        let node = Arc::clone(&self.io.node);
+        Ok(ResumeWhen::Fetched(Box::pin(async move {
+            _ = node.cluster.try_sync_topology().await
+        })))
     }
 
     /// Retries the paused request if the topology has changed, and then starts those that were queued behind it.
@@ -257,6 +287,7 @@ impl Connection {
         drop(publishing);
         for (channel, request) in paused.later {
             self.request(&node, channel, request);
+            self.gate.end_retry();
         }
         if self.gate.end_wait_for_disk() {
             self.update_blocked();

@@ -292,7 +292,10 @@ impl DirectClient {
                         .await
                 }
                 BlockReason::DiskAlarm => Err(alarm_error("low on disk")),
-                BlockReason::NoLease(_) if node.supervisor.is_stopping() => {
+                // The bodies of clients' requests must not pile up while there is no quorum.
+                BlockReason::NoLease(_)
+                    if origin != MessageOrigin::Broker || node.supervisor.is_stopping() =>
+                {
                     Err(node.no_lease_error())
                 }
                 BlockReason::NoLease(lease) => {

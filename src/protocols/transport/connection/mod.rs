@@ -176,7 +176,8 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 continue;
             }
             let (is_paused, is_backpressured) = (self.is_paused(), self.client.is_backpressured());
-            let is_blocked = self.session().is_blocked() || self.client.waits_for_lease();
+            let (is_blocked, abandonable_at) =
+                (self.session().is_blocked(), self.client.abandonable_at());
             let io = self.client.frontend().io();
             let has_output =
                 !self.is_unwritable && (!io.output.bytes.is_empty() || wire.has_pending_output());
@@ -225,7 +226,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 () = self.client.ready() => Wakeup::Other,
                 () = std::future::ready(()), if resumes => Wakeup::Other,
                 completion = next_completion(&mut self.tasks) => Wakeup::Completed(completion),
-                () = peer_closed(wire), if is_blocked => return,
+                () = peer_closed(wire, abandonable_at), if is_blocked || abandonable_at.is_some() => return,
                 () = &mut timer => {
                     armed_at = None;
                     Wakeup::Timer { is_listening, is_reading }
@@ -488,7 +489,13 @@ async fn has_last_input(wire: &Wire) -> bool {
 }
 
 /// Completes when a client that is not being read has closed its socket.
-async fn peer_closed(wire: &Wire) {
+async fn peer_closed(wire: &Wire, not_before: Option<Instant>) {
     // Boxed, because few connections ever wait here.
-    Box::pin(wire.peer_closed()).await;
+    Box::pin(async move {
+        if let Some(at) = not_before {
+            tokio::time::sleep_until(at).await;
+        }
+        wire.peer_closed().await;
+    })
+    .await;
 }

@@ -250,7 +250,10 @@ impl Broker {
     ) -> Result<Arc<Client>, String> {
         self.topology().read(|topology| {
             let Some(settings) = topology.vhost_table().settings(vhost) else {
-                return Err(format!("vhost {vhost} not found"));
+                return Err(match self.lease_status() {
+leveret_cluster::LeaseStatus::Held => format!("vhost {vhost} not found"),
+_ => format!("vhost {vhost} is unavailable, because this node cannot confirm its definitions"),
+});
             };
             let user_version = topology
                 .user_table()

@@ -21,7 +21,7 @@ pub enum LeaseRequest {
     },
     /// Tells the leader that this incarnation of a node has stopped serving clients.
     Return(PipeId),
-    /// Asks whether the recipient holds a lease or grants them. If so, the response is `Acknowledged`.
+    /// Asks whether the recipient holds a lease. If so, the response is `Acknowledged`.
     Poll,
 }
 

@@ -27,9 +27,9 @@ impl Cluster {
             LeaseRequest::Return(pipe) => self
                 .take_lease_back(pipe)
                 .map(|_| PeerResponse::Acknowledged),
-            LeaseRequest::Poll => (self.lease.status() == LeaseStatus::Held
-                || self.topology_group.is_leader())
-            .then_some(PeerResponse::Acknowledged),
+            LeaseRequest::Poll => {
+                (self.lease.status() == LeaseStatus::Held).then_some(PeerResponse::Acknowledged)
+            }
         };
         response
             .unwrap_or_else(|| PeerResponse::Refused("this node cannot grant the lease".to_owned()))

@@ -22,8 +22,8 @@ use grants::LeaseGrants;
 use leveret_replication::topology_replica::SharedTopology;
 
 /// A lease outlasts an election, even if its renewal was due.
-const HEARTBEATS_PER_LEASE: u32 = 30;
-const DURATION_MIN: Duration = Duration::from_secs(3);
+const HEARTBEATS_PER_LEASE: u32 = 25;
+const DURATION_MIN: Duration = Duration::from_millis(2500);
 
 /// What a node knows about its copy of the topology.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,7 +16,7 @@ use crate::run::sets::placement::has_quorum;
 use leveret_base::NodeId;
 use leveret_replication::peer::control::{LeaseRequest, PeerRequest, PeerResponse};
 
-const RENEWALS_PER_LEASE: u32 = 3;
+const RENEWALS_PER_LEASE: u32 = 4;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest time that a stopping node spends returning its lease.
@@ -42,7 +42,7 @@ impl Cluster {
         }
         let (links, request) = (&self.options.links, PeerRequest::Lease(request).encode());
         let response = timeout(
-            self.renewal_interval(),
+            self.lease.duration / 2,
             links.control(&links.address(node)?, request),
         )
         .await;
@@ -149,6 +149,12 @@ impl Cluster {
             true => LeaseStatus::NoQuorum,
             false => LeaseStatus::Isolated,
         }
+    }
+
+    /// Returns the time from which the cluster may soon declare this node lost, unless it renews its lease.
+    #[must_use]
+    pub fn lease_overdue_at(&self) -> Instant {
+        self.lease.end() + self.presence.validity().saturating_sub(self.lease.duration)
     }
 
     /// Returns the lease of a node whose tasks have stopped, so that changes need not wait for its end.
