@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Parser;
+use clap::error::{ContextKind, ContextValue};
 use leveret::config::{Config, Loaded, document};
 use leveret::http::LogTail;
 use leveret::node::telemetry;
@@ -21,7 +22,18 @@ fn main() -> ExitCode {
     if let Some(code) = run_as_rabbitmq_tool() {
         return code;
     }
-    let cli = Cli::parse();
+    let cli = Cli::try_parse().unwrap_or_else(|mut error| {
+        if error.get(ContextKind::InvalidSubcommand)
+            == Some(&ContextValue::String("status".to_owned()))
+        {
+            let commands = ["leveret cluster status", "leveret doctor"].map(str::to_owned);
+            error.insert(
+                ContextKind::SuggestedSubcommand,
+                ContextValue::Strings(commands.into()),
+            );
+        }
+        error.exit()
+    });
     if let Some((tool, args)) = cli.command.as_ref().and_then(Command::tool) {
         return ctl::run(tool, args, &cli.options);
     }

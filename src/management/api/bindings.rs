@@ -134,10 +134,8 @@ pub async fn bind(
 ) -> HandlerResult {
     let endpoints = BindingEndpoints::from_path(vhost, source, kind, destination)?;
     let topology = &context.node().cluster.topology();
-    match topology.read(|topology| endpoints.exist(topology)) {
-        true => endpoints.create_binding(context).await,
-        false => Err(ApiError::missing("no such exchange or queue")),
-    }
+    topology.read(|topology| endpoints.check_existence(topology))?;
+    endpoints.create_binding(context).await
 }
 
 /// Returns the binding with this properties key.
@@ -200,12 +198,21 @@ impl<'a> BindingEndpoints<'a> {
         })
     }
 
-    fn exist(&self, topology: &Topology) -> bool {
-        let destination = match self.queue {
-            true => topology.queue(self.vhost, self.destination).is_some(),
-            false => topology.exchange(self.vhost, self.destination).is_some(),
+    fn check_existence(&self, topology: &Topology) -> Result<(), ApiError> {
+        let vhost = self.vhost;
+        let (kind, name) = match self.queue {
+            _ if topology.exchange(vhost, self.source).is_none() => ("exchange", self.source),
+            true if topology.queue(vhost, self.destination).is_none() => {
+                ("queue", self.destination)
+            }
+            false if topology.exchange(vhost, self.destination).is_none() => {
+                ("exchange", self.destination)
+            }
+            _ => return Ok(()),
         };
-        destination && topology.exchange(self.vhost, self.source).is_some()
+        Err(ApiError::missing(&format!(
+            "no {kind} '{name}' in vhost '{vhost}'"
+        )))
     }
 
     fn matches(&self, binding: &BindingRef<'_>) -> bool {

@@ -68,8 +68,12 @@ impl Mover {
             Ok(Ok(sets)) => {
                 let noun = if sets.len() > 1 { "sets" } else { "set" };
                 let sets: Vec<String> = sets.iter().map(SetId::to_string).collect();
+                let shortfall = match sets.len() < *parts as usize {
+                    true => format!("; too few broker sets are available for {parts} partitions"),
+                    false => String::new(),
+                };
                 PeerResponse::Text(format!(
-                    "{title} is now in broker {noun} {}",
+                    "{title} is now in broker {noun} {}{shortfall}",
                     sets.join(", ")
                 ))
             }
