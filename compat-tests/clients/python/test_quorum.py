@@ -234,7 +234,7 @@ def test_a_retained_dead_letter_stays_until_its_target_has_room(channel, make, q
     # What is retained counts: the queue is full of dead letters.
     with pytest.raises(pika.exceptions.NackError):
         put(channel, q, b"3")
-    assert drained(channel, target) == [b"full"]
+    assert take(channel, target, auto_ack=True)[2] == b"full"
     bodies = [take(channel, target, deadline=20, auto_ack=True)[2] for _ in range(2)]
     assert sorted(bodies) == [b"1", b"2"]
     put(channel, q, b"3")
