@@ -99,6 +99,7 @@ impl SetMachine {
             .budget()
             .check_every
             .max(self.queues.len() as u64);
+        self.context.arm_garbage_timer();
     }
 
     /// Moves indexes to pages if a check is due and finds the budget exceeded.
