@@ -68,7 +68,7 @@ pub use proposal::{Committed, ProposalReceipt};
 pub use rebuild::mark_for_rebuild;
 pub use rescue::{accept_damage, rescue, rewrite_snapshot};
 pub use room::accept_deleted_messages;
-pub use spill::{OpenState, Spill, SpillSnapshot, SpillTurn};
+pub use spill::{Spill, SpillSnapshot, SpillTurn};
 pub use transport::{
     BoxFuture, BoxStream, Lane, NoPeersTransport, Peer, PeerFrame, Transport, TransportError,
 };

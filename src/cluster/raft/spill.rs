@@ -23,15 +23,12 @@ use super::snapshot::blocking;
 use leveret_base::SetId;
 use leveret_log::{Log, LogError, LogOptions};
 
-/// Opens a copy of the state for queries. This may take long.
-pub type OpenState = Box<dyn Fn() -> Result<Box<dyn Liveness>, MachineError> + Send + Sync>;
-
 /// A past state of the set.
 pub struct SpillSnapshot {
     /// The last entry that had been spilled when it was taken.
     pub spilled: u64,
-    /// Opens it.
-    pub open: OpenState,
+    /// Opens it. This may take long.
+    pub open: Box<dyn Fn() -> Result<Box<dyn Liveness>, MachineError> + Send + Sync>,
 }
 
 struct SpillHost {
@@ -128,14 +125,14 @@ impl Spill {
     }
 
     /// Writes the live messages of the first `entries` to one file, and returns the last entry that no longer has to be kept in memory.
-    /// `entries` must follow those of earlier calls, and `state` must not be older than any snapshot.
+    /// `entries` must follow those of earlier calls, and `live` must not be older than any snapshot.
     ///
     /// # Errors
     /// The file cannot be written.
     pub async fn write(
         &self,
         entries: BTreeMap<u64, Bytes>,
-        state: OpenState,
+        live: Box<dyn Liveness>,
     ) -> io::Result<Option<u64>> {
         let host = Arc::clone(&self.host);
         let write = move || -> Result<Option<u64>, CleanerError> {
@@ -143,7 +140,7 @@ impl Spill {
             else {
                 return Ok(None);
             };
-            let (mut live, log) = (OpenSnapshot::new(state()?, last), &host.log);
+            let (mut live, log) = (OpenSnapshot::new(live, last), &host.log);
             let last = live.reach(first, last, FILE_COUNT_MAX);
             let Some(built) = BlockJob::new(&*host, &entries).build(
                 &mut live,

@@ -10,12 +10,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 
+use leveret_base::LiveRun;
 use leveret_queue::batch;
-use leveret_raft::{GroupOptions, OpenState, Spill, SpillSnapshot};
+use leveret_raft::{GroupOptions, Liveness, MachineError, Spill, SpillSnapshot};
 
-use super::{Inner, LocalSet};
+use super::LocalSet;
 use crate::message_reader::MessageReader;
-use crate::replica::liveness::open_state;
+use crate::replica::liveness::{live_runs, open_state};
 
 /// The interval between snapshots, and the delay after a failure.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -26,6 +27,21 @@ pub struct SpillOptions {
     pub files: GroupOptions,
     /// Returns whether the disk alarm is raised. Messages then stay in memory.
     pub is_disk_short: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+/// The present state of the set.
+struct PresentState(Arc<LocalSet>);
+
+impl Liveness for PresentState {
+    fn live_count(&self, first: u64, last: u64) -> u64 {
+        self.0
+            .with(|replica| replica.machine().live().count(first, last))
+    }
+
+    fn live_runs(&self, first: u64, last: u64) -> Result<Vec<LiveRun>, MachineError> {
+        self.0
+            .with(|replica| live_runs(replica.machine(), first, last))
+    }
 }
 
 /// The task that spills.
@@ -122,8 +138,8 @@ impl Spiller {
         self.set
             .spilled
             .get_or_init(|| Arc::new(MessageReader::new(spill.log().clone())));
-        let state = self.set.copy_state(&self.set.inner.lock());
-        if let Some(last) = spill.write(entries, state).await? {
+        let live = Box::new(PresentState(Arc::clone(&self.set)));
+        if let Some(last) = spill.write(entries, live).await? {
             let inner = &mut *self.set.inner.lock();
             inner.last_spilled = last;
             self.set.sweep(inner);
@@ -149,19 +165,14 @@ impl Spiller {
         let spilled = inner.last_spilled;
         let now = (spilled, inner.replica.machine().live().count(0, spilled));
         if std::mem::replace(&mut self.snapshot_at, now) != now {
-            let open = self.set.copy_state(&inner);
+            let (state, pages) = (inner.replica.machine().snapshot(), self.set.pages.copy());
+            let open = Box::new(move || open_state(&state, Box::new(pages.clone())));
             self.next_snapshot = Some(SpillSnapshot { spilled, open });
         }
     }
 }
 
 impl LocalSet {
-    /// Returns a copy of the present state, whose pages can be read without holding up the set.
-    fn copy_state(&self, inner: &Inner) -> OpenState {
-        let (state, pages) = (inner.replica.machine().snapshot(), self.pages.copy());
-        Box::new(move || open_state(&state, Box::new(pages.clone())))
-    }
-
     pub(super) fn set_spilling(&self, is_spilling: bool) {
         let mut inner = self.inner.lock();
         inner.is_spilling = is_spilling;

@@ -37,14 +37,21 @@ pub(crate) fn open_state(
     Ok(Box::new(SnapshotState(machine)))
 }
 
+pub(crate) fn live_runs(
+    machine: &SetMachine,
+    first: u64,
+    last: u64,
+) -> Result<Vec<LiveRun>, MachineError> {
+    let live = machine.live_positions(first, last);
+    live.map_err(|error| MachineError::new(error.to_string()))
+}
+
 impl Liveness for SnapshotState {
     fn live_count(&self, first: u64, last: u64) -> u64 {
         self.0.live().count(first, last)
     }
 
     fn live_runs(&self, first: u64, last: u64) -> Result<Vec<LiveRun>, MachineError> {
-        self.0
-            .live_positions(first, last)
-            .map_err(|error| MachineError::new(error.to_string()))
+        live_runs(&self.0, first, last)
     }
 }
