@@ -116,7 +116,7 @@ struct Worker {
     retained: DeadLetterTracker,
     /// To be sent now, if `proof` admits them.
     ready: VecDeque<(SetId, DeadLetter)>,
-    /// Dead letters that wait for room in this target set.
+    /// Dead letters that wait for room in this target set. Later ones wait behind them.
     held: BTreeMap<SetId, VecDeque<(SetId, DeadLetter)>>,
     /// To be sent when their target queue has been switched to another set.
     paused: VecDeque<(SetId, DeadLetter)>,
@@ -324,7 +324,10 @@ impl Worker {
                 }
                 self.node.cluster.reroute_publishes();
                 let full = ready.sets.iter().map(|(to, _)| *to);
-                if let Some(to) = full.into_iter().find(|to| self.is_full(*to)) {
+                if let Some(to) = full
+                    .into_iter()
+                    .find(|to| self.held.contains_key(to) || self.is_full(*to))
+                {
                     self.held.entry(to).or_default().push_back((set, letter));
                     return;
                 }
