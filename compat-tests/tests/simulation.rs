@@ -23,7 +23,7 @@ fn simulation_passes_for_its_fixed_seeds() {
         output.status.success(),
         "the simulation failed, see above for the seeds"
     );
-    assert!(text.contains("2 passed"), "the simulation ran no seed");
+    assert!(text.contains("3 passed"), "the simulation ran no seed");
 }
 
 /// Names and versions in the lock file of a workspace.
