@@ -23,6 +23,9 @@ export class IdentityProvider {
 
   /** Listens on a free port. The broker's configuration needs the issuer before `register` can know the UI's URL. */
   async listen() {
+    // On a busy host, the import can outlast the broker's request, and an idle connection can be closed although a request has arrived.
+    await import('oidc-provider');
+    this.#server.keepAliveTimeout = 0;
     await once(this.#server.listen(0, '127.0.0.1'), 'listening');
     this.issuer = `http://127.0.0.1:${this.#server.address().port}`;
   }

@@ -50,7 +50,9 @@ def test_the_table_is_read():
 @pytest.fixture(scope="module", autouse=True)
 def kept():
     """What was there before all this is there after it."""
-    connection = pika.BlockingConnection(pika.URLParameters(URL))
+    parameters = pika.URLParameters(URL)
+    parameters.heartbeat = 0
+    connection = pika.BlockingConnection(parameters)
     channel = connection.channel()
     channel.queue_declare("kept", durable=True)
     put(channel, "kept", b"still here")
