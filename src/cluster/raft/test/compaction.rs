@@ -464,6 +464,12 @@ async fn power_cut_at_any_write_of_the_cleaner_loses_no_message_and_no_space() {
 
         let (group, machine) = run(&options).await;
         machine.lock().allows_blocks = true;
+        // Only a new snapshot records that, and it needs a new entry.
+        group
+            .propose(Bytes::from_static(b"next"))
+            .unwrap()
+            .await
+            .unwrap();
         group.snapshot_now().await.unwrap();
         wait_until(|| is_clean(&group)).await;
         for (index, (number, slots)) in &kept {
