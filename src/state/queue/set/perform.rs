@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::command::QueueConfig;
+use super::command::{Outcome, QueueConfig};
 use super::effect::{Effect, Effects, Refusal, Reply};
 use super::lease::TakenLeases;
 use super::lease::{Consumer, InFlightRuns, Leases};
@@ -395,7 +395,7 @@ impl SetMachine {
     /// Deletes a queue with all its messages except the dead letters, and cancels its consumers. Returns the number of ready messages.
     pub(super) fn delete(&mut self, id: QueueId, effects: &mut Effects) -> u64 {
         let requeued = self.purge_requeues(id, PurgedMessages::Ready);
-        self.complete_settlements(id, effects);
+        self.end_settlements_for_deletion(id, effects);
         let Some(mut queue) = self.queues.remove(&id) else {
             return 0;
         };
@@ -403,9 +403,11 @@ impl SetMachine {
         let count = requeued + queue.close(&mut self.context, effects);
         self.release_purged_pages();
         let mut touched = Vec::new();
+        let mut budget = self.context.step_runs();
         for holder in queue.holders().clone() {
-            self.drop_holder(holder, &mut queue, &mut touched);
+            self.drop_holder(holder, id, &mut budget, &mut touched);
         }
+        queue.unsettled().remove_from(&mut self.context.totals);
         self.orphan_dead_letters(id, std::mem::take(queue.dead_letters_mut()));
         for queue in touched {
             self.dispatch(queue, effects);
@@ -413,22 +415,31 @@ impl SetMachine {
         count
     }
 
-    pub(super) fn drop_holder(
+    /// Ends a consumer's leases of a deleted queue. Those beyond `budget` are left to later entries.
+    fn drop_holder(
         &mut self,
         id: ConsumerId,
-        queue: &mut Queue,
+        queue: QueueId,
+        budget: &mut usize,
         touched: &mut Vec<QueueId>,
     ) {
+        let mut taken = TakenLeases::new();
+        let has_one_queue = |one: &Consumer| !one.is_get_holder && id != receiver_of(queue);
+        let is_unfinished = self.context.consumers.get(&id).is_some_and(has_one_queue)
+            && self.begin_settlement(id, (0, u64::MAX), Outcome::Delete, budget, &mut taken);
         let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return;
         };
-        let mut taken = TakenLeases::new();
-        let read_only = consumer.read_only;
-        consumer.leases.take_queue(queue.id(), &mut taken);
+        if is_unfinished {
+            // Its remaining leases now belong to no queue, and only keep their entries in the log.
+            consumer.read_only = true;
+        } else {
+            consumer.leases.take_queue(queue, &mut taken);
+        }
         if !consumer.is_get_holder {
             consumer.attached = false;
         }
-        if consumer.queue == queue.id() {
+        if consumer.queue == queue {
             consumer.purged_unsent = 0;
             for piece in std::mem::take(&mut consumer.in_flight).0 {
                 let count = u64::from(piece.run.count);
@@ -437,14 +448,11 @@ impl SetMachine {
         }
         let mut count = 0;
         for (_, lease) in taken {
-            if !read_only {
-                queue.end_lease(&lease.piece, &mut self.context);
-            }
             self.context.release_entries(&lease.piece);
             count += u64::from(lease.piece.run.count);
         }
         self.return_credit(id, count, touched);
-        match id == receiver_of(queue.id()) {
+        match id == receiver_of(queue) {
             true => self.remove_consumer(id),
             false => self.remove_if_idle(id),
         }

@@ -46,7 +46,7 @@ use super::unfinished::UnfinishedSettlements;
 use super::{LiveMap, QueueCounters, QueueStats, SetTotals};
 use delays::Delays;
 use leveret_base::{ConsumerId, Millis, QueueId, SessionId, limits};
-use overhead::AverageOverhead;
+use overhead::RecentOverhead;
 use part::PartFlags;
 use pool::Pool;
 use readers::HistoryReaders;
@@ -149,7 +149,7 @@ pub(super) struct Queue {
     /// Its length and size after that. They raise its limits until it is within them again, because consumed messages have returned.
     rescued_size: (u64, u64),
     counters: QueueCounters,
-    overhead: AverageOverhead,
+    overhead: RecentOverhead,
     timers: QueueTimers,
     deduplication: Option<Box<DeduplicationWindow>>,
     readers: HistoryReaders,
@@ -179,7 +179,7 @@ impl Queue {
             is_abandoned: false,
             is_rescued: false,
             rescued_size: (0, 0),
-            overhead: AverageOverhead::default(),
+            overhead: RecentOverhead::default(),
             counters: QueueCounters::default(),
             timers: QueueTimers::default(),
             deduplication: None,

@@ -132,7 +132,8 @@ pub struct QueueCounters {
 
 impl Queue {
     fn stored_bytes(&self) -> u64 {
-        let size = |(count, bytes): (u64, u64)| bytes + count * self.overhead_bytes();
+        let overhead = self.overhead_bytes();
+        let size = |(count, bytes): (u64, u64)| bytes + count * overhead;
         let (stats, delayed, dead) = (self.stats(), self.delayed(), self.dead_letters());
         let leased = if self.is_stream() {
             0

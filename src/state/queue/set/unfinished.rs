@@ -8,7 +8,8 @@
 //! - During a requeue, their queue delivers nothing and drops nothing at its length limit, so no message is overtaken. Gets and long polls
 //!   are repeated by their nodes, and so is the drain of a link.
 //! - A purge marks the remaining leases, whose messages are then removed instead of requeued.
-//! - A deletion, a rewind or an action on selected messages first completes the settlements. That does hold up the broker set.
+//! - A deletion ends the leases in the same steps, unless they may become dead letters.
+//! - A rewind or an action on selected messages first completes the settlements. That does hold up the broker set.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -133,11 +134,7 @@ impl SetMachine {
         let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return false;
         };
-        let runs_max = if consumer.read_only
-            || consumer.cursor.is_some()
-            || matches!(outcome, Outcome::Extend { .. })
-        {
-            // These move no message.
+        let runs_max = if matches!(outcome, Outcome::Extend { .. }) {
             usize::MAX
         } else if self
             .context
@@ -145,6 +142,9 @@ impl SetMachine {
             .overlaps((consumer.queue, id), first, last)
         {
             0
+        } else if consumer.read_only || consumer.cursor.is_some() {
+            // These move no message.
+            usize::MAX
         } else {
             share.max(*budget)
         };
@@ -252,9 +252,48 @@ impl SetMachine {
         }
     }
 
-    pub(super) fn complete_settlements(&mut self, queue: QueueId, effects: &mut Effects) {
+    fn complete_settlements(&mut self, queue: QueueId, effects: &mut Effects) {
         while self.context.unfinished.of_queue(queue).next().is_some() {
             self.continue_settlements(Some(queue), effects);
+        }
+    }
+
+    /// Forgets the settlements of a queue that is being deleted, because the deletion ends their leases. If they may produce dead
+    /// letters, it completes them.
+    pub(super) fn end_settlements_for_deletion(&mut self, queue: QueueId, effects: &mut Effects) {
+        let Some((config, holders)) = self
+            .queues
+            .get(&queue)
+            .map(|one| (one.config(), one.holders()))
+        else {
+            return;
+        };
+        let may_dead_letter = |remaining: &RemainingLeases| match remaining.outcome {
+            Outcome::Reject => true,
+            Outcome::Requeue { failed } => {
+                (failed || config.count_every_return) && config.delivery_limit.is_some()
+            }
+            Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } => false,
+        };
+        let unfinished = &mut self.context.unfinished;
+        let is_get_holder = |((_, id), _): (&(QueueId, ConsumerId), _)| {
+            self.context
+                .consumers
+                .get(id)
+                .is_some_and(|one| one.is_get_holder)
+        };
+        // The settlement of a `basic.get` holder may include the leases of other queues.
+        if (config.dead_letters && unfinished.of_queue(queue).any(may_dead_letter))
+            || unfinished
+                .by_consumer
+                .range(keys_of(queue))
+                .any(is_get_holder)
+        {
+            self.complete_settlements(queue, effects);
+        } else {
+            unfinished
+                .by_consumer
+                .retain(|(of, id), _| *of != queue || !holders.contains(id));
         }
     }
 

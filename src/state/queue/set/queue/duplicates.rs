@@ -61,7 +61,7 @@ impl Queue {
         };
         let outcome = if rules.include(OldRule::RefusedPublishIsRemembered) {
             PublishOutcome::Unchecked
-        } else if self.refuses_when_full() && self.remaining_capacity(run.size) == 0 {
+        } else if self.refuses(run.size) {
             PublishOutcome::Refused
         } else if self.part.has_moved_in() {
             PublishOutcome::StoredAfterMove

@@ -21,10 +21,9 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        let is_refused = self.refuses_when_full() && self.remaining_capacity(run.size) == 0;
-        if !(is_refused || context.rules.include(OldRule::OverheadIsUnknown)) {
-            let held = self.backlog.len() + self.unsettled.count() + self.delayed.count();
-            self.overhead.add(held, run.count, run.overhead);
+        if !(self.refuses(run.size) || context.rules.include(OldRule::OverheadIsUnknown)) {
+            self.overhead
+                .add(self.stored_count(), run.count, run.overhead);
         }
         let ttl = match (self.config.message_ttl, run.ttl) {
             _ if self.is_stream() => None,
@@ -68,7 +67,20 @@ impl Queue {
 
     /// Returns the average space that a message takes apart from its body.
     pub fn overhead_bytes(&self) -> u64 {
-        self.overhead.bytes()
+        self.overhead.average(self.stored_count())
+    }
+
+    fn stored_count(&self) -> u64 {
+        // The retained messages include the ready and leased ones.
+        let visible = self.backlog.len() + self.unsettled.count();
+        visible.max(self.backlog.retained_count())
+            + self.delayed.count()
+            + self.dead_letters.count()
+    }
+
+    /// Returns whether the queue is too full to accept a message of this size.
+    pub(super) fn refuses(&self, size: u32) -> bool {
+        self.refuses_when_full() && self.remaining_capacity(size) == 0
     }
 
     pub(super) fn refuses_when_full(&self) -> bool {

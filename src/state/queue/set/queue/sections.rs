@@ -8,7 +8,7 @@ use crate::set::command::QueueConfig;
 use crate::set::deduplication::DeduplicationWindow;
 use crate::set::lease::Piece;
 use crate::set::pause::PauseState;
-use crate::set::queue::overhead::AverageOverhead;
+use crate::set::queue::overhead::RecentOverhead;
 use crate::set::queue::part::PartFlags;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
 use crate::set::stored::{In, Out, Stored};
@@ -101,7 +101,7 @@ impl Queue {
             QueueSection::FairQueuing => config.fair || self.backlog.has_lanes(),
             QueueSection::Pool => self.pool.is_some(),
             QueueSection::Abandoned => self.is_abandoned,
-            QueueSection::Overhead => self.overhead != AverageOverhead::default(),
+            QueueSection::Overhead => self.overhead != RecentOverhead::default(),
             QueueSection::Rescued => self.is_rescued || self.has_raised_limits(),
             QueueSection::StreamTracking => self.tracking.is_some(),
             QueueSection::SortedPages => {

@@ -31,6 +31,12 @@ impl Unsettled {
         totals.unsettled_bytes += piece.run.bytes();
     }
 
+    /// Takes the leases of a deleted queue out of the set's totals.
+    pub fn remove_from(&self, totals: &mut SetTotals) {
+        totals.unsettled -= self.count;
+        totals.unsettled_bytes -= self.bytes;
+    }
+
     pub fn remove(&mut self, piece: &Piece, totals: &mut SetTotals) {
         let count = u64::from(piece.run.count);
         assert!(self.count >= count, "{} unsettled, {count} end", self.count);

@@ -251,3 +251,34 @@ fn drain_must_be_repeated_until_the_requeue_has_ended() {
         Reply::Counts { ready: 24, .. }
     ));
 }
+
+#[test]
+fn deletion_ends_leases_in_steps_and_leaves_a_new_queue_alone() {
+    let delete = Command::Delete {
+        queue: Q,
+        if_unused: false,
+        if_empty: false,
+    };
+    for (before, after) in [
+        (CLOSE, Command::Tick),
+        (Command::Tick, CLOSE),
+        (Command::Tick, Command::Tick),
+    ] {
+        let pages = TinyPages::settling_in_steps();
+        let (mut set, _) = leased(plain(), &pages);
+        set.run(before);
+        set.run(delete.clone());
+        set.run(after);
+        assert_eq!(set.machine.totals().unsettled, 0);
+        assert!(set.machine.unsettled(ConsumerId(1)).unwrap().0 > 10);
+        set.restart_with(&pages);
+        set.run(Command::Create {
+            queue: Q,
+            config: Box::new(plain()),
+        });
+        let later = publish(&mut set, &[0]);
+        (0..20).for_each(|_| drop(set.tick(1)));
+        assert_eq!(set.machine.unsettled(ConsumerId(1)), None);
+        assert_eq!(delivered_entries(&set.consume(2, 100)), [later]);
+    }
+}
