@@ -240,6 +240,48 @@ async fn a_set_with_quorum_keeps_delivering_while_the_topology_has_none() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unroutable_message_waits_alone_while_the_topology_has_no_quorum() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let cluster = start(5, &[]);
+    let queue = queue_on(&cluster, &fill(&cluster.url(0), "jobs", 5).await, [0, 1, 2]);
+    let connection = connect(&cluster.url(0)).await;
+    let channel = channel_with_queue(&connection, "other", FieldTable::default()).await;
+    (2..5).for_each(|node| cluster.pause(node));
+    eventually(TIMEOUT, || {
+        cluster
+            .log(0)
+            .contains("unroutable messages and unknown names wait")
+            .then_some(())
+    });
+    let mandatory = BasicPublishOptions {
+        mandatory: true,
+        ..BasicPublishOptions::default()
+    };
+    let unroutable = channel.basic_publish(
+        "amq.direct".into(),
+        "nobody".into(),
+        mandatory,
+        b"waits",
+        persistent(),
+    );
+    let mut unroutable = unroutable.await.unwrap();
+    let other = channel.basic_publish(
+        "".into(),
+        queue.as_str().into(),
+        BasicPublishOptions::default(),
+        b"next",
+        persistent(),
+    );
+    assert!(with_timeout(other.await.unwrap()).await.unwrap().is_ack());
+    assert!(futures_util::FutureExt::now_or_never(&mut unroutable).is_none());
+    (2..5).for_each(|node| cluster.unpause(node));
+    let returned = with_timeout(unroutable).await.unwrap().take_message();
+    assert_eq!(returned.unwrap().delivery.data, b"waits");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drained_node_of_three_leads_nothing_and_still_counts_for_the_quorum() {
     if skip_on_external_broker("starting a cluster") {
         return;

@@ -73,6 +73,9 @@ thread_local! {
     /// The `dead` flag of each node incarnation, by the ID of its runtime.
     static LIVES: std::cell::RefCell<std::collections::BTreeMap<String, Arc<AtomicBool>>> =
         const { std::cell::RefCell::new(std::collections::BTreeMap::new()) };
+    /// The `dead` flag of the incarnation that has last listened on each host.
+    static LISTENERS: std::cell::RefCell<std::collections::BTreeMap<String, Arc<AtomicBool>>> =
+        const { std::cell::RefCell::new(std::collections::BTreeMap::new()) };
 }
 
 fn runtime_id() -> String {
@@ -99,14 +102,30 @@ pub fn dial(address: String) -> DialFuture {
             // Delay the failure, so that fast retries do not exhaust the simulated host's ports.
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
-        let stream = stream?;
+        // The simulated network refuses connections across a cut link too. A real one drops them.
+        let is_running = LISTENERS.with_borrow(|flags| {
+            flags
+                .get(host)
+                .is_some_and(|dead| !dead.load(Ordering::Acquire))
+        });
+        let stream = stream.map_err(|error| {
+            if is_running {
+                io::ErrorKind::TimedOut.into()
+            } else {
+                error
+            }
+        })?;
         Ok(PeerWire(Box::new(KillableStream { stream, dead })))
     })
 }
 
 /// Accepts connections from peers.
-pub async fn listen(dead: Arc<AtomicBool>) -> io::Result<impl Stream<Item = io::Result<PeerWire>>> {
+pub async fn listen(
+    host: String,
+    dead: Arc<AtomicBool>,
+) -> io::Result<impl Stream<Item = io::Result<PeerWire>>> {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
+    LISTENERS.with_borrow_mut(|flags| flags.insert(host, Arc::clone(&dead)));
     Ok(stream::unfold(listener, move |listener| {
         let dead = Arc::clone(&dead);
         async move {

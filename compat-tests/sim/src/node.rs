@@ -150,6 +150,7 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
     let amqp = AmqpServer::new(Arc::clone(&node), AmqpSettings::default());
     let mqtt = MqttServer::new(Arc::clone(&node), MqttSettings::default());
     supervisor.spawn_cancellable("MQTT sessions", Arc::clone(&mqtt).maintain_sessions());
+    supervisor.spawn("lost queues", broker::watch_lost_queues(Arc::clone(&node)));
     let dead_letters = broker::run_set_effects(Arc::clone(&node), effects);
     supervisor.spawn_cancellable("dead letters", dead_letters);
     let shovels = leveret::shovel::run(Shovels::new(Arc::clone(&node), false));
@@ -300,7 +301,7 @@ async fn enter_cluster(
     if let Some(membership) = &member {
         own.set(membership, incarnation);
     }
-    let incoming = net::listen(Arc::clone(dead)).await?;
+    let incoming = net::listen(name(at), Arc::clone(dead)).await?;
     tokio::spawn(peer::serve_incoming(
         incoming,
         Arc::clone(&hub),

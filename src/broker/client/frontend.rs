@@ -95,8 +95,13 @@ pub trait Frontend: Send {
         true
     }
 
-    /// Returns an unroutable mandatory message to its publisher. This precedes the message's confirm.
-    fn return_message(&mut self, channel: ChannelId, message: OutgoingMessage<'_>);
+    /// Returns an unroutable mandatory message to its publisher. This directly precedes the message's confirm, if it has a `number`.
+    fn return_message(
+        &mut self,
+        channel: ChannelId,
+        number: Option<u64>,
+        message: OutgoingMessage<'_>,
+    );
 
     /// Reports that the publishes with these numbers are stored. Confirms for different queues may arrive out of order.
     fn confirm(&mut self, channel: ChannelId, numbers: RangeInclusive<u64>);

@@ -58,6 +58,7 @@ pub use node::limits::descriptors::{
     ConnectionSlot, descriptor_limit, open_descriptors, raise_descriptor_limit,
 };
 pub use node::links::LINK_PRODUCT;
+pub use node::lost_queues::watch_lost_queues;
 pub use node::queue_move_trace::trace_queue_moves;
 pub use node::receipt::parse_outcome;
 pub use node::reply_relay::run as run_relay;

@@ -9,6 +9,7 @@
 //! - The state machine ignores duplicates, so a batch may be proposed again whenever its outcome is unknown.
 
 mod batches;
+mod reopen;
 mod reroute;
 mod timing;
 mod withdraw;
@@ -26,7 +27,7 @@ use leveret_base::{Millis, PipeId, QueueId, SetId};
 use leveret_queue::batch::{BatchBuilder, MessageParts, PublishOptions, restamped};
 use leveret_queue::set::{Command, OriginalPublish, Refusal};
 
-use self::batches::{Batches, SentBatch};
+use self::batches::Batches;
 pub use self::reroute::ReroutedPublish;
 pub use self::reroute::Reroutes;
 pub use self::withdraw::AbandonOnDrop;
@@ -491,46 +492,6 @@ impl<R> Outbox<R> {
     pub fn has_lost_commands(&self, applied: u64) -> bool {
         let known = self.applied_seq();
         applied < known && known >= self.reopened_seq.load(Ordering::Acquire)
-    }
-
-    /// Fails the commands up to `seq`, whose results will never be reported: publishes count as rejected and requests get no reply. Later
-    /// commands are resent.
-    pub fn fail_up_to(&self, seq: u64) {
-        self.fail_up_to_locked(self.inner.lock(), seq);
-    }
-
-    /// Fails all commands appended so far, because they can never be applied, and reopens the pipe for later ones.
-    pub fn reopen(&self) {
-        let mut inner = self.inner.lock();
-        if inner.builder.commands() > 0 {
-            inner.close(self.pipe);
-        }
-        while inner.send(self.set, Millis(0), None).is_some() {
-            self.in_flight.fetch_add(1, Ordering::AcqRel);
-        }
-        let last = inner.next_seq - 1;
-        inner.builder.command(&Command::OpenPipe);
-        let pushed = self.pushed(&mut inner, None);
-        self.reopened_seq.store(pushed.seq, Ordering::Release);
-        self.fail_up_to_locked(inner, last);
-    }
-
-    fn fail_up_to_locked(&self, mut inner: MutexGuard<'_, Batches<R>>, seq: u64) {
-        inner.replies.retain(|(request_seq, _)| *request_seq > seq);
-        let is_failed = |batch: &SentBatch| batch.last_seq <= seq;
-        let last = inner.sent.iter().rfind(|batch| is_failed(batch));
-        let last = last.map_or(0, |batch| batch.last_seq);
-        for batch in inner.sent.iter().filter(|batch| is_failed(batch)) {
-            for mailbox in &batch.contributors {
-                mailbox.push(Event::OutcomeUnknown(self.set, batch.last_seq));
-            }
-        }
-        self.waiting_bytes
-            .store(inner.pending_bytes(), Ordering::Relaxed);
-        drop(inner);
-        self.applied(last);
-        self.room.notify_waiters();
-        self.resend();
     }
 
     /// Returns whether any command is pending or in flight.

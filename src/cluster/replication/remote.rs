@@ -4,13 +4,14 @@
 //! One task watches the set on its owner or on any member, and turns the events into confirms, replies and deliveries, as a local replica
 //! would. A second task forwards the outbox to the leader.
 //!
-//! A broken watch resumes where it stopped, on the same member or another. If that is impossible, because a local set ended with its node
-//! or too many events were missed, the commands in flight are failed and the connections are notified.
+//! A broken watch resumes where it stopped, on the same member or another. If that is impossible, because too many events were
+//! missed, the commands in flight are failed and the connections are notified. A local set [ends with its owner](owner).
 //!
 //! Both tasks pause while a replica on this node does their work; see [`handover`].
 
 mod handover;
 pub(crate) mod held_bodies;
+mod owner;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,7 +27,6 @@ use tokio::time::Instant;
 use leveret_base::{HashMap, Millis, NodeId, PipeId, Position, PositionRun, SetId};
 use leveret_queue::set::{Reply, receiver_of};
 use leveret_runtime::Supervisor;
-use leveret_topology::Topology;
 
 pub use self::handover::AttachedReplica;
 use super::mailbox::Event;
@@ -40,8 +40,6 @@ use super::set_handle::{ReadError, SetHandle};
 
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_millis(500);
-/// Commands for another node's local set are failed after that node has been unreachable for this long.
-const OWNER_UNREACHABLE_MAX: Duration = Duration::from_secs(10);
 /// One fetch gets at most this many further runs, and about this many bytes if they are as large as the first.
 const FETCHED_RUNS_MAX: usize = 16;
 const FETCHED_BYTES: usize = 1 << 20;
@@ -228,34 +226,6 @@ impl RemoteSet {
         }
     }
 
-    /// Waits until the topology shows that the owner of this local set has restarted. Never completes for a broker set.
-    async fn next_owner_incarnation(&self) -> u64 {
-        let Some(owner) = self.set().local_node() else {
-            return std::future::pending().await;
-        };
-        let incarnation = |topology: &Topology| {
-            topology
-                .members()
-                .node(owner)
-                .map_or(0, |node| node.incarnation)
-        };
-        let topology = self.peers.topology();
-        let known = topology.read(incarnation);
-        topology.until(|now| incarnation(now) > known).await;
-        topology.read(incarnation)
-    }
-
-    /// Reopens the pipe, unless the watch has already reached the new incarnation. Reopening fails all pending commands, so it must not
-    /// wait for the next watch attempt. By then, clients may have published to the owner's new queues.
-    fn handle_owner_restart(&self, incarnation: u64, progress: &mut WatchProgress) {
-        if (1..incarnation).contains(&progress.owner) {
-            tracing::debug!(set = %self.set(), incarnation, "reopening the pipe to a node that has restarted");
-            self.set_leader(None);
-            self.reopen_pipe();
-            *progress = WatchProgress::new(None);
-        }
-    }
-
     /// Watches the set on one member after another. Never completes.
     async fn watch_any_member(
         &self,
@@ -265,19 +235,18 @@ impl RemoteSet {
         let (mut attempt, mut pause) = (0, RETRY_MIN);
         loop {
             let candidates = members();
-            if let Some(node) = candidates.get(attempt % candidates.len().max(1))
-                && self.watch(*node, candidates.len(), progress).await
-            {
-                pause = RETRY_MIN;
+            if let Some(node) = candidates.get(attempt % candidates.len().max(1)) {
+                // An attempt on a frozen node takes seconds.
+                let was_established = tokio::select! {
+                    biased;
+                    () = self.last_queue_deleted(), if attempt > 0 => false,
+                    was_established = self.watch(*node, candidates.len(), progress) => was_established,
+                };
+                pause = if was_established { RETRY_MIN } else { pause };
             }
             attempt += 1;
             self.leader.send_replace(None);
-            let owner_unreachable = progress.last_received.elapsed() >= OWNER_UNREACHABLE_MAX;
-            if self.set().is_local() && owner_unreachable && self.outbox.is_busy() {
-                self.reopen_pipe();
-                progress.after = None;
-                progress.last_received = Instant::now();
-            }
+            self.handle_unreachable_owner(progress);
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(RETRY_MAX);
         }
@@ -307,6 +276,17 @@ impl RemoteSet {
         };
         // A watch that starts afresh would skip results that the local replica will report.
         if !head.resumed && self.has_replica() {
+            return false;
+        }
+        // The topology decides the results of the pending commands when it records the owner's restart.
+        let known_owner = self
+            .peers
+            .topology()
+            .read(|now| self.owner_incarnation(now));
+        if self.set().is_local()
+            && progress.owner != 0
+            && head.owner > known_owner.max(progress.owner)
+        {
             return false;
         }
         // Another member may still have the events.
@@ -364,12 +344,6 @@ impl RemoteSet {
     /// Fails the commands up to `seq`, whose results are lost, and notifies the connections that their consumers are lost.
     fn fail_up_to(&self, seq: u64) {
         self.outbox.fail_up_to(seq);
-        self.notify_consumers_lost();
-    }
-
-    /// Reopens the pipe after the set has lost all record of it.
-    fn reopen_pipe(&self) {
-        self.outbox.reopen();
         self.notify_consumers_lost();
     }
 

@@ -39,6 +39,7 @@ pub struct SharedTopology {
     /// Whether no command has been applied since a snapshot was restored.
     is_restored: AtomicBool,
     needs_lease: AtomicBool,
+    closings: watch::Sender<u64>,
     /// Read-locked from routing a publish until it is in its outbox.
     publishers: RwLock<()>,
 }
@@ -85,6 +86,12 @@ impl SharedTopology {
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
+    }
+
+    /// Subscribes to the number of times that the cluster has declared this incarnation of the node failed.
+    #[must_use]
+    pub fn closings(&self) -> watch::Receiver<u64> {
+        self.closings.subscribe()
     }
 
     /// Subscribes to changes of [`leveret_topology::MqttState::progress`], which do not change the version.
@@ -286,6 +293,7 @@ impl TopologyReplica {
                         self.shared.publish_entry(&topology, index);
                         reply
                     };
+                    self.publish_closings();
                     if pipe == self.outbox.pipe() {
                         self.outbox.reply(seq, reply);
                     }
@@ -319,6 +327,13 @@ impl TopologyReplica {
             let epoch = self.epochs.entry(pipe.node).or_default();
             *epoch = next.max(*epoch);
         }
+    }
+
+    fn publish_closings(&self) {
+        let epoch = value_for_pipe(&self.epochs, self.outbox.pipe());
+        self.shared
+            .closings
+            .send_if_modified(|known| std::mem::replace(known, epoch) != epoch);
     }
 
     /// Drops the pipes of the nodes that were removed earlier, so that the state does not grow as nodes are replaced.
@@ -361,6 +376,7 @@ impl TopologyReplica {
             self.shared.is_restored.store(true, Ordering::Relaxed);
         }
         self.shared.read(|topology| self.shared.publish(topology));
+        self.publish_closings();
         // Replies to commands in skipped entries will never arrive.
         let applied = self.last_seq(self.outbox.pipe());
         if applied > 0 {

@@ -28,7 +28,7 @@ impl ClusterLevel {
     /// MQTT, AMQP 1.0 and the stream protocol need.
     pub const SIXTH: Self = Self(6);
     /// Delayed exchanges route when the delay ends, downtime does not count as disuse, and internal queues ignore policies.
-    /// A delivery without acknowledgement is made at most once.
+    /// A delivery without acknowledgement is made at most once. A failed node's queues and consumers are released within seconds.
     pub const SEVENTH: Self = Self(7);
     /// The highest level that this build supports.
     pub const NEWEST: Self = Self::SEVENTH;

@@ -58,7 +58,7 @@ impl Frontend for Recorder {
         self.deliveries.push((lease, body(message)));
         true
     }
-    fn return_message(&mut self, _: ChannelId, message: OutgoingMessage<'_>) {
+    fn return_message(&mut self, _: ChannelId, _: Option<u64>, message: OutgoingMessage<'_>) {
         self.returned.push(body(message));
     }
     fn confirm(&mut self, _: ChannelId, numbers: RangeInclusive<u64>) {

@@ -226,6 +226,7 @@ impl Running {
         );
         authentication.install(&node);
         front.spawn("access", broker::watch_access(Arc::clone(&node)));
+        front.spawn("lost queues", broker::watch_lost_queues(Arc::clone(&node)));
         front.spawn(
             "moves of traced queues",
             broker::trace_queue_moves(Arc::clone(&node)),

@@ -129,7 +129,7 @@ impl Frontend for LocalChannel {
         true
     }
 
-    fn return_message(&mut self, _: ChannelId, _: OutgoingMessage<'_>) {
+    fn return_message(&mut self, _: ChannelId, _: Option<u64>, _: OutgoingMessage<'_>) {
         self.returned = true;
     }
 

@@ -37,7 +37,7 @@ impl Frontend for Session {
         Session::deliver(self, channel, consumer, lease, redelivered, message)
     }
 
-    fn return_message(&mut self, channel: ChannelId, message: OutgoingMessage<'_>) {
+    fn return_message(&mut self, channel: ChannelId, _: Option<u64>, message: OutgoingMessage<'_>) {
         let OutgoingMessage {
             exchange,
             routing_key,

@@ -144,11 +144,11 @@ pub(crate) fn start_task(
     Box::pin(async move {
         match task {
             Amqp10Task::FindQueue(name) => {
-                let exists = broker
-                    .authorized(&user, |topology| {
-                        topology.queue(&vhost, &name).map(drop).ok_or(())
-                    })
-                    .await;
+                let missing = || BrokerError::new(ErrorCode::NotFound, "no such queue");
+                let check = |topology: &Topology| {
+                    topology.queue(&vhost, &name).map(drop).ok_or_else(missing)
+                };
+                let exists = broker.authorized(&user, check).await;
                 Amqp10Lookup::Queue(
                     exists
                         .ok()

@@ -83,7 +83,7 @@ impl Frontend for StompSession {
         true
     }
 
-    fn return_message(&mut self, _: ChannelId, _: OutgoingMessage<'_>) {}
+    fn return_message(&mut self, _: ChannelId, _: Option<u64>, _: OutgoingMessage<'_>) {}
 
     fn confirm(&mut self, _: ChannelId, numbers: RangeInclusive<u64>) {
         for number in numbers {

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use leveret_base::{ConsumerId, QueueId};
+use leveret_base::{BrokerError, ConsumerId, ErrorCode, QueueId};
 use leveret_core::{Broker, ClientHandle, StreamQuery, StreamView, TrackingAction, TrackingResult};
 use leveret_runtime::BoxedTask;
 use leveret_topology::{Permission, Principal, QueueKind, QueueRecord, Resource, Topology};
@@ -87,13 +87,22 @@ async fn find(
             .check_any_permission(vhost, Resource::Queue(name)),
     };
     let find = |topology: &Topology| {
-        check(topology).map_err(|_| code::ACCESS_REFUSED)?;
+        check(topology)?;
         let record = topology
             .shared_queue(vhost, name)
             .filter(|record| record.kind == QueueKind::Stream);
-        record.cloned().ok_or(code::NO_STREAM)
+        record
+            .cloned()
+            .ok_or_else(|| BrokerError::new(ErrorCode::NotFound, "no such stream"))
     };
-    broker.authorized(user, find).await
+    broker
+        .authorized(user, find)
+        .await
+        .map_err(|error| match error.code {
+            ErrorCode::NotFound => code::NO_STREAM,
+            ErrorCode::ResourceError => code::STREAM_UNAVAILABLE,
+            _ => code::ACCESS_REFUSED,
+        })
 }
 
 /// Waits until a member becomes active, or with `is_active` until it must resign. Returns `None` if the member has left.

@@ -194,7 +194,8 @@ impl<F: Frontend + 'static> ClientHandle<F> {
             frontend,
             ..
         } = &mut self.connection.io;
-        if !self.connection.gate.is_paused() && node.lease_status().allows_service() {
+        let is_held_up = self.connection.gate.is_paused() || !self.connection.unrouted.is_empty();
+        if !is_held_up && node.lease_status().allows_service() {
             context.continue_run(node, channel, names, &mut |append| offer(frontend, append));
         }
     }

@@ -125,6 +125,8 @@ impl Connection {
 
     /// Sends the commands that close the session in each set at once. The returned future does the remaining cleanup.
     fn release(&mut self) -> impl Future<Output = ()> + Send + 'static {
+        // The client has no confirm for these.
+        self.unrouted.take();
         let replies = self.receivers.begin_close(&mut self.io, ChannelScope::All);
         let (caller, exclusive) = (self.io.caller(), std::mem::take(&mut self.exclusive));
         async move {

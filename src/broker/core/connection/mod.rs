@@ -6,7 +6,7 @@
 //! | --- | --- |
 //! | [`ChannelPublisher`] | Publishes, confirms and transactions |
 //! | [`Receivers`] | Consumers and gets |
-//! | [`Gate`] | Holds back requests that have to wait |
+//! | [`Gate`], [`UnroutedPublishes`] | Hold back requests that have to wait |
 //! | [`Registration`] | Limits, statistics and events |
 //! | [`AuthorizationState`], [`NodeSignals`] | Permissions that end; commands, alarms and deadlines |
 
@@ -20,6 +20,7 @@ mod publisher;
 mod registration;
 mod requests;
 mod signals;
+mod unrouted;
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -36,6 +37,7 @@ use crate::consume::Receivers;
 use crate::node::Broker;
 use crate::node::access::clients::{ChannelView, ConnectionCommand, ConnectionDetails, Endpoints};
 use crate::node::caller::Caller;
+use crate::node::lost_queues::EXCLUSIVE_QUEUE_LOST;
 use crate::publish::context::ClientContext;
 use crate::work::{ClientIo, Posted, RequestTasks, Work, WorkQueue};
 use authorization::{AuthorizationState, CREDENTIAL_EXPIRED};
@@ -43,12 +45,14 @@ use gate::Gate;
 use publisher::ChannelPublisher;
 use registration::Registration;
 use signals::NodeSignals;
+use unrouted::UnroutedPublishes;
 
 /// One client connection. Its methods are implemented for `dyn Frontend`, so they are compiled once for all protocols.
 pub(crate) struct Connection<F: ?Sized = dyn Frontend> {
     publisher: ChannelPublisher,
     receivers: Receivers,
     gate: Gate,
+    unrouted: UnroutedPublishes,
     /// The status of the topology's lease when the current request began.
     lease: LeaseStatus,
     registration: Registration,
@@ -73,6 +77,7 @@ impl<F> Connection<F> {
             publisher: ChannelPublisher::default(),
             receivers: Receivers::new(node),
             gate: Gate::default(),
+            unrouted: UnroutedPublishes::default(),
             lease: LeaseStatus::Renewing,
             registration: Registration::new(endpoints),
             authorization: AuthorizationState::default(),
@@ -198,6 +203,7 @@ impl Connection {
                 .publisher
                 .on_commit_applied(io, channel, first_number, is_applied),
             Posted::ChannelClosed(channel) => self.on_channel_closed(channel),
+            Posted::LeaseRenewed => self.on_lease_renewed(),
             Posted::AllClosed => io.frontend.released(),
             Posted::Consumer(consumer, result) => {
                 self.receivers.consumers.on_result(io, consumer, result)
@@ -270,6 +276,12 @@ impl Connection {
         for command in self.signals.take_commands() {
             match command {
                 ConnectionCommand::Close(text) => self.io.frontend.shut_down(&text),
+                ConnectionCommand::LostQueues(lost)
+                    if self.exclusive.iter().any(|id| lost.contains(id)) =>
+                {
+                    self.io.frontend.shut_down(EXCLUSIVE_QUEUE_LOST)
+                }
+                ConnectionCommand::LostQueues(_) => {}
                 ConnectionCommand::Hold => self.update_blocked(),
                 // The requester may have timed out.
                 ConnectionCommand::Describe(sender) => drop(sender.send(self.details())),

@@ -18,6 +18,7 @@ use crate::connection::publisher::PublishWait;
 use crate::node::Broker;
 use crate::node::visibility::may_be_outdated;
 use crate::rules::answers::answer_or_failure;
+use crate::work::Posted;
 
 impl Connection {
     /// Starts a request, or queues it behind the paused one. `node` is passed so that its lock can be held while `self` is borrowed.
@@ -45,6 +46,9 @@ impl Connection {
                 return self.retry(channel, request, self.better_lease());
             }
         }
+        if !self.unrouted.is_empty() && self.must_follow_unrouted(node, channel, &request) {
+            return self.retry(channel, request, self.better_lease());
+        }
         let _publishing = publishes.then(|| node.cluster.topology().publishing());
         self.dispatch(channel, request);
     }
@@ -61,8 +65,17 @@ impl Connection {
                 }
             }
             ChannelRequest::CheckPublish(publish) => {
-                if let Err(error) = self.publisher.check(io, channel, &publish, self.lease) {
-                    self.fail_or_retry(channel, error, ChannelRequest::CheckPublish(publish));
+                let request = ChannelRequest::CheckPublish;
+                match self.publisher.check(io, channel, &publish, self.lease) {
+                    Ok(true) => {}
+                    Ok(false) => match self.wait_for_lease() {
+                        Ok(when) => self.retry(channel, request(publish), when),
+                        Err(error) => self
+                            .io
+                            .frontend
+                            .answer_channel(channel, ChannelAnswer::Failed(error)),
+                    },
+                    Err(error) => self.fail_or_retry(channel, error, request(publish)),
                 }
             }
             ChannelRequest::Commit {
@@ -146,19 +159,91 @@ impl Connection {
             else {
                 continue;
             };
+            if matches!(result, Ok(PublishWait::Lease)) && self.set_aside(channel, &publish) {
+                continue;
+            }
             let rest = std::iter::once(publish).chain(publishes);
-            let paused = PausedRequest::new(channel, rest.collect());
-            return match result {
-                Ok(wait) => self.pause(paused, wait),
-                Err(error) => match self.wait_after(error) {
-                    Ok(when) => self.gate.pause(paused, when),
-                    Err(error) => {
-                        self.io
-                            .frontend
-                            .fail_channel(channel, error, FailedOperation::Publish)
-                    }
-                },
-            };
+            if let Err(error) = self.pause(PausedRequest::new(channel, rest.collect()), result) {
+                self.io
+                    .frontend
+                    .fail_channel(channel, error, FailedOperation::Publish);
+            }
+            return;
+        }
+    }
+
+    /// Lets a publish without a route wait by itself, if that is possible.
+    #[cold]
+    fn set_aside(&mut self, channel: ChannelId, publish: &PublishRequest) -> bool {
+        let was_empty = self.unrouted.is_empty();
+        let may_wait =
+            self.lease == LeaseStatus::NoQuorum && !self.io.node.supervisor.is_stopping();
+        let is_added = may_wait && self.unrouted.add(channel, publish);
+        if is_added && was_empty {
+            self.await_lease_for_unrouted();
+        }
+        is_added
+    }
+
+    fn await_lease_for_unrouted(&mut self) {
+        let node = Arc::clone(&self.io.node);
+        self.io.tasks.wait_for(async move {
+            node.await_better_lease(LeaseStatus::NoQuorum).await;
+            (!node.supervisor.is_stopping()).then_some(Posted::LeaseRenewed)
+        });
+    }
+
+    pub(super) fn on_lease_renewed(&mut self) {
+        // A paused connection routes them when it resumes.
+        if !self.gate.is_paused() {
+            self.publish_unrouted(&Arc::clone(&self.io.node));
+        }
+        if !(self.unrouted.is_empty() || self.lease_is_held()) {
+            self.await_lease_for_unrouted();
+        }
+    }
+
+    fn lease_is_held(&self) -> bool {
+        self.io.node.lease_status() == LeaseStatus::Held
+    }
+
+    /// Routes the publishes that were set aside, if that is possible now. Returns whether `request` must still wait for them.
+    #[cold]
+    fn must_follow_unrouted(
+        &mut self,
+        node: &Broker,
+        channel: ChannelId,
+        request: &ChannelRequest,
+    ) -> bool {
+        self.publish_unrouted(node);
+        let closes = matches!(request, ChannelRequest::Close) && self.unrouted.has_channel(channel);
+        self.gate.is_paused() || closes
+    }
+
+    /// Routes the publishes that were set aside, if this node holds the topology's lease. This may pause the connection.
+    fn publish_unrouted(&mut self, node: &Broker) {
+        self.lease = node.lease_status();
+        if self.lease != LeaseStatus::Held && !node.supervisor.is_stopping() {
+            return;
+        }
+        let _publishing = node.cluster.topology().publishing();
+        for (channel, publish) in self.unrouted.take() {
+            if let Some(later) = self.gate.later() {
+                later.push((channel, ChannelRequest::Publish(publish)));
+            } else if let Some(cause) = self
+                .publisher
+                .publish(&mut self.io, channel, &publish, self.lease)
+                .transpose()
+            {
+                let confirm = publish.confirm;
+                // A front end would take an error for that of its last publish.
+                if let (Err(_), Some(number)) = (
+                    self.pause(PausedRequest::new(channel, vec![publish]), cause),
+                    confirm,
+                ) {
+                    self.io.frontend.nack_publish(channel, number);
+                }
+            }
         }
     }
 
@@ -179,21 +264,33 @@ impl Connection {
             Err(wait) => {
                 let mut paused = PausedRequest::new(channel, publishes);
                 paused.settlements = Some(settlements);
-                self.pause(paused, wait);
+                // Only a wait for the lease can fail, and a commit's routes are known.
+                drop(self.pause(paused, Ok(wait)));
             }
         }
     }
 
-    fn pause(&mut self, request: PausedRequest, wait: PublishWait) {
-        self.gate
-            .pause(request, ResumeWhen::TopologyChanges(wait.version));
-        if wait.is_for_disk {
-            self.gate.wait_for_disk();
-        }
+    /// Pauses the connection at a publish that has to wait, or that has failed but may succeed later. Otherwise returns its error.
+    fn pause(
+        &mut self,
+        request: PausedRequest,
+        cause: Result<PublishWait, BrokerError>,
+    ) -> Result<(), BrokerError> {
+        let when = match cause {
+            Ok(PublishWait::Switch(version)) => ResumeWhen::TopologyChanges(version),
+            Ok(PublishWait::Disk(version)) => {
+                self.gate.wait_for_disk();
+                ResumeWhen::TopologyChanges(version)
+            }
+            Ok(PublishWait::Lease) => self.wait_for_lease()?,
+            Err(error) => self.wait_after(error)?,
+        };
+        self.gate.pause(request, when);
         if self.gate.waits_for_disk() {
             self.update_blocked();
             self.io.frontend.block_publisher();
         }
+        Ok(())
     }
 
     /// Answers a request with its error. If the cause may be a missing decision or an outdated topology, waits and runs it again instead.
@@ -237,9 +334,16 @@ impl Connection {
         {
             Some(fetch) => Ok(ResumeWhen::Fetched(fetch)),
             None if self.lease == LeaseStatus::Held || !may_be_outdated(&error) => Err(error),
-            None if self.io.node.supervisor.is_stopping() => Err(self.io.node.no_lease_error()),
-            None => Ok(self.better_lease()),
+            None => self.wait_for_lease(),
         }
+    }
+
+    /// A node that is stopping does not wait.
+    fn wait_for_lease(&self) -> Result<ResumeWhen, BrokerError> {
+        if self.io.node.supervisor.is_stopping() {
+            return Err(self.io.node.no_lease_error());
+        }
+        Ok(self.better_lease())
     }
 
     fn better_lease(&self) -> ResumeWhen {
@@ -278,11 +382,24 @@ impl Connection {
         else {
             return;
         };
-        self.lease = node.lease_status();
+        self.publish_unrouted(&node);
+        let (channel, publishes) = (paused.channel, paused.publishes);
         let publishing = node.cluster.topology().publishing();
-        match paused.settlements {
-            Some(settlements) => self.commit(paused.channel, paused.publishes, settlements),
-            None => self.publish_each(paused.channel, paused.publishes),
+        match (paused.settlements, self.gate.later()) {
+            (Some(settlements), None) => self.commit(channel, publishes, settlements),
+            (None, None) => self.publish_each(channel, publishes),
+            (Some(settlements), Some(later)) => later.push((
+                channel,
+                ChannelRequest::Commit {
+                    publishes,
+                    settlements,
+                },
+            )),
+            (None, Some(later)) => later.extend(
+                publishes
+                    .into_iter()
+                    .map(|publish| (channel, ChannelRequest::Publish(publish))),
+            ),
         }
         drop(publishing);
         for (channel, request) in paused.later {

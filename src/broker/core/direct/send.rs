@@ -170,10 +170,11 @@ impl PendingPublishes {
         };
         let lease = context.caller.node.lease_status();
         let route = match context.route_under(lease, &message) {
-            Err(error) if lease != LeaseStatus::Held && may_be_outdated(&error) => {
-                return Ok(Appended::Blocked(BlockReason::NoLease(lease)));
+            Ok(Some(route)) => route,
+            Err(error) if lease == LeaseStatus::Held || !may_be_outdated(&error) => {
+                return Err(error.into());
             }
-            route => route?,
+            Ok(None) | Err(_) => return Ok(Appended::Blocked(BlockReason::NoLease(lease))),
         };
         if let Some(version) = route.switching {
             return Ok(Appended::Blocked(BlockReason::Switching(version)));

@@ -9,6 +9,7 @@ pub(crate) mod inbox;
 pub(crate) mod lease_pool;
 pub(crate) mod limits;
 pub(crate) mod links;
+pub(crate) mod lost_queues;
 pub(crate) mod parts;
 pub(crate) mod peers;
 pub(crate) mod polls;

@@ -7,9 +7,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use leveret_amqp::RawProperties;
-use leveret_base::{
-    BrokerError, ChannelId, Clock as _, ErrorCode, Millis, QueueId, SetId, WallClock,
-};
+use leveret_base::{BrokerError, ChannelId, Clock as _, Millis, QueueId, SetId, WallClock};
 use leveret_client::{LinkOptions, PublishRequest};
 use leveret_cluster::{Event, LeaseStatus};
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
@@ -125,25 +123,19 @@ impl ClientContext {
         Ok(route)
     }
 
-    /// Like [`Self::route`]. If the route needs a better lease than this, the error is one that
-    /// [may be outdated](crate::node::visibility::may_be_outdated), and the caller waits.
+    /// Like [`Self::route`]. Returns `None` if the route needs a better lease than this.
     #[inline]
     pub(crate) fn route_under<Part>(
         &mut self,
         lease: LeaseStatus,
         message: &MessageRef<'_, Part>,
-    ) -> Result<Arc<Route>, BrokerError> {
+    ) -> Result<Option<Arc<Route>>, BrokerError> {
         let route = self.route(message)?;
         let is_reply =
             || message.exchange.is_empty() && message.routing_key.starts_with(ADDRESS_PREFIX);
-        match lease {
-            LeaseStatus::Held => Ok(route),
-            LeaseStatus::NoQuorum if !route.unroutable || is_reply() => Ok(route),
-            _ => Err(BrokerError::new(
-                ErrorCode::NotFound,
-                "this node knows no current route",
-            )),
-        }
+        let is_usable = lease == LeaseStatus::Held
+            || (lease == LeaseStatus::NoQuorum && (!route.unroutable || is_reply()));
+        Ok(is_usable.then_some(route))
     }
 
     #[cold]

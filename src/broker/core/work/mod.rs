@@ -54,6 +54,8 @@ pub(crate) enum Posted {
     ChannelClosed(ChannelId),
     /// The connection's resources have been released.
     AllClosed,
+    /// The node holds the topology's lease again.
+    LeaseRenewed,
     /// A result for a consumer.
     Consumer(ConsumerId, ConsumerResult),
     /// A direct reply.

@@ -64,8 +64,8 @@ struct Observations {
     last_heard: BTreeMap<NodeId, Instant>,
     /// The last time at which more than a third of the nodes were unreachable.
     outage: Option<Instant>,
-    /// Incarnations that were closed in the topology.
-    closed: BTreeSet<(NodeId, u64)>,
+    /// Incarnations that were closed in the topology, and whether their leases were to end.
+    closed: BTreeSet<(NodeId, u64, bool)>,
     /// Incarnations that are being closed in the sets.
     closing: BTreeMap<(NodeId, u64, SetId), Closing>,
     last_check: Option<Instant>,
@@ -161,24 +161,55 @@ impl Controller {
             observations.outage = Some(now);
         }
         let expired = observations.unreachable_for(timeouts.leases, now);
-        for node in &nodes {
-            if node.incarnation > 0 && expired.contains(&node.id) {
-                self.close_node(node, &sets, observations, set_replied)
+        let mut failed = self.cluster.failed_nodes();
+        // A node may have restarted since its record was read.
+        failed.retain(|id, (incarnation, _)| {
+            nodes
+                .iter()
+                .any(|node| (node.id, node.incarnation) == (*id, *incarnation))
+        });
+        let has_failed = |id: &NodeId| expired.contains(id) || failed.contains_key(id);
+        for node in nodes
+            .iter()
+            .filter(|node| node.incarnation > 0 && has_failed(&node.id))
+        {
+            let is_lost = expired.contains(&node.id);
+            if observations
+                .closed
+                .insert((node.id, node.incarnation, is_lost))
+            {
+                self.close_in_topology(node, is_lost).await;
+            } else if is_lost {
+                self.close_in_sets(node, &sets, observations, set_replied)
                     .await;
             }
         }
-        observations.closed.retain(|(id, _)| expired.contains(id));
+        observations.closed.retain(|(id, ..)| has_failed(id));
         observations
             .closing
             .retain(|(id, ..), _| expired.contains(id));
     }
 
-    /// Ends the leases of an unreachable node: first in the topology, and on later calls in each broker set that has a leader.
+    /// Deletes a failed node's exclusive and non-durable queues, and releases its MQTT sessions.
+    async fn close_in_topology(&self, record: &NodeRecord, is_lost: bool) {
+        let (node, incarnation) = (record.id, record.incarnation);
+        let step = if is_lost {
+            "ending its leases"
+        } else {
+            "deleting its exclusive and non-durable queues"
+        };
+        tracing::info!(%node, incarnation, name = record.name, "a node is unreachable; {step}");
+        let close = TopologyCommand::Members(MembersCommand::CloseNode { node, incarnation });
+        // This fails only when the node stops.
+        drop(self.cluster.submit_topology_command(&close).await);
+    }
+
+    /// Ends the leases of an unreachable node in each broker set that has a leader.
     ///
     /// The command carries the number of times that the node has renewed its presence in the set ([`crate::run::sets::presence`]). If the
     /// node has renewed it since, the set changes nothing and replies with the new number. The controller then waits until that renewal has
     /// expired and tries again.
-    async fn close_node(
+    async fn close_in_sets(
         &self,
         record: &NodeRecord,
         sets: &[SetRecord],
@@ -186,17 +217,6 @@ impl Controller {
         set_replied: &Arc<Notify>,
     ) {
         let (node, incarnation) = (record.id, record.incarnation);
-        if observations.closed.insert((node, incarnation)) {
-            tracing::info!(%node, incarnation, name = record.name, "a node is unreachable; ending its leases");
-            let close = MembersCommand::CloseNode { node, incarnation };
-            // This fails only when the node stops.
-            drop(
-                self.cluster
-                    .submit_topology_command(&TopologyCommand::Members(close))
-                    .await,
-            );
-            return;
-        }
         for set in sets.iter().map(|set| set.id) {
             let Some(handle) = self.cluster.set(set) else {
                 continue;

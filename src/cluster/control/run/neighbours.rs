@@ -10,6 +10,7 @@
 //!
 //! [`crate::run::controller`] acts on unreachable nodes, and [`crate::run::elections`] logs leader changes.
 
+mod failure;
 mod probe;
 mod schedule;
 
@@ -25,7 +26,7 @@ use crate::run::sets::ClusterOptions;
 use leveret_base::{ClusterLevel, NodeId, PipeId};
 use leveret_replication::peer::NodeIdentity;
 use leveret_replication::peer::control::PeerResponse;
-use leveret_replication::peer::{PeerHub, PeerLinks};
+use leveret_replication::peer::{CONNECTION_REFUSED, PeerHub, PeerLinks};
 use leveret_replication::topology_replica::SharedTopology;
 use leveret_runtime::Supervisor;
 use leveret_topology::{NodeRecord, Topology};
@@ -91,6 +92,10 @@ struct Neighbour {
     stopped_incarnation: Option<u64>,
     /// The time at which the first of the probes that it has missed was sent.
     silent_since: Option<Instant>,
+    /// The time of its last probe of this node.
+    probed_us_at: Option<Instant>,
+    /// Its incarnation before the last probe, if its host has refused that connection.
+    refused_incarnation: Option<u64>,
     /// Whether it has been logged that its calls take a relay.
     is_relayed: bool,
 }
@@ -137,6 +142,7 @@ impl Neighbour {
 
     /// Records an identity that the member sent. Returns a change if it is shutting down or has restarted.
     fn record_identity(&mut self, identity: &NodeIdentity) -> Option<StatusChange> {
+        self.probed_us_at = Some(Instant::now());
         match self.stopped_incarnation {
             None if identity.stopping => {
                 self.stopped_incarnation = Some(identity.incarnation);
@@ -347,6 +353,8 @@ impl Neighbours {
             let neighbour = known.entry(node.id).or_default();
             neighbour.name.clone_from(&node.name);
             neighbour.record_silence(&result, sent_at);
+            neighbour.refused_incarnation =
+                (reason == CONNECTION_REFUSED).then_some(node.incarnation);
             let advice = match result {
                 ProbeResult::Unreachable(advice) => advice,
                 _ => None,

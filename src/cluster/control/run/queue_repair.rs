@@ -71,13 +71,15 @@ pub async fn run(cluster: Arc<Cluster>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         for (set, handle) in cluster.sets() {
             let before = suspected.remove(&set).unwrap_or_default();
-            if !handle.group().is_some_and(|group| group.is_leader()) {
+            if set != cluster.local() && !handle.group().is_some_and(|group| group.is_leader()) {
                 continue;
             }
             if !before.is_empty() && !cluster.try_sync_topology().await {
                 continue;
             }
-            let (found, epoch) = find_repairs(&cluster, set, &queues_of(handle));
+            let (mut found, epoch) = find_repairs(&cluster, set, &queues_of(handle));
+            // Only a client creates a queue in a local set.
+            found.retain(|(_, repair)| !set.is_local() || *repair == QueueRepair::Delete);
             let repairs = &found & &before;
             for (queue, repair) in &repairs {
                 tracing::info!(%set, %queue, ?repair, "completing an interrupted queue declaration, deletion or move");

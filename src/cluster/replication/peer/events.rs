@@ -273,7 +273,7 @@ fn put_event(out: &mut Vec<u8>, event: &PipeEvent) {
             out.put_u8(TIMED_OUT);
             out.put_varint(timed_out.consumer.0);
             out.put_flag(timed_out.close);
-            out.put_varint(timed_out.timeout.0);
+            out.put_varint(timed_out.timeout.map_or(u64::MAX, |timeout| timeout.0));
         }
         PipeEvent::SettledByReceipt(consumer, no) => {
             out.put_u8(SETTLED_BY_RECEIPT);
@@ -316,7 +316,7 @@ fn get_event(reader: &mut Reader<'_>) -> Result<PipeEvent, Truncated> {
         TIMED_OUT => PipeEvent::TimedOut(TimedOut {
             consumer: ConsumerId(reader.varint()?),
             close: reader.flag()?,
-            timeout: Millis(reader.varint()?),
+            timeout: Some(Millis(reader.varint()?)).filter(|timeout| timeout.0 != u64::MAX),
         }),
         SETTLED_BY_RECEIPT => {
             PipeEvent::SettledByReceipt(ConsumerId(reader.varint()?), reader.varint()?)
@@ -429,7 +429,7 @@ mod test {
                 PipeEvent::TimedOut(TimedOut {
                     consumer: ConsumerId(6),
                     close: true,
-                    timeout: Millis(1_800_000),
+                    timeout: Some(Millis(1_800_000)),
                 }),
                 Bytes::new(),
             ),

@@ -39,6 +39,8 @@ pub(super) const STREAM_WINDOW: u32 = 16 << 20;
 pub(super) const CONNECTION_WINDOW: u32 = 32 << 20;
 /// The maximum size of an HTTP/2 frame. Each frame costs a write, a read and a task switch, so most batches should fit in one.
 pub(super) const HTTP_FRAME_BYTES: u32 = 1 << 20;
+/// The error text of a call to a host that runs, but on which no process listens.
+pub const CONNECTION_REFUSED: &str = "connection refused";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -130,6 +132,15 @@ fn error_with_causes(error: &(dyn std::error::Error + 'static)) -> TransportErro
     let mut causes: Vec<String> = causes.map(describe_error).collect();
     causes.dedup();
     TransportError(causes.join(": "))
+}
+
+fn is_refusal(error: &(dyn std::error::Error + 'static)) -> bool {
+    let mut causes = std::iter::successors(Some(error), |error| error.source());
+    causes.any(|cause| {
+        cause
+            .downcast_ref::<std::io::Error>()
+            .is_some_and(|io| io.kind() == std::io::ErrorKind::ConnectionRefused)
+    })
 }
 
 impl PeerLinks {
@@ -323,7 +334,11 @@ impl PeerLinks {
         let mut channel = self.channel(address, kind)?;
         let failed = |error: tonic::transport::Error| {
             self.0.failed.lock().insert(address.to_owned());
-            error_with_causes(&error)
+            if is_refusal(&error) {
+                transport_error(CONNECTION_REFUSED)
+            } else {
+                error_with_causes(&error)
+            }
         };
         let ready = std::future::poll_fn(|cx| channel.poll_ready(cx));
         ready.await.map_err(failed)?;

@@ -39,7 +39,7 @@ pub use events::{PipeEvents, RunBodies, WatchHeader, WatchRequest};
 pub use frame::{Messages, messages_sent};
 pub use hub::{HostedSet, PeerHub};
 pub use identity::{Membership, NodeIdentity};
-pub use links::{OwnIdentity, PeerLinks};
+pub use links::{CONNECTION_REFUSED, OwnIdentity, PeerLinks};
 pub use relay::RelayRoute;
 pub use service::NODE_STARTING;
 pub use service::{serve, serve_incoming};

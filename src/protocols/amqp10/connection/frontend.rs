@@ -253,8 +253,8 @@ impl Frontend for Amqp10Connection {
         true
     }
 
-    fn return_message(&mut self, channel: ChannelId, _: OutgoingMessage<'_>) {
-        self.on_returned(session_of(channel));
+    fn return_message(&mut self, channel: ChannelId, publish: Option<u64>, _: OutgoingMessage<'_>) {
+        self.on_returned(session_of(channel), publish);
     }
 
     fn confirm(&mut self, channel: ChannelId, numbers: RangeInclusive<u64>) {

@@ -535,15 +535,16 @@ impl Amqp10Connection {
         }
     }
 
-    /// Handles an unroutable message, which is the last one that was published.
-    pub(super) fn on_returned(&mut self, number: u16) {
+    /// Handles an unroutable message. Only the link of the session's last publish is known.
+    pub(super) fn on_returned(&mut self, number: u16, publish: Option<u64>) {
         let Some((session, _)) = self.open_session(number) else {
             return;
         };
-        let (publish, handle) = (session.published, session.last_handle);
-        let is_deleted = session
-            .incoming(handle)
-            .is_some_and(|link| matches!(link.target, LinkTarget::Fixed(.., true)));
+        let (publish, handle) = (publish.unwrap_or(session.published), session.last_handle);
+        let is_deleted = publish == session.published
+            && session
+                .incoming(handle)
+                .is_some_and(|link| matches!(link.target, LinkTarget::Fixed(.., true)));
         self.answer_publish(number, publish, Value::composite(descriptor::RELEASED, []));
         if is_deleted {
             self.fail_link(

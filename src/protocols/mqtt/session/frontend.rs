@@ -58,7 +58,7 @@ impl Frontend for MqttSession {
             .is_some()
     }
 
-    fn return_message(&mut self, _: ChannelId, _: OutgoingMessage<'_>) {
+    fn return_message(&mut self, _: ChannelId, _: Option<u64>, _: OutgoingMessage<'_>) {
         self.inbound.is_unroutable = true;
     }
 

@@ -83,8 +83,11 @@ impl Frontend for StreamSession {
         true
     }
 
-    fn return_message(&mut self, _: ChannelId, _: OutgoingMessage<'_>) {
-        self.answer_publish(self.unconfirmed.last_number(), code::NO_STREAM);
+    fn return_message(&mut self, _: ChannelId, number: Option<u64>, _: OutgoingMessage<'_>) {
+        self.answer_publish(
+            number.unwrap_or(self.unconfirmed.last_number()),
+            code::NO_STREAM,
+        );
     }
 
     fn confirm(&mut self, _: ChannelId, numbers: RangeInclusive<u64>) {

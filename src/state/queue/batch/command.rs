@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, BytesMut};
 
-use crate::set::{Command, IfMissing, Outcome, ReceiptClaim, ReceiveOptions, Rewind};
+use crate::set::{Command, IfMissing, NodeFailure, Outcome, ReceiptClaim, ReceiveOptions, Rewind};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, ConsumerId, Millis, NodeId, Position, QueueId, SessionId};
 
@@ -295,6 +295,16 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_varint(*incarnation);
             out.put_varint(*returns);
         }
+        Command::NodeFailed {
+            node,
+            incarnation,
+            failure,
+        } => {
+            out.put_u8(NODE_FAILED);
+            out.put_varint(node.0);
+            out.put_varint(*incarnation);
+            out.put_flag(*failure == NodeFailure::Dead);
+        }
         Command::NodeReturned => out.put_u8(NODE_RETURNED),
         Command::EnableLevel { level } => {
             out.put_u8(ENABLE_LEVEL);
@@ -512,6 +522,15 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
             node: NodeId(reader.varint()?),
             incarnation: reader.varint()?,
             returns: reader.varint()?,
+        },
+        NODE_FAILED => Command::NodeFailed {
+            node: NodeId(reader.varint()?),
+            incarnation: reader.varint()?,
+            failure: if reader.flag()? {
+                NodeFailure::Dead
+            } else {
+                NodeFailure::Silent
+            },
         },
         NODE_RETURNED => Command::NodeReturned,
         ENABLE_LEVEL => Command::EnableLevel {

@@ -413,6 +413,11 @@ fn every_command_round_trips() {
         },
         Command::Recall { consumer, first: 7 },
         Command::Detach { consumer },
+        Command::NodeFailed {
+            node: NodeId(2),
+            incarnation: 3,
+            failure: crate::set::NodeFailure::Dead,
+        },
         Command::AnnounceSend {
             consumer,
             until: u64::MAX,

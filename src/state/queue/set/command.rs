@@ -226,6 +226,13 @@ pub enum Command {
         incarnation: u64,
         returns: u64,
     },
+    /// Reports that a node's incarnations up to this one have failed, so that other clients need not wait for `CloseNode`. From
+    /// [`ClusterLevel::SEVENTH`] on.
+    NodeFailed {
+        node: NodeId,
+        incarnation: u64,
+        failure: super::NodeFailure,
+    },
     /// Reports that this pipe's node is reachable again, which voids any earlier decision to close it. [`Reply::Done`].
     NodeReturned,
     /// Removes dead letter `id` of `queue`, after it was published or found unroutable.

@@ -101,15 +101,15 @@ impl Delivery {
     }
 }
 
-/// A consumer, or a channel's holder of basic.get leases, whose lease timed out.
+/// A consumer, or a channel's holder of basic.get leases, whose lease or node has timed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimedOut {
     /// The consumer, which is already detached.
     pub consumer: ConsumerId,
     /// Whether to close its channel, rather than send basic.cancel.
     pub close: bool,
-    /// The lease duration, ms.
-    pub timeout: Millis,
+    /// The lease duration, or `None` if the node of an exclusive consumer was silent.
+    pub timeout: Option<Millis>,
 }
 
 /// A message that must move to the dead-letter exchange.

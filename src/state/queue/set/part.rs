@@ -68,7 +68,7 @@ impl SetMachine {
     pub fn has_exclusive_consumer(&self, queue: QueueId) -> bool {
         self.queues
             .get(&queue)
-            .is_some_and(|queue| queue.subscribers().has_exclusive())
+            .is_some_and(|queue| queue.subscribers().exclusive().is_some())
     }
 
     /// For every queue in this broker set, whether its partition is sealed and whether it is held.

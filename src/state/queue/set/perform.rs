@@ -181,19 +181,14 @@ impl SetMachine {
                 node,
                 incarnation,
                 returns,
-            } => match self.pipe(PipeId { node, incarnation }) {
-                Some(pipe) if pipe.returns > returns => Reply::Returned(pipe.returns),
-                _ => {
-                    self.close_node(node, incarnation, effects);
-                    if incarnation == Command::ALL_INCARNATIONS
-                        && !self.context.rules.include(OldRule::LostNodeIsNotFenced)
-                    {
-                        self.pipes.remove(&node);
-                        self.epochs.remove(&node);
-                    }
-                    Reply::Done
-                }
-            },
+            } => self.close_node(PipeId { node, incarnation }, returns, effects),
+            Command::NodeFailed {
+                node,
+                incarnation,
+                failure,
+            } => {
+                return self.handle_node_failure(PipeId { node, incarnation }, failure, effects);
+            }
             Command::NodeReturned => {
                 if let Some(pipe) = self.pipes.get_mut(&source.pipe.node) {
                     pipe.returns = pipe.returns.saturating_add(1);
@@ -311,7 +306,7 @@ impl SetMachine {
         let Some((queue, config)) = self.queues.get_mut(&id).zip(config) else {
             return Reply::NoQueue;
         };
-        if config.auto_delete && queue.is_abandoned() {
+        if config.auto_delete && !queue.config().auto_delete && queue.is_abandoned() {
             self.delete(id, effects);
             effects.push(Effect::QueueDeleted(id));
         } else {

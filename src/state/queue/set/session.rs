@@ -1,4 +1,4 @@
-//! The lifecycle of consumers: subscribing, unsubscribing, channel limits, and the closing of channels, sessions and nodes.
+//! The lifecycle of consumers: subscribing, unsubscribing, channel limits, and the closing of channels and sessions.
 //!
 //! A consumer that goes away leaves no leases behind, except that a cancelled consumer remains until its last lease ends. Queue deletion is
 //! in perform.rs.
@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 
 use super::Source;
-use super::command::{Command, ConsumerConfig, Outcome};
+use super::command::{ConsumerConfig, Outcome};
 use super::effect::{Effect, Effects, Reply};
 use super::lease::TakenLeases;
 use super::lease::{ChannelLimit, Consumer, InFlightRuns, Leases};
 use super::legacy::OldRule;
 use super::machine::SetMachine;
-use leveret_base::{ConsumerId, NodeId, PipeId, QueueId, SessionId};
+use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
 
 impl SetMachine {
     pub(super) fn subscribe(
@@ -34,7 +34,8 @@ impl SetMachine {
             return;
         }
         let alone = queue.subscribers().attached().is_empty() && !queue.config().single_active;
-        if !read_only && (queue.subscribers().has_exclusive() || (config.exclusive && !alone)) {
+        if !read_only && (queue.subscribers().exclusive().is_some() || (config.exclusive && !alone))
+        {
             effects.push(reply(Reply::ExclusiveUse));
             return;
         }
@@ -99,7 +100,7 @@ impl SetMachine {
     }
 
     /// Detaches a consumer whose client has left. Returns its queue if that must now be auto-deleted.
-    fn leave(&mut self, id: ConsumerId) -> Option<QueueId> {
+    pub(super) fn leave(&mut self, id: ConsumerId) -> Option<QueueId> {
         let id = self.detach(id)?;
         let queue = self.queues.get_mut(&id)?;
         if !self
@@ -290,74 +291,5 @@ impl SetMachine {
         } else {
             self.remove_consumer(id);
         }
-    }
-
-    /// Releases everything held by the older incarnations of a node that has restarted.
-    pub(super) fn release_older(&mut self, pipe: PipeId, effects: &mut Effects) {
-        let before = pipe.incarnation.saturating_sub(1);
-        self.stop_waiting(pipe.node, before, false, effects);
-        let mut budget = self.context.step_runs();
-        for session in self.sessions_before(pipe) {
-            self.close_lost_session(session, self.is_durable, &mut budget, effects);
-        }
-        self.revoke_pools_before(pipe, effects);
-    }
-
-    /// Releases everything held by a node that is considered lost. If it is still alive, its consumers are cancelled.
-    pub(super) fn close_node(&mut self, node: NodeId, incarnation: u64, effects: &mut Effects) {
-        if !self.context.rules.include(OldRule::LostNodeIsNotFenced) {
-            let next = (incarnation, self.epoch(PipeId { node, incarnation }) + 1);
-            let epoch = self.epochs.entry(node).or_default();
-            *epoch = next.max(*epoch);
-        }
-        self.stop_waiting(node, incarnation, true, effects);
-        let end = PipeId {
-            node,
-            incarnation: incarnation.saturating_add(1),
-        };
-        let mut budget = self.context.step_runs();
-        for session in self.sessions_before(end) {
-            let members = self.members_of(session, None);
-            effects.extend(members.into_iter().map(Effect::Cancelled));
-            // A node of a restored backup counts as one that has left. The clients of an unreachable node had time to use another.
-            let has_left = incarnation == Command::ALL_INCARNATIONS;
-            self.close_lost_session(session, self.is_durable && has_left, &mut budget, effects);
-        }
-        self.revoke_pools_before(end, effects);
-    }
-
-    /// Closes a session whose node could not close it. With `keeps_queues`, its client had no chance to return, so an auto-delete queue
-    /// stays until it has had another consumer.
-    fn close_lost_session(
-        &mut self,
-        session: SessionId,
-        keeps_queues: bool,
-        budget: &mut usize,
-        effects: &mut Effects,
-    ) {
-        for id in self.members_of(session, None) {
-            if !self
-                .context
-                .rules
-                .include(OldRule::NoAckDeliveriesMayRepeat)
-            {
-                self.give_up_announced(id, effects);
-            }
-            if keeps_queues && !self.context.rules.include(OldRule::OutageCountsAsDisuse) {
-                self.detach(id);
-            }
-        }
-        self.close(session, None, budget, effects);
-    }
-
-    fn sessions_before(&self, end: PipeId) -> BTreeSet<SessionId> {
-        let from = PipeId {
-            node: end.node,
-            incarnation: 0,
-        };
-        self.opened
-            .range((from, SessionId(0))..(end, SessionId(0)))
-            .map(|(_, session)| *session)
-            .collect()
     }
 }

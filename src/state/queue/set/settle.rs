@@ -181,7 +181,7 @@ impl SetMachine {
         effects.push(Effect::TimedOut(TimedOut {
             consumer: id,
             close,
-            timeout: consumer.visibility.unwrap_or(config.visibility),
+            timeout: Some(consumer.visibility.unwrap_or(config.visibility)),
         }));
         // The lease may have ended during an outage. If the consumer's node is running, it cancels the consumer itself.
         let auto_delete = config.auto_delete;

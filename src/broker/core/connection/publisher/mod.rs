@@ -24,12 +24,15 @@ use crate::publish::routes::Route;
 use crate::work::{ClientIo, Posted};
 use transactions::Transactions;
 
-/// The reason why a publish must wait: a target queue is being switched to another broker set, or its disks are full.
+/// The reason why a publish must wait.
 #[derive(Clone, Copy)]
-pub(super) struct PublishWait {
-    /// The version of the topology that must end first.
-    pub version: u64,
-    pub is_for_disk: bool,
+pub(super) enum PublishWait {
+    /// A target queue is being switched to another broker set in this version of the topology.
+    Switch(u64),
+    /// The disks of a target queue are full in this version of the topology.
+    Disk(u64),
+    /// This node's copy of the topology may be outdated.
+    Lease,
 }
 
 impl PublishWait {
@@ -37,10 +40,12 @@ impl PublishWait {
     #[inline]
     fn of(node: &Broker, route: &Route) -> Option<Self> {
         let version = route.switching.or(route.full)?;
-        (!node.supervisor.is_stopping()).then_some(Self {
-            version,
-            is_for_disk: route.full.is_some(),
-        })
+        let wait = if route.full.is_some() {
+            Self::Disk(version)
+        } else {
+            Self::Switch(version)
+        };
+        (!node.supervisor.is_stopping()).then_some(wait)
     }
 }
 
@@ -85,7 +90,13 @@ impl ChannelPublisher {
         if publish.exchange == RECEIPTS_EXCHANGE.as_bytes() {
             return receipts::publish(io, publish, ticket).map(|()| None);
         }
-        let route = io.context.route_under(lease, &MessageRef::from(publish));
+        let Some(route) = io
+            .context
+            .route_under(lease, &MessageRef::from(publish))
+            .transpose()
+        else {
+            return Ok(Some(PublishWait::Lease));
+        };
         if let Some(wait) = route
             .as_ref()
             .ok()
@@ -170,7 +181,7 @@ impl ChannelPublisher {
         self.answer_commits(io);
     }
 
-    /// Checks whether a transactional publish would be accepted, and remembers its route.
+    /// Checks whether a transactional publish would be accepted, and remembers its route. Returns `false` if it needs a better lease.
     ///
     /// # Errors
     /// The error that closes the channel.
@@ -180,13 +191,15 @@ impl ChannelPublisher {
         channel: ChannelId,
         publish: &PublishRequest,
         lease: LeaseStatus,
-    ) -> Result<(), BrokerError> {
-        let route = io.context.route_under(lease, &MessageRef::from(publish))?;
+    ) -> Result<bool, BrokerError> {
+        let Some(route) = io.context.route_under(lease, &MessageRef::from(publish))? else {
+            return Ok(false);
+        };
         if let Some(index) = publish.confirm {
             self.transactions.remember_route(channel, index, route);
         }
         io.frontend.answer_channel(channel, ChannelAnswer::Done);
-        Ok(())
+        Ok(true)
     }
 
     /// Sends a transaction's messages in order, along the routes chosen when they were published.
@@ -319,6 +332,7 @@ fn handle_unroutable(io: &mut ClientIo, channel: ChannelId, publish: &PublishReq
             body: &publish.body.parts.concat(),
             source: None,
         };
-        io.frontend.return_message(channel, message);
+        io.frontend
+            .return_message(channel, publish.confirm, message);
     }
 }

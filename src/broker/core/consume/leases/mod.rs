@@ -201,8 +201,26 @@ impl HeldLeases {
     }
 
     /// Logs a consumer timeout, and closes the channel unless the caller cancels the consumer.
-    pub(super) fn report_timeout(&self, io: &mut ClientIo, timeout: Millis, is_cancelled: bool) {
+    pub(super) fn report_timeout(
+        &self,
+        io: &mut ClientIo,
+        timeout: Option<Millis>,
+        is_cancelled: bool,
+    ) {
         let channel = self.channel;
+        let Some(timeout) = timeout else {
+            let text =
+                "an exclusive consumer was cancelled while the cluster could not reach this node";
+            tracing::warn!(
+                vhost = &*io.context.caller.vhost,
+                queue = io.node.record_of(self.queue).map(|record| record.name),
+                "{text}"
+            );
+            if !is_cancelled {
+                io.frontend.shut_down(text);
+            }
+            return;
+        };
         tracing::warn!(
             vhost = &*io.context.caller.vhost,
             queue = io.node.record_of(self.queue).map(|record| record.name),

@@ -12,24 +12,27 @@ impl Broker {
     /// The check waits for the [topology's lease](crate::node::visibility), except that it may succeed while the topology has no quorum.
     ///
     /// # Errors
-    /// The error of `check`.
-    pub async fn authorized<T, E>(
+    /// The error of `check`, or [`Self::no_lease_error`] if the node stops first.
+    pub async fn authorized<T>(
         &self,
         user: &Principal,
-        check: impl Fn(&Topology) -> Result<T, E>,
-    ) -> Result<T, E> {
+        check: impl Fn(&Topology) -> Result<T, BrokerError>,
+    ) -> Result<T, BrokerError> {
         loop {
             let (lease, is_stopping) = (self.lease_status(), self.supervisor.is_stopping());
-            if lease.allows_service() || is_stopping {
+            if lease.allows_service() {
                 let result = user
                     .with_decisions(
                         || std::future::ready(self.cluster.topology().read(&check)),
                         Result::is_err,
                     )
                     .await;
-                if result.is_ok() || lease == LeaseStatus::Held || is_stopping {
+                if result.is_ok() || lease == LeaseStatus::Held {
                     return result;
                 }
+            }
+            if is_stopping {
+                return Err(self.no_lease_error());
             }
             Box::pin(self.await_better_lease(lease)).await;
         }

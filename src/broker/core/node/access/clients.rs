@@ -28,6 +28,8 @@ use crate::observe::meters::ChannelMeter;
 pub enum ConnectionCommand {
     /// Close the connection with code 320 and this text.
     Close(String),
+    /// Close the connection if one of these deleted queues is its exclusive queue.
+    LostQueues(Arc<leveret_base::HashSet<QueueId>>),
     /// A hold on the connection's publishing was set or cleared.
     Hold,
     /// Report the current channels and consumers. This must be quick, because it runs between two frames.
@@ -153,6 +155,10 @@ impl Client {
         self.command.send(ConnectionCommand::Close(text.to_owned()));
     }
 
+    pub(crate) fn report_lost_queues(&self, queues: Arc<leveret_base::HashSet<QueueId>>) {
+        self.command.send(ConnectionCommand::LostQueues(queues));
+    }
+
     /// Blocks the connection's publishing and sends it the reason. `None` lifts the block.
     pub fn hold(&self, reason: Option<String>) {
         *self.held.lock() = reason;
@@ -237,6 +243,13 @@ impl AcceptedConnection {
 }
 
 impl Broker {
+    fn unknown_vhost_text(&self, vhost: &str) -> String {
+        if self.lease_status() == leveret_cluster::LeaseStatus::Held {
+            return format!("vhost {vhost} not found");
+        }
+        format!("vhost {vhost} is unavailable, because this node cannot confirm its definitions")
+    }
+
     /// Adds an open connection to the registry.
     ///
     /// # Errors
@@ -250,10 +263,7 @@ impl Broker {
     ) -> Result<Arc<Client>, String> {
         self.topology().read(|topology| {
             let Some(settings) = topology.vhost_table().settings(vhost) else {
-                return Err(match self.lease_status() {
-leveret_cluster::LeaseStatus::Held => format!("vhost {vhost} not found"),
-_ => format!("vhost {vhost} is unavailable, because this node cannot confirm its definitions"),
-});
+                return Err(self.unknown_vhost_text(vhost));
             };
             let user_version = topology
                 .user_table()

@@ -1,4 +1,4 @@
-//! Ends the leases of nodes that have restarted or left the cluster, and prunes the broker sets' records of deleted queues.
+//! Ends the leases of nodes that have died, restarted or left the cluster, and prunes the broker sets' records of deleted queues.
 //!
 //! A node that was forgotten, or that rejoined with an empty data directory and a new ID, cannot return its messages, and the controller no
 //! longer tracks it. So each broker set's leader compares its lease holders with the topology. It ends a former member's leases after
@@ -9,10 +9,12 @@
 //! A restarted node releases its earlier incarnation's leases when it opens its pipe to a broker set. It may never do that for a set of
 //! which it has no replica, so the leader releases them as soon as the topology records the new incarnation.
 //!
-//! [`crate::run::controller`] handles members that are unreachable, except in local sets. Only its owner can reach a local set reliably, so
-//! the owner does that here.
+//! The leader also reports a member that its own probes show to have failed. This needs no quorum of the topology.
+//!
+//! [`crate::run::controller`] ends the leases of members that stay unreachable, except in local sets. Only its owner can reach a local
+//! set reliably, so the owner does that here.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +22,7 @@ use tokio::time::Instant;
 
 use crate::run::controller::Controller;
 use leveret_base::{ClusterLevel, HashMap, NodeId, QueueId, SetId};
-use leveret_queue::set::Command;
+use leveret_queue::set::{Command, NodeFailure};
 use leveret_replication::set_handle::SetHandle;
 use leveret_topology::Topology;
 
@@ -30,11 +32,16 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 /// The time since which each former member has been seen in the state of a broker set that this node leads.
 type DepartedHolders = HashMap<(SetId, NodeId), Instant>;
 
+/// The failures that this node has reported to each broker set.
+type ReportedFailures = BTreeSet<(SetId, NodeId, (u64, NodeFailure))>;
+
 /// Runs until the node stops.
 pub async fn run(controller: Arc<Controller>, lease_timeout: Duration) {
     let mut departed = DepartedHolders::default();
+    let mut reported = ReportedFailures::new();
     let mut last_prune = Instant::now();
     loop {
+        controller.report_failed_nodes(&mut reported);
         controller.end_departed_leases(&mut departed, lease_timeout);
         if last_prune.elapsed() >= PRUNE_INTERVAL {
             last_prune = Instant::now();
@@ -107,14 +114,46 @@ impl Controller {
         holders.into_iter().chain(former).collect()
     }
 
+    /// Returns the sets that this node leads, and that have reached the cluster's feature level.
+    fn led_sets(&self) -> impl Iterator<Item = (SetId, &SetHandle)> {
+        self.cluster.sets().filter(|(set, handle)| {
+            let leads = *set == self.cluster.local()
+                || handle.group().is_some_and(|group| group.is_leader());
+            leads && !self.cluster.set_level_lags(handle)
+        })
+    }
+
+    fn report_failed_nodes(&self, reported: &mut ReportedFailures) {
+        let failed = self.cluster.failed_nodes();
+        reported.retain(|(_, node, failure)| failed.get(node) == Some(failure));
+        for (set, handle) in self.led_sets().take_while(|_| !failed.is_empty()) {
+            let holders = handle.with(|replica| replica.machine().holders());
+            for (node, _) in holders.unwrap_or_default() {
+                if let Some(&(incarnation, failure)) = failed.get(&node)
+                    && reported.insert((set, node, (incarnation, failure)))
+                {
+                    match failure {
+                        NodeFailure::Dead => {
+                            tracing::info!(%set, %node, "requeueing the messages that a dead node held")
+                        }
+                        NodeFailure::Silent => {
+                            tracing::info!(%set, %node, "cancelling the exclusive consumers of a silent node")
+                        }
+                    }
+                    handle.push(&Command::NodeFailed {
+                        node,
+                        incarnation,
+                        failure,
+                    });
+                    handle.kick();
+                }
+            }
+        }
+    }
+
     fn end_departed_leases(&self, departed: &mut DepartedHolders, lease_timeout: Duration) {
         let mut current = Vec::new();
-        for (set, handle) in self.cluster.sets() {
-            let leads = set == SetId::local(self.cluster.pipe().node)
-                || handle.group().is_some_and(|group| group.is_leader());
-            if !leads || self.cluster.set_level_lags(handle) {
-                continue;
-            }
+        for (set, handle) in self.led_sets() {
             for (node, incarnation) in self.nodes_to_check(handle) {
                 let (gone, restarted) = self.cluster.topology().read(|topology| {
                     let restarted = topology

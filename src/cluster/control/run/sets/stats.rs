@@ -75,6 +75,13 @@ impl Cluster {
         self.neighbours.silent_for(UNREACHABLE_AFTER)
     }
 
+    /// Returns the members that are dead or have long been silent, each with its incarnation.
+    pub(in crate::run) fn failed_nodes(
+        &self,
+    ) -> BTreeMap<NodeId, (u64, leveret_queue::set::NodeFailure)> {
+        self.neighbours.failures()
+    }
+
     /// Sends a statistics request to all other members, or only to those in `only`.
     pub async fn request_stats(
         &self,

@@ -64,7 +64,9 @@ impl SetMachine {
             {
                 Reply::Done
             }
-            Command::Detach { .. } if is_below(ClusterLevel::SEVENTH) => {
+            Command::Detach { .. } | Command::NodeFailed { .. }
+                if is_below(ClusterLevel::SEVENTH) =>
+            {
                 return ControlFlow::Break(None);
             }
             Command::AnnounceSend { consumer, .. }

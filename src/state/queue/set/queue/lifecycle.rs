@@ -45,7 +45,7 @@ impl Queue {
     }
 
     /// Notes that the last consumer has left. The queue's home may be retiring at this moment, and this partition then deletes the queue
-    /// when it takes over.
+    /// when it takes over. A home whose consumer has left with a [failed node](crate::set::node_failure) deletes the queue later.
     pub fn abandon(&mut self) {
         self.is_abandoned = true;
     }

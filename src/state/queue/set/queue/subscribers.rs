@@ -45,8 +45,8 @@ impl Subscribers {
         self.active
     }
 
-    pub fn has_exclusive(&self) -> bool {
-        self.exclusive.is_some()
+    pub fn exclusive(&self) -> Option<ConsumerId> {
+        self.exclusive
     }
 
     /// Returns the consumers that are not merely standing by.

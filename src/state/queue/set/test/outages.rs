@@ -81,6 +81,45 @@ fn auto_delete_queue_goes_with_an_unreachable_node_or_if_it_is_not_durable() {
     assert!(!unreachable.machine.has_queue(Q) && !local.machine.has_queue(Q));
 }
 
+fn node_failed(failure: NodeFailure) -> Command {
+    Command::NodeFailed {
+        node: NODE,
+        incarnation: 1,
+        failure,
+    }
+}
+
+#[test]
+fn dead_node_returns_its_messages_at_once_and_its_auto_delete_queue_when_it_is_lost() {
+    let mut set = auto_delete_queue_with_a_consumer(TimeoutAction::Nothing);
+    set.run(node_failed(NodeFailure::Dead));
+    let stats = set.machine.queue_stats(Q).unwrap();
+    assert_eq!((stats.ready, stats.consumers), (3, 0));
+    let lost = PipeId {
+        node: NodeId(2),
+        incarnation: 1,
+    };
+    set.machine.apply(
+        Source { pipe: lost, seq: 1 },
+        close_node(1),
+        &mut Vec::new(),
+    );
+    assert!(!set.machine.has_queue(Q));
+}
+
+#[test]
+fn silent_node_keeps_its_leases_and_loses_only_exclusive_consumers() {
+    for (exclusive, consumers) in [(false, 1), (true, 0)] {
+        let mut set = at_level(ClusterLevel::SEVENTH, plain());
+        set.publish(3);
+        set.consume_as(1, 1, |config| config.exclusive = exclusive);
+        let effects = set.run(node_failed(NodeFailure::Silent));
+        assert_eq!(matches!(effects[..], [Effect::TimedOut(_)]), exclusive);
+        let stats = set.machine.queue_stats(Q).unwrap();
+        assert_eq!((stats.unsettled, stats.consumers), (1, consumers));
+    }
+}
+
 #[test]
 fn consumer_timeout_deletes_an_auto_delete_queue_only_when_the_node_cancels_the_consumer() {
     let mut set = auto_delete_queue_with_a_consumer(TimeoutAction::Cancel);

@@ -319,7 +319,7 @@ impl ReferenceModel {
         self.seen.timed_out.push(TimedOut {
             consumer: id,
             close,
-            timeout,
+            timeout: Some(timeout),
         });
         if self.seventh && config.auto_delete && self.queues[&consumer.queue].attached == [id] {
             return None;

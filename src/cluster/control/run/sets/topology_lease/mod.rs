@@ -3,8 +3,8 @@
 //! A node's copy of the topology has every answered change while the node holds a lease. A change is answered when every holder has
 //! applied it, or when the leases from before it have ended. The [`leader`] grants the leases, and each node [renews](renewal) its own.
 //!
-//! A lease counts from the leader's last contact with a quorum, and requires the leader's whole log. Every lease that lacks a change has
-//! therefore begun before that change was committed, whoever granted it. So no change waits longer than one lease.
+//! A lease counts from the leader's last contact with a quorum, and its holder must first apply the leader's whole log. A node can
+//! therefore miss a change only under a lease that began before the change was committed. No change waits longer than one lease.
 
 mod grants;
 mod leader;

@@ -153,7 +153,7 @@ impl ReferenceModel {
                 let pipe = source.pipe;
                 let older = |p: &PipeId| p.node == pipe.node && p.incarnation < pipe.incarnation;
                 self.stop_waiting(older, false);
-                return self.close_all(older, false, true);
+                return self.close_all(older, false, Self::detach);
             }
             Command::CloseNode {
                 node,
@@ -166,10 +166,31 @@ impl ReferenceModel {
                 _ => {
                     let gone = |p: &PipeId| p.node == node && p.incarnation <= incarnation;
                     self.stop_waiting(gone, true);
-                    self.close_all(gone, true, incarnation == Command::ALL_INCARNATIONS);
+                    if incarnation == Command::ALL_INCARNATIONS {
+                        self.close_all(gone, true, Self::detach);
+                    } else {
+                        self.close_all(gone, true, |_, _| None);
+                        self.delete_abandoned_queues();
+                    }
                     Reply::Done
                 }
             },
+            Command::NodeFailed {
+                node,
+                incarnation,
+                failure,
+            } => {
+                let gone = |p: &PipeId| p.node == node && p.incarnation <= incarnation;
+                match failure {
+                    _ if !self.seventh => {}
+                    NodeFailure::Dead => {
+                        self.stop_waiting(gone, true);
+                        self.close_all(gone, true, Self::leave);
+                    }
+                    NodeFailure::Silent => self.cancel_exclusive_consumers(gone),
+                }
+                return;
+            }
             Command::NodeReturned => {
                 self.returns.entry(node).or_default().1 += 1;
                 Reply::Done
@@ -205,7 +226,7 @@ impl ReferenceModel {
             }
             Command::Configure { queue, config } => match self.queues.get_mut(&queue) {
                 None => Reply::NoQueue,
-                Some(q) if q.abandoned && config.auto_delete => {
+                Some(q) if q.abandoned && config.auto_delete && !q.config.auto_delete => {
                     self.delete(queue);
                     self.seen.deleted.insert(queue);
                     Reply::Done

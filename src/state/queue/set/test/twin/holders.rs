@@ -36,11 +36,43 @@ impl ReferenceModel {
         last.then_some(queue)
     }
 
+    pub(super) fn delete_abandoned_queues(&mut self) {
+        let abandoned = self
+            .queues
+            .iter()
+            .filter(|(_, q)| q.abandoned && q.config.auto_delete);
+        for queue in abandoned.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.delete(queue);
+            self.seen.deleted.insert(queue);
+        }
+    }
+
+    pub(super) fn cancel_exclusive_consumers(&mut self, which: impl Fn(&PipeId) -> bool) {
+        let exclusive = self.queues.values().filter_map(|q| q.exclusive);
+        let exclusive: Vec<_> = exclusive
+            .filter(|id| {
+                self.opened.iter().any(|(pipe, session)| {
+                    which(pipe) && *session == self.consumers[id].config.session
+                })
+            })
+            .collect();
+        for consumer in exclusive {
+            self.seen.timed_out.push(TimedOut {
+                consumer,
+                close: false,
+                timeout: None,
+            });
+            self.leave(consumer);
+        }
+        self.remove_idle_consumers();
+    }
+
+    /// From level 7 on, `before_close` may detach each consumer, and so keep its auto-delete queue.
     pub(super) fn close_all(
         &mut self,
         which: impl Fn(&PipeId) -> bool,
         notify: bool,
-        keeps_queues: bool,
+        before_close: fn(&mut Self, ConsumerId) -> Option<QueueId>,
     ) {
         let opened = self.opened.iter().filter(|(pipe, _)| which(pipe));
         let sessions: BTreeSet<SessionId> = opened.map(|(_, session)| *session).collect();
@@ -58,8 +90,8 @@ impl ReferenceModel {
                 if announced > 0 {
                     self.settle(id, 1, announced, Outcome::Ack);
                 }
-                if self.seventh && keeps_queues {
-                    self.detach(id);
+                if self.seventh {
+                    before_close(self, id);
                 }
             }
             self.close(session, None);

@@ -210,6 +210,8 @@ fn extra() -> impl Strategy<Value = Command> {
         1 => (1..4u64).prop_map(|queue| Command::Retire { queue: QueueId(queue) }),
         1 => ((0..4u64).prop_map(NodeId), 0..4u64, 0..3u64)
             .prop_map(|(node, incarnation, returns)| Command::CloseNode { node, incarnation, returns }),
+        1 => ((0..4u64).prop_map(NodeId), 0..4u64, prop::sample::select(&[NodeFailure::Silent, NodeFailure::Dead][..]))
+            .prop_map(|(node, incarnation, failure)| Command::NodeFailed { node, incarnation, failure }),
         1 => Just(Command::NodeReturned),
         1 => (0..99u32).prop_map(|shares| Command::ShareIndexBudget { shares }),
         1 => (0..3u64, 0..3u64).prop_map(|(epoch, replaces)| Command::RequireEpoch { epoch, replaces }),
