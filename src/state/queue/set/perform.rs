@@ -389,6 +389,7 @@ impl SetMachine {
 
     /// Deletes a queue with all its messages except the dead letters, and cancels its consumers. Returns the number of ready messages.
     pub(super) fn delete(&mut self, id: QueueId, effects: &mut Effects) -> u64 {
+        self.dead_letter_overflow(id, effects);
         let requeued = self.purge_requeues(id, PurgedMessages::Ready);
         self.end_settlements_for_deletion(id, effects);
         let Some(mut queue) = self.queues.remove(&id) else {

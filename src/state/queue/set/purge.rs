@@ -18,6 +18,7 @@ use leveret_base::{ConsumerId, QueueId};
 impl SetMachine {
     /// Removes the ready messages, and replies with their number.
     pub(super) fn purge_ready(&mut self, id: QueueId, effects: &mut Effects) -> Reply {
+        self.dead_letter_overflow(id, effects);
         let Some(queue) = self.queues.get_mut(&id) else {
             return Reply::NoQueue;
         };
@@ -41,6 +42,7 @@ impl SetMachine {
 
     /// Removes all messages, and replies with the number of ready, delayed and leased ones.
     pub(super) fn purge_all(&mut self, id: QueueId, effects: &mut Effects) -> Reply {
+        self.dead_letter_overflow(id, effects);
         let queue = self.queues.get_mut(&id);
         let Some(queue) = queue.filter(|queue| !queue.is_stream()) else {
             return self.purge_ready(id, effects);

@@ -8,13 +8,14 @@
 //! - During a requeue, their queue delivers nothing and drops nothing at its length limit, so no message is overtaken. Gets and long polls
 //!   are repeated by their nodes, and so is the drain of a link.
 //! - A purge marks the remaining leases, whose messages are then removed instead of requeued.
-//! - A deletion ends the leases in the same steps, unless they may become dead letters.
-//! - A rewind or an action on selected messages first completes the settlements. That does hold up the broker set.
+//! - A deletion ends the leases of consumers in the same steps. It ends those of gets and HTTP receives at once.
+//! - A rewind or an action on selected messages first completes the settlements. So does a purge or a deletion that would otherwise
+//!   discard dead letters. That does hold up the broker set.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
-use super::command::{Command, Outcome};
+use super::command::{Command, Outcome, Overflow, QueueConfig};
 use super::effect::Effects;
 use super::lease::{TakenLeases, Timer};
 use super::legacy::OldRule;
@@ -255,6 +256,30 @@ impl SetMachine {
     fn complete_settlements(&mut self, queue: QueueId, effects: &mut Effects) {
         while self.context.unfinished.of_queue(queue).next().is_some() {
             self.continue_settlements(Some(queue), effects);
+        }
+    }
+
+    /// Dead-letters the messages that exceed a queue's length limit, including those of an unfinished requeue. A purge or a deletion
+    /// would otherwise discard them.
+    pub(super) fn dead_letter_overflow(&mut self, id: QueueId, effects: &mut Effects) {
+        let dead_letters_overflow = |config: &QueueConfig| {
+            config.dead_letters
+                && config.overflow == Overflow::DropHead
+                && config.max_length.or(config.max_length_bytes).is_some()
+        };
+        if self.context.rules.include(OldRule::StepsAreUnlimited)
+            || !self
+                .queues
+                .get(&id)
+                .is_some_and(|queue| dead_letters_overflow(queue.config()))
+        {
+            return;
+        }
+        if self.context.unfinished.requeues_to(id) {
+            self.complete_settlements(id, effects);
+        }
+        if let Some(queue) = self.queues.get_mut(&id) {
+            queue.drop_whole_overflow(&mut self.context, effects);
         }
     }
 

@@ -122,7 +122,7 @@ impl Queue {
                 self.dispatch_read_ahead(context, effects);
             }
             if self.config.overflow == Overflow::DropHead {
-                self.drop_overflow(context, effects);
+                self.drop_overflow(context.step_runs(), context, effects);
             }
         }
         self.arm_expiry_timer(context);
@@ -157,13 +157,26 @@ impl Queue {
             || continues
     }
 
+    /// Drops the messages beyond the length limits that earlier steps have left.
+    pub fn drop_whole_overflow(&mut self, context: &mut QueueContext, effects: &mut Effects) {
+        if !(self.is_rescued || self.is_stream())
+            && self.timers.due(QueueTimer::MessageExpiry).is_some()
+        {
+            self.drop_overflow(usize::MAX, context, effects);
+        }
+    }
+
     /// Drops the messages beyond the length limits. If a new limit makes that too many for one step, the expiry timer continues.
-    fn drop_overflow(&mut self, context: &mut QueueContext, effects: &mut Effects) {
+    fn drop_overflow(
+        &mut self,
+        mut budget: usize,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
         if self.excess((0, 0)) == (0, 0) {
             self.rescued_size = (0, 0);
             return;
         }
-        let mut budget = context.step_runs();
         while self.backlog.regular_size().0 > 0 {
             let (over, over_bytes) = self.excess(self.rescued_size);
             if (over, over_bytes) == (0, 0) {

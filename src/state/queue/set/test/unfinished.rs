@@ -282,3 +282,32 @@ fn deletion_ends_leases_in_steps_and_leaves_a_new_queue_alone() {
         assert_eq!(delivered_entries(&set.consume(2, 100)), [later]);
     }
 }
+
+#[test]
+fn purge_or_deletion_during_a_requeue_keeps_the_dead_letters_of_the_length_limit() {
+    let delete = Command::Delete {
+        queue: Q,
+        if_unused: false,
+        if_empty: false,
+    };
+    for removal in [
+        Command::Purge { queue: Q },
+        Command::PurgeAll { queue: Q },
+        delete,
+    ] {
+        // The removal meets the requeue, or the drop that follows it.
+        for steps in [0, 10] {
+            let (mut set, _) = leased(
+                QueueConfig {
+                    max_length: Some(5),
+                    ..plain()
+                },
+                &TinyPages::settling_in_steps(),
+            );
+            set.run(CLOSE);
+            (0..steps).for_each(|_| drop(set.tick(1)));
+            assert_eq!(reply(&mut set, removal.clone()), Reply::Count(5));
+            assert_eq!(set.machine.pending_dead_letters().len(), 20);
+        }
+    }
+}
