@@ -37,7 +37,8 @@ fn lane(queue: QueueId, level: usize) -> u64 {
 
 /// Splits overlapping runs, so that each message occurs once. The lane of a message in several queues is the sum of theirs.
 fn merge(mut found: Vec<LiveRun>) -> Vec<LiveRun> {
-    found.sort_unstable_by_key(|live| live.run.first);
+    // Most of the input is in sorted sequences, which this sort only merges.
+    found.sort_by_key(|live| live.run.first);
     let mut merged = Vec::new();
     // The end, lane and rank of each run that covers the position `at`.
     let mut covering: BinaryHeap<Reverse<(Position, u64, u32)>> = BinaryHeap::new();
@@ -74,6 +75,34 @@ fn merge(mut found: Vec<LiveRun>) -> Vec<LiveRun> {
     merged
 }
 
+/// Collects runs, and merges them as they accumulate. Its memory therefore follows the messages, however many queues hold each.
+#[derive(Default)]
+struct FoundRuns {
+    runs: Vec<LiveRun>,
+    /// The number of runs after the last merge.
+    merged: usize,
+    next_rank: u32,
+}
+
+impl FoundRuns {
+    const UNMERGED_MIN: usize = 1 << 16;
+
+    fn add(&mut self, lane: u64, run: PositionRun, size: u32) {
+        let rank = self.next_rank;
+        self.next_rank = rank.saturating_add(1);
+        self.runs.push(LiveRun {
+            run,
+            size,
+            lane,
+            rank,
+        });
+        if self.runs.len() >= 2 * self.merged + Self::UNMERGED_MIN {
+            self.runs = merge(std::mem::take(&mut self.runs));
+            self.merged = self.runs.len();
+        }
+    }
+}
+
 impl SetMachine {
     /// Returns the live messages of entries `from_index..=to_index`, each once and in position order. Reads only the pages that may hold
     /// some, but walks all messages whose index is in memory.
@@ -87,7 +116,7 @@ impl SetMachine {
     ) -> Result<Vec<LiveRun>, LiveSearchError> {
         // Messages are counted in buckets of entries, so the search covers whole buckets.
         let (from, to) = LiveMap::whole_buckets(from_index, to_index);
-        let (mut wanted, mut found) = (Vec::new(), 0);
+        let (mut wanted, mut found) = (FoundRuns::default(), 0);
         self.context.store.query(|store| {
             self.visit_live(
                 from,
@@ -98,20 +127,14 @@ impl SetMachine {
                         found += u64::from(count);
                     }
                     if (from_index..=to_index).contains(&first.index()) {
-                        let rank = wanted.len() as u32;
-                        wanted.push(LiveRun {
-                            run,
-                            size,
-                            lane,
-                            rank,
-                        });
+                        wanted.add(lane, run, size);
                     }
                 },
             );
             self.visit_garbage(from, to, store, |run| found += u64::from(run.count));
         })?;
         match self.context.live.count(from, to) {
-            counted if counted == found => Ok(merge(wanted)),
+            counted if counted == found => Ok(merge(wanted.runs)),
             counted => Err(LiveSearchError::Unaccounted { counted, found }),
         }
     }
@@ -247,6 +270,28 @@ mod test {
             (9, 0, 2, 1, 2),
         ];
         assert_eq!(merge(found.map(live).to_vec()), merged.map(live));
+    }
+
+    #[test]
+    fn messages_in_many_queues_take_no_more_memory_than_in_a_few() {
+        let mut found = FoundRuns::default();
+        for lane in 1..=300 {
+            for slot in 0..1000 {
+                found.add(
+                    lane,
+                    PositionRun {
+                        first: Position::new(1, slot),
+                        count: 1,
+                    },
+                    slot,
+                );
+            }
+            assert!(found.runs.len() < 2000 + FoundRuns::UNMERGED_MIN);
+        }
+        let merged = merge(found.runs)
+            .into_iter()
+            .map(|live| (live.size, live.lane));
+        assert!(merged.eq((0..1000).map(|size| (size, 300 * 301 / 2))));
     }
 
     #[test]

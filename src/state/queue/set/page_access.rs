@@ -3,6 +3,8 @@
 //! A page that cannot be read looks empty to the code that walks an index. A command that met such a page stops the state machine, and a
 //! query returns the error in place of its result. An incomplete result therefore never leaves the state machine.
 
+use std::collections::BTreeMap;
+
 use parking_lot::Mutex;
 
 use super::pages::{self, PageError, PageRef, Pages, Run};
@@ -16,6 +18,8 @@ pub(super) struct PageContext {
     pub hot: PageCache,
     /// The number of runs that the indexes in memory have gained since their [budget](super::index_budget) was last checked.
     pub growth: u64,
+    /// For each page that was read in the background, the number of runs before it at that time. This is not replicated state.
+    approached: BTreeMap<u64, usize>,
     /// The first read error.
     error: Option<PageError>,
 }
@@ -61,16 +65,19 @@ impl PageContext {
     }
 
     /// Has the page that follows `remaining` runs read in the background, so that a slow disk does not hold up the broker set. The request
-    /// is repeated at each power of two, because other queues may have displaced the page meanwhile.
+    /// is repeated once at each power of two, because other queues may have displaced the page meanwhile.
     #[inline]
     pub fn approach(&mut self, page: Option<u64>, remaining: usize) {
-        if let Some(id) = page.filter(|_| remaining.is_power_of_two()) {
+        if let Some(id) = page.filter(|_| remaining.is_power_of_two())
+            && self.approached.insert(id, remaining) != Some(remaining)
+        {
             self.pages.prefetch(id);
         }
     }
 
     pub fn discard(&mut self, id: u64) {
         self.hot.retain(|(cached, _)| *cached != id);
+        self.approached.remove(&id);
         self.pages.discard(id);
     }
 }
@@ -85,6 +92,7 @@ impl PageAccess {
             next_id: 1,
             hot: PageCache::new(),
             growth: 0,
+            approached: BTreeMap::new(),
             error: None,
         }))
     }
@@ -126,5 +134,35 @@ impl PageAccess {
     /// See [`PageContext::growth`].
     pub fn growth(&self) -> u64 {
         self.0.lock().growth
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use std::sync::mpsc::{Sender, channel};
+
+    use super::*;
+
+    struct PrefetchedPages(Sender<u64>);
+
+    impl Pages for PrefetchedPages {
+        fn write(&mut self, _id: u64, _bytes: &[u8]) {}
+        fn read(&mut self, id: u64) -> Result<Vec<u8>, PageError> {
+            Err(PageError::Missing { id })
+        }
+        fn discard(&mut self, _id: u64) {}
+        fn prefetch(&mut self, id: u64) {
+            self.0.send(id).unwrap();
+        }
+    }
+
+    #[test]
+    fn next_page_of_a_queue_that_nobody_consumes_is_read_ahead_once() {
+        let (sender, prefetched) = channel();
+        let mut access = PageAccess::new(Box::new(PrefetchedPages(sender)));
+        for (page, remaining) in [(1, 4), (2, 4), (1, 4), (2, 4), (1, 3), (1, 2)] {
+            access.get_mut().approach(Some(page), remaining);
+        }
+        assert_eq!(Vec::from_iter(prefetched.try_iter()), [1, 2, 1]);
     }
 }

@@ -8,7 +8,7 @@ const Q: QueueId = QueueId(1);
 
 fn timed_out(effects: &[Effect]) -> Vec<(u64, bool, u64)> {
     let one = |effect: &Effect| match effect {
-        Effect::TimedOut(late) => Some((late.consumer.0, late.close, late.timeout.0)),
+        Effect::TimedOut(late) => Some((late.consumer.0, late.close, late.timeout.unwrap().0)),
         _ => None,
     };
     effects.iter().filter_map(one).collect()

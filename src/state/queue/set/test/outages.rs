@@ -95,15 +95,15 @@ fn dead_node_returns_its_messages_at_once_and_its_auto_delete_queue_when_it_is_l
     set.run(node_failed(NodeFailure::Dead));
     let stats = set.machine.queue_stats(Q).unwrap();
     assert_eq!((stats.ready, stats.consumers), (3, 0));
-    let lost = PipeId {
+    let pipe = PipeId {
         node: NodeId(2),
         incarnation: 1,
     };
-    set.machine.apply(
-        Source { pipe: lost, seq: 1 },
-        close_node(1),
-        &mut Vec::new(),
-    );
+    for (seq, command) in [(1, Command::OpenPipe), (2, close_node(1))] {
+        assert!(set.machine.has_queue(Q));
+        set.machine
+            .apply(Source { pipe, seq }, command, &mut Vec::new());
+    }
     assert!(!set.machine.has_queue(Q));
 }
 
