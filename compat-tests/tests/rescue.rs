@@ -26,6 +26,22 @@ fn rescue(data: &Path, flags: &[&str]) -> Output {
     command.output().expect("the binary runs")
 }
 
+fn rescue_with_secret(cluster: &TestCluster, data: &Path) -> Output {
+    let config = cluster.dir().join("rescue.conf");
+    std::fs::write(
+        &config,
+        format!(
+            "leveret.cluster.secret = {}\n",
+            ClusterSpec::default().secret
+        ),
+    )
+    .unwrap();
+    rescue(
+        data,
+        &["--others-are-lost", "--config", config.to_str().unwrap()],
+    )
+}
+
 async fn fill(url: &str) {
     let connection = connect(url).await;
     for queue in 0..QUEUES {
@@ -69,10 +85,16 @@ fn rescued_survivor_of_three_nodes_keeps_all_messages() {
         !rescue(&data, &["--others-are-lost"]).status.success(),
         "rescue must refuse a running node"
     );
-    for node in 0..3 {
-        cluster.kill(node);
-    }
+    cluster.kill(2);
+    cluster.reap(2);
+    let refused = rescue_with_secret(&cluster, &data);
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("is running"),
+        "{refused:?}"
+    );
     for node in 0..2 {
+        cluster.kill(node);
+        cluster.reap(node);
         std::fs::remove_dir_all(cluster.data_dir(node)).unwrap();
     }
     assert!(

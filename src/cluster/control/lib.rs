@@ -28,7 +28,7 @@ pub use run::membership::formation::{
 };
 pub use run::membership::other_clusters::{find_member, warn_of_separate_clusters};
 pub use run::membership::rejoin::{
-    JoinRequest, MembershipError, MembershipStatus, leave, request_join,
+    JoinRequest, MembershipError, MembershipStatus, fetch_formation, leave, request_join,
 };
 pub use run::membership::stale_data::{KnownToPeers, known_to_peers};
 pub use run::runners::RunnerAssignments;

@@ -123,7 +123,7 @@ impl ReplicaRebuild {
     }
 }
 
-async fn run_blocking<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, log::LogError> + Send + 'static,
 ) -> Result<T, RaftError> {
     let done = blocking(move || work().map_err(io::Error::other)).await;

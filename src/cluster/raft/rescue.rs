@@ -6,7 +6,7 @@
 //!
 //! Nothing is deleted, the operation can be repeated, and after a crash during it the replica waits as before. Confirmed messages that had
 //! not reached this replica are lost, and unconfirmed ones may appear. If a quorum of the other members does return, it forms a second
-//! broker set with the same ID.
+//! broker set with the same ID. The caller must therefore keep the two apart.
 //!
 //! [`accept_damage`] is for a set's only replica when its log is corrupt. It discards the records from the corruption onwards.
 //! [`rewrite_snapshot`] lets the state machine of such a replica give up what it cannot read.
@@ -16,14 +16,20 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 
 use openraft::BasicNode;
+use openraft::async_runtime::watch::WatchReceiver;
 
 use super::codec::{self, entry_record, log_id};
 use super::snapshot::DurableSnapshot;
 use super::store::{decode_vote, encode_vote};
 use super::types::{Entry, EntryContent, RaftMembers, Vote};
-use super::{GroupOptions, MachineError, RaftError, rebuild, repair, snapshot};
+use super::{
+    Group, GroupOptions, MachineError, RaftError, accept_deleted_messages, rebuild, repair,
+    snapshot,
+};
 use leveret_base::NodeId;
 use leveret_log::{self as log, Log, LogError, Record};
+
+const MARKER_FILE: &str = "recover";
 
 /// Makes the node in `options`, at `address`, the only member of its broker set. Returns the index of the last entry that it held. Blocks.
 ///
@@ -64,6 +70,78 @@ pub fn rescue(options: &GroupOptions, address: &str) -> Result<u64, RaftError> {
     }
     log.close().map_err(|error| failed(&error))?;
     Ok(last)
+}
+
+/// Has the replica in `options` rescued at its next start. `address` is this node's.
+///
+/// # Errors
+/// [`RaftError::Log`].
+pub async fn request_rescue(options: GroupOptions, address: String) -> Result<(), RaftError> {
+    rebuild::run_blocking(move || {
+        log::write_note(
+            &*options.disk,
+            &options.dir,
+            MARKER_FILE,
+            address.as_bytes(),
+        )
+    })
+    .await
+}
+
+/// Carries out [`request_rescue`].
+pub(super) async fn rescue_if_requested(options: &GroupOptions) -> Result<(), RaftError> {
+    let (disk, dir) = (Arc::clone(&options.disk), options.dir.clone());
+    let Some(address) =
+        rebuild::run_blocking(move || log::read_note(&*disk, &dir, MARKER_FILE)).await?
+    else {
+        return Ok(());
+    };
+    let options = options.clone();
+    let rescued = rebuild::run_blocking(move || {
+        let last = rescue(&options, &String::from_utf8_lossy(&address));
+        // A replica that is being rebuilt would never start an election.
+        let has_deleted = last.and_then(|last| {
+            rebuild::remove_mark(&options).and_then(|()| accept_deleted_messages(&options, last))
+        });
+        if has_deleted.is_ok() {
+            log::remove_note(&*options.disk, &options.dir, MARKER_FILE)?;
+        }
+        Ok(has_deleted)
+    });
+    if rescued.await?? {
+        tracing::error!(
+            "the recovered replica had deleted its oldest messages to make room; restore a backup, or purge its queues"
+        );
+    }
+    Ok(())
+}
+
+impl Group {
+    /// Returns the term and the index of the last entry in the log.
+    #[must_use]
+    pub fn last_entry(&self) -> Option<(u64, u64)> {
+        let last = self.raft().data_metrics().borrow_watched().last_log;
+        last.map(|id| (id.leader_id.term, id.index))
+    }
+}
+
+/// Returns the addresses of the voters and learners that a stopped replica knows. Blocks.
+///
+/// # Errors
+/// [`RaftError::Log`] or [`RaftError::Snapshot`].
+pub fn recorded_members(options: &GroupOptions) -> Result<BTreeMap<NodeId, String>, RaftError> {
+    let log = open_log(options)?;
+    let snapshot = DurableSnapshot::newest(&log)?.map(|(durable, _)| durable);
+    let members = newest_members(
+        &log,
+        &snapshot.unwrap_or_else(|| DurableSnapshot::new(Default::default())),
+    )?;
+    log.close()
+        .map_err(|error| RaftError::Log(error.to_string()))?;
+    Ok(members
+        .nodes()
+        .map(|(id, node)| (NodeId(*id), node.addr.clone()))
+        .collect())
 }
 
 /// Returns a membership with this node as the only voter.

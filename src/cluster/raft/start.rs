@@ -48,6 +48,7 @@ async fn start_core(
     machine: Arc<Mutex<dyn Machine>>,
 ) -> Result<Group, RaftError> {
     let config = config(&options)?;
+    super::rescue::rescue_if_requested(&options).await?;
     let (shared, rebuild) = open(&options, machine).await?;
     let config = Arc::new(Config {
         enable_elect: rebuild.is_none(),

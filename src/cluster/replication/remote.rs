@@ -191,6 +191,13 @@ impl RemoteSet {
         self.notify_consumers_lost();
     }
 
+    /// Fails the pending commands and cancels the consumers, unless a replica on this node has reported their results.
+    pub fn forget_watched_results(&self) {
+        if self.serving.load().is_none() {
+            self.reopen_pipe();
+        }
+    }
+
     fn set(&self) -> SetId {
         self.outbox.set()
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use leveret::base::SetId;
-use leveret::cluster::peer::control::PeerRequest;
+use leveret::cluster::peer::control::{PeerRequest, RecoveryRequest, RecoveryStep};
 use leveret::config::Config;
 use leveret_api_types::control::ClusterCommandOutput;
 
@@ -64,6 +64,14 @@ pub enum ClusterCommand {
         /// The node name, such as rabbit@host
         name: String,
     },
+    /// Recover a broker set whose quorum is lost for good, or give it up if no replica is left. Shows what would be lost, unless confirmed
+    Recover {
+        /// The ID of the broker set, or 0 for the topology
+        set: u32,
+        /// Carry out the recovery, and remove the lost nodes from the cluster
+        #[arg(long)]
+        confirm: bool,
+    },
     /// Move a queue to another broker set, and keep it there until it is released
     Move {
         /// The queue name
@@ -116,6 +124,14 @@ impl ClusterCommand {
                 drain: false,
             },
             Self::Forget { name } => PeerRequest::Forget { node: name },
+            Self::Recover { set, confirm } => PeerRequest::Recover(RecoveryRequest {
+                set: SetId(set),
+                step: if confirm {
+                    RecoveryStep::Confirm
+                } else {
+                    RecoveryStep::Describe
+                },
+            }),
             Self::Move { queue, set, vhost } => PeerRequest::Place {
                 vhost,
                 queue,

@@ -31,25 +31,33 @@ pub fn request_over_network(
     let address = address.ok_or(
         "no cluster listener is configured; pass --config, or name a node with --node host:port",
     )?;
+    let response = with_links(config, async |links| {
+        let pending = links.control(&address, request.encode());
+        match tokio::time::timeout(RESPONSE_TIMEOUT, pending).await {
+            Ok(response) => response.map_err(|error| format!("{address}: {error}")),
+            Err(_) => Err(format!("the request to {address} timed out")),
+        }
+    })??;
+    match PeerResponse::decode(&response) {
+        Ok(PeerResponse::Text(text)) => Ok(render(&text, request, json)),
+        Ok(PeerResponse::Refused(reason)) => Err(reason),
+        _ => Err(format!("{address} sent an unexpected response")),
+    }
+}
+
+/// Runs `work` with connections that have the cluster's secret and certificates.
+///
+/// # Errors
+/// The certificates cannot be loaded.
+pub fn with_links<T>(config: &Config, work: impl AsyncFnOnce(PeerLinks) -> T) -> Result<T, String> {
     let tls = peer_tls(&config.cluster.tls).map_err(|error| error.to_string())?;
     let security = PeerSecurity::new(&config.cluster.secret, tls);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
-    let response = runtime.block_on(async {
-        let links = PeerLinks::new(Arc::<OwnIdentity>::default(), security);
-        let pending = links.control(&address, request.encode());
-        match tokio::time::timeout(RESPONSE_TIMEOUT, pending).await {
-            Ok(response) => response.map_err(|error| format!("{address}: {error}")),
-            Err(_) => Err(format!("the request to {address} timed out")),
-        }
-    })?;
-    match PeerResponse::decode(&response) {
-        Ok(PeerResponse::Text(text)) => Ok(render(&text, request, json)),
-        Ok(PeerResponse::Refused(reason)) => Err(reason),
-        _ => Err(format!("{address} sent an unexpected response")),
-    }
+    Ok(runtime
+        .block_on(async { work(PeerLinks::new(Arc::<OwnIdentity>::default(), security)).await }))
 }
 
 /// Renders a response as text or JSON.

@@ -216,7 +216,7 @@ impl Process<'_> {
         match leaving {
             None => tracing::info!("the node is asked to stop"),
             Some(LeaveReason::JoiningOther) => {
-                tracing::info!("leaving the cluster to join another one")
+                tracing::info!("restarting, because the node's cluster has changed")
             }
             Some(LeaveReason::Removed) => {
                 tracing::error!("the node can no longer run as a member of its cluster")

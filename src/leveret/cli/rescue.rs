@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leveret::base::{NodeId, SetId};
-use leveret::cluster::PageRescue;
+use leveret::cluster::{PageRescue, fetch_formation};
 use leveret::config::Config;
 use leveret::log::{Disk, ReservedDisk};
 use leveret::node::identity::{DataDirectory, StoredIdentity};
@@ -14,9 +14,9 @@ use leveret::raft::{self, GroupOptions, RaftError};
 const WARNING: &str = "\
 Nothing was changed. Make a copy of the data directory, then run the command again with one of these options:
 
---others-are-lost  Quorum is lost permanently. This node becomes a cluster of its own, with the data that it holds. Messages that
-                   the other nodes confirmed but had not yet replicated to it are lost. Delete the other nodes' data directories:
-                   if those nodes run again, they form a second cluster with the same messages.
+--others-are-lost  All other nodes are lost. This node becomes a cluster of its own, with the data that it holds. Messages that
+                   the other nodes confirmed but had not yet replicated to it are lost. If some other nodes still run, use
+                   `leveret cluster recover` instead.
 --damage-is-lost   Files of this node are corrupt, and it has no peers (a node with peers repairs itself when it starts). Each
                    corrupt log is truncated at the damage: later publishes are lost, and later acknowledgements are undone. The
                    messages in a corrupt index page are lost too.";
@@ -41,13 +41,25 @@ pub fn rescue(
     if !others_are_lost && !damage_is_lost {
         return Err(WARNING.to_owned());
     }
-    let identity = StoredIdentity::open(&data_dir).map_err(|error| error.to_string())?;
-    let membership = identity.membership.as_ref();
-    let membership = membership.ok_or("the node has never been a member of a cluster")?;
+    let mut identity = StoredIdentity::open(&data_dir).map_err(|error| error.to_string())?;
+    let membership = identity.membership.clone();
+    let mut membership = membership.ok_or("the node has never been a member of a cluster")?;
     let disk: Arc<dyn Disk> = Arc::new(ReservedDisk(Arc::clone(data_dir.reserve())));
     if damage_is_lost {
         return discard_damage(dir, membership.node, &disk);
     }
+    let topology = GroupOptions::new(
+        SetId::TOPOLOGY,
+        membership.node,
+        dir.join("sets/0"),
+        Arc::clone(&disk),
+    );
+    check_others_are_down(config, &topology, membership.formation.cluster)?;
+    // Nodes refuse all calls from another cluster, so a lost node that returns cannot mix its history with this one.
+    membership.formation.cluster ^= u64::from(rand::random::<u32>().max(1)) << 32;
+    identity
+        .join(membership.clone())
+        .map_err(|error| error.to_string())?;
     let nodes = &membership.formation.nodes;
     let own = nodes.iter().find(|node| node.id == membership.node);
     let address = own.map(|node| node.address.clone());
@@ -74,12 +86,38 @@ pub fn rescue(
         }
     }
     out.push_str(
-        "Queues of other broker sets are lost. Start the node, then remove each lost node (`leveret cluster status` lists them):\n",
+        "Start the node. `leveret cluster status` lists the lost nodes; remove each with `leveret cluster forget NAME`.\n\
+         Give up each broker set that has no replica here with `leveret cluster recover SET`.\n",
     );
-    for node in nodes.iter().filter(|node| node.id != membership.node) {
-        out.push_str(&format!("  leveret cluster forget {}\n", node.name));
-    }
     Ok(out)
+}
+
+/// Fails if another member of the cluster responds.
+fn check_others_are_down(
+    config: &Config,
+    topology: &GroupOptions,
+    cluster: u64,
+) -> Result<(), String> {
+    let mut others =
+        raft::recorded_members(topology).map_err(|error| format!("the topology: {error}"))?;
+    others.remove(&topology.node);
+    let running = super::operator::with_links(config, async |links| {
+        let mut requests = tokio::task::JoinSet::new();
+        for address in others.into_values() {
+            let links = links.clone();
+            requests.spawn(async move { (fetch_formation(&links, &address).await, address) });
+        }
+        let mut responses = requests.join_all().await.into_iter();
+        responses.find_map(|(formation, address)| {
+            (formation.ok()?.cluster == cluster).then_some(address)
+        })
+    })?;
+    running.map_or(Ok(()), |address| {
+        Err(format!(
+            "Nothing was changed, because the member at {address} is running. Start this node, and run `leveret doctor`, \
+             which names the sets that need `leveret cluster recover`."
+        ))
+    })
 }
 
 fn discard_damage(dir: &Path, node: NodeId, disk: &Arc<dyn Disk>) -> Result<String, String> {

@@ -160,6 +160,7 @@ impl Controller {
         if self.cluster.node_health(&nodes).is_outage(&nodes) {
             observations.outage = Some(now);
         }
+        self.remove_excluded(&nodes).await;
         let expired = observations.unreachable_for(timeouts.leases, now);
         let mut failed = self.cluster.failed_nodes();
         // A node may have restarted since its record was read.
@@ -188,6 +189,25 @@ impl Controller {
         observations
             .closing
             .retain(|(id, ..), _| expired.contains(id));
+    }
+
+    /// Begins the removal of the nodes that a [recovery](crate::run::set_recovery) has declared lost.
+    async fn remove_excluded(&self, nodes: &[NodeRecord]) {
+        let excluded = self.cluster.options().links.excluded_nodes();
+        for record in nodes
+            .iter()
+            .filter(|node| excluded.contains(&node.id) && !node.is_leaving())
+        {
+            let leave = MembersCommand::SetState {
+                node: record.id,
+                state: leveret_topology::NodeState::Leaving,
+            };
+            drop(
+                self.cluster
+                    .submit_topology_command(&TopologyCommand::Members(leave))
+                    .await,
+            );
+        }
     }
 
     /// Deletes a failed node's exclusive and non-durable queues, and releases its MQTT sessions.

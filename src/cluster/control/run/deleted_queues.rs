@@ -14,7 +14,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A set that does not respond within this time is checked again later, so that it does not hold up the others.
 const SET_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most queues in one command.
-const QUEUES_PER_COMMAND_MAX: usize = 4096;
+pub(super) const QUEUES_PER_COMMAND_MAX: usize = 4096;
 
 /// Runs until the node stops.
 pub async fn run(cluster: Arc<Cluster>) {

@@ -37,7 +37,8 @@ impl MemberRegistry {
 
     pub(super) fn formation(&self) -> Formation {
         self.cluster.topology().read(|topology| Formation {
-            cluster: topology.members().cluster(),
+            // A rescue gives the cluster a new ID, which the topology does not record.
+            cluster: self.cluster.options().membership.formation.cluster,
             nodes: topology.members().nodes().cloned().collect(),
         })
     }

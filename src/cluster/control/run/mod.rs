@@ -10,6 +10,7 @@
 //! | [`balance::Balancer`] | Decides which queues move |
 //! | [`moves::Mover`] | Moves them |
 //! | [`level::FeatureLevels`] | Raises the feature level |
+//! | [`set_recovery::SetRecovery`] | Recovers a set that has lost its quorum for good |
 //! | [`backup::BackupWriter`] | Writes a backup |
 //! | [`control::ControlPlane`] | Passes the requests of peers and operators to these |
 
@@ -30,6 +31,7 @@ pub(super) mod reconcile;
 #[cfg(test)]
 mod recorded_test;
 pub(super) mod runners;
+pub(super) mod set_recovery;
 pub(super) mod sets;
 pub(super) mod start;
 pub(super) mod voter_changes;

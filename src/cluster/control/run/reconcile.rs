@@ -110,6 +110,8 @@ pub(crate) struct Reconciler {
     cluster: Arc<Cluster>,
     voters: VoterChanges,
     follow_requests: FollowRequests,
+    /// The sets whose replicas must restart.
+    restarts: Mutex<BTreeSet<SetId>>,
 }
 
 impl Reconciler {
@@ -118,7 +120,13 @@ impl Reconciler {
             cluster: Arc::clone(cluster),
             voters: VoterChanges::new(cluster),
             follow_requests: FollowRequests::default(),
+            restarts: Mutex::default(),
         }
+    }
+
+    /// Has the replica here stopped and started again. Its clients use a watch meanwhile.
+    pub(super) fn restart_replica(&self, set: SetId) {
+        self.restarts.lock().insert(set);
     }
 
     /// Handles [`PeerRequest::Follow`].
@@ -142,7 +150,11 @@ impl Reconciler {
     async fn reconcile(&self, leading: &mut LeadingSince) {
         let (nodes, sets) = self.cluster.records();
         for set in &sets {
-            if set.members.contains(&self.cluster.pipe().node) {
+            let must_restart = self.restarts.lock().remove(&set.id);
+            if must_restart {
+                self.stop_replica(set.id).await;
+            }
+            if must_restart || set.members.contains(&self.cluster.pipe().node) {
                 self.start_replica(set).await;
             }
             self.serve_from_replica(set.id).await;

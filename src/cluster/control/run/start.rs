@@ -28,6 +28,7 @@ use crate::run::membership::formation::{self};
 use crate::run::moves::{self, Mover};
 use crate::run::neighbours::Neighbours;
 use crate::run::reconcile::{self, Reconciler};
+use crate::run::set_recovery::exclusion;
 use crate::run::sets::addresses;
 use crate::run::sets::keys;
 use crate::run::sets::policies;
@@ -176,6 +177,8 @@ async fn start_topology(
     let machine = TopologyReplica::new(Arc::clone(shared), Arc::clone(outbox));
     let machine = Arc::new(Mutex::new(machine));
     let mut group_options = (options.group)(set, options.set_dir(set));
+    exclusion::load(&group_options, &options.links)
+        .map_err(|error| StartError::Replica { set, error })?;
     let formation = &options.membership.formation;
     let first = formation
         .nodes

@@ -1,6 +1,7 @@
 //! Control requests and responses between nodes. Each is encoded as a version, a tag and the fields in order.
 
 mod lease;
+mod recovery;
 mod release;
 #[cfg(test)]
 mod test;
@@ -8,6 +9,7 @@ mod test;
 use bytes::{BufMut, Bytes};
 
 pub use self::lease::{LeaseGrant, LeaseRequest};
+pub use self::recovery::{RecoveryRequest, RecoveryStep, ReplicaSurvey};
 pub use self::release::ReleaseRequest;
 use super::NodeIdentity;
 use crate::load_report::{ClusterLoad, Decision, LoadCodec, LoadReport};
@@ -76,6 +78,8 @@ pub enum PeerRequest {
         /// The node's name.
         node: String,
     },
+    /// See `run::set_recovery`.
+    Recover(RecoveryRequest),
     /// Move a queue to another set, or spread it over several.
     Place {
         /// Vhost.
@@ -132,6 +136,8 @@ pub enum PeerResponse {
     Sets(Vec<SetId>),
     /// The response to the renewal of a lease.
     Lease(LeaseGrant),
+    /// The response to [`RecoveryStep::Survey`].
+    Survey(ReplicaSurvey),
     /// The response to `Level`.
     Level(ClusterLevel),
     /// The response to `LastSeen`.
@@ -254,6 +260,10 @@ impl PeerRequest {
                 out.put_u8(42);
                 request.encode(&mut out);
             }
+            Self::Recover(request) => {
+                out.put_u8(43);
+                request.encode(&mut out);
+            }
             Self::AwaitPolicies => out.put_u8(41),
             Self::Load(report) => {
                 out.put_u8(80);
@@ -336,6 +346,7 @@ impl PeerRequest {
                 queue: reader.text()?,
             },
             41 => Self::AwaitPolicies,
+            43 => Self::Recover(RecoveryRequest::decode(&mut reader)?),
             42 => Self::Lease(LeaseRequest::decode(&mut reader)?),
             40 => Self::Flush {
                 set: SetId(reader.u32()?),
@@ -375,6 +386,10 @@ impl PeerResponse {
                 put_formation(&mut out, formation);
             }
             Self::Acknowledged => out.put_u8(5),
+            Self::Survey(survey) => {
+                out.put_u8(43);
+                survey.encode(&mut out);
+            }
             Self::Lease(grant) => {
                 out.put_u8(42);
                 grant.encode(&mut out);
@@ -453,6 +468,7 @@ impl PeerResponse {
                 LoadCodec::get(&mut reader)?,
             ),
             5 => Self::Acknowledged,
+            43 => Self::Survey(ReplicaSurvey::decode(&mut reader)?),
             42 => Self::Lease(LeaseGrant::decode(&mut reader)?),
             41 => Self::Sets(get_sets(&mut reader)?),
             6 => Self::Level(ClusterLevel(reader.u8()?)),
@@ -479,6 +495,10 @@ fn describe_change(request: &PeerRequest) -> Option<String> {
         PeerRequest::Drain { node, drain: true } => format!("drain node {}", Name(node)),
         PeerRequest::Drain { node, drain: false } => format!("undrain node {}", Name(node)),
         PeerRequest::Forget { node } => format!("forget node {}", Name(node)),
+        PeerRequest::Recover(RecoveryRequest {
+            set,
+            step: RecoveryStep::Confirm,
+        }) => format!("recover set {set}"),
         PeerRequest::Place { vhost, queue, .. } => {
             format!("move queue {} in vhost {}", Name(queue), Name(vhost))
         }

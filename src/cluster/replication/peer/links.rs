@@ -109,6 +109,8 @@ struct Inner {
     addresses: RwLock<HashMap<NodeId, String>>,
     /// The routes to the addresses that cannot be reached directly.
     relays: RwLock<HashMap<String, RelayRoute>>,
+    /// The nodes that an operator has declared lost for good. No set's traffic is exchanged with them.
+    excluded: RwLock<BTreeSet<NodeId>>,
     heartbeats: Arc<NodeHeartbeats>,
     /// The addresses to which a call has failed. They are a subset of those in `channels`.
     failed: Mutex<BTreeSet<String>>,
@@ -157,6 +159,7 @@ impl PeerLinks {
             channels: Mutex::new(channels),
             addresses: RwLock::default(),
             relays: RwLock::default(),
+            excluded: RwLock::default(),
             heartbeats: Arc::default(),
             failed: Mutex::default(),
         }))
@@ -197,6 +200,26 @@ impl PeerLinks {
     #[must_use]
     pub fn address(&self, node: NodeId) -> Option<String> {
         self.0.addresses.read().get(&node).cloned()
+    }
+
+    /// Refuses all further calls to and from these nodes, except control requests.
+    pub fn exclude_nodes(&self, nodes: impl IntoIterator<Item = NodeId>) {
+        self.0.excluded.write().extend(nodes);
+    }
+
+    /// Returns the nodes that were passed to [`Self::exclude_nodes`].
+    #[must_use]
+    pub fn excluded_nodes(&self) -> BTreeSet<NodeId> {
+        self.0.excluded.read().clone()
+    }
+
+    pub(super) fn check_not_excluded(&self, node: Option<NodeId>) -> Result<(), TransportError> {
+        let excluded = node.filter(|node| self.0.excluded.read().contains(node));
+        excluded.map_or(Ok(()), |node| {
+            Err(transport_error(format!(
+                "node {node} was removed by `leveret cluster recover`"
+            )))
+        })
     }
 
     /// Returns the route that calls to this address take, unless they go there directly.
@@ -308,6 +331,7 @@ impl PeerLinks {
         set: SetId,
         body: Body,
     ) -> Result<Messages, TransportError> {
+        self.check_not_excluded(to.node)?;
         let mut request = http::Request::new(body);
         *request.method_mut() = http::Method::POST;
         *request.version_mut() = http::Version::HTTP_2;

@@ -328,6 +328,12 @@ impl PeerService {
         if numeric_header(headers, &CLUSTER).unwrap_or(0) == 0 {
             return Err(Status::failed_precondition("not a member of a cluster"));
         }
+        if let Some(links) = self.hub.links.get() {
+            let sender = numeric_header(headers, &NODE).map(leveret_base::NodeId);
+            links
+                .check_not_excluded(sender)
+                .map_err(|error| Status::failed_precondition(error.0))?;
+        }
         let own = self.own.node.load(Ordering::Acquire);
         // Nodes of release 6b25ac8 do not name the recipient.
         let to = numeric_header(headers, &TO).unwrap_or(own);

@@ -135,7 +135,10 @@ pub enum MembershipError {
 }
 
 /// Fetches the ID and members of the cluster that the node at `address` belongs to.
-pub(crate) async fn fetch_formation(links: &PeerLinks, address: &str) -> Result<Formation, String> {
+///
+/// # Errors
+/// Returns the reason if the node does not respond, or is no member of a cluster.
+pub async fn fetch_formation(links: &PeerLinks, address: &str) -> Result<Formation, String> {
     let request = links.control(address, PeerRequest::Hello.encode());
     let decoded = match tokio::time::timeout(RESPONSE_TIMEOUT, request).await {
         Ok(Ok(response)) => PeerResponse::decode(&response),

@@ -107,7 +107,7 @@ impl Reconciler {
     }
 
     /// Switches this node's clients to a watch, and stops the replica.
-    async fn stop_replica(&self, set: SetId) {
+    pub(super) async fn stop_replica(&self, set: SetId) {
         let Some(remote) = self.cluster.table().remote(set) else {
             return;
         };

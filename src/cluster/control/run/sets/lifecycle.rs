@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 pub enum LeaveReason {
     /// The cluster has removed or replaced it.
     Removed,
-    /// It is joining another cluster, and must restart.
+    /// It must restart, to join another cluster or to continue a recovered topology.
     JoiningOther,
 }
 

@@ -28,7 +28,7 @@ impl Cluster {
             MembershipStatus {
                 name: options.name.clone(),
                 token: options.token,
-                cluster: topology.members().cluster(),
+                cluster: options.membership.formation.cluster,
                 others: others.map(|node| node.address.clone()).collect(),
                 queues: topology.queue_table().count(),
             }

@@ -165,17 +165,10 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
     let unreachable: Vec<&str> = unreachable.map(|node| node.name.as_str()).collect();
     let what =
         format!("no quorum, only {reachable_members} of {all} members are reachable: {impact}");
-    // A rescue turns one node into a new cluster, which would abandon the sets that still work.
-    let if_lost = match facts
-        .sets
-        .iter()
-        .any(|other| other.id == SetId::TOPOLOGY && facts.has_leader(other))
-    {
-        true => {
-            "If they are permanently lost, the policy `failover: available` lets held queues deliver their newer messages"
-        }
-        false => "If they are permanently lost: leveret rescue --others-are-lost",
-    };
+    let if_lost = format!(
+        "If they are permanently lost: leveret cluster recover {}",
+        set.id
+    );
     let next = format!(
         "Start or reconnect at least {} of these nodes: {}. Restarting a reachable node does not help. {if_lost}",
         all / 2 + 1 - reachable_members,

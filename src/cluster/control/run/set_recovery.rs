@@ -1,0 +1,362 @@
+//! `leveret cluster recover`: continues a set that has lost its quorum for good, from its best surviving replica.
+//!
+//! 1. The node that has the operator's request asks every member what it has of the set. The voters that do not respond are lost.
+//! 2. Every reachable node [excludes](exclusion) the lost nodes, and reports its replica again. No surviving replica can change afterwards.
+//! 3. The replica with the most up-to-date log, by Raft's rule, restarts as the only voter. The controller then replaces the lost nodes.
+//!    If there is no replica, the set is [given up](give_up).
+//!
+//! Invariant: the old members and the recovered set never exchange entries, so neither can take over the other's history.
+//!
+//! After a failure in any step, the operator can repeat the command.
+
+pub(crate) mod exclusion;
+mod give_up;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+
+use crate::run::reconcile::Reconciler;
+use crate::run::sets::Cluster;
+use crate::run::sets::lifecycle::LeaveReason;
+use crate::run::sets::placement::has_quorum;
+use leveret_base::{ClusterLevel, NodeId, SetId};
+use leveret_replication::peer::control::{
+    PeerRequest, PeerResponse, RecoveryRequest, RecoveryStep, ReplicaSurvey,
+};
+use leveret_topology::Topology;
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The command waits this long for the recovered set's leader.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+const ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// A node waits this long before it restarts, so that its response reaches the operator.
+const RESTART_DELAY: Duration = Duration::from_millis(500);
+const QUEUES_SHOWN: usize = 20;
+
+/// The result of a survey of a set without a quorum.
+struct RecoveryPlan {
+    set: SetId,
+    lost: BTreeSet<NodeId>,
+    responding: BTreeSet<NodeId>,
+    /// The node with the best replica, and the index of its last entry.
+    survivor: Option<(NodeId, u64)>,
+}
+
+fn title(set: SetId) -> String {
+    if set == SetId::TOPOLOGY {
+        "the topology".to_owned()
+    } else {
+        format!("broker set {set}")
+    }
+}
+
+/// Handles the steps of a recovery on one node.
+pub(crate) struct SetRecovery {
+    cluster: Arc<Cluster>,
+    reconciler: Arc<Reconciler>,
+}
+
+impl SetRecovery {
+    pub fn new(cluster: &Arc<Cluster>, reconciler: &Arc<Reconciler>) -> Self {
+        Self {
+            cluster: Arc::clone(cluster),
+            reconciler: Arc::clone(reconciler),
+        }
+    }
+
+    pub async fn handle(&self, RecoveryRequest { set, step }: RecoveryRequest) -> PeerResponse {
+        let response = match step {
+            RecoveryStep::Describe => self
+                .plan(set)
+                .await
+                .map(|plan| PeerResponse::Text(self.describe(&plan))),
+            RecoveryStep::Confirm => self.recover(set).await.map(PeerResponse::Text),
+            step => self.take_step(set, step).await,
+        };
+        response.unwrap_or_else(PeerResponse::Refused)
+    }
+
+    /// Takes this node's part in a recovery that any node coordinates.
+    async fn take_step(&self, set: SetId, step: RecoveryStep) -> Result<PeerResponse, String> {
+        let group = self
+            .cluster
+            .all_groups()
+            .find(|(id, _)| *id == set)
+            .map(|(_, group)| group);
+        let RecoveryStep::Survey(lost) = step else {
+            group.ok_or("this node has no replica of the set")?;
+            return self
+                .continue_alone(set)
+                .await
+                .map(|()| PeerResponse::Acknowledged);
+        };
+        if !lost.is_empty() {
+            exclusion::exclude(self.cluster.options(), lost).await?;
+            // A watch may have reported entries that no surviving replica has, and the set will reuse their delivery numbers.
+            self.cluster
+                .table()
+                .remote(set)
+                .inspect(|remote| remote.forget_watched_results());
+        }
+        let voters = group
+            .iter()
+            .flat_map(|group| group.members().voters.into_keys());
+        Ok(PeerResponse::Survey(ReplicaSurvey {
+            node: self.cluster.node(),
+            is_leader: group.as_ref().is_some_and(|group| group.is_leader()),
+            last_entry: group.as_ref().and_then(|group| group.last_entry()),
+            voters: voters.collect(),
+        }))
+    }
+
+    async fn continue_alone(&self, set: SetId) -> Result<(), String> {
+        let options = self.cluster.options();
+        let files = (options.group)(set, options.set_dir(set));
+        leveret_raft::request_rescue(files, options.address.clone())
+            .await
+            .map_err(|error| error.to_string())?;
+        tracing::warn!(
+            "an operator has recovered {} from this node's replica",
+            title(set)
+        );
+        if set == SetId::TOPOLOGY {
+            let cluster = Arc::clone(&self.cluster);
+            self.cluster
+                .supervisor()
+                .spawn_cancellable("restart", async move {
+                    sleep(RESTART_DELAY).await;
+                    cluster.lifecycle().leave(LeaveReason::JoiningOther);
+                });
+        } else {
+            self.reconciler.restart_replica(set);
+        }
+        Ok(())
+    }
+
+    async fn send(
+        &self,
+        node: NodeId,
+        set: SetId,
+        step: RecoveryStep,
+    ) -> Result<PeerResponse, String> {
+        if node == self.cluster.node() {
+            return self.take_step(set, step).await;
+        }
+        let links = &self.cluster.options().links;
+        let address = links.address(node).ok_or("its address is unknown")?;
+        let request = links.control(
+            &address,
+            PeerRequest::Recover(RecoveryRequest { set, step }).encode(),
+        );
+        let response = timeout(RESPONSE_TIMEOUT, request)
+            .await
+            .map_err(|_| "timed out")?;
+        match PeerResponse::decode(&response.map_err(|error| error.0)?) {
+            Ok(PeerResponse::Refused(reason)) => Err(reason),
+            response => response.map_err(|_| "unexpected response".to_owned()),
+        }
+    }
+
+    /// Returns the responses of `nodes`, after they have excluded `lost`.
+    async fn survey(
+        &self,
+        set: SetId,
+        nodes: &BTreeSet<NodeId>,
+        lost: &BTreeSet<NodeId>,
+    ) -> Vec<ReplicaSurvey> {
+        let step = RecoveryStep::Survey(lost.iter().copied().collect());
+        let responses =
+            join_all(nodes.iter().map(|node| self.send(*node, set, step.clone()))).await;
+        let surveys = nodes
+            .iter()
+            .zip(responses)
+            .filter_map(|(node, response)| match response {
+                Ok(PeerResponse::Survey(survey)) if survey.node == *node => Some(survey),
+                _ => None,
+            });
+        surveys.collect()
+    }
+
+    async fn plan(&self, set: SetId) -> Result<RecoveryPlan, String> {
+        let (cluster, title) = (&self.cluster, title(set));
+        if cluster.topology().read(Topology::level) < ClusterLevel::SEVENTH {
+            return Err(
+                "this node does not know the cluster to be at feature level 7; stop all nodes, and use `leveret rescue`".to_owned(),
+            );
+        }
+        if set != SetId::TOPOLOGY && !cluster.try_sync_topology().await {
+            return Err("the topology has no quorum; if its voters are lost too, run `leveret cluster recover 0` first".to_owned());
+        }
+        let (nodes, sets) = cluster.records();
+        let staying = nodes.iter().filter(|node| !node.is_leaving());
+        let staying: BTreeSet<NodeId> = staying.map(|node| node.id).collect();
+        let nodes: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
+        let members = match sets.into_iter().find(|record| record.id == set) {
+            Some(record) => record.members,
+            // Every node has a replica of the topology.
+            None if set == SetId::TOPOLOGY => nodes.iter().copied().collect(),
+            None => {
+                return Err(format!(
+                    "there is no {title}; `leveret cluster status` lists the sets"
+                ));
+            }
+        };
+        let included = &nodes - &cluster.options().links.excluded_nodes();
+        let surveys = self.survey(set, &included, &BTreeSet::new()).await;
+        if surveys.iter().any(|survey| survey.is_leader) {
+            return Err(format!("{title} has a leader, and needs no recovery"));
+        }
+        let best = best_replica(&surveys);
+        let voters = best.map_or(&members, |best| &best.voters);
+        let responding: BTreeSet<NodeId> = surveys.iter().map(|survey| survey.node).collect();
+        let lost = &members
+            .iter()
+            .chain(voters)
+            .copied()
+            .collect::<BTreeSet<_>>()
+            - &responding;
+        if has_quorum(voters, &lost) {
+            return Err(format!(
+                "a quorum of the voters of {title} responds, so it should elect a leader; read their logs"
+            ));
+        }
+        let doubtful = &(&lost & &(&included & &staying)) - &cluster.neighbours().unreachable_ids();
+        if !doubtful.is_empty() {
+            return Err(format!(
+                "{} did not respond, but may be running; try again",
+                cluster.names_of(&doubtful)
+            ));
+        }
+        Ok(RecoveryPlan {
+            set,
+            lost,
+            responding,
+            survivor: best.and_then(position_of),
+        })
+    }
+
+    fn describe(&self, plan: &RecoveryPlan) -> String {
+        let (set, title, lost) = (plan.set, title(plan.set), self.cluster.names_of(&plan.lost));
+        let contents = if set == SetId::TOPOLOGY {
+            "Changes of definitions"
+        } else {
+            "Confirmed messages and acknowledgements"
+        };
+        let result = match plan.survivor {
+            Some((node, index)) => format!(
+                "It would continue from entry {index} on {}{}. {contents} that had not reached that node would be lost.",
+                self.cluster.name_of(node),
+                if set == SetId::TOPOLOGY { ", which would restart" } else { "" },
+            ),
+            None => "No replica is left. All its messages would be lost, and its queues would continue in other sets.".to_owned(),
+        };
+        format!(
+            "There is no quorum for {title}. If the nodes {lost} still have their disks, start them instead.\n{result}\n\
+             Those nodes would be removed from the cluster, and could return only with an empty data directory.\n{}\
+             Nothing was changed. To go ahead, run `leveret cluster recover {set} --confirm`.",
+            self.list_queues(set)
+        )
+    }
+
+    fn list_queues(&self, set: SetId) -> String {
+        self.cluster.topology().read(|topology| {
+            let queues = || topology.queues().filter(|record| record.has_part_in(set));
+            let lines = queues()
+                .take(QUEUES_SHOWN)
+                .map(|record| format!("  {}\n", record.title().to_string().escape_debug()));
+            let lines = lines.collect::<String>().replace("\\'", "'");
+            match queues().count() {
+                0 => String::new(),
+                ..=QUEUES_SHOWN => format!("Its queues:\n{lines}"),
+                count => format!("Its queues:\n{lines}  and {} more\n", count - QUEUES_SHOWN),
+            }
+        })
+    }
+
+    async fn recover(&self, set: SetId) -> Result<String, String> {
+        let RecoveryPlan {
+            lost, responding, ..
+        } = self.plan(set).await?;
+        let (title, surveys) = (title(set), self.survey(set, &responding, &lost).await);
+        if surveys.len() < responding.len() || surveys.iter().any(|survey| survey.is_leader) {
+            return Err(
+                "the cluster has changed during the recovery; run the command again".to_owned(),
+            );
+        }
+        let removed = format!("The cluster removes {}", self.cluster.names_of(&lost));
+        let Some((node, index)) = best_replica(&surveys).and_then(position_of) else {
+            let queues = give_up::give_up(&self.cluster, set).await?;
+            return Ok(format!(
+                "Gave up {title}. Its {queues} queues continue in other sets, without its messages. {removed}."
+            ));
+        };
+        let name = self.cluster.name_of(node);
+        self.send(node, set, RecoveryStep::Continue)
+            .await
+            .map_err(|reason| format!("{name}: {reason}"))?;
+        if set == SetId::TOPOLOGY {
+            return Ok(format!(
+                "{name} restarts, and continues the topology from entry {index}. {removed}.\n\
+                 If {name} had not finished starting, restart it yourself. Then run `leveret doctor`."
+            ));
+        }
+        let elected = async {
+            let (survivor, none) = (BTreeSet::from([node]), BTreeSet::new());
+            while !self
+                .survey(set, &survivor, &none)
+                .await
+                .iter()
+                .any(|survey| survey.is_leader)
+            {
+                sleep(ELECTION_CHECK_INTERVAL).await;
+            }
+        };
+        let elected = timeout(ELECTION_TIMEOUT, elected).await;
+        let state = if elected.is_ok() {
+            "Recovered"
+        } else {
+            "Still reading the log of"
+        };
+        Ok(format!(
+            "{state} {title} on {name}, up to entry {index}. {removed}."
+        ))
+    }
+}
+
+fn best_replica(surveys: &[ReplicaSurvey]) -> Option<&ReplicaSurvey> {
+    let replicas = surveys.iter().filter(|survey| survey.last_entry.is_some());
+    replicas.max_by_key(|survey| (survey.last_entry, survey.voters.contains(&survey.node)))
+}
+
+fn position_of(survey: &ReplicaSurvey) -> Option<(NodeId, u64)> {
+    Some((survey.node, survey.last_entry?.1))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn later_term_counts_for_more_than_a_longer_log() {
+        let survey = |node, last_entry| ReplicaSurvey {
+            node: NodeId(node),
+            last_entry,
+            ..ReplicaSurvey::default()
+        };
+        let surveys = [
+            survey(1, None),
+            survey(2, Some((4, 90))),
+            survey(3, Some((3, 99))),
+            survey(4, Some((4, 89))),
+        ];
+        assert_eq!(
+            best_replica(&surveys).and_then(position_of),
+            Some((NodeId(2), 90))
+        );
+        assert_eq!(best_replica(&surveys[..1]), None);
+    }
+}

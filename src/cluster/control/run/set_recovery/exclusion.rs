@@ -1,0 +1,42 @@
+//! The nodes that a recovery has declared lost for good. This node exchanges no entries with them, also after a restart.
+//!
+//! The list is a file beside the topology's log, because it must be in force while the topology has no quorum.
+
+use leveret_base::coding::{Reader, Writer};
+use leveret_base::{NodeId, SetId};
+use leveret_log::{read_note, write_note};
+use leveret_raft::{GroupOptions, RaftError};
+use leveret_replication::peer::PeerLinks;
+
+use crate::run::sets::ClusterOptions;
+
+const FILE: &str = "excluded";
+
+/// Puts the list in the topology's directory into force. Call it before any replica starts.
+pub(crate) fn load(topology: &GroupOptions, links: &PeerLinks) -> Result<(), RaftError> {
+    let bytes = read_note(&*topology.disk, &topology.dir, FILE);
+    let bytes = bytes
+        .map_err(|error| RaftError::Log(error.to_string()))?
+        .unwrap_or_default();
+    let mut reader = Reader::new(&bytes);
+    links.exclude_nodes(std::iter::from_fn(|| reader.varint().ok().map(NodeId)));
+    Ok(())
+}
+
+/// Adds nodes to the list, and stores it.
+pub(super) async fn exclude(options: &ClusterOptions, nodes: Vec<NodeId>) -> Result<(), String> {
+    options.links.exclude_nodes(nodes);
+    let mut bytes = Vec::new();
+    options
+        .links
+        .excluded_nodes()
+        .iter()
+        .for_each(|node| bytes.put_varint(node.0));
+    let files = (options.group)(SetId::TOPOLOGY, options.set_dir(SetId::TOPOLOGY));
+    let written =
+        tokio::task::spawn_blocking(move || write_note(&*files.disk, &files.dir, FILE, &bytes));
+    written
+        .await
+        .map_err(|error| error.to_string())?
+        .map_err(|error| error.to_string())
+}
