@@ -463,7 +463,12 @@ fn lose_and_recover(cluster: &mut TestCluster, lost: &[usize], sets: &[&str]) {
             plan.contains("Nothing was changed") && plan.contains(cluster.name(lost[1])),
             "{plan}"
         );
-        eventually(TIMEOUT, || recover(&[set, "--confirm"]).ok());
+        let mut args = vec![*set, "--confirm"];
+        if plan.contains("No replica is left") {
+            assert!(recover(&args).is_err());
+            args.push("--give-up");
+        }
+        eventually(TIMEOUT, || recover(&args).ok());
         if *set == "0" {
             eventually(TIMEOUT, || group(&status(cluster, cluster.len() - 1)?, 0));
         }

@@ -71,6 +71,9 @@ pub enum ClusterCommand {
         /// Carry out the recovery, and remove the lost nodes from the cluster
         #[arg(long)]
         confirm: bool,
+        /// If no replica is left, remove the broker set with all its messages
+        #[arg(long, requires = "confirm")]
+        give_up: bool,
     },
     /// Move a queue to another broker set, and keep it there until it is released
     Move {
@@ -124,12 +127,16 @@ impl ClusterCommand {
                 drain: false,
             },
             Self::Forget { name } => PeerRequest::Forget { node: name },
-            Self::Recover { set, confirm } => PeerRequest::Recover(RecoveryRequest {
+            Self::Recover {
+                set,
+                confirm,
+                give_up,
+            } => PeerRequest::Recover(RecoveryRequest {
                 set: SetId(set),
-                step: if confirm {
-                    RecoveryStep::Confirm
-                } else {
-                    RecoveryStep::Describe
+                step: match (confirm, give_up) {
+                    (false, _) => RecoveryStep::Describe,
+                    (true, false) => RecoveryStep::Confirm,
+                    (true, true) => RecoveryStep::GiveUp,
                 },
             }),
             Self::Move { queue, set, vhost } => PeerRequest::Place {

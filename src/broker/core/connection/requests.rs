@@ -175,17 +175,17 @@ impl Connection {
     /// Lets a publish without a route wait by itself, if that is possible.
     #[cold]
     fn set_aside(&mut self, channel: ChannelId, publish: &PublishRequest) -> bool {
-        let was_empty = self.unrouted.is_empty();
         let may_wait =
             self.lease == LeaseStatus::NoQuorum && !self.io.node.supervisor.is_stopping();
         let is_added = may_wait && self.unrouted.add(channel, publish);
-        if is_added && was_empty {
-            self.await_lease_for_unrouted();
-        }
+        self.await_lease_for_unrouted();
         is_added
     }
 
     fn await_lease_for_unrouted(&mut self) {
+        if self.unrouted.is_empty() || std::mem::replace(&mut self.unrouted.awaits_lease, true) {
+            return;
+        }
         let node = Arc::clone(&self.io.node);
         self.io.tasks.wait_for(async move {
             node.await_better_lease(LeaseStatus::NoQuorum).await;
@@ -194,17 +194,11 @@ impl Connection {
     }
 
     pub(super) fn on_lease_renewed(&mut self) {
+        self.unrouted.awaits_lease = false;
         // A paused connection routes them when it resumes.
         if !self.gate.is_paused() {
             self.publish_unrouted(&Arc::clone(&self.io.node));
         }
-        if !(self.unrouted.is_empty() || self.lease_is_held()) {
-            self.await_lease_for_unrouted();
-        }
-    }
-
-    fn lease_is_held(&self) -> bool {
-        self.io.node.lease_status() == LeaseStatus::Held
     }
 
     /// Routes the publishes that were set aside, if that is possible now. Returns whether `request` must still wait for them.
@@ -224,7 +218,7 @@ impl Connection {
     fn publish_unrouted(&mut self, node: &Broker) {
         self.lease = node.lease_status();
         if self.lease != LeaseStatus::Held && !node.supervisor.is_stopping() {
-            return;
+            return self.await_lease_for_unrouted();
         }
         let _publishing = node.cluster.topology().publishing();
         for (channel, publish) in self.unrouted.take() {

@@ -19,6 +19,8 @@ const BYTES_MAX: usize = 1 << 20;
 pub(super) struct UnroutedPublishes {
     oldest_first: VecDeque<(ChannelId, PublishRequest)>,
     bytes: usize,
+    /// Whether the connection will be told when the node holds the lease.
+    pub awaits_lease: bool,
 }
 
 impl UnroutedPublishes {
@@ -66,6 +68,7 @@ impl UnroutedPublishes {
     }
 
     pub fn take(&mut self) -> VecDeque<(ChannelId, PublishRequest)> {
-        std::mem::take(self).oldest_first
+        self.bytes = 0;
+        std::mem::take(&mut self.oldest_first)
     }
 }

@@ -74,7 +74,10 @@ impl SetRecovery {
                 .plan(set)
                 .await
                 .map(|plan| PeerResponse::Text(self.describe(&plan))),
-            RecoveryStep::Confirm => self.recover(set).await.map(PeerResponse::Text),
+            RecoveryStep::Confirm | RecoveryStep::GiveUp => self
+                .recover(set, step == RecoveryStep::GiveUp)
+                .await
+                .map(PeerResponse::Text),
             step => self.take_step(set, step).await,
         };
         response.unwrap_or_else(PeerResponse::Refused)
@@ -108,6 +111,13 @@ impl SetRecovery {
         Ok(PeerResponse::Survey(ReplicaSurvey {
             node: self.cluster.node(),
             is_leader: group.as_ref().is_some_and(|group| group.is_leader()),
+            is_stopped: group.is_none()
+                && self
+                    .cluster
+                    .options()
+                    .set_dir(set)
+                    .try_exists()
+                    .unwrap_or(true),
             last_entry: group.as_ref().and_then(|group| group.last_entry()),
             voters: voters.collect(),
         }))
@@ -181,6 +191,20 @@ impl SetRecovery {
         surveys.collect()
     }
 
+    /// Fails if the set needs no recovery, or if a replica is left whose contents are unknown.
+    fn check_surveys(&self, set: SetId, surveys: &[ReplicaSurvey]) -> Result<(), String> {
+        if surveys.iter().any(|survey| survey.is_leader) {
+            return Err(format!(
+                "{} has a leader, and needs no recovery",
+                title(set)
+            ));
+        }
+        surveys.iter().find(|survey| survey.is_stopped).map_or(Ok(()), |stopped| {
+            let name = self.cluster.name_of(stopped.node);
+            Err(format!("{name} has a replica of {} that is not running yet; try again, and read that node's log", title(set)))
+        })
+    }
+
     async fn plan(&self, set: SetId) -> Result<RecoveryPlan, String> {
         let (cluster, title) = (&self.cluster, title(set));
         if cluster.topology().read(Topology::level) < ClusterLevel::SEVENTH {
@@ -207,9 +231,7 @@ impl SetRecovery {
         };
         let included = &nodes - &cluster.options().links.excluded_nodes();
         let surveys = self.survey(set, &included, &BTreeSet::new()).await;
-        if surveys.iter().any(|survey| survey.is_leader) {
-            return Err(format!("{title} has a leader, and needs no recovery"));
-        }
+        self.check_surveys(set, &surveys)?;
         let best = best_replica(&surveys);
         let voters = best.map_or(&members, |best| &best.voters);
         let responding: BTreeSet<NodeId> = surveys.iter().map(|survey| survey.node).collect();
@@ -257,8 +279,13 @@ impl SetRecovery {
         format!(
             "There is no quorum for {title}. If the nodes {lost} still have their disks, start them instead.\n{result}\n\
              Those nodes would be removed from the cluster, and could return only with an empty data directory.\n{}\
-             Nothing was changed. To go ahead, run `leveret cluster recover {set} --confirm`.",
-            self.list_queues(set)
+             Nothing was changed. To go ahead, run `leveret cluster recover {set} --confirm{}`.",
+            self.list_queues(set),
+            if plan.survivor.is_none() {
+                " --give-up"
+            } else {
+                ""
+            }
         )
     }
 
@@ -271,18 +298,28 @@ impl SetRecovery {
             let lines = lines.collect::<String>().replace("\\'", "'");
             match queues().count() {
                 0 => String::new(),
-                ..=QUEUES_SHOWN => format!("Its queues:\n{lines}"),
+                1..=QUEUES_SHOWN => format!("Its queues:\n{lines}"),
                 count => format!("Its queues:\n{lines}  and {} more\n", count - QUEUES_SHOWN),
             }
         })
     }
 
-    async fn recover(&self, set: SetId) -> Result<String, String> {
+    async fn recover(&self, set: SetId, may_give_up: bool) -> Result<String, String> {
         let RecoveryPlan {
-            lost, responding, ..
+            lost,
+            responding,
+            survivor,
+            ..
         } = self.plan(set).await?;
+        if survivor.is_none() && !may_give_up {
+            return Err(format!(
+                "no replica of {} is left; add --give-up to accept the loss of all its messages",
+                title(set)
+            ));
+        }
         let (title, surveys) = (title(set), self.survey(set, &responding, &lost).await);
-        if surveys.len() < responding.len() || surveys.iter().any(|survey| survey.is_leader) {
+        self.check_surveys(set, &surveys)?;
+        if surveys.len() < responding.len() {
             return Err(
                 "the cluster has changed during the recovery; run the command again".to_owned(),
             );

@@ -497,7 +497,7 @@ fn describe_change(request: &PeerRequest) -> Option<String> {
         PeerRequest::Forget { node } => format!("forget node {}", Name(node)),
         PeerRequest::Recover(RecoveryRequest {
             set,
-            step: RecoveryStep::Confirm,
+            step: RecoveryStep::Confirm | RecoveryStep::GiveUp,
         }) => format!("recover set {set}"),
         PeerRequest::Place { vhost, queue, .. } => {
             format!("move queue {} in vhost {}", Name(queue), Name(vhost))

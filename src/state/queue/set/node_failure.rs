@@ -3,7 +3,7 @@
 //! | The node | Its consumers | Its leases | A durable auto-delete queue that loses its last consumer |
 //! | --- | --- | --- | --- |
 //! | Has restarted or left the cluster | End | End | Stays until it has had another consumer |
-//! | Is [dead](NodeFailure::Dead) | End | End | Stays until a node is declared lost |
+//! | Is [dead](NodeFailure::Dead) | End | End | Stays until the node is declared lost |
 //! | Is [silent](NodeFailure::Silent) | End if they are exclusive | Stay | The same |
 //! | Is declared lost | End | End | Is deleted, because the client had time to use another node |
 
@@ -13,6 +13,7 @@ use super::command::Command;
 use super::effect::{Effect, Effects, Reply, TimedOut};
 use super::legacy::OldRule;
 use super::machine::SetMachine;
+use super::queue::Abandonment;
 use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
 
 /// What is known about a node that does not respond.
@@ -28,7 +29,7 @@ pub enum NodeFailure {
 #[derive(Clone, Copy)]
 enum AutoDeletion {
     Now,
-    WhenNodeIsLost,
+    WhenLost(PipeId),
     AfterNextConsumer,
 }
 
@@ -70,7 +71,7 @@ impl SetMachine {
         // A node of a restored backup counts as one that has left.
         if pipe.incarnation != Command::ALL_INCARNATIONS {
             self.release_node(pipe, AutoDeletion::Now, effects);
-            self.delete_abandoned_queues(effects);
+            self.delete_queues_of_lost_node(pipe, effects);
             return Reply::Done;
         }
         self.release_node(pipe, AutoDeletion::AfterNextConsumer, effects);
@@ -89,7 +90,7 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         match failure {
-            NodeFailure::Dead => self.release_node(pipe, AutoDeletion::WhenNodeIsLost, effects),
+            NodeFailure::Dead => self.release_node(pipe, AutoDeletion::WhenLost(pipe), effects),
             NodeFailure::Silent => self.cancel_exclusive_consumers(pipe, effects),
         }
     }
@@ -112,7 +113,7 @@ impl SetMachine {
                 close: false,
                 timeout: None,
             }));
-            self.leave(consumer);
+            self.leave_with_node(consumer, pipe);
             self.remove_if_idle(consumer);
         }
     }
@@ -156,18 +157,24 @@ impl SetMachine {
             }
             match deletion {
                 AutoDeletion::AfterNextConsumer if keeps_queues => _ = self.detach(id),
-                AutoDeletion::WhenNodeIsLost if keeps_queues => _ = self.leave(id),
+                AutoDeletion::WhenLost(pipe) if keeps_queues => self.leave_with_node(id, pipe),
                 _ => {}
             }
         }
         self.close(session, None, budget, effects);
     }
 
-    fn delete_abandoned_queues(&mut self, effects: &mut Effects) {
-        let abandoned = self
-            .queues
-            .values()
-            .filter(|queue| queue.config().auto_delete && queue.is_abandoned());
+    /// Detaches a consumer of a failed node. If that would auto-delete its queue, the deletion waits.
+    fn leave_with_node(&mut self, id: ConsumerId, pipe: PipeId) {
+        if let Some(queue) = self.leave(id).and_then(|queue| self.queues.get_mut(&queue)) {
+            queue.abandon(Abandonment::WithNode(pipe));
+        }
+    }
+
+    fn delete_queues_of_lost_node(&mut self, pipe: PipeId, effects: &mut Effects) {
+        let abandoned = self.queues.values().filter(|queue| {
+            queue.abandonment() == Some(Abandonment::WithNode(pipe)) && queue.config().auto_delete
+        });
         for id in abandoned.map(|queue| queue.id()).collect::<Vec<QueueId>>() {
             self.delete(id, effects);
             effects.push(Effect::QueueDeleted(id));

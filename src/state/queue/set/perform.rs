@@ -10,7 +10,7 @@ use super::lease::TakenLeases;
 use super::lease::{Consumer, InFlightRuns, Leases};
 use super::legacy::OldRule;
 use super::machine::SetMachine;
-use super::queue::Queue;
+use super::queue::{Abandonment, Queue};
 use super::unfinished::PurgedMessages;
 use super::{Command, Credit, Rewind, Source, receiver_of};
 use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
@@ -306,7 +306,7 @@ impl SetMachine {
         let Some((queue, config)) = self.queues.get_mut(&id).zip(config) else {
             return Reply::NoQueue;
         };
-        if config.auto_delete && !queue.config().auto_delete && queue.is_abandoned() {
+        if config.auto_delete && queue.abandonment() == Some(Abandonment::ByClient) {
             self.delete(id, effects);
             effects.push(Effect::QueueDeleted(id));
         } else {

@@ -46,6 +46,7 @@ use super::unfinished::UnfinishedSettlements;
 use super::{LiveMap, QueueCounters, QueueStats, SetTotals};
 use delays::Delays;
 use leveret_base::{ConsumerId, Millis, QueueId, SessionId, limits};
+pub(super) use lifecycle::Abandonment;
 use overhead::RecentOverhead;
 use part::PartFlags;
 use pool::Pool;
@@ -142,8 +143,8 @@ pub(super) struct Queue {
     /// The consumers and holders that may have leases from this queue.
     holders: BTreeSet<ConsumerId>,
     last_used: Millis,
-    /// Whether its last use was the departure of its last consumer.
-    is_abandoned: bool,
+    /// Set if its last use was the departure of its last consumer.
+    abandonment: Option<Abandonment>,
     /// Whether it has lost messages in a [rescue](super::rescue) whose replay is not over.
     is_rescued: bool,
     /// Its length and size after that. They raise its limits until it is within them again, because consumed messages have returned.
@@ -176,7 +177,7 @@ impl Queue {
             subscribers: Subscribers::default(),
             holders: BTreeSet::new(),
             last_used: now,
-            is_abandoned: false,
+            abandonment: None,
             is_rescued: false,
             rescued_size: (0, 0),
             overhead: RecentOverhead::default(),
@@ -551,7 +552,7 @@ impl Queue {
 
     /// Marks the queue as used, and restarts the `x-expires` timer if it has no consumers.
     pub fn touch(&mut self, context: &mut QueueContext) {
-        (self.last_used, self.is_abandoned) = (context.now, false);
+        (self.last_used, self.abandonment) = (context.now, None);
         if let Some(expires) = self.config.expires
             && self.subscribers.attached().is_empty()
         {

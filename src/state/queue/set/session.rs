@@ -108,7 +108,7 @@ impl SetMachine {
             .rules
             .include(OldRule::NewHomeForgetsLastConsumer)
         {
-            queue.abandon();
+            queue.abandon(super::queue::Abandonment::ByClient);
         }
         queue.config().auto_delete.then_some(id)
     }

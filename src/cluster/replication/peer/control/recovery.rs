@@ -19,8 +19,10 @@ pub struct RecoveryRequest {
 pub enum RecoveryStep {
     /// From an operator: describe the recovery, and change nothing.
     Describe,
-    /// From an operator: carry it out.
+    /// From an operator: carry it out if a replica is left.
     Confirm,
+    /// From an operator: carry it out in any case.
+    GiveUp,
     /// Exclude these nodes for ever, and then respond with a [`ReplicaSurvey`].
     Survey(Vec<NodeId>),
     /// Continue as the set's only member.
@@ -34,6 +36,8 @@ pub struct ReplicaSurvey {
     pub node: NodeId,
     /// Whether it leads the set.
     pub is_leader: bool,
+    /// Whether it has the files of a replica that does not run.
+    pub is_stopped: bool,
     /// The term and the index of its last entry, if it has a replica that is not empty.
     pub last_entry: Option<(u64, u64)>,
     /// The voters that the replica knows.
@@ -62,6 +66,7 @@ impl RecoveryRequest {
                 put_nodes(out, excluded);
             }
             RecoveryStep::Continue => out.put_u8(4),
+            RecoveryStep::GiveUp => out.put_u8(5),
         }
     }
 
@@ -72,6 +77,7 @@ impl RecoveryRequest {
             2 => RecoveryStep::Confirm,
             3 => RecoveryStep::Survey(get_nodes(reader)?),
             4 => RecoveryStep::Continue,
+            5 => RecoveryStep::GiveUp,
             _ => return Err(Truncated),
         };
         Ok(Self { set, step })
@@ -82,6 +88,7 @@ impl ReplicaSurvey {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_varint(self.node.0);
         out.put_flag(self.is_leader);
+        out.put_flag(self.is_stopped);
         out.put_flag(self.last_entry.is_some());
         if let Some((term, index)) = self.last_entry {
             out.put_varint(term);
@@ -94,6 +101,7 @@ impl ReplicaSurvey {
         Ok(Self {
             node: NodeId(reader.varint()?),
             is_leader: reader.flag()?,
+            is_stopped: reader.flag()?,
             last_entry: if reader.flag()? {
                 Some((reader.varint()?, reader.varint()?))
             } else {

@@ -17,7 +17,7 @@ impl Queue {
 
     pub fn attach(&mut self, id: ConsumerId, config: &ConsumerConfig, context: &mut QueueContext) {
         context.totals.consumers += 1;
-        self.is_abandoned = false;
+        self.abandonment = None;
         self.subscribers
             .attach(id, config.priority, config.exclusive);
         self.elect_active(context);

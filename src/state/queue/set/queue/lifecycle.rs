@@ -6,10 +6,35 @@ use crate::set::command::QueueConfig;
 use crate::set::effect::{Effect, Effects};
 use crate::set::queue::tracked::TrackedMessages;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
-use leveret_base::Millis;
+use crate::set::stored::{In, Out, Stored};
+use leveret_base::coding::Truncated;
+use leveret_base::{Millis, PipeId};
 
 /// An at-least-once queue that has dead letters when it would expire counts as used for this long.
 const DEAD_LETTER_GRACE: Millis = Millis(1_000);
+
+/// How a queue that has not been used since has lost its last consumer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::set) enum Abandonment {
+    /// The client has left. The queue's home may be retiring at this moment, and this partition then deletes the queue when it takes over.
+    ByClient,
+    /// This incarnation of the client's node has [failed](crate::set::node_failure).
+    WithNode(PipeId),
+}
+
+impl Stored for Abandonment {
+    fn put(&self, out: &mut Out) {
+        match *self {
+            Self::ByClient => None,
+            Self::WithNode(pipe) => Some(pipe),
+        }
+        .put(out);
+    }
+
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        Ok(Option::get(from)?.map_or(Self::ByClient, Self::WithNode))
+    }
+}
 
 impl QueueConfig {
     /// Returns whether the queue is deleted when it is no longer used.
@@ -44,14 +69,12 @@ impl Queue {
         self.dispatch(context, effects);
     }
 
-    /// Notes that the last consumer has left. The queue's home may be retiring at this moment, and this partition then deletes the queue
-    /// when it takes over. A home whose consumer has left with a [failed node](crate::set::node_failure) deletes the queue later.
-    pub fn abandon(&mut self) {
-        self.is_abandoned = true;
+    pub fn abandon(&mut self, abandonment: Abandonment) {
+        self.abandonment = Some(abandonment);
     }
 
-    pub fn is_abandoned(&self) -> bool {
-        self.is_abandoned
+    pub fn abandonment(&self) -> Option<Abandonment> {
+        self.abandonment
     }
 
     /// Handles the `x-expires` timer. Returns whether the queue must be deleted, and otherwise arms the timer again if that is needed.

@@ -100,7 +100,7 @@ impl Queue {
             QueueSection::Pause => config.pause != PauseState::INITIAL,
             QueueSection::FairQueuing => config.fair || self.backlog.has_lanes(),
             QueueSection::Pool => self.pool.is_some(),
-            QueueSection::Abandoned => self.is_abandoned,
+            QueueSection::Abandoned => self.abandonment.is_some(),
             QueueSection::Overhead => self.overhead != RecentOverhead::default(),
             QueueSection::Rescued => self.is_rescued || self.has_raised_limits(),
             QueueSection::StreamTracking => self.tracking.is_some(),
@@ -145,7 +145,7 @@ impl Queue {
                 self.backlog.put_lanes(out);
             }
             QueueSection::Pool => self.pool.put(out),
-            QueueSection::Abandoned => {}
+            QueueSection::Abandoned => self.abandonment.put(out),
             QueueSection::Overhead => self.overhead.put(out),
             QueueSection::Rescued => (self.is_rescued, self.rescued_size).put(out),
             QueueSection::StreamTracking => self.tracking.put(out),
@@ -203,7 +203,7 @@ impl Queue {
                 self.backlog.get_lanes(from)?;
             }
             QueueSection::Pool => self.pool = Stored::get(from)?,
-            QueueSection::Abandoned => self.is_abandoned = true,
+            QueueSection::Abandoned => self.abandonment = Stored::get(from)?,
             QueueSection::Overhead => self.overhead = Stored::get(from)?,
             QueueSection::Rescued => (self.is_rescued, self.rescued_size) = Stored::get(from)?,
             QueueSection::StreamTracking => self.tracking = Stored::get(from)?,

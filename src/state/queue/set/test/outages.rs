@@ -99,7 +99,11 @@ fn dead_node_returns_its_messages_at_once_and_its_auto_delete_queue_when_it_is_l
         node: NodeId(2),
         incarnation: 1,
     };
-    for (seq, command) in [(1, Command::OpenPipe), (2, close_node(1))] {
+    for (seq, command) in [
+        (1, Command::OpenPipe),
+        (2, close_node(2)),
+        (3, close_node(1)),
+    ] {
         assert!(set.machine.has_queue(Q));
         set.machine
             .apply(Source { pipe, seq }, command, &mut Vec::new());

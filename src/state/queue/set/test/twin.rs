@@ -83,6 +83,8 @@ struct ModelQueue {
     exclusive: Option<ConsumerId>,
     last_used: u64,
     abandoned: bool,
+    /// The node with which an abandoned auto-delete queue has lost its last consumer.
+    failed_node: Option<PipeId>,
     /// In a stream: the next message's offset.
     next_offset: u64,
     /// Every message that became visible, in that order, with `since` set.

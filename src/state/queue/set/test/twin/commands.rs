@@ -170,7 +170,7 @@ impl ReferenceModel {
                         self.close_all(gone, true, Self::detach);
                     } else {
                         self.close_all(gone, true, |_, _| None);
-                        self.delete_abandoned_queues();
+                        self.delete_abandoned_queues(PipeId { node, incarnation });
                     }
                     Reply::Done
                 }
@@ -185,9 +185,13 @@ impl ReferenceModel {
                     _ if !self.seventh => {}
                     NodeFailure::Dead => {
                         self.stop_waiting(gone, true);
-                        self.close_all(gone, true, Self::leave);
+                        self.close_all(gone, true, |model, id| {
+                            model.leave_with_node(id, PipeId { node, incarnation })
+                        });
                     }
-                    NodeFailure::Silent => self.cancel_exclusive_consumers(gone),
+                    NodeFailure::Silent => {
+                        self.cancel_exclusive_consumers(PipeId { node, incarnation }, gone)
+                    }
                 }
                 return;
             }
@@ -226,7 +230,7 @@ impl ReferenceModel {
             }
             Command::Configure { queue, config } => match self.queues.get_mut(&queue) {
                 None => Reply::NoQueue,
-                Some(q) if q.abandoned && config.auto_delete && !q.config.auto_delete => {
+                Some(q) if q.abandoned && q.failed_node.is_none() && config.auto_delete => {
                     self.delete(queue);
                     self.seen.deleted.insert(queue);
                     Reply::Done

@@ -7,7 +7,7 @@ impl ReferenceModel {
     pub(super) fn leave(&mut self, id: ConsumerId) -> Option<QueueId> {
         let queue = self.detach(id)?;
         let q = self.queues.get_mut(&queue).unwrap();
-        q.abandoned = self.seventh;
+        (q.abandoned, q.failed_node) = (self.seventh, None);
         q.config.auto_delete.then_some(queue)
     }
 
@@ -36,18 +36,28 @@ impl ReferenceModel {
         last.then_some(queue)
     }
 
-    pub(super) fn delete_abandoned_queues(&mut self) {
+    pub(super) fn leave_with_node(&mut self, id: ConsumerId, pipe: PipeId) -> Option<QueueId> {
+        let queue = self.leave(id)?;
+        self.queues.get_mut(&queue)?.failed_node = Some(pipe);
+        None
+    }
+
+    pub(super) fn delete_abandoned_queues(&mut self, pipe: PipeId) {
         let abandoned = self
             .queues
             .iter()
-            .filter(|(_, q)| q.abandoned && q.config.auto_delete);
+            .filter(|(_, q)| q.abandoned && q.failed_node == Some(pipe) && q.config.auto_delete);
         for queue in abandoned.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.delete(queue);
             self.seen.deleted.insert(queue);
         }
     }
 
-    pub(super) fn cancel_exclusive_consumers(&mut self, which: impl Fn(&PipeId) -> bool) {
+    pub(super) fn cancel_exclusive_consumers(
+        &mut self,
+        failed: PipeId,
+        which: impl Fn(&PipeId) -> bool,
+    ) {
         let exclusive = self.queues.values().filter_map(|q| q.exclusive);
         let exclusive: Vec<_> = exclusive
             .filter(|id| {
@@ -62,7 +72,7 @@ impl ReferenceModel {
                 close: false,
                 timeout: None,
             });
-            self.leave(consumer);
+            self.leave_with_node(consumer, failed);
         }
         self.remove_idle_consumers();
     }
@@ -72,7 +82,7 @@ impl ReferenceModel {
         &mut self,
         which: impl Fn(&PipeId) -> bool,
         notify: bool,
-        before_close: fn(&mut Self, ConsumerId) -> Option<QueueId>,
+        before_close: impl Fn(&mut Self, ConsumerId) -> Option<QueueId>,
     ) {
         let opened = self.opened.iter().filter(|(pipe, _)| which(pipe));
         let sessions: BTreeSet<SessionId> = opened.map(|(_, session)| *session).collect();

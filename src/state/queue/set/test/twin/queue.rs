@@ -29,6 +29,7 @@ impl ModelQueue {
             exclusive: None,
             last_used: now,
             abandoned: false,
+            failed_node: None,
             next_offset: 0,
             retained: Vec::new(),
             previous_replay: None,
