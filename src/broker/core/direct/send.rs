@@ -172,7 +172,7 @@ impl PendingPublishes {
         let route = match context.route_under(lease, &message) {
             Ok(Some(route)) => route,
             Err(error) if lease == LeaseStatus::Held || !may_be_outdated(&error) => {
-                return Err(error.into());
+                return Err(error);
             }
             Ok(None) | Err(_) => return Ok(Appended::Blocked(BlockReason::NoLease(lease))),
         };
