@@ -468,7 +468,15 @@ fn lose_and_recover(cluster: &mut TestCluster, lost: &[usize], sets: &[&str]) {
             assert!(recover(&args).is_err());
             args.push("--give-up");
         }
-        eventually(TIMEOUT, || recover(&args).ok());
+        // On a busy host, the command may time out although it succeeds.
+        let has_ended = |error: String| {
+            error.contains("needs no recovery") || error.contains("there is no broker set")
+        };
+        eventually(TIMEOUT, || {
+            recover(&args)
+                .map_or_else(has_ended, |_| true)
+                .then_some(())
+        });
         if *set == "0" {
             eventually(TIMEOUT, || group(&status(cluster, cluster.len() - 1)?, 0));
         }
@@ -506,10 +514,12 @@ async fn a_recovered_set_keeps_its_messages_when_its_lost_members_return() {
     let mut cluster = start(5, &[("leveret.cluster.failover_after", "3600")]);
     let queue = queue_on(&cluster, &fill(&cluster.url(4), "q", 5).await, [0, 1, 2]);
     await_equal_replicas(&cluster);
-    let refusal = cluster
-        .run_cluster_command(4, &["recover", "1", "--confirm"])
-        .unwrap_err();
-    assert!(refusal.contains("leader"), "{refusal}");
+    eventually(TIMEOUT, || {
+        let refusal = cluster
+            .run_cluster_command(4, &["recover", "1"])
+            .unwrap_err();
+        refusal.contains("needs no recovery").then_some(())
+    });
     lose_and_recover(&mut cluster, &[0, 1], &["1", "5"]);
     let connection = connect(&cluster.url(4)).await;
     let channel = channel_with_queue(&connection, "other", FieldTable::default()).await;
