@@ -35,7 +35,11 @@ fn wait_quiet(cluster: &TestCluster) {
 /// Waits until every other node's latest log line about the reachability of `about` contains one of `texts`.
 fn wait_logged(cluster: &TestCluster, about: usize, texts: &[&str]) {
     let is_relevant = |line: &&str| {
-        line.contains("a node ") && line.contains("reachable") && line.contains(cluster.name(about))
+        let is_from_controller = line.contains("a node is unreachable;");
+        line.contains("a node ")
+            && line.contains("reachable")
+            && line.contains(cluster.name(about))
+            && !is_from_controller
     };
     for node in (0..NODES).filter(|node| *node != about) {
         eventually(TIMEOUT, || {
