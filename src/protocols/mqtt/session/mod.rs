@@ -321,8 +321,13 @@ impl MqttSession {
             }
             // One packet may have thousands of filters, and each is compared with every subscription.
             MqttStep::Subscribe(_) | MqttStep::Unsubscribe(_) => !self.io.budget.take_step(),
-            // Acknowledgements that came before it must reach their queues.
-            MqttStep::Disconnect(..) => !self.settlements.is_empty() || !self.gated.is_empty(),
+            // Acknowledgements that came before it must reach their queues. An unfinished read of retained messages would be repeated
+            // after a reconnect, and would then also find the messages that the session's queue has received meanwhile.
+            MqttStep::Disconnect(..) => {
+                !self.settlements.is_empty()
+                    || !self.gated.is_empty()
+                    || self.outbound.is_reading_retained()
+            }
             _ => false,
         })
     }

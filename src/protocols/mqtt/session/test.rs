@@ -1,4 +1,4 @@
-//! The order of stored state and output at QoS 2, which no test with sockets can observe.
+//! The order of stored state and output, which no test with sockets can observe.
 
 use bytes::Bytes;
 
@@ -162,4 +162,24 @@ fn message_to_the_client_is_resent_with_its_identifier_and_never_after_pubrec() 
         )]
     ));
     assert_eq!(third.output(), b"\x62\x02\x00\x01");
+}
+
+#[test]
+fn disconnect_waits_for_the_read_that_finds_no_retained_message() {
+    let mut client = Connected::new(Bytes::new());
+    let subscription = client.0.subscriptions[0].clone();
+    client.0.outbound.request_retained(&subscription, None);
+    assert!(matches!(
+        client.feed(b"")[..],
+        [SessionRequest::Task(MqttTask::ReadRetained(..))]
+    ));
+
+    client.feed(b"\xe0\x00");
+    assert!(client.0.io.closed.is_none());
+    client
+        .0
+        .task_done(MqttTaskResult::Retained(Vec::new(), None));
+    client.feed(b"");
+    assert!(client.0.io.closed.is_some());
+    assert!(client.0.outbound.retained_positions().is_empty());
 }

@@ -99,6 +99,12 @@ impl OutboundState {
             .is_some_and(|retained| !retained.page.is_empty())
     }
 
+    pub fn is_reading_retained(&self) -> bool {
+        self.retained
+            .as_ref()
+            .is_some_and(|retained| retained.is_reading)
+    }
+
     /// Returns whether positions should be stored now, given whether they are. A subscription without retained messages causes no write.
     pub fn wants_retained_positions(&self, are_stored: bool) -> bool {
         self.retained
