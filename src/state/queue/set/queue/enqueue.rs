@@ -22,8 +22,9 @@ impl Queue {
         effects: &mut Effects,
     ) {
         if !(self.refuses(run.size) || context.rules.include(OldRule::OverheadIsUnknown)) {
-            self.overhead
-                .add(self.stored_count(), run.count, run.overhead);
+            let mut overhead = std::mem::take(&mut self.overhead);
+            overhead.add(|| self.stored_count(), run.count, run.overhead);
+            self.overhead = overhead;
         }
         let ttl = match (self.config.message_ttl, run.ttl) {
             _ if self.is_stream() => None,
