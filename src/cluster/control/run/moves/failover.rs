@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use tokio::time::Instant;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, MissedTickBehavior};
 
 use super::place::with_active;
 use super::{MoveError, QueueRules, STEP_TIMEOUT};
@@ -22,24 +23,44 @@ use leveret_queue::set::PartChange;
 use leveret_topology::{FailoverMode, QueueRecord, SchedulingCommand, Topology, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The number of queues that fail over at a time. Their commands share log entries.
+/// The number of queues of one batch that fail over at a time. Their commands share log entries.
 const CONCURRENT_MAX: usize = 512;
 
 /// Handles the sets without a quorum while this node is the controller, until the node stops.
 pub(super) async fn run(mover: &Mover) {
-    let cluster = &mover.cluster;
-    // The topology version at which no queue was left to fail over.
-    let mut complete_at = None;
-    let mut reported_waiting = 0;
-    loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        if !cluster.topology_group().is_leader() {
-            continue;
+    let mark_sets = async {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if mover.cluster.topology_group().is_leader() {
+                mover.mark_sets().await;
+            }
         }
-        mover.mark_sets().await;
-        let version = Some(cluster.topology().version());
-        if complete_at != version && mover.fail_over_queues(&mut reported_waiting).await {
-            complete_at = version;
+    };
+    tokio::join!(biased; mark_sets, start_failovers(mover));
+}
+
+/// A failover can wait for a set that has just lost its quorum too. The queues of further sets therefore do not wait for earlier ones.
+async fn start_failovers(mover: &Mover) {
+    let (cluster, mut changes) = (&mover.cluster, mover.cluster.topology().changes());
+    let (mut batches, mut running) = (FuturesUnordered::new(), BTreeSet::new());
+    let (mut reported_waiting, mut may_have_work) = (0, true);
+    let mut checks = tokio::time::interval(CHECK_INTERVAL);
+    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            biased;
+            Some(ended) = batches.next() => running = &running - &ended,
+            Ok(()) = changes.changed(), if !may_have_work => may_have_work = true,
+            _ = checks.tick(), if may_have_work => {
+                let due = mover.queues_to_fail_over(&mut reported_waiting);
+                may_have_work = !due.is_empty();
+                let new = &due - &running;
+                if !new.is_empty() && cluster.topology_group().is_leader() {
+                    running.extend(&new);
+                    batches.push(mover.fail_over_queues(new));
+                }
+            }
+            else => return,
         }
     }
 }
@@ -132,8 +153,8 @@ impl Mover {
         }
     }
 
-    /// Gives new partitions to the queues of unavailable sets. Returns whether no queue is left that could get one.
-    async fn fail_over_queues(&self, reported_waiting: &mut usize) -> bool {
+    /// Returns the queues of unavailable sets that can fail over. The controller logs the others.
+    fn queues_to_fail_over(&self, reported_waiting: &mut usize) -> BTreeSet<QueueId> {
         let (mut queues, mut waiting) = (Vec::new(), Vec::new());
         self.cluster.topology().read(|topology| {
             if topology.scheduling().unavailable_sets().is_empty() {
@@ -150,17 +171,21 @@ impl Mover {
                 }
             }
         });
-        if waiting.len() > std::mem::replace(reported_waiting, waiting.len()) {
+        if self.cluster.topology_group().is_leader()
+            && waiting.len() > std::mem::replace(reported_waiting, waiting.len())
+        {
             self.cluster.load().log_decision(format!(
                 "cannot fail over {}; publishers wait until the set returns",
                 self.cluster.load().describe_queues(&waiting)
             ));
         }
-        if queues.is_empty() {
-            return true;
-        }
+        queues.into_iter().collect()
+    }
+
+    /// Tries to give each of these queues a new partition, and then returns them.
+    async fn fail_over_queues(&self, queues: BTreeSet<QueueId>) -> BTreeSet<QueueId> {
         let healthy = self.healthy_sets();
-        let turns = queues.into_iter().enumerate();
+        let turns = queues.clone().into_iter().enumerate();
         let attempts = turns.map(|(turn, queue)| {
             let healthy = &healthy;
             async move { (queue, self.fail_over(queue, healthy, turn).await) }
@@ -182,7 +207,7 @@ impl Mover {
                 self.cluster.load().describe_queues(queues)
             ));
         }
-        results.iter().all(|(_, result)| result.is_ok())
+        queues
     }
 
     pub(super) fn failover_mode(&self, topology: &Topology, record: &QueueRecord) -> FailoverMode {
